@@ -95,5 +95,6 @@ def versions() -> dict[str, str]:
     modules = (Path(__file__).with_name("loadgen") / "go.mod").read_text(encoding="utf-8")
     return {
         "franz-go": re.findall(r"franz-go v(\S+)", modules)[0],
+        "sarama": re.findall(r"sarama v(\S+)", modules)[0],
         "librdkafka": subprocess.check_output([RDKAFKA, "-version"], text=True).strip(),
     }

@@ -1,4 +1,4 @@
-"""Realistic traffic: franz-go and librdkafka produce varied records next to a quiet producer."""
+"""Realistic traffic: franz-go, librdkafka and sarama produce varied records next to a quiet producer."""
 
 import collections
 import contextlib
@@ -17,7 +17,8 @@ from tests.bench.kafka.results import Results
 from tests.bench.kafka.session import Session
 from tests.support.raw_client import eventually
 
-FRANZ_GO, LIBRDKAFKA = "franz-go", "librdkafka"
+FRANZ_GO, LIBRDKAFKA, SARAMA = "franz-go", "librdkafka", "sarama"
+COMMANDS = {FRANZ_GO: [LOADGEN, "produce"], LIBRDKAFKA: [RDKAFKA], SARAMA: [LOADGEN, "sarama"]}
 MEASURE_S = 1.5
 LEAD_IN_S = 0.3
 LEAD_IN_RECORDS_PER_PARTITION = 50
@@ -37,13 +38,19 @@ QUIET_TOPIC = "quiet"
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Traffic:
-    """Workload parameters. Only franz-go supports `producers` and `is_flushed`."""
+    """Workload parameters. librdkafka does not support `producers`, and only franz-go supports `is_flushed`.
+
+    A sarama producer sends `send_records` records, which are one transaction if `is_transactional`, and then waits for
+    their acknowledgements. With `median_bytes`, its values have log-normal sizes.
+    """
 
     client: str
     partitions: int = 12
     codec: str = "none"
     headers: int = 0
     producers: int | None = None
+    send_records: int | None = None
+    median_bytes: int | None = None
     groups: int = 0
     is_transactional: bool = False
     is_flushed: bool = False
@@ -59,6 +66,8 @@ class Traffic:
             self.codec != "none" and self.codec,
             self.headers and f"{self.headers} headers",
             self.producers and f"{self.producers} producers",
+            self.send_records and f"{self.send_records} record{'s' * (self.send_records > 1)} at a time",
+            self.median_bytes and f"{self.median_bytes // 1024} KiB values",
             self.groups and f"{self.groups} tailing group{'s' * (self.groups > 1)}",
             self.is_transactional and "transactions",
             self.is_flushed and "flush.messages=1",
@@ -89,6 +98,9 @@ WORKLOADS = {
     "rdkafka-1p-headers": Traffic(LIBRDKAFKA, 1, headers=3),
     "rdkafka-transactions": Traffic(LIBRDKAFKA, is_transactional=True),
     "rdkafka-500p-tail": Traffic(LIBRDKAFKA, 500, groups=1),
+    "sarama-bulk": Traffic(SARAMA, 24, producers=4, send_records=100, median_bytes=4096),
+    "sarama-small": Traffic(SARAMA, producers=16, send_records=1),
+    "sarama-transactions": Traffic(SARAMA, producers=4, send_records=10, is_transactional=True),
     "replay-franz-12p-headers": Traffic(FRANZ_GO, headers=3, is_replay=True),
     "replay-franz-12p-zstd-headers": Traffic(FRANZ_GO, codec="zstd", headers=3, is_replay=True),
     "replay-franz-500p-lz4-headers": Traffic(FRANZ_GO, 500, "lz4", 3, is_replay=True),
@@ -167,11 +179,13 @@ def _start_producer(session: Session, traffic: Traffic, topic: str) -> contextli
             [LOADGEN, "replay"], input=directory, clients=REPLAY_CONNECTIONS, batches_per_request=per_request, **flags
         )
     return generators.start(
-        [LOADGEN, "produce"] if traffic.client == FRANZ_GO else [RDKAFKA],
+        COMMANDS[traffic.client],
         input=RECORDS,
         codec=traffic.codec,
         headers=traffic.headers,
         clients=traffic.producers,
+        send_records=traffic.send_records,
+        median_bytes=traffic.median_bytes,
         transaction=TRANSACTION_RECORDS if traffic.is_transactional else None,
         batch_bytes=FLUSH_BATCH_BYTES if traffic.is_flushed else None,
         **flags,
@@ -222,7 +236,9 @@ def _measure(session: Session, name: str, traffic: Traffic, topic: str, duration
         "rss": max([*resident, process.peak_megabytes(broker.pid)]),
         **dataclasses.asdict(usage),
     }
-    end_offsets += sum(phase["records"] + phase["transactions"] * traffic.partitions for phase in (lead_in, produced))
+    for phase in (lead_in, produced):
+        markers = phase["markers"] if "markers" in phase else phase["transactions"] * traffic.partitions
+        end_offsets += phase["records"] + markers
     if traffic.is_transactional:  # markers are written after the EndTxn response
         eventually(
             lambda: count_records(session.client, topic, traffic.partitions) >= end_offsets, what="commit markers"
