@@ -27,7 +27,7 @@ def write(results: Results, path: Path) -> None:
     """Write the chart, with one panel each for throughput, CPU, p50 and p99."""
     names = sorted(traffic.WORKLOADS, key=lambda name: name.partition("-")[0])
     with matplotlib.rc_context(_STYLE):
-        figure = Figure(figsize=(12, 8.5), layout="constrained", facecolor="white")
+        figure = Figure(figsize=(12, 9.5), layout="constrained", facecolor="white")
         panels = figure.subplots(1, 4, sharey=True)
         throughput, _, p50, p99, _ = TRAFFIC_METRICS
         for axes, metric in zip(panels, (throughput, CPU_WITHOUT_JIT, p50, p99), strict=True):
@@ -37,7 +37,8 @@ def write(results: Results, path: Path) -> None:
         panels[0].set_ylim(len(names) - 0.5, -0.5)
         version = results.environment.get("Apache Kafka", "")
         figure.suptitle(
-            f"Odradek relative to Apache Kafka {version}: keyed JSON records of 100-300 bytes", weight="bold"
+            f"Odradek relative to Apache Kafka {version}: keyed JSON records of 100-300 bytes, unless noted",
+            weight="bold",
         )
         legend = {AHEAD: "Odradek is better", EVEN: f"within {PARITY_TOLERANCE:.0%}", BEHIND: "Kafka is better"}
         figure.legend(

@@ -1,6 +1,6 @@
 """Compares Odradek with Apache Kafka in alternating sessions and writes a report. Neither broker is pinned to a core.
 
---only accepts workload names from --list, prefixes of them, or a group: traffic (franz-go, librdkafka and replay),
+--only accepts workload names from --list, prefixes of them, or a group: traffic (real clients and replay),
 maintenance (compaction and offset loading), targets (both of these and bare) or main (Java and raw clients).
 New results replace the same rows in build/bench-kafka.json. docs/reference/benchmarks.md is written, with its chart and
 a copy of the results, once every row has been measured.

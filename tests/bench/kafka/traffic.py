@@ -31,6 +31,7 @@ FLUSH_IN_FLIGHT = 5
 REPLAY_CONNECTIONS = 4
 """Kafka handles one request per connection at a time, so it needs several connections to use several cores."""
 REPLAY_BYTES = 16 * MIB
+CATCH_UP_RECORDS = 60_000
 RETAINED_PARTITIONS = 5_000
 """A topic of this size is slow to create and delete, so its workloads share it and run last."""
 QUIET_TOPIC = "quiet"
@@ -41,7 +42,8 @@ class Traffic:
     """Workload parameters. librdkafka does not support `producers`, and only franz-go supports `is_flushed`.
 
     A sarama producer sends `send_records` records, which are one transaction if `is_transactional`, and then waits for
-    their acknowledgements. With `median_bytes`, its values have log-normal sizes.
+    their acknowledgements. With `median_bytes`, its values have log-normal sizes. With `is_catch_up`, the producers
+    only fill the topic, and the row measures a sarama consumer that reads it from the page cache.
     """
 
     client: str
@@ -55,6 +57,7 @@ class Traffic:
     is_transactional: bool = False
     is_flushed: bool = False
     is_replay: bool = False
+    is_catch_up: bool = False
     duration_s: float = MEASURE_S
 
     @property
@@ -71,6 +74,7 @@ class Traffic:
             self.groups and f"{self.groups} tailing group{'s' * (self.groups > 1)}",
             self.is_transactional and "transactions",
             self.is_flushed and "flush.messages=1",
+            self.is_catch_up and "catch-up read",
             self.duration_s != MEASURE_S and f"{self.duration_s:.0f} s runs",
         )
         return ", ".join(filter(None, parts))
@@ -99,6 +103,7 @@ WORKLOADS = {
     "rdkafka-transactions": Traffic(LIBRDKAFKA, is_transactional=True),
     "rdkafka-500p-tail": Traffic(LIBRDKAFKA, 500, groups=1),
     "sarama-bulk": Traffic(SARAMA, 24, producers=4, send_records=100, median_bytes=4096),
+    "sarama-catch-up": Traffic(SARAMA, 24, producers=4, send_records=100, median_bytes=4096, is_catch_up=True),
     "sarama-small": Traffic(SARAMA, producers=16, send_records=1),
     "sarama-transactions": Traffic(SARAMA, producers=4, send_records=10, is_transactional=True),
     "replay-franz-12p-headers": Traffic(FRANZ_GO, headers=3, is_replay=True),
@@ -127,8 +132,8 @@ def warm_up(session: Session, names: Iterable[str]) -> None:
         probe.call(1)
         for traffic in variants:
             with _topic(session, "warm-up", traffic) as topic:
-                with _start_producer(session, traffic, topic) as producer:
-                    records = producer.call(variant_s)["records"]
+                with _start_load(session, traffic, topic) as load:
+                    records = load.call(variant_s)["records"]
                 if traffic.groups:
                     with generators.start([LOADGEN, "consume"], **flags) as consumer:
                         consumer.call(records)
@@ -170,6 +175,17 @@ def _topic(session: Session, name: str, traffic: Traffic) -> Iterator[str]:
             session.delete_topic(topic)
 
 
+def _start_load(session: Session, traffic: Traffic, topic: str) -> contextlib.AbstractContextManager[Generator]:
+    """Start the client that a row measures."""
+    if not traffic.is_catch_up:
+        return _start_producer(session, traffic, topic)
+    with _start_producer(session, traffic, topic) as producer:
+        while count_records(session.client, topic, traffic.partitions) < session.bench.scaled(CATCH_UP_RECORDS):
+            producer.call(0.05)
+    saturation.wait_until_idle(session.broker)
+    return generators.start([LOADGEN, "sarama-reread"], broker=session.broker.bootstrap, topic=topic)
+
+
 def _start_producer(session: Session, traffic: Traffic, topic: str) -> contextlib.AbstractContextManager[Generator]:
     flags = {"broker": session.broker.bootstrap, "topic": topic}
     if traffic.is_replay:
@@ -194,7 +210,6 @@ def _start_producer(session: Session, traffic: Traffic, topic: str) -> contextli
 
 def _measure(session: Session, name: str, traffic: Traffic, topic: str, duration_s: float) -> None:
     broker = session.broker
-    end_offsets = count_records(session.client, topic, traffic.partitions)
     resident = []
 
     def sample_memory() -> None:
@@ -202,18 +217,19 @@ def _measure(session: Session, name: str, traffic: Traffic, topic: str, duration
 
     with contextlib.ExitStack() as stack:
         probe = stack.enter_context(generators.start([LOADGEN, "probe"], broker=broker.bootstrap, topic=QUIET_TOPIC))
-        producer = stack.enter_context(_start_producer(session, traffic, topic))
+        load = stack.enter_context(_start_load(session, traffic, topic))
+        end_offsets = count_records(session.client, topic, traffic.partitions)
         consumers = []
         if traffic.groups:
             flags = {"broker": broker.bootstrap, "topic": topic, "clients": traffic.groups}
             consumers.append(stack.enter_context(generators.start([LOADGEN, "consume"], **flags)))
-        clients = [client.pid for client in (producer, *consumers)]
+        clients = [client.pid for client in (load, *consumers)]
         probe.call(0)
         quiet_offset = session.client.end_offset(QUIET_TOPIC)
         process.reset_peak(broker.pid)
-        lead_in = collections.Counter(producer.call(LEAD_IN_S))
+        lead_in = collections.Counter(load.call(LEAD_IN_S))
         while end_offsets + lead_in["records"] < LEAD_IN_RECORDS_PER_PARTITION * traffic.partitions:
-            lead_in.update(producer.call(LEAD_IN_S))
+            lead_in.update(load.call(LEAD_IN_S))
         for consumer in consumers:
             consumer.call(lead_in["records"])
 
@@ -221,22 +237,22 @@ def _measure(session: Session, name: str, traffic: Traffic, topic: str, duration
         meter = saturation.UsageMeter(broker, clients)
         probe.call(1)
         start_time = time.perf_counter()
-        produced = producer.call(duration_s, sample_memory)
+        measured = load.call(duration_s, sample_memory)
         for consumer in consumers:
-            consumer.call(lead_in["records"] + produced["records"], sample_memory)
+            consumer.call(lead_in["records"] + measured["records"], sample_memory)
         seconds = time.perf_counter() - start_time
         quiet = probe.call(0)
         usage, cpu = meter.read()
 
     values = {
-        "cpu_without_jit": (cpu.total_s - cpu.jit_s) * 1e6 / produced["records"],
+        "cpu_without_jit": (cpu.total_s - cpu.jit_s) * 1e6 / measured["records"],
         "p50": quiet["p50"],
         "p99": quiet["p99"],
         "quiet_samples": quiet["records"],
         "rss": max([*resident, process.peak_megabytes(broker.pid)]),
         **dataclasses.asdict(usage),
     }
-    for phase in (lead_in, produced):
+    for phase in () if traffic.is_catch_up else (lead_in, measured):
         markers = phase["markers"] if "markers" in phase else phase["transactions"] * traffic.partitions
         end_offsets += phase["records"] + markers
     if traffic.is_transactional:  # markers are written after the EndTxn response
@@ -246,11 +262,11 @@ def _measure(session: Session, name: str, traffic: Traffic, topic: str, duration
     session.check_record_count(topic, traffic.partitions, end_offsets)
     session.check_record_count(QUIET_TOPIC, 1, quiet_offset + quiet["records"])
     if traffic.is_flushed:
-        if produced["max_in_flight"] != FLUSH_IN_FLIGHT:
-            raise RuntimeError(f"{produced['max_in_flight']} requests were in flight instead of {FLUSH_IN_FLIGHT}")
-        values["in_flight"] = produced["mean_in_flight"]
-    session.add_sample(name, produced["records"] / seconds)
-    session.add_cpu_sample(name, cpu.total_s, produced["records"])
+        if measured["max_in_flight"] != FLUSH_IN_FLIGHT:
+            raise RuntimeError(f"{measured['max_in_flight']} requests were in flight instead of {FLUSH_IN_FLIGHT}")
+        values["in_flight"] = measured["mean_in_flight"]
+    session.add_sample(name, measured["records"] / seconds)
+    session.add_cpu_sample(name, cpu.total_s, measured["records"])
     for key, value in values.items():
         session.add_sample(f"{name}.{key}", value)
 

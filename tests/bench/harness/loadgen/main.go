@@ -50,13 +50,14 @@ type handler func(argument float64) report
 func main() {
 	log.SetFlags(0)
 	modes := map[string]func() handler{
-		"produce": produce, "sarama": produceWithSarama, "consume": consume, "reread": reread,
+		"produce": produce, "consume": consume, "reread": reread,
 		"replay": replay, "fetch": fetch, "probe": probe, "connect": connectAll,
 		"fill": fill, "verify": verify, "catch-up": catchUp, "relay": relay, "paced": paced,
+		"sarama": produceWithSarama, "sarama-reread": rereadWithSarama,
 		"share": share, "share-raw": shareRaw,
 	}
 	if len(os.Args) < 2 || modes[os.Args[1]] == nil {
-		log.Fatal("usage: loadgen produce|sarama|consume|reread|replay|fetch|probe|connect|fill|verify|catch-up|relay|paced|share|share-raw [-help]")
+		log.Fatal("usage: loadgen produce|sarama|sarama-reread|consume|reread|replay|fetch|probe|connect|fill|verify|catch-up|relay|paced|share|share-raw [-help]")
 	}
 	check(flag.CommandLine.Parse(os.Args[2:]))
 	debug.SetGCPercent(300) // leaves more CPU time to the broker

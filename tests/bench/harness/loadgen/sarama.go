@@ -3,8 +3,10 @@ package main
 import (
 	"flag"
 	"fmt"
+	"log"
 	"math"
 	"math/rand/v2"
+	"sync"
 	"sync/atomic"
 	"time"
 
@@ -39,9 +41,9 @@ func newSaramaProducer(index int) sarama.SyncProducer {
 	config.Version = sarama.MaxVersion
 	config.Producer.RequiredAcks = sarama.WaitForAll
 	config.Producer.Return.Successes = true
-	config.Producer.Idempotent, config.Net.MaxOpenRequests = true, 1 // sarama allows no more with idempotence
 	check(config.Producer.Compression.UnmarshalText([]byte(*codec)))
 	if *transaction > 0 {
+		config.Producer.Idempotent, config.Net.MaxOpenRequests = true, 1 // sarama allows no more with idempotence
 		config.Producer.Transaction.ID = fmt.Sprint(*topic, "-", index)
 		// With the default of 100 ms, the row would count CONCURRENT_TRANSACTIONS errors instead of the broker's work.
 		config.Producer.Transaction.Retry.Backoff, config.Producer.Transaction.Retry.Max = time.Millisecond, 10_000
@@ -94,4 +96,40 @@ func countPartitions(messages []*sarama.ProducerMessage) int64 {
 		seen[message.Partition] = true
 	}
 	return int64(len(seen))
+}
+
+// rereadWithSarama consumes all partitions from their start to their end, and repeats that for the given seconds.
+func rereadWithSarama() handler {
+	config := sarama.NewConfig()
+	config.Version = sarama.MaxVersion
+	config.Consumer.Return.Errors = true
+	config.Consumer.MaxWaitTime = 10 * time.Millisecond // closing a partition waits for the fetch at its end
+	client := must(sarama.NewClient([]string{*broker}, config))
+	consumer := must(sarama.NewConsumerFromClient(client))
+	readPartition := func(partition int32) (records int64) {
+		end := must(client.GetOffset(*topic, partition, sarama.OffsetNewest))
+		source := must(consumer.ConsumePartition(*topic, partition, 0))
+		for ; records < end; records++ {
+			select {
+			case <-source.Messages():
+			case err := <-source.Errors():
+				log.Fatal(err)
+			}
+		}
+		check(source.Close())
+		return records
+	}
+	return func(seconds float64) report {
+		var records atomic.Int64
+		elapsed := runClients(seconds, func(_ int, deadline time.Time) {
+			for time.Now().Before(deadline) {
+				var group sync.WaitGroup
+				for _, partition := range must(client.Partitions(*topic)) {
+					group.Go(func() { records.Add(readPartition(partition)) })
+				}
+				group.Wait()
+			}
+		})
+		return report{"records": records.Load(), "seconds": elapsed}
+	}
 }
