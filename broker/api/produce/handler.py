@@ -507,7 +507,7 @@ class ProduceApi:
             appends = pending.setdefault(partition, PendingAppends())
             appends.batches.append(batch)
             appends.end_offset = max(appends.end_offset, result.last_offset + 1)  # a duplicate has an earlier offset
-        return len(partition.log.write_queue.files) > 0 and len(result.batch) > MAX_COPIED_BYTES
+        return len(result.batch) > MAX_COPIED_BYTES and partition.log.direct_writes.has_unwritten
 
     def _reject_batch(
         self, call: ProduceCall, context: RequestContext, batch: ProduceBatch, failure: Exception
