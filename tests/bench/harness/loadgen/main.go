@@ -56,6 +56,7 @@ func main() {
 		"produce": produce, "consume": consume, "reread": reread,
 		"replay": replay, "fetch": fetch, "probe": probe, "connect": connectAll,
 		"fill": fill, "verify": verify, "catch-up": catchUp, "relay": relay, "paced": paced,
+		"sarama": produceWithSarama, "sarama-reread": rereadWithSarama,
 		"share": share, "share-raw": shareRaw,
 		"store-proxy": storeProxy, "requests": requests,
 	}
