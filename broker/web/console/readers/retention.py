@@ -132,7 +132,7 @@ class _SegmentList:
         self._log = log
         self._start_offset, self._end_offset = log.log_start_offset, log.log_end_offset
         self._sources = log.state.segments.from_offset(self._start_offset)
-        self._remote_sources = list(log.remote or ())
+        self._remote_sources = iter(log.remote or ())  # `describe` decompresses them in time slices
         self._first_ms = self._sources[-1].rolling_timestamp  # of the active segment; negative if unknown
         self.local: list[SegmentRow] = []
         self.remote: list[SegmentRow] = []
