@@ -94,6 +94,7 @@ CONSTANTS = {
     "broker.cluster.controller.BATCHES_PER_READ": (2,),
     "broker.cluster.database.SEGMENTS_PER_PAGE": (5,),
     "broker.cluster.host.PARTITIONS_PER_STEP": (2,),
+    "broker.cluster.wal.reader.DIRECTORY_PAGE_BYTES": (200,),
     "broker.cluster.wal.reader.PAGE_BYTES": (KIB,),
     "broker.metadata.controller.base.MAX_INLINE_OPERATION_SIZE": (2,),
     "broker.metadata.controller.base.MIN_RECORDS_BETWEEN_SNAPSHOTS": (5,),
