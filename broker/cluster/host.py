@@ -18,6 +18,7 @@ from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, 
 from contextlib import suppress
 from enum import Enum, auto
 from functools import partial
+from itertools import islice
 from typing import Final, NamedTuple
 
 from odradek.broker.cluster.catalog.hydration import DamagedSegment, is_hydrated_before_serving
@@ -93,7 +94,7 @@ class _Slot:
         self.id = partition_id
         self.tp = TopicPartition(partition_id.topic, partition_id.partition)
         self.state = _State.ACQUIRING
-        self.is_requested = False  # whether a request has waited for it
+        self.is_requested = False  # whether a request has needed it while it was being opened
         self.owned: OwnedPartition | None = None  # set after the replay
         self.task: asyncio.Task[None] | None = None  # creates or prepares the log, which must outlive it
 
@@ -102,7 +103,9 @@ class _Opening(NamedTuple):
     """A partition that this broker leads but does not serve yet."""
 
     ended: asyncio.Future[None]
+    elected_s: float
     started_s: float
+    """The start of the time limits. They exclude the time in the queue until the first request."""
 
 
 class ClusterHosting:
@@ -182,7 +185,10 @@ class ClusterHosting:
         }
 
     def find_offline(self) -> dict[TopicPartition, OfflineReason]:
-        """Return the partitions that this broker leads, and that have failed to open or take too long."""
+        """Return the partitions that this broker leads, and that have failed to open or take too long.
+
+        Idle partitions in the queue are omitted. If the queue is stuck, those at its front are reported.
+        """
         error = self._context.database.catalog_connection.last_error
         not_released = OfflineReason("not_released", error or "the previous leader has not released it")
         loading = OfflineReason("loading", error or self._remote_stats.store_error or "its records are still loading")
@@ -191,7 +197,8 @@ class ClusterHosting:
             if opening.started_s > limit_s:
                 break
             tp = TopicPartition(*key)
-            offline[tp] = not_released if self._slots.get(tp) in self._acquiring else loading
+            if (slot := self._slots.get(tp)) is None or not self._is_idle(slot):
+                offline[tp] = not_released if slot in self._acquiring else loading
         return offline | self._open_errors
 
     def list_draining(self, min_age_s: float) -> list[TopicIdPartition]:
@@ -241,11 +248,12 @@ class ClusterHosting:
         return not self._is_closed and self._context.writer.has_lease()
 
     def explain_absence(self, topic: str, index: int) -> PartitionError:
-        """See `PartitionHosting`."""
+        """See `PartitionHosting`. A partition that is being opened overtakes the idle ones."""
         partition = self._context.image().partition(TopicPartition(topic, index))
         if partition is None:
             return UnknownPartition(f"This cluster has no partition {topic[:255]}-{index}.")
-        if (opening := self._openings.get((topic, index))) is not None:
+        # Only once, or a consumer of all partitions would keep displacing those for which producers wait.
+        if (opening := self._prioritize((topic, index), only_once=True)) is not None:
             return PartitionOpening(partition.leader, partition.leader_epoch, opening.ended)
         return NotLeader(partition.leader, partition.leader_epoch)
 
@@ -316,14 +324,23 @@ class ClusterHosting:
         self._tasks.spawn("retry", self._retry_later(slot, 0))
         return True
 
-    def _prioritize(self, ref: PartitionRef) -> _Opening | None:
+    def _prioritize(self, ref: PartitionRef, *, only_once: bool = False) -> _Opening | None:
         """If a partition is being opened, let it overtake the idle ones, and return its opening."""
         tp = TopicPartition(*self._resolve(ref))
-        if (opening := self._openings.get(tp)) is not None and (slot := self._slots.get(tp)) is not None:
-            slot.is_requested = True
-            if slot in self._queued:
+        if tp in self._openings and (slot := self._slots.get(tp)) is not None:
+            if slot in self._queued and not (only_once and slot.is_requested):
+                self._restart_if_idle(slot)
                 self._queued.move_to_end(slot, last=False)
-        return opening
+            slot.is_requested = True
+        return self._openings.get(tp)
+
+    def _is_idle(self, slot: _Slot) -> bool:
+        return slot in self._queued and not slot.is_requested
+
+    def _restart_if_idle(self, slot: _Slot) -> None:
+        """Start the time limits of a partition that is requested or leaves the queue. Keeps `_openings` sorted."""
+        if self._is_idle(slot) and (opening := self._openings.pop(slot.tp, None)) is not None:
+            self._openings[slot.tp] = opening._replace(started_s=self._loop.time())
 
     def _resolve(self, ref: PartitionRef) -> tuple[str, int]:
         topic, index = ref
@@ -373,7 +390,8 @@ class ClusterHosting:
                 self._serve(slot)
             elif slot is None or slot.state is not _State.OFFLINE:
                 if tp not in self._openings:
-                    self._openings[tp] = _Opening(self._loop.create_future(), self._loop.time())
+                    now_s = self._loop.time()
+                    self._openings[tp] = _Opening(self._loop.create_future(), elected_s=now_s, started_s=now_s)
                 if slot is None:
                     slot = self._slots[tp] = _Slot(wanted_id)
                     self._acquiring[slot] = None
@@ -418,6 +436,7 @@ class ClusterHosting:
     def _begin_release(self, slot: _Slot) -> None:
         """Stop using a partition that was deleted, was never served, or is offloaded."""
         slot.state = _State.RELEASING
+        self._queued.pop(slot, None)
         self._demoted_s.pop(slot, None)
         self._partitions.remove(slot.tp)
         self._context.owned.pop(slot.id, None)
@@ -528,7 +547,7 @@ class ClusterHosting:
         if len(slots) > PARTITIONS_PER_STEP:
             idle = await find_idle_partitions(self._context, [slot.id for slot in slots])
             for slot in slots:
-                if slot.id in idle:
+                if slot.id in idle and slot.state is _State.OPENING:
                     self._queued[slot] = None
                     self._queued.move_to_end(slot, last=not slot.is_requested)
             self._has_queued.set()
@@ -538,8 +557,11 @@ class ClusterHosting:
     async def _open_queued_forever(self) -> None:
         while True:
             await self._has_queued.wait()
-            while count := min(len(self._queued), PARTITIONS_PER_STEP):
-                await self._open_step([self._queued.popitem(last=False)[0] for _ in range(count)], None)
+            while step := list(islice(self._queued, PARTITIONS_PER_STEP)):
+                for slot in step:
+                    self._restart_if_idle(slot)
+                    del self._queued[slot]
+                await self._open_step(step, None)
             self._has_queued.clear()
 
     async def _open(self, slots: list[_Slot]) -> None:
@@ -627,7 +649,7 @@ class ClusterHosting:
             self._context.owned[slot.id] = owned
             if (opening := self._openings.get(slot.tp)) is not None:
                 histogram = self.failover_seconds if owned.has_other_sources else self.open_seconds
-                histogram.observe(self._loop.time() - opening.started_s)
+                histogram.observe(self._loop.time() - opening.elected_s)
             self._serve(slot)
             if owned.has_other_sources and not self._queued:  # each offload scans all partitions
                 self._offloader.request()

@@ -14,7 +14,7 @@ from tests.simulation.client import Client
 from tests.simulation.runner import Result
 from tests.simulation.simulation import Simulation
 from tests.simulation.workloads.producer import Producer
-from tests.simulation.workloads.records import list_offset, read_log
+from tests.simulation.workloads.records import fetch, list_offset, read_log
 from tests.support.batches import Record
 
 pytestmark = pytest.mark.external
@@ -55,5 +55,39 @@ def test_active_and_requested_partitions_are_opened_first(
         await asyncio.sleep(10)
         assert len(opened) == PARTITION_COUNT
         assert [len(await read_log(reader, each, is_committed=False)) for each in (active, other)] == [2, 1]
+
+    simulate(scenario)
+
+
+def test_time_in_the_queue_does_not_make_a_partition_unavailable(
+    simulate: Callable[..., Result], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(host, "PARTITIONS_PER_STEP", 2)
+    fetched, listed = (("t", PARTITION_COUNT - distance) for distance in (1, 2))
+
+    async def scenario(simulation: Simulation) -> None:
+        simulation.create_cluster({}, size=1, dir_count=1)
+        await simulation.start_nodes()
+        node, opened = simulation.nodes[0], list[str]()
+
+        def on_change(operation: str, path: str) -> None:
+            if operation == "mkdir" and os.path.basename(path).startswith("t-"):
+                opened.append(path)
+                simulation.kernel.sleep(0.4)
+
+        await Client(simulation, "client").create_topic("t", PARTITION_COUNT)
+        node.power_off()
+        node.power_on()
+        node.disks[0].on_change.append(on_change)
+        await simulation.start_nodes()
+        await simulation.wait_until(lambda: len(opened) > PARTITION_COUNT / 2, 60, "half of the partitions open")
+        reader = Client(simulation, "reader")
+        connection = await reader.any_broker()
+        values = {"topics": [{"name": "t"}], "response_partition_limit": PARTITION_COUNT}
+        response = await connection.request("describe_topic_partitions", 0, **values)
+        assert {row.leader_id for row in response.topics[0].partitions} == {node.id}
+        await fetch(reader, fetched, 0, is_committed=False, max_wait_ms=3_000)
+        assert await list_offset(reader, listed, -1) == 0
+        assert len(opened) < PARTITION_COUNT - 2
 
     simulate(scenario)
