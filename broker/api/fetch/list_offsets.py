@@ -125,11 +125,12 @@ class ListOffsetsApi:
         time_slice = TimeSlice()
         occurrences: dict[tuple[str, int], int] = {}  # of the partitions that the client may describe
         for topic in request.topics:
-            for entry in topic.partitions if context.is_authorized(TOPIC_DESCRIBE, topic.name, audit=False) else ():
-                key = topic.name, entry.partition_index
-                occurrences[key] = occurrences.get(key, 0) + 1
-                if time_slice.step():
-                    await asyncio.sleep(0)
+            if context.is_authorized(TOPIC_DESCRIBE, topic.name, audit=False):
+                for entry in topic.partitions:
+                    key = topic.name, entry.partition_index
+                    occurrences[key] = occurrences.get(key, 0) + 1
+                    if time_slice.step():
+                        await asyncio.sleep(0)
             if time_slice.step():
                 await asyncio.sleep(0)
         timeout_ms, reader = request.timeout_ms, self._remote_reader
