@@ -558,6 +558,8 @@ class Connection:
             self._finish_iteration()
             return
         resources = self._resources
+        if end > SMALL_REQUEST_BYTES and resources.send_batch.flush():
+            now_ns = resources.monotonic_ns()  # the sends of other connections do not count towards this time slice
         memory = resources.request_memory
         threshold = RESTRICTED_THRESHOLD_BYTES if memory.is_buffering_restricted else LARGE_FRAME_THRESHOLD_BYTES
         time_slice_end_ns = now_ns + TIME_SLICE_NS
@@ -598,7 +600,7 @@ class Connection:
             self._set_recv_buffer(memoryview(bytearray(buffer[position:end])))
         else:
             self.recv_buffer = buffer[position:end]
-        if position == end <= SMALL_REQUEST_BYTES and 0 < self.send_queue.size_bytes <= SMALL_REQUEST_BYTES:
+        if 0 < position == end <= SMALL_REQUEST_BYTES and 0 < self.send_queue.size_bytes <= SMALL_REQUEST_BYTES:
             resources.send_batch.add(self._finish_iteration, now_ns)
         else:
             resources.send_batch.flush()
@@ -716,6 +718,8 @@ class Connection:
             self._resources.run_queue.add(self._on_scheduled_resume, self.context.tenant)
 
     def _on_scheduled_resume(self) -> None:
+        if self.large_frame is not None:
+            self._resources.send_batch.flush()
         self._is_resume_scheduled = False
         large_frame = self.large_frame
         if large_frame is not None and self.large_frame_received_bytes == len(large_frame):

@@ -28,7 +28,7 @@ class SendBatch:
         self._backoff_remaining = BACKOFF_RESPONSES
 
     def add(self, send: Callable[[], None], started_ns: int) -> None:
-        """Call `send` now or later in this event loop iteration, for a request that began at `started_ns`."""
+        """Call `send` now or before the next iteration handles input, for a request that began at `started_ns`."""
         if self._backoff_remaining:
             self._backoff_remaining -= 1
             send()
@@ -42,10 +42,15 @@ class SendBatch:
         elif started_ns >= self._deadline_ns:
             self.flush()
 
-    def flush(self) -> None:
-        """Run the delayed sends."""
+    def flush(self) -> bool:
+        """Run the delayed sends, and return whether there were any."""
+        had_sends = bool(self._sends)
         while self._sends:
-            self._sends.pop(0)()
+            try:
+                self._sends.pop(0)()
+            except Exception as failure:  # it must affect neither the other sends nor the caller's connection
+                self._loop.call_exception_handler({"message": "delayed send failed", "exception": failure})
+        return had_sends
 
     def _end_iteration(self) -> None:
         if self._iteration_count < MIN_USEFUL_SIZE:

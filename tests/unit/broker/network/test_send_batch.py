@@ -1,18 +1,22 @@
 """Tests for sending the responses of several connections together."""
 
+import asyncio
 from collections.abc import AsyncIterator
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 
-from odradek.broker.network.connection import SMALL_REQUEST_BYTES
-from odradek.broker.network.send_batch import BACKOFF_RESPONSES, MAX_DELAY_NS
+from odradek.broker.network.connection import SHARED_BUFFER_BYTES, SMALL_REQUEST_BYTES
+from odradek.broker.network.send_batch import BACKOFF_RESPONSES, MAX_DELAY_NS, SendBatch
 from tests.support.socket_peer import SocketPeer, create_resources
 from tests.support.waiting import settle
 
+ECHOED_BYTES = 16
+
 
 class EchoServer:
-    """Echoes requests, and records how many responses had been sent when it handled each of them."""
+    """Echoes the start of each request, and records how many responses had been sent when it handled the request."""
 
     def __init__(self) -> None:
         self.request_ns = self._now_ns = 0
@@ -23,7 +27,7 @@ class EchoServer:
     def _execute(self, frame: memoryview, _: object) -> list[bytes]:
         self._now_ns += self.request_ns
         self.sent_counts.append(self._count_responses())
-        return [len(frame).to_bytes(4, "big") + frame]
+        return [len(frame[:ECHOED_BYTES]).to_bytes(4, "big") + frame[:ECHOED_BYTES]]
 
     def _count_responses(self) -> int:
         for peer in self.peers:
@@ -38,7 +42,7 @@ class EchoServer:
             peer.write()
         await settle(3)
         self._count_responses()
-        assert [peer.responses.pop() for peer in self.peers[:count]] == [payload] * count
+        assert [peer.responses.pop() for peer in self.peers[:count]] == [payload[:ECHOED_BYTES]] * count
         return self.sent_counts
 
 
@@ -65,3 +69,34 @@ async def test_large_requests_are_not_batched(server: EchoServer) -> None:
 async def test_batching_pauses_after_an_iteration_with_few_requests(server: EchoServer) -> None:
     await server.exchange(2)
     assert await server.exchange(6) == list(range(6))
+
+
+async def test_delayed_responses_are_sent_before_a_large_request_is_handled(server: EchoServer) -> None:
+    server.sent_counts.clear()
+    for peer, size in zip(server.peers, (1, 1, 1, SMALL_REQUEST_BYTES), strict=False):
+        peer.queue(bytes(size))
+        peer.write()
+    await settle(3)
+    assert server.sent_counts == [0, 0, 0, 3]
+
+
+async def test_response_to_a_large_frame_is_not_delayed(server: EchoServer) -> None:
+    server.sent_counts.clear()
+    peer = server.peers[0]
+    peer.queue(bytes(SHARED_BUFFER_BYTES))
+    while not server.sent_counts:
+        peer.write()
+        await asyncio.sleep(0)
+    peer.read()
+    assert len(peer.responses) == 1
+
+
+def test_failed_send_does_not_affect_the_others() -> None:
+    loop, send = Mock(), Mock(side_effect=[ValueError, None])
+    batch = SendBatch(loop)
+    for _ in range(BACKOFF_RESPONSES):
+        batch.add(lambda: None, 0)
+    batch.add(send, 0)
+    batch.add(send, 0)
+    batch.flush()
+    assert (send.call_count, loop.call_exception_handler.call_count) == (2, 1)
