@@ -14,6 +14,7 @@ from odradek.broker.cluster.connection import DEFAULT_TIMEOUT_S, DatabaseConnect
 from odradek.broker.cluster.connector import Connector
 from odradek.broker.cluster.errors import DatabaseRegressed, WriterFenced
 from odradek.broker.cluster.writer import NewObject, Writer
+from odradek.broker.runtime.slicing import sliced
 from odradek.config.constants import LONG_MAX
 from odradek.storage.remote.layout import data_range, parse_segment_key
 from odradek.storage.remote.metadata import RemoteLog, RemoteSegment, TopicIdPartition
@@ -294,6 +295,9 @@ class ClusterDatabase:
         """Like `read_partitions`, for the owner while it opens them. The segments are in a compressed `RemoteLog`.
 
         They are read in pages. Only a repair can change them meanwhile, and it makes the owner reload them.
+
+        Raises:
+            WriterFenced: The writer was fenced, so a successor may have changed the segments between two pages.
         """
         loaded: dict[TopicIdPartition, StoredPartition] = {}
         remotes = {partition: RemoteLog() for partition in partitions}
@@ -301,6 +305,8 @@ class ClusterDatabase:
         while start_offsets:
             max_count = max(SEGMENTS_PER_PAGE // len(start_offsets), 1)
             page = await self._read_page(start_offsets, max_count)
+            if loaded:
+                await self._change(self.catalog_connection, "SELECT 1 FROM odradek.lock_writer($1)")
             for deleted in start_offsets.keys() - page.keys():
                 loaded.pop(deleted, None)
             start_offsets = {}
@@ -430,9 +436,11 @@ class ClusterDatabase:
     async def reload_segments(self, partition: TopicIdPartition, remote: RemoteLog) -> None:
         """Apply the replacements of a repair to the segments of an owned partition."""
         async with self._operation_lock:  # so that `remote` includes exactly this writer's committed changes
-            for stored in (await self.read_partitions([partition])).values():
-                listed, current = set(remote), set(stored.segments)
-                remote.replace(listed - current, current - listed)
+            for stored in (await self.load_partitions([partition])).values():
+                current = RemoteLog(stored.segments)
+                removed = [each async for each in sliced(remote) if current.find(each.base_offset) != each]
+                added = [each async for each in sliced(current) if remote.find(each.base_offset) != each]
+                remote.replace(removed, added)
 
     # --- snapshots ---
 

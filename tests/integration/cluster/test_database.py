@@ -155,6 +155,9 @@ async def test_the_owner_loads_segments_in_pages(join: Join, monkeypatch: pytest
         PARTITION: (b"state", segments),
         empty: (None, []),
     }
+    await (await join(2)).fence(database.writer.id, None)
+    with pytest.raises(WriterFenced):  # a successor could merge segments across the end of a page
+        await database.load_partitions([PARTITION])
 
 
 async def test_a_damaged_wal_row_makes_no_partition_idle(join: Join) -> None:

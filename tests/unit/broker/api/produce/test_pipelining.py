@@ -97,7 +97,8 @@ async def test_long_pipelines_share_a_part_of_the_request_memory(server, partiti
     first, second = server.connect(), server.connect()
     await first.exchange(*[produce("t")] * (GUARANTEED_PIPELINED_REQUESTS + 100))
     await second.exchange(*[produce("t")] * (GUARANTEED_PIPELINED_REQUESTS + 100))
-    assert partition.log.log_end_offset == 2 * GUARANTEED_PIPELINED_REQUESTS + DEFAULT_SHARE_PERCENT
+    share = 100 * DEFAULT_SHARE_PERCENT // 100  # of the 100 requests that all long pipelines may hold
+    assert partition.log.log_end_offset == 2 * GUARANTEED_PIPELINED_REQUESTS + share
     assert server.resources.request_memory.can_extend_pipeline("another tenant")
     if is_reset:
         first.connection.close()
