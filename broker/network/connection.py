@@ -260,6 +260,7 @@ class Connection:
         "_page_load_task",
         "_pending_bytes",
         "_pipeline_memory_bytes",
+        "_previous_frame_bytes",
         "_reserved_at",
         "_resources",
         "_resources_after_login",
@@ -309,6 +310,7 @@ class Connection:
         self.large_frame: memoryview | None = None  # the large frame being received, a view of that buffer
         self.large_frame_received_bytes = 0
         self.pending: list[PendingRequest] = []  # in request order
+        self._previous_frame_bytes = 0
         self._pending_bytes = 0  # the sum of their `size_bytes`
         self._pipeline_memory_bytes = 0  # see GUARANTEED_PIPELINED_REQUESTS
         self._unmute_timer: asyncio.TimerHandle | None = None  # set while muted
@@ -441,7 +443,8 @@ class Connection:
             # New input has separate turns, so that it does not wait for all busy connections of its own tenant.
             self._is_resume_scheduled = True
             self._resources.run_queue.add(self._on_turn_to_read, f"new {self.context.tenant}")
-            self._read_ahead()
+            if self._previous_frame_bytes <= SMALL_REQUEST_BYTES:  # reading ahead would slow down bulk traffic
+                self._read_ahead()
             return
         shared_buffer, large_frame = self._resources.shared_buffer, self.large_frame
         buffered_bytes = len(self.recv_buffer)
@@ -573,6 +576,7 @@ class Connection:
                     ProtocolError(f"invalid frame size {size}, expected 0 to {resources.max_frame_bytes} bytes")
                 )
                 break
+            self._previous_frame_bytes = size
             if start + size > end:
                 if SIZE_PREFIX_BYTES + size > threshold:
                     is_buffer_full = end - position >= threshold
