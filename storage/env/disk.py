@@ -74,12 +74,14 @@ class Disk:
         return failure
 
     def claim_space(self, size_bytes: int) -> None:
-        """Deduct a deferred write from `spare_bytes`, or raise DiskFull if it does not fit.
+        """Deduct a deferred write from `spare_bytes`, or raise a transient StorageFailure if it does not fit.
 
         An accepted write is retried until it succeeds, and each attempt would fill the disk for all other logs.
         """
         if size_bytes > self.spare_bytes:
-            raise DiskFull(errno.ENOSPC, f"no space for {size_bytes} bytes", self.path)
+            failure = StorageFailure(f"Log directory {self.path} has no space for {size_bytes} bytes.", self.path)
+            failure.__cause__ = DiskFull(errno.ENOSPC, "full")
+            raise failure
         self.spare_bytes -= size_bytes
 
     def run_unless_stalled(self, call: Callable[[], Any], undo: Callable[[Any], None], *, is_long: bool = False) -> Any:

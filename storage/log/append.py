@@ -375,7 +375,7 @@ class LogAppender:
             if marker is not None and marker.is_abort:
                 self._prepare_abort(segment, header.producer_id)
             if size > state.write_queue.max_inline_bytes and origin is _CLIENT:
-                self._prepare_large_append(segment, batch)
+                self._prepare_large_append(segment, batch, validated)
             segment.append(batch, size, last_offset, max_timestamp)
         except (OSError, CorruptIndex) as error:
             state.producers.on_append_failed(header, state.clock.now_ms(), validated.tenant)
@@ -517,10 +517,14 @@ class LogAppender:
         except OSError as error:
             raise StorageFailure(f"cannot roll: {error}", state.path) from error
 
-    def _prepare_large_append(self, segment: LogSegment, batch: Buffer) -> None:
-        """Defer the write of a batch, or raise DiskFull if the disk has no space for it."""
+    def _prepare_large_append(self, segment: LogSegment, batch: Buffer, validated: ValidatedBatch) -> None:
+        """Defer the write of a batch, or raise a transient StorageFailure if the disk has no space for it."""
         state = self._state
-        self._disk.claim_space(len(batch))
+        try:
+            self._disk.claim_space(len(batch))
+        except StorageFailure:
+            state.producers.on_append_failed(validated.header, state.clock.now_ms(), validated.tenant)
+            raise
         state.write_queue.written_end_offset = state.written_end_offset  # stale while the queue is empty
         segment.log.prepare_large_append(batch)
 
