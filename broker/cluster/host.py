@@ -18,7 +18,7 @@ from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, 
 from contextlib import suppress
 from enum import Enum, auto
 from functools import partial
-from itertools import islice
+from itertools import chain, islice
 from typing import Final, NamedTuple
 
 from odradek.broker.cluster.catalog.hydration import DamagedSegment, is_hydrated_before_serving
@@ -88,13 +88,14 @@ class _State(Enum):
 class _Slot:
     """One period in which this broker owns a partition, or tries to."""
 
-    __slots__ = ("id", "is_requested", "owned", "state", "task", "tp")
+    __slots__ = ("id", "is_awaited", "is_requested", "owned", "state", "task", "tp")
 
     def __init__(self, partition_id: TopicIdPartition) -> None:
         self.id = partition_id
         self.tp = TopicPartition(partition_id.topic, partition_id.partition)
         self.state = _State.ACQUIRING
         self.is_requested = False  # whether a request has needed it while it was being opened
+        self.is_awaited = False  # whether such a request has blocked its connection
         self.owned: OwnedPartition | None = None  # set after the replay
         self.task: asyncio.Task[None] | None = None  # creates or prepares the log, which must outlive it
 
@@ -105,7 +106,7 @@ class _Opening(NamedTuple):
     ended: asyncio.Future[None]
     elected_s: float
     started_s: float
-    """The start of the time limits. They exclude the time in the queue until the first request."""
+    """The start of the time limits. They exclude the time in the queue."""
 
 
 class ClusterHosting:
@@ -159,6 +160,7 @@ class ClusterHosting:
         self._slots: dict[TopicPartition, _Slot] = {}
         self._acquiring: dict[_Slot, None] = {}
         self._queued: OrderedDict[_Slot, None] = OrderedDict()  # OPENING, with nothing to replay and no log yet
+        self._awaited: dict[_Slot, None] = {}  # like `_queued`, but opened before those, latest first
         self._has_queued = asyncio.Event()
         self._openings: dict[tuple[str, int], _Opening] = {}
         self._rejections = RejectedBatches(rejected_producers)
@@ -187,7 +189,7 @@ class ClusterHosting:
     def find_offline(self) -> dict[TopicPartition, OfflineReason]:
         """Return the partitions that this broker leads, and that have failed to open or take too long.
 
-        Idle partitions in the queue are omitted. If the queue is stuck, those at its front are reported.
+        Partitions in the queue are omitted. If the queue is stuck, those at its front are reported.
         """
         error = self._context.database.catalog_connection.last_error
         not_released = OfflineReason("not_released", error or "the previous leader has not released it")
@@ -197,7 +199,7 @@ class ClusterHosting:
             if opening.started_s > limit_s:
                 break
             tp = TopicPartition(*key)
-            if (slot := self._slots.get(tp)) is None or not self._is_idle(slot):
+            if (slot := self._slots.get(tp)) is None or slot not in self._queued:
                 offline[tp] = not_released if slot in self._acquiring else loading
         return offline | self._open_errors
 
@@ -252,8 +254,7 @@ class ClusterHosting:
         partition = self._context.image().partition(TopicPartition(topic, index))
         if partition is None:
             return UnknownPartition(f"This cluster has no partition {topic[:255]}-{index}.")
-        # Only once, or a consumer of all partitions would keep displacing those for which producers wait.
-        if (opening := self._prioritize((topic, index), only_once=True)) is not None:
+        if (opening := self._prioritize((topic, index), is_awaited=False)) is not None:
             return PartitionOpening(partition.leader, partition.leader_epoch, opening.ended)
         return NotLeader(partition.leader, partition.leader_epoch)
 
@@ -273,7 +274,9 @@ class ClusterHosting:
             if self._resolve(ref) not in self._openings:
                 await self._refresh_metadata()
                 break
-        openings = [opening async for ref in sliced(refs) if (opening := self._prioritize(ref)) is not None]
+        openings = [
+            opening async for ref in sliced(refs) if (opening := self._prioritize(ref, is_awaited=True)) is not None
+        ]
         async for opening in sliced(openings):
             remaining_s = min(deadline_s, opening.started_s + MAX_REQUEST_DELAY_S) - self._loop.time()
             if remaining_s > 0 and not opening.ended.done():
@@ -324,22 +327,30 @@ class ClusterHosting:
         self._tasks.spawn("retry", self._retry_later(slot, 0))
         return True
 
-    def _prioritize(self, ref: PartitionRef, *, only_once: bool = False) -> _Opening | None:
-        """If a partition is being opened, let it overtake the idle ones, and return its opening."""
+    def _prioritize(self, ref: PartitionRef, *, is_awaited: bool) -> _Opening | None:
+        """If a partition is being opened, let it overtake the idle ones, and return its opening.
+
+        Args:
+            ref: The partition.
+            is_awaited: Whether the request blocks its connection meanwhile. Such partitions are opened before those of
+                other requests, because one Fetch may name every partition.
+        """
         tp = TopicPartition(*self._resolve(ref))
         if tp in self._openings and (slot := self._slots.get(tp)) is not None:
-            if slot in self._queued and not (only_once and slot.is_requested):
-                self._restart_if_idle(slot)
+            if is_awaited and (slot in self._queued or slot in self._awaited):
+                self._dequeue(slot)
+                self._awaited[slot] = None
+            elif slot in self._queued and not slot.is_requested:
                 self._queued.move_to_end(slot, last=False)
             slot.is_requested = True
+            slot.is_awaited |= is_awaited
         return self._openings.get(tp)
 
-    def _is_idle(self, slot: _Slot) -> bool:
-        return slot in self._queued and not slot.is_requested
-
-    def _restart_if_idle(self, slot: _Slot) -> None:
-        """Start the time limits of a partition that is requested or leaves the queue. Keeps `_openings` sorted."""
-        if self._is_idle(slot) and (opening := self._openings.pop(slot.tp, None)) is not None:
+    def _dequeue(self, slot: _Slot) -> None:
+        """Remove a partition from its queue, and restart its time limits. Keeps `_openings` sorted."""
+        self._queued.pop(slot, None)
+        self._awaited.pop(slot, None)
+        if (opening := self._openings.pop(slot.tp, None)) is not None:
             self._openings[slot.tp] = opening._replace(started_s=self._loop.time())
 
     def _resolve(self, ref: PartitionRef) -> tuple[str, int]:
@@ -437,6 +448,7 @@ class ClusterHosting:
         """Stop using a partition that was deleted, was never served, or is offloaded."""
         slot.state = _State.RELEASING
         self._queued.pop(slot, None)
+        self._awaited.pop(slot, None)
         self._demoted_s.pop(slot, None)
         self._partitions.remove(slot.tp)
         self._context.owned.pop(slot.id, None)
@@ -547,7 +559,11 @@ class ClusterHosting:
         if len(slots) > PARTITIONS_PER_STEP:
             idle = await find_idle_partitions(self._context, [slot.id for slot in slots])
             for slot in slots:
-                if slot.id in idle and slot.state is _State.OPENING:
+                if slot.id not in idle or slot.state is not _State.OPENING:
+                    continue
+                if slot.is_awaited:
+                    self._awaited[slot] = None
+                else:
                     self._queued[slot] = None
                     self._queued.move_to_end(slot, last=not slot.is_requested)
             self._has_queued.set()
@@ -557,10 +573,9 @@ class ClusterHosting:
     async def _open_queued_forever(self) -> None:
         while True:
             await self._has_queued.wait()
-            while step := list(islice(self._queued, PARTITIONS_PER_STEP)):
+            while step := list(islice(chain(reversed(self._awaited), self._queued), PARTITIONS_PER_STEP)):
                 for slot in step:
-                    self._restart_if_idle(slot)
-                    del self._queued[slot]
+                    self._dequeue(slot)
                 await self._open_step(step, None)
             self._has_queued.clear()
 

@@ -16,10 +16,36 @@ from tests.simulation.simulation import Simulation
 from tests.simulation.workloads.producer import Producer
 from tests.simulation.workloads.records import fetch, list_offset, read_log
 from tests.support.batches import Record
+from tests.support.raw_client import fetch_row, fetch_values
 
 pytestmark = pytest.mark.external
 
 PARTITION_COUNT = 60
+
+
+async def restart_with_slow_openings(simulation: Simulation) -> list[str]:
+    """Crash a broker that has idle partitions, and return the list to which each one is added when it is opened."""
+    simulation.create_cluster({}, size=1, dir_count=1)
+    await simulation.start_nodes()
+    node, opened = simulation.nodes[0], list[str]()
+
+    def on_change(operation: str, path: str) -> None:
+        if operation == "mkdir" and os.path.basename(path).startswith("t-"):
+            opened.append(path)
+            simulation.kernel.sleep(0.4)
+
+    await Client(simulation, "client").create_topic("t", PARTITION_COUNT)
+    node.power_off()
+    node.power_on()
+    node.disks[0].on_change.append(on_change)
+    await simulation.start_nodes()
+    return opened
+
+
+async def list_leaders(client: Client) -> set[int]:
+    values = {"topics": [{"name": "t"}], "response_partition_limit": PARTITION_COUNT}
+    response = await (await client.any_broker()).request("describe_topic_partitions", 0, **values)
+    return {row.leader_id for row in response.topics[0].partitions}
 
 
 def test_active_and_requested_partitions_are_opened_first(
@@ -59,6 +85,31 @@ def test_active_and_requested_partitions_are_opened_first(
     simulate(scenario)
 
 
+def test_a_fetch_of_all_partitions_does_not_delay_a_waiting_request(
+    simulate: Callable[..., Result], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(host, "PARTITIONS_PER_STEP", 2)
+
+    async def scenario(simulation: Simulation) -> None:
+        opened = await restart_with_slow_openings(simulation)
+        await simulation.wait_until(lambda: len(opened) > 2, 60, "the first partitions open")
+        reader, consumer = Client(simulation, "reader"), Client(simulation, "consumer")
+
+        async def fetch_all() -> None:
+            rows = [fetch_row(index, 0) for index in reversed(range(PARTITION_COUNT))]
+            values = fetch_values([{"topic": "t", "partitions": rows}], version=11, max_wait_ms=100)
+            await asyncio.sleep(0.1)
+            await (await consumer.any_broker()).request("fetch", 11, **values)
+
+        offset, _ = await asyncio.gather(list_offset(reader, ("t", PARTITION_COUNT - 1), -1), fetch_all())
+        assert offset == 0 and len(opened) < 10
+        await asyncio.sleep(12)
+        assert await list_leaders(reader) == {simulation.nodes[0].id}
+        assert len(opened) < PARTITION_COUNT - 2
+
+    simulate(scenario)
+
+
 def test_time_in_the_queue_does_not_make_a_partition_unavailable(
     simulate: Callable[..., Result], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -66,26 +117,10 @@ def test_time_in_the_queue_does_not_make_a_partition_unavailable(
     fetched, listed = (("t", PARTITION_COUNT - distance) for distance in (1, 2))
 
     async def scenario(simulation: Simulation) -> None:
-        simulation.create_cluster({}, size=1, dir_count=1)
-        await simulation.start_nodes()
-        node, opened = simulation.nodes[0], list[str]()
-
-        def on_change(operation: str, path: str) -> None:
-            if operation == "mkdir" and os.path.basename(path).startswith("t-"):
-                opened.append(path)
-                simulation.kernel.sleep(0.4)
-
-        await Client(simulation, "client").create_topic("t", PARTITION_COUNT)
-        node.power_off()
-        node.power_on()
-        node.disks[0].on_change.append(on_change)
-        await simulation.start_nodes()
+        opened = await restart_with_slow_openings(simulation)
         await simulation.wait_until(lambda: len(opened) > PARTITION_COUNT / 2, 60, "half of the partitions open")
         reader = Client(simulation, "reader")
-        connection = await reader.any_broker()
-        values = {"topics": [{"name": "t"}], "response_partition_limit": PARTITION_COUNT}
-        response = await connection.request("describe_topic_partitions", 0, **values)
-        assert {row.leader_id for row in response.topics[0].partitions} == {node.id}
+        assert await list_leaders(reader) == {simulation.nodes[0].id}
         await fetch(reader, fetched, 0, is_committed=False, max_wait_ms=3_000)
         assert await list_offset(reader, listed, -1) == 0
         assert len(opened) < PARTITION_COUNT - 2
