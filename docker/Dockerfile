@@ -60,7 +60,7 @@ LABEL org.opencontainers.image.title="odradek" \
 RUN apt-get update -qq \
     && DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends \
         ca-certificates python3-minimal libpython3-stdlib >/dev/null \
-    && rm -rf /usr/lib/python3.*/ensurepip /usr/lib/python3.*/pydoc_data \
+    && rm -rf /usr/lib/python3.*/ensurepip /usr/lib/python3.*/pydoc_data /usr/lib/python3.*/test \
     && python3 -m compileall -q --invalidation-mode unchecked-hash /usr/lib/python3.* \
     && rm -rf /var/lib/apt/lists/* /var/cache/apt/*.bin /var/cache/apt/archives/*.deb /var/cache/debconf/*-old \
         /var/log/apt /var/log/dpkg.log \
