@@ -228,12 +228,11 @@ class LogHydrator:
         copies = await self._context.pack_cache.read(sources)
 
         async def get(source: RemoteSegment) -> memoryview | RemoteStorageError:
-            key, position, size = data_range(source)
+            location = find_packed_range(source)
+            assert location is not None, source
             try:
                 with _reading(source):
-                    return copies.get(source.segment_id) or await self._download_packed(
-                        source, ObjectRange(key, position, size + source.read_index_size)
-                    )
+                    return copies.get(source.segment_id) or await self._download_packed(source, location)
             except RemoteStorageError as error:
                 return error
 
