@@ -156,7 +156,10 @@ def run_idle_failover(testbed: Testbed, bench: Bench) -> None:
 
 
 def insert_catalog(cluster: Cluster, terabytes: float) -> None:
-    """Give the victim's partitions segments with varying sizes. They end at offset 0, where the real ones begin."""
+    """Insert synthetic remote segments of varying sizes for the partitions of the broker that will be killed.
+
+    Their offsets are negative, so they do not overlap the real segments, which begin at offset 0.
+    """
     count = int(terabytes * 1e12 / LARGE_SEGMENT_BYTES / len(partitions_led_by(VICTIM, CATALOG_PARTITIONS)))
     cluster.query(f"""
         INSERT INTO odradek.segments
