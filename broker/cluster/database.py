@@ -14,7 +14,6 @@ from odradek.broker.cluster.connection import DEFAULT_TIMEOUT_S, DatabaseConnect
 from odradek.broker.cluster.connector import Connector
 from odradek.broker.cluster.errors import DatabaseRegressed, WriterFenced
 from odradek.broker.cluster.writer import NewObject, Writer
-from odradek.broker.runtime.slicing import sliced
 from odradek.config.constants import LONG_MAX
 from odradek.storage.remote.layout import data_range, parse_segment_key
 from odradek.storage.remote.metadata import RemoteLog, RemoteSegment, TopicIdPartition
@@ -437,10 +436,7 @@ class ClusterDatabase:
         """Apply the replacements of a repair to the segments of an owned partition."""
         async with self._operation_lock:  # so that `remote` includes exactly this writer's committed changes
             for stored in (await self.load_partitions([partition])).values():
-                current = RemoteLog(stored.segments)
-                removed = [each async for each in sliced(remote) if current.find(each.base_offset) != each]
-                added = [each async for each in sliced(current) if remote.find(each.base_offset) != each]
-                remote.replace(removed, added)
+                remote.take_segments(RemoteLog(stored.segments))
 
     # --- snapshots ---
 

@@ -63,8 +63,10 @@ class RepairRequestHandler:
             return self.release_offline(partition)
         await self.context.database.reload_segments(partition, owned.remote)
         await self.offloader.offload([owned])
+        segments = iter(owned.remote)
+        damaged = await self.context.executors.run_cpu(lambda: [s for s in segments if s.segment_id in damaged_ids])
         try:
-            for segment in [segment for segment in owned.remote if segment.segment_id in damaged_ids]:
+            for segment in damaged:
                 if not await self.uploader.upload_if_cached(owned, segment):
                     return False
         except (RemoteStorageError, PreconditionFailed, CheckPending, StorageFailure) as error:

@@ -274,6 +274,13 @@ class RemoteLog:
             self.size_bytes += segment.size
         self._count += len(added) - len(removed)
 
+    def take_segments(self, source: RemoteLog) -> None:
+        """Replace all segments with those of `source`, which must not be used afterwards. Reads no block."""
+        self._blocks, self._recent, self._spanning_aborts = source._blocks, source._recent, source._spanning_aborts
+        self._count, self.size_bytes = source._count, source.size_bytes
+        if self._count:
+            self.highest_offset = source.highest_offset
+
     def remove_before(self, offset: int) -> int:
         """Remove the segments that end at or below `offset`, and return their number. Reads at most one block."""
         previous_count, number = self._count, self._find_block(offset)

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
-from unittest.mock import Mock
+from threading import get_ident
+from unittest.mock import AsyncMock, Mock
 
 import asyncpg
 import pytest
@@ -19,10 +20,12 @@ from odradek.broker.cluster.errors import (
     PreconditionFailed,
     WriterFenced,
 )
+from odradek.broker.cluster.repair_requests import RepairRequestHandler
 from odradek.broker.cluster.schema import ensure_schema
 from odradek.broker.cluster.wal.format import DirectoryEntry, encode_directory
 from odradek.broker.cluster.wal.reader import find_idle_partitions
 from odradek.broker.cluster.writer import NewObject, Writer
+from odradek.storage.remote import metadata
 from odradek.storage.remote.metadata import RemoteSegment, TopicIdPartition
 from tests.support.postgres import Postgres
 from tests.support.waiting import wait_until
@@ -158,6 +161,26 @@ async def test_the_owner_loads_segments_in_pages(join: Join, monkeypatch: pytest
     await (await join(2)).fence(database.writer.id, None)
     with pytest.raises(WriterFenced):  # a successor could merge segments across the end of a page
         await database.load_partitions([PARTITION])
+
+
+async def test_reloading_a_repaired_catalog_decompresses_nothing_on_the_event_loop(
+    join: Join, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(metadata, "SEGMENTS_PER_BLOCK", 2)
+    monkeypatch.setattr(metadata, "decode_aborted_txns", lambda _: [])
+    database, decompress, threads = await join(1), metadata._decompress, set[int]()
+    await database.acquire_partitions({PARTITION: 1}, 0)
+    segments = [await offload(database, offset, offset + 1) for offset in range(9)]
+    remote = metadata.RemoteLog([segments[0]._replace(size=1), *segments[1:-1], segments[-1]._replace(size=1)])
+    remote.compress()
+    monkeypatch.setattr(metadata, "_decompress", lambda block: threads.add(get_ident()) or decompress(block))
+    owned, uploader = Mock(remote=remote), AsyncMock()
+    context = Mock(database=database, owned={PARTITION: owned}, executors=Mock(run_cpu=asyncio.to_thread))
+    handler = RepairRequestHandler(context, AsyncMock(), uploader, Mock())
+    assert await handler._handle(PARTITION, {segments[3].segment_id})
+    assert get_ident() not in threads
+    uploader.upload_if_cached.assert_awaited_once_with(owned, segments[3])
+    assert (list(remote), len(remote), remote.size_bytes) == (segments, 9, 9 * segments[0].size)
 
 
 async def test_a_damaged_wal_row_makes_no_partition_idle(join: Join) -> None:
