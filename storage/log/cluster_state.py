@@ -18,7 +18,6 @@ from typing import Final, NamedTuple
 from odradek.protocol.records.crc import crc32c
 from odradek.storage.errors import CorruptSnapshot
 from odradek.storage.log.partition_log import PartitionLog
-from odradek.storage.log.state import LogState
 from odradek.storage.producers.snapshot import take_snapshot
 from odradek.storage.producers.state import BatchMetadata, ProducerStateEntry
 from odradek.storage.producers.tenants import encode_tenants, restore_tenants
@@ -109,10 +108,10 @@ def decode_state(data: bytes) -> StoredState:
 
 
 def restore_state(log: PartitionLog, stored: StoredState, remote: RemoteLog, log_start_offset: int) -> None:
-    """Make a new, empty log continue at an offloaded offset. Creates a few files, but fsyncs nothing.
+    """Make a new, empty log continue at an offloaded offset. May write a producer snapshot, without an fsync.
 
     Args:
-        log: The log, which no other thread may be using. Creating it at the offloaded offset saves file operations.
+        log: The log, which was created at the offloaded offset. No other thread may be using it.
         stored: The state at the offloaded offset.
         remote: The segments below the offloaded offset.
         log_start_offset: At most the offloaded offset.
@@ -121,10 +120,13 @@ def restore_state(log: PartitionLog, stored: StoredState, remote: RemoteLog, log
         StorageFailure: A file operation failed.
     """
     state, offset = log.state, stored.end_offset
-    assert state.config.is_cache and not state.segments.active.size and log_start_offset <= offset, log
+    assert state.config.is_cache and log_start_offset <= offset, log
+    assert state.local_log_start_offset == log.log_end_offset == offset, log
     state.producers.load(stored.producers, offset=offset, now_ms=0)  # only the periodic check expires producers
-    if offset:
-        state.with_storage_errors("restore", lambda: _start_at(state, offset))
+    if not state.producers.is_empty:  # for checks of the transaction index
+        state.producers.last_snapshot_offset = 0
+        state.with_storage_errors("restore", lambda: take_snapshot(state.fs, state.path, state.producers, sync=False))
+    state.checkpointed_log_start_offset = 0
     offsets = state.offsets
     offsets.reset(log_start_offset, offset)
     offsets.advance_high_watermark(offset)
@@ -139,17 +141,3 @@ def restore_state(log: PartitionLog, stored: StoredState, remote: RemoteLog, log
     if state.delivery is not None:
         state.delivery.reset_to(state.saved_delivery_watermark)
     log.on_offloaded(offset, get_progress(log))
-
-
-def _start_at(state: LogState, offset: int) -> None:
-    if state.segments.active.base_offset != offset:
-        segment = state.new_segment(offset)
-        segment.create_files()
-        state.segments.active.unlink()
-        state.segments.replace_all(segment)
-    state.checkpointed_log_start_offset = 0
-    state.position_cache.clear()
-    state.write_queue.written_end_offset = offset
-    if not state.producers.is_empty:  # for checks of the transaction index, and for log directory moves
-        state.producers.last_snapshot_offset = 0
-        take_snapshot(state.fs, state.path, state.producers, sync=False)

@@ -18,13 +18,13 @@ def read_state(stored: StoredPartition) -> StoredState:
 
 
 def restore_log(log: PartitionLog, stored: StoredPartition) -> RemoteLog:
-    """Make a new, empty log continue at the offloaded offset. Creates a few files; may run in any thread.
+    """Make a new, empty log continue at the offloaded offset. May write a file; may run in any thread.
 
     The stored log start offset may be above the offloaded offset. Apply it after replaying the WALs.
     If scheduled records below the offloaded offset are unreleased, the delivery watermark stops until they are local.
 
     Args:
-        log: The log, which nothing else uses yet.
+        log: The log, which was created at the offloaded offset. Nothing else uses it yet.
         stored: The partition's rows in the database.
 
     Returns:

@@ -189,7 +189,7 @@ class ClusterExport:
 
         with ExitStack() as stack:
             ids, replays = [key for key in stored if key not in failures], []
-            logs = {key: stack.enter_context(closing(self._create_log(key, image))) for key in ids}
+            logs = {key: stack.enter_context(closing(self._create_log(key, stored[key], image))) for key in ids}
             for key, log in logs.items():
                 restore_log(log, stored[key])
                 sources = list(stored[key].source_writers)
@@ -227,7 +227,7 @@ class ClusterExport:
             self._changes += repair.changes
             return (await repair.upload())[1]
 
-    def _create_log(self, key: TopicIdPartition, image: MetadataImage) -> PartitionLog:
+    def _create_log(self, key: TopicIdPartition, stored: StoredPartition, image: MetadataImage) -> PartitionLog:
         return PartitionLog.open(
             self._fs,
             SystemClock(),
@@ -236,6 +236,7 @@ class ClusterExport:
             TopicPartition(key.topic, key.partition),
             self._dynamic_config.log_config(key.topic, image),
             topic_id=key.topic_id,
+            log_start_offset=stored.offloaded_offset,
             producer_id_expiration_ms=LONG_MAX,
         )
 

@@ -115,6 +115,7 @@ class Node:
         stored = (await self.database.read_partitions([partition_id]))[partition_id]
         partition = self.host.create(topic, config=config)
         log = partition.log
+        log.truncate_fully_and_start_at(stored.offloaded_offset)
         log.state.producers.verifications.is_required = False
         remote = restore_log(log, stored)
         for source in stored.source_writers[:-1]:

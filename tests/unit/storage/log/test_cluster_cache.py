@@ -27,12 +27,12 @@ from tests.support.sim.logs import NOW, TP, append, remote_segment, run_retentio
 COMPACT = frozenset({"compact"})
 
 
-@pytest.fixture(params=[False, True], ids=["created-at-zero", "created-at-end"])
-def restore(fs, clock, rng, tmp_path, request):
+@pytest.fixture
+def restore(fs, clock, rng, tmp_path):
     """Return a function that continues a log in a new directory."""
 
     def restore_(source: PartitionLog) -> PartitionLog:
-        offset = source.log_end_offset if request.param else 0
+        offset = source.log_end_offset
         log = PartitionLog.open(fs, clock, rng, str(tmp_path / "t-1"), TP, source.config, log_start_offset=offset)
         remote = RemoteLog([remote_segment(0, source.log_end_offset, source.state.segments.active.largest_timestamp)])
         restore_state(log, decode_state(encode_stored_state(capture_state(source))), remote, 0)
