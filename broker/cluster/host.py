@@ -13,12 +13,11 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections import Counter, OrderedDict, defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from enum import Enum, auto
 from functools import partial
-from itertools import chain, islice
 from typing import Final, NamedTuple
 
 from odradek.broker.cluster.catalog.hydration import DamagedSegment, is_hydrated_before_serving
@@ -26,6 +25,7 @@ from odradek.broker.cluster.catalog.offloaded_state import restore_log
 from odradek.broker.cluster.catalog.offloader import Offloader
 from odradek.broker.cluster.context import ClusterContext, OwnedPartition
 from odradek.broker.cluster.database import StoredPartition
+from odradek.broker.cluster.open_queue import IDLE_RANK, NAMED_RANK, OpenQueue, rank_waiting_request
 from odradek.broker.cluster.rejected_batches import PartitionRef, RejectedBatches
 from odradek.broker.cluster.wal.log import WriteAheadLog
 from odradek.broker.cluster.wal.reader import CorruptWal, find_idle_partitions
@@ -88,14 +88,13 @@ class _State(Enum):
 class _Slot:
     """One period in which this broker owns a partition, or tries to."""
 
-    __slots__ = ("id", "is_awaited", "is_requested", "owned", "state", "task", "tp")
+    __slots__ = ("id", "owned", "rank", "state", "task", "tp")
 
     def __init__(self, partition_id: TopicIdPartition) -> None:
         self.id = partition_id
         self.tp = TopicPartition(partition_id.topic, partition_id.partition)
         self.state = _State.ACQUIRING
-        self.is_requested = False  # whether a request has needed it while it was being opened
-        self.is_awaited = False  # whether such a request has blocked its connection
+        self.rank = IDLE_RANK  # the lowest that a request has given it while it was being opened
         self.owned: OwnedPartition | None = None  # set after the replay
         self.task: asyncio.Task[None] | None = None  # creates or prepares the log, which must outlive it
 
@@ -105,8 +104,6 @@ class _Opening(NamedTuple):
 
     ended: asyncio.Future[None]
     elected_s: float
-    started_s: float
-    """The start of the time limits. They exclude the time in the queue."""
 
 
 class ClusterHosting:
@@ -159,10 +156,11 @@ class ClusterHosting:
         self._node_id = context.writer.node_id
         self._slots: dict[TopicPartition, _Slot] = {}
         self._acquiring: dict[_Slot, None] = {}
-        self._queued: OrderedDict[_Slot, None] = OrderedDict()  # OPENING, with nothing to replay and no log yet
-        self._awaited: dict[_Slot, None] = {}  # like `_queued`, but opened before those, latest first
+        self._queued: OpenQueue[_Slot] = OpenQueue()  # OPENING, with nothing to replay and no log yet
+        self._step_started_s: float | None = None  # while partitions from the queue are being opened
         self._has_queued = asyncio.Event()
-        self._openings: dict[tuple[str, int], _Opening] = {}
+        self._openings: dict[TopicPartition, _Opening] = {}
+        self._started_s: dict[TopicPartition, float] = {}  # of the openings that are not queued, oldest first
         self._rejections = RejectedBatches(rejected_producers)
         self._backoffs: dict[TopicPartition, Backoff] = {}  # of the partitions that have failed to open
         self._damaged_segments: dict[TopicPartition, RemoteSegment] = {}  # those that keep a partition offline
@@ -195,12 +193,10 @@ class ClusterHosting:
         not_released = OfflineReason("not_released", error or "the previous leader has not released it")
         loading = OfflineReason("loading", error or self._remote_stats.store_error or "its records are still loading")
         offline, limit_s = {}, self._loop.time() - MAX_OPENING_S
-        for key, opening in self._openings.items():  # oldest first
-            if opening.started_s > limit_s:
+        for tp, started_s in self._started_s.items():
+            if started_s > limit_s:
                 break
-            tp = TopicPartition(*key)
-            if (slot := self._slots.get(tp)) is None or slot not in self._queued:
-                offline[tp] = not_released if slot in self._acquiring else loading
+            offline[tp] = not_released if self._slots.get(tp) in self._acquiring else loading
         return offline | self._open_errors
 
     def list_draining(self, min_age_s: float) -> list[TopicIdPartition]:
@@ -254,7 +250,7 @@ class ClusterHosting:
         partition = self._context.image().partition(TopicPartition(topic, index))
         if partition is None:
             return UnknownPartition(f"This cluster has no partition {topic[:255]}-{index}.")
-        if (opening := self._prioritize((topic, index), is_awaited=False)) is not None:
+        if (opening := self._prioritize(TopicPartition(topic, index), NAMED_RANK)) is not None:
             return PartitionOpening(partition.leader, partition.leader_epoch, opening.ended)
         return NotLeader(partition.leader, partition.leader_epoch)
 
@@ -274,13 +270,16 @@ class ClusterHosting:
             if self._resolve(ref) not in self._openings:
                 await self._refresh_metadata()
                 break
-        openings = [
-            opening async for ref in sliced(refs) if (opening := self._prioritize(ref, is_awaited=True)) is not None
-        ]
-        async for opening in sliced(openings):
-            remaining_s = min(deadline_s, opening.started_s + MAX_REQUEST_DELAY_S) - self._loop.time()
-            if remaining_s > 0 and not opening.ended.done():
-                await asyncio.wait([opening.ended], timeout=remaining_s)
+        rank, waits = rank_waiting_request(len(refs)), []
+        async for ref in sliced(refs):
+            if (opening := self._prioritize(tp := self._resolve(ref), rank)) is not None:
+                # A queued partition delays requests unless the queue is stuck.
+                started_s = self._started_s.get(tp, self._step_started_s)
+                waits.append((opening.ended, self._loop.time() if started_s is None else started_s))
+        async for ended, started_s in sliced(waits):
+            remaining_s = min(deadline_s, started_s + MAX_REQUEST_DELAY_S) - self._loop.time()
+            if remaining_s > 0 and not ended.done():
+                await asyncio.wait([ended], timeout=remaining_s)
 
     def on_produce_rejected(self, ref: PartitionRef, header: BatchHeader, tenant: str) -> None:
         """Keep a new producer's later batches from overtaking this one, in case the partition is opened in between."""
@@ -327,38 +326,20 @@ class ClusterHosting:
         self._tasks.spawn("retry", self._retry_later(slot, 0))
         return True
 
-    def _prioritize(self, ref: PartitionRef, *, is_awaited: bool) -> _Opening | None:
-        """If a partition is being opened, let it overtake the idle ones, and return its opening.
-
-        Args:
-            ref: The partition.
-            is_awaited: Whether the request blocks its connection meanwhile. Such partitions are opened before those of
-                other requests, because one Fetch may name every partition.
-        """
-        tp = TopicPartition(*self._resolve(ref))
-        if tp in self._openings and (slot := self._slots.get(tp)) is not None:
-            if is_awaited and (slot in self._queued or slot in self._awaited):
-                self._dequeue(slot)
-                self._awaited[slot] = None
-            elif slot in self._queued and not slot.is_requested:
-                self._queued.move_to_end(slot, last=False)
-            slot.is_requested = True
-            slot.is_awaited |= is_awaited
+    def _prioritize(self, tp: TopicPartition, rank: int) -> _Opening | None:
+        """If a partition is being opened, let it overtake those with a higher rank, and return its opening."""
+        if tp in self._openings and (slot := self._slots.get(tp)) is not None and rank < slot.rank:
+            slot.rank = rank
+            if slot in self._queued:
+                self._queued.put(slot, rank)
         return self._openings.get(tp)
 
-    def _dequeue(self, slot: _Slot) -> None:
-        """Remove a partition from its queue, and restart its time limits. Keeps `_openings` sorted."""
-        self._queued.pop(slot, None)
-        self._awaited.pop(slot, None)
-        if (opening := self._openings.pop(slot.tp, None)) is not None:
-            self._openings[slot.tp] = opening._replace(started_s=self._loop.time())
-
-    def _resolve(self, ref: PartitionRef) -> tuple[str, int]:
+    def _resolve(self, ref: PartitionRef) -> TopicPartition:
         topic, index = ref
         if isinstance(topic, str):
-            return topic, index
+            return TopicPartition(topic, index)
         topic_image = self._context.image().topics_by_id.get(topic)
-        return "" if topic_image is None else topic_image.name, index
+        return TopicPartition("" if topic_image is None else topic_image.name, index)
 
     async def _watch_lease(self) -> None:
         """Retry idle fetches when the lease ends, so that consumers look for another leader, and when it returns."""
@@ -401,8 +382,9 @@ class ClusterHosting:
                 self._serve(slot)
             elif slot is None or slot.state is not _State.OFFLINE:
                 if tp not in self._openings:
-                    now_s = self._loop.time()
-                    self._openings[tp] = _Opening(self._loop.create_future(), elected_s=now_s, started_s=now_s)
+                    self._openings[tp] = _Opening(self._loop.create_future(), self._loop.time())
+                if slot not in self._queued:
+                    self._started_s.setdefault(tp, self._loop.time())
                 if slot is None:
                     slot = self._slots[tp] = _Slot(wanted_id)
                     self._acquiring[slot] = None
@@ -447,8 +429,7 @@ class ClusterHosting:
     def _begin_release(self, slot: _Slot) -> None:
         """Stop using a partition that was deleted, was never served, or is offloaded."""
         slot.state = _State.RELEASING
-        self._queued.pop(slot, None)
-        self._awaited.pop(slot, None)
+        self._queued.discard(slot)
         self._demoted_s.pop(slot, None)
         self._partitions.remove(slot.tp)
         self._context.owned.pop(slot.id, None)
@@ -507,7 +488,8 @@ class ClusterHosting:
             self._reconcile([slot.tp])
             await self._release([slot])
 
-    def _end_opening(self, tp: tuple[str, int]) -> None:
+    def _end_opening(self, tp: TopicPartition) -> None:
+        self._started_s.pop(tp, None)
         if (opening := self._openings.pop(tp, None)) is not None:
             opening.ended.set_result(None)
 
@@ -559,13 +541,9 @@ class ClusterHosting:
         if len(slots) > PARTITIONS_PER_STEP:
             idle = await find_idle_partitions(self._context, [slot.id for slot in slots])
             for slot in slots:
-                if slot.id not in idle or slot.state is not _State.OPENING:
-                    continue
-                if slot.is_awaited:
-                    self._awaited[slot] = None
-                else:
-                    self._queued[slot] = None
-                    self._queued.move_to_end(slot, last=not slot.is_requested)
+                if slot.id in idle and slot.state is _State.OPENING:
+                    self._queued.put(slot, slot.rank)
+                    self._started_s.pop(slot.tp, None)
             self._has_queued.set()
             slots = [slot for slot in slots if slot.id not in idle]
         await self._open(slots)
@@ -573,10 +551,11 @@ class ClusterHosting:
     async def _open_queued_forever(self) -> None:
         while True:
             await self._has_queued.wait()
-            while step := list(islice(chain(reversed(self._awaited), self._queued), PARTITIONS_PER_STEP)):
-                for slot in step:
-                    self._dequeue(slot)
+            while step := self._queued.take(PARTITIONS_PER_STEP):
+                self._step_started_s = now_s = self._loop.time()
+                self._started_s.update((slot.tp, now_s) for slot in step)
                 await self._open_step(step, None)
+            self._step_started_s = None
             self._has_queued.clear()
 
     async def _open(self, slots: list[_Slot]) -> None:

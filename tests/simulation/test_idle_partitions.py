@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import os.path
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 
 import pytest
 
 from odradek.broker.cluster import host
+from odradek.broker.cluster.database import ClusterDatabase
+from odradek.storage.remote.metadata import TopicIdPartition
 from tests.simulation.client import Client
 from tests.simulation.runner import Result
 from tests.simulation.simulation import Simulation
@@ -85,8 +87,9 @@ def test_active_and_requested_partitions_are_opened_first(
     simulate(scenario)
 
 
-def test_a_fetch_of_all_partitions_does_not_delay_a_waiting_request(
-    simulate: Callable[..., Result], monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("api", ["fetch", "list_offsets"])
+def test_a_request_for_all_partitions_neither_delays_others_nor_makes_partitions_offline(
+    simulate: Callable[..., Result], monkeypatch: pytest.MonkeyPatch, api: str
 ) -> None:
     monkeypatch.setattr(host, "PARTITIONS_PER_STEP", 2)
 
@@ -95,17 +98,24 @@ def test_a_fetch_of_all_partitions_does_not_delay_a_waiting_request(
         await simulation.wait_until(lambda: len(opened) > 2, 60, "the first partitions open")
         reader, consumer = Client(simulation, "reader"), Client(simulation, "consumer")
 
-        async def fetch_all() -> None:
-            rows = [fetch_row(index, 0) for index in reversed(range(PARTITION_COUNT))]
-            values = fetch_values([{"topic": "t", "partitions": rows}], version=11, max_wait_ms=100)
+        async def request_all() -> None:
             await asyncio.sleep(0.1)
-            await (await consumer.any_broker()).request("fetch", 11, **values)
+            connection, indexes = await consumer.any_broker(), range(PARTITION_COUNT)
+            if api == "fetch":
+                topic = {"topic": "t", "partitions": [fetch_row(index, 0) for index in indexes]}
+                await connection.request(api, 11, **fetch_values([topic], version=11, max_wait_ms=100))
+            else:
+                topic = {"name": "t", "partitions": [{"partition_index": index, "timestamp": -1} for index in indexes]}
+                await connection.request(api, 7, replica_id=-1, topics=[topic])
 
-        offset, _ = await asyncio.gather(list_offset(reader, ("t", PARTITION_COUNT - 1), -1), fetch_all())
-        assert offset == 0 and len(opened) < 10
-        await asyncio.sleep(12)
+        request = asyncio.ensure_future(request_all())
+        assert await list_offset(reader, ("t", PARTITION_COUNT // 2), -1) == 0
+        assert await list_offset(reader, ("t", PARTITION_COUNT // 2 + 1), -1) == 0
+        assert len(opened) < 12
+        await asyncio.sleep(13)
         assert await list_leaders(reader) == {simulation.nodes[0].id}
         assert len(opened) < PARTITION_COUNT - 2
+        await request
 
     simulate(scenario)
 
@@ -125,4 +135,32 @@ def test_time_in_the_queue_does_not_make_a_partition_unavailable(
         assert await list_offset(reader, listed, -1) == 0
         assert len(opened) < PARTITION_COUNT - 2
 
+    simulate(scenario)
+
+
+def test_retries_do_not_extend_the_delay_of_requests_while_the_queue_is_stuck(
+    simulate: Callable[..., Result], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(host, "PARTITIONS_PER_STEP", 2)
+    load_partitions, is_stuck = ClusterDatabase.load_partitions, False
+
+    async def load_unless_stuck(database: ClusterDatabase, partitions: Sequence[TopicIdPartition]) -> object:
+        await asyncio.sleep(60 if is_stuck else 0)
+        return await load_partitions(database, partitions)
+
+    async def scenario(simulation: Simulation) -> None:
+        nonlocal is_stuck
+        opened = await restart_with_slow_openings(simulation)
+        await simulation.wait_until(lambda: len(opened) > 2, 60, "the first partitions open")
+        is_stuck, reader = True, Client(simulation, "reader")
+        connection, start_ms = await reader.any_broker(), simulation.now_ms()
+        topic = {"name": "t", "partitions": [{"partition_index": PARTITION_COUNT - 1, "timestamp": -1}]}
+        for _ in range(4):
+            response = await connection.request("list_offsets", 7, replica_id=-1, topics=[topic])
+            assert response.topics[0].partitions[0].error_code != 0
+        assert simulation.now_ms() - start_ms < 2 * host.MAX_REQUEST_DELAY_S * 1000
+        assert len(simulation.nodes[0].broker._mode.host.find_offline()) == 2  # the step that is stuck
+        is_stuck = False
+
+    monkeypatch.setattr(ClusterDatabase, "load_partitions", load_unless_stuck)
     simulate(scenario)
