@@ -241,11 +241,8 @@ class LogFlusher:
         now_ms: Callable[[], int],
         on_synced: Callable[[], None],
         on_flushed: Callable[[Partition], None],
-        *,
-        is_writeback_only: bool,
     ) -> None:
         self._runner = runner
-        self._is_writeback_only = is_writeback_only
         self._on_flushed = on_flushed
         self._now_ms = now_ms
         self._on_synced = on_synced
@@ -381,8 +378,6 @@ class LogFlusher:
         if plan is None:
             partition.durability.on_flushed(log.recovery_point)
             return
-        if self._is_writeback_only:
-            plan.reduce_to_writeback()
         partition.durability.on_flush_started(plan.target_offset)
         if await self._runner.run(partition, log, plan, self.latency_seconds):
             log.durability.on_flush_completed(plan)
@@ -540,7 +535,6 @@ class DurabilityManager:
         on_flushed: Called after each flush.
         tail_caches: Broker-wide limit on the tail caches of preallocated logs.
         find_tenant: Returns the tenant that a topic's tail caches count towards.
-        is_writeback_only: Whether flushes sync only `.log` files, because the logs are never recovered.
     """
 
     def __init__(
@@ -552,15 +546,11 @@ class DurabilityManager:
         on_flushed: Callable[[Partition], None] = lambda partition: None,
         tail_caches: ResourceLimit | None = None,
         find_tenant: Callable[[str], str] = lambda topic: UNKNOWN_TENANT,
-        *,
-        is_writeback_only: bool = False,
     ) -> None:
         runner = IoPlanRunner(executors, clock.monotonic_ns)
         self.page_cache = page_cache
         self._evictor = PageCacheEvictor(page_cache, executors, drop_cached)
-        self.flusher = LogFlusher(
-            runner, clock.now_ms, self._evictor.start_eviction, on_flushed, is_writeback_only=is_writeback_only
-        )
+        self.flusher = LogFlusher(runner, clock.now_ms, self._evictor.start_eviction, on_flushed)
         self.writeback_scheduler = WritebackScheduler(runner, clock.monotonic_ns, self._evictor.start_eviction)
         self.direct_writes = DirectWriteScheduler(runner, tail_caches or ResourceLimit(), find_tenant)
         self.start_direct_write = self.direct_writes.start

@@ -190,7 +190,6 @@ class StorageComponents:
             on_flushed,
             limits.tail_caches,
             find_tenant,
-            is_writeback_only=is_cache,
         )
         self.delivery_scheduler = DeliveryScheduler(
             timers=runtime.scheduler,

@@ -13,17 +13,21 @@ import os.path
 from collections.abc import Callable, Collection, Iterator
 from typing import Final
 
+from odradek.config.views import LogConfig
 from odradek.storage.checkpoints.checkpoint_file import TMP_SUFFIX, replace_file
 from odradek.storage.checkpoints.metadata_files import holds_log
 from odradek.storage.dirs.errors import InconsistentDirs
-from odradek.storage.dirs.loader import CHECKPOINT_FILES, LogDirCloser
+from odradek.storage.dirs.loader import CHECKPOINT_FILES, LogDirCloser, LogFactory
 from odradek.storage.dirs.log_dir import LogDir
 from odradek.storage.dirs.manager import LogManager
 from odradek.storage.dirs.offset_checkpoint import OffsetCheckpoint
 from odradek.storage.env.fs import FileSystem
 from odradek.storage.env.posix import RunSync
 from odradek.storage.log.deletion_queue import remove_log_files
+from odradek.storage.log.durability import FlushPlan, LogDurability
 from odradek.storage.log.partition_log import PartitionLog
+from odradek.storage.log.state import LogState
+from odradek.storage.segment.local_log import LogOffsets
 from odradek.storage.segment.names import (
     CLUSTER_CACHE_FILE,
     CLUSTER_METADATA_TOPIC,
@@ -34,6 +38,7 @@ from odradek.storage.segment.names import (
     WRITE_PROBE,
     parse_partition_dir,
 )
+from odradek.storage.types import TopicPartition
 
 _METADATA_LOG: Final = f"{CLUSTER_METADATA_TOPIC}-0"
 _IN_EMPTY_DIR: Final = frozenset((LOCK_FILE, WRITE_PROBE, CLUSTER_CACHE_FILE + TMP_SUFFIX, "lost+found"))
@@ -48,10 +53,48 @@ class _SkippedCheckpoint(OffsetCheckpoint):
         return False
 
 
-class CacheLogManager(LogManager):
-    """A LogManager that writes no offset checkpoints, and whose shutdown flushes nothing."""
+class _CacheDurability(LogDurability):
+    __slots__ = ()
+
+    def plan_flush(self, up_to_offset: int | None = None, *, may_skip_indexes: bool = False) -> FlushPlan | None:
+        plan = super().plan_flush(up_to_offset, may_skip_indexes=may_skip_indexes)
+        if plan is not None:
+            plan.reduce_to_writeback()
+        return plan
+
+
+class _CacheLogFactory(LogFactory):
+    """Creates a log as a directory with only an empty `.log` file, because a new leader opens every idle partition."""
 
     __slots__ = ()
+
+    def _create(
+        self, path: str, tp: TopicPartition, config: LogConfig, topic_id: bytes | None, start_offset: int
+    ) -> PartitionLog:
+        def create(state: LogState) -> None:
+            state.topic_id = topic_id
+            state.offsets = LogOffsets(start_offset, start_offset, start_offset, start_offset)
+            state.producers.reset(start_offset)
+            state.segments.add(state.new_segment(start_offset))
+            if self._fs.exists(path):  # a failed creation could not remove it
+                remove_log_files(self._fs, path)
+            self._fs.make_dirs(path)
+            state.segments.active.create_log_file()
+
+        expiration_ms = self.producer_id_expiration_ms
+        log = PartitionLog.open(
+            self._fs, self._clock, self._rng, path, tp, config, producer_id_expiration_ms=expiration_ms, create=create
+        )
+        log.durability = _CacheDurability(log.state)
+        return log
+
+
+class CacheLogManager(LogManager):
+    """A LogManager that omits the files and flushes that only recovery needs."""
+
+    __slots__ = ()
+
+    _log_factory_type = _CacheLogFactory
 
     def plan_checkpoint(self, log_dir: LogDir, name: str) -> OffsetCheckpoint:
         """Return a checkpoint that does nothing."""

@@ -19,6 +19,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
+from typing import ClassVar
 
 from odradek.config.views import LogConfig
 from odradek.protocol.uuids import ZERO_UUID
@@ -110,6 +111,8 @@ class LogManager:
         "stats",
     )
 
+    _log_factory_type: ClassVar[type[LogFactory]] = LogFactory
+
     def __init__(
         self,
         fs: FileSystem,
@@ -129,7 +132,7 @@ class LogManager:
         self.stats = stats or StorageStats()
         self.page_cache = page_cache or PageCacheBudget()  # use only on the event loop thread
         self.open_files = OpenSegmentCache() if open_files is None else open_files
-        self._log_factory = LogFactory(fs, clock, rng, producer_id_expiration_ms=producer_id_expiration_ms)
+        self._log_factory = self._log_factory_type(fs, clock, rng, producer_id_expiration_ms=producer_id_expiration_ms)
         # Deleted segment files of all logs that are waiting to be unlinked. Use only on the event loop thread.
         self.file_deletion_queue = FileDeletionQueue()
         self._registry = LogRegistry(self.dirs, self._attach_shared_resources)

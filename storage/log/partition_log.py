@@ -112,6 +112,7 @@ class PartitionLog:
         producer_id_expiration_ms: int = DEFAULT_PRODUCER_ID_EXPIRATION_MS,
         stats: StorageStats | None = None,
         progress: LoadProgress | None = None,
+        create: Callable[[LogState], None] | None = None,
     ) -> PartitionLog:
         """Load and recover a log, creating it if necessary. Blocks; recovery reads whole segments.
 
@@ -133,6 +134,7 @@ class PartitionLog:
             stats: The broker's storage counters, or None to give the log its own.
             progress: Counters that recovery updates as it runs. If given, the caller must pass them to
                 `stats.record_load` afterwards.
+            create: Sets up the files, offsets and topic ID of a new log, in place of loading the directory.
 
         Returns:
             The open log.
@@ -159,8 +161,11 @@ class PartitionLog:
         )
         local_progress = LoadProgress()
         try:
-            load_log(state, parameters, progress or local_progress)
-            state.topic_id = initialize_topic_id(state, topic_id)
+            if create is None:
+                load_log(state, parameters, progress or local_progress)
+                state.topic_id = initialize_topic_id(state, topic_id)
+            else:
+                create(state)
         except OSError as error:
             state.reset()
             raise StorageFailure(f"cannot load {path}: {error}", path) from error

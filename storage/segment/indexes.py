@@ -70,7 +70,7 @@ class IndexFile:
         self.max_entries = max_bytes // entry_size  # updated by make_writable and ensure_free_slot
         self.count = 0  # entries in use, including buffered ones
         self._write_buffer = b""  # entries not yet written to the file
-        self.writable = False  # true while the file is extended to its maximum size
+        self.writable = False  # true while entries may be appended; the file must then be trimmed
         self._file: File | None = None
         self.open_segment_handle: OpenSegmentHandle | None = None  # set by LogSegment.track_open_files
 

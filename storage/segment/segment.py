@@ -238,6 +238,14 @@ class LogSegment:
         self.log.close()
         self.activate()
 
+    def create_log_file(self) -> None:
+        """Like `create_files`, in a new directory that is never recovered. Each index is created by its first write."""
+        check_index_size(self._config)
+        self.log.open(create=True)
+        self.log.close()
+        self.offset_index.file.writable = self.time_index.file.writable = True
+        self._mark_active()
+
     def set_index_sizes(self, index_size: int, time_index_size: int, txn_index_size: int) -> None:
         """Record the index file sizes in bytes from the directory listing, for lazy loading.
 
@@ -320,6 +328,9 @@ class LogSegment:
         self.time_index.file.close_without_trim()
         self.txn_index.close()
         self.log.untrack_if_closed()
+        self._mark_active()
+
+    def _mark_active(self) -> None:
         self.is_active = self.is_trusted = True
         self._update_index_full()
         self.page_cache_position = self.log.size
