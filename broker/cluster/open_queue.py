@@ -22,7 +22,10 @@ def rank_waiting_request(partition_count: int) -> int:
 
 
 class OpenQueue(Generic[T]):
-    """A queue that returns the lowest rank first, and items of equal rank in the order in which they got it."""
+    """A queue that returns the lowest rank first.
+
+    Within the rank of a request, the latest item comes first, so that no client waits for the backlog of another.
+    """
 
     def __init__(self) -> None:
         self._ranks: dict[T, int] = {}
@@ -39,6 +42,7 @@ class OpenQueue(Generic[T]):
         self.discard(item)
         self._ranks[item] = rank
         self._by_rank[rank][item] = None
+        self._by_rank[rank].move_to_end(item, last=rank == IDLE_RANK)
 
     def discard(self, item: T) -> None:
         """Remove an item if it is queued."""

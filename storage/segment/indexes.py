@@ -1,7 +1,8 @@
 """The offset and time indexes of a segment, and the file structure they share.
 
 An active segment's index file is extended to its maximum size, and trimmed to the size of its entries on roll and
-close. The file size therefore does not show the entry count, which is kept in memory. Indexes use positional reads
+close. The file size therefore does not show the entry count, which is kept in memory. The first segment of a cluster's
+cache differs: its index files are created by their first write, and are not extended. Indexes use positional reads
 instead of mmap. An I/O error is then an exception instead of a fatal signal, and idle indexes do not add to resident
 memory.
 

@@ -33,7 +33,7 @@ async def restart_with_slow_openings(simulation: Simulation) -> list[str]:
 
     def on_change(operation: str, path: str) -> None:
         if operation == "mkdir" and os.path.basename(path).startswith("t-"):
-            opened.append(path)
+            opened.append(os.path.basename(path))
             simulation.kernel.sleep(0.4)
 
     await Client(simulation, "client").create_topic("t", PARTITION_COUNT)
@@ -116,6 +116,29 @@ def test_a_request_for_all_partitions_neither_delays_others_nor_makes_partitions
         assert await list_leaders(reader) == {simulation.nodes[0].id}
         assert len(opened) < PARTITION_COUNT - 2
         await request
+
+    simulate(scenario)
+
+
+@pytest.mark.parametrize("api", ["fetch", "list_offsets"])
+def test_a_request_does_not_wait_for_the_backlog_of_earlier_ones(
+    simulate: Callable[..., Result], monkeypatch: pytest.MonkeyPatch, api: str
+) -> None:
+    monkeypatch.setattr(host, "PARTITIONS_PER_STEP", 2)
+
+    async def scenario(simulation: Simulation) -> None:
+        opened = await restart_with_slow_openings(simulation)
+        await simulation.wait_until(lambda: len(opened) > 2, 60, "the first partitions open")
+        connection, last = await Client(simulation, "reader").any_broker(), PARTITION_COUNT - 1
+        for index in range(PARTITION_COUNT // 2, PARTITION_COUNT):
+            if api == "fetch":
+                topic = {"topic": "t", "partitions": [fetch_row(index, 0)]}
+                await connection.request(api, 11, **fetch_values([topic], version=11, max_wait_ms=0))
+            else:
+                topic = {"name": "t", "partitions": [{"partition_index": index, "timestamp": -1}]}
+                await connection.request(api, 10, replica_id=-1, topics=[topic], timeout_ms=1)
+        await simulation.wait_until(lambda: f"t-{last}" in opened, 60, "the last requested partition opens")
+        assert len(opened) < 12
 
     simulate(scenario)
 

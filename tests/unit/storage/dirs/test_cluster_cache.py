@@ -72,6 +72,11 @@ def test_a_log_gets_its_indexes_only_with_its_records(create_log, tmp_path: Path
     assert list_files(Path(log.path)) == {f"{name}.log"}
     for _ in range(3):
         append(log)
+    assert [header.base_offset for header in batch_headers(read_all(log, 7))] == [7]
+    search = log.plan_timestamp_search(0, max_offset=log.log_end_offset)
+    assert search is not None and search.run()[1] == 5
+    append(log)
+    log.truncate_to(8)
     log.roll()
     log.durability.flush()
     sizes = {path.name: path.stat().st_size for path in Path(log.path).iterdir()}
