@@ -122,14 +122,6 @@ class _GroupFetchResult(NamedTuple):
     topics: list[tuple[OffsetFetchTopicResult, ErrorCode]]
 
 
-class _Requester(NamedTuple):
-    """The group whose offsets are fetched and, from v9 on, the requesting member."""
-
-    group_id: str
-    member_id: str | None = None
-    member_epoch: int = -1
-
-
 def fetches_all_topics(request: OffsetFetchRequest) -> bool:
     """Return whether a request asks for all committed offsets of a group."""
     return request.topics is None or any(group.topics is None for group in request.groups)
@@ -237,76 +229,60 @@ class GroupOffsetsApi:
         """Return the committed offsets of the requested groups."""
         version = context.api_version
         if version < FIRST_BATCHED_FETCH_VERSION:
-            fetched = await self._fetch(_Requester(request.group_id), request.topics, request.require_stable, context)
+            group = OffsetFetchRequestGroup(group_id=request.group_id)
+            fetched = await self._fetch(group, request.topics, request.require_stable, context)
             return _build_single_group_response(request, fetched, version)
-        groups = []
+        groups, time_slice = [], TimeSlice()
         groups_with_all_topics_fetched: set[str] = set()
-        async for group in sliced(request.groups):
+        for group in request.groups:
+            if time_slice.step():
+                await asyncio.sleep(0)
             if group.topics is None:
                 # Skip repeats. Otherwise a small request could ask for all of a group's offsets so often that the
                 # response exhausts memory.
                 if group.group_id in groups_with_all_topics_fetched:
                     continue
                 groups_with_all_topics_fetched.add(group.group_id)
-            groups.append(await self._fetch_group(group, request.require_stable, context))
+            fetched = await self._fetch(group, group.topics, request.require_stable, context)
+            topics = lazy_starmap(_build_topic_response, fetched.topics)
+            groups.append(OffsetFetchResponseGroup(group_id=group.group_id, error_code=fetched.error, topics=topics))
         return OffsetFetchResponse(groups=groups)
-
-    async def _fetch_group(
-        self, requested: OffsetFetchRequestGroup, require_stable: bool, context: RequestContext
-    ) -> OffsetFetchResponseGroup:
-        requester = _Requester(requested.group_id, requested.member_id, requested.member_epoch)
-        fetched = await self._fetch(requester, requested.topics, require_stable, context)
-        return OffsetFetchResponseGroup(
-            group_id=requested.group_id,
-            error_code=fetched.error,
-            topics=lazy_starmap(
-                lambda topic, error: OffsetFetchResponseTopics(
-                    name=topic.topic,
-                    topic_id=topic.topic_id,
-                    partitions=lazy_map(
-                        lambda partition_result: OffsetFetchResponsePartitions(
-                            partition_index=partition_result.partition,
-                            committed_offset=partition_result.offset,
-                            committed_leader_epoch=partition_result.leader_epoch,
-                            metadata=partition_result.metadata,
-                            error_code=_get_partition_error(partition_result, error),
-                        ),
-                        topic.partitions,
-                    ),
-                ),
-                fetched.topics,
-            ),
-        )
 
     async def _fetch(
         self,
-        requester: _Requester,
+        group: OffsetFetchRequestGroup,
         topics: Sequence[RequestedTopic] | None,
         require_stable: bool,
         context: RequestContext,
     ) -> _GroupFetchResult:
-        if not context.is_authorized(GROUP_DESCRIBE, requester.group_id):
+        if not context.is_authorized(GROUP_DESCRIBE, group.group_id):
             return _GroupFetchResult(ErrorCode.GROUP_AUTHORIZATION_FAILED, [])
-        image = self._image()
-        queries = await collect(_to_topic_query(topic, image, context) for topic in topics or ())
+        image, time_slice = self._image(), TimeSlice()
+        queries, valid_queries = [], []
+        for requested in topics or ():
+            query, error = _to_topic_query(requested, image, context)
+            queries.append((query, error))
+            if not error:
+                valid_queries.append(query)
+            if time_slice.step():
+                await asyncio.sleep(0)
         try:
             fetched = await self._coordinator.fetch_offsets(
-                requester.group_id,
-                None if topics is None else [query for query, error in queries if error is ErrorCode.NONE],
+                group.group_id,
+                None if topics is None else valid_queries,
                 require_stable=require_stable,
-                member_id=requester.member_id,
-                member_epoch=requester.member_epoch,
+                member_id=group.member_id,
+                member_epoch=group.member_epoch,
                 tenant=context.tenant,
             )
         except CoordinatorError as exc:
             return _GroupFetchResult(exc.error_code, [])
-        if any(error is not ErrorCode.NONE for _, error in queries):
+        if len(valid_queries) < len(queries):
             remaining = iter(fetched)
             return _GroupFetchResult(
                 ErrorCode.NONE,
                 await collect(
-                    (next(remaining) if error is ErrorCode.NONE else _build_empty_result(query), error)
-                    for query, error in queries
+                    (_build_empty_result(query) if error else next(remaining), error) for query, error in queries
                 ),
             )
         if topics is None and (may_describe := context.get_filter(TOPIC_DESCRIBE)) is not None:
@@ -371,6 +347,23 @@ def _build_empty_result(query: OffsetFetchTopicQuery) -> OffsetFetchTopicResult:
 
 def _get_partition_error(partition_result: OffsetFetchPartitionResult, topic_error: ErrorCode) -> ErrorCode:
     return ErrorCode.UNSTABLE_OFFSET_COMMIT if partition_result.is_unstable else topic_error
+
+
+def _build_topic_response(topic: OffsetFetchTopicResult, error: ErrorCode) -> OffsetFetchResponseTopics:
+    return OffsetFetchResponseTopics(
+        name=topic.topic,
+        topic_id=topic.topic_id,
+        partitions=lazy_map(
+            lambda partition_result: OffsetFetchResponsePartitions(
+                partition_index=partition_result.partition,
+                committed_offset=partition_result.offset,
+                committed_leader_epoch=partition_result.leader_epoch,
+                metadata=partition_result.metadata,
+                error_code=_get_partition_error(partition_result, error),
+            ),
+            topic.partitions,
+        ),
+    )
 
 
 def _build_single_group_response(
