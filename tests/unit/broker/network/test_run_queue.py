@@ -91,6 +91,31 @@ async def test_queued_requests_arrive_intact_and_small_ones_keep_their_socket_re
         peer.close()
 
 
+@pytest.mark.parametrize(("previous_size", "is_read_ahead"), [(10, True), (2 * SMALL_REQUEST_BYTES, False)])
+async def test_only_a_connection_with_small_requests_reads_ahead(previous_size: int, is_read_ahead: bool) -> None:
+    served: list[int] = []  # each request takes a millisecond
+    buffered: list[bool] = []
+
+    def execute(frame: memoryview, context: object) -> list[bytes]:
+        served.append(len(frame))
+        buffered.append(any(peer.connection.recv_buffer for peer in peers))
+        return []
+
+    resources = create_resources(SimpleNamespace(monotonic_ns=lambda: len(served) * 1_000_000, execute=execute))
+    peers = [SocketPeer(resources) for _ in range(60)]
+    for size in previous_size, 10:
+        expected = len(served) + len(peers)
+        buffered.clear()
+        for peer in peers:
+            peer.queue(bytes(size))
+            peer.write()
+        while len(served) < expected:
+            await asyncio.sleep(0)
+    assert any(buffered) == is_read_ahead
+    for peer in peers:
+        peer.close()
+
+
 async def test_busy_handlers_take_turns_by_tenant(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(slicing, "SCAN_SLICE_NS", 0)
     queue, finished = RunQueue(), []
