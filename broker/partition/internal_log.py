@@ -15,12 +15,11 @@ from odradek.broker.partition.transactions import get_writable_partition
 from odradek.broker.runtime.descriptors import RETRY_BACKOFF_S, retry_transient
 from odradek.broker.runtime.executors import RunIo
 from odradek.config.constants import LONG_MAX
-from odradek.config.views import LogConfig
-from odradek.protocol.records.batch import parse_header, parse_prefix
+from odradek.protocol.records.batch import parse_prefix
 from odradek.protocol.records.control import build_marker
 from odradek.protocol.records.errors import CorruptBatch
 from odradek.storage.errors import StorageFailure
-from odradek.storage.log.validator import ValidatedBatch
+from odradek.storage.log.validator import try_skip_validation
 from odradek.storage.producers.verification import VerificationGuard
 from odradek.storage.segment.log_file import find_last_batch
 from odradek.storage.segment.region import Region
@@ -30,21 +29,6 @@ from odradek.storage.types import AppendOrigin, TopicPartition
 OFFLINE_RETRY_S = 0.5
 LOAD_BUFFER_BYTES = 1024 * 1024
 """Size of each read while a coordinator loads its state."""
-
-
-def _try_skip_validation(batch: bytearray, config: LogConfig) -> ValidatedBatch | None:
-    """Mark a coordinator's batch as valid without checking its records.
-
-    Returns None if the batch needs full validation, because it is too large or because the topic config may require
-    recompression or log append timestamps.
-    """
-    if (
-        len(batch) > config.max_message_bytes
-        or config.compression_type != "producer"
-        or config.message_timestamp_type != "CreateTime"
-    ):
-        return None
-    return ValidatedBatch(parse_header(batch), None)
 
 
 def _abort_marker(txn: AbortedTxn) -> bytes:
@@ -153,7 +137,7 @@ class InternalTopicLog:
         while hosted_partition.durability.is_replacing_log:
             await hosted_partition.durability.wait_for_append_capacity()
             hosted_partition = self._partitions.get(self._topic, partition)
-        validated = _try_skip_validation(batch, hosted_partition.log.config)
+        validated = try_skip_validation(batch, hosted_partition.log.config)
         if verification is None:
             result = hosted_partition.append(batch, origin=AppendOrigin.COORDINATOR, validated=validated)
         else:

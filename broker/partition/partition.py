@@ -39,7 +39,7 @@ from odradek.storage.env.fs import Buffer
 from odradek.storage.errors import OffsetOutOfRange, StorageFailure
 from odradek.storage.log.append import AppendResult
 from odradek.storage.log.partition_log import PartitionLog
-from odradek.storage.log.validator import ValidatedBatch
+from odradek.storage.log.validator import ValidatedBatch, try_skip_validation
 from odradek.storage.types import AppendOrigin, TopicPartition
 
 logger: Final = logging.getLogger(__name__)
@@ -386,7 +386,8 @@ class Partition:
             coordinator_epoch=marker.coordinator_epoch,
             timestamp=self._now_ms(),
         )
-        return self.append(batch, origin=AppendOrigin.COORDINATOR)
+        validated = try_skip_validation(batch, self.log.config)
+        return self.append(batch, origin=AppendOrigin.COORDINATOR, validated=validated)
 
     def delete_records(self, offset: int) -> None:
         """Advance the log start offset, but not past records that are pending delivery.

@@ -85,6 +85,7 @@ _LENGTH_OFFSET: Final = 8
 _CRC_DATA: Final = slice(CRC_DATA_START, None)
 _CLIENT: Final = AppendOrigin.CLIENT
 _UNCHECKED_ORIGINS: Final = frozenset((AppendOrigin.RAFT, AppendOrigin.REPLICATION))
+_NO_CODEC: Final = int(CompressionType.NONE)
 _ZSTD: Final = int(CompressionType.ZSTD)  # members of an enum are slow to look up and compare
 
 
@@ -216,6 +217,21 @@ def validate(
     if max_timestamp == header.max_timestamp and stored_attributes == attributes:
         return ValidatedBatch(header, None)
     return _rewrite_timestamps(records, header, stored_attributes, max_timestamp)
+
+
+def try_skip_validation(batch: bytearray, config: LogConfig) -> ValidatedBatch | None:
+    """Mark an uncompressed batch that this broker has just built as valid, without checking its records.
+
+    Returns:
+        None if it needs `validate`, because it is too large, or must be compressed or given log append timestamps.
+    """
+    if (
+        len(batch) > config.max_message_bytes
+        or get_target_codec(config, _NO_CODEC) != _NO_CODEC
+        or config.message_timestamp_type != "CreateTime"
+    ):
+        return None
+    return ValidatedBatch(header_from_fields(HEADER.unpack_from(batch)), None)
 
 
 def _rewrite_timestamps(records: Buffer, header: BatchHeader, attributes: int, max_timestamp: int) -> ValidatedBatch:

@@ -10,7 +10,7 @@ import xxhash
 
 from odradek._compiled import is_compiled
 from odradek.config.views import LogConfig
-from odradek.protocol.records.batch import BatchHeader, TimestampType, has_valid_crc, parse_header
+from odradek.protocol.records.batch import HEADER_SIZE, BatchHeader, TimestampType, has_valid_crc, parse_header
 from odradek.protocol.records.builder import assemble_batch, build_batch, encode_record
 from odradek.protocol.records.compression import CompressionType, compress
 from odradek.protocol.records.control import build_marker
@@ -22,7 +22,7 @@ from odradek.storage.errors import (
     RecordTooLarge,
     UnsupportedCompression,
 )
-from odradek.storage.log.validator import InlineLimitExceeded, validate
+from odradek.storage.log.validator import InlineLimitExceeded, try_skip_validation, validate
 from odradek.storage.types import AppendOrigin
 
 NOW = 1700000000000
@@ -177,6 +177,25 @@ def test_replication_and_raft_are_checked_only_for_corruption():
         corrupt = bytearray(marker)
         corrupt[-1] ^= 1
         assert_rejected(CorruptRecord, corrupt, origin=origin)
+
+
+@pytest.mark.parametrize(
+    ("config", "is_skipped"),
+    [
+        (LogConfig(), True),
+        (LogConfig(compression_type="uncompressed"), True),
+        (LogConfig(compression_type="lz4"), False),
+        (LogConfig(message_timestamp_type="LogAppendTime"), False),
+        (LogConfig(max_message_bytes=HEADER_SIZE), False),
+    ],
+)
+def test_validation_of_an_own_batch_is_skipped_only_if_it_would_change_nothing(config, is_skipped):
+    batch = make_batch(b"value")
+    skipped = try_skip_validation(batch, config)
+    assert (skipped is not None) == is_skipped
+    if skipped is not None:
+        validated = accept(batch, config, origin=AppendOrigin.COORDINATOR)
+        assert (skipped.header, skipped.buffer) == (validated.header, validated.buffer)
 
 
 def test_coordinator_markers_and_batches_without_sequence_are_stored_unchanged():
