@@ -23,7 +23,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from enum import IntEnum
 from functools import partial
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, TypeVar
 
 from odradek.broker.partition.partition import Partition
 from odradek.broker.quota.rates import QuotaWindows, SampledRate
@@ -47,12 +47,20 @@ from odradek.broker.runtime.timeouts import loop_time_s, timeout_at
 from odradek.config.views import RemoteReaderConfig
 from odradek.storage.errors import CorruptRemoteObject, RemoteStorageError
 from odradek.storage.limits import ResourceLimit
-from odradek.storage.remote.chunks import BatchTable, SegmentIndex, verify_packed_segment
-from odradek.storage.remote.layout import find_packed_range, read_index_range
+from odradek.storage.remote.chunks import (
+    PackedSegment,
+    SegmentIndex,
+    VerifiedChunk,
+    verify_chunk,
+    verify_packed_segment,
+)
+from odradek.storage.remote.layout import data_range, find_packed_range, read_index_range
 from odradek.storage.remote.metadata import ObjectRange, RemoteSegment, TopicIdPartition
 from odradek.storage.remote.read_index import CHUNK_BYTES
 
 logger: Final = logging.getLogger(__name__)
+
+T = TypeVar("T")
 
 INDEX: Final = -1
 """The chunk number that stands for a segment's read index."""
@@ -100,7 +108,7 @@ class _Download:
 
     __slots__ = (
         "block",
-        "data",
+        "chunk",
         "fetch_offset",
         "index",
         "is_transient",
@@ -123,7 +131,7 @@ class _Download:
         self.index = index
         self.size = segment.read_index_size if index is None else index.chunk_size(number)
         self.fetch_offset: int | None = None  # the chunk with this offset is downloaded after the index
-        self.data: memoryview | None = None  # the chunk, if it was downloaded together with the index
+        self.chunk: VerifiedChunk | None = None  # set if it was downloaded together with the index
         self.block: ObjectRange | None = None  # the block from which the data may be copied
         self.waiters: dict[Waiter, None] = {}
 
@@ -249,27 +257,26 @@ class Downloader:
         """Download and count a range of a segment, bypassing the queue and the cache, or raise RemoteStorageError."""
         return await self._count(segment, self._store.get_range(location))
 
-    async def download_packed(self, segment: RemoteSegment, location: ObjectRange) -> memoryview:
-        """Return a segment's batches and read index for hydration, to which neither the queue nor the quota applies.
+    async def read_from_block(self, segment: RemoteSegment) -> PackedSegment | None:
+        """Return a small segment for hydration, to which neither the queue nor the quota applies.
 
         A new leader hydrates many neighbours in a pack, so this downloads the block without waiting for a second one.
 
-        Args:
-            segment: The segment.
-            location: Its `find_packed_range`.
+        Returns:
+            The segment, or None if no block has an intact copy of it.
 
         Raises:
             RemoteStorageError: The download failed.
         """
         block = _find_block(segment)
-        if block is not None and (data := await self._get_block(block, self._store.get_partial_range)) is not None:
-            start = location.position - block.position
-            part = memoryview(data[start : start + location.size])
-            with suppress(CorruptRemoteObject):
-                await self._executors.run_io("remote reads", partial(verify_packed_segment, segment, part))
-                return part
-            self._chunks.discard_block(block)  # the pack may have been put back since
-        return await self._store.get_range(location)
+        if block is None or (data := await self._get_block(block, self._store.get_partial_range)) is None:
+            return None
+        start = segment.data_position - block.position
+        part = memoryview(data[start : start + segment.size + segment.read_index_size])
+        with suppress(CorruptRemoteObject):
+            return await self._executors.run_io("remote reads", partial(verify_packed_segment, segment, part))
+        self._chunks.discard_block(block)  # the pack may have been put back since
+        return None
 
     async def _count(self, segment: RemoteSegment, request: Awaitable[memoryview]) -> memoryview:
         stats = self._stats.topic(segment.partition.topic)
@@ -370,11 +377,12 @@ class Downloader:
             is_read_ahead = download.priority is Priority.READ_AHEAD
             reservation: Usage | None = Usage()
             if download.index is not None:
+                has_copy = self._packs.contains(data_range(download.segment).key)
                 reservation = self._chunks.try_reserve(
                     download.size,
                     download.tenant,
                     is_read_ahead=is_read_ahead,
-                    is_transient=download.is_transient,
+                    is_transient=download.is_transient or has_copy,
                     may_revoke=all(running.tenant != download.tenant for running in self._running.values()),
                 )
             if reservation is None:
@@ -448,12 +456,11 @@ class Downloader:
     async def _fill_cache(self, download: _Download, reservation: Usage) -> None:
         segment, index, number = download.segment, download.index, download.key[1]
         if index is not None:
-            data = download.data or await self._read(download, index.chunk_range(number))
-            table = await self._executors.run_io("remote reads", partial(BatchTable, index, number, data))
-            await self._chunks.add(index, number, table, data, reservation, download.tenant)
+            if (verified := download.chunk) is None:
+                verified = await self._read(download, index.chunk_range(number), partial(verify_chunk, index, number))
+            await self._chunks.add(index, number, verified.table, verified.data, reservation, download.tenant)
             return
-        data, batches = await self._download_index(download)
-        index = await self._executors.run_io("remote reads", partial(SegmentIndex, segment, data))
+        index, only_chunk = await self._read_index(download)
         self._indexes.add(index)
         if download.fetch_offset is None or (number := index.find_chunk(download.fetch_offset)) == index.chunk_count:
             return
@@ -464,33 +471,35 @@ class Downloader:
             index,
             number,
         )
-        chunk.data = batches if index.chunk_count == 1 else None
+        chunk.chunk = only_chunk
         chunk.block = download.block
         if chunk.key not in self._failures and chunk.key not in self._queue:
             self._enqueue(chunk, chunk.priority)
             if chunk.priority is not Priority.READ_AHEAD:
                 self._queue = {chunk.key: chunk} | self._queue
 
-    async def _download_index(self, download: _Download) -> tuple[memoryview, memoryview | None]:
-        """Return a read index and, if one request can get both for a small segment of a pack, the batches."""
+    async def _read_index(self, download: _Download) -> tuple[SegmentIndex, VerifiedChunk | None]:
+        """Return a read index and, if one request can get both for a small segment of a pack, its only chunk."""
         segment, location = download.segment, find_packed_range(download.segment)
         if download.fetch_offset is None or location is None or segment.size > MAX_SMALL_SEGMENT_BYTES:
-            return await self._read(download, read_index_range(segment)), None
-        data = await self._read(download, location)
-        return data[segment.size :], data[: segment.size]
+            return await self._read(download, read_index_range(segment), partial(SegmentIndex, segment)), None
+        return await self._read(download, location, partial(_verify_small_segment, segment))
 
-    async def _read(self, download: _Download, location: ObjectRange) -> memoryview:
-        """Return a range of a download's segment, from a copy of its pack or from its block if possible."""
-        segment = download.segment
-        if (copy := (await self._packs.read([segment])).get(segment.segment_id)) is not None:
-            return copy[location.position - segment.data_position :][: location.size]
+    async def _read(self, download: _Download, location: ObjectRange, verify: Callable[[memoryview], T]) -> T:
+        """Return the result of `verify` for a range of a download's segment, from a copy of its pack if possible."""
+        if copies := await self._packs.read({location: verify}):
+            return copies[location]
+        data = await self._download_range(download, location)
+        return await self._executors.run_io("remote reads", partial(verify, data))
+
+    async def _download_range(self, download: _Download, location: ObjectRange) -> memoryview:
         if (block := download.block) is not None:
             demand = self._block_demands.get((download.tenant, block))
             get = partial(self._download_block, download) if demand is not None and demand.is_shared else None
             data, start = await self._get_block(block, get), location.position - block.position
             if data is not None and start + location.size <= len(data):  # the store reports a truncated pack below
                 return memoryview(data[start : start + location.size])  # a copy, so that the block can be freed
-        return await self.download(segment, location)
+        return await self.download(download.segment, location)
 
     async def _download_block(self, download: _Download, block: ObjectRange) -> memoryview:
         del self._block_demands[download.tenant, block]
@@ -540,6 +549,14 @@ class Downloader:
             for key, failure in self._failures.items()
             if failure.retry_s > cutoff_s or key in self._running or key in self._queue
         }
+
+
+def _verify_small_segment(segment: RemoteSegment, data: memoryview) -> tuple[SegmentIndex, VerifiedChunk | None]:
+    """Return the index, and the chunk if there is only one. A damaged chunk is left to its own download."""
+    index = SegmentIndex(segment, data[segment.size :])
+    with suppress(CorruptRemoteObject):
+        return index, verify_chunk(index, 0, data[: segment.size]) if index.chunk_count == 1 else None
+    return index, None
 
 
 def _find_block(segment: RemoteSegment) -> ObjectRange | None:

@@ -96,7 +96,7 @@ class RemoteLogReader:
         now_s: Returns monotonic time in seconds.
 
     Attributes:
-        download_packed: See `Downloader.download_packed`.
+        read_from_block: See `Downloader.read_from_block`.
         timestamps: Serves the lookups by timestamp and of timestamps.
     """
 
@@ -136,7 +136,7 @@ class RemoteLogReader:
             queued=limits.remote_downloads,
             now_s=now_s,
         )
-        self.download_packed = self._downloader.download_packed
+        self.read_from_block = self._downloader.read_from_block
         self.timestamps = RemoteTimestampSearch(
             downloader=self._downloader, chunks=chunks, errors=errors, executors=executors, slots=limits.remote_searches
         )

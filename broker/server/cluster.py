@@ -157,7 +157,7 @@ class ClusterMode:
             context, self.wal, lambda partition: self.maintenance.retention.delete_old_segments(partition)
         )
         self.hydrator = LogHydrator(
-            context, self._get_spare_bytes, lambda *arguments: self.remote_reader.download_packed(*arguments)
+            context, self._get_spare_bytes, lambda segment: self.remote_reader.read_from_block(segment)
         )
         self.storage = storage = StorageComponents(
             runtime=runtime,

@@ -13,7 +13,7 @@ from typing import Final
 from odradek.storage.errors import RemoteStorageError
 from odradek.storage.log.partition_log import PartitionLog
 from odradek.storage.log.state import LogState
-from odradek.storage.remote.chunks import BatchTable, SegmentIndex
+from odradek.storage.remote.chunks import SegmentIndex, VerifiedChunk
 from odradek.storage.remote.metadata import RemoteSegment
 from odradek.storage.segment.indexes import MAX_RELATIVE_OFFSET, OFFSET_ENTRY, TIME_ENTRY
 from odradek.storage.segment.segment import LogSegment
@@ -76,41 +76,25 @@ class SegmentHydration:
         remote = self._state.remote
         return remote is not None and all(remote.find(source.base_offset) == source for source in self.sources)
 
-    def add_index(self, source: RemoteSegment, data: memoryview) -> SegmentIndex:
-        """Verify and decode the read index of the next source, and add the transactions that end in it.
-
-        Raises:
-            CorruptRemoteObject: The index is damaged.
-            StorageFailure: A write failed.
-        """
-        index, end_offset = SegmentIndex(source, data), min(source.end_offset, self._end_offset)
+    def add_index(self, index: SegmentIndex) -> None:
+        """Add the aborted transactions that end in the next source. May raise StorageFailure."""
+        base_offset, end_offset = index.segment.base_offset, min(index.segment.end_offset, self._end_offset)
 
         def write() -> None:
             for txn in decode_aborted_txns(index.aborted_txns):
-                if source.base_offset <= txn.last_offset < end_offset:
+                if base_offset <= txn.last_offset < end_offset:
                     self._output.txn_index.append(txn)
 
         self._state.with_storage_errors("hydrate", write)
-        return index
 
-    def add_chunk(self, index: SegmentIndex, number: int, data: memoryview) -> None:
-        """Verify and append the next chunk. Blocks on disk I/O.
-
-        Args:
-            index: The result of `add_index` for the chunk's source.
-            number: The chunk's number in the index.
-            data: The downloaded chunk. Batches beyond the end of the new segment are omitted.
-
-        Raises:
-            CorruptRemoteObject: The chunk does not match the index.
-            StorageFailure: A write failed.
-        """
-        table, log = BatchTable(index, number, data), self._output.log
+    def add_chunk(self, chunk: VerifiedChunk) -> None:
+        """Append the next chunk, without the batches beyond the end of the new segment. May raise StorageFailure."""
+        table, log = chunk.table, self._output.log
         count = table.find_batch(self._end_offset)
         for batch in range(count):
             position = log.size + table.positions[batch]
             self._index_builder.add_batch(position, table.end_offsets[batch] - 1, table.max_timestamps[batch])
-        data = data[: table.positions[count]]
+        data = chunk.data[: table.positions[count]]
         self._state.with_storage_errors("hydrate", lambda: log.open(create=True).write_at(data, log.size))
         log.size += len(data)
 

@@ -10,8 +10,9 @@ import re
 from array import array
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterator
+from itertools import pairwise
 from struct import Struct
-from typing import Final
+from typing import Final, NamedTuple
 
 from odradek.protocol.records.batch import HEADER_SIZE, LOG_OVERHEAD, MAGIC_V2, MIN_BATCH_LENGTH
 from odradek.protocol.records.crc import crc32c
@@ -105,25 +106,6 @@ class SegmentIndex:
             raise CorruptRemoteObject(f"the chunk at position {self.positions[number]} does not match its checksum")
 
 
-def verify_packed_segment(segment: RemoteSegment, data: memoryview) -> SegmentIndex:
-    """Verify the batches and the read index of a segment, and return the index. Not for the event loop.
-
-    Args:
-        segment: The segment's catalog entry.
-        data: Its pack from the segment's first batch on.
-
-    Raises:
-        CorruptRemoteObject: The data is damaged, incomplete or another segment's.
-    """
-    index_data = data[segment.read_index_position - segment.data_position :][: segment.read_index_size]
-    if len(index_data) < segment.read_index_size:
-        raise CorruptRemoteObject("the pack is truncated")
-    index = SegmentIndex(segment, index_data)
-    for number in range(index.chunk_count):
-        index.check_chunk(number, data[index.positions[number] : index.positions[number + 1]])
-    return index
-
-
 class BatchTable:
     """The batches and aborted transactions of a verified chunk. Batches are identified by their number in the chunk.
 
@@ -189,6 +171,44 @@ class BatchTable:
         """Return (producer ID, first offset) of the aborted transactions that overlap [start_offset, end_offset)."""
         entries = _find_aborted(self._aborted_txns, start_offset, end_offset)
         return sorted(((entry[1], entry[2]) for entry in entries), key=lambda txn: txn[1])
+
+
+class VerifiedChunk(NamedTuple):
+    """A chunk that matches its read index."""
+
+    table: BatchTable
+    data: memoryview
+
+
+class PackedSegment(NamedTuple):
+    """A verified segment of a pack. Its chunks are views of `batches`."""
+
+    read_index: SegmentIndex
+    batches: memoryview
+    chunks: list[VerifiedChunk]
+
+
+def verify_chunk(index: SegmentIndex, number: int, data: memoryview) -> VerifiedChunk:
+    """Verify a downloaded chunk, or raise CorruptRemoteObject. Not for the event loop."""
+    return VerifiedChunk(BatchTable(index, number, data), data)
+
+
+def verify_packed_segment(segment: RemoteSegment, data: memoryview) -> PackedSegment:
+    """Verify the batches and the read index of a segment. Not for the event loop.
+
+    Args:
+        segment: The segment's catalog entry.
+        data: Its pack from the segment's first batch on.
+
+    Raises:
+        CorruptRemoteObject: The data is damaged, incomplete or another segment's.
+    """
+    index_data = data[segment.read_index_position - segment.data_position :][: segment.read_index_size]
+    if len(index_data) < segment.read_index_size:
+        raise CorruptRemoteObject("the pack is truncated")
+    index = SegmentIndex(segment, index_data)
+    chunks = [verify_chunk(index, n, data[start:end]) for n, (start, end) in enumerate(pairwise(index.positions))]
+    return PackedSegment(index, data[: segment.size], chunks)
 
 
 def _scan_batches(data: memoryview) -> Iterator[tuple[int, int, int]]:

@@ -38,8 +38,9 @@ from odradek.storage.errors import (
 )
 from odradek.storage.log.hydration import SegmentHydration, first_needed_offset, needs_hydration
 from odradek.storage.log.partition_log import PartitionLog
+from odradek.storage.remote.chunks import PackedSegment, SegmentIndex, verify_chunk, verify_packed_segment
 from odradek.storage.remote.layout import data_range, find_packed_range, read_index_range
-from odradek.storage.remote.metadata import ObjectRange, RemoteSegment
+from odradek.storage.remote.metadata import RemoteSegment
 from odradek.storage.remote.read_index import CHUNK_BYTES
 from odradek.storage.segment.names import COORDINATOR_TOPICS
 
@@ -92,8 +93,8 @@ class LogHydrator:
     Args:
         context: The shared state.
         get_spare_bytes: Returns the space that a download may use in a log directory. Called in an executor.
-        download_packed: Returns a range of a segment, and shares requests between the segments of a pack. None
-            requests each from the store.
+        read_from_block: Shares requests between the segments of a pack. If it is None or returns None, a segment is
+            requested on its own.
 
     Attributes:
         downloaded_bytes: The size of the remote segments that have been added to local logs.
@@ -104,10 +105,10 @@ class LogHydrator:
         self,
         context: ClusterContext,
         get_spare_bytes: Callable[[str], float] = lambda _: inf,
-        download_packed: Callable[[RemoteSegment, ObjectRange], Awaitable[memoryview]] | None = None,
+        read_from_block: Callable[[RemoteSegment], Awaitable[PackedSegment | None]] | None = None,
     ) -> None:
         self._context = context
-        self._download_packed = download_packed or (lambda _, location: context.store.get_range(location))
+        self._read_from_block = read_from_block
         self._get_spare_bytes = get_spare_bytes
         self._internal_slots = asyncio.Semaphore(MAX_INTERNAL_LOGS)
         self._scheduled_slots = asyncio.Semaphore(MAX_SCHEDULED_LOGS)
@@ -201,14 +202,16 @@ class LogHydrator:
                 if not hydration.is_valid():
                     return False
                 if _is_small(group[0]):
-                    await run_io(log_dir, partial(_add_small_sources, hydration, group, await self._download(group)))
+                    await run_io(log_dir, partial(_add_small_sources, hydration, await self._download(group)))
                     continue
                 with _reading(group[0]):
                     data = await get_range(read_index_range(group[0]))
-                    index = await run_io(log_dir, partial(hydration.add_index, group[0], data))
+                    index = await run_io(log_dir, partial(SegmentIndex, group[0], data))
+                    await run_io(log_dir, partial(hydration.add_index, index))
                     for number in range(index.chunk_count):
                         data = await get_range(index.chunk_range(number))
-                        await run_io(log_dir, partial(hydration.add_chunk, index, number, data))
+                        chunk = await run_io(log_dir, partial(verify_chunk, index, number, data))
+                        await run_io(log_dir, partial(hydration.add_chunk, chunk))
                         if not hydration.is_valid():
                             return False
             await run_io(log_dir, hydration.finish)
@@ -223,16 +226,14 @@ class LogHydrator:
                 await run_io(log_dir, hydration.discard)
         return is_installed
 
-    async def _download(self, sources: Sequence[RemoteSegment]) -> list[memoryview]:
-        """Download small segments concurrently, each together with its read index."""
-        copies = await self._context.pack_cache.read(sources)
+    async def _download(self, sources: Sequence[RemoteSegment]) -> list[PackedSegment]:
+        """Download and verify small segments concurrently, each together with its read index."""
+        copies = await self._context.pack_cache.read_segments(sources)
 
-        async def get(source: RemoteSegment) -> memoryview | RemoteStorageError:
-            location = find_packed_range(source)
-            assert location is not None, source
+        async def get(source: RemoteSegment) -> PackedSegment | RemoteStorageError:
             try:
                 with _reading(source):
-                    return copies.get(source.segment_id) or await self._download_packed(source, location)
+                    return copies.get(source.segment_id) or await self._download_packed(source)
             except RemoteStorageError as error:
                 return error
 
@@ -245,6 +246,14 @@ class LogHydrator:
         finally:
             await tasks.close()
         return downloads
+
+    async def _download_packed(self, source: RemoteSegment) -> PackedSegment:
+        if self._read_from_block is not None and (packed := await self._read_from_block(source)) is not None:
+            return packed
+        location = find_packed_range(source)
+        assert location is not None, source
+        data = await self._context.store.get_range(location)
+        return await self._context.executors.run_io("remote reads", partial(verify_packed_segment, source, data))
 
 
 def _is_small(source: RemoteSegment) -> bool:
@@ -264,9 +273,8 @@ def _group(sources: Sequence[RemoteSegment]) -> Iterator[list[RemoteSegment]]:
     yield group
 
 
-def _add_small_sources(hydration: SegmentHydration, sources: Sequence[RemoteSegment], data: list[memoryview]) -> None:
-    for source, download in zip(sources, data, strict=True):
-        with _reading(source):
-            index = hydration.add_index(source, download[source.size :])
-            for number in range(index.chunk_count):
-                hydration.add_chunk(index, number, download[index.positions[number] : index.positions[number + 1]])
+def _add_small_sources(hydration: SegmentHydration, sources: Sequence[PackedSegment]) -> None:
+    for source in sources:
+        hydration.add_index(source.read_index)
+        for chunk in source.chunks:
+            hydration.add_chunk(chunk)

@@ -157,7 +157,7 @@ class _Download(NamedTuple):
 class _Content(NamedTuple):
     """A verified input, or the reason why it cannot be read."""
 
-    batches: bytes = b""
+    batches: bytes | memoryview = b""
     aborted_txns: bytes = b""
     """The aborted transactions that end in the segment."""
     damage: str | None = None
@@ -270,7 +270,10 @@ class SegmentMerger:
     ) -> list[tuple[OwnedPartition, Merge, PlannedSegment]]:
         """Read the inputs of a batch. Omit the merges that are obsolete or have a damaged input."""
         inputs = [segment for _, merge in batch for segment in merge.inputs]
-        contents = await self._read_copies(inputs)
+        contents = {
+            segment_id: _Content(copy.batches, copy.read_index.aborted_txns)
+            for segment_id, copy in (await self._context.pack_cache.read_segments(inputs)).items()
+        }
         remaining = deque(_plan_downloads([segment for segment in inputs if segment.segment_id not in contents]))
         owners = {segment.segment_id: owned for owned, merge in batch for segment in merge.inputs}
         workers = [
@@ -302,14 +305,6 @@ class SegmentMerger:
                 aborted_txns = b"".join(part.aborted_txns for part in parts)
                 loaded.append((owned, merge, _plan_output(owned.id, merge, data, aborted_txns)))
         return loaded
-
-    async def _read_copies(self, segments: Sequence[RemoteSegment]) -> dict[bytes, _Content]:
-        copies = await self._context.pack_cache.read(segments)
-
-        def extract() -> dict[bytes, _Content]:
-            return {s.segment_id: _extract(s, copies.pop(s.segment_id)) for s in segments if s.segment_id in copies}
-
-        return await self._context.executors.run_io(packs.EXECUTOR, extract) if copies else {}
 
     async def _download(
         self,
@@ -357,10 +352,10 @@ def _extract_all(segments: Sequence[RemoteSegment], data: memoryview, position: 
 def _extract(segment: RemoteSegment, data: memoryview) -> _Content:
     """Verify the segment at the start of `data`. Its batches are copied, so that the download can be freed."""
     try:
-        index = verify_packed_segment(segment, data)
+        packed = verify_packed_segment(segment, data)
     except CorruptRemoteObject as error:
         return _Content(damage=str(error))
-    return _Content(bytes(data[: segment.size]), index.aborted_txns)
+    return _Content(bytes(packed.batches), packed.read_index.aborted_txns)
 
 
 def _plan_output(partition: TopicIdPartition, merge: Merge, data: bytes, aborted_txns: bytes) -> PlannedSegment:

@@ -2,10 +2,10 @@
 
 Small segments cost the most requests per byte. Merges, hydration and fetches therefore look for them here first.
 
-Nothing about a file is trusted, so nothing is synced and startup checks nothing. A caller names a segment of the
-current catalog, and gets bytes only if they hold a valid read index with that segment's id, and batches that match its
-checksums. A segment id is never reused, and a segment never changes, so those are the bytes of the object store. Any
-other content, and any disk error, is a cache miss.
+Nothing about a file is trusted, so nothing is synced and startup checks nothing. A caller verifies a copy like a
+download: the read index must have the id of a segment of the current catalog, and the batches must match its checksums.
+A segment id is never reused, and a segment never changes, so those are the bytes of the object store. Any other
+content, and any disk error, is a cache miss.
 
 The files are in `remote-log-index-cache/packs` of the first log directory, and are evicted oldest first.
 """
@@ -16,7 +16,7 @@ import asyncio
 import logging
 import os.path
 from collections import deque
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import closing, suppress
 from functools import partial
 from itertools import groupby
@@ -32,9 +32,7 @@ from odradek.storage.env.fs import FileSystem
 from odradek.storage.env.log_rate_limiter import LogRateLimiter
 from odradek.storage.errors import CorruptRemoteObject, StorageFailure
 from odradek.storage.log.deletion_queue import remove_log_files
-from odradek.storage.remote.chunks import verify_packed_segment
-from odradek.storage.remote.layout import find_packed_range
-from odradek.storage.remote.metadata import ObjectRange, RemoteSegment
+from odradek.storage.remote.metadata import ObjectRange
 from odradek.storage.segment.names import REMOTE_INDEX_CACHE_DIR
 
 logger: Final = logging.getLogger(__name__)
@@ -102,26 +100,25 @@ class DiskPackCache(PackCache):
         self._pending.append((_to_file_name(key), parts))
         self._has_pending.set()
 
-    async def read(self, segments: Iterable[RemoteSegment]) -> dict[bytes, memoryview]:
+    def contains(self, key: str) -> bool:
         """See `PackCache`."""
-        wanted = [
-            (location, segment)
-            for segment in segments
-            if (location := find_packed_range(segment)) is not None and _to_file_name(location.key) in self._copies
-        ]
+        return _to_file_name(key) in self._copies
+
+    async def read(self, verifiers: Mapping[ObjectRange, Callable[[memoryview], T]]) -> dict[ObjectRange, T]:
+        """See `PackCache`."""
+        wanted = {location: verify for location, verify in verifiers.items() if self.contains(location.key)}
         with suppress(StorageFailure):
             return await self._call(partial(self._read, wanted)) if wanted else {}
         return {}
 
-    def _read(self, wanted: list[tuple[ObjectRange, RemoteSegment]]) -> dict[bytes, memoryview]:
+    def _read(self, verifiers: Mapping[ObjectRange, Callable[[memoryview], T]]) -> dict[ObjectRange, T]:
         found = {}
-        for key, members in groupby(sorted(wanted), lambda entry: entry[0].key):
+        for key, locations in groupby(sorted(verifiers), lambda location: location.key):
             with suppress(OSError), closing(self._fs.open(self._get_path(_to_file_name(key)), writable=False)) as file:
-                for location, segment in members:
+                for location in locations:
                     data = memoryview(file.read_at(location.size, location.position))
                     with suppress(CorruptRemoteObject):
-                        verify_packed_segment(segment, data)
-                        found[segment.segment_id] = data
+                        found[location] = verifiers[location](data)
         return found
 
     async def _run(self) -> None:

@@ -6,6 +6,7 @@ import asyncio
 import random
 from dataclasses import replace
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 
@@ -20,6 +21,7 @@ from odradek.protocol.records.control import build_marker
 from odradek.storage.errors import InvalidTimestamp
 from odradek.storage.log.integrity import SegmentCheck
 from odradek.storage.log.partition_log import PartitionLog
+from odradek.storage.remote.chunks import SegmentIndex
 from odradek.storage.types import AppendOrigin, TopicPartition
 from tests.integration.cluster.test_offloads import CACHE, Node, TakeOver, take_over
 from tests.support.sim.compaction import clean, plan_cleaning, stored_batches
@@ -267,7 +269,7 @@ async def test_hydration_downloads_a_shared_pack_once(take_over: TakeOver, tmp_p
     contents = [read_all(owned.partition.log) for owned in partitions]
     node = await take_over()
     partitions = [await node.open(topic, COMPACTED) for topic in topics]
-    hydrator = LogHydrator(node.context, download_packed=node.reader.download_packed)
+    hydrator = LogHydrator(node.context, read_from_block=node.reader.read_from_block)
     if is_damaged:
         pack = (path := tmp_path / "store" / partitions[2].remote.find(0).pack_key).read_bytes()
         path.write_bytes(pack[:-1])
@@ -275,9 +277,10 @@ async def test_hydration_downloads_a_shared_pack_once(take_over: TakeOver, tmp_p
             await hydrator.prepare_log(partitions[2])
         await hydrator.prepare_log(partitions[0])  # caches the damaged block
         path.write_bytes(pack)
-    await asyncio.gather(*map(hydrator.prepare_log, partitions))
+    with patch.object(SegmentIndex, "check_chunk", autospec=True, side_effect=SegmentIndex.check_chunk) as check:
+        await asyncio.gather(*map(hydrator.prepare_log, partitions))
     assert [read_all(owned.partition.log) for owned in partitions] == contents
-    assert is_damaged or node.store.get_count == 2
+    assert is_damaged or (node.store.get_count, check.call_count) == (2, 6)
 
 
 async def test_scheduled_log_is_hydrated_from_its_watermark(take_over: TakeOver) -> None:
