@@ -109,8 +109,7 @@ async def test_only_a_connection_with_small_requests_reads_ahead(previous_size: 
         for peer in peers:
             peer.queue(bytes(size))
             peer.write()
-        while len(served) < expected:
-            await asyncio.sleep(0)
+        await wait_until(lambda: len(served) == expected)  # noqa: B023
     assert any(buffered) == is_read_ahead
     for peer in peers:
         peer.close()
