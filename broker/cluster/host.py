@@ -328,8 +328,7 @@ class ClusterHosting:
 
     def _prioritize(self, tp: TopicPartition, rank: int) -> _Opening | None:
         """If a partition is being opened, let it overtake those with a higher rank, and return its opening."""
-        slot = self._slots.get(tp) if tp in self._openings else None
-        if slot is not None and (rank < slot.rank or rank == slot.rank != NAMED_RANK):  # a Fetch repeats all its names
+        if tp in self._openings and (slot := self._slots.get(tp)) is not None and rank < slot.rank:
             slot.rank = rank
             if slot in self._queued:
                 self._queued.put(slot, rank)

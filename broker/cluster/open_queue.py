@@ -24,7 +24,7 @@ def rank_waiting_request(partition_count: int) -> int:
 class OpenQueue(Generic[T]):
     """A queue that returns the lowest rank first.
 
-    Within the rank of a request, the latest item comes first, so that no client waits for the backlog of another.
+    Within the rank of a request, the latest item comes first, because the earlier requests may have timed out.
     """
 
     def __init__(self) -> None:
