@@ -3,8 +3,7 @@
 A chunk is a file in the `remote-log-index-cache` directory of a log directory, so that it can be sent with sendfile.
 The files are never reused or synced, and are deleted at startup. Their names end in `.tmp`, which makes Kafka delete
 them too. A chunk is kept in a small amount of memory instead if no disk has spare space, if a write fails, or if it is
-*transient*: expected to be read only once, or available from the `PackCache`. Writing it would then cost more than
-reading it again.
+*transient*: expected to be read only once, in which case writing it would cost more than downloading it.
 
 A chunk that a consumer is about to read is *leased*: it cannot be evicted until it has been read to its end or the
 lease expires. A download starts only once its space is reserved. If the working set exceeds the cache, partitions
@@ -36,7 +35,7 @@ from odradek.storage.dirs.log_dir import LogDir
 from odradek.storage.env.fs import File, FileSystem
 from odradek.storage.errors import CorruptRemoteObject, RemoteStorageError, StorageFailure
 from odradek.storage.limits import UNKNOWN_TENANT, ResourceLimit
-from odradek.storage.remote.chunks import BatchTable, PackedSegment, SegmentIndex, verify_packed_segment
+from odradek.storage.remote.chunks import BatchTable, SegmentIndex
 from odradek.storage.remote.layout import find_packed_range
 from odradek.storage.remote.metadata import ObjectRange, RemoteSegment
 from odradek.storage.segment.names import REMOTE_INDEX_CACHE_DIR
@@ -177,10 +176,6 @@ class PackCache:
     def add(self, key: str, parts: Sequence[bytes]) -> None:
         """Offer the content of a pack that has just been uploaded. Does not wait for a disk."""
 
-    def contains(self, key: str) -> bool:
-        """Return whether there is a copy of an object, which may be damaged."""
-        return False
-
     async def read(self, verifiers: Mapping[ObjectRange, Callable[[memoryview], T]]) -> dict[ObjectRange, T]:
         """Read ranges of packs, and return the verifier's result for each range that has an intact copy.
 
@@ -190,14 +185,13 @@ class PackCache:
         """
         return {}
 
-    async def read_segments(self, segments: Iterable[RemoteSegment]) -> dict[bytes, PackedSegment]:
-        """Return each segment that has an intact copy, by segment id."""
-        verifiers = {
-            location: partial(verify_packed_segment, segment)
-            for segment in segments
-            if (location := find_packed_range(segment)) is not None
-        }
-        return {copy.read_index.segment.segment_id: copy for copy in (await self.read(verifiers)).values()}
+    async def read_segments(
+        self, segments: Iterable[RemoteSegment], verify: Callable[[RemoteSegment, memoryview], T]
+    ) -> dict[bytes, T]:
+        """Like `read`, for the batches and the read index of whole segments. Returns the results by segment id."""
+        located = {location: segment for segment in segments if (location := find_packed_range(segment)) is not None}
+        results = await self.read({location: partial(verify, segment) for location, segment in located.items()})
+        return {located[location].segment_id: result for location, result in results.items()}
 
 
 class CacheDisks:

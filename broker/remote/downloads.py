@@ -54,7 +54,7 @@ from odradek.storage.remote.chunks import (
     verify_chunk,
     verify_packed_segment,
 )
-from odradek.storage.remote.layout import data_range, find_packed_range, read_index_range
+from odradek.storage.remote.layout import find_packed_range, read_index_range
 from odradek.storage.remote.metadata import ObjectRange, RemoteSegment, TopicIdPartition
 from odradek.storage.remote.read_index import CHUNK_BYTES
 
@@ -377,12 +377,11 @@ class Downloader:
             is_read_ahead = download.priority is Priority.READ_AHEAD
             reservation: Usage | None = Usage()
             if download.index is not None:
-                has_copy = self._packs.contains(data_range(download.segment).key)
                 reservation = self._chunks.try_reserve(
                     download.size,
                     download.tenant,
                     is_read_ahead=is_read_ahead,
-                    is_transient=download.is_transient or has_copy,
+                    is_transient=download.is_transient,
                     may_revoke=all(running.tenant != download.tenant for running in self._running.values()),
                 )
             if reservation is None:

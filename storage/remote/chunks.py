@@ -181,10 +181,9 @@ class VerifiedChunk(NamedTuple):
 
 
 class PackedSegment(NamedTuple):
-    """A verified segment of a pack. Its chunks are views of `batches`."""
+    """A verified segment of a pack."""
 
     read_index: SegmentIndex
-    batches: memoryview
     chunks: list[VerifiedChunk]
 
 
@@ -193,22 +192,27 @@ def verify_chunk(index: SegmentIndex, number: int, data: memoryview) -> Verified
     return VerifiedChunk(BatchTable(index, number, data), data)
 
 
-def verify_packed_segment(segment: RemoteSegment, data: memoryview) -> PackedSegment:
-    """Verify the batches and the read index of a segment. Not for the event loop.
+def split_packed_segment(segment: RemoteSegment, data: memoryview) -> tuple[SegmentIndex, list[memoryview]]:
+    """Return a segment's verified read index and its unverified chunks. Not for the event loop.
 
     Args:
         segment: The segment's catalog entry.
         data: Its pack from the segment's first batch on.
 
     Raises:
-        CorruptRemoteObject: The data is damaged, incomplete or another segment's.
+        CorruptRemoteObject: The read index is damaged, incomplete or another segment's.
     """
     index_data = data[segment.read_index_position - segment.data_position :][: segment.read_index_size]
     if len(index_data) < segment.read_index_size:
         raise CorruptRemoteObject("the pack is truncated")
     index = SegmentIndex(segment, index_data)
-    chunks = [verify_chunk(index, n, data[start:end]) for n, (start, end) in enumerate(pairwise(index.positions))]
-    return PackedSegment(index, data[: segment.size], chunks)
+    return index, [data[start:end] for start, end in pairwise(index.positions)]
+
+
+def verify_packed_segment(segment: RemoteSegment, data: memoryview) -> PackedSegment:
+    """Like `split_packed_segment`, but also verify the chunks."""
+    index, chunks = split_packed_segment(segment, data)
+    return PackedSegment(index, [verify_chunk(index, number, chunk) for number, chunk in enumerate(chunks)])
 
 
 def _scan_batches(data: memoryview) -> Iterator[tuple[int, int, int]]:

@@ -11,7 +11,6 @@ import pytest
 
 from odradek.broker.cluster.catalog import merge, pack_cache, packs
 from odradek.broker.remote import downloads
-from odradek.broker.remote.cache import CacheDisks
 from odradek.storage.remote.chunks import SegmentIndex
 from tests.simulation.client import Client
 from tests.simulation.faults.pack_copies import list_copies, overwrite
@@ -96,22 +95,19 @@ def test_merges_hydration_and_reads_after_a_rolling_restart_download_nothing(
 
 
 @pytest.mark.parametrize("reader", ["merge", "hydration", "fetch", "fetch of large segments"])
-def test_a_copy_is_verified_once_and_not_written_to_another_file(simulate: Callable[..., Result], reader: str) -> None:
+def test_a_copy_is_verified_once(simulate: Callable[..., Result], reader: str) -> None:
     async def scenario(simulation: Simulation) -> None:
         merge.MERGE_FACTOR = 2 if reader == "merge" else 16
         if reader == "fetch of large segments":
             downloads.MAX_SMALL_SEGMENT_BYTES = 0
         trickle = await Trickle(simulation).start({"cleanup.policy": "compact" if reader == "hydration" else "delete"})
-        with (
-            patch.object(SegmentIndex, "check_chunk", autospec=True, side_effect=SegmentIndex.check_chunk) as check,
-            patch.object(CacheDisks, "write", autospec=True, side_effect=CacheDisks.write) as write,
-        ):
+        with patch.object(SegmentIndex, "check_chunk", autospec=True, side_effect=SegmentIndex.check_chunk) as check:
             await trickle.write(2)
             await trickle.restart()
             await trickle.check()
         segment_ids = [call.args[0].segment.segment_id for call in check.call_args_list]
         assert len(segment_ids) == len(set(segment_ids)) == PARTITION_COUNT * (3 if reader == "merge" else 2)
-        assert trickle.get_count == write.call_count == 0
+        assert trickle.get_count == 0
 
     simulate(scenario)
 

@@ -228,7 +228,7 @@ class LogHydrator:
 
     async def _download(self, sources: Sequence[RemoteSegment]) -> list[PackedSegment]:
         """Download and verify small segments concurrently, each together with its read index."""
-        copies = await self._context.pack_cache.read_segments(sources)
+        copies = await self._context.pack_cache.read_segments(sources, verify_packed_segment)
 
         async def get(source: RemoteSegment) -> PackedSegment | RemoteStorageError:
             try:

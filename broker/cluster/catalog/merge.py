@@ -34,7 +34,7 @@ from odradek.config.constants import LONG_MAX
 from odradek.config.views import LogConfig
 from odradek.storage.errors import CorruptRemoteObject, RemoteObjectMissing, RemoteStorageError
 from odradek.storage.log.upload import MemoryUpload, OffsetRange
-from odradek.storage.remote.chunks import verify_packed_segment
+from odradek.storage.remote.chunks import split_packed_segment
 from odradek.storage.remote.layout import data_range
 from odradek.storage.remote.metadata import ObjectRange, RemoteLog, RemoteSegment, TopicIdPartition
 from odradek.storage.segment.indexes import MAX_RELATIVE_OFFSET
@@ -157,7 +157,7 @@ class _Download(NamedTuple):
 class _Content(NamedTuple):
     """A verified input, or the reason why it cannot be read."""
 
-    batches: bytes | memoryview = b""
+    batches: bytes = b""
     aborted_txns: bytes = b""
     """The aborted transactions that end in the segment."""
     damage: str | None = None
@@ -270,10 +270,7 @@ class SegmentMerger:
     ) -> list[tuple[OwnedPartition, Merge, PlannedSegment]]:
         """Read the inputs of a batch. Omit the merges that are obsolete or have a damaged input."""
         inputs = [segment for _, merge in batch for segment in merge.inputs]
-        contents = {
-            segment_id: _Content(copy.batches, copy.read_index.aborted_txns)
-            for segment_id, copy in (await self._context.pack_cache.read_segments(inputs)).items()
-        }
+        contents = await self._context.pack_cache.read_segments(inputs, _verify_input)
         remaining = deque(_plan_downloads([segment for segment in inputs if segment.segment_id not in contents]))
         owners = {segment.segment_id: owned for owned, merge in batch for segment in merge.inputs}
         workers = [
@@ -350,12 +347,18 @@ def _extract_all(segments: Sequence[RemoteSegment], data: memoryview, position: 
 
 
 def _extract(segment: RemoteSegment, data: memoryview) -> _Content:
-    """Verify the segment at the start of `data`. Its batches are copied, so that the download can be freed."""
     try:
-        packed = verify_packed_segment(segment, data)
+        return _verify_input(segment, data)
     except CorruptRemoteObject as error:
         return _Content(damage=str(error))
-    return _Content(bytes(packed.batches), packed.read_index.aborted_txns)
+
+
+def _verify_input(segment: RemoteSegment, data: memoryview) -> _Content:
+    """Check the segment at the start of `data`. Its batches are copied, so that the download can be freed."""
+    index, chunks = split_packed_segment(segment, data)
+    for number, chunk in enumerate(chunks):
+        index.check_chunk(number, chunk)
+    return _Content(bytes(data[: segment.size]), index.aborted_txns)
 
 
 def _plan_output(partition: TopicIdPartition, merge: Merge, data: bytes, aborted_txns: bytes) -> PlannedSegment:

@@ -100,13 +100,9 @@ class DiskPackCache(PackCache):
         self._pending.append((_to_file_name(key), parts))
         self._has_pending.set()
 
-    def contains(self, key: str) -> bool:
-        """See `PackCache`."""
-        return _to_file_name(key) in self._copies
-
     async def read(self, verifiers: Mapping[ObjectRange, Callable[[memoryview], T]]) -> dict[ObjectRange, T]:
         """See `PackCache`."""
-        wanted = {location: verify for location, verify in verifiers.items() if self.contains(location.key)}
+        wanted = {each: verify for each, verify in verifiers.items() if _to_file_name(each.key) in self._copies}
         with suppress(StorageFailure):
             return await self._call(partial(self._read, wanted)) if wanted else {}
         return {}
