@@ -173,8 +173,9 @@ KEYS: tuple[ConfigKey, ...] = (
         -2,
         Range(-2),
         MEDIUM,
-        "Time to retain records on local disk with tiered storage. Only uploaded segments are deleted, and an active "
-        "segment of this age is rolled for upload. -2 uses log.retention.ms, which this value must not exceed.",
+        "Time to retain records on local disk with tiered storage or in a cluster. Only uploaded segments are "
+        "deleted, and an active segment of this age is rolled for upload. -2 uses log.retention.ms, which this value "
+        "must not exceed.",
         CLUSTER_WIDE,
     ),
     broker_key(
@@ -183,8 +184,8 @@ KEYS: tuple[ConfigKey, ...] = (
         -2,
         Range(-2),
         MEDIUM,
-        "Maximum local size of a partition with tiered storage. Only uploaded segments are deleted, so a partition can "
-        "be larger. -2 uses log.retention.bytes, which this value must not exceed.",
+        "Maximum local size of a partition with tiered storage or in a cluster. Only uploaded segments are deleted, "
+        "so a partition can be larger. -2 uses log.retention.bytes, which this value must not exceed.",
         CLUSTER_WIDE,
     ),
     broker_key(

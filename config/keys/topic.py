@@ -127,8 +127,8 @@ KEYS: tuple[ConfigKey, ...] = (
         LONG,
         -2,
         Range(-2),
-        "Maximum local size of a partition with tiered storage. Only uploaded segments are deleted, so a partition can "
-        "be larger. -2 uses retention.bytes, which this value must not exceed.",
+        "Maximum local size of a partition with tiered storage or in a cluster. Only uploaded segments are deleted, "
+        "so a partition can be larger. -2 uses retention.bytes, which this value must not exceed.",
         (Synonym("log.local.retention.bytes"),),
     ),
     topic_key(
@@ -136,8 +136,9 @@ KEYS: tuple[ConfigKey, ...] = (
         LONG,
         -2,
         Range(-2),
-        "Time to retain records on local disk with tiered storage. Only uploaded segments are deleted, and an active "
-        "segment of this age is rolled for upload. -2 uses retention.ms, which this value must not exceed.",
+        "Time to retain records on local disk with tiered storage or in a cluster. Only uploaded segments are "
+        "deleted, and an active segment of this age is rolled for upload. -2 uses retention.ms, which this value must "
+        "not exceed.",
         (Synonym("log.local.retention.ms"),),
     ),
     topic_key(

@@ -847,7 +847,7 @@ def measure_requests(bench: Bench, cloud: Cloud, name: str, target: str = "") ->
         if (after - previous).keys() <= {"LIST"}:  # idle brokers list the store periodically
             break
     used = after - before
-    log(f"{name}: {dict(used)}")
+    log(f"store requests {name}: {', '.join(f'{count} {kind}' for kind, count in used.items()) or 'none'}")
     bench.add(f"Store requests {name}", "", used.total(), target)
     for kind in sorted({"GET", "PUT", *used}):
         bench.add(f"Store requests {name}: {kind}", "", used[kind])
