@@ -149,6 +149,25 @@ def test_damaged_and_stale_copies_are_cache_misses(simulate: Callable[..., Resul
     simulate(scenario)
 
 
+def test_a_copy_that_cannot_be_deleted_does_not_stop_eviction(simulate: Callable[..., Result]) -> None:
+    async def scenario(simulation: Simulation) -> None:
+        pack_cache.MAX_PACK_FILES = 3
+        trickle = await Trickle(simulation).start()
+        await trickle.write(3)
+        oldest, *others = list_copies(trickle.node)
+
+        def on_change(operation: str, path: str) -> None:
+            if path == str(oldest):
+                raise PermissionError(path)
+
+        trickle.node.disks[0].on_change.append(on_change)
+        await trickle.write(3)
+        assert len(others) == 2 and set(list_copies(trickle.node)) & {oldest, *others} == {oldest}
+        await trickle.check()
+
+    simulate(scenario)
+
+
 @pytest.mark.parametrize("limit", ["bytes", "files", "pack size", "age", "free space", "order of log.dirs"])
 def test_the_copies_are_limited_across_restarts(simulate: Callable[..., Result], limit: str) -> None:
     async def scenario(simulation: Simulation) -> None:

@@ -161,6 +161,7 @@ class DiskPackCache(PackCache):
             has_space = self.size_bytes + fits * size <= max_bytes and len(self._copies) + fits <= MAX_PACK_FILES
             if has_space and loop_time_s() < oldest.expiry_s:
                 break
+            self._copies[name] = self._copies.pop(name)  # if the deletion fails, the next run starts with another file
             await self._call(partial(self._fs.unlink, self._get_path(name)))
             self.size_bytes -= self._copies.pop(name).size
         return fits
