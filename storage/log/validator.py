@@ -6,7 +6,8 @@ CRC and one record scan, with no per-record allocation.
 The checks run in Kafka's order, which determines the error for a batch with several problems:
 
 1. Framing: exactly one complete batch with magic 2 and a codec allowed at this request version.
-2. Base offset 0 for clients, and max.message.bytes, before the payload is read.
+2. Base offset 0 for clients, and max.message.bytes, before the payload is read. The size limit does not apply to a
+   transaction marker, whose transaction could otherwise never end.
 3. The CRC, before the fields it covers, so that a corrupt count yields the retriable CORRUPT_MESSAGE.
 4. The record count, control flag and sequence number.
 5. The records: structure, consecutive offsets, keys on compacted topics and timestamp range.
@@ -154,7 +155,9 @@ def validate(
     is_client = origin is _CLIENT
     if header.base_offset and is_client:
         raise InvalidRecord(f"The base offset of a produced batch should be 0, but it is {header.base_offset}")
-    if size > config.max_message_bytes and (is_client or origin not in _UNCHECKED_ORIGINS):
+    if size > config.max_message_bytes and (
+        is_client or not (origin in _UNCHECKED_ORIGINS or attributes & CONTROL_BIT)
+    ):
         raise RecordTooLarge(size, config.max_message_bytes)
     target_codec = codec if attributes & CONTROL_BIT else get_target_codec(config, codec)
     max_inline_bytes = _MAX_INLINE_BYTES

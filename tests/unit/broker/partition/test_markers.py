@@ -10,6 +10,7 @@ import pytest
 from odradek.broker.partition.errors import NotLeader, UnknownPartition
 from odradek.broker.partition.partition import READ_COMMITTED, READ_UNCOMMITTED, Partition, TransactionMarker
 from odradek.broker.partition.transactions import LocalMarkerAppender, append_marker
+from odradek.config.views import LogConfig
 from odradek.protocol.records.batch import CONTROL_BIT, TRANSACTIONAL_BIT, iter_batches
 from odradek.protocol.records.builder import build_batch
 from odradek.protocol.records.control import parse_marker
@@ -95,6 +96,21 @@ async def test_marker_is_a_single_record_control_batch(hosted: PartitionHost) ->
     marker = parse_marker(bytes(result.region.read()))
     result.region.release()
     assert marker is not None and marker.is_abort and marker.coordinator_epoch == 9
+
+
+@pytest.mark.parametrize(
+    "config",
+    [LogConfig(max_message_bytes=70), LogConfig(compression_type="gzip"), LogConfig(message_timestamp_before_max_ms=0)],
+    ids=["smaller than a marker", "gzip", "no past timestamps"],
+)
+async def test_no_topic_config_keeps_a_marker_from_ending_its_transaction(
+    hosted: PartitionHost, config: LogConfig
+) -> None:
+    partition = hosted.create("t", config=config)
+    append(partition, b"a")
+    await end_transaction(LocalMarkerAppender(hosted.manager))
+    assert lso_and_high_watermark(partition) == (2, 2)
+    assert batches_in(partition)[1] == (1, TRANSACTIONAL_BIT | CONTROL_BIT, 0)
 
 
 async def test_fenced_marker_raises_and_writes_nothing(hosted: PartitionHost) -> None:
