@@ -13,8 +13,9 @@ from typing import Final
 MAX_DELAY_NS: Final = 1_000_000
 """A batch ends with the first request that starts this long after its first one, or with the event loop iteration."""
 MIN_USEFUL_SIZE: Final = 3
+"""Delaying begins with this response of an event loop iteration."""
 BACKOFF_RESPONSES: Final = 64
-"""After an event loop iteration that delayed fewer than MIN_USEFUL_SIZE responses, this many are not delayed."""
+"""After an event loop iteration with fewer than MIN_USEFUL_SIZE responses, this many are not even counted."""
 
 
 class SendBatch:
@@ -36,6 +37,9 @@ class SendBatch:
         if not self._iteration_count:
             self._loop.call_soon(self._end_iteration)
         self._iteration_count += 1
+        if self._iteration_count < MIN_USEFUL_SIZE:
+            send()  # the iteration may continue with a long time slice instead of further small requests
+            return
         self._sends.append(send)
         if len(self._sends) == 1:
             self._deadline_ns = started_ns + MAX_DELAY_NS

@@ -8,7 +8,7 @@ from unittest.mock import Mock
 import pytest
 
 from odradek.broker.network.connection import SHARED_BUFFER_BYTES, SMALL_REQUEST_BYTES
-from odradek.broker.network.send_batch import BACKOFF_RESPONSES, MAX_DELAY_NS, SendBatch
+from odradek.broker.network.send_batch import BACKOFF_RESPONSES, MAX_DELAY_NS, MIN_USEFUL_SIZE, SendBatch
 from tests.support.socket_peer import SocketPeer, create_resources
 from tests.support.waiting import settle
 
@@ -56,10 +56,10 @@ async def server() -> AsyncIterator[EchoServer]:
         peer.close()
 
 
-async def test_small_responses_are_sent_together_until_the_deadline(server: EchoServer) -> None:
-    assert await server.exchange(6) == [0] * 6
+async def test_small_responses_after_the_first_two_are_sent_together_until_the_deadline(server: EchoServer) -> None:
+    assert await server.exchange(6) == [0, 1, 2, 2, 2, 2]
     server.request_ns = MAX_DELAY_NS // 2
-    assert await server.exchange(6) == [0, 0, 0, 3, 3, 3]
+    assert await server.exchange(6) == [0, 1, 2, 2, 2, 5]
 
 
 async def test_large_requests_are_not_batched(server: EchoServer) -> None:
@@ -73,11 +73,11 @@ async def test_batching_pauses_after_an_iteration_with_few_requests(server: Echo
 
 async def test_delayed_responses_are_sent_before_a_large_request_is_handled(server: EchoServer) -> None:
     server.sent_counts.clear()
-    for peer, size in zip(server.peers, (1, 1, 1, SMALL_REQUEST_BYTES), strict=False):
+    for peer, size in zip(server.peers, (1, 1, 1, 1, SMALL_REQUEST_BYTES), strict=False):
         peer.queue(bytes(size))
         peer.write()
     await settle(3)
-    assert server.sent_counts == [0, 0, 0, 3]
+    assert server.sent_counts == [0, 1, 2, 2, 4]
 
 
 async def test_response_to_a_large_frame_is_not_delayed(server: EchoServer) -> None:
@@ -94,7 +94,7 @@ async def test_response_to_a_large_frame_is_not_delayed(server: EchoServer) -> N
 def test_failed_send_does_not_affect_the_others() -> None:
     loop, send = Mock(), Mock(side_effect=[ValueError, None])
     batch = SendBatch(loop)
-    for _ in range(BACKOFF_RESPONSES):
+    for _ in range(BACKOFF_RESPONSES + MIN_USEFUL_SIZE - 1):
         batch.add(lambda: None, 0)
     batch.add(send, 0)
     batch.add(send, 0)
