@@ -163,6 +163,9 @@ def test_a_copy_that_cannot_be_deleted_does_not_stop_eviction(simulate: Callable
         trickle.node.disks[0].on_change.append(on_change)
         await trickle.write(3)
         assert len(others) == 2 and set(list_copies(trickle.node)) & {oldest, *others} == {oldest}
+        trickle.node.disks[0].on_change.remove(on_change)
+        await trickle.write(1)
+        assert len(copies := list_copies(trickle.node)) == 3 and oldest not in copies
         await trickle.check()
 
     simulate(scenario)

@@ -124,8 +124,7 @@ class DiskPackCache(PackCache):
                 await self._run_once()
             except (OSError, StorageFailure) as error:
                 self._pending.clear()
-                if self._failure_log.allow(loop_time_s()):
-                    logger.warning("cannot update the copies of packs reason=%s", error)
+                self._log_failure(error)
             with suppress(TimeoutError):
                 async with timeout(CHECK_INTERVAL_S):
                     await self._has_pending.wait()
@@ -156,15 +155,24 @@ class DiskPackCache(PackCache):
         """Evict copies until the limits are met, and return whether they also allow a new file of this size."""
         max_bytes = min(self._cache_bytes() // CACHE_SIZE_DIVISOR, self.size_bytes + await self._get_spare_bytes())
         fits = 0 < size <= max_bytes
-        while self._copies:
-            name, oldest = next(iter(self._copies.items()))
-            has_space = self.size_bytes + fits * size <= max_bytes and len(self._copies) + fits <= MAX_PACK_FILES
-            if has_space and loop_time_s() < oldest.expiry_s:
+
+        def has_space() -> bool:
+            return self.size_bytes + fits * size <= max_bytes and len(self._copies) + fits <= MAX_PACK_FILES
+
+        for name in list(self._copies):
+            if has_space() and loop_time_s() < self._copies[name].expiry_s:
                 break
-            self._copies[name] = self._copies.pop(name)  # if the deletion fails, the next run starts with another file
-            await self._call(partial(self._fs.unlink, self._get_path(name)))
-            self.size_bytes -= self._copies.pop(name).size
-        return fits
+            try:
+                await self._call(partial(self._fs.unlink, self._get_path(name)))
+            except OSError as error:  # the file still counts towards the limits, and the next run tries again
+                self._log_failure(error)
+            else:
+                self.size_bytes -= self._copies.pop(name).size
+        return fits and has_space()
+
+    def _log_failure(self, error: Exception) -> None:
+        if self._failure_log.allow(loop_time_s()):
+            logger.warning("cannot update the copies of packs reason=%s", error)
 
     async def _get_spare_bytes(self) -> int:
         return await self._call(partial(self._spare_bytes, self._log_dirs()[0]))
