@@ -24,7 +24,8 @@ def rank_waiting_request(partition_count: int) -> int:
 class OpenQueue(Generic[T]):
     """A queue that returns the lowest rank first.
 
-    Within the rank of a request, the latest item comes first, because the earlier requests may have timed out.
+    Within the rank of a request, the latest item comes first, so that a new request does not wait for the backlog of
+    earlier ones.
     """
 
     def __init__(self) -> None:
