@@ -222,7 +222,7 @@ def validate(
     return _rewrite_timestamps(records, header, stored_attributes, max_timestamp)
 
 
-def try_skip_validation(batch: bytearray, config: LogConfig) -> ValidatedBatch | None:
+def try_skip_validation(batch: Buffer, config: LogConfig) -> ValidatedBatch | None:
     """Mark an uncompressed batch that this broker has just built as valid, without checking its records.
 
     Returns:
