@@ -12,8 +12,7 @@ from odradek.protocol.records import Buffer
 from odradek.protocol.records.batch import NO_LEADER_EPOCH, BatchHeader, parse_header
 from odradek.protocol.records.builder import build_key_value_batch
 from odradek.protocol.records.errors import InvalidBatch
-from odradek.protocol.records.record import iter_records, read_uncompressed_records
-from odradek.protocol.records.view import RecordView
+from odradek.protocol.records.record import iter_records
 
 _KEY = Struct(">hh")
 _MARKER_VALUE = Struct(">hi")
@@ -31,9 +30,6 @@ class ControlRecordType(IntEnum):
     SNAPSHOT_FOOTER = 4
     KRAFT_VERSION = 5
     KRAFT_VOTERS = 6
-
-
-_MARKER_TYPES = {int(member): member for member in (ControlRecordType.ABORT, ControlRecordType.COMMIT)}
 
 
 class EndTxnMarker(NamedTuple):
@@ -86,23 +82,17 @@ def parse_marker(buffer: Buffer, position: int = 0, header: BatchHeader | None =
     """
     if header is None:
         header = parse_header(buffer, position)
-    data = bytes(read_uncompressed_records(buffer, position, header))
-    if header.record_count <= 0:
-        if data:
-            raise InvalidBatch(f"{len(data)} bytes follow the last record")
-        return None
-    record = RecordView(data, 0, len(data))
-    record.headers(validate_only=True)
-    control_type = _MARKER_TYPES.get(parse_control_type(record.key()))
-    if control_type is None:
-        return None
-    value = record.value()
-    if value is None or len(value) < _MARKER_VALUE.size:
-        raise InvalidBatch("transaction marker has no valid value")
-    version, coordinator_epoch = _MARKER_VALUE.unpack_from(value)
-    if version < 0:
-        raise InvalidBatch(f"transaction marker has invalid version {version}")
-    return EndTxnMarker(control_type, coordinator_epoch)
+    for record in iter_records(buffer, position, header):
+        record_type = parse_control_type(record.key)
+        if record_type not in (ControlRecordType.ABORT, ControlRecordType.COMMIT):
+            return None
+        if record.value is None or len(record.value) < _MARKER_VALUE.size:
+            raise InvalidBatch("transaction marker has no valid value")
+        version, coordinator_epoch = _MARKER_VALUE.unpack_from(record.value)
+        if version < 0:
+            raise InvalidBatch(f"transaction marker has invalid version {version}")
+        return EndTxnMarker(ControlRecordType(record_type), coordinator_epoch)
+    return None
 
 
 class AbortedBatchTracker:
