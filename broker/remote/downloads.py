@@ -51,6 +51,7 @@ from odradek.storage.remote.chunks import (
     PackedSegment,
     SegmentIndex,
     VerifiedChunk,
+    split_packed_segment,
     verify_chunk,
     verify_packed_segment,
 )
@@ -268,11 +269,13 @@ class Downloader:
         Raises:
             RemoteStorageError: The download failed.
         """
-        block = _find_block(segment)
-        if block is None or (data := await self._get_block(block, self._store.get_partial_range)) is None:
+        block, location = _find_block(segment), find_packed_range(segment)
+        if block is None or location is None:
             return None
-        start = segment.data_position - block.position
-        part = memoryview(data[start : start + segment.size + segment.read_index_size])
+        if (data := await self._get_block(block, self._store.get_partial_range)) is None:
+            return None
+        start = location.position - block.position
+        part = memoryview(data[start : start + location.size])
         with suppress(CorruptRemoteObject):
             return await self._executors.run_io("remote reads", partial(verify_packed_segment, segment, part))
         self._chunks.discard_block(block)  # the pack may have been put back since
@@ -552,9 +555,9 @@ class Downloader:
 
 def _verify_small_segment(segment: RemoteSegment, data: memoryview) -> tuple[SegmentIndex, VerifiedChunk | None]:
     """Return the index, and the chunk if there is only one. A damaged chunk is left to its own download."""
-    index = SegmentIndex(segment, data[segment.size :])
+    index, chunks = split_packed_segment(segment, data)
     with suppress(CorruptRemoteObject):
-        return index, verify_chunk(index, 0, data[: segment.size]) if index.chunk_count == 1 else None
+        return index, verify_chunk(index, 0, chunks[0]) if len(chunks) == 1 else None
     return index, None
 
 
