@@ -99,6 +99,8 @@ class ApiKey(IntEnum):
     DESCRIBE_SHARE_GROUP_OFFSETS = 90
     ALTER_SHARE_GROUP_OFFSETS = 91
     DELETE_SHARE_GROUP_OFFSETS = 92
+    STREAMS_GROUP_TOPOLOGY_DESCRIPTION_UPDATE = 93
+    UNREGISTER_CONTROLLER = 94
 
 
 CONTROLLER_ONLY_APIS = frozenset(
@@ -190,6 +192,9 @@ VERSIONS: dict[ApiKey, SchemaVersions] = {
     ApiKey.LIST_TRANSACTIONS: SchemaVersions(0, 2, 0),
     ApiKey.CONSUMER_GROUP_HEARTBEAT: SchemaVersions(0, 1, 0),
     ApiKey.CONSUMER_GROUP_DESCRIBE: SchemaVersions(0, 1, 0),
+    ApiKey.STREAMS_GROUP_HEARTBEAT: SchemaVersions(0, 1, 0),
+    ApiKey.STREAMS_GROUP_DESCRIBE: SchemaVersions(0, 1, 0),
+    ApiKey.STREAMS_GROUP_TOPOLOGY_DESCRIPTION_UPDATE: SchemaVersions(0, 0, 0),
     ApiKey.SHARE_GROUP_HEARTBEAT: SchemaVersions(1, 1, 0),
     ApiKey.SHARE_GROUP_DESCRIBE: SchemaVersions(1, 1, 0),
     ApiKey.DESCRIBE_SHARE_GROUP_OFFSETS: SchemaVersions(0, 1, 0),

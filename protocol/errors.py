@@ -175,6 +175,9 @@ class ErrorCode(IntEnum):
     STREAMS_INVALID_TOPOLOGY_EPOCH = 131, False, "The topology epoch is not valid."
     STREAMS_TOPOLOGY_FENCED = 132, False, "The topology epoch is out of date."
     SHARE_SESSION_LIMIT_REACHED = 133, True, "The maximum number of share sessions has been reached."
+    GROUP_DELETION_FAILED = 134, False, "The group could not be deleted."
+    STREAMS_TOPOLOGY_DESCRIPTION_UPDATE_FAILED = 135, False, "The topology description could not be stored."
+    CONTROLLER_ID_NOT_REGISTERED = 136, False, "No controller with this ID is registered."
 
 
 ERRORS_BY_CODE = {int(error): error for error in ErrorCode}

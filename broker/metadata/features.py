@@ -1,8 +1,8 @@
 """Supported, bootstrap and finalized feature levels.
 
-Streams groups and eligible leader replicas are not implemented, so those features are neither supported nor
-finalized. Their levels in a log imported from Apache Kafka are preserved, but are not reported to clients. A
-feature that is absent from the log is at level 0 until an administrator upgrades it.
+Eligible leader replicas are not implemented, so that feature is neither supported nor finalized. Its level in a log
+imported from Apache Kafka is preserved, but is not reported to clients. A feature that is absent from the log is at
+level 0 until an administrator upgrades it.
 
 Source: QuorumFeatures, MetadataVersion, KRaftVersion; KIP-584, KIP-1022.
 """
@@ -25,6 +25,7 @@ METADATA_VERSION = "metadata.version"
 KRAFT_VERSION = "kraft.version"
 GROUP_VERSION = "group.version"
 SHARE_VERSION = "share.version"
+STREAMS_VERSION = "streams.version"
 TRANSACTION_VERSION = "transaction.version"
 
 BOOTSTRAP_METADATA_VERSION_LEVEL = 29
@@ -37,8 +38,10 @@ KRAFT_VERSION_LEVEL = 1
 """At level 1, the voter set is stored in the log, as with `kafka-storage format --standalone`."""
 GROUP_VERSION_LEVEL = 1
 """Enables the consumer rebalance protocol (KIP-848)."""
-SHARE_VERSION_LEVEL = 1
-"""Enables share groups (KIP-932)."""
+SHARE_VERSION_LEVEL = 2
+"""Level 1 enables share groups (KIP-932), and level 2 their dead-letter queues (KIP-1191)."""
+STREAMS_VERSION_LEVEL = 1
+"""Enables streams groups (KIP-1071)."""
 TRANSACTION_VERSION_LEVEL = 2
 """KIP-890: level 1 adds transaction log fields; level 2 bumps the producer epoch per transaction."""
 
@@ -47,6 +50,7 @@ SUPPORTED_FEATURES = (
     FeatureRange(KRAFT_VERSION, 0, KRAFT_VERSION_LEVEL),
     FeatureRange(METADATA_VERSION, 7, MAX_METADATA_VERSION_LEVEL),
     FeatureRange(SHARE_VERSION, 0, SHARE_VERSION_LEVEL),
+    FeatureRange(STREAMS_VERSION, 0, STREAMS_VERSION_LEVEL),
     FeatureRange(TRANSACTION_VERSION, 0, TRANSACTION_VERSION_LEVEL),
 )
 """Sorted by name, as in broker registrations and ApiVersions responses."""
@@ -60,6 +64,7 @@ def bootstrap_records() -> list[FeatureLevelRecord]:
         FeatureLevelRecord(name=METADATA_VERSION, feature_level=BOOTSTRAP_METADATA_VERSION_LEVEL),
         FeatureLevelRecord(name=GROUP_VERSION, feature_level=GROUP_VERSION_LEVEL),
         FeatureLevelRecord(name=SHARE_VERSION, feature_level=SHARE_VERSION_LEVEL),
+        FeatureLevelRecord(name=STREAMS_VERSION, feature_level=STREAMS_VERSION_LEVEL),
         FeatureLevelRecord(name=TRANSACTION_VERSION, feature_level=TRANSACTION_VERSION_LEVEL),
     ]
 
@@ -96,7 +101,17 @@ def supports_share_groups(image: MetadataImage) -> bool:
     Args:
         image: Supplies the finalized `share.version`.
     """
-    return image.features.get(SHARE_VERSION, 0) >= SHARE_VERSION_LEVEL
+    return image.features.get(SHARE_VERSION, 0) >= 1
+
+
+def supports_dead_letter_queues(image: MetadataImage) -> bool:
+    """Return whether the finalized `share.version` enables the dead-letter queues of share groups."""
+    return image.features.get(SHARE_VERSION, 0) >= 2
+
+
+def supports_streams_groups(image: MetadataImage) -> bool:
+    """Return whether the finalized `streams.version` enables streams groups."""
+    return image.features.get(STREAMS_VERSION, 0) >= 1
 
 
 def check_feature_levels(levels: Mapping[str, int]) -> None:
