@@ -8,8 +8,8 @@ from typing import ClassVar
 from odradek.protocol.api_keys import ApiKey
 from odradek.protocol.codec.primitives import BOOL, INT8, INT16, INT32, STRING, array
 from odradek.protocol.codec.schema import field, message
-from odradek.protocol.messages.streams_group_heartbeat import Endpoint, KeyValue, TaskIds, TaskOffset, TopicInfo
 from odradek.protocol.messages.streams_group_topology_description_update import TopologyDescription
+from odradek.protocol.streams import Endpoint, KeyValue, TaskIds, TaskOffset, TopicInfo
 
 
 @message

@@ -6,81 +6,15 @@
 from typing import ClassVar
 
 from odradek.protocol.api_keys import ApiKey
-from odradek.protocol.codec.primitives import BOOL, INT8, INT16, INT32, INT64, STRING, UINT16, array
+from odradek.protocol.codec.primitives import BOOL, INT8, INT16, INT32, INT64, STRING, array
 from odradek.protocol.codec.schema import field, message
-
-
-@message
-class KeyValue:
-    """A topic config or a client tag."""
-
-    key: str = field(STRING)
-    value: str = field(STRING)
-
-
-@message
-class TopicInfo:
-    """A changelog or repartition topic. A partition count or replication factor of 0 is unspecified."""
-
-    name: str = field(STRING)
-    partitions: int = field(INT32)
-    replication_factor: int = field(INT16)
-    topic_configs: list[KeyValue] = field(array(KeyValue))
-
-
-@message
-class CopartitionGroup:
-    """Topics that must have the same partition count, as indexes into the lists of their Subtopology."""
-
-    source_topics: list[int] = field(array(INT16))
-    source_topic_regex: list[int] = field(array(INT16))
-    repartition_source_topics: list[int] = field(array(INT16))
-
-
-@message
-class Subtopology:
-    """An element of Topology.subtopologies."""
-
-    subtopology_id: str = field(STRING)
-    source_topics: list[str] = field(array(STRING))
-    source_topic_regex: list[str] = field(array(STRING))
-    state_changelog_topics: list[TopicInfo] = field(array(TopicInfo))
-    repartition_sink_topics: list[str] = field(array(STRING))
-    repartition_source_topics: list[TopicInfo] = field(array(TopicInfo))
-    copartition_groups: list[CopartitionGroup] = field(array(CopartitionGroup))
-
-
-@message
-class Topology:
-    """The value of StreamsGroupHeartbeatRequest.topology."""
-
-    epoch: int = field(INT32)
-    subtopologies: list[Subtopology] = field(array(Subtopology))
-
-
-@message
-class TaskIds:
-    """The tasks of one subtopology."""
-
-    subtopology_id: str = field(STRING)
-    partitions: list[int] = field(array(INT32))
-
-
-@message
-class Endpoint:
-    """The address at which a Streams client serves interactive queries."""
-
-    host: str = field(STRING)
-    port: int = field(UINT16)
-
-
-@message
-class TaskOffset:
-    """An element of StreamsGroupHeartbeatRequest.task_offsets."""
-
-    subtopology_id: str = field(STRING)
-    partition: int = field(INT32)
-    offset: int = field(INT64)
+from odradek.protocol.streams import (
+    Endpoint,
+    KeyValue,
+    TaskIds,
+    TaskOffset,
+    Topology,
+)
 
 
 @message

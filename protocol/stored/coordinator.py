@@ -9,7 +9,7 @@ from odradek.protocol.stored import consumer_group, group, transaction
 from odradek.protocol.stored.framing import decode_key, decode_versioned
 
 
-def _collect_record_types(*modules: Any) -> dict[int, tuple[type, type]]:
+def collect_record_types(*modules: Any) -> dict[int, tuple[type, type]]:
     """Map coordinator record type ids to their key and value classes."""
     types: dict[int, tuple[type, type]] = {}
     for module in modules:
@@ -22,15 +22,15 @@ def _collect_record_types(*modules: Any) -> dict[int, tuple[type, type]]:
 @cache
 def group_record_types() -> dict[int, tuple[type, type]]:
     """Return the key and value classes of `__consumer_offsets` by record type."""
-    from odradek.protocol.stored import share_group
+    from odradek.protocol.stored import share_group, streams_group
 
-    return _collect_record_types(group, consumer_group, share_group)
+    return collect_record_types(group, consumer_group, share_group, streams_group)
 
 
 @cache
 def transaction_record_types() -> dict[int, tuple[type, type]]:
     """Return the key and value classes of `__transaction_state` by record type."""
-    return _collect_record_types(transaction)
+    return collect_record_types(transaction)
 
 
 @cache
@@ -38,7 +38,7 @@ def share_state_record_types() -> dict[int, tuple[type, type]]:
     """Return the key and value classes of `__share_group_state` by record type."""
     from odradek.protocol.stored import share_state
 
-    return _collect_record_types(share_state)
+    return collect_record_types(share_state)
 
 
 def decode_coordinator_record(record: Record, types: dict[int, tuple[type, type]]) -> tuple[Any, Any, int]:
