@@ -38,6 +38,7 @@ from odradek.config.keys.security import AUTHORIZER_KEYS, SASL_KEYS
 from odradek.config.resolver import ConfigResolver, ConfigSource
 from odradek.config.share_groups import PER_SHARE_GROUP_CONFIG_KEYS, build_share_group_config
 from odradek.config.sources import SourcedValue
+from odradek.config.streams_groups import PER_STREAMS_GROUP_CONFIG_KEYS, build_streams_group_config
 from odradek.config.views import build_log_config
 
 _INTRODUCTION = """\
@@ -95,7 +96,10 @@ def find_implemented_keys() -> set[tuple[str, str]]:
     recorder = _RecordingResolver({})
     build_log_config(recorder, {})
     build_network_config(recorder, get_host_name=lambda: "localhost")
-    group_keys = {("group", name) for name in (*PER_GROUP_CONFIG_KEYS, *PER_SHARE_GROUP_CONFIG_KEYS)}
+    group_keys = {
+        ("group", name)
+        for name in (*PER_GROUP_CONFIG_KEYS, *PER_SHARE_GROUP_CONFIG_KEYS, *PER_STREAMS_GROUP_CONFIG_KEYS)
+    }
     for build in (
         build_broker_config,
         build_log_manager_config,
@@ -110,6 +114,7 @@ def find_implemented_keys() -> set[tuple[str, str]]:
         build_resource_limits,
         build_group_coordinator_config,
         build_share_group_config,
+        build_streams_group_config,
         build_tenant_retention,
         build_tenant_shares,
         build_transaction_config,

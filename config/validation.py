@@ -398,6 +398,8 @@ _GROUP_CONFIG_BOUNDS = (
     _make_bounds("streams", "session.timeout.ms"),
     _GroupConfigBounds("streams.num.standby.replicas", None, "group.streams.max.standby.replicas"),
     _make_bounds("streams", "assignment.interval.ms", only_if_set=True),
+    _GroupConfigBounds("streams.task.offset.interval.ms", "group.streams.min.task.offset.interval.ms", None),
+    _GroupConfigBounds("streams.num.warmup.replicas", None, "group.streams.max.warmup.replicas"),
 )
 """Listed in the order in which Kafka checks them."""
 
@@ -439,6 +441,10 @@ def validate_group_configs(values: Mapping[str, str], resolver: ConfigResolver) 
             raise InvalidConfig(f"{name} must be greater than or equal to {min_key}")
         if max_key is not None and effective_value(name) > resolver.get(max_key):
             raise InvalidConfig(f"{name} must be less than or equal to {max_key}")
+    if (assignor := result.get("streams.assignor.name", "sticky")) != "sticky":
+        raise InvalidConfig(
+            f"streams.assignor.name '{assignor}' is not a registered task assignor. Registered assignors are: [sticky]."
+        )
     for group_type in ("consumer", "share", "streams"):
         timeout_key, interval_key = f"{group_type}.session.timeout.ms", f"{group_type}.heartbeat.interval.ms"
         if effective_value(timeout_key) <= effective_value(interval_key):

@@ -8,7 +8,20 @@ from __future__ import annotations
 
 from odradek.config.constants import INT_MAX
 from odradek.config.definition import ConfigKey, ListOf, OneOf, Range
-from odradek.config.keys.helpers import CLUSTER_WIDE, HIGH, INT, LIST, LONG, MEDIUM, SHORT, STRING, broker_key
+from odradek.config.keys.helpers import (
+    BOOLEAN,
+    CLASS,
+    CLUSTER_WIDE,
+    HIGH,
+    INT,
+    LIST,
+    LONG,
+    LOW,
+    MEDIUM,
+    SHORT,
+    STRING,
+    broker_key,
+)
 
 ASSIGNORS_BY_CLASS = {
     "org.apache.kafka.coordinator.group.assignor.UniformAssignor": "uniform",
@@ -275,6 +288,85 @@ KEYS: tuple[ConfigKey, ...] = (
         Range(0),
         MEDIUM,
         "Time an empty streams group waits for more members before its first rebalance.",
+    ),
+    broker_key(
+        "group.streams.assignors",
+        LIST,
+        ("sticky",),
+        ListOf(("sticky", "org.apache.kafka.coordinator.group.streams.assignor.StickyTaskAssignor"), allow_empty=False),
+        MEDIUM,
+        "Task assignors available to streams groups. Only the built-in one is supported.",
+    ),
+    broker_key(
+        "group.streams.rack.aware.assignment.tags",
+        LIST,
+        (),
+        ListOf(),
+        LOW,
+        "Client tags that members of a streams group should have. As in Kafka, they do not affect the assignment.",
+    ),
+    broker_key(
+        "group.streams.task.offset.interval.ms",
+        INT,
+        60_000,
+        Range(1),
+        MEDIUM,
+        "How often members of a streams group report the changelog offsets of their tasks.",
+        internal=True,
+    ),
+    broker_key(
+        "group.streams.min.task.offset.interval.ms",
+        INT,
+        15_000,
+        Range(1),
+        MEDIUM,
+        "Lower bound for the group config streams.task.offset.interval.ms.",
+        internal=True,
+    ),
+    broker_key(
+        "group.streams.acceptable.recovery.lag",
+        LONG,
+        10_000,
+        Range(0),
+        MEDIUM,
+        "Lag up to which a member of a streams group considers a warm-up task to have caught up.",
+        internal=True,
+    ),
+    broker_key(
+        "group.streams.num.warmup.replicas",
+        INT,
+        2,
+        Range(0),
+        MEDIUM,
+        "Default number of warm-up tasks per streams group.",
+        internal=True,
+    ),
+    broker_key(
+        "group.streams.max.warmup.replicas",
+        INT,
+        20,
+        Range(0),
+        MEDIUM,
+        "Upper bound for the group config streams.num.warmup.replicas.",
+        internal=True,
+    ),
+    broker_key(
+        "group.streams.assignor.offload.enable",
+        BOOLEAN,
+        True,
+        None,
+        MEDIUM,
+        "Whether to compute the assignments of streams groups in the background.",
+        CLUSTER_WIDE,
+        internal=True,
+    ),
+    broker_key(
+        "group.streams.topology.description.plugin.class",
+        CLASS,
+        None,
+        None,
+        MEDIUM,
+        "Plugin that stores the processing graphs of Kafka Streams applications.",
     ),
     broker_key(
         "offset.metadata.max.bytes", INT, 4096, None, HIGH, "Maximum size of the metadata string in an offset commit."

@@ -1,12 +1,9 @@
-"""Per-group configs and the broker keys that supply their defaults.
-
-The `streams.*` keys are validated and stored but have no effect. Their descriptions say what they do in Kafka.
-"""
+"""Per-group configs and the broker keys that supply their defaults."""
 
 from __future__ import annotations
 
-from odradek.config.definition import ConfigKey, OneOf, Range, Synonym
-from odradek.config.keys.helpers import BOOLEAN, INT, OFFSET_RESET, STRING, group_key
+from odradek.config.definition import ConfigKey, ListOf, OneOf, Range, Synonym
+from odradek.config.keys.helpers import BOOLEAN, INT, LIST, LONG, OFFSET_RESET, STRING, group_key
 
 KEYS: tuple[ConfigKey, ...] = (
     group_key(
@@ -141,5 +138,57 @@ KEYS: tuple[ConfigKey, ...] = (
         Range(1),
         "Time without a heartbeat before a member is removed from this streams group.",
         (Synonym("group.streams.session.timeout.ms"),),
+    ),
+    group_key(
+        "streams.assignor.name",
+        STRING,
+        None,
+        None,
+        "Task assignor of this streams group, one of group.streams.assignors.",
+        (Synonym("group.streams.assignors"),),
+    ),
+    group_key(
+        "streams.rack.aware.assignment.tags",
+        LIST,
+        (),
+        ListOf(),
+        "Client tags that members of this streams group should have. They do not affect the assignment.",
+        (Synonym("group.streams.rack.aware.assignment.tags"),),
+    ),
+    group_key(
+        "streams.task.offset.interval.ms",
+        INT,
+        60_000,
+        Range(1),
+        "How often members of this streams group report the changelog offsets of their tasks.",
+        (Synonym("group.streams.task.offset.interval.ms"),),
+        internal=True,
+    ),
+    group_key(
+        "streams.acceptable.recovery.lag",
+        LONG,
+        10_000,
+        Range(0),
+        "Lag up to which a member of this streams group considers a warm-up task to have caught up.",
+        (Synonym("group.streams.acceptable.recovery.lag"),),
+        internal=True,
+    ),
+    group_key(
+        "streams.num.warmup.replicas",
+        INT,
+        2,
+        Range(0),
+        "Number of warm-up tasks in this streams group.",
+        (Synonym("group.streams.num.warmup.replicas"),),
+        internal=True,
+    ),
+    group_key(
+        "streams.assignor.offload.enable",
+        BOOLEAN,
+        True,
+        None,
+        "Whether to compute the assignments of this streams group in the background.",
+        (Synonym("group.streams.assignor.offload.enable"),),
+        internal=True,
     ),
 )

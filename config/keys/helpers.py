@@ -90,9 +90,10 @@ def group_key(
     validator: Validator | None,
     doc: str,
     synonyms: tuple[Synonym, ...] = (),
+    internal: bool = False,
 ) -> ConfigKey:
     """Define a group config key. All group keys are dynamic."""
-    return ConfigKey(name, type, default, validator, MEDIUM, "group", CLUSTER_WIDE, synonyms, False, doc)
+    return ConfigKey(name, type, default, validator, MEDIUM, "group", CLUSTER_WIDE, synonyms, internal, doc)
 
 
 def client_metrics_key(name: str, type: ConfigType, default: Any, validator: Validator | None, doc: str) -> ConfigKey:

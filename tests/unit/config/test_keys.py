@@ -111,7 +111,7 @@ def test_topic_and_group_defaults_agree_with_their_synonyms():
             for synonym in config_key.synonyms
             if BROKER_KEYS[synonym.name].default is not None
         ]
-        assert not inherited or inherited[0] == config_key.default, config_key.name
+        assert not inherited or config_key.default in (inherited[0], None), config_key.name
 
 
 def test_secondary_synonyms_are_read_only():
