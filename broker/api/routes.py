@@ -26,6 +26,7 @@ from odradek.broker.api.groups.find_coordinator import FindCoordinatorApi
 from odradek.broker.api.groups.offsets import GroupOffsetsApi, OffsetDeleteApi, TxnOffsetCommitApi, fetches_all_topics
 from odradek.broker.api.groups.share_routes import ShareGroupRoutes
 from odradek.broker.api.groups.share_state import ShareStateApi
+from odradek.broker.api.groups.streams_routes import StreamsGroupRoutes
 from odradek.broker.api.metadata import MetadataApi
 from odradek.broker.api.produce.handler import ProduceApi
 from odradek.broker.api.share_fetch.routes import SHARE_FETCH_CODEC, ShareFetchRoutes
@@ -359,6 +360,23 @@ _TABLE = (
         is_quota_exempt=True,
     ),
     _route(
+        ApiKey.STREAMS_GROUP_HEARTBEAT,
+        StreamsGroupRoutes.handle_streams_group,
+        acl.GROUP_READ,
+        acl.TOPIC_DESCRIBE,
+        acl.TOPIC_CREATE,
+        acl.CLUSTER_CREATE,
+        has_group_id=True,
+    ),
+    _route(
+        ApiKey.STREAMS_GROUP_DESCRIBE,
+        StreamsGroupRoutes.handle_streams_group,
+        acl.GROUP_DESCRIBE,
+        acl.TOPIC_DESCRIBE,
+        is_listing=True,
+        is_forwardable=True,
+    ),
+    _route(
         ApiKey.DESCRIBE_SHARE_GROUP_OFFSETS,
         ShareGroupRoutes.handle_share_group,
         acl.GROUP_DESCRIBE,
@@ -379,6 +397,12 @@ _TABLE = (
         ShareGroupRoutes.handle_share_group,
         acl.GROUP_DELETE,
         acl.TOPIC_READ,
+        has_group_id=True,
+    ),
+    _route(
+        ApiKey.STREAMS_GROUP_TOPOLOGY_DESCRIPTION_UPDATE,
+        StreamsGroupRoutes.handle_streams_group,
+        acl.GROUP_READ,
         has_group_id=True,
     ),
 )

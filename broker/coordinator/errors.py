@@ -121,6 +121,10 @@ class InconsistentGroupProtocol(CoordinatorError, code=ErrorCode.INCONSISTENT_GR
     """The member's protocols are incompatible with the group's."""
 
 
+class StreamsInvalidTopology(CoordinatorError, code=ErrorCode.STREAMS_INVALID_TOPOLOGY):
+    """The topology of a streams group is malformed, or its partition counts cannot be derived."""
+
+
 class WriteFailed(ApiError):
     """A write to the coordinator's internal topic could not be completed.
 

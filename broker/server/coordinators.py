@@ -44,6 +44,7 @@ from odradek.config.builders import (
     build_verification_config,
 )
 from odradek.config.share_groups import build_share_group_config
+from odradek.config.streams_groups import build_streams_group_config
 from odradek.storage.env.disk import Disk
 from odradek.storage.limits import UNKNOWN_TENANT
 
@@ -156,6 +157,7 @@ class CoordinatorComponents:
                 runtime.dynamic_config, controller.get_image, build_consumer_group_config
             ),
             share_config=DynamicConfigCache(runtime.dynamic_config, controller.get_image, build_share_group_config),
+            streams_config=DynamicConfigCache(runtime.dynamic_config, controller.get_image, build_streams_group_config),
             persister=self.persister,
             list_end_offsets=partial(list_end_offsets, partitions, controller.get_image, peers),
             run_in_executor=run_in_executor,

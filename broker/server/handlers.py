@@ -20,6 +20,7 @@ from odradek.broker.api.groups.find_coordinator import FindCoordinatorApi
 from odradek.broker.api.groups.offsets import GroupOffsetsApi, OffsetDeleteApi, TxnOffsetCommitApi
 from odradek.broker.api.groups.share_routes import ShareGroupRoutes
 from odradek.broker.api.groups.share_state import ShareStateApi
+from odradek.broker.api.groups.streams_routes import StreamsGroupRoutes
 from odradek.broker.api.leader_hints import LeaderHints
 from odradek.broker.api.metadata import MetadataApi
 from odradek.broker.api.produce.handler import ProduceApi
@@ -79,6 +80,7 @@ def build_routes(
     share_fetch = ShareFetchRoutes(
         partial(_create_share_fetch_api, runtime, network, coordinators, fetch, list_offsets)
     )
+    group_config = build_group_coordinator_config(runtime.static_resolver)
     internal_topics = INTERNAL_TOPICS | protected_topics(config)
     create_produce_api = partial(
         ProduceApi,
@@ -115,8 +117,9 @@ def build_routes(
         FindCoordinatorApi(groups, transactions, config.node_id, image, coordinators.share_state),
         ShareStateApi(coordinators.share_state, coordinators.peer_listener),
         ClassicGroupApi(groups),
-        ConsumerGroupApi(groups, build_group_coordinator_config(runtime.static_resolver), image),
+        ConsumerGroupApi(groups, group_config, image),
         ShareGroupRoutes(groups, image),
+        StreamsGroupRoutes(groups, group_config, controller),
         GroupOffsetsApi(groups, image),
         TxnOffsetCommitApi(groups, image),
         OffsetDeleteApi(groups, image),

@@ -38,7 +38,7 @@ def connect(broker: BrokerProcess) -> RawClient:
     return RawClient((broker.host, broker.port))
 
 
-def join_streams_group(client: RawClient, group: str) -> None:
+def create_empty_streams_group(client: RawClient, group: str) -> None:
     unused = ("source_topic_regex", "state_changelog_topics", "repartition_sink_topics", "repartition_source_topics")
     subtopology = {"subtopology_id": "0", "source_topics": ["in"], "copartition_groups": []} | dict.fromkeys(unused, ())
     response = client.request(
@@ -55,6 +55,9 @@ def join_streams_group(client: RawClient, group: str) -> None:
         warmup_tasks=[],
         process_id="p",
     )
+    assert response.error_code == 0, response
+    leave = {"group_id": group, "member_id": "m", "member_epoch": -1, "endpoint_information_epoch": 0}
+    response = client.request("streams_group_heartbeat", 0, **leave)
     assert response.error_code == 0, response
 
 
@@ -74,7 +77,7 @@ def test_state_of_unimplemented_features_survives_a_round_trip(switch_broker: Br
         client.append("in", batches.from_values(*"abcde"))
         for group in ("kept", "joined", "deleted"):
             commit(client, group, "in", 2)
-            join_streams_group(client, group)
+            create_empty_streams_group(client, group)
     for command in (
         "kafka-acls --add --allow-principal User:alice --operation Read --topic in",
         "kafka-configs --alter --user alice --add-config SCRAM-SHA-256=[password=secret]",

@@ -9,7 +9,6 @@ from pathlib import Path
 
 import pytest
 
-from odradek.broker.coordinator.group.records import CommittedOffset, OffsetKey, offset_record
 from odradek.broker.server.broker import Broker
 from odradek.broker.tools.cli import main
 from odradek.config.builders import build_group_coordinator_config
@@ -22,7 +21,6 @@ from tests.support.batches import Record
 from tests.support.broker import BrokerProcess, is_reference_run
 from tests.support.consumer_groups import RawConsumerMember
 from tests.support.metrics_scraper import scrape
-from tests.support.offsets import fetch_committed
 from tests.support.raw_client import RawClient, eventually
 
 pytestmark = pytest.mark.skipif(is_reference_run(), reason="uses Odradek's configs, log and tools")
@@ -144,33 +142,14 @@ def test_requests_store_nothing_that_verify_rejects(broker: BrokerProcess, conne
     assert main(["verify", str(broker.data_directory)]) == 0
 
 
-def test_share_and_streams_groups_reserve_their_ids(broker: BrokerProcess, connect) -> None:
-    def key(record_type: int, group: str) -> bytes:
-        return struct.pack(">hh", record_type, len(group)) + group.encode()
-
+def test_share_group_reserves_its_id(broker: BrokerProcess, connect) -> None:
     client = connect(client_id="__admin_client")
     client.create_topic("in")
     groups.find_coordinator(client, "g")
-    stored = [key(n, group) for group in ("joined", "deleted") for n in (17, 19, 21, 23)]
-    records = [Record(b"opaque", stored_key) for stored_key in stored]
-    records.append(Record(b"\0\0\1\1\1\0", key(15, "share")))  # no share-partitions
-    for group in ("joined", "classic"):
-        expired = offset_record(OffsetKey(group, "in", 0), CommittedOffset(7, -1, "", commit_timestamp_ms=1))
-        records.append(Record(expired.value, expired.key))
-    client.append(OFFSETS, batches.build(records))
+    client.append(OFFSETS, batches.build([Record(b"\0\0\1\1\1\0", b"\0\x0f\0\5share")]))  # no share-partitions
     broker.restart()
     client = connect()
-    eventually(lambda: fetch_committed(client, "classic", "in")[0] == -1)
-    assert fetch_committed(client, "joined", "in")[0] == 7
-    end_offset = client.end_offset(OFFSETS)
-
-    assert [RawConsumerMember(client, group, "m").join("in").error_code for group in ("share", "joined")] == [69, 69]
+    eventually(lambda: RawConsumerMember(client, "share", "m").join("in").error_code == 69)
     assert groups.RawClassicMember(client, "share").try_join().error_code == 23
     assert groups.RawClassicMember(client, "share").commit("in", 1, version=9) == 69
-    groups.RawClassicMember(client, "joined").join()
-    results = client.request("delete_groups", 2, groups_names=["share", "deleted"]).results
-    assert {result.group_id: result.error_code for result in results} == {"share": 0, "deleted": 0}
-    written = batches.parse_records(client.fetch_all(OFFSETS, offset=end_offset))
-    assert [(record.key, record.value) for record in written if record.key[1] > 15] == [
-        (key(n, group), None) for group in ("joined", "deleted") for n in (22, 21, 20, 19, 17, 23)
-    ]
+    assert client.request("delete_groups", 2, groups_names=["share"]).results[0].error_code == 0

@@ -76,8 +76,10 @@ from odradek.storage.types import TopicPartition
 if TYPE_CHECKING:
     from odradek.broker.coordinator.group.share.manager import ShareGroupManager
     from odradek.broker.coordinator.group.share.service import ListEndOffsets, ShareGroupService
+    from odradek.broker.coordinator.group.streams.requests import StreamsHeartbeatRequest, StreamsHeartbeatResult
     from odradek.broker.coordinator.share.persister import Persister
     from odradek.config.share_groups import ShareGroupConfig
+    from odradek.config.streams_groups import StreamsGroupConfig
 
 R = TypeVar("R")
 T = TypeVar("T")
@@ -118,6 +120,7 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
         image: Returns the current cluster metadata.
         consumer_config: Returns the current broker-wide consumer group config.
         share_config: Returns the current broker-wide share group config.
+        streams_config: Returns the current broker-wide streams group config.
         persister: Stores the state of share-partitions.
         list_end_offsets: Provides the end offsets for the lag of share groups.
         run_in_executor: Computes large assignments and matches regexes off the event loop.
@@ -145,6 +148,7 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
         image: Callable[[], MetadataImage],
         consumer_config: Callable[[], ConsumerGroupConfig],
         share_config: Callable[[], ShareGroupConfig],
+        streams_config: Callable[[], StreamsGroupConfig],
         persister: Persister,
         list_end_offsets: ListEndOffsets,
         run_in_executor: RunInExecutor,
@@ -159,6 +163,7 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
         self._image = image
         self._consumer_config = consumer_config
         self._share_config = share_config
+        self._streams_config = streams_config
         self._persister = persister
         self._list_end_offsets = list_end_offsets
         self._context = ConsumerGroupContext(
@@ -245,6 +250,7 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
             context=self._context,
             spawn=self._tasks.spawn,
             share_config=self._share_config,
+            streams_config=self._streams_config,
         )
         return shard
 
@@ -458,7 +464,7 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
         Raises:
             CoordinatorError: The heartbeat is rejected; see `ConsumerMembershipHandler.heartbeat`.
         """
-        partition = await self._prepare_heartbeat(request)
+        partition = await self._prepare_heartbeat(request, request.topic_names)
         return await self._runtime.execute(
             partition,
             lambda shard: shard.consumer_group_heartbeat(request),
@@ -478,16 +484,36 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
         Raises:
             CoordinatorError: The heartbeat is rejected; see `ShareGroupManager.heartbeat`.
         """
-        await self._prepare_heartbeat(request)
+        await self._prepare_heartbeat(request, request.topic_names)
         return await self.share_groups.heartbeat(request)
 
-    async def _prepare_heartbeat(self, request: ConsumerHeartbeatRequest) -> int:
+    async def streams_group_heartbeat(self, request: StreamsHeartbeatRequest) -> StreamsHeartbeatResult:
+        """Handle StreamsGroupHeartbeat. A joining member creates the group if necessary.
+
+        Args:
+            request: A heartbeat from `parse_heartbeat`.
+
+        Returns:
+            The response, and the internal topics that the topology lacks.
+
+        Raises:
+            CoordinatorError: The heartbeat is rejected; see `StreamsGroupManager.heartbeat`.
+        """
+        topology = request.topology
+        return await self._runtime.execute(
+            await self._prepare_heartbeat(request.common, None if topology is None else topology.required_topics),
+            lambda shard: shard.streams_manager.heartbeat(request),
+            tenant=request.common.tenant,
+            size_bytes=request.size_bytes,
+        )
+
+    async def _prepare_heartbeat(self, request: ConsumerHeartbeatRequest, topic_names: frozenset[str] | None) -> int:
         if request.epoch == JOIN_GROUP_MEMBER_EPOCH:
             partition = await self._ensure_topic_and_get_partition(request.group_id)
         else:
             partition = self.partition_for(request.group_id)
-        if request.topic_names and len(request.topic_names) > MAX_INLINE_TOPIC_HASHES:
-            await self._context.topic_hashes.preload(request.topic_names, self._context.image)
+        if topic_names and len(topic_names) > MAX_INLINE_TOPIC_HASHES:
+            await self._context.topic_hashes.preload(topic_names, self._context.image)
         return partition
 
     @cached_property
@@ -649,9 +675,8 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
         partition = self.partition_for(group_id)
 
         def fetch(shard: GroupCoordinatorShard) -> Collection[OffsetFetchTopicResult]:
-            consumer_group = shard.consumer_groups.get(group_id)
-            if consumer_group is not None:
-                consumer_group.validate_offset_fetch(member_id=member_id, epoch=member_epoch)
+            if (group := shard.find_modern_group(group_id)) is not None:
+                group.validate_offset_fetch(member_id=member_id, epoch=member_epoch)
             if topics is None:
                 return shard.offsets.fetch_all(group_id, require_stable=require_stable)
             return shard.offsets.fetch(group_id, topics, require_stable=require_stable)
@@ -782,7 +807,7 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
         shards = self.shards()
         for shard in shards:
             # Look each group up again, because it may have been deleted or converted to the other type.
-            group_ids = [*shard.classic_groups, *shard.consumer_groups, *shard.share_groups]
+            group_ids = [*shard.classic_groups, *shard.consumer_groups, *shard.share_groups, *shard.streams_groups]
             yield from filter(None, map(shard.find_group, group_ids))
         if shards != self.shards():  # an unloaded shard has no groups
             raise CoordinatorLoadInProgress

@@ -14,7 +14,7 @@ from odradek.broker.coordinator.group.classic.limits import measure_subscribed_t
 from odradek.broker.coordinator.group.classic.requests import JoinRequest, Protocols, SyncRequest
 from odradek.broker.coordinator.group.consumer.group import ConsumerGroup
 from odradek.broker.coordinator.group.consumer.limits import assignment_bytes, reserved_bytes, target_bytes
-from odradek.broker.coordinator.group.consumer.member import ConsumerGroupMember
+from odradek.broker.coordinator.group.consumer.member import NO_STREAMS_INFO, ConsumerGroupMember, StreamsMemberInfo
 from odradek.broker.coordinator.group.consumer.requests import JOIN_GROUP_MEMBER_EPOCH, ConsumerHeartbeatRequest
 from odradek.broker.coordinator.group.sizes import ENTRY_BYTES, MIN_METADATA_BYTES, topic_names_bytes
 from odradek.broker.coordinator.runtime.admission import Admission
@@ -57,8 +57,8 @@ def admit_join(admission: Admission, group: ClassicGroup | None, request: JoinRe
     return request._replace(tenant=_admit_member(admission, size, holder, previous_size))
 
 
-def admit_classic_member(admission: Admission, group: ConsumerGroup, member: ConsumerGroupMember) -> str:
-    """Charge for a classic member of a consumer group and return its holder, or raise CoordinatorError."""
+def admit_member(admission: Admission, group: ConsumerGroup, member: ConsumerGroupMember) -> str:
+    """Charge for the new state of a member and return its holder, or raise CoordinatorError."""
     old = _find_member(group, member.member_id, member.instance_id)
     holder, previous_size = (admission.tenant, 0) if old is None else (old.tenant, _stored_member_bytes(old))
     return _admit_member(admission, _stored_member_bytes(member), holder, previous_size)
@@ -141,6 +141,12 @@ def request_bytes(request: JoinRequest | ConsumerHeartbeatRequest) -> int:
     return size + (assignment_bytes(request.owned_partitions) if request.owned_partitions else 0)
 
 
+def streams_info_bytes(info: StreamsMemberInfo) -> int:
+    """Estimate the memory of the additional metadata of a streams group's member."""
+    texts = (info.process_id, *(info.user_endpoint or ()), *info.client_tags, *info.client_tags.values())
+    return ENTRY_BYTES * (2 + len(info.client_tags)) + sum(map(getsizeof, texts))
+
+
 def _group_bytes(group_id: str) -> int:
     return GROUP_BYTES + getsizeof(group_id)
 
@@ -170,7 +176,8 @@ def _stored_member_bytes(member: ClassicGroupMember | ConsumerGroupMember) -> in
             (member.member_id, member.group_instance_id, member.client_id, member.protocol_type), member.protocols
         )
     texts = (member.member_id, member.instance_id, member.client_id, member.rack_id, member.topic_regex)
-    return _member_bytes(texts, member.classic_info.protocols if member.classic_info else (), member.topic_names)
+    size = _member_bytes(texts, member.classic_info.protocols if member.classic_info else (), member.topic_names)
+    return size if member.streams_info is NO_STREAMS_INFO else size + streams_info_bytes(member.streams_info)
 
 
 def _member_bytes(texts: Iterable[str | None], protocols: Protocols = (), topics: Collection[str] = ()) -> int:

@@ -4,7 +4,7 @@ Group metadata, offset commits and consumer group records are persistent. Pendin
 in memory, so every member gets a full session timeout when the partition is loaded.
 
 A group exists while it has a metadata record, a committed offset or a member. Its id is a key of only one of
-`classic_groups`, `consumer_groups` and `share_groups`.
+`classic_groups`, `consumer_groups`, `share_groups` and `streams_groups`.
 
 Mirrors Kafka's GroupCoordinatorShard.
 """
@@ -49,12 +49,11 @@ from odradek.broker.coordinator.group.consumer.records import (
 )
 from odradek.broker.coordinator.group.consumer.requests import ConsumerHeartbeatRequest, ConsumerHeartbeatResult
 from odradek.broker.coordinator.group.consumer_protocol import CONSUMER_PROTOCOL_TYPE
-from odradek.broker.coordinator.group.dormant import DORMANT_GROUP_RECORD_TYPES, DormantGroups
 from odradek.broker.coordinator.group.limits import (
-    admit_classic_member,
     admit_group,
     admit_heartbeat,
     admit_join,
+    admit_member,
     admit_sync,
     measure_group,
 )
@@ -96,7 +95,10 @@ from odradek.storage.limits import UNKNOWN_TENANT
 if TYPE_CHECKING:
     from odradek.broker.coordinator.group.share.group import ShareGroup
     from odradek.broker.coordinator.group.share.manager import ShareGroupManager
+    from odradek.broker.coordinator.group.streams.group import StreamsGroup
+    from odradek.broker.coordinator.group.streams.manager import StreamsGroupManager
     from odradek.config.share_groups import ShareGroupConfig
+    from odradek.config.streams_groups import StreamsGroupConfig
 
 logger = logging.getLogger(__name__)
 
@@ -104,6 +106,7 @@ MAX_COMMIT_KEY_BYTES = 16 * 1024 * 1024
 """Every offset record repeats the group id, so a small request could otherwise allocate gigabytes."""
 NO_RETENTION_TIME = -1
 SHARE_GROUP_RECORD_TYPES = frozenset(range(10, 16))
+STREAMS_GROUP_RECORD_TYPES = frozenset({17, *range(19, 24)})
 
 _new_tuple = tuple.__new__
 
@@ -134,7 +137,7 @@ class CommitRequest(NamedTuple):
 
 
 AnyGroup = ClassicGroup | ConsumerGroup
-"""Includes ShareGroup, which is a subclass of ConsumerGroup."""
+"""Includes ShareGroup and StreamsGroup, which are subclasses of ConsumerGroup."""
 
 
 class GroupCoordinatorShard:
@@ -150,6 +153,7 @@ class GroupCoordinatorShard:
         context: Cluster metadata, caches and metrics that all shards share.
         spawn: Starts a named background task.
         share_config: Returns the current broker-wide share group config.
+        streams_config: Returns the current broker-wide streams group config.
     """
 
     def __init__(
@@ -163,6 +167,7 @@ class GroupCoordinatorShard:
         context: ConsumerGroupContext,
         spawn: SpawnTask,
         share_config: Callable[[], ShareGroupConfig],
+        streams_config: Callable[[], StreamsGroupConfig],
     ) -> None:
         def create_share_manager() -> ShareGroupManager:
             from odradek.broker.coordinator.group.share.manager import ShareGroupManager
@@ -177,6 +182,24 @@ class GroupCoordinatorShard:
                 spawn=spawn,
             )
 
+        def create_streams_manager() -> StreamsGroupManager:
+            from odradek.broker.coordinator.group.streams.manager import StreamsGroupManager
+
+            return StreamsGroupManager(
+                groups=self.streams_groups,
+                find_group=self.find_group,
+                context=context,
+                config=streams_config,
+                timers=timers,
+                submit=submit,
+                spawn=spawn,
+                on_created=self._remove_classic_group,
+                on_deleted=self._maybe_create_simple_group,
+            )
+
+        self._create_streams_manager: Callable[[], StreamsGroupManager] = create_streams_manager
+        self._streams_manager: StreamsGroupManager | None = None
+        self.streams_groups: dict[str, StreamsGroup] = {}
         self._create_share_manager: Callable[[], ShareGroupManager] = create_share_manager
         self._share_manager: ShareGroupManager | None = None
         self.share_groups: dict[str, ShareGroup] = {}
@@ -184,7 +207,6 @@ class GroupCoordinatorShard:
         self._now_ms = now_ms
         self.classic_groups: dict[str, ClassicGroup] = {}
         self.consumer_groups: dict[str, ConsumerGroup] = {}
-        self._dormant_groups = DormantGroups()
         # A downgrade writes the consumer group's tombstone directly before the classic group's record.
         self._last_consumer_tombstone = (-1, b"")  # the offset, and the key without its type
         self._downgraded_group_ids: set[str] = set()  # whose latest replayed record is that of a downgrade
@@ -230,7 +252,7 @@ class GroupCoordinatorShard:
         return self.offsets.has_offsets(group_id)
 
     def _is_id_in_use(self, group_id: str) -> bool:
-        return self.find_group(group_id) is not None or group_id in self._dormant_groups
+        return self.find_group(group_id) is not None
 
     @property
     def share_manager(self) -> ShareGroupManager:
@@ -239,11 +261,20 @@ class GroupCoordinatorShard:
             self._share_manager = self._create_share_manager()
         return self._share_manager
 
+    @property
+    def streams_manager(self) -> StreamsGroupManager:
+        """The operations on streams groups, imported on first use."""
+        if self._streams_manager is None:
+            self._streams_manager = self._create_streams_manager()
+        return self._streams_manager
+
+    def find_modern_group(self, group_id: str) -> ConsumerGroup | None:
+        """Return the consumer group or streams group with this id, or None. Their members commit with an epoch."""
+        return self.consumer_groups.get(group_id) or self.streams_groups.get(group_id)
+
     def find_group(self, group_id: str) -> AnyGroup | None:
         """Return the group with this id, or None."""
-        return (
-            self.classic_groups.get(group_id) or self.consumer_groups.get(group_id) or self.share_groups.get(group_id)
-        )
+        return self.classic_groups.get(group_id) or self.find_modern_group(group_id) or self.share_groups.get(group_id)
 
     def all_groups(self) -> Iterator[AnyGroup]:
         """Iterate over all groups.
@@ -255,12 +286,13 @@ class GroupCoordinatorShard:
         yield from self.classic_groups.values()
         yield from self.consumer_groups.values()
         yield from self.share_groups.values()
+        yield from self.streams_groups.values()
 
     def on_topics_changed(self, topic_names: frozenset[str]) -> None:
         """Mark the groups that subscribe to these topics for a metadata refresh on their next heartbeat."""
         for group in self.all_groups():
-            if isinstance(group, ConsumerGroup) and any(map(group.is_subscribed_to, topic_names)):
-                group.metadata_refresh_epoch = None
+            if isinstance(group, ConsumerGroup):
+                group.on_topics_changed(topic_names)
 
     def remove_deleted_share_topics(self, is_deleted: Callable[[bytes], bool]) -> CoordinatorResult[None]:
         """Remove the topics whose id satisfies `is_deleted` from the share groups."""
@@ -274,6 +306,8 @@ class GroupCoordinatorShard:
             yield from self.offsets.measure_committed(limits, group.group_id)
         for share_group in list(self.share_groups.values()):
             yield from share_group.measure_state(limits.offsets)
+        for streams_group in list(self.streams_groups.values()):
+            yield from streams_group.measure_state(limits)
         yield from self.offsets.measure_pending(limits)
 
     def consumer_group_heartbeat(self, request: ConsumerHeartbeatRequest) -> CoordinatorResult[ConsumerHeartbeatResult]:
@@ -283,7 +317,7 @@ class GroupCoordinatorShard:
             GroupIdNotFound: The id belongs to another type of group.
             CoordinatorError: The request is invalid, the member is fenced, or a resource limit is reached.
         """
-        if request.group_id in self._dormant_groups or request.group_id in self.share_groups:
+        if request.group_id in self.streams_groups or request.group_id in self.share_groups:
             raise GroupIdNotFound(request.group_id, f"Group {request.group_id} is not a consumer group.")
         with Admission(self._limits, request.tenant) as admission:
             request = admit_heartbeat(admission, self.find_group(request.group_id), request)
@@ -323,22 +357,23 @@ class GroupCoordinatorShard:
                 if self._last_consumer_tombstone == (offset - 1, record.key[VERSION_SIZE:]):
                     self._downgraded_group_ids.add(group_id)
                 self.consumer_groups.pop(group_id, None)
+                self.streams_groups.pop(group_id, None)
                 self.classic_groups[group_id] = self._restore_classic_group(
                     group_id, parse_group_value(record.value), record.tenants
                 )
         elif record_type in CONSUMER_GROUP_RECORD_TYPES:
-            self._consumer_replayer.apply(record_type, record)
+            self._consumer_replayer.apply(record)
             if record.value is None:
                 self._last_consumer_tombstone = (offset, record.key[VERSION_SIZE:])
-        elif record_type in DORMANT_GROUP_RECORD_TYPES:
-            self._dormant_groups.replay(record)
+        elif record_type in STREAMS_GROUP_RECORD_TYPES:
+            self.streams_manager.replayer.apply(record)
         elif record_type in SHARE_GROUP_RECORD_TYPES:
             self.share_manager.replay(record)
 
     def _replay_offset(self, key: OffsetKey, committed: CommittedOffset | None, producer_id: int) -> None:
         self.offsets.replay(key, committed, producer_id)
         group_id = key.group_id
-        if group_id not in self.classic_groups and group_id not in self.consumer_groups and committed is not None:
+        if group_id not in self.classic_groups and committed is not None and self.find_modern_group(group_id) is None:
             self.classic_groups[group_id] = self._rebalancer.new_group(group_id, committed.tenant)
 
     def replay_end_transaction(self, producer_id: int, *, is_commit: bool) -> None:
@@ -358,6 +393,8 @@ class GroupCoordinatorShard:
         self.consumer_manager.membership.on_loaded()
         if self._share_manager is not None:
             self._share_manager.on_loaded()
+        if self._streams_manager is not None:
+            self._streams_manager.on_loaded()
 
     def on_unloaded(self) -> None:
         """Fail pending requests with NOT_COORDINATOR and cancel all timers."""
@@ -366,13 +403,16 @@ class GroupCoordinatorShard:
         self.consumer_manager.timers.cancel_all()
         if self._share_manager is not None:
             self._share_manager.timers.cancel_all()
+        if self._streams_manager is not None:
+            self._streams_manager.on_unloaded()
         # The shard is part of reference cycles. Responses that are still being encoded keep the old offsets.
         self.consumer_groups.clear()
         self.share_groups.clear()
+        self.streams_groups.clear()
         self.offsets = OffsetMetadataManager()
 
     def _maybe_create_simple_group(self, group_id: str, tenant: str) -> None:
-        """Keep the offsets of a deleted consumer group, if any, in a classic group without members."""
+        """Keep the offsets of a deleted consumer or streams group, if any, in a classic group without members."""
         if self.offsets.has_offsets(group_id):
             self.classic_groups[group_id] = self._rebalancer.new_group(group_id, tenant)
 
@@ -429,7 +469,7 @@ class GroupCoordinatorShard:
 
     def join(self, request: JoinRequest, respond: JoinCallback) -> CoordinatorResult[None]:
         """Dispatch JoinGroup by group type."""
-        if request.group_id in self._dormant_groups or request.group_id in self.share_groups:
+        if request.group_id in self.streams_groups or request.group_id in self.share_groups:
             respond(JoinResult(ErrorCode.INCONSISTENT_GROUP_PROTOCOL, ""))
             return CoordinatorResult(None)
         group = self.consumer_groups.get(request.group_id)
@@ -439,7 +479,7 @@ class GroupCoordinatorShard:
                 request = admit_join(admission, self.classic_groups.get(request.group_id), request)
                 result = self.classic_manager.join(request, respond)
             else:
-                admit = partial(admit_classic_member, admission, group)
+                admit = partial(admit_member, admission, group)
                 result = self.consumer_manager.classic_member_handler.join(group, request, respond, admit)
         return result
 
@@ -532,7 +572,9 @@ class GroupCoordinatorShard:
             member_id=request.member_id,
             group_instance_id=request.group_instance_id,
             epoch=request.generation_id,
-            partitions=[(entry.topic_id, entry.partition) for entry in request.entries],
+            partitions=[
+                (group.assignment_key(entry.topic, entry.topic_id), entry.partition) for entry in request.entries
+            ],
             is_transactional=is_transactional,
             supports_member_epochs=request.supports_member_epochs,
         )
@@ -596,7 +638,7 @@ class GroupCoordinatorShard:
         group = self.find_group(group_id)
         if group is None or group.state is ClassicGroupState.DEAD or group_id in self.share_groups:
             raise GroupIdNotFound(group_id)
-        if not group.is_empty and group.protocol_type != CONSUMER_PROTOCOL_TYPE:
+        if isinstance(group, ClassicGroup) and not group.is_empty and group.protocol_type != CONSUMER_PROTOCOL_TYPE:
             raise NonEmptyGroup
         codes: list[ErrorCode] = []
         records: dict[OffsetKey, CoordinatorRecord] = {}
@@ -636,8 +678,6 @@ class GroupCoordinatorShard:
             group_id = group.group_id
             if group_id in self.share_groups:
                 continue  # as in Kafka, share groups never expire
-            if group_id in self._dormant_groups:
-                continue  # its members cannot commit until Kafka serves the group again
             expired = list(
                 expired_offsets(
                     group,
@@ -657,7 +697,7 @@ class GroupCoordinatorShard:
                 continue
             if not remaining_count:
                 group_count += 1
-                yield from list(_group_metadata_tombstones(group))
+                yield from self._group_metadata_tombstones(group)
         if offset_count or group_count:
             logger.info("deleting expired offsets and groups offsets=%d groups=%d", offset_count, group_count)
 
@@ -666,16 +706,15 @@ class GroupCoordinatorShard:
     def delete_groups(self, group_ids: Sequence[str]) -> CoordinatorResult[dict[str, ErrorCode]]:
         """Delete empty groups and their offsets, responding with one error code per group. Skip share groups."""
         codes: dict[str, ErrorCode] = {}
-        groups: dict[str, AnyGroup | None] = {}
+        groups: dict[str, AnyGroup] = {}
         for group_id in group_ids:
             if group_id in self.share_groups:
                 continue
             group = self.find_group(group_id)
             try:
-                if group is not None:
-                    group.validate_delete_group()
-                elif group_id not in self._dormant_groups.streams_keys_by_group:
+                if group is None:
                     raise GroupIdNotFound(group_id)
+                group.validate_delete_group()
             except CoordinatorError as error:
                 codes[group_id] = error.error_code
                 continue
@@ -683,32 +722,37 @@ class GroupCoordinatorShard:
             groups[group_id] = group
         return bulk_result(codes, self._group_tombstones(groups))
 
-    def _group_tombstones(self, groups: dict[str, AnyGroup | None]) -> Iterator[CoordinatorRecord]:
+    def _group_tombstones(self, groups: dict[str, AnyGroup]) -> Iterator[CoordinatorRecord]:
         for group_id, group in groups.items():
             self._stats.rebalance_log.remove(group_id)
             yield from self._count_deletions(self.offsets.tombstones_for_group(group_id))
-            yield from self._dormant_groups.streams_tombstones(group_id)
-            if group is not None:
-                yield from list(_group_metadata_tombstones(group))
+            yield from self._group_metadata_tombstones(group)
 
     def evict_member(self, group_id: str, member_id: str) -> CoordinatorResult[Any]:
         """Remove a member of a group of any type, if it still exists."""
         reason = "evicted by the retention of its tenant"
         if group_id in self.share_groups:
             return self.share_manager.fence_expired_member(group_id, member_id, reason, None)
+        if group_id in self.streams_groups:
+            return self.streams_manager.fence_expired_member(group_id, member_id, reason, None)
         return self.leave(group_id, [LeavingMember(member_id, None, reason)])
 
     def has_replaceable_group(self, group_id: str) -> bool:
-        """Return whether the id belongs to a streams group or an empty consumer group."""
-        group = self.consumer_groups.get(group_id)
-        return group_id in self._dormant_groups.streams_keys_by_group or (group is not None and group.is_empty)
+        """Return whether the id belongs to an empty consumer group or streams group."""
+        group = self.find_modern_group(group_id)
+        return group is not None and group.is_empty
 
     def delete_replaceable_group(self, group_id: str) -> CoordinatorResult[None]:
-        """Delete a streams group or an empty consumer group, keeping its offsets, before a classic member joins."""
-        group = self.consumer_groups.get(group_id)
-        if group is None or not group.is_empty:
-            return bulk_result(None, iter(self._dormant_groups.streams_tombstones(group_id)))
-        return CoordinatorResult(None, list(consumer_group_tombstones(group)))
+        """Delete an empty consumer group or streams group, keeping its offsets, before a classic member joins."""
+        group = self.find_modern_group(group_id)
+        return CoordinatorResult(None, self._group_metadata_tombstones(group) if group and group.is_empty else [])
+
+    def _group_metadata_tombstones(self, group: AnyGroup) -> list[CoordinatorRecord]:
+        if group.group_id in self.streams_groups:
+            return self.streams_manager.group_tombstones(group.group_id)
+        if isinstance(group, ConsumerGroup):
+            return list(consumer_group_tombstones(group))
+        return [classic_group_tombstone(group.group_id)]
 
 
 def _cancel_on_rejection(admission: Admission, respond: JoinCallback) -> JoinCallback:
@@ -718,12 +762,6 @@ def _cancel_on_rejection(admission: Admission, respond: JoinCallback) -> JoinCal
         respond(result)
 
     return cancel_and_respond
-
-
-def _group_metadata_tombstones(group: AnyGroup) -> Iterator[CoordinatorRecord]:
-    if isinstance(group, ConsumerGroup):
-        return consumer_group_tombstones(group)
-    return iter((classic_group_tombstone(group.group_id),))
 
 
 def _to_join_request(group_id: str, value: GroupMetadataValue, stored_member: MemberMetadata) -> JoinRequest:

@@ -31,7 +31,7 @@ class GroupCoordinatorMetrics:
     __slots__ = ("offset_commits", "offset_deletions", "offset_expirations", "rebalance_log", "rebalances")
 
     def __init__(self) -> None:
-        # By group type: completed rebalances of classic groups, and epoch bumps of consumer and share groups.
+        # By group type: completed rebalances of classic groups, and epoch bumps of the other groups.
         self.rebalances: Counter[str] = Counter(classic=0, consumer=0)
         self.rebalance_log = RebalanceLog()
         self.offset_commits = 0

@@ -62,7 +62,7 @@ rebalances = METRICS.table(
 )
 rebalances.counter(
     "kafka_server_groupcoordinatormetrics_rebalance_count",
-    "Completed rebalances of classic groups and epoch bumps of consumer and share groups",
+    "Completed rebalances of classic groups and epoch bumps of consumer, share and streams groups",
 )
 
 offsets = METRICS.scalars(lambda broker: started.groups.group_stats if (started := broker.get_coordinators()) else None)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Sequence
 from typing import Any
 
 from odradek.broker.api.groups.admin import GroupAdminApi
@@ -13,10 +13,12 @@ from odradek.broker.api.groups.consumer import ConsumerGroupApi
 from odradek.broker.api.groups.find_coordinator import FindCoordinatorApi
 from odradek.broker.api.groups.offsets import GroupOffsetsApi, OffsetDeleteApi, TxnOffsetCommitApi
 from odradek.broker.api.groups.share_routes import ShareGroupRoutes
+from odradek.broker.api.groups.streams_routes import StreamsGroupRoutes
 from odradek.broker.api.routes import build_handler_table
 from odradek.broker.coordinator.group.coordinator import GroupCoordinator
 from odradek.broker.coordinator.group.shard import CommitRequest, OffsetCommitEntry
 from odradek.broker.coordinator.runtime.internal_topics import InternalTopicCreator
+from odradek.broker.metadata.controller.topics import CreateTopicResult, NewTopic
 from odradek.broker.metadata.image import MetadataImage, PartitionImage, TopicImage
 from odradek.broker.network.route import RequestContext
 from odradek.broker.partition.partition import TransactionMarker
@@ -24,6 +26,7 @@ from odradek.broker.partition.transactions import TransactionalProducer, Verific
 from odradek.broker.runtime.limits import ResourceLimits
 from odradek.broker.security.authorizer import StandardAuthorizer
 from odradek.config.share_groups import ShareGroupConfig
+from odradek.config.streams_groups import StreamsGroupConfig
 from odradek.config.views import GroupCoordinatorConfig, ListenerConfig
 from odradek.protocol.codec.serde import decode, encode_bytes
 from odradek.protocol.errors import ErrorCode, KafkaError
@@ -195,6 +198,22 @@ class FakeVerifier:
         return dict.fromkeys(partitions, self.error or self.verification)
 
 
+class FakeTopicCreator:
+    """Stands in for the controller when a streams group creates its internal topics."""
+
+    def __init__(self, rig: GroupRig) -> None:
+        self._rig = rig
+        self.get_image = rig.image
+
+    async def create_topics(self, topics: Sequence[NewTopic], **_: Any) -> list[CreateTopicResult]:
+        """Add the topics to the rig, and notify its groups."""
+        for topic in topics:
+            self._rig.add_topic(topic.name, topic.num_partitions)
+        for shard in self._rig.coordinator.shards():
+            shard.on_topics_changed(frozenset(topic.name for topic in topics))
+        return [CreateTopicResult(topic.name) for topic in topics]
+
+
 class GroupRig:
     """A group coordinator and its API handlers with simulated dependencies."""
 
@@ -218,7 +237,7 @@ class GroupRig:
         self.config = GroupCoordinatorConfig(**{"initial_rebalance_delay_ms": 0, **config})
         self._topic_numbers = itertools.count(100)
         self.topics: dict[str, TopicImage] = {}
-        self.features = {"group.version": 1, "share.version": 1}
+        self.features = {"group.version": 1, "share.version": 1, "streams.version": 1}
         self.configs: dict[tuple[int, str], dict[str, str]] = {}
         self.add_topic("t", 3)
         self.add_topic("u", 1)
@@ -230,6 +249,8 @@ class GroupRig:
         self._uuids = itertools.count(1)
         self.verifier = FakeVerifier()
         self.share_config = ShareGroupConfig()
+        self.streams_config = StreamsGroupConfig()
+        self.topic_creator = FakeTopicCreator(self)
         self.persister = FakePersister()
         self.end_offsets: dict[tuple[bytes, int], int] = {}
         self.coordinator = GroupCoordinator(
@@ -245,6 +266,7 @@ class GroupRig:
             image=self.image,
             consumer_config=lambda: self.config.consumer,
             share_config=lambda: self.share_config,
+            streams_config=lambda: self.streams_config,
             persister=self.persister,
             list_end_offsets=self._list_end_offsets,
             run_in_executor=run_inline,
@@ -260,6 +282,7 @@ class GroupRig:
             OffsetDeleteApi(self.coordinator, self.image),
             GroupAdminApi(self.coordinator),
             ShareGroupRoutes(self.coordinator, self.image),
+            StreamsGroupRoutes(self.coordinator, self.config, self.topic_creator),  # type: ignore[arg-type]
         )
         self.routes = build_handler_table(handlers)
         if is_started:

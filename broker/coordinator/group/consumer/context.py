@@ -67,7 +67,7 @@ class ConsumerGroupContext:
             limit.add(-size_bytes, tenant)
 
     def record_rebalance(self, group_type: str, group: Group, reason: str, member: Member | None = None) -> None:
-        """Count an epoch bump of a consumer or share group, and remember its reason and the member that caused it."""
+        """Count the bump of a group epoch, and remember its reason and the member that caused it."""
         self.stats.rebalances[group_type] += 1
         self.stats.rebalance_log.add(group, self.now_ms(), reason, member)
 

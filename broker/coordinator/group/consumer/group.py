@@ -47,6 +47,7 @@ class ConsumerGroupState(Enum):
     """Consumer group state. The values are the names reported to clients."""
 
     EMPTY = "Empty"
+    NOT_READY = "NotReady"  # streams groups only
     ASSIGNING = "Assigning"
     RECONCILING = "Reconciling"
     STABLE = "Stable"
@@ -270,6 +271,15 @@ class ConsumerGroup:
             topic in resolved.topics for resolved in self.resolved_regexes.values()
         )
 
+    def on_topics_changed(self, topic_names: frozenset[str]) -> None:
+        """Refresh the topic metadata on the next heartbeat if the group subscribes to one of these topics."""
+        if any(map(self.is_subscribed_to, topic_names)):
+            self.metadata_refresh_epoch = None
+
+    def assignment_key(self, topic: str, topic_id: bytes) -> bytes:
+        """Return the key under which the members' assignments hold the partitions of a topic."""
+        return topic_id
+
     def subscribed_topic_ids(self, member: ConsumerGroupMember, image: MetadataImage) -> frozenset[bytes]:
         """Return the ids of the existing topics that a member subscribes to."""
         names = member.topic_names
@@ -348,7 +358,8 @@ class ConsumerGroup:
     ) -> None:
         """Validate the sender of an offset commit.
 
-        An older member epoch is accepted for partitions that the member already owned in that epoch.
+        An older member epoch is accepted for partitions that the member already owned in that epoch. Each of
+        `partitions` is an `assignment_key` and a partition index.
 
         Raises:
             UnknownMemberId: The member does not exist.

@@ -20,14 +20,12 @@ from typing import Any, TypeVar
 from odradek.broker.coordinator.errors import (
     CoordinatorError,
     FencedInstanceId,
-    FencedMemberEpoch,
     GroupIdNotFound,
     GroupMaxSizeReached,
     IllegalGeneration,
     InconsistentGroupProtocol,
     RebalanceInProgress,
     UnknownMemberId,
-    UnreleasedInstanceId,
 )
 from odradek.broker.coordinator.group.classic.group import ClassicGroup
 from odradek.broker.coordinator.group.classic.manager import Rebalancer
@@ -41,13 +39,13 @@ from odradek.broker.coordinator.group.classic.requests import (
     SyncRequest,
     SyncResult,
 )
+from odradek.broker.coordinator.group.consumer import records as consumer_records
 from odradek.broker.coordinator.group.consumer.assignors import AssignmentMemberSpec
 from odradek.broker.coordinator.group.consumer.context import ConsumerGroupContext
 from odradek.broker.coordinator.group.consumer.group import ConsumerGroup
 from odradek.broker.coordinator.group.consumer.limits import reserve_assignment
 from odradek.broker.coordinator.group.consumer.member import (
     EMPTY_ASSIGNMENT,
-    LEAVE_GROUP_STATIC_MEMBER_EPOCH,
     ClassicMemberInfo,
     ConsumerGroupMember,
     MemberAssignment,
@@ -55,6 +53,11 @@ from odradek.broker.coordinator.group.consumer.member import (
     ReconciliationTarget,
     reconcile_member,
     without_epochs,
+)
+from odradek.broker.coordinator.group.consumer.membership import (
+    MembershipHandler,
+    apply_heartbeat,
+    create_joining_member,
 )
 from odradek.broker.coordinator.group.consumer.migration import GroupMigrator
 from odradek.broker.coordinator.group.consumer.records import (
@@ -64,7 +67,6 @@ from odradek.broker.coordinator.group.consumer.records import (
     member_tombstones,
     partition_metadata_tombstone,
     regex_tombstone,
-    target_assignment_record,
 )
 from odradek.broker.coordinator.group.consumer.regex_resolver import RegexChange, TopicRegexResolver
 from odradek.broker.coordinator.group.consumer.requests import (
@@ -196,10 +198,7 @@ class MemberUpdate:
             return new
         self.records.append(current_assignment_record(group.group_id, reconciled_member))
         if reconciled_member.classic_info is None:
-            if reconciled_member.state is MemberState.UNREVOKED_PARTITIONS:
-                self._timers.schedule_rebalance_timeout(group.group_id, reconciled_member)
-            else:
-                self._timers.cancel_rebalance_timeout(group.group_id, reconciled_member.member_id)
+            self._timers.update_rebalance_timeout(group.group_id, reconciled_member)
         return reconciled_member
 
     def _member_specs(self) -> Iterator[AssignmentMemberSpec]:
@@ -222,7 +221,7 @@ class MemberUpdate:
         yield build_spec(new, group.target_assignment(new))
 
 
-class ConsumerMembershipHandler:
+class ConsumerMembershipHandler(MembershipHandler[ConsumerGroup]):
     """Handles ConsumerGroupHeartbeat and member fencing for one shard."""
 
     def __init__(
@@ -236,11 +235,10 @@ class ConsumerMembershipHandler:
         migrator: GroupMigrator,
         assignment_manager: TargetAssignmentManager,
     ) -> None:
-        self.groups = groups
+        super().__init__(groups, timers, consumer_records)
         self.assignment_manager = assignment_manager
         self._classic_groups = classic_groups
         self._context = context
-        self.timers = timers
         self._regex_resolver = regex_resolver
         self._migrator = migrator
 
@@ -261,14 +259,15 @@ class ConsumerMembershipHandler:
             InvalidRegularExpression: The subscribed regex does not compile.
         """
         if request.epoch < JOIN_GROUP_MEMBER_EPOCH:
-            return self._leave(request)
+            left = ConsumerHeartbeatResult(request.member_id, request.epoch)
+            return self.leave(self.get_group(request.group_id), request, left)
         records: list[CoordinatorRecord] = []
         group = self._get_or_create_group(request, records, admission)
         self.validate_capacity(group, request.member_id)
         member_id = request.member_id or self._context.new_uuid()
-        old = self._get_or_create_member(group, member_id, request, records)
+        old = self.get_or_create_member(group, member_id, request, records)
         update = MemberUpdate(
-            self._context, self.timers, self.assignment_manager, group, old, _apply_heartbeat(old, request), records
+            self._context, self.timers, self.assignment_manager, group, old, apply_heartbeat(old, request), records
         )
         topic_names_changed = update.maybe_add_metadata_record()
         regex_change = self._regex_resolver.update_subscription(
@@ -341,87 +340,7 @@ class ConsumerMembershipHandler:
         if len(group.members) >= max_size and member_id not in group.members:
             raise GroupMaxSizeReached(f"The consumer group has reached its maximum capacity of {max_size} members.")
 
-    def _get_or_create_member(
-        self, group: ConsumerGroup, member_id: str, request: ConsumerHeartbeatRequest, records: list[CoordinatorRecord]
-    ) -> ConsumerGroupMember:
-        is_joining = request.epoch == JOIN_GROUP_MEMBER_EPOCH
-        if request.instance_id is not None:
-            if is_joining:
-                return self.join_static_member(group, member_id, request.instance_id, records, is_classic=False)
-            member = self.validate_static_member(group, member_id, request.instance_id)
-        elif is_joining:
-            return group.members.get(member_id) or create_joining_member(group, member_id)
-        else:
-            member = group.get_member(member_id)
-        if not is_joining:
-            _validate_member_epoch(member, request.epoch, request.owned_partitions)
-        return member
-
-    # -- static members ---------------------------------------------------------------------------------------------
-
-    def join_static_member(
-        self,
-        group: ConsumerGroup,
-        member_id: str,
-        instance_id: str,
-        records: list[CoordinatorRecord],
-        *,
-        is_classic: bool,
-    ) -> ConsumerGroupMember:
-        """Return the joining static member, replacing any previous member with its instance id.
-
-        Raises:
-            UnreleasedInstanceId: The previous member has not left, and neither it nor the joining member uses the
-                classic protocol.
-        """
-        previous_member = group.static_member(instance_id)
-        if previous_member is None:
-            return group.members.get(member_id) or create_joining_member(group, member_id)
-        if (
-            not is_classic
-            and previous_member.classic_info is None
-            and previous_member.epoch != LEAVE_GROUP_STATIC_MEMBER_EPOCH
-        ):
-            raise UnreleasedInstanceId(
-                f"Static member {member_id} with instance id {instance_id} cannot join the group because the instance "
-                f"id is owned by {previous_member.member_id} member."
-            )
-        joining_member = previous_member._replace(member_id=member_id, epoch=0, previous_epoch=0)
-        group_id = group.group_id
-        records.extend(member_tombstones(group_id, previous_member.member_id))
-        records.append(member_metadata_record(group_id, joining_member, group.tenant))
-        records.append(target_assignment_record(group_id, member_id, group.target_assignment(previous_member)))
-        records.append(current_assignment_record(group_id, joining_member))
-        logger.info(
-            "static member replaced group=%s instance_id=%s old_member=%s new_member=%s",
-            group_id, instance_id, previous_member.member_id, member_id,
-        )  # fmt: skip
-        return joining_member
-
-    def validate_static_member(self, group: ConsumerGroup, member_id: str, instance_id: str) -> ConsumerGroupMember:
-        """Return the static member with these ids, or raise UnknownMemberId or FencedInstanceId."""
-        static_member = group.static_member(instance_id)
-        if static_member is None:
-            raise UnknownMemberId(f"Instance id {instance_id} is unknown.")
-        if static_member.member_id != member_id:
-            raise FencedInstanceId(
-                f"Static member {member_id} with instance id {instance_id} was fenced by member "
-                f"{static_member.member_id}."
-            )
-        return static_member
-
     # -- member removal --
-
-    def _leave(self, request: ConsumerHeartbeatRequest) -> CoordinatorResult[ConsumerHeartbeatResult]:
-        group = self.get_group(request.group_id)
-        result = ConsumerHeartbeatResult(request.member_id, request.epoch)
-        if request.instance_id is None:
-            return self.fence_members(group, [group.get_member(request.member_id)], "left the group", result)
-        member = self.validate_static_member(group, request.member_id, request.instance_id)
-        if request.epoch != LEAVE_GROUP_STATIC_MEMBER_EPOCH:
-            return self.fence_members(group, [member], "left the group", result)
-        logger.info("static member left temporarily group=%s member=%s", group.group_id, member.member_id)
-        return CoordinatorResult(result, [current_assignment_record(group.group_id, member.with_static_leave())])
 
     def get_group(self, group_id: str) -> ConsumerGroup:
         """Return a consumer group, or raise GroupIdNotFound."""
@@ -458,86 +377,8 @@ class ConsumerMembershipHandler:
         self._context.record_rebalance("consumer", group, reason, members[0])
         return CoordinatorResult(response, records)
 
-    def fence_expired_member(
-        self, group_id: str, member_id: str, reason: str, epoch: int | None
-    ) -> CoordinatorResult[None]:
-        """Remove a timed-out member if it still exists and, when `epoch` is given, still has that epoch."""
-        group = self.groups.get(group_id)
-        member = None if group is None else group.members.get(member_id)
-        if group is None or member is None:
-            self.timers.cancel_member(group_id, member_id)
-            return CoordinatorResult(None)
-        if epoch is not None and member.epoch != epoch:
-            return CoordinatorResult(None)
-        return self.fence_members(group, [member], reason, None)
-
-    # -- lifecycle --------------------------------------------------------------------------------------------------
-
-    def on_loaded(self) -> None:
-        """Start session timers for all members, and rebalance timers for those revoking partitions."""
-        for group in self.groups.values():
-            session_timeout_ms = self._context.get_group_config(group.group_id).session_timeout_ms
-            for member in group.members.values():
-                self.timers.schedule_session_timeout(group.group_id, member.member_id, session_timeout_ms)
-                if member.state is MemberState.UNREVOKED_PARTITIONS:
-                    self.timers.schedule_rebalance_timeout(group.group_id, member)
-
-
-def create_joining_member(group: ConsumerGroup, member_id: str) -> ConsumerGroupMember:
-    """Log a join and return a member with no subscription or assignment."""
-    logger.info("member joining group=%s member=%s", group.group_id, member_id)
-    return ConsumerGroupMember(member_id)
-
-
-def _validate_member_epoch(member: ConsumerGroupMember, epoch: int, owned_partitions: MemberAssignment | None) -> None:
-    """Raise FencedMemberEpoch unless the epoch in a heartbeat is acceptable.
-
-    The response that carried the current epoch may have been lost. The previous epoch is therefore also accepted,
-    provided that the member reports only partitions that are still assigned to it.
-    """
-    if epoch == member.epoch:
-        return
-    if epoch < member.epoch and epoch == member.previous_epoch and member.assignment_contains(owned_partitions):
-        return
-    comparison = "greater" if epoch > member.epoch else "smaller"
-    raise FencedMemberEpoch(
-        f"The consumer group member has a {comparison} member epoch ({epoch}) than the one known by the group "
-        f"coordinator "
-        f"({member.epoch}). The member must abandon all its partitions and rejoin."
-    )
-
-
-def _apply_heartbeat(member: ConsumerGroupMember, request: ConsumerHeartbeatRequest) -> ConsumerGroupMember:
-    """Return the member updated with the fields that are present in the heartbeat."""
-    is_unchanged = (
-        request.instance_id in (None, member.instance_id)
-        and request.rack_id in (None, member.rack_id)
-        and request.rebalance_timeout_ms is None
-        and request.server_assignor is None
-        and request.topic_names is None
-        and request.topic_regex is None
-        and (request.client_id, request.client_host, request.tenant)
-        == (member.client_id, member.client_host, member.tenant)
-        and member.classic_info is None
-    )
-    if is_unchanged:
-        return member
-
-    def or_default(value: R | None, default: R) -> R:
-        return default if value is None else value
-
-    return member._replace(
-        instance_id=or_default(request.instance_id, member.instance_id),
-        rack_id=or_default(request.rack_id, member.rack_id),
-        rebalance_timeout_ms=or_default(request.rebalance_timeout_ms, member.rebalance_timeout_ms),
-        server_assignor=or_default(request.server_assignor, member.server_assignor),
-        topic_names=or_default(request.topic_names, member.topic_names),
-        topic_regex=or_default(request.topic_regex, member.topic_regex),
-        client_id=request.client_id,
-        client_host=request.client_host,
-        tenant=request.tenant,
-        classic_info=None,
-    )
+    def _get_session_timeout_ms(self, group_id: str) -> int:
+        return self._context.get_group_config(group_id).session_timeout_ms
 
 
 class ClassicMemberHandler:

@@ -34,7 +34,7 @@ assignment epoch (the target epoch), which is the group epoch that the target as
 """
 
 MemberAssignment = Mapping[bytes, frozenset[int]]
-"""Partitions by topic id."""
+"""Partitions by topic id. In both types of assignment, a streams group has task keys in place of topic ids."""
 
 NO_PARTITIONS: AssignmentWithEpochs = {}
 EMPTY_ASSIGNMENT: MemberAssignment = {}
@@ -64,8 +64,22 @@ class ClassicMemberInfo(NamedTuple):
     protocols: Protocols
 
 
+class StreamsMemberInfo(NamedTuple):
+    """Additional metadata for a member of a streams group."""
+
+    topology_epoch: int = -1
+    process_id: str = ""
+    """Identifies the Kafka Streams instance. Each of its threads is a member."""
+    user_endpoint: tuple[str, int] | None = None
+    """The host and port at which the instance serves interactive queries."""
+    client_tags: Mapping[str, str] = {}
+
+
+NO_STREAMS_INFO = StreamsMemberInfo()
+
+
 class ConsumerGroupMember(NamedTuple):
-    """An immutable consumer group member, compared by value."""
+    """An immutable member of a consumer, share or streams group, compared by value."""
 
     member_id: str
     instance_id: str | None = None
@@ -84,6 +98,7 @@ class ConsumerGroupMember(NamedTuple):
     assigned: AssignmentWithEpochs = NO_PARTITIONS
     pending_revocation: AssignmentWithEpochs = NO_PARTITIONS
     tenant: str = UNKNOWN_TENANT
+    streams_info: StreamsMemberInfo = NO_STREAMS_INFO
 
     def is_reconciled_to(self, assignment_epoch: int) -> bool:
         """Return whether the member is STABLE and its epoch equals the group's assignment epoch."""
@@ -200,7 +215,7 @@ def reconcile_member(
         if member.epoch != target.epoch:
             return _compute_next_assignment(member, target, owned, get_owner_epoch)
         return _revoke_unsubscribed(member, target, owned) if target.has_subscription_changed else member
-    if member.state is MemberState.UNREVOKED_PARTITIONS and _may_still_own_any(owned, member.pending_revocation):
+    if member.state is MemberState.UNREVOKED_PARTITIONS and may_still_own_any(owned, member.pending_revocation):
         return _revoke_unsubscribed(member, target, owned) if target.has_subscription_changed else member
     if member.state is MemberState.UNKNOWN:
         if owned is None or owned:
@@ -212,7 +227,7 @@ def reconcile_member(
     return _compute_next_assignment(member, target, owned, get_owner_epoch)
 
 
-def _may_still_own_any(owned: MemberAssignment | None, partitions: AssignmentWithEpochs) -> bool:
+def may_still_own_any(owned: MemberAssignment | None, partitions: AssignmentWithEpochs) -> bool:
     """Return whether the member reports owning any of `partitions`, or did not report what it owns."""
     if owned is None:
         return True
@@ -234,7 +249,7 @@ def _revoke_unsubscribed(
     new_pending_revocation = dict(member.pending_revocation)
     for topic_id in unsubscribed_topic_ids:
         new_pending_revocation[topic_id] = {**new_pending_revocation.get(topic_id, {}), **member.assigned[topic_id]}
-    if _may_still_own_any(owned, new_pending_revocation):
+    if may_still_own_any(owned, new_pending_revocation):
         return member.with_state(member.epoch, MemberState.UNREVOKED_PARTITIONS, assigned, new_pending_revocation)
     return member.with_state(member.epoch, member.state, assigned, member.pending_revocation)
 
@@ -264,7 +279,7 @@ def _compute_next_assignment(
                 assignable.setdefault(topic_id, []).append(partition)
             else:
                 has_unreleased = True
-    if new_pending_revocation and _may_still_own_any(owned, new_pending_revocation):
+    if new_pending_revocation and may_still_own_any(owned, new_pending_revocation):
         return member.with_state(member.epoch, MemberState.UNREVOKED_PARTITIONS, assigned, new_pending_revocation)
     for topic_id, partitions in assignable.items():
         epochs = {**assigned.get(topic_id, {}), **dict.fromkeys(partitions, target.epoch)}

@@ -11,8 +11,9 @@ Mirrors Kafka's GroupCoordinatorRecordHelpers and GroupMetadataManager.replay.
 
 from __future__ import annotations
 
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from typing import Any, NamedTuple
+from typing import Any, Generic, NamedTuple, TypeVar
 
 from odradek.broker.coordinator.group.consumer.group import ConsumerGroup, ResolvedRegex
 from odradek.broker.coordinator.group.consumer.member import (
@@ -26,6 +27,7 @@ from odradek.broker.coordinator.group.consumer.member import (
 )
 from odradek.broker.coordinator.runtime.interfaces import CoordinatorRecord
 from odradek.broker.coordinator.runtime.tenant_headers import NO_TENANTS
+from odradek.protocol.stored import consumer_group
 from odradek.protocol.stored.consumer_group import (
     ClassicMemberMetadata,
     ClassicProtocol,
@@ -36,7 +38,6 @@ from odradek.protocol.stored.consumer_group import (
     ConsumerGroupMetadataKey,
     ConsumerGroupMetadataValue,
     ConsumerGroupPartitionMetadataKey,
-    ConsumerGroupPartitionMetadataValue,
     ConsumerGroupRegularExpressionKey,
     ConsumerGroupRegularExpressionValue,
     ConsumerGroupTargetAssignmentMemberKey,
@@ -46,24 +47,19 @@ from odradek.protocol.stored.consumer_group import (
     TopicPartition,
     TopicPartitions,
 )
+from odradek.protocol.stored.coordinator import collect_record_types
 from odradek.protocol.stored.framing import decode_key, decode_versioned, encode_key, encode_versioned
 from odradek.storage.limits import UNKNOWN_TENANT
 
 VALUE_VERSION = 0
 
-_SCHEMAS: tuple[tuple[Any, Any], ...] = (
-    (ConsumerGroupMetadataKey, ConsumerGroupMetadataValue),
-    (ConsumerGroupPartitionMetadataKey, ConsumerGroupPartitionMetadataValue),
-    (ConsumerGroupMemberMetadataKey, ConsumerGroupMemberMetadataValue),
-    (ConsumerGroupTargetAssignmentMetadataKey, ConsumerGroupTargetAssignmentMetadataValue),
-    (ConsumerGroupTargetAssignmentMemberKey, ConsumerGroupTargetAssignmentMemberValue),
-    (ConsumerGroupCurrentMemberAssignmentKey, ConsumerGroupCurrentMemberAssignmentValue),
-    (ConsumerGroupRegularExpressionKey, ConsumerGroupRegularExpressionValue),
-)
-_SCHEMAS_BY_RECORD_TYPE: Mapping[int, tuple[Any, Any]] = {key.RECORD_TYPE: (key, value) for key, value in _SCHEMAS}
+CONSUMER_GROUP_RECORD_TYPES = collect_record_types(consumer_group)
+"""The key and value classes of the record types that belong to consumer groups."""
 
-CONSUMER_GROUP_RECORD_TYPES = frozenset(_SCHEMAS_BY_RECORD_TYPE)
-"""The record types that belong to consumer groups."""
+G = TypeVar("G", bound=ConsumerGroup)
+
+ReplayMethods = Mapping[Any, Callable[[Any, Any, Any], None]]
+"""For each key class, the method that applies its records. It takes the group, the key, and the value or None."""
 
 
 class ParsedMemberMetadata(NamedTuple):
@@ -239,7 +235,7 @@ def new_group_records(group: ConsumerGroup) -> Iterator[CoordinatorRecord]:
 def build_record(
     key: object, value: object, parsed: ParsedConsumerRecord | None = None, *, tenants: tuple[str, ...] = NO_TENANTS
 ) -> CoordinatorRecord:
-    """Encode a consumer group or share group record. The first tenant is the group's, and the second the member's."""
+    """Encode a record of a group or member. The first tenant is the group's, and the second the member's."""
     return CoordinatorRecord(encode_key(key), encode_versioned(value, VALUE_VERSION), parsed, tenants)
 
 
@@ -264,7 +260,7 @@ def _to_topic_partitions(assigned: AssignmentWithEpochs) -> list[TopicPartitions
 
 
 def apply_tenants(group: ConsumerGroup, key: object, tenants: tuple[str, ...]) -> None:
-    """Set the holders of a consumer or share group and of the member in `key`, if a replayed record has them."""
+    """Set the holders of a group and of the member in `key`, if a replayed record has them."""
     group.tenant = tenants[0] or group.tenant
     if tenants[-1] and (member := group.members.get(getattr(key, "member_id", ""))) is not None:
         group.members[member.member_id] = member._replace(tenant=tenants[-1])
@@ -314,22 +310,27 @@ def parse_resolved_regex(value: ConsumerGroupRegularExpressionValue) -> Resolved
     return ResolvedRegex(frozenset(value.topics), value.version, value.timestamp)
 
 
-def _from_topic_partitions(entries: Iterable[TopicPartitions], member_epoch: int) -> AssignmentWithEpochs:
-    """Read partitions and their assignment epochs.
+def with_assignment_epochs(partitions: list[int], epochs: list[int] | None, member_epoch: int) -> dict[int, int]:
+    """Pair stored partitions with their assignment epochs.
 
     Records written before Kafka 4.3 have no assignment epochs, so the member epoch is used instead.
     """
-    assigned: dict[bytes, dict[int, int]] = {}
-    for entry in entries:
-        epochs = entry.assignment_epochs
-        if epochs is None or len(epochs) != len(entry.partitions):
-            epochs = [max(member_epoch, 0)] * len(entry.partitions)
-        assigned[entry.topic_id] = dict(zip(entry.partitions, epochs, strict=True))
-    return assigned
+    if epochs is None or len(epochs) != len(partitions):
+        return dict.fromkeys(partitions, max(member_epoch, 0))
+    return dict(zip(partitions, epochs, strict=True))
 
 
-class ConsumerGroupReplayer:
-    """Applies records to the consumer groups stored in one partition of `__consumer_offsets`.
+def _from_topic_partitions(entries: Iterable[TopicPartitions], member_epoch: int) -> AssignmentWithEpochs:
+    return {
+        entry.topic_id: with_assignment_epochs(entry.partitions, entry.assignment_epochs, member_epoch)
+        for entry in entries
+    }
+
+
+class GroupReplayer(ABC, Generic[G]):
+    """Applies the records that consumer groups and streams groups both have.
+
+    It serves the groups of one type that are stored in one partition of `__consumer_offsets`.
 
     Compaction can leave a group's records in any order, so each record creates its group and member if they are
     missing.
@@ -341,9 +342,12 @@ class ConsumerGroupReplayer:
         on_deleted: Called with the id and tenant of each deleted group.
     """
 
+    group_class: type[G]
+    record_types: Mapping[int, tuple[Any, Any]]
+
     def __init__(
         self,
-        groups: dict[str, ConsumerGroup],
+        groups: dict[str, G],
         on_created: Callable[[str], None],
         on_member_removed: Callable[[str, str], None],
         on_deleted: Callable[[str, str], None],
@@ -352,24 +356,102 @@ class ConsumerGroupReplayer:
         self._on_created = on_created
         self._on_member_removed = on_member_removed
         self._on_deleted = on_deleted
+        self._replay_methods = self._list_replay_methods()
 
-    def apply(self, record_type: int, record: CoordinatorRecord) -> None:
-        """Decode and apply a consumer group record.
+    @abstractmethod
+    def _list_replay_methods(self) -> ReplayMethods: ...
 
-        Args:
-            record_type: The type in the record's key.
-            record: The encoded key and value. A null value is a tombstone.
+    @abstractmethod
+    def _with_metadata(self, member: ConsumerGroupMember, value: Any) -> ConsumerGroupMember: ...
+
+    @abstractmethod
+    def _with_assignment(self, member: ConsumerGroupMember, value: Any) -> ConsumerGroupMember: ...
+
+    @abstractmethod
+    def _parse_target(self, value: Any) -> MemberAssignment: ...
+
+    def apply(self, record: CoordinatorRecord) -> None:
+        """Decode and apply a record of this group type. A null value is a tombstone.
 
         Raises:
             ProtocolError: The record is malformed.
         """
-        key_type, value_type = _SCHEMAS_BY_RECORD_TYPE[record_type]
-        key = decode_key(record.key, (key_type,))
+        key = decode_key(record.key, self._replay_methods)
+        value_type = self.record_types[key.RECORD_TYPE][1]
         value = None if record.value is None else decode_versioned(value_type, record.value)[0]
         if value is not None or key.group_id in self._groups:
             group = self._get_or_create_group(key.group_id)
-            _REPLAY_METHODS[key_type](self, group, key, value)
+            self._replay_methods[type(key)](group, key, value)
             apply_tenants(group, key, record.tenants)
+
+    def _get_or_create_group(self, group_id: str) -> G:
+        group = self._groups.get(group_id)
+        if group is None:
+            group = self.group_class(group_id)
+            self._on_created(group_id)
+            self._groups[group_id] = group
+        return group
+
+    def _replay_group_metadata(self, group: G, key: Any, value: Any) -> None:
+        if value is None:
+            del self._groups[group.group_id]
+            for member_id in group.members:
+                self._on_member_removed(group.group_id, member_id)
+            self._on_deleted(group.group_id, group.tenant)
+            return
+        group.epoch = value.epoch
+        group.metadata_hash = value.metadata_hash
+
+    def _replay_member_metadata(self, group: G, key: Any, value: Any) -> None:
+        if value is None:
+            group.remove_member(key.member_id)
+            self._on_member_removed(group.group_id, key.member_id)
+        else:
+            group.update_member(self._with_metadata(_get_or_create_member(group, key.member_id), value))
+
+    def _replay_assignment_epoch(self, group: G, key: Any, value: Any) -> None:
+        group.assignment_epoch = -1 if value is None else value.assignment_epoch
+        group.assignment_timestamp_ms = 0 if value is None else value.assignment_timestamp
+
+    def _replay_target_assignment(self, group: G, key: Any, value: Any) -> None:
+        if value is None:
+            group.target_assignments.pop(key.member_id, None)
+        else:
+            group.target_assignments[key.member_id] = self._parse_target(value)
+
+    def _replay_current_assignment(self, group: G, key: Any, value: Any) -> None:
+        if value is not None:
+            group.update_member(self._with_assignment(_get_or_create_member(group, key.member_id), value))
+        elif (member := group.members.get(key.member_id)) is not None:
+            group.update_member(
+                member._replace(
+                    epoch=LEAVE_GROUP_MEMBER_EPOCH,
+                    previous_epoch=LEAVE_GROUP_MEMBER_EPOCH,
+                    assigned=NO_PARTITIONS,
+                    pending_revocation=NO_PARTITIONS,
+                )
+            )
+
+
+class ConsumerGroupReplayer(GroupReplayer[ConsumerGroup]):
+    """Applies records to the consumer groups stored in one partition of `__consumer_offsets`."""
+
+    group_class = ConsumerGroup
+    record_types = CONSUMER_GROUP_RECORD_TYPES
+    _with_metadata = staticmethod(with_metadata)
+    _with_assignment = staticmethod(with_assignment)
+    _parse_target = staticmethod(parse_target_assignment)
+
+    def _list_replay_methods(self) -> ReplayMethods:
+        return {
+            ConsumerGroupMetadataKey: self._replay_group_metadata,
+            ConsumerGroupPartitionMetadataKey: self._replay_partition_metadata,
+            ConsumerGroupMemberMetadataKey: self._replay_member_metadata,
+            ConsumerGroupTargetAssignmentMetadataKey: self._replay_assignment_epoch,
+            ConsumerGroupTargetAssignmentMemberKey: self._replay_target_assignment,
+            ConsumerGroupCurrentMemberAssignmentKey: self._replay_current_assignment,
+            ConsumerGroupRegularExpressionKey: self._replay_regex,
+        }
 
     def apply_parsed(self, parsed: ParsedConsumerRecord, tenants: tuple[str, ...] = NO_TENANTS) -> None:
         """Apply a record that this broker just wrote, without decoding it."""
@@ -394,72 +476,8 @@ class ConsumerGroupReplayer:
             assert type(parsed) is ParsedRegex
             group.resolved_regexes[parsed.expression] = parsed.resolved
 
-    def _get_or_create_group(self, group_id: str) -> ConsumerGroup:
-        group = self._groups.get(group_id)
-        if group is None:
-            group = ConsumerGroup(group_id)
-            self._on_created(group_id)
-            self._groups[group_id] = group
-        return group
-
-    def _replay_group_metadata(
-        self, group: ConsumerGroup, key: ConsumerGroupMetadataKey, value: ConsumerGroupMetadataValue | None
-    ) -> None:
-        if value is None:
-            del self._groups[group.group_id]
-            for member_id in group.members:
-                self._on_member_removed(group.group_id, member_id)
-            self._on_deleted(group.group_id, group.tenant)
-            return
-        group.epoch = value.epoch
-        group.metadata_hash = value.metadata_hash
-
     def _replay_partition_metadata(self, group: ConsumerGroup, key: Any, value: object) -> None:
         group.has_legacy_partition_metadata = value is not None
-
-    def _replay_member_metadata(
-        self, group: ConsumerGroup, key: ConsumerGroupMemberMetadataKey, value: ConsumerGroupMemberMetadataValue | None
-    ) -> None:
-        if value is None:
-            group.remove_member(key.member_id)
-            self._on_member_removed(group.group_id, key.member_id)
-        else:
-            group.update_member(with_metadata(_get_or_create_member(group, key.member_id), value))
-
-    def _replay_assignment_epoch(
-        self, group: ConsumerGroup, key: Any, value: ConsumerGroupTargetAssignmentMetadataValue | None
-    ) -> None:
-        group.assignment_epoch = -1 if value is None else value.assignment_epoch
-        group.assignment_timestamp_ms = 0 if value is None else value.assignment_timestamp
-
-    def _replay_target_assignment(
-        self,
-        group: ConsumerGroup,
-        key: ConsumerGroupTargetAssignmentMemberKey,
-        value: ConsumerGroupTargetAssignmentMemberValue | None,
-    ) -> None:
-        if value is None:
-            group.target_assignments.pop(key.member_id, None)
-        else:
-            group.target_assignments[key.member_id] = parse_target_assignment(value)
-
-    def _replay_current_assignment(
-        self,
-        group: ConsumerGroup,
-        key: ConsumerGroupCurrentMemberAssignmentKey,
-        value: ConsumerGroupCurrentMemberAssignmentValue | None,
-    ) -> None:
-        if value is not None:
-            group.update_member(with_assignment(_get_or_create_member(group, key.member_id), value))
-        elif (member := group.members.get(key.member_id)) is not None:
-            group.update_member(
-                member._replace(
-                    epoch=LEAVE_GROUP_MEMBER_EPOCH,
-                    previous_epoch=LEAVE_GROUP_MEMBER_EPOCH,
-                    assigned=NO_PARTITIONS,
-                    pending_revocation=NO_PARTITIONS,
-                )
-            )
 
     def _replay_regex(
         self,
@@ -471,17 +489,6 @@ class ConsumerGroupReplayer:
             group.resolved_regexes.pop(key.regular_expression, None)
         else:
             group.resolved_regexes[key.regular_expression] = parse_resolved_regex(value)
-
-
-_REPLAY_METHODS: Mapping[Any, Callable[[ConsumerGroupReplayer, ConsumerGroup, Any, Any], None]] = {
-    ConsumerGroupMetadataKey: ConsumerGroupReplayer._replay_group_metadata,
-    ConsumerGroupPartitionMetadataKey: ConsumerGroupReplayer._replay_partition_metadata,
-    ConsumerGroupMemberMetadataKey: ConsumerGroupReplayer._replay_member_metadata,
-    ConsumerGroupTargetAssignmentMetadataKey: ConsumerGroupReplayer._replay_assignment_epoch,
-    ConsumerGroupTargetAssignmentMemberKey: ConsumerGroupReplayer._replay_target_assignment,
-    ConsumerGroupCurrentMemberAssignmentKey: ConsumerGroupReplayer._replay_current_assignment,
-    ConsumerGroupRegularExpressionKey: ConsumerGroupReplayer._replay_regex,
-}
 
 
 def _get_or_create_member(group: ConsumerGroup, member_id: str) -> ConsumerGroupMember:

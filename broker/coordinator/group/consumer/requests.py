@@ -74,10 +74,10 @@ def validate_heartbeat(
         UnsupportedAssignor: The requested assignor is not enabled.
     """
     if requires_member_id or request.epoch > JOIN_GROUP_MEMBER_EPOCH or request.epoch == LEAVE_GROUP_MEMBER_EPOCH:
-        _ensure_not_blank(request.member_id, "MemberId can't be empty.")
-    _ensure_not_blank(request.group_id, "GroupId can't be empty.")
-    _ensure_not_blank(request.instance_id, "InstanceId can't be empty.")
-    _ensure_not_blank(request.rack_id, "RackId can't be empty.")
+        ensure_not_blank(request.member_id, "MemberId can't be empty.")
+    ensure_not_blank(request.group_id, "GroupId can't be empty.")
+    ensure_not_blank(request.instance_id, "InstanceId can't be empty.")
+    ensure_not_blank(request.rack_id, "RackId can't be empty.")
     _check_subscription_size(request)
     if request.epoch == JOIN_GROUP_MEMBER_EPOCH:
         if request.rebalance_timeout_ms is None:
@@ -108,9 +108,9 @@ def validate_share_heartbeat(request: ConsumerHeartbeatRequest) -> None:
     Raises:
         InvalidRequest: A field is missing or invalid.
     """
-    _ensure_not_blank(request.member_id, "MemberId can't be empty.")
-    _ensure_not_blank(request.group_id, "GroupId can't be empty.")
-    _ensure_not_blank(request.rack_id, "RackId can't be empty.")
+    ensure_not_blank(request.member_id, "MemberId can't be empty.")
+    ensure_not_blank(request.group_id, "GroupId can't be empty.")
+    ensure_not_blank(request.rack_id, "RackId can't be empty.")
     _check_subscription_size(request)
     if request.epoch == JOIN_GROUP_MEMBER_EPOCH and not request.topic_names:
         raise InvalidRequest("SubscribedTopicNames must be set in first request.")
@@ -123,6 +123,7 @@ def _check_subscription_size(request: ConsumerHeartbeatRequest) -> None:
         raise InvalidRequest(f"SubscribedTopicNames can't have more than {MAX_SUBSCRIBED_TOPICS} topics.")
 
 
-def _ensure_not_blank(text: str | None, reason: str) -> None:
+def ensure_not_blank(text: str | None, reason: str) -> None:
+    """Raise InvalidRequest with `reason` if `text` is present but has only whitespace."""
     if text is not None and not text.strip():
         raise InvalidRequest(reason)

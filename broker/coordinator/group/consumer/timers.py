@@ -16,7 +16,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 
-from odradek.broker.coordinator.group.consumer.member import ConsumerGroupMember
+from odradek.broker.coordinator.group.consumer.member import ConsumerGroupMember, MemberState
 from odradek.broker.coordinator.runtime.interfaces import CoordinatorResult, SubmitOperation
 from odradek.broker.coordinator.runtime.retries import submit_with_retries
 from odradek.broker.coordinator.runtime.timers import Timer, TimerQueue
@@ -56,21 +56,19 @@ class MemberTimers:
         """Start or restart a member's session timeout."""
         self._get_or_create(group_id, member_id).session.start(timeout_ms)
 
-    def schedule_rebalance_timeout(self, group_id: str, member: ConsumerGroupMember) -> None:
-        """Start the timeout for a member to revoke its partitions."""
+    def update_rebalance_timeout(self, group_id: str, member: ConsumerGroupMember) -> None:
+        """Start a member's rebalance timeout if it must revoke partitions, and cancel the timeout otherwise."""
         member_timers = self._get_or_create(group_id, member.member_id)
+        if member.state is not MemberState.UNREVOKED_PARTITIONS:
+            if member_timers.rebalance is not None:
+                member_timers.rebalance.cancel()
+            return
         if member_timers.rebalance is None:
             member_timers.rebalance = self._timer_queue.create_timer(
                 self._submit, partial(self._fence_if_not_revoked, group_id, member.member_id)
             )
         member_timers.member_epoch_at_rebalance = member.epoch
         member_timers.rebalance.start(member.rebalance_timeout_ms)
-
-    def cancel_rebalance_timeout(self, group_id: str, member_id: str) -> None:
-        """Cancel the rebalance timeout after a member has revoked its partitions."""
-        member_timers = self._timers_by_member.get((group_id, member_id))
-        if member_timers is not None and member_timers.rebalance is not None:
-            member_timers.rebalance.cancel()
 
     def schedule_join_timeout_if_absent(self, group_id: str, member: ConsumerGroupMember) -> None:
         """Start a classic member's join timeout unless it is already running."""

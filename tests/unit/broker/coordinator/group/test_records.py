@@ -104,7 +104,7 @@ async def test_group_metadata_uses_version_3() -> None:
 async def test_unknown_record_types_are_skipped() -> None:
     rig = GroupRig(partition_count=1)
     shard = rig.coordinator._runtime.get_shard(0)
-    for kind in (9, 17, 99):
+    for kind in (9, 18, 99):
         shard.replay(CoordinatorRecord(kind.to_bytes(2, "big") + b"\x00\x01g", b"\x00\x00"), offset=0, producer_id=-1)
     assert list(shard.all_groups()) == []
     shard.replay(CoordinatorRecord(b"\x00\x00\x00\x01g\x00\x01t\x00\x00\x00\x00", None), offset=0, producer_id=-1)

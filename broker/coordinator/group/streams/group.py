@@ -1,0 +1,134 @@
+"""The state of a streams group in the group coordinator. Mirrors Kafka's StreamsGroup."""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Iterable, Iterator, Mapping
+from typing import ClassVar, NamedTuple
+
+from odradek.broker.coordinator.group.consumer.group import ConsumerGroup, ConsumerGroupState
+from odradek.broker.coordinator.group.consumer.member import ConsumerGroupMember
+from odradek.broker.coordinator.group.sizes import ENTRY_BYTES
+from odradek.broker.coordinator.group.streams.assignor import Task
+from odradek.broker.coordinator.group.streams.tasks import TaskRole, task_key
+from odradek.broker.coordinator.group.streams.topology import ConfiguredTopology, StreamsTopology, input_topics
+from odradek.broker.metadata.image import MetadataImage
+from odradek.broker.runtime.limits import ResourceLimits
+from odradek.broker.runtime.usage import Usage
+from odradek.protocol.codec.lazy import ConstantArray
+from odradek.protocol.messages.streams_group_heartbeat import EndpointToPartitions, TopicPartition
+from odradek.protocol.stored.streams_group import StreamsGroupMetadataValue
+from odradek.protocol.streams import Endpoint
+from odradek.storage.limits import UNKNOWN_TENANT
+
+MAX_CACHED_PARTITIONS_PER_TASK = 4
+"""A member pays for its tasks, so its cached endpoint information must not be much larger than they are."""
+
+
+class TaskOffsets(NamedTuple):
+    """The changelog positions and end offsets that a member has reported, each summed per task."""
+
+    offsets: Mapping[Task, int] = {}
+    end_offsets: Mapping[Task, int] = {}
+
+    @property
+    def size_bytes(self) -> int:
+        """The estimated memory."""
+        return 3 * ENTRY_BYTES * (len(self.offsets) + len(self.end_offsets))
+
+
+NO_TASK_OFFSETS = TaskOffsets()
+
+
+class StreamsGroup(ConsumerGroup):
+    """A streams group: a KIP-848 group whose members receive the tasks of a topology instead of partitions."""
+
+    protocol_type: ClassVar[str] = "streams"
+    group_type: ClassVar[str] = "streams"
+
+    def __init__(self, group_id: str, tenant: str = UNKNOWN_TENANT) -> None:
+        super().__init__(group_id, tenant)
+        self.topology: StreamsTopology | None = None  # None only until the topology's record is replayed
+        self.metadata = StreamsGroupMetadataValue()  # the latest record of the group epoch
+        # The other attributes are not persisted.
+        self.configured_topology: ConfiguredTopology | None = None
+        self.task_offsets: dict[str, TaskOffsets] = {}  # by member id
+        self.shutdown_member_id: str | None = None  # the member that has asked the application to shut down
+        self.endpoint_information_epoch = 0
+        self._endpoint_cache: dict[str, tuple[ConsumerGroupMember, object, EndpointToPartitions]] = {}
+
+    @property
+    def state(self) -> ConsumerGroupState:
+        """NotReady while the group has members and its topics are missing or do not fit the topology."""
+        is_ready = self.topology is not None and self.topology.epoch == self.metadata.validated_topology_epoch
+        return super().state if is_ready or self.is_empty else ConsumerGroupState.NOT_READY
+
+    def remove_member(self, member_id: str) -> None:
+        """Remove a member, if present. A shutdown request ends when the last member has left."""
+        super().remove_member(member_id)
+        self.task_offsets.pop(member_id, None)
+        self._endpoint_cache.pop(member_id, None)
+        if self.is_empty:
+            self.shutdown_member_id = None
+
+    @property
+    def subscribed_topic_names(self) -> frozenset[str]:
+        """The source and repartition topics, if the group has members."""
+        return frozenset(self.topology.readers if self.topology and self.members else ())
+
+    def is_subscribed_to(self, topic: str) -> bool:
+        """Return whether the group has members, and the topic is one of its source or repartition topics."""
+        return bool(self.members) and self.topology is not None and topic in self.topology.readers
+
+    def on_topics_changed(self, topic_names: frozenset[str]) -> None:
+        """Configure the topology again on the next heartbeat if it requires one of these topics."""
+        if self.topology is not None and not self.topology.required_topics.isdisjoint(topic_names):
+            self.metadata_refresh_epoch = None
+
+    def assignment_key(self, topic: str, topic_id: bytes) -> bytes:
+        """Return the key of the active tasks that read a topic, or a key that no assignment has."""
+        subtopology_id = None if self.topology is None else self.topology.readers.get(topic)
+        return b"" if subtopology_id is None else task_key(TaskRole.ACTIVE, subtopology_id)
+
+    def find_input_partitions(
+        self, tasks: Mapping[bytes, Iterable[int]], roles: Iterable[TaskRole], image: MetadataImage
+    ) -> list[TopicPartition]:
+        """Return the existing partitions that the tasks of an assignment read, for the tasks with one of `roles`."""
+        subtopologies, topics = {} if self.topology is None else self.topology.subtopologies, image.topics_by_name
+        found = []
+        for key in sorted(key for role in roles for key in tasks if key[0] == role):
+            subtopology, indexes = subtopologies.get(key[1:].decode()), sorted(tasks[key])
+            for name in () if subtopology is None else sorted(set(input_topics(subtopology))):
+                if name in topics and (partitions := indexes[: bisect_left(indexes, len(topics[name].partitions))]):
+                    found.append(TopicPartition(topic=name, partitions=partitions))
+        return found
+
+    def describe_endpoint(self, image: MetadataImage, member: ConsumerGroupMember) -> EndpointToPartitions:
+        """Return the partitions for which a member with an endpoint serves interactive queries.
+
+        During a rebalance every member receives this for every other member, so it is cached with its encoding.
+        """
+        cached = self._endpoint_cache.get(member.member_id)
+        if cached is not None and cached[0] is member and cached[1] is self.configured_topology:
+            return cached[2]
+        active = self.find_input_partitions(member.assigned, (TaskRole.ACTIVE,), image)
+        standby = self.find_input_partitions(member.assigned, (TaskRole.STANDBY, TaskRole.WARMUP), image)
+        entry = EndpointToPartitions(
+            user_endpoint=Endpoint(*member.streams_info.user_endpoint or ()),
+            active_partitions=ConstantArray(active),
+            standby_partitions=ConstantArray(standby),
+        )
+        max_count = MAX_CACHED_PARTITIONS_PER_TASK * sum(map(len, member.assigned.values()))
+        if (
+            self.members.get(member.member_id) is member
+            and sum(len(t.partitions) for t in active + standby) <= max_count
+        ):
+            self._endpoint_cache[member.member_id] = member, self.configured_topology, entry
+        return entry
+
+    def measure_state(self, limits: ResourceLimits) -> Iterator[Usage]:
+        """Yield the estimated memory of the topology and the task offsets."""
+        yield limits.groups, 0 if self.topology is None else self.topology.size_bytes, self.tenant
+        for member_id, offsets in list(self.task_offsets.items()):
+            if (member := self.members.get(member_id)) is not None:
+                yield limits.members, offsets.size_bytes, member.tenant

@@ -1,0 +1,234 @@
+"""Streams groups in simulated time: topologies, reconciliation under faults, restarts and limits."""
+
+from __future__ import annotations
+
+import random
+from collections import Counter
+from typing import Any
+
+import pytest
+
+from odradek.broker.coordinator.errors import StaleMemberEpoch
+from odradek.broker.coordinator.group.consumer import target_assignment
+from odradek.broker.coordinator.group.streams import topology as topologies
+from odradek.broker.coordinator.group.streams.topology import StatusCode
+from odradek.broker.metadata.image import GROUP_RESOURCE
+from odradek.protocol.errors import ErrorCode
+from odradek.protocol.messages.streams_group_describe import StreamsGroupDescribeRequest
+from odradek.protocol.messages.streams_group_heartbeat import StreamsGroupHeartbeatRequest
+from odradek.protocol.streams import CopartitionGroup, Endpoint, KeyValue, Subtopology, TaskIds, TopicInfo, Topology
+from tests.support.sim.groups import GroupRig
+from tests.support.sweeps import sized
+from tests.support.waiting import settle
+
+ROLES = ("active_tasks", "standby_tasks", "warmup_tasks")
+COUNTING = [
+    Subtopology("0", source_topics=["t"], repartition_sink_topics=["r"]),
+    Subtopology("1", repartition_source_topics=[TopicInfo("r")], state_changelog_topics=[TopicInfo("c")]),
+]
+ALL_TASKS = {(name, index) for name in "01" for index in range(3)}
+
+
+class Member:
+    """A member of the streams group "g" that, like the Java client, reports its tasks after a change or a failure."""
+
+    def __init__(self, rig: GroupRig, member_id: str = "m", subtopologies: Any = COUNTING, **join_fields: Any) -> None:
+        self.rig, self.member_id = rig, member_id
+        self.join_fields = {"process_id": member_id, "topology": Topology(0, subtopologies)} | join_fields
+        self.reset()
+
+    def reset(self) -> None:
+        self.epoch, self.must_report = 0, True
+        self.tasks: dict[str, list[TaskIds]] = {role: [] for role in ROLES}
+
+    def owned(self, role: str = "active_tasks") -> set[tuple[str, int]]:
+        return {(entry.subtopology_id, index) for entry in self.tasks[role] for index in entry.partitions}
+
+    async def heartbeat(self, *, is_lost: bool = False, **fields: Any) -> Any:
+        values = {"group_id": "g", "member_id": self.member_id, "member_epoch": self.epoch}
+        values |= {"instance_id": self.join_fields.get("instance_id"), **(self.tasks if self.must_report else {})}
+        if fields.get("member_epoch", self.epoch) == 0:
+            values |= {"rebalance_timeout_ms": 30_000, **self.join_fields}
+        response = await self.rig.call(StreamsGroupHeartbeatRequest(**values | fields), 1)
+        self.must_report = True
+        if is_lost:
+            return response
+        if response.error_code in (ErrorCode.FENCED_MEMBER_EPOCH, ErrorCode.UNKNOWN_MEMBER_ID):
+            self.reset()
+        elif not response.error_code:
+            self.epoch, self.must_report = response.member_epoch, response.active_tasks is not None
+            if self.must_report:
+                self.tasks = {role: getattr(response, role) for role in ROLES}
+        return response
+
+
+async def start_rig(previous: GroupRig | None = None, **configs: str) -> GroupRig:
+    if previous is not None:
+        previous.coordinator.close()
+    rig = GroupRig() if previous is None else previous.restarted()
+    rig.configs.setdefault((GROUP_RESOURCE, "g"), {f"streams.{k.replace('_', '.')}": v for k, v in configs.items()})
+    rig.created.append(rig.coordinator.TOPIC)
+    await settle()
+    return rig
+
+
+async def stabilize(*members: Member) -> None:
+    for _ in range(50):  # longer than the session timeout
+        for member in members:
+            await member.heartbeat()
+        await members[0].rig.time.advance(1000)
+    assert (await describe(members[0].rig)).group_state == "Stable"
+
+
+async def describe(rig: GroupRig) -> Any:
+    return (await rig.call(StreamsGroupDescribeRequest(group_ids=["g"]), 1)).groups[0]
+
+
+async def test_first_assignment_waits_for_the_topics_and_the_initial_delay() -> None:
+    member = Member(await start_rig())
+    statuses = [each.status_code for each in (await member.heartbeat()).status]
+    assert statuses == [StatusCode.ASSIGNMENT_DELAYED, StatusCode.MISSING_INTERNAL_TOPICS]
+    assert (await describe(member.rig)).group_state == "NotReady"
+    assert [len(member.rig.topics[name].partitions) for name in "rc"] == [3, 3]
+    await member.heartbeat()
+    assert not member.owned()
+    await member.rig.time.advance(3000)
+    assert (await describe(member.rig)).group_state == "Reconciling"
+    assert (await member.heartbeat()).status == []
+    assert member.owned() == ALL_TASKS
+
+
+@pytest.mark.parametrize("seed", range(sized(8, full=60)))
+async def test_tasks_are_exclusive_and_end_up_owned_despite_faults(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    rng = random.Random(seed)
+    if seed % 2:
+        monkeypatch.setattr(target_assignment, "MAX_INLINE_COST", 0)
+    rig = await start_rig(num_standby_replicas="1", assignment_interval_ms=str(rng.choice((0, 1000))))
+    members: list[Member] = []
+    for step in range(150):
+        action = rng.random()
+        if action < 0.08 or not members:
+            static = {"instance_id": f"i{step}"} if rng.random() < 0.5 else {}
+            members.append(Member(rig, f"m{step}", process_id=rng.choice("abc"), **static))
+            await members[-1].heartbeat()
+        elif action < 0.14:
+            member = members.pop(rng.randrange(len(members)))
+            restarts = "instance_id" in member.join_fields and rng.random() < 0.7
+            await member.heartbeat(member_epoch=-2 if restarts else -1)
+            if restarts:
+                members.append(Member(rig, f"m{step}", **member.join_fields))
+        elif action < 0.18:
+            before = (await describe(rig)).members
+            rig = await start_rig(rig)
+            assert sorted((await describe(rig)).members, key=str) == sorted(before, key=str)
+            for member in members:
+                member.rig, member.must_report = rig, True
+        else:
+            member = rng.choice(members)
+            await member.heartbeat(is_lost=member.epoch > 0 and rng.random() < 0.2)
+        await rig.time.advance(100)
+        assert set(Counter(task for each in members for task in each.owned()).values()) <= {1}
+        held = {
+            (each.join_fields["process_id"], task, each) for each in members for r in ROLES for task in each.owned(r)
+        }
+        assert set(Counter(entry[:2] for entry in held).values()) <= {1}, "two threads of a process share a task"
+    members.append(Member(rig, "last"))
+    await stabilize(*members)
+    assert set().union(*(each.owned() for each in members)) == ALL_TASKS
+    process_count = len({each.join_fields["process_id"] for each in members})
+    assert sum(len(each.owned("standby_tasks")) for each in members) == (3 if process_count > 1 else 0)
+
+
+async def test_active_task_is_demoted_and_standby_task_promoted_without_a_gap() -> None:
+    first = Member(await start_rig(num_standby_replicas="1", assignment_interval_ms="0"), "first")
+    await stabilize(first)
+    second = Member(first.rig, "second")
+    stateful = {task for task in ALL_TASKS if task[0] == "1"}
+    for member in (second, first, first, second, second, first, second):
+        await member.heartbeat()
+        assert first.owned() | first.owned("standby_tasks") >= stateful
+    assert second.owned() | second.owned("standby_tasks") >= stateful
+    await first.heartbeat(member_epoch=-1)
+    await second.heartbeat()
+    assert (second.owned(), second.owned("standby_tasks")) == (ALL_TASKS, set())
+
+
+async def test_members_expire_after_a_restart() -> None:
+    first = Member(await start_rig(), "first")
+    await stabilize(first)
+    await Member(first.rig, "silent").heartbeat()
+    await first.heartbeat(is_lost=True)  # it must now revoke tasks within 30 s
+    rig = await start_rig(first.rig)
+    await rig.time.advance(30_001)
+    assert [each.member_id for each in (await describe(rig)).members] == ["silent"]
+    await rig.time.advance(15_000)
+    assert (await describe(rig)).group_state == "Empty"
+
+
+async def test_commit_with_an_old_epoch_needs_the_task_since_then() -> None:
+    first = Member(await start_rig(), "first")
+    await stabilize(first)
+    old_epoch, rig = first.epoch, first.rig
+    await stabilize(first, Member(rig, "second"))
+    for task in ALL_TASKS:
+        commit = rig.commit(
+            "g", 1, topic="tr"[int(task[0])], partition=task[1], generation_id=old_epoch, member_id="first"
+        )
+        if task in first.owned():
+            assert await commit == [ErrorCode.NONE]
+        else:
+            with pytest.raises(StaleMemberEpoch):
+                await commit
+
+
+async def test_endpoints_follow_the_assignment() -> None:
+    rig = await start_rig()
+    members = [Member(rig, name, user_endpoint=Endpoint(name, 80)) for name in "ab"]
+    await stabilize(members[0])
+    await stabilize(*members)
+    entries = (await members[0].heartbeat(endpoint_information_epoch=-1)).partitions_by_user_endpoint
+    assert {
+        entry.user_endpoint.host: {(str("tr".index(t.topic)), i) for t in entry.active_partitions for i in t.partitions}
+        for entry in entries
+    } == {each.member_id: each.owned() for each in members}
+
+
+async def test_deleted_group_leaves_no_state() -> None:
+    member = Member(await start_rig())
+    await stabilize(member)
+    await member.rig.commit("g", 5, generation_id=member.epoch, member_id="m")
+    assert await member.rig.coordinator.delete_groups(["g"]) == {"g": ErrorCode.NON_EMPTY_GROUP}
+    await member.heartbeat(member_epoch=-1)
+    assert await member.rig.coordinator.delete_groups(["g"]) == {"g": ErrorCode.NONE}
+    rig = await start_rig(member.rig)
+    assert list(rig.coordinator.groups()) == []
+    await stabilize(Member(rig, subtopologies=[Subtopology("other", source_topics=["u"])]))
+
+
+@pytest.mark.parametrize(
+    "subtopologies",
+    [
+        [Subtopology("0", ["t"]), Subtopology("0", ["u"])],
+        [Subtopology("0" * 250, ["t"])],
+        [Subtopology("0", ["t"], copartition_groups=[CopartitionGroup(source_topics=[1])])],
+        [Subtopology("0", ["t"], copartition_groups=[CopartitionGroup(repartition_source_topics=[-1])])],
+        [Subtopology("0", repartition_source_topics=[TopicInfo("r", -1)])],
+        [Subtopology("0", ["t"], state_changelog_topics=[TopicInfo("c"), TopicInfo("c")])],
+        [Subtopology("0", ["t"], state_changelog_topics=[TopicInfo("c", 0, 0, [KeyValue("k", "v")] * 2)])],
+        [Subtopology("0", ["t"] * topologies.MAX_TOPOLOGY_ENTRIES)],
+        [Subtopology("0", repartition_sink_topics=["r"], repartition_source_topics=[TopicInfo("r")])],
+        [Subtopology("0")],
+    ],
+)
+async def test_invalid_topology_changes_nothing(subtopologies: list[Subtopology]) -> None:
+    rig = await start_rig()
+    assert (await Member(rig, subtopologies=subtopologies).heartbeat()).error_code == ErrorCode.STREAMS_INVALID_TOPOLOGY
+    assert (list(rig.coordinator.groups()), set(rig.topics)) == ([], {"t", "u"})
+    assert not rig.limits.groups.used and not rig.limits.members.used
+
+
+async def test_topology_with_too_many_partitions_creates_no_topics() -> None:
+    huge = [Subtopology("0", repartition_source_topics=[TopicInfo("r", topologies.MAX_INPUT_PARTITIONS + 1)])]
+    member = Member(await start_rig(), subtopologies=huge)
+    assert (await member.heartbeat()).status[-1].status_code == StatusCode.INCORRECTLY_PARTITIONED_TOPICS
+    assert "r" not in member.rig.topics
