@@ -266,4 +266,4 @@ def _describe_member(
 
 
 def _describe_offsets(offsets: Mapping[Task, int]) -> list[TaskOffset]:
-    return lazy_map(lambda task: TaskOffset(*task, offsets[task]), sorted(offsets))
+    return lazy_map(lambda task: TaskOffset(*task, offsets[task]), offsets)

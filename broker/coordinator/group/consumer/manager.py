@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Coroutine, Iterator, Sequence
+from functools import partial
 from typing import Any, TypeVar
 
 from odradek.broker.coordinator.errors import (
@@ -297,6 +298,7 @@ class ConsumerMembershipHandler(MembershipHandler[ConsumerGroup]):
                 without_epochs(reconciled_member.assigned) if include_assignment else None,
             ),
             records,
+            partial(self.assignment_manager.on_written, group.group_id),
         )
 
     def _get_or_create_group(
@@ -478,6 +480,7 @@ class ClassicMemberHandler:
         )
 
         def on_written(code: ErrorCode) -> None:
+            self._membership.assignment_manager.on_written(group.group_id, code)
             if code is not ErrorCode.NONE:
                 respond(JoinResult(code, request.member_id))
                 return

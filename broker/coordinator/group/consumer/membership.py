@@ -128,7 +128,8 @@ class MembershipHandler(ABC, Generic[G]):
             )
         joining_member = previous_member._replace(member_id=member_id, epoch=0, previous_epoch=0)
         group_id = group.group_id
-        records.extend(self._records.member_tombstones(group_id, previous_member.member_id))
+        if previous_member.member_id != member_id:  # replaying a tombstone would cancel the joining member's timers
+            records.extend(self._records.member_tombstones(group_id, previous_member.member_id))
         records.append(self._records.member_metadata_record(group_id, joining_member, group.tenant))
         records.append(
             self._records.target_assignment_record(group_id, member_id, group.target_assignment(previous_member))

@@ -30,6 +30,7 @@ from odradek.broker.coordinator.group.consumer.member import EMPTY_ASSIGNMENT, M
 from odradek.broker.coordinator.group.consumer.records import assignment_epoch_record, target_assignment_record
 from odradek.broker.coordinator.group.sizes import ENTRY_BYTES
 from odradek.broker.coordinator.runtime.interfaces import CoordinatorRecord, CoordinatorResult, SubmitOperation
+from odradek.protocol.errors import ErrorCode
 
 logger = logging.getLogger(__name__)
 
@@ -63,6 +64,11 @@ class AssignmentJob:
     def cost(self) -> int:
         """Estimated computation cost, in the units of MAX_INLINE_COST."""
         return sum(self.partition_counts.values()) + TOPIC_COST * len(self.partition_counts) + len(self.members)
+
+    @property
+    def size_bytes(self) -> int:
+        """Estimated memory of the inputs."""
+        return len(self.group_id) + ENTRY_BYTES * (len(self.members) + len(self.partition_counts))
 
     def restrict(self, max_counts: Mapping[bytes, int]) -> AssignmentJob:
         """Return a job for the previous epoch that covers only the first `max_counts` partitions of each topic."""
@@ -110,11 +116,19 @@ class TargetAssignmentManager:
         self._context = context
         self._spawn = spawn
         self._submit = submit
-        self._computing_group_ids: set[str] = set()
+        self._jobs: dict[str, AssignmentJob | None] = {}  # in an executor, by group id; None if it is discarded
 
     def is_computing(self, group_id: str) -> bool:
         """Return whether the group's assignment is being computed in an executor."""
-        return group_id in self._computing_group_ids
+        return group_id in self._jobs
+
+    def on_written(self, group_id: str, code: ErrorCode) -> None:
+        """Discard a running job if a write of its group has failed. Every caller of `assign_or_offload` must call this.
+
+        The job may be for an epoch in that write. Another change could take that epoch and count as assigned.
+        """
+        if code is not ErrorCode.NONE and group_id in self._jobs:
+            self._jobs[group_id] = None
 
     def is_due(self, group: ConsumerGroup, interval_ms: int, tenant: str) -> bool:
         """Return whether the assignment interval has elapsed and no computation is in progress.
@@ -146,7 +160,7 @@ class TargetAssignmentManager:
             reserve_assignment(group, tenant)
             job = job.restrict(group.reserved_partition_counts)
         if job.cost > MAX_INLINE_COST:
-            self._computing_group_ids.add(job.group_id)
+            self._jobs[job.group_id] = job
             self._spawn(f"assign-{job.group_id}", self._compute_in_executor(job, tenant))
             return None
         result = job.compute()
@@ -156,22 +170,19 @@ class TargetAssignmentManager:
 
     async def _compute_in_executor(self, job: AssignmentJob, tenant: str) -> None:
         try:
-            async with self._context.take_turn(
-                tenant, len(job.group_id) + ENTRY_BYTES * (len(job.members) + len(job.partition_counts))
-            ):
+            async with self._context.take_turn(tenant, job.size_bytes):
                 result: TargetAssignmentResult = await self._context.run_in_executor(job.compute)
         except Exception as error:  # The next heartbeat retries the computation.
             if not isinstance(error, CoordinatorNotAvailable):
                 logger.exception("failed to compute target assignment group=%s epoch=%d", job.group_id, job.group_epoch)
-            self._computing_group_ids.discard(job.group_id)
+            del self._jobs[job.group_id]
             return
         self._submit(lambda: self.store_result(job, result))
 
     def store_result(self, job: AssignmentJob, result: TargetAssignmentResult) -> CoordinatorResult[None]:
         """Store the targets of members that are still in the group, unless the result is outdated."""
-        self._computing_group_ids.discard(job.group_id)
-        group = self._groups.get(job.group_id)
-        if group is None or not group.assignment_epoch < job.group_epoch <= group.epoch:
+        is_discarded, group = self._jobs.pop(job.group_id) is None, self._groups.get(job.group_id)
+        if is_discarded or group is None or not group.assignment_epoch < job.group_epoch <= group.epoch:
             return CoordinatorResult(None)
         member_id_by_instance_id = {
             member.instance_id: member.member_id for member in job.members if member.instance_id is not None

@@ -8,6 +8,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
+from functools import partial
 from typing import TYPE_CHECKING
 
 from odradek.broker.coordinator.errors import (
@@ -201,7 +202,9 @@ class ShareGroupManager:
         is_known = request.topic_names is None and new.assigned == old.assigned
         assignment = None if is_known else without_epochs(new.assigned)
         return CoordinatorResult(
-            ConsumerHeartbeatResult(member_id, new.epoch, config.heartbeat_interval_ms, assignment), records
+            ConsumerHeartbeatResult(member_id, new.epoch, config.heartbeat_interval_ms, assignment),
+            records,
+            partial(self._assignments.on_written, group_id),
         )
 
     def _validate_member(self, group: ShareGroup, request: ConsumerHeartbeatRequest) -> ConsumerGroupMember:

@@ -1,7 +1,7 @@
 """The sticky task assignor.
 
-It gives all members the same number of active tasks, give or take one. Within that limit, a task stays with its member,
-or else moves to a member that has a copy of its state. Standby tasks are placed in other processes than the active task
+The members' numbers of active tasks differ by at most one. Within that limit, a task stays with its member, or else
+moves to a member that has a copy of its state. Standby tasks are placed in other processes than the active task
 and than each other, and even out the total number of tasks. As in Kafka 4.4, racks and client tags are not considered.
 
 The policy is that of Kafka's StickyTaskAssignor. Ties may be broken differently.

@@ -10,7 +10,7 @@ from odradek.broker.coordinator.group.consumer.group import ConsumerGroup, Consu
 from odradek.broker.coordinator.group.consumer.member import ConsumerGroupMember
 from odradek.broker.coordinator.group.sizes import ENTRY_BYTES
 from odradek.broker.coordinator.group.streams.assignor import Task
-from odradek.broker.coordinator.group.streams.tasks import TaskRole, task_key
+from odradek.broker.coordinator.group.streams.tasks import TaskRole, parse_task_key, task_key
 from odradek.broker.coordinator.group.streams.topology import ConfiguredTopology, StreamsTopology, input_topics
 from odradek.broker.metadata.image import MetadataImage
 from odradek.broker.runtime.limits import ResourceLimits
@@ -34,7 +34,7 @@ class TaskOffsets(NamedTuple):
     @property
     def size_bytes(self) -> int:
         """The estimated memory."""
-        return 3 * ENTRY_BYTES * (len(self.offsets) + len(self.end_offsets))
+        return 5 * ENTRY_BYTES * (len(self.offsets) + len(self.end_offsets))
 
 
 NO_TASK_OFFSETS = TaskOffsets()
@@ -97,19 +97,22 @@ class StreamsGroup(ConsumerGroup):
         subtopologies, topics = {} if self.topology is None else self.topology.subtopologies, image.topics_by_name
         found = []
         for key in sorted(key for role in roles for key in tasks if key[0] == role):
-            subtopology, indexes = subtopologies.get(key[1:].decode()), sorted(tasks[key])
+            subtopology, indexes = subtopologies.get(parse_task_key(key)[1]), sorted(tasks[key])
             for name in () if subtopology is None else sorted(set(input_topics(subtopology))):
                 if name in topics and (partitions := indexes[: bisect_left(indexes, len(topics[name].partitions))]):
                     found.append(TopicPartition(topic=name, partitions=partitions))
         return found
 
-    def describe_endpoint(self, image: MetadataImage, member: ConsumerGroupMember) -> EndpointToPartitions:
+    def describe_endpoint(
+        self, image: MetadataImage, configured: ConfiguredTopology | None, member: ConsumerGroupMember
+    ) -> EndpointToPartitions:
         """Return the partitions for which a member with an endpoint serves interactive queries.
 
         During a rebalance every member receives this for every other member, so it is cached with its encoding.
+        `configured` is the configured topology at the time of `image`. The cache is valid only for that object.
         """
         cached = self._endpoint_cache.get(member.member_id)
-        if cached is not None and cached[0] is member and cached[1] is self.configured_topology:
+        if cached is not None and cached[0] is member and cached[1] is configured:
             return cached[2]
         active = self.find_input_partitions(member.assigned, (TaskRole.ACTIVE,), image)
         standby = self.find_input_partitions(member.assigned, (TaskRole.STANDBY, TaskRole.WARMUP), image)
@@ -123,7 +126,7 @@ class StreamsGroup(ConsumerGroup):
             self.members.get(member.member_id) is member
             and sum(len(t.partitions) for t in active + standby) <= max_count
         ):
-            self._endpoint_cache[member.member_id] = member, self.configured_topology, entry
+            self._endpoint_cache[member.member_id] = member, configured, entry
         return entry
 
     def measure_state(self, limits: ResourceLimits) -> Iterator[Usage]:

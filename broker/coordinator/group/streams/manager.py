@@ -38,6 +38,7 @@ from odradek.broker.coordinator.group.consumer.target_assignment import Assignme
 from odradek.broker.coordinator.group.consumer.timers import MemberTimers
 from odradek.broker.coordinator.group.limits import AnyGroup, admit_group, admit_member
 from odradek.broker.coordinator.group.records import classic_group_tombstone
+from odradek.broker.coordinator.group.sizes import ENTRY_BYTES
 from odradek.broker.coordinator.group.streams import records as streams_records
 from odradek.broker.coordinator.group.streams.assignor import ASSIGNOR_NAME, TaskAssignorMember, assign_sticky
 from odradek.broker.coordinator.group.streams.group import NO_TASK_OFFSETS, StreamsGroup, TaskOffsets
@@ -62,6 +63,7 @@ from odradek.broker.metadata.controller.topics import USE_DEFAULT, NewTopic
 from odradek.broker.metadata.image import GROUP_RESOURCE
 from odradek.config.streams_groups import PerStreamsGroupConfig, StreamsGroupConfig
 from odradek.protocol.codec.lazy import lazy_map
+from odradek.protocol.errors import ErrorCode
 from odradek.protocol.messages.streams_group_heartbeat import Status, StreamsGroupHeartbeatResponse
 from odradek.protocol.streams import KeyValue
 
@@ -79,14 +81,20 @@ _TASK_COST = 8
 
 @dataclass(frozen=True)
 class _StreamsAssignmentJob(AssignmentJob):
-    """Its `partition_counts` hold the number of active tasks, and of all their standby replicas, by task key."""
+    """A job whose `partition_counts` are the numbers of active tasks and of standby tasks, by task key."""
 
     assignor_members: Sequence[TaskAssignorMember]
 
     @property
     def cost(self) -> int:
-        previous_count = sum(len(member.task_offsets) + len(member.assigned) for member in self.assignor_members)
-        return _TASK_COST * (sum(self.partition_counts.values()) + previous_count + len(self.members))
+        return _TASK_COST * (sum(self.partition_counts.values()) + self._count_known_tasks() + len(self.members))
+
+    @property
+    def size_bytes(self) -> int:
+        return super().size_bytes + ENTRY_BYTES * self._count_known_tasks()
+
+    def _count_known_tasks(self) -> int:
+        return sum(len(each.task_offsets) + sum(map(len, each.assigned.values())) for each in self.assignor_members)
 
     def assign(self) -> Mapping[str, MemberAssignment]:
         counts = {parse_task_key(key): count for key, count in self.partition_counts.items()}
@@ -179,7 +187,7 @@ class StreamsGroupManager(MembershipHandler[StreamsGroup]):
             group = self._get_group(common.group_id, None)
             left = StreamsGroupHeartbeatResponse(member_id=common.member_id, member_epoch=common.epoch)
             result = self.leave(group, common, StreamsHeartbeatResult(left))
-            _note_shutdown_request(group, request)
+            result.on_written = partial(self._on_heartbeat_written, group, request)
             return result
         records: list[CoordinatorRecord] = []
         with Admission(self._context.limits, common.tenant) as admission:
@@ -194,19 +202,19 @@ class StreamsGroupManager(MembershipHandler[StreamsGroup]):
             _validate_owned_tasks(common.owned_partitions, configured)
             config = self._get_config(group.group_id)
             group_epoch = self._maybe_bump_group_epoch(group, old, new, topology, config, records)
-            statuses = _find_stale_topology(new, topology)
-            target_epoch, target = self._update_target(group, group_epoch, new, topology, config, records, statuses)
+            self._maybe_start_initial_delay(group, config)
+            statuses = _find_stale_topology(new, topology) + self._find_delay(group, group_epoch, new, config)
+            target_epoch, target = self._update_target(group, group_epoch, new, topology, config, records)
             reconciled = reconcile_tasks(group, new, target_epoch, target, common.owned_partitions)
         if reconciled != new:
             records.append(streams_records.current_assignment_record(group.group_id, reconciled))
             self.timers.update_rebalance_timeout(group.group_id, reconciled)
         self.timers.schedule_session_timeout(group.group_id, new.member_id, config.session_timeout_ms)
-        self._update_task_offsets(group, new, request)
-        _note_shutdown_request(group, request)
 
         response = self._build_response(group, old, reconciled, request, config)
         response.status = statuses + _find_group_statuses(group, new, request, config)
-        return CoordinatorResult(StreamsHeartbeatResult(response, _to_new_topics(configured)), records)
+        on_written = partial(self._on_heartbeat_written, group, request)
+        return CoordinatorResult(StreamsHeartbeatResult(response, _to_new_topics(configured)), records, on_written)
 
     def _get_group(self, group_id: str, not_found_message: str | None) -> StreamsGroup:
         if (group := self.groups.get(group_id)) is not None:
@@ -297,23 +305,25 @@ class StreamsGroupManager(MembershipHandler[StreamsGroup]):
         records.append(streams_records.group_epoch_record(group, value))
         return value.epoch
 
-    def _update_task_offsets(
-        self, group: StreamsGroup, member: ConsumerGroupMember, request: StreamsHeartbeatRequest
-    ) -> None:
-        """Remember the reported offsets. They are only hints, so they are dropped at the tenant's memory limit."""
-        if request.task_offsets is None and request.task_end_offsets is None:
+    def _on_heartbeat_written(self, group: StreamsGroup, request: StreamsHeartbeatRequest, code: ErrorCode) -> None:
+        """Apply the parts of a successful heartbeat that are not persisted."""
+        self._assignments.on_written(group.group_id, code)
+        member_id = request.common.member_id
+        if code is not ErrorCode.NONE or group.is_empty:
             return
-        previous = group.task_offsets.get(member.member_id, NO_TASK_OFFSETS)
-        offsets = TaskOffsets(
-            previous.offsets if request.task_offsets is None else request.task_offsets,
-            previous.end_offsets if request.task_end_offsets is None else request.task_end_offsets,
-        )
-        growth_bytes = offsets.size_bytes - previous.size_bytes
-        if growth_bytes <= 0 or self._context.limits.members.try_acquire(growth_bytes, request.common.tenant):
-            group.task_offsets[member.member_id] = offsets
-        if len(group.task_offsets) > len(group.members) + 1:  # a join has failed after reporting offsets
-            kept = {*group.members, member.member_id}
-            group.task_offsets = {key: each for key, each in group.task_offsets.items() if key in kept}
+        if request.shutdown_application and group.shutdown_member_id is None:
+            logger.warning("member requested application shutdown group=%s member=%s", group.group_id, member_id)
+            group.shutdown_member_id = member_id
+        if member_id in group.members and (request.task_offsets, request.task_end_offsets) != (None, None):
+            previous = group.task_offsets.get(member_id, NO_TASK_OFFSETS)
+            offsets = TaskOffsets(
+                previous.offsets if request.task_offsets is None else request.task_offsets,
+                previous.end_offsets if request.task_end_offsets is None else request.task_end_offsets,
+            )
+            # The offsets are only hints, so they are dropped at the tenant's memory limit.
+            growth_bytes = offsets.size_bytes - previous.size_bytes
+            if growth_bytes <= 0 or self._context.limits.members.try_acquire(growth_bytes, request.common.tenant):
+                group.task_offsets[member_id] = offsets
 
     def _build_response(
         self,
@@ -343,7 +353,7 @@ class StreamsGroupManager(MembershipHandler[StreamsGroup]):
             own_ids = member.member_id, group.static_members.get(member.instance_id or "")
             members = [*(each for each in group.members.values() if each.member_id not in own_ids), member]
             response.partitions_by_user_endpoint = lazy_map(
-                partial(group.describe_endpoint, self._context.image()),
+                partial(group.describe_endpoint, self._context.image(), group.configured_topology),
                 [each for each in members if each.streams_info.user_endpoint is not None],
             )
         if group.group_id in self.groups:  # the epoch of a new group restarts at 0 when its records are replayed
@@ -351,6 +361,27 @@ class StreamsGroupManager(MembershipHandler[StreamsGroup]):
         return response
 
     # -- target assignment ------------------------------------------------------------------------------------------
+
+    def _maybe_start_initial_delay(self, group: StreamsGroup, config: PerStreamsGroupConfig) -> None:
+        group_id = group.group_id
+        if group.is_empty and config.initial_rebalance_delay_ms and group_id not in self._initial_delays:
+            timer = self._initial_delays[group_id] = self._timer_queue.create_timer(self._end_initial_delay, group_id)
+            timer.start(config.initial_rebalance_delay_ms)
+
+    def _find_delay(
+        self, group: StreamsGroup, group_epoch: int, member: ConsumerGroupMember, config: PerStreamsGroupConfig
+    ) -> list[Status]:
+        """Return the status ASSIGNMENT_DELAYED if a configured delay postpones the next assignment."""
+        if group.group_id in self._initial_delays:
+            cause = "initial rebalance delay"
+        elif group_epoch > group.assignment_epoch and not (
+            self._assignments.is_computing(group.group_id)
+            or self._assignments.is_due(group, config.assignment_interval_ms, member.tenant)
+        ):
+            cause = "assignment interval"
+        else:
+            return []
+        return [Status(StatusCode.ASSIGNMENT_DELAYED, f"Assignment delayed due to the configured {cause}.")]
 
     def _update_target(
         self,
@@ -360,25 +391,17 @@ class StreamsGroupManager(MembershipHandler[StreamsGroup]):
         topology: StreamsTopology,
         config: PerStreamsGroupConfig,
         records: list[CoordinatorRecord],
-        statuses: list[Status],
     ) -> tuple[int, MemberAssignment]:
         """Return the assignment epoch and the member's target, recomputing the group's assignment if it is due."""
-        group_id = group.group_id
-        if group.is_empty and config.initial_rebalance_delay_ms and group_id not in self._initial_delays:
-            timer = self._initial_delays[group_id] = self._timer_queue.create_timer(self._end_initial_delay, group_id)
-            timer.start(config.initial_rebalance_delay_ms)
-        if group_id in self._initial_delays:
-            detail = "Assignment delayed due to the configured initial rebalance delay."
-            statuses.append(Status(StatusCode.ASSIGNMENT_DELAYED, detail))
+        if group.group_id in self._initial_delays:
             return group.assignment_epoch, EMPTY_ASSIGNMENT
-        if group_epoch > group.assignment_epoch:
-            if self._assignments.is_due(group, config.assignment_interval_ms, member.tenant):
-                job = _build_job(group, group_epoch, member, topology, config)
-                if result := self._assignments.assign_or_offload(group, job, records, member.tenant):
-                    return result[0], result[1][member.member_id]
-            elif not self._assignments.is_computing(group_id):
-                detail = "Assignment delayed due to the configured assignment interval."
-                statuses.append(Status(StatusCode.ASSIGNMENT_DELAYED, detail))
+        if group_epoch > group.assignment_epoch and self._assignments.is_due(
+            group, config.assignment_interval_ms, member.tenant
+        ):
+            job = _build_job(group, group_epoch, member, topology, config)
+            if result := self._assignments.assign_or_offload(group, job, records, member.tenant):
+                epoch, targets = result
+                return epoch, targets[member.member_id]
         return group.assignment_epoch, group.target_assignment(member)
 
     def _end_initial_delay(self, group_id: str) -> None:
@@ -393,7 +416,7 @@ class StreamsGroupManager(MembershipHandler[StreamsGroup]):
             configured = group.configured_topology
             if configured is not None and configured.metadata_hash == group.metadata_hash:
                 member = next(iter(group.members.values()))
-                self._update_target(group, group.epoch, member, group.topology, config, records, [])
+                self._update_target(group, group.epoch, member, group.topology, config, records)
         return CoordinatorResult(None, records)
 
     # -- member removal ---------------------------------------------------------------------------------------------
@@ -453,9 +476,9 @@ def _validate_owned_tasks(owned: MemberAssignment | None, configured: Configured
         subtopology_id = parse_task_key(key)[1]
         if (count := configured.task_counts.get(subtopology_id)) is None:
             raise InvalidRequest(f"Subtopology {subtopology_id} does not exist in the topology.")
-        for partition in (each for each in partitions if not 0 <= each < count):
+        if invalid := [each for each in partitions if not 0 <= each < count]:
             raise InvalidRequest(
-                f"Task {partition} for subtopology {subtopology_id} is invalid. "
+                f"Task {invalid[0]} for subtopology {subtopology_id} is invalid. "
                 f"Number of tasks for this subtopology: {count}"
             )
 
@@ -493,14 +516,6 @@ def _build_job(
     return _StreamsAssignmentJob(group.group_id, group_epoch, ASSIGNOR_NAME, specs, counts, assignor_members)
 
 
-def _note_shutdown_request(group: StreamsGroup, request: StreamsHeartbeatRequest) -> None:
-    if request.shutdown_application and group.shutdown_member_id is None:
-        logger.warning(
-            "member requested application shutdown group=%s member=%s", group.group_id, request.common.member_id
-        )
-        group.shutdown_member_id = request.common.member_id
-
-
 def _find_stale_topology(member: ConsumerGroupMember, topology: StreamsTopology) -> list[Status]:
     if (epoch := member.streams_info.topology_epoch) >= topology.epoch:
         return []
@@ -514,10 +529,10 @@ def _find_group_statuses(
     statuses = []
     if group.configured_topology is not None and group.configured_topology.status is not None:
         statuses.append(replace(group.configured_topology.status))  # the caller may extend its copy
-    if group.shutdown_member_id is not None:
+    if group.shutdown_member_id is not None or request.shutdown_application:
         detail = (
-            f"Streams group member {group.shutdown_member_id[:1000]} encountered a fatal error and requested a "
-            "shutdown for the entire application."
+            f"Streams group member {(group.shutdown_member_id or member.member_id)[:1000]} encountered a fatal error "
+            "and requested a shutdown for the entire application."
         )
         statuses.append(Status(StatusCode.SHUTDOWN_APPLICATION, detail))
     missing_tags = [tag for tag in config.rack_aware_assignment_tags if tag not in member.streams_info.client_tags]

@@ -154,7 +154,7 @@ def _validate(request: StreamsGroupHeartbeatRequest) -> None:
 
 
 async def _parse_offsets(entries: Sequence[TaskOffset] | None) -> dict[Task, int] | None:
-    """Offsets are only hints for the assignor, so those that no topology can have are dropped."""
+    """Return the offsets in task order. They are only hints, so those that no topology can have are dropped."""
     if entries is None:
         return None
     offsets: dict[Task, int] = {}
@@ -165,4 +165,4 @@ async def _parse_offsets(entries: Sequence[TaskOffset] | None) -> dict[Task, int
             )
         if len(entry.subtopology_id) <= MAX_SUBTOPOLOGY_ID_LENGTH:
             offsets[task] = entry.offset
-    return offsets
+    return dict(sorted(offsets.items()))

@@ -22,9 +22,9 @@ from odradek.broker.metadata.image import TopicImage
 from odradek.protocol.messages.streams_group_heartbeat import Status
 from odradek.protocol.streams import Subtopology, TopicInfo, Topology
 
-MAX_TOPOLOGY_ENTRIES = 20_000
-"""Limit on `count_entries`. A topology is stored in one record, and is configured in one step on the event loop."""
-MAX_SUBTOPOLOGY_ID_LENGTH = 249
+MAX_TOPOLOGY_ENTRIES = 10_000
+"""Limit on `count_entries`. A topology is encoded, replayed and configured in single steps on the event loop."""
+MAX_SUBTOPOLOGY_ID_LENGTH = 64
 """Every assignment repeats the ids. Kafka Streams uses small numbers."""
 MAX_INPUT_PARTITIONS = 20_000
 """Limit on the partitions that all subtopologies read, and therefore on the number of tasks."""
@@ -128,7 +128,8 @@ def validate_topology(topology: Topology) -> None:
     subtopologies = topology.subtopologies
     if len(subtopologies) > MAX_TOPOLOGY_ENTRIES or count_entries(subtopologies) > MAX_TOPOLOGY_ENTRIES:
         raise StreamsInvalidTopology(f"The topology has more than {MAX_TOPOLOGY_ENTRIES} entries.")
-    for topic in (topic for each in subtopologies for topic in each.state_changelog_topics if topic.partitions):
+    if fixed := [topic for each in subtopologies for topic in each.state_changelog_topics if topic.partitions]:
+        topic = fixed[0]
         raise StreamsInvalidTopology(
             f"Changelog topic {topic.name} must have an undefined partition count, but it is set to {topic.partitions}."
         )

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import random
 from collections import Counter
 from typing import Any
@@ -10,14 +11,25 @@ import pytest
 
 from odradek.broker.coordinator.errors import StaleMemberEpoch
 from odradek.broker.coordinator.group.consumer import target_assignment
+from odradek.broker.coordinator.group.shard import STREAMS_GROUP_RECORD_TYPES
 from odradek.broker.coordinator.group.streams import topology as topologies
+from odradek.broker.coordinator.group.streams.records import StreamsGroupReplayer
 from odradek.broker.coordinator.group.streams.topology import StatusCode
 from odradek.broker.metadata.image import GROUP_RESOURCE
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.messages.streams_group_describe import StreamsGroupDescribeRequest
 from odradek.protocol.messages.streams_group_heartbeat import StreamsGroupHeartbeatRequest
-from odradek.protocol.streams import CopartitionGroup, Endpoint, KeyValue, Subtopology, TaskIds, TopicInfo, Topology
-from tests.support.sim.groups import GroupRig
+from odradek.protocol.streams import (
+    CopartitionGroup,
+    Endpoint,
+    KeyValue,
+    Subtopology,
+    TaskIds,
+    TaskOffset,
+    TopicInfo,
+    Topology,
+)
+from tests.support.sim.groups import GroupRig, StorageDown
 from tests.support.sweeps import sized
 from tests.support.waiting import settle
 
@@ -153,6 +165,53 @@ async def test_active_task_is_demoted_and_standby_task_promoted_without_a_gap() 
     assert (second.owned(), second.owned("standby_tasks")) == (ALL_TASKS, set())
 
 
+async def test_assignment_for_an_epoch_that_was_not_written_is_discarded(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(target_assignment, "MAX_INLINE_COST", 0)
+    first = Member(await start_rig(assignment_interval_ms="0"), "first")
+    await stabilize(first)
+    rig, last = first.rig, Member(first.rig, "last")
+    may_compute = asyncio.Event()
+
+    async def run_later(function: Any) -> Any:
+        await may_compute.wait()
+        return function()
+
+    monkeypatch.setattr(rig.coordinator._context, "run_in_executor", run_later)
+    rig.log.failure = StorageDown()
+    assert (await Member(rig, "failed").heartbeat()).error_code
+    rig.log.failure = None
+    await last.heartbeat()  # takes the epoch of the failed join
+    may_compute.set()
+    await stabilize(first, last)
+    assert first.owned() | last.owned() == ALL_TASKS
+
+
+async def test_failed_join_leaves_no_offsets_or_shutdown_request() -> None:
+    member = Member(await start_rig())
+    await stabilize(member)
+    member.rig.log.failure = StorageDown()
+    failed = Member(member.rig, "failed")
+    assert (await failed.heartbeat(shutdown_application=True, task_offsets=[TaskOffset("1", 0, 5)])).error_code
+    member.rig.log.failure = None
+    assert (await member.heartbeat()).status == []
+    await failed.heartbeat()
+    assert [each.task_offsets for each in (await describe(member.rig)).members] == [[], []]
+
+
+async def test_static_member_that_rejoins_with_its_member_id_expires() -> None:
+    member = Member(await start_rig(), instance_id="i")
+    await stabilize(member)
+    await member.heartbeat(member_epoch=-2)
+    member.reset()
+    assert not (await member.heartbeat()).error_code
+    await member.rig.time.advance(45_001)
+    assert (await describe(member.rig)).group_state == "Empty"
+
+
+def test_shard_routes_every_record_type_of_streams_groups() -> None:
+    assert StreamsGroupReplayer.record_types.keys() == STREAMS_GROUP_RECORD_TYPES
+
+
 async def test_members_expire_after_a_restart() -> None:
     first = Member(await start_rig(), "first")
     await stabilize(first)
@@ -209,7 +268,7 @@ async def test_deleted_group_leaves_no_state() -> None:
     "subtopologies",
     [
         [Subtopology("0", ["t"]), Subtopology("0", ["u"])],
-        [Subtopology("0" * 250, ["t"])],
+        [Subtopology("0" * (topologies.MAX_SUBTOPOLOGY_ID_LENGTH + 1), ["t"])],
         [Subtopology("0", ["t"], copartition_groups=[CopartitionGroup(source_topics=[1])])],
         [Subtopology("0", ["t"], copartition_groups=[CopartitionGroup(repartition_source_topics=[-1])])],
         [Subtopology("0", repartition_source_topics=[TopicInfo("r", -1)])],
