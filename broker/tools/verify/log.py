@@ -14,7 +14,7 @@ from contextlib import closing, suppress
 from typing import NamedTuple
 
 from odradek.broker.tools.offline.readers import open_segment, read_batch
-from odradek.broker.tools.verify.context import LogCheckContext, LogCheckResult
+from odradek.broker.tools.verify.context import LogCheckContext, LogCheckResult, LogContentType
 from odradek.broker.tools.verify.findings import Finding, FindingCollector, StartupAction
 from odradek.broker.tools.verify.indexes import IndexToCheck, OffsetIndexChecker, TimeIndexChecker
 from odradek.broker.tools.verify.producers import ProducerStateChecker
@@ -400,7 +400,9 @@ class LogChecker:
         self._offset_index = self._time_index = None
 
     def _create_index_checkers(self, base_offset: int, *, is_active: bool) -> None:
-        may_be_preallocated = is_active and self._context.may_have_crashed
+        # Kafka 4.4 does not trim the indexes of the metadata log at shutdown.
+        is_metadata = self._context.content_type is LogContentType.METADATA
+        may_be_preallocated = is_active and (self._context.may_have_crashed or is_metadata)
         indexes: list[IndexToCheck | None] = []
         for suffix, kind in ((INDEX_SUFFIX, "index"), (TIME_INDEX_SUFFIX, "timeindex")):
             path = self._path(base_offset, suffix)
