@@ -52,3 +52,9 @@ def call_state_api(
         return result
 
     return eventually(call, timeout_s=60)
+
+
+def read_share_state(client: RawClient, group: str, topic_id: bytes) -> Struct:
+    """Return the state of partition 0 with the latest leader epoch that has read it, which fences no leader."""
+    leader_epoch = call_state_api(client, "summary", group, topic_id).leader_epoch
+    return call_state_api(client, "read", group, topic_id, leader_epoch=max(0, leader_epoch))

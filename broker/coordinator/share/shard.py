@@ -55,6 +55,7 @@ _KNOWN_EPOCH_ZERO = -1
 """Leader epoch 0 in a snapshot, because Kafka stores 0 after an initialization in any epoch. It reads -1 as none."""
 
 _EMPTY = ShareState()
+_NO_PROGRESS = UNINITIALIZED, UNINITIALIZED
 
 
 class _Change(NamedTuple):
@@ -75,7 +76,8 @@ class _Entry:
         update_count: Update records since that snapshot.
         is_epoch_known: Whether the snapshot has a real leader epoch. Otherwise a 0 in `state` can mean any.
         min_leader_epoch: Fences earlier leaders. Unlike the epoch in `state`, it survives an initialization.
-        min_start_offset: The highest start offset in any write since the snapshot, even an uncommitted one.
+        min_progress: The highest start offset and delivery complete count in any write since the snapshot, even an
+            uncommitted one.
     """
 
     update_key: bytes
@@ -87,7 +89,7 @@ class _Entry:
     update_count: int = 0
     is_epoch_known: bool = False
     min_leader_epoch: int = UNINITIALIZED
-    min_start_offset: int = UNINITIALIZED
+    min_progress: tuple[int, int] = _NO_PROGRESS
     tenant: str = UNKNOWN_TENANT
 
 
@@ -132,6 +134,7 @@ class ShareCoordinatorShard:
 
     def initialize(self, key: SharePartitionKey, request: ShareState) -> CoordinatorResult[ShareState]:
         """Replace the state with an empty one that has the request's state epoch and start offset."""
+        _validate_epoch(request.state_epoch, "state")
         entry = self._entries.get(key)
         if entry is not None:
             _check_epoch(request.state_epoch, entry.state.state_epoch, ErrorCode.FENCED_STATE_EPOCH)
@@ -152,7 +155,7 @@ class ShareCoordinatorShard:
         """Return the state, after storing the request's leader epoch if it is new."""
         entry = self._get_entry(key, request.leader_epoch, "Read")
         self._check_partition(key)
-        if request.leader_epoch in (UNINITIALIZED, entry.state.leader_epoch):
+        if request.leader_epoch == entry.state.leader_epoch:
             return CoordinatorResult(entry.state)
         if (truncated := self._truncate_to_log(key, entry)) is not None:
             state = truncated._replace(leader_epoch=request.leader_epoch)
@@ -162,17 +165,22 @@ class ShareCoordinatorShard:
 
     def write(self, key: SharePartitionKey, request: ShareState) -> CoordinatorResult[ShareState]:
         """Merge an update into the state. Batchable."""
+        _validate_epoch(request.state_epoch, "state")
         entry = self._get_entry(key, request.leader_epoch, "Write")
         state, batches = entry.state, request.batches
         _check_epoch(request.state_epoch, state.state_epoch, ErrorCode.FENCED_STATE_EPOCH)
         self._check_partition(key)
         # A retried write can arrive late. Its start offset would bring back records whose batches have been dropped.
-        start_offset = max(entry.min_start_offset, state.start_offset, request.start_offset)
+        start_offset, complete_count = max(
+            entry.min_progress,
+            (state.start_offset, state.delivery_complete_count),
+            (request.start_offset, request.delivery_complete_count),
+        )
         if len(batches) + len(state.batches) > self._get_unchecked_count(entry.tenant):
             batches = combine_batches((), batches, start_offset)
             self._admit_batches(state, batches, start_offset, entry.tenant)
-        entry.min_start_offset = start_offset
-        update = ShareState(0, state.leader_epoch, start_offset, request.delivery_complete_count, batches)
+        entry.min_progress = start_offset, complete_count
+        update = ShareState(0, state.leader_epoch, start_offset, complete_count, batches)
         return CoordinatorResult(_EMPTY, [_update_record(key, entry, update)])
 
     def delete(self, key: SharePartitionKey, request: ShareState) -> CoordinatorResult[ShareState]:
@@ -187,6 +195,7 @@ class ShareCoordinatorShard:
         return CoordinatorResult(_EMPTY if entry is None else entry.state._replace(batches=()))
 
     def _get_entry(self, key: SharePartitionKey, leader_epoch: int, operation: str) -> _Entry:
+        _validate_epoch(leader_epoch, "leader")
         entry = self._entries.get(key)
         if entry is None:
             message = f"{operation} failed because the share-partition has not been initialized."
@@ -355,7 +364,7 @@ class ShareCoordinatorShard:
         else:
             entry.state, entry.snapshot_offset, entry.snapshot_epoch = state, offset, snapshot.snapshot_epoch
             entry.create_timestamp_ms, entry.write_timestamp_ms = snapshot.create_timestamp, snapshot.write_timestamp
-            entry.update_count, entry.min_start_offset = 0, UNINITIALIZED
+            entry.update_count, entry.min_progress = 0, _NO_PROGRESS
             entry.is_epoch_known = snapshot.leader_epoch != 0
             entry.tenant = record.tenants[0]
 
@@ -373,8 +382,13 @@ def _entry_bytes(key: SharePartitionKey) -> int:
     return ENTRY_BYTES + 2 * getsizeof(key.group_id)
 
 
+def _validate_epoch(epoch: int, name: str) -> None:
+    if epoch < 0:
+        raise ShareStateError(ErrorCode.INVALID_REQUEST, f"The {name} epoch is negative.")
+
+
 def _check_epoch(requested: int, current: int, error_code: ErrorCode) -> None:
-    if requested < current and requested != UNINITIALIZED:
+    if requested < current:
         raise ShareStateError(error_code)
 
 

@@ -15,10 +15,11 @@ from odradek.storage.limits import UNKNOWN_TENANT
 # Delivery states, as in Kafka's RecordState. Acquisitions are not stored: after a restart the records are available.
 AVAILABLE: Final = 0
 ACKNOWLEDGED: Final = 2
+ARCHIVING: Final = 3
 ARCHIVED: Final = 4
 
 UNINITIALIZED: Final = -1
-"""A start offset or a count that is not known yet. In a write, a start offset or an epoch that does not change."""
+"""A start offset or a count that is not known yet. In a stored update, a value that does not change."""
 
 BATCH_BYTES: Final = 150
 """The estimated memory of a `StateBatch`."""

@@ -15,7 +15,6 @@ from tests.support.share_state import STATE_TOPIC, call_state_api, find_share_co
 pytestmark = pytest.mark.jvm
 
 OPERATIONS = ("read", "write", "summary", "delete", "initialize")
-READ = [("read", {"leader_epoch": -1}), ("summary", {})]
 
 
 def write(state_epoch: int, leader_epoch: int, start_offset: int, *rows: tuple[int, int, int, int]) -> Any:
@@ -31,7 +30,13 @@ STEPS = [
     write(3, 0, 5, (5, 20, 0, 1)),
     write(3, 0, 5, (8, 9, 2, 1), (10, 12, 2, 1), (30, 31, 4, 2)),
     write(3, 0, -1, (7, 14, 0, 2), (13, 25, 4, 1)),
-    write(-1, -1, 9, (0, 10, 2, 3)),
+    write(-1, 0, 9),
+    write(3, -1, 9),
+    ("read", {"leader_epoch": -1}),
+    ("initialize", {"state_epoch": -1, "start_offset": 0}),
+    write(3, 0, 9, (0, 10, 2, 3), (40, 41, 3, 1)),
+    write(3, 0, 9, (40, 40, 4, 1)),
+    write(3, 0, 8, (41, 41, 0, 1), (8, 8, 0, 1), (50, 50, 3, 2)),
     write(2, 0, 9),
     write(4, 7, 10),
     ("read", {"leader_epoch": 2}),
@@ -53,12 +58,15 @@ def summarize(result: Any) -> dict[str, Any]:
 
 def test_state_transitions(pair: BrokerPair, unique: str) -> None:
     def run(broker: BrokerProcess, client: RawClient) -> list[Any]:
-        topic_id = client.create_topic(unique)
-        return [
-            (step, summarize(call_state_api(client, operation, unique, topic_id, **fields)))
-            for step in STEPS
-            for operation, fields in (step, *READ)
-        ]
+        topic_id, results = client.create_topic(unique), []
+
+        def call(operation: str, fields: dict[str, Any]) -> dict[str, Any]:
+            return summarize(call_state_api(client, operation, unique, topic_id, **fields))
+
+        for step in STEPS:
+            result, summary = call(*step), call("summary", {})
+            results.append((step, result, summary, call("read", {"leader_epoch": summary["leader_epoch"]})))
+        return results
 
     pair.assert_same(run)
 

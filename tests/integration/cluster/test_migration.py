@@ -16,7 +16,7 @@ from tests.support.broker import ROOT, BrokerFactory, BrokerProcess, BrokerStart
 from tests.support.cluster import Cluster, ClusterFactory
 from tests.support.killed_command import STOPPED
 from tests.support.raw_client import RawClient, eventually
-from tests.support.share_state import call_state_api
+from tests.support.share_state import call_state_api, read_share_state
 from tests.support.tiered import (
     append_numbered,
     create_tiered_topic,
@@ -74,7 +74,7 @@ def describe(client: RawClient, bootstrap: str) -> dict[object, object]:
     found["visible"] = read_visible(client)
     eventually(lambda: client.end_offset("scheduled") == 1)
     found["offset"] = offsets.fetch_committed(client, "group", "plain")
-    found["share"] = call_state_api(client, "read", "share", client.topic("plain").topic_id, leader_epoch=-1)
+    found["share"] = read_share_state(client, "share", client.topic("plain").topic_id)
     found["acls"] = cli.run("acls", "--list", bootstrap=bootstrap)
     found["users"] = cli.run("configs", "--describe", "--entity-type", "users", bootstrap=bootstrap)
     found["configs"] = cli.run("configs", "--describe", "--topic", "compacted", bootstrap=bootstrap)

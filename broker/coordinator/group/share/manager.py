@@ -241,10 +241,13 @@ class ShareGroupManager:
         reserve_assignment(group, member.tenant)
         topics = group.subscribed_topics(excluding=(member,))
         metadata_hash = self._context.topic_hashes.group_hash(topics, self._context.image())
-        return [
+        records = [
             *share_records.member_tombstones(group.group_id, member.member_id),
             self._bump_epoch(group, metadata_hash),
         ]
+        if len(group.members) == 1:  # no heartbeat will compute the assignment of the empty group
+            records.append(share_records.assignment_epoch_record(group.group_id, group.epoch + 1, 0))
+        return records
 
     def fence_expired_member(
         self, group_id: str, member_id: str, reason: str, epoch: int | None

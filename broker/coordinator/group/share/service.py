@@ -158,7 +158,13 @@ class ShareGroupService:
                 )
                 if not partitions:
                     return
-                start_offsets = dict.fromkeys(to_keys(group_id, partitions), UNINITIALIZED)
+                # A partition that was added to a topic starts at 0, so that `latest` does not skip its first records.
+                known = await self._execute(
+                    group_id, lambda m: CoordinatorResult(m.get_group(group_id).state_partitions.initialized), tenant
+                )
+                start_offsets = {
+                    key: 0 if key.topic_id in known else UNINITIALIZED for key in to_keys(group_id, partitions)
+                }
                 for failure in (await self._initialize(group_id, start_offsets, epoch, tenant)).values():
                     raise failure
         except CoordinatorError as error:  # the next heartbeat retries

@@ -96,7 +96,8 @@ class Rig:
 
     async def reload(self, key: SharePartitionKey = KEY) -> ShareState:
         """Return the state that another coordinator would load."""
-        return await Rig(self.log, self.image).persister.read(key, leader_epoch=-1)
+        persister = Rig(self.log, self.image).persister
+        return await persister.read(key, leader_epoch=(await persister.read_summary([key]))[key].leader_epoch)
 
 
 @pytest.fixture
@@ -338,7 +339,7 @@ async def test_a_range_over_many_stored_batches_is_merged_in_steps(rig: Rig) -> 
     previous = total
     while not write.done():
         await asyncio.sleep(0)
-        count = len(shard.read(KEY, ShareState(leader_epoch=-1)).response.batches)
+        count = len(shard.read(KEY, ShareState()).response.batches)
         assert previous - count <= 2 * MAX_WRITE_BATCHES
         previous = count
     await write

@@ -123,6 +123,7 @@ async def test_partitions_are_assigned_once_they_have_state(monkeypatch, max_inl
     await run_heartbeats(*members)
     assert sorted(member.partitions for member in members) == [[index] for index in range(6)]
     assert states.items() < rig.persister.states.items(), "existing state is not initialized again"
+    assert [state.start_offset for _, state in sorted(rig.persister.states.items())] == [-1, -1, -1, 0, 0, 0]
     batch_count = rig.log.batch_count()
     await run_heartbeats(*members)
     assert rig.log.batch_count() == batch_count
