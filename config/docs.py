@@ -36,7 +36,12 @@ from odradek.config.definition import HIDDEN, ConfigKey
 from odradek.config.keys import BROKER_KEYS, CLIENT_METRICS_KEYS, GROUP_KEYS, TOPIC_KEYS, find_broker_key
 from odradek.config.keys.security import AUTHORIZER_KEYS, SASL_KEYS
 from odradek.config.resolver import ConfigResolver, ConfigSource
-from odradek.config.share_groups import PER_SHARE_GROUP_CONFIG_KEYS, build_share_group_config
+from odradek.config.share_groups import (
+    DEAD_LETTER_ENABLE_KEY,
+    PER_SHARE_GROUP_CONFIG_KEYS,
+    build_dead_letter_policy,
+    build_share_group_config,
+)
 from odradek.config.sources import SourcedValue
 from odradek.config.streams_groups import PER_STREAMS_GROUP_CONFIG_KEYS, build_streams_group_config
 from odradek.config.views import build_log_config
@@ -115,6 +120,7 @@ def find_implemented_keys() -> set[tuple[str, str]]:
         build_group_coordinator_config,
         build_share_group_config,
         build_streams_group_config,
+        build_dead_letter_policy,
         build_tenant_retention,
         build_tenant_shares,
         build_transaction_config,
@@ -123,6 +129,7 @@ def find_implemented_keys() -> set[tuple[str, str]]:
     ):
         build(recorder)
     cordoned_log_dirs(recorder)
+    recorder.topic_value(DEAD_LETTER_ENABLE_KEY, {})
     # The builders above do not read these keys under the default config, but the keys do have an effect.
     recorder.accessed_keys |= {
         ("broker", name)

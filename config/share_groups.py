@@ -24,7 +24,10 @@ _KEYS_BY_FIELD = {
     field: "share." + field.replace("_", ".")
     for field in (*_BOUNDED_FIELDS, "renew_acknowledge_enable", "isolation_level", "auto_offset_reset")
 }
-PER_SHARE_GROUP_CONFIG_KEYS = tuple(_KEYS_BY_FIELD.values())
+DEAD_LETTER_TOPIC_KEY = "errors.deadletterqueue.topic.name"
+DEAD_LETTER_COPY_KEY = "errors.deadletterqueue.copy.record.enable"
+DEAD_LETTER_ENABLE_KEY = "errors.deadletterqueue.group.enable"
+PER_SHARE_GROUP_CONFIG_KEYS = (*_KEYS_BY_FIELD.values(), DEAD_LETTER_TOPIC_KEY, DEAD_LETTER_COPY_KEY)
 
 
 class PerShareGroupConfig(NamedTuple):
@@ -84,6 +87,32 @@ class ShareGroupConfig(NamedTuple):
                         value = min(max(value, getattr(self.minimums, field)), getattr(self.maximums, field))
                     values[field] = value.lower() if isinstance(value, str) else value
         return self.defaults._replace(**values) if values else self.defaults
+
+
+class DeadLetterQueue(NamedTuple):
+    """A share group's dead-letter topic, and whether a dead letter has the key and value of its source record."""
+
+    topic: str
+    copies_records: bool
+
+
+def find_dead_letter_queue(overrides: Mapping[str, str]) -> DeadLetterQueue | None:
+    """Return the dead-letter queue that a group's stored configs name, if any."""
+    topic = overrides.get(DEAD_LETTER_TOPIC_KEY, "").strip()
+    return DeadLetterQueue(topic, overrides.get(DEAD_LETTER_COPY_KEY, "").strip().lower() == "true") if topic else None
+
+
+@typed_config
+class DeadLetterPolicy(NamedTuple):
+    """The broker's rules for dead-letter topics. Both can change without a restart."""
+
+    topic_name_prefix: str = key("errors.deadletterqueue.topic.name.prefix")
+    auto_create_topics: bool = key("errors.deadletterqueue.auto.create.topics.enable")
+
+
+def build_dead_letter_policy(resolver: ConfigResolver) -> DeadLetterPolicy:
+    """Build the rules for dead-letter topics from the effective broker config."""
+    return read_config(DeadLetterPolicy, resolver)
 
 
 def build_share_group_config(resolver: ConfigResolver) -> ShareGroupConfig:

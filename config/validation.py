@@ -445,6 +445,8 @@ def validate_group_configs(values: Mapping[str, str], resolver: ConfigResolver) 
         raise InvalidConfig(
             f"streams.assignor.name '{assignor}' is not a registered task assignor. Registered assignors are: [sticky]."
         )
+    if result.get("errors.deadletterqueue.topic.name", "").strip().startswith("__"):
+        raise InvalidConfig("errors.deadletterqueue.topic.name: DLQ topic name must not start with '__'")
     for group_type in ("consumer", "share", "streams"):
         timeout_key, interval_key = f"{group_type}.session.timeout.ms", f"{group_type}.heartbeat.interval.ms"
         if effective_value(timeout_key) <= effective_value(interval_key):

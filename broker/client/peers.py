@@ -8,6 +8,8 @@ from odradek.protocol.api_keys import ApiKey
 
 MAX_ENVELOPE_CONNECTIONS = 5
 """Per peer. Console users have their own connections, because they must not delay transaction markers."""
+MAX_PRODUCE_CONNECTIONS = 3
+"""Per peer. Dead letters have their own connections for the same reason."""
 
 
 class PeerUnavailable(Exception):

@@ -6,8 +6,11 @@ instead.
 
 from __future__ import annotations
 
+from typing import NamedTuple
+
 from odradek.broker.runtime.limits import ResourceLimits
 from odradek.broker.runtime.request_errors import RequestErrorLog
+from odradek.storage.types import TopicPartition
 
 LATENCY_BOUNDS_SECONDS = (
     *(0.000025, 0.00005, 0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5),
@@ -202,6 +205,14 @@ class DeliveryStats:
         self.lateness.observe_many(lateness_ms / 1000, count)
 
 
+class BlockedDeadLetters(NamedTuple):
+    """A share-partition whose latest attempt to write dead letters has failed."""
+
+    group_id: str
+    tp: TopicPartition
+    reason: str
+
+
 class ShareStats:
     """Totals over all share groups. Records are counted by offset, so gaps and transaction markers are included.
 
@@ -210,7 +221,12 @@ class ShareStats:
         redelivered_records: Deliveries of records that had been delivered before.
         acknowledged_records: Acknowledgements, indexed by acknowledge type.
         expired_locks: Records whose acquisition lock has expired.
-        undeliverable_records: Records that were archived at the delivery count limit.
+        undeliverable_records: Records that have reached the delivery count limit.
+        dead_letters: Records written to dead-letter queues.
+        uncopied_dead_letters: Those that lack the copy of their source record that the group has asked for.
+        dead_letter_failures: Failed attempts to write dead letters.
+        pending_dead_letters: Records in the loaded share-partitions whose dead letter has yet to be written.
+        blocked_dead_letters: The share-partitions that are retrying such a write.
         session_count: Open share sessions.
         partition_count: Share-partitions in memory.
     """
@@ -221,6 +237,11 @@ class ShareStats:
         self.acknowledged_records = [0] * 5
         self.expired_locks = 0
         self.undeliverable_records = 0
+        self.dead_letters = 0
+        self.uncopied_dead_letters = 0
+        self.dead_letter_failures = 0
+        self.pending_dead_letters = 0
+        self.blocked_dead_letters: dict[object, BlockedDeadLetters] = {}
         self.session_count = 0
         self.partition_count = 0
 

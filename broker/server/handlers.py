@@ -31,9 +31,10 @@ from odradek.broker.api.telemetry.subscriptions import ClientMetricsManager
 from odradek.broker.api.transactions.admin import TransactionAdminApi
 from odradek.broker.api.transactions.producer import InitProducerIdApi, TransactionsApi
 from odradek.broker.api.versions import ApiVersionsApi
+from odradek.broker.client.peers import Peers
 from odradek.broker.metadata.dynamic_config import DynamicConfigCache
 from odradek.broker.metadata.topic_names import INTERNAL_TOPICS, protected_topics
-from odradek.broker.network.route import Route
+from odradek.broker.network.route import Handler, Route
 from odradek.broker.server.components import (
     NetworkComponents,
     RuntimeComponents,
@@ -54,6 +55,7 @@ def build_routes(
     mode: BrokerMode,
     network: NetworkComponents,
     coordinators: CoordinatorComponents,
+    peers: Peers,
 ) -> tuple[dict[ApiKey, Route], FetchApi, ShareFetchRoutes]:
     """Create all API handlers.
 
@@ -78,7 +80,16 @@ def build_routes(
     )
     list_offsets = ListOffsetsApi(partitions, executors, remote_reader)
     share_fetch = ShareFetchRoutes(
-        partial(_create_share_fetch_api, runtime, network, coordinators, fetch, list_offsets)
+        lambda: _create_share_fetch_api(
+            runtime=runtime,
+            mode=mode,
+            network=network,
+            coordinators=coordinators,
+            peers=peers,
+            fetch=fetch,
+            list_offsets=list_offsets,
+            produce=routes[ApiKey.PRODUCE].handler,
+        )
     )
     group_config = build_group_coordinator_config(runtime.static_resolver)
     internal_topics = INTERNAL_TOPICS | protected_topics(config)
@@ -131,12 +142,17 @@ def build_routes(
 
 
 def _create_share_fetch_api(
+    *,
     runtime: RuntimeComponents,
+    mode: BrokerMode,
     network: NetworkComponents,
     coordinators: CoordinatorComponents,
+    peers: Peers,
     fetch: FetchApi,
     list_offsets: ListOffsetsApi,
+    produce: Handler,
 ) -> ShareFetchHandler:
+    from odradek.broker.api.share_fetch.dead_letters import DeadLetterWriter
     from odradek.broker.api.share_fetch.handler import ShareFetchApi
     from odradek.broker.api.share_fetch.partition import ShareServices
     from odradek.broker.api.share_fetch.sessions import ShareSessionCache
@@ -151,6 +167,18 @@ def _create_share_fetch_api(
         now_ms=runtime.clock.now_ms,
         stats=runtime.stats.share,
         eviction=FairEvictionPolicy(runtime.limits.share_ranges),
+        dead_letters=DeadLetterWriter(
+            node_id=runtime.config.node_id,
+            controller=mode.controller,
+            dynamic_config=runtime.dynamic_config,
+            fetch=fetch,
+            produce=produce,
+            listener=network.listeners[0],
+            peers=peers,
+            executors=runtime.executors,
+            clock=runtime.clock,
+            stats=runtime.stats.share,
+        ),
     )
     sessions = ShareSessionCache(
         services=services,

@@ -31,6 +31,22 @@ KEYS: tuple[ConfigKey, ...] = (
         (Synonym("group.consumer.session.timeout.ms"),),
     ),
     group_key(
+        "errors.deadletterqueue.copy.record.enable",
+        BOOLEAN,
+        False,
+        None,
+        "Whether this share group's dead letters have the key and value of their source record, besides the headers "
+        "that identify it.",
+    ),
+    group_key(
+        "errors.deadletterqueue.topic.name",
+        STRING,
+        "",
+        None,
+        "Topic that gets a dead letter for each record that this share group rejects or that reaches the delivery "
+        "count limit. Empty means none.",
+    ),
+    group_key(
         "share.assignment.interval.ms",
         INT,
         1000,

@@ -11,6 +11,33 @@ from odradek.config.keys.helpers import BOOLEAN, CLUSTER_WIDE, HIGH, INT, LIST, 
 
 KEYS: tuple[ConfigKey, ...] = (
     broker_key(
+        "errors.deadletterqueue.auto.create.topics.enable",
+        BOOLEAN,
+        False,
+        None,
+        MEDIUM,
+        "Whether the broker creates a share group's missing dead-letter topic when it has a record for it.",
+        CLUSTER_WIDE,
+    ),
+    broker_key(
+        "errors.deadletterqueue.topic.name.prefix",
+        STRING,
+        "dlq.",
+        None,
+        MEDIUM,
+        "Prefix that the name of a dead-letter topic must have. An empty prefix allows any name.",
+        CLUSTER_WIDE,
+    ),
+    broker_key(
+        "group.share.dlq.manager.class.name",
+        STRING,
+        "org.apache.kafka.server.share.dlq.DefaultShareGroupDLQManager",
+        None,
+        MEDIUM,
+        "Class that writes dead letters.",
+        internal=True,
+    ),
+    broker_key(
         "group.share.assignors",
         LIST,
         ("simple",),

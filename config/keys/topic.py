@@ -69,6 +69,13 @@ KEYS: tuple[ConfigKey, ...] = (
         (Synonym("log.cleaner.delete.retention.ms"),),
     ),
     topic_key(
+        "errors.deadletterqueue.group.enable",
+        BOOLEAN,
+        False,
+        None,
+        "Whether share groups may use this topic as their dead-letter queue. They need no ACL to write to it.",
+    ),
+    topic_key(
         "file.delete.delay.ms",
         LONG,
         60_000,

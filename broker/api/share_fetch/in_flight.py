@@ -4,19 +4,23 @@ A record starts as available. A fetch makes it acquired and increments its deliv
 (acknowledged), rejects it (archived) or releases it (available again). An expired lock also releases it. A release at
 the delivery count limit archives it. The start offset advances over acknowledged and archived records.
 
-See KIP-932, KIP-1206, KIP-1222, and Kafka's SharePartition and InFlightBatch.
+If the group has a dead-letter queue, a record that is rejected or reaches the limit is first in the state archiving. It
+holds back the start offset until its dead letter has been written.
+
+See KIP-932, KIP-1191, KIP-1206, KIP-1222, and Kafka's SharePartition and InFlightBatch.
 """
 
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Generator, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterator, Sequence
 from itertools import groupby, islice
 from operator import attrgetter
 from typing import Final, NamedTuple
 
+from odradek.broker.api.share_fetch.dead_letter_records import DeadLetters
 from odradek.broker.coordinator.errors import ApiError
-from odradek.broker.coordinator.share.state import ACKNOWLEDGED, ARCHIVED, AVAILABLE, StateBatch
+from odradek.broker.coordinator.share.state import ACKNOWLEDGED, ARCHIVED, ARCHIVING, AVAILABLE, StateBatch
 from odradek.broker.runtime.instruments import ShareStats
 from odradek.config.share_groups import PerShareGroupConfig
 from odradek.protocol.errors import ErrorCode
@@ -37,6 +41,7 @@ MAX_EXCESS_LOCKS: Final = 20_000
 MAX_STEP_RANGES: Final = 1_000
 """The most ranges that one fetch selects, or that one step of an acknowledgement changes."""
 
+_COMPLETE: Final = (ACKNOWLEDGED, ARCHIVED)
 _end: Final = attrgetter("end")
 
 
@@ -59,7 +64,7 @@ class Span(NamedTuple):
 class _Range:
     """Offsets [first, end) in one state. `batch` holds all offsets that were first acquired together with them."""
 
-    __slots__ = ("batch", "delivery_count", "end", "first", "lock_deadline_ms", "member_id", "state")
+    __slots__ = ("batch", "delivery_count", "end", "first", "is_rejected", "lock_deadline_ms", "member_id", "state")
 
     def __init__(self, first: int, end: int, state: int = AVAILABLE, delivery_count: int = 0) -> None:
         self.first = first
@@ -69,6 +74,7 @@ class _Range:
         self.batch = range(first, end)
         self.member_id = ""  # empty unless the range is acquired
         self.lock_deadline_ms = 0.0
+        self.is_rejected = False
 
 
 class InFlightRecords:
@@ -78,28 +84,36 @@ class InFlightRecords:
         start_offset: The share-partition start offset.
         batches: The stored state, sorted and disjoint.
         stats: Receives the record counts.
+        has_dead_letter_queue: Returns a true value while the group has one.
 
     Attributes:
         delivery_complete_count: Number of acknowledged or archived offsets from start_offset onwards.
+        archiving_count: Number of offsets whose dead letter has yet to be written.
         changes: State changes that the owner has yet to store, and then removes.
     """
 
-    def __init__(self, start_offset: int, batches: Sequence[StateBatch], stats: ShareStats) -> None:
+    def __init__(
+        self,
+        start_offset: int,
+        batches: Sequence[StateBatch],
+        stats: ShareStats,
+        has_dead_letter_queue: Callable[[], object] = bool,
+    ) -> None:
         self.start_offset = self.end_offset = start_offset
-        self.delivery_complete_count = 0
+        self.delivery_complete_count = self.archiving_count = 0
         self.changes: list[StateBatch] = []
         self._stats = stats
+        self._has_dead_letter_queue = has_dead_letter_queue
+        self._retained_from = start_offset  # earlier offsets are complete, or deleted from the log
         self._ranges: list[_Range] = []  # sorted, without gaps
         self._available_from = start_offset  # no earlier offset is available
         self._acknowledging: dict[str, bool] = {}  # members in `acknowledge`, and whether their session has ended
         for first, last, state, delivery_count in batches:
             if last >= self.end_offset:
                 self._extend(first)
-                is_complete = state in (ACKNOWLEDGED, ARCHIVED)
-                self._ranges.append(
-                    _Range(self.end_offset, last + 1, state if is_complete else AVAILABLE, delivery_count)
-                )
-                self.delivery_complete_count += last + 1 - self.end_offset if is_complete else 0
+                is_known = state in (*_COMPLETE, ARCHIVING)
+                self._ranges.append(_Range(self.end_offset, last + 1, state if is_known else AVAILABLE, delivery_count))
+                self._count(self._ranges[-1], 1)
                 self.end_offset = last + 1
         self._advance_start()
 
@@ -191,22 +205,44 @@ class InFlightRecords:
 
     def archive(self, first: int, end: int) -> None:
         """Archive the available offsets in [first, end), which were compacted away or belong to an aborted batch."""
-        for entry in self._isolate(max(first, self.start_offset), end):
+        for entry in self._isolate(max(first, self._retained_from), end):
             if entry.state == AVAILABLE:
                 self._transition(entry, ARCHIVED)
         self._advance_start()
 
     def truncate(self, log_start_offset: int) -> None:
-        """Advance the start offset over records that have been deleted."""
-        for entry in self._isolate(self.start_offset, log_start_offset):
+        """Archive the records that have been deleted, except those that await their dead letter."""
+        for entry in self._isolate(self._retained_from, log_start_offset):
             if entry.state in (AVAILABLE, ACQUIRED):
+                self._transition(entry, ARCHIVED)
+        self._retained_from = max(self._retained_from, log_start_offset)
+        self._advance_start()
+
+    def list_dead_letters(self, config: PerShareGroupConfig) -> list[DeadLetters]:
+        """Return the first dead letters to write. The cause is not stored, so it may be inferred from the count."""
+        limit = config.delivery_count_limit
+        letters = (
+            DeadLetters(
+                range(entry.first, entry.end), entry.delivery_count, entry.is_rejected or entry.delivery_count < limit
+            )
+            for entry in self._ranges
+            if entry.state == ARCHIVING
+        )
+        return list(islice(letters, MAX_STEP_RANGES))
+
+    def complete_dead_letters(self, letters: Sequence[DeadLetters], count: int) -> None:
+        """Archive the first `count` records in a result of `list_dead_letters`."""
+        for letter in letters:
+            offsets = letter.offsets[:count]
+            count -= len(offsets)
+            for entry in self._isolate(offsets.start, offsets.stop):
                 self._transition(entry, ARCHIVED)
         self._advance_start()
 
     def acknowledge(
         self, member_id: str, batches: Sequence[AcknowledgementBatch], config: PerShareGroupConfig, now_ms: float
     ) -> Iterator[None]:
-        """Apply all of a member's acknowledgements, or none. Offsets below the start offset are ignored.
+        """Apply all of a member's acknowledgements, or none. Deleted offsets and those below the start are ignored.
 
         The caller must exhaust the iterator, and may call other methods between its steps. The member keeps its locks
         until the end.
@@ -226,12 +262,15 @@ class InFlightRecords:
         try:
             for first, end, acknowledge_type in (yield from self._plan_runs(member_id, batches, config)):
                 self._stats.acknowledged_records[acknowledge_type] += end - first
-                while entries := self._isolate(max(first, self.start_offset), end)[:MAX_STEP_RANGES]:
+                while entries := self._isolate(max(first, self._retained_from), end)[:MAX_STEP_RANGES]:
                     for entry in entries:
                         if acknowledge_type == RENEW:
                             entry.lock_deadline_ms = now_ms + config.record_lock_duration_ms
                         elif acknowledge_type == RELEASE:
                             self._release(entry, config)
+                        elif acknowledge_type == REJECT:
+                            entry.is_rejected = True
+                            self._give_up(entry)
                         else:
                             self._transition(entry, ACKNOWLEDGED if acknowledge_type == ACCEPT else ARCHIVED)
                     first = entries[-1].end
@@ -249,7 +288,7 @@ class InFlightRecords:
         for batch in batches:
             yield
             first, end, types = (
-                max(batch.first_offset, self.start_offset),
+                max(batch.first_offset, self._retained_from),
                 batch.last_offset + 1,
                 batch.acknowledge_types,
             )
@@ -308,27 +347,37 @@ class InFlightRecords:
     def _release(self, entry: _Range, config: PerShareGroupConfig) -> None:
         if entry.delivery_count >= config.delivery_count_limit:
             self._stats.undeliverable_records += entry.end - entry.first
-            self._transition(entry, ARCHIVED)
+            self._give_up(entry)
         else:
             self._transition(entry, AVAILABLE)
             self._available_from = min(self._available_from, entry.first)
 
+    def _give_up(self, entry: _Range) -> None:
+        self._transition(entry, ARCHIVING if self._has_dead_letter_queue() else ARCHIVED)
+
+    def _count(self, entry: _Range, sign: int) -> None:
+        if entry.state in _COMPLETE:
+            self.delivery_complete_count += sign * (entry.end - entry.first)
+        elif entry.state == ARCHIVING:
+            self.archiving_count += sign * (entry.end - entry.first)
+
     def _transition(self, entry: _Range, state: int) -> None:
+        self._count(entry, -1)
         entry.state, entry.member_id = state, ""
-        if state != AVAILABLE:
-            self.delivery_complete_count += entry.end - entry.first
+        self._count(entry, 1)
         self.changes.append(StateBatch(entry.first, entry.end - 1, state, entry.delivery_count))
 
     def _advance_start(self) -> None:
         count = 0
         for entry in self._ranges:
-            if entry.state <= ACQUIRED:
+            if entry.state not in _COMPLETE:
                 break
             count += 1
             self.delivery_complete_count -= entry.end - entry.first
             self.start_offset = entry.end
         del self._ranges[:count]
-        self._available_from = max(self._available_from, self.start_offset)
+        self._retained_from = max(self._retained_from, self.start_offset)
+        self._available_from = max(self._available_from, self._retained_from)
 
     def _from(self, offset: int) -> Iterator[_Range]:
         """Iterate over the range that contains `offset` and the later ones."""
@@ -356,6 +405,7 @@ class InFlightRecords:
             return index
         tail = _Range(offset, head.end, head.state, head.delivery_count)
         tail.batch, tail.member_id, tail.lock_deadline_ms = head.batch, head.member_id, head.lock_deadline_ms
+        tail.is_rejected = head.is_rejected
         head.end = offset
         ranges.insert(index + 1, tail)
         return index + 1

@@ -6,30 +6,37 @@ but repeated, because its outcome is unknown. No records are acquired until it s
 
 Acquisitions are not stored, so a new leader delivers the acquired records again. The same happens if a share-partition
 is evicted because all of them together have too many offset ranges.
+
+A dead letter is written after the state archiving has been stored, and the record is archived only after that. A leader
+that loads the state archiving writes the dead letter, so a crash can repeat it but cannot lose it.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Awaitable, Callable, Coroutine, Hashable
+from collections.abc import Awaitable, Callable, Coroutine, Hashable, Sequence
+from functools import partial
 from typing import Any, Final, NamedTuple, Protocol
 
+from odradek.broker.api.share_fetch.dead_letter_records import DeadLetters
 from odradek.broker.api.share_fetch.in_flight import InFlightRecords, ShareError
 from odradek.broker.coordinator.share.persister import Persister, ShareStateError
 from odradek.broker.coordinator.share.state import MAX_WRITE_BATCHES, UNINITIALIZED, SharePartitionKey, ShareState
 from odradek.broker.partition.errors import NotLeader, PartitionError
 from odradek.broker.partition.partition import Partition
-from odradek.broker.runtime.instruments import ShareStats
+from odradek.broker.runtime.backoff import Backoff
+from odradek.broker.runtime.instruments import BlockedDeadLetters, ShareStats
 from odradek.broker.runtime.scheduler import Scheduler
 from odradek.broker.runtime.tasks import TaskOwner, start_inline
-from odradek.config.share_groups import PerShareGroupConfig
+from odradek.config.share_groups import DeadLetterQueue, PerShareGroupConfig
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.messages.list_offsets import EARLIEST, LATEST
 from odradek.storage.errors import StorageError
 from odradek.storage.fair_eviction import FairEvictionPolicy
 
 RETRY_BACKOFF_S: Final = 0.2
+MAX_DEAD_LETTER_BACKOFF_S: Final = 10.0
 _INT32_MAX: Final = 0x7FFFFFFF
 
 _COORDINATOR_ERRORS: Final = (
@@ -47,6 +54,20 @@ _CLIENT_ERRORS: Final = {
 """How errors of the share coordinator are reported. As in Kafka, the others become UNKNOWN_SERVER_ERROR."""
 
 
+class DeadLetterError(Exception):
+    """Dead letters were not written, or the outcome is unknown. The message is the reason, for operators."""
+
+
+class DeadLetterQueues(Protocol):
+    """The dead-letter queues of all share groups."""
+
+    def find_queue(self, group_id: str) -> DeadLetterQueue | None:
+        """Return a group's dead-letter queue, or None if it has none or `share.version` is below 2."""
+
+    async def write(self, source: SharePartition, queue: DeadLetterQueue, letters: Sequence[DeadLetters]) -> int:
+        """Write one or more of the first dead letters durably and return their number, or raise DeadLetterError."""
+
+
 class ShareServices(NamedTuple):
     """The collaborators of all share-partitions.
 
@@ -58,6 +79,7 @@ class ShareServices(NamedTuple):
         now_ms: Returns the time in epoch milliseconds.
         stats: Receives the counters.
         eviction: Limits their offset ranges in total.
+        dead_letters: Writes their dead letters.
     """
 
     persister: Persister
@@ -67,6 +89,7 @@ class ShareServices(NamedTuple):
     now_ms: Callable[[], int]
     stats: ShareStats
     eviction: FairEvictionPolicy[SharePartition]
+    dead_letters: DeadLetterQueues
 
 
 class ShareFetchWaiter(Protocol):
@@ -121,7 +144,9 @@ class SharePartition:
         self.is_loading_pages = False
         self.known_record = (-1, -1, 0)
         self.is_writing = False
-        self._tenant = tenant
+        self.tenant = tenant
+        self._archiver: asyncio.Task[None] | None = None  # writes the dead letters
+        self._archiving_count = 0  # as included in `services.stats`
         self._is_counted = False  # by `services.eviction`
         self._services = services
         self._on_idle = on_idle
@@ -157,6 +182,9 @@ class SharePartition:
         self.partition.waiters.pop(self, None)
         if self._lock_timer is not None:
             self._lock_timer.cancel()
+        if self._archiver is not None:
+            self._archiver.cancel()
+        self._services.stats.blocked_dead_letters.pop(self, None)
         self._complete_write_waiters(failure)
         for waiter in self.waiters:
             waiter.wake(self)
@@ -213,8 +241,10 @@ class SharePartition:
         self.notify()
 
     def save(self) -> None:
-        """Account for the size of `records`, and start storing its changes, if there are any."""
+        """Account for the size of `records`, and start storing its changes and writing its dead letters."""
         self._count_ranges()
+        if self.records.archiving_count and self._archiver is None and self.failure is None:
+            self._archiver = self._services.tasks.spawn("share-dead-letters", self._run_archiver())
         if self.records.changes and not self.is_writing and self.failure is None:
             self.is_writing = True
             self._run(self._write_changes())
@@ -233,12 +263,16 @@ class SharePartition:
             return
         self._release_ranges()
         self._is_counted, eviction = True, self._services.eviction
-        for evicted, tenant in eviction.add(self, self._tenant, 1 + self.records.range_count):
+        self._archiving_count = self.records.archiving_count
+        self._services.stats.pending_dead_letters += self._archiving_count
+        for evicted, tenant in eviction.add(self, self.tenant, 1 + self.records.range_count):
             eviction.limit.record_hit(tenant)
             evicted._is_counted = False
             evicted.close(ShareError(ErrorCode.NOT_LEADER_OR_FOLLOWER, eviction.limit.describe_hit(tenant)))
 
     def _release_ranges(self) -> None:
+        self._services.stats.pending_dead_letters -= self._archiving_count
+        self._archiving_count = 0
         if self._is_counted:
             self._is_counted = False
             self._services.eviction.remove(self)
@@ -269,9 +303,10 @@ class SharePartition:
                 self.key, ShareState(state.state_epoch, self._leader_epoch, start_offset, 0)
             )
         self._saved_start_offset = start_offset
-        self.records = InFlightRecords(start_offset, state.batches, self._services.stats)
+        find_queue = partial(self._services.dead_letters.find_queue, self.key.group_id)
+        self.records = InFlightRecords(start_offset, state.batches, self._services.stats, find_queue)
         self.is_active = self.failure is None
-        self._count_ranges()
+        self.save()
         self.notify()
 
     async def _verify(self) -> None:
@@ -327,6 +362,42 @@ class SharePartition:
                 self.notify()
         self.is_writing = False
         self._on_idle(self)
+
+    async def _run_archiver(self) -> None:
+        await self._close_on_failure(self._archive_records())
+
+    async def _archive_records(self) -> None:
+        """Write dead letters and archive their records, until none is pending."""
+        records, dead_letters = self.records, self._services.dead_letters
+        blocked = self._services.stats.blocked_dead_letters
+        backoff = Backoff(RETRY_BACKOFF_S, MAX_DEAD_LETTER_BACKOFF_S)
+        while letters := records.list_dead_letters(self.config):
+            # Until their state is stored, a new leader could deliver these records again and have them accepted.
+            self.save()
+            saved = self.when_saved()
+            if (await saved if isinstance(saved, asyncio.Future) else saved) is not None:
+                await asyncio.sleep(RETRY_BACKOFF_S)
+                continue
+            queue = dead_letters.find_queue(self.key.group_id)
+            try:
+                if queue is None:
+                    count = sum(len(letter.offsets) for letter in letters)
+                else:
+                    count = await dead_letters.write(self, queue, letters)
+            except DeadLetterError as error:
+                blocked[self] = BlockedDeadLetters(self.key.group_id, self.partition.tp, str(error))
+                count = 0
+            if count:
+                blocked.pop(self, None)
+                backoff.reset()
+                records.complete_dead_letters(letters, count)
+                self.save()
+                self.notify()
+                await asyncio.sleep(0)
+            else:
+                await backoff.sleep()
+                await self._verify()  # no session may be left to notice that the group has been reset or deleted
+        self._archiver = None
 
     def _complete_write_waiters(self, failure: Exception | None) -> None:
         waiters = self._write_waiters

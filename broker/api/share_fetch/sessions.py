@@ -2,8 +2,8 @@
 
 A session belongs to a group and a member id, and lasts until the member closes it or its connection closes. The
 member's records are then released. When a group's last session ends, its share-partitions are unloaded, so that a
-change of the group's offsets takes effect. Unlike in Kafka, a new session in a full cache replaces one of a tenant that
-has more than twice as many.
+change of the group's offsets takes effect. They first store their changes and write their dead letters. Unlike in
+Kafka, a new session in a full cache replaces one of a tenant that has more than twice as many.
 
 See Kafka's ShareSessionCache and SharePartitionManager.
 """
@@ -104,7 +104,7 @@ class ShareGroupCache:
 
     def _unload_if_unused(self, share_partition: SharePartition) -> None:
         if share_partition.failure is None:
-            if not self.sessions and not share_partition.is_writing:
+            if not self.sessions and not share_partition.is_writing and not share_partition.records.archiving_count:
                 share_partition.close(ShareError(ErrorCode.NOT_LEADER_OR_FOLLOWER))
         elif self.partitions.get(key := share_partition.key[1:]) is share_partition:
             del self.partitions[key]

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 from odradek.broker.client.async_connection import AsyncConnection
 from odradek.broker.client.config import ClientConfig
 from odradek.broker.client.errors import AuthenticationError, BrokerConnectionError, ClientError
-from odradek.broker.client.peers import MAX_ENVELOPE_CONNECTIONS, PeerUnavailable
+from odradek.broker.client.peers import MAX_ENVELOPE_CONNECTIONS, MAX_PRODUCE_CONNECTIONS, PeerUnavailable
 from odradek.broker.cluster.addresses import connect_to_any, resolve
 from odradek.broker.metadata.image import EndpointImage, MetadataImage
 from odradek.broker.runtime.backoff import Backoff
@@ -37,8 +37,9 @@ T = TypeVar("T")
 
 REQUEST_TIMEOUT_S = 5.0
 MAX_CONNECTIONS = 4
+RESERVED_CONNECTIONS = {ApiKey.ENVELOPE: MAX_ENVELOPE_CONNECTIONS, ApiKey.PRODUCE: MAX_PRODUCE_CONNECTIONS}
 MAX_PENDING_REQUESTS = 256
-"""Per peer, including the requests in flight. Envelopes do not count, because the console limits them per tenant."""
+"""Per peer, including the requests in flight. Those with reserved slots do not count: their senders limit them."""
 MAX_RESPONSE_BYTES = 16 * 1024 * 1024
 MIN_BACKOFF_S, MAX_BACKOFF_S = 0.05, 1.0
 LOG_INTERVAL_S = 30.0
@@ -63,7 +64,7 @@ class _Peer:
         self.broker_epoch = broker_epoch
         self.endpoint = endpoint
         self.slots = asyncio.Semaphore(MAX_CONNECTIONS)
-        self.envelope_slots = asyncio.Semaphore(MAX_ENVELOPE_CONNECTIONS)
+        self.reserved_slots = {key: asyncio.Semaphore(count) for key, count in RESERVED_CONNECTIONS.items()}
         self.idle: list[AsyncConnection] = []
         self.pending_count = 0
         self.backoff = Backoff(MIN_BACKOFF_S, MAX_BACKOFF_S)
@@ -145,7 +146,7 @@ class PeerClient:
             version = max_version if is_envelope else connection.latest_usable_version(message.API_KEY, max_version)
             return await connection.request(message, version)
 
-        return await self._run(node_id, send, is_envelope=is_envelope, timeout_s=timeout_s)
+        return await self._run(node_id, send, api_key=message.API_KEY, timeout_s=timeout_s)
 
     async def negotiate_version(self, node_id: int, api_key: ApiKey, max_version: int) -> int:
         """Return the version for a request that will be enclosed in an Envelope. Raises like `request`."""
@@ -153,15 +154,15 @@ class PeerClient:
         async def find(connection: AsyncConnection) -> int:
             return connection.latest_usable_version(api_key, max_version)
 
-        return await self._run(node_id, find, is_envelope=True, timeout_s=REQUEST_TIMEOUT_S)
+        return await self._run(node_id, find, api_key=ApiKey.ENVELOPE, timeout_s=REQUEST_TIMEOUT_S)
 
     async def _run(
-        self, node_id: int, action: Callable[[AsyncConnection], Awaitable[T]], *, is_envelope: bool, timeout_s: float
+        self, node_id: int, action: Callable[[AsyncConnection], Awaitable[T]], *, api_key: ApiKey, timeout_s: float
     ) -> T:
         self.request_count += 1
         try:
             async with timeout(timeout_s):
-                return await self._use_connection(self._get_peer(node_id), action, is_envelope)
+                return await self._use_connection(self._get_peer(node_id), action, api_key)
         except PeerUnavailable:
             self.failure_count += 1
             raise
@@ -207,13 +208,15 @@ class PeerClient:
         return self._peers[node_id]
 
     async def _use_connection(
-        self, peer: _Peer, action: Callable[[AsyncConnection], Awaitable[T]], is_envelope: bool
+        self, peer: _Peer, action: Callable[[AsyncConnection], Awaitable[T]], api_key: ApiKey
     ) -> T:
-        if not is_envelope and peer.pending_count >= MAX_PENDING_REQUESTS:
+        slots = peer.reserved_slots.get(api_key, peer.slots)
+        is_counted = slots is peer.slots
+        if is_counted and peer.pending_count >= MAX_PENDING_REQUESTS:
             raise PeerUnavailable("too many pending requests")
-        peer.pending_count += not is_envelope
+        peer.pending_count += is_counted
         try:
-            async with peer.envelope_slots if is_envelope else peer.slots:
+            async with slots:
                 connection = peer.take_idle() or await self._connect(peer)
                 try:
                     response = await action(connection)
@@ -228,7 +231,7 @@ class PeerClient:
                     peer.close()
                 return response
         finally:
-            peer.pending_count -= not is_envelope
+            peer.pending_count -= is_counted
 
     async def _connect(self, peer: _Peer) -> AsyncConnection:
         if loop_time_s() < peer.next_connect_s:

@@ -225,8 +225,9 @@ def resolve_field(source: FieldCase, values: ConfigResolver, overrides: dict[str
 def test_cases_cover_every_field_and_topic_key() -> None:
     assert [source.field for source in FIELD_CASES if source.field not in {f.name for f in fields(LogConfig)}] == []
     assert {source.field for source in FIELD_CASES} == {field.name for field in fields(LogConfig)} - {"is_cache"}
-    # These have no LogConfig field: replica throttles, and the test-only override of segment.bytes.
+    # These have no LogConfig field: replica throttles, dead letters, and the test-only override of segment.bytes.
     others = {
+        "errors.deadletterqueue.group.enable",
         "follower.replication.throttled.replicas",
         "leader.replication.throttled.replicas",
         "internal.segment.bytes",

@@ -19,13 +19,19 @@ from odradek.broker.api.share_fetch.in_flight import (
     ACCEPT,
     MAX_EXCESS_LOCKS,
     MAX_STEP_RANGES,
+    REJECT,
     RELEASE,
     RENEW,
     ShareError,
 )
-from odradek.broker.api.share_fetch.partition import RETRY_BACKOFF_S, ShareServices
+from odradek.broker.api.share_fetch.partition import (
+    MAX_DEAD_LETTER_BACKOFF_S,
+    RETRY_BACKOFF_S,
+    DeadLetterError,
+    ShareServices,
+)
 from odradek.broker.api.share_fetch.sessions import MAX_SESSION_PARTITIONS, ShareSessionCache
-from odradek.broker.coordinator.share.state import MAX_WRITE_BATCHES, SharePartitionKey, ShareState
+from odradek.broker.coordinator.share.state import ARCHIVING, MAX_WRITE_BATCHES, SharePartitionKey, ShareState
 from odradek.broker.metadata.features import SHARE_VERSION
 from odradek.broker.network.prefetch import ExecutorPageLoader
 from odradek.broker.partition.purgatory import DelayedOperation
@@ -33,7 +39,7 @@ from odradek.broker.runtime import slicing
 from odradek.broker.runtime.instruments import ShareStats
 from odradek.broker.runtime.scheduler import Scheduler
 from odradek.broker.runtime.tasks import TaskOwner
-from odradek.config.share_groups import ShareGroupConfig
+from odradek.config.share_groups import DeadLetterQueue, ShareGroupConfig
 from odradek.config.views import LogConfig
 from odradek.protocol.api_keys import ApiKey
 from odradek.protocol.errors import ErrorCode
@@ -62,6 +68,24 @@ async def advance_and_settle(seconds: float = 0) -> None:
     await settle()
 
 
+class FakeDeadLetterQueues:
+    """Writes one dead letter at a time, unless `is_failing`."""
+
+    def __init__(self) -> None:
+        self.queue: DeadLetterQueue | None = None
+        self.is_failing = False
+        self.offsets: list[int] = []
+
+    def find_queue(self, group_id: str) -> DeadLetterQueue | None:
+        return self.queue
+
+    async def write(self, source: Any, queue: DeadLetterQueue, letters: Any) -> int:
+        if self.is_failing:
+            raise DeadLetterError("failing")
+        self.offsets.append(letters[0].offsets[0])
+        return 1
+
+
 class Queue:
     """The handler, a topic, and the session epochs of the members."""
 
@@ -70,6 +94,7 @@ class Queue:
         self.tasks, self.partition_limit = TaskOwner("test"), ResourceLimit(maximum=100)
         self.config = ShareGroupConfig(max_share_sessions=3)
         self.epochs: dict[str, int] = {}
+        self.dead_letters = FakeDeadLetterQueues()
         hosted.create("jobs", partition_count)
         self.persister.states = {KEY._replace(partition=i): ShareState(start_offset=0) for i in range(partition_count)}
 
@@ -86,6 +111,7 @@ class Queue:
             hosted.clock.now_ms,
             self.stats,
             FairEvictionPolicy(self.range_limit),
+            self.dead_letters,
         )
         self.api = ShareFetchApi(
             fetch=FetchApi(hosted.manager, image, FetchSessionCache(0, int, float), LeaderHints(image), 1 << 26),
@@ -153,6 +179,7 @@ async def queue(hosted: PartitionHost, request: pytest.FixtureRequest) -> AsyncI
     await queue.tasks.close()
     assert (queue.stats.session_count, queue.stats.partition_count, queue.partition_limit.used) == (0, 0, 0)
     assert queue.range_limit.used == 0
+    assert not queue.stats.pending_dead_letters and not queue.stats.blocked_dead_letters
 
 
 async def test_waiting_fetches_are_served_in_order_and_a_cancelled_one_acquires_nothing(queue: Queue) -> None:
@@ -497,3 +524,55 @@ async def test_sessions_and_their_partitions_are_limited(queue: Queue) -> None:
     assert not rejected.done()
     await advance_and_settle(1)
     assert rejected.result() == ErrorCode.SHARE_SESSION_LIMIT_REACHED
+
+
+async def test_a_dead_letter_is_written_only_after_its_state_is_stored(queue: Queue) -> None:
+    queue.dead_letters.queue = DeadLetterQueue("dlq.jobs", False)
+    queue.append(3)
+    await queue.fetch("a")
+    queue.persister.error = ErrorCode.COORDINATOR_NOT_AVAILABLE
+    assert await queue.acknowledge("a", (0, 2, REJECT, ACCEPT, REJECT)) == ErrorCode.COORDINATOR_NOT_AVAILABLE
+    await advance_and_settle(RETRY_BACKOFF_S)
+    assert not queue.dead_letters.offsets
+    queue.persister.error = None
+    for _ in range(2):
+        await advance_and_settle(RETRY_BACKOFF_S)
+    assert (queue.dead_letters.offsets, queue.persister.states[KEY].start_offset) == ([0, 2], 3)
+
+
+@pytest.mark.parametrize("event", ["repair", "reload", "disable", "reset"])
+async def test_a_failing_dead_letter_stays_pending_after_the_last_session(queue: Queue, event: str) -> None:
+    dead_letters, states = queue.dead_letters, queue.persister.states
+    dead_letters.queue, dead_letters.is_failing = DeadLetterQueue("dlq.jobs", False), True
+    queue.append(2)
+    await queue.fetch("a")
+    assert await queue.acknowledge("a", (0, 1, REJECT), share_session_epoch=-1) == 0
+    for _ in range(10):
+        await advance_and_settle(MAX_DEAD_LETTER_BACKOFF_S)
+    assert states[KEY].batches == [(0, 1, ARCHIVING, 1)]
+    assert (queue.stats.pending_dead_letters, len(queue.stats.blocked_dead_letters)) == (2, 1)
+    dead_letters.is_failing = False
+    if event == "reload":
+        queue.api.stop()
+        assert await queue.fetch("b") == {}
+        await queue.acknowledge("b", share_session_epoch=-1)
+    elif event == "disable":
+        dead_letters.queue = None
+    elif event == "reset":
+        await queue.persister.initialize({KEY: 1}, state_epoch=1)
+    await advance_and_settle(MAX_DEAD_LETTER_BACKOFF_S)
+    assert dead_letters.offsets == ([0, 1] if event in ("repair", "reload") else [])
+    assert (states[KEY].start_offset, queue.stats.partition_count) == (1 if event == "reset" else 2, 0)
+
+
+async def test_deleted_records_behind_a_pending_dead_letter_are_skipped(queue: Queue) -> None:
+    queue.dead_letters.queue, queue.dead_letters.is_failing = DeadLetterQueue("dlq.jobs", False), True
+    queue.append(3)
+    await queue.fetch("a")
+    await queue.acknowledge("a", (0, 0, REJECT))
+    queue.append(2)
+    queue.hosted.manager.get("jobs", 0).delete_records(4)
+    assert await queue.fetch("b") == {0: [(4, 4, 1)]}
+    assert await queue.acknowledge("a", (1, 2, RELEASE)) == 0
+    assert await queue.fetch("a") == {}
+    assert queue.persister.states[KEY][2:4] == (0, 3)  # the start offset and the delivery complete count
