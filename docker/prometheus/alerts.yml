@@ -197,6 +197,14 @@ groups:
           summary: "Share group {{ $labels.consumergroup }} is making no progress on {{ $labels.topic }}"
           description: "The group has members and a lag of {{ $value }}, but its start offset is unchanged for 15 minutes."
           runbook: docs/how-to/alerts.md#odradeksharegroupstuck
+      - alert: OdradekDeadLettersBlocked
+        expr: odradek_share_dead_letter_blocked_partitions{job="odradek"} > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} cannot write dead letters"
+          description: "{{ $value }} share-partitions keep retrying. They stop delivering records at their lock limit."
+          runbook: docs/how-to/alerts.md#odradekdeadlettersblocked
       - alert: OdradekGroupLost
         expr: |
           kafka_consumergroup_members{job="odradek"} == 0

@@ -120,8 +120,29 @@ share.counter(
 )
 share.counter(
     "odradek_share_undeliverable_records",
-    "Records archived because they reached the delivery count limit",
+    "Records that have reached the delivery count limit",
     lambda stats: stats.undeliverable_records,
+)
+share.counter("odradek_share_dead_letters", "Records written to dead-letter queues", lambda stats: stats.dead_letters)
+share.counter(
+    "odradek_share_uncopied_dead_letters",
+    "Dead letters that lack the requested copy, because their source record was too large, deleted or unreadable",
+    lambda stats: stats.uncopied_dead_letters,
+)
+share.counter(
+    "odradek_share_dead_letter_failures",
+    "Failed attempts to write dead letters, which are retried",
+    lambda stats: stats.dead_letter_failures,
+)
+share.gauge(
+    "odradek_share_pending_dead_letters",
+    "Dead letters that the loaded share-partitions have yet to write",
+    lambda stats: stats.pending_dead_letters,
+)
+share.gauge(
+    "odradek_share_dead_letter_blocked_partitions",
+    "Share-partitions whose latest attempt to write dead letters has failed",
+    lambda stats: len(stats.blocked_dead_letters),
 )
 
 acknowledgements = METRICS.table(

@@ -55,6 +55,7 @@ LAG_SECONDS = series("odradek_consumer_group_max_lag_seconds", GROUP)
 COMMITTED = series("kafka_consumergroup_current_offset_sum", f'{GROUP}, topic="t"')
 SHARE_START = series("odradek_share_group_start_offset", f'{GROUP}, topic="t", partition="0"')
 SHARE_LAG = series("odradek_share_group_lag", f'{GROUP}, topic="t", partition="0"')
+BLOCKED_DEAD_LETTERS = series("odradek_share_dead_letter_blocked_partitions")
 OLDEST = series("kafka_topic_partition_oldest_offset", 'topic="t", partition="0"')
 MEMBERS = series("kafka_consumergroup_members", GROUP)
 NEXT_DELIVERY_TIME = series("odradek_delivery_next_timestamp_seconds", 'topic="t", partition="0"')
@@ -94,6 +95,7 @@ HEALTHY: Mapping[str, str] = {
     JWKS_FAILURES: constant(0),
     SHARE_START: growing(10),
     SHARE_LAG: constant(5),
+    BLOCKED_DEAD_LETTERS: "0x20 1x2 0x130",  # a leader change must not trigger an alert
     series("odradek_remote_store_available"): "1x20 0x2 1x130",  # a short outage must not trigger an alert
     series("odradek_remote_store_fenced"): constant(0),
     series("odradek_remote_catalog_failed"): constant(0),
@@ -228,6 +230,7 @@ CASES = (
     Case("OdradekGroupLags", 20, {LAG_SECONDS: step_change(10, 5, 400)}),
     Case("OdradekGroupLost", 20, {MEMBERS: step_change(10, 2, 0), LAG_SECONDS: constant(400)}),
     Case("OdradekGroupStuck", 45, {COMMITTED: "0+10x19 200x99"}),
+    Case("OdradekDeadLettersBlocked", 15, {BLOCKED_DEAD_LETTERS: step_change(10, 0, 1)}),
     Case("OdradekShareGroupStuck", 45, {SHARE_START: "0+10x19 200x99"}),
     Case("OdradekGroupLosesRecords", 11, {OLDEST: step_change(10, 0, 1e9)}),
     Case("OdradekGroupLosesRecords", 11, {OLDEST: "0 stale", PEER_LOG_START: step_change(10, 0, 1e9)}),

@@ -137,6 +137,13 @@ class Problem(Enum):
         "The group has members, but its offsets do not advance.",
         "Read the logs of the consumers.",
     )
+    DEAD_LETTERS_BLOCKED = ProblemType(
+        _WARNING,
+        "DeadLettersBlocked",
+        "The dead-letter topic is missing, not enabled or unavailable. The share group stops at its lock limit.",
+        "Fix the cause in the message, and the broker continues. To discard the dead letters instead, delete the "
+        "group's errors.deadletterqueue.topic.name.",
+    )
     GROUP_NEVER_COMMITTED = ProblemType(
         _WARNING,
         "",

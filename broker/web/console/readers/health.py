@@ -80,6 +80,7 @@ def check_broker(components: MonitoredComponents) -> Iterator[Finding]:
     yield from _check_partitions(components)
     if (coordinators := components.get_coordinators()) is not None:
         yield from _check_coordinators(coordinators)
+    yield from _check_dead_letters(components)
     yield from _check_background_jobs(components)
     yield from _check_performance(components)
 
@@ -157,6 +158,14 @@ def _check_coordinators(coordinators: Coordinators) -> Iterator[Finding]:
             if counts[state]:
                 message = f"{pluralize(counts[state], 'partition')} of {coordinator.TOPIC} {text}"
                 yield Finding(problem, message, topic=coordinator.TOPIC)
+
+
+def _check_dead_letters(components: MonitoredComponents) -> Iterator[Finding]:
+    if blocked := components.stats.share.blocked_dead_letters:
+        group_id, tp, reason = next(iter(blocked.values()))
+        message = f"The dead letters of {pluralize(len(blocked), 'share-partition')} cannot be written"
+        detail = f"Group {group_id:.200}, partition {tp}: {reason:.500}"
+        yield Finding(Problem.DEAD_LETTERS_BLOCKED, message, Visibility.EVERYTHING, detail=detail)
 
 
 def _check_background_jobs(components: MonitoredComponents) -> Iterator[Finding]:

@@ -2,10 +2,17 @@
 
 from __future__ import annotations
 
+import re
 import secrets
-from collections.abc import Callable, Hashable, Sequence
+from collections.abc import Callable, Hashable, Mapping, Sequence
 from typing import NamedTuple
 
+from odradek.broker.api.share_fetch.dead_letter_records import (
+    GROUP_HEADER,
+    OFFSET_HEADER,
+    PARTITION_HEADER,
+    TOPIC_HEADER,
+)
 from odradek.broker.runtime.fair_semaphore import FairSemaphore
 from odradek.broker.runtime.slicing import sliced
 from odradek.broker.security.acl import TOPIC_ALTER_CONFIGS, TOPIC_DESCRIBE, TOPIC_READ
@@ -66,6 +73,15 @@ class RecordList(NamedTuple):
     """Whether the cursor had expired."""
 
 
+class DeadLetterSource(NamedTuple):
+    """The record and the share group that the headers of a dead letter name. Any producer can set these headers."""
+
+    topic: str
+    partition: int
+    offset: int
+    group_id: str
+
+
 class RecordDetail(NamedTuple):
     """One record with the metadata of its batch."""
 
@@ -77,6 +93,7 @@ class RecordDetail(NamedTuple):
     value: Content | None
     headers: Sequence[tuple[str, Preview | None]]
     has_more_headers: bool
+    dead_letter_source: DeadLetterSource | None
 
 
 class CursorCache:
@@ -303,4 +320,14 @@ def _describe_record(
             for name, value in headers[:MAX_HEADERS]
         ],
         has_more_headers=len(headers) > MAX_HEADERS,
+        dead_letter_source=_find_dead_letter_source(dict(headers)),
     )
+
+
+def _find_dead_letter_source(headers: Mapping[bytes, bytes | None]) -> DeadLetterSource | None:
+    topic, partition, offset, group_id = (
+        headers.get(name.encode()) or b"" for name in (TOPIC_HEADER, PARTITION_HEADER, OFFSET_HEADER, GROUP_HEADER)
+    )
+    if not re.fullmatch(rb"(?!\.\.? )[\w.-]{1,249} \d{1,10} \d{1,19}", b" ".join((topic, partition, offset))):
+        return None
+    return DeadLetterSource(topic.decode(), int(partition), int(offset), to_text(group_id, MAX_HEADER_BYTES))

@@ -156,6 +156,14 @@ SHARE_GROUPS = Row(
             unit="suffix: rec/s",
         ),
         time_series(
+            "Dead letters",
+            "Records written to dead-letter queues, those that lack the requested copy, and failed writes.",
+            (f"sum({per_second('odradek_share_dead_letters_total')})", "written"),
+            (f"sum({per_second('odradek_share_uncopied_dead_letters_total')})", "without a copy"),
+            (f"sum({per_second('odradek_share_dead_letter_failures_total')})", "failed writes"),
+            unit="suffix: /s",
+        ),
+        time_series(
             "Share acknowledgements",
             "Records acknowledged in all share groups, by acknowledge type.",
             (f"sum by (type) ({per_second('odradek_share_acknowledged_records_total')})", "{{type}}"),
