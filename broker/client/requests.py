@@ -27,6 +27,8 @@ READ_UNCOMMITTED, READ_COMMITTED = 0, 1
 ACKS_ALL, ACKS_NONE = -1, 0
 FETCH_MAX_BYTES = 50 << 20
 TOPIC_RESOURCE = 2
+BROKER_RESOURCE = 4
+GROUP_RESOURCE = 32
 BROKER_DEFAULT = -1
 """As a partition count or replication factor, selects the broker's setting."""
 _SET_CONFIG, _DELETE_CONFIG = 0, 1

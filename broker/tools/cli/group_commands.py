@@ -77,6 +77,15 @@ def build_group_parser(command: str, group_type: str, *, default_timeout_ms: int
     )
     add("--to-earliest", action="store_true", help="reset to the earliest offset")
     add("--to-latest", action="store_true", help="reset to the latest offset")
+    add(
+        "--to-current", action="store_true", help="reset to the committed offset, or the latest offset if there is none"
+    )
+    add("--from-file", metavar="FILE", help="reset to the offsets in a CSV file ([group,]topic,partition,offset)")
+    add(
+        "--export",
+        action="store_true",
+        help="with --reset-offsets: print the new offsets as CSV for use with --from-file",
+    )
     return parser
 
 

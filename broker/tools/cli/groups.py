@@ -81,17 +81,8 @@ def build_parser() -> CommandParser:
         metavar="TYPES",
         help="with --list: show each group's type; with a value, list only groups of those types",
     )
-    add(
-        "--export",
-        action="store_true",
-        help="with --reset-offsets: print the new offsets as CSV for use with --from-file",
-    )
     add("--shift-by", type=int, metavar="N", help="shift the committed offsets by N, which may be negative")
     add("--by-duration", metavar="DURATION", help="reset to the offset at now minus DURATION (ISO 8601, e.g. PT1H)")
-    add(
-        "--to-current", action="store_true", help="reset to the committed offset, or the latest offset if there is none"
-    )
-    add("--from-file", metavar="FILE", help="reset to the offsets in a CSV file ([group,]topic,partition,offset)")
     return parser
 
 

@@ -1,6 +1,6 @@
 """`odradek share-groups`: manage share groups, like kafka-share-groups.sh.
 
-Options and table layouts match Kafka's. Every error results in the exit status 1.
+Options and table layouts match Kafka's, which lacks --dead-letter-queue. Every error results in the exit status 1.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ from odradek.broker.client.share_groups import (
     SHARE_PROTOCOL_TYPE,
     alter_share_offsets,
     delete_share_offsets,
+    describe_dead_letter_queue,
     describe_share_group,
     list_share_offsets,
 )
@@ -43,7 +44,7 @@ from odradek.broker.tools.cli.reset_offsets import (
 from odradek.protocol.errors import ErrorCode
 
 ACTIONS = ("list", "describe", "delete", "reset-offsets", "delete-offsets")
-RESET_SCENARIOS = ("to_earliest", "to_latest", "to_datetime", "to_offset")
+RESET_SCENARIOS = ("to_earliest", "to_latest", "to_datetime", "to_offset", "to_current", "from_file")
 GROUP_STATES = ("Stable", "Dead", "Empty")
 DEFAULT_TIMEOUT_MS = 30_000
 
@@ -53,7 +54,9 @@ _GROUP = Column("GROUP", 15)
 def build_parser() -> CommandParser:
     """Build the argument parser."""
     parser = build_group_parser("share-groups", "share", default_timeout_ms=DEFAULT_TIMEOUT_MS)
-    parser.set_defaults(from_file=None, export=False)
+    parser.add_argument(
+        "--dead-letter-queue", action="store_true", help="with --describe: show the dead-letter topic and its status"
+    )
     return parser
 
 
@@ -69,10 +72,15 @@ def parse_options(arguments: Sequence[str]) -> Namespace:
             parser.error(f"--{action} does not take topics")
     elif len(options.group) != 1 or options.all_groups:
         parser.error(f"--{action} requires exactly one --group")
+    elif options.from_file is not None and action == "reset-offsets":
+        if options.topic or options.all_topics:
+            parser.error("--from-file does not take topics")
     elif bool(options.topic) == options.all_topics or (options.all_topics and action == "delete-offsets"):
         parser.error(f"--{action} requires --topic" + " or --all-topics" * (action == "reset-offsets"))
-    if sum(has_option(options, name) for name in ("members", "offsets", "state")) > 1:
-        parser.error("--describe takes at most one of these options: --members, --offsets, --state")
+    if sum(has_option(options, name) for name in ("members", "offsets", "state", "dead-letter-queue")) > 1:
+        parser.error(
+            "--describe takes at most one of these options: --members, --offsets, --state, --dead-letter-queue"
+        )
     if action == "reset-offsets":
         select_reset_scenario(parser, options, RESET_SCENARIOS)
     return options
@@ -104,6 +112,7 @@ def _list(client: ClusterClient, options: Namespace) -> int:
 
 def _describe(client: ClusterClient, options: Namespace) -> int:
     show = _show_members if options.members else _show_state if options.state is not None else _show_offsets
+    show = _show_dead_letter_queue if options.dead_letter_queue else show
     group_ids = select_group_ids(client, options, (SHARE_PROTOCOL_TYPE,))
     return describe_groups(group_ids, partial(describe_share_group, client), partial(show, client, options), "share")
 
@@ -158,6 +167,15 @@ def _show_state(client: ClusterClient, options: Namespace, group: ConsumerGroupD
     columns += [*[Column("GROUP-EPOCH", 12), Column("ASSIGNMENT-EPOCH", 17)] * options.verbose, Column("#MEMBERS")]
     row = [group.group_id, f"{node}  ({node.id})", group.state, *epochs * options.verbose, len(group.members)]
     _print_table(columns, [row])
+
+
+def _show_dead_letter_queue(client: ClusterClient, options: Namespace, group: ConsumerGroupDescription) -> None:
+    topic, copies_records, status = describe_dead_letter_queue(client, group.group_id, group.coordinator.id)
+    if options.json:
+        print_json({"group": group.group_id, "topic": topic, "copyRecord": copies_records, "status": status})
+    else:
+        columns = _GROUP, Column("DLQ-TOPIC", 15), Column("COPY-RECORD", 12), Column("STATUS")
+        _print_table(columns, [(group.group_id, topic or "-", str(copies_records).lower(), status)])
 
 
 def _delete(client: ClusterClient, options: Namespace) -> int:
