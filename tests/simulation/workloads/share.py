@@ -1,4 +1,7 @@
-"""A share group whose members accept, release, reject and abandon the records of one partition."""
+"""A share group whose members accept, release, reject and abandon the records of one partition.
+
+Most scenarios give it a dead-letter queue.
+"""
 
 from __future__ import annotations
 
@@ -15,6 +18,7 @@ from odradek.protocol.errors import ErrorCode
 from tests.simulation.client import COORDINATOR_ERRORS, GROUP, LEADER_ERRORS, Client, Connection, Retriable, check_error
 from tests.simulation.plugins import Workload
 from tests.simulation.runtime.kernel import Violation
+from tests.simulation.workloads.dead_letters import DeadLetterQueue
 from tests.simulation.workloads.ledger import Ledger
 from tests.simulation.workloads.share_state import ShareStateLog
 from tests.support import batches
@@ -107,12 +111,16 @@ class ShareWorkload(Workload):
         self._ledger = Ledger(self.simulation, (TOPIC, 0))
         self._histories: list[RecordHistory] = []  # by offset
         self._completed_offsets: set[int] = set()  # whose acceptance or rejection has been confirmed
+        self._lagging_offsets: set[int] = set()  # rejected, but part of the lag until they have a dead letter
         self._start_offset = 0  # the highest that the share coordinator has reported
         self._lost_fetches: list[LostFetch] = []
         self._member_ids = (f"member-{number}" for number in itertools.count())
         self._is_drained, epoch = False, 0
         await client.create_topic(TOPIC, 1, {"retention.ms": -1, "internal.segment.bytes": 2_000})
         configs = [{"name": OFFSET_RESET, "config_operation": 0, "value": "earliest"}]
+        self._dead_letters = DeadLetterQueue(GROUP_ID, self._ledger, self._delivery_limit)
+        if self.rng.random() < 0.8:
+            configs += await self._dead_letters.create(client, copies_records=self.rng.random() < 0.7)
         resources = [{"resource_type": GROUP_RESOURCE, "resource_name": GROUP_ID, "configs": configs}]
         response = await (await client.any_broker()).request("incremental_alter_configs", 1, resources=resources)
         check_error(response.responses[0].error_code, (), "IncrementalAlterConfigs")
@@ -139,7 +147,15 @@ class ShareWorkload(Workload):
 
     async def run(self) -> None:
         clients = [Client(self.simulation, f"share consumer {number}") for number in range(self.rng.randint(2, 4))]
-        await asyncio.gather(self._produce(), *(client.retry(partial(self._run_member, client)) for client in clients))
+        members = (client.retry(partial(self._run_member, client)) for client in clients)
+        await asyncio.gather(self._produce(), self._interrupt_dead_letters(), *members)
+
+    async def _interrupt_dead_letters(self) -> None:
+        client = Client(self.simulation, "dead-letter admin")
+        while self._dead_letters.is_enabled and not self._is_drained:
+            await self.think(10)
+            is_writable = self.scenario.is_ending or self.rng.random() < 0.6
+            await client.retry(partial(self._dead_letters.set_writable, client, is_writable))
 
     async def _produce(self) -> None:
         while not self.scenario.is_ending:
@@ -167,7 +183,7 @@ class ShareWorkload(Workload):
     async def _check_stored_state(self, client: Client) -> None:
         """Check that the share coordinator has everything that was confirmed, because a new leader would load that."""
         connection = await client.coordinator(GROUP, GROUP_ID)
-        start_offset, completed_count = self._start_offset, len(self._completed_offsets)
+        start_offset, completed_count = self._start_offset, len(self._completed_offsets - self._lagging_offsets)
         [group] = (await connection.request("describe_share_group_offsets", 1, groups=[{"group_id": GROUP_ID}])).groups
         check_error(group.error_code, COORDINATOR_ERRORS, "DescribeShareGroupOffsets")
         [row] = group.topics[0].partitions
@@ -264,6 +280,7 @@ class ShareWorkload(Workload):
     def _decide(self, delivery: Delivery) -> dict[str, Any]:
         [delivery.ack_type] = types = self.rng.choices((ACCEPT, RELEASE, REJECT), (7, 2, 1))
         delivery.given_up_s = self.simulation.now_s
+        self._dead_letters.sent.add((delivery.offset, delivery.ack_type))
         return {"first_offset": delivery.offset, "last_offset": delivery.offset, "acknowledge_types": types}
 
     async def _acknowledge(self, session: Session, deliveries: list[Delivery]) -> None:
@@ -279,6 +296,8 @@ class ShareWorkload(Workload):
             delivery.confirmed_s = self.simulation.now_s
             if delivery.ack_type != RELEASE:
                 self._completed_offsets.add(delivery.offset)
+            if delivery.ack_type == REJECT and self._dead_letters.is_enabled:
+                self._lagging_offsets.add(delivery.offset)
         first = deliveries[0]
         is_early = code and self.simulation.now_s < first.requested_s + MIN_LOCK_DURATION_S
         if is_early and await self._update_leadership(session) and self._histories[first.offset].has_one_leader:
@@ -300,6 +319,8 @@ class ShareWorkload(Workload):
                     delivery.confirmed_s = math.inf
 
     async def verify(self) -> None:
+        for outcome in await self._dead_letters.verify(self._client):
+            self.count(f"share: {outcome}")
         for offset, history in enumerate(self._histories):
             deliveries = [replace(delivery, offset=0) for delivery in history.deliveries]
             outages = [] if history.has_one_leader else [(-math.inf, math.inf)]

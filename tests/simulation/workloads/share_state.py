@@ -14,7 +14,7 @@ from tests.simulation.workloads.records import Fetched, fetch, list_offset
 
 STATE_TOPIC = "__share_group_state"
 VALUE_TYPES = {ShareSnapshotKey: ShareSnapshotValue, ShareUpdateKey: ShareUpdateValue}
-ACKNOWLEDGED, ARCHIVED = 2, 4
+ACKNOWLEDGED, ARCHIVING, ARCHIVED = 2, 3, 4
 
 
 class ShareStateLog:
@@ -62,7 +62,7 @@ class ShareStateLog:
                 value = decode_versioned(VALUE_TYPES[type(key)], record.value)[0]
                 self._start_offset = max(self._start_offset or 0, value.start_offset)
                 for batch in value.state_batches:
-                    if batch.delivery_state in (ACKNOWLEDGED, ARCHIVED):
+                    if batch.delivery_state in (ACKNOWLEDGED, ARCHIVING, ARCHIVED):
                         self._completed_offsets.update(range(batch.first_offset, batch.last_offset + 1))
         self._position = max(self._position, fetched.next_offset)
         return fetched
