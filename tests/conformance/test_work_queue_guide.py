@@ -39,10 +39,10 @@ def test_work_queue_guide(broker_factory, monkeypatch: pytest.MonkeyPatch, tmp_p
             monkeypatch.setattr(sys, "stdin", stdin)
             return cli.run(*shlex.split(command)[1:], bootstrap=broker.bootstrap)
 
-    setup, describe, reset, _ = code_blocks("sh")
+    setup, read_dead_letters, check_queue, describe, reset, _ = code_blocks("sh")
     for line in setup.splitlines():
         run(line)
-    [code], [expected] = code_blocks("python"), code_blocks("text")
+    [code], [expected, dead_letters] = code_blocks("python"), code_blocks("text")
     with subprocess.Popen([sys.executable, "-c", code, broker.bootstrap], stdout=subprocess.PIPE, text=True) as worker:
         try:
             assert worker.stdout is not None
@@ -52,6 +52,8 @@ def test_work_queue_guide(broker_factory, monkeypatch: pytest.MonkeyPatch, tmp_p
             worker.wait(30)
         finally:
             worker.kill()
+    assert run(read_dead_letters) == dead_letters
+    assert run(check_queue).split()[-4:] == ["workers", "dlq.jobs", "true", "OK"]
     run(reset)
     assert run(describe).split()[-2:] == ["0", "4"]
     assert re.search(r'\nodradek_share_group_lag{consumergroup="workers",.*} 4(\.0)?\n', broker.http_get("/metrics"))
