@@ -1,4 +1,4 @@
-"""A directory with a live share group moves from Apache Kafka to Odradek and back."""
+"""A directory with live share groups and pending dead letters moves from Apache Kafka to Odradek and back."""
 
 from __future__ import annotations
 
@@ -12,7 +12,15 @@ from tests.support.broker import BrokerProcess, BrokerSwitcher, KafkaProcess
 from tests.support.history.share_checker import ACCEPT, REJECT, RELEASE
 from tests.support.history.share_client import PartitionConsumer, join_share_group, read_share_offsets
 from tests.support.raw_client import RawClient, eventually
-from tests.support.share_state import STATE_TOPIC, call_state_api
+from tests.support.share_queue import (
+    DEAD_LETTER_TOPIC,
+    ShareQueue,
+    ShareSessionClient,
+    enable_dead_letter_queues,
+    read_dead_letters,
+    set_group_configs,
+)
+from tests.support.share_state import STATE_TOPIC, call_state_api, read_share_state, state_batches
 from tests.support.tool_host import ToolHost
 
 pytestmark = pytest.mark.jvm
@@ -27,12 +35,14 @@ PROPERTIES = {
     "log.retention.ms": "-1",
 }
 GROUP, TOPIC = "work:ers", "jobs"
+FAILING, DEAD_LETTERS = "failing", "dlq.failing"
+ARCHIVING = 3
 
 
 def describe(client: RawClient, topic_id: bytes) -> dict[str, Any]:
     offsets = eventually(lambda: read_share_offsets(client, GROUP, TOPIC))
     [group] = client.request("share_group_describe", 1, group_ids=[GROUP]).groups
-    state = call_state_api(client, "read", GROUP, topic_id, leader_epoch=-1)
+    state = read_share_state(client, GROUP, topic_id)
     return {"offsets": offsets, "group": (group.error_code, group.group_state, group.members), "state": state}
 
 
@@ -49,6 +59,39 @@ def consume(client: RawClient, topic_id: bytes, number: int) -> None:
         ack_type = RELEASE if offset % 6 == 0 or offset == base + 1 else REJECT if offset == base + 4 else ACCEPT
         consumer.send_acknowledgements({offset: ack_type})
         assert consumer.receive_acknowledgement() == 0
+
+
+def leave_dead_letter_pending(broker: BrokerProcess, client: RawClient, offset: int) -> None:
+    """Store the state archiving for a new record."""
+    client.append(FAILING, batches.from_values(f"job {offset}"))
+    if isinstance(broker, KafkaProcess):  # it archives a record even if the write fails, so only a crash leaves this
+        topic_id = client.topic(FAILING).topic_id
+        summary = call_state_api(client, "summary", FAILING, topic_id)
+        fields = {"state_epoch": summary.state_epoch, "leader_epoch": summary.leader_epoch, "start_offset": offset}
+        rows = state_batches((offset, offset, ARCHIVING, 1))
+        assert call_state_api(client, "write", FAILING, topic_id, state_batches=rows, **fields).error_code == 0
+        return
+    set_group_configs(broker, FAILING, dlq_topic_name="dlq.missing")
+    with ShareSessionClient(broker, FAILING, FAILING) as consumer:
+        assert consumer.fetch().acquired == [(offset, offset, 1)]
+        assert consumer.acknowledge((offset, offset, REJECT)) == 0
+
+
+def write_pending_dead_letters(broker: BrokerProcess, client: RawClient, count: int) -> None:
+    """Check that a fetch makes the broker write the dead letter that its predecessor has left pending."""
+    set_group_configs(broker, FAILING, dlq_topic_name=DEAD_LETTERS)
+    with ShareSessionClient(broker, FAILING, FAILING) as consumer:
+
+        def is_archived() -> bool:
+            assert not consumer.poll().acquired
+            return (
+                read_share_offsets(client, FAILING, FAILING)[0][1] == 0
+            )  # the lag; Kafka stores the start offset later
+
+        eventually(is_archived)
+    letters = read_dead_letters(client, DEAD_LETTERS, count)
+    assert [letter.value for letter in letters] == [b"job %d" % offset for offset in range(count)]
+    assert len({(*letter.headers[:2], *letter.headers[3:]) for letter in letters}) == 1  # all but the offset
 
 
 def assert_same_dump(broker: BrokerProcess, tool_host: ToolHost, capsys: pytest.CaptureFixture[str]) -> None:
@@ -71,6 +114,9 @@ def test_a_share_group_survives_broker_switches(
             if number == 0:
                 topic_id = client.create_topic(TOPIC)
                 member_epoch = join_share_group(client, GROUP, TOPIC)
+                enable_dead_letter_queues(client)
+                client.create_topic(DEAD_LETTERS, **DEAD_LETTER_TOPIC)
+                ShareQueue(broker, FAILING, dlq_topic_name=DEAD_LETTERS, dlq_copy_record_enable="true").client.close()
             else:
                 client.wait_for_topic(TOPIC, 1)
                 assert describe(client, topic_id) == before
@@ -78,6 +124,8 @@ def test_a_share_group_survives_broker_switches(
                 heartbeat = client.request("share_group_heartbeat", 1, **member)
                 assert heartbeat.error_code == 0
                 member_epoch = heartbeat.member_epoch
+                write_pending_dead_letters(broker, client, number)
+            leave_dead_letter_pending(broker, client, number)
             consume(client, topic_id, number)
             before = describe(client, topic_id)
         assert broker.stop() in (0, 143)

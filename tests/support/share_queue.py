@@ -13,6 +13,7 @@ from tests.support.wire import Struct
 
 GAP, ACCEPT, RELEASE, REJECT, RENEW = range(5)
 GROUP_RESOURCE = 32
+DEAD_LETTER_TOPIC = {"errors_deadletterqueue_group_enable": "true"}
 
 Acknowledgement = tuple[int, ...]
 """The first offset, the last offset, and then the acknowledge types."""
@@ -43,8 +44,11 @@ class ShareResult(NamedTuple):
 
 
 def set_group_configs(brokers: Brokers, group: str, **configs: object) -> None:
-    """Set `share.*` group configs, with underscores for dots, and wait until every node has them."""
-    values = {"share." + key.replace("_", "."): str(value) for key, value in configs.items()}
+    """Set group configs, and wait until every node has them. Keys omit `share.`, and have underscores for dots."""
+    values = {
+        ("errors.deadletterqueue" + key[3:] if key.startswith("dlq_") else "share." + key).replace("_", "."): str(value)
+        for key, value in configs.items()
+    }
     with brokers.connect() as client:
         changes = [(key, SET, value) for key, value in values.items()]
         result = incremental_alter_configs(client, group, changes, resource_type=GROUP_RESOURCE)
@@ -57,6 +61,33 @@ def set_group_configs(brokers: Brokers, group: str, **configs: object) -> None:
     for node in brokers.nodes:
         with RawClient((node.host, node.port)) as client:
             eventually(lambda: is_applied(client))
+
+
+def enable_dead_letter_queues(client: RawClient) -> None:
+    """Upgrade `share.version` to 2, which Kafka selects by itself only with the metadata version of 4.4."""
+    updates = [{"feature": "share.version", "max_version_level": 2, "upgrade_type": 1}]
+    assert client.request("update_features", 1, timeout_ms=30_000, feature_updates=updates).error_code == 0
+
+    def is_applied() -> bool:
+        response = client.request("api_versions", 3, client_software_name="test", client_software_version="1")
+        return ("share.version", 2) in [(row.name, row.max_version_level) for row in response.finalized_features]
+
+    eventually(is_applied)
+
+
+def read_dead_letters(client: RawClient, topic: str, count: int, partition: int = 0) -> list[batches.Record]:
+    """Wait for `count` different dead letters, and return all of them in the order of their source offsets."""
+
+    def read() -> list[batches.Record]:
+        records = batches.parse_records(client.fetch_all(topic, partition))
+        assert len(set(map(source_offset, records))) >= count, records
+        return sorted(records, key=source_offset)
+
+    return eventually(read, timeout_s=60)
+
+
+def source_offset(dead_letter: batches.Record) -> int:
+    return int(dict(dead_letter.headers)[b"__dlq.errors.offset"])
 
 
 def join_share_group(client: RawClient, group: str, topic: str, member_id: str = "joiner") -> None:

@@ -18,6 +18,8 @@ from tests.support.groups import RawClassicMember, find_coordinator
 from tests.support.offsets import commit
 from tests.support.raw_client import RawClient, eventually
 from tests.support.segment_files import stored_batches
+from tests.support.share_queue import join_share_group
+from tests.support.share_state import call_state_api
 from tests.support.wire import Struct
 
 pytestmark = [pytest.mark.jvm, pytest.mark.single_node("compares the files of one broker")]
@@ -32,6 +34,7 @@ TOOL_COMMANDS = """
 --reset-offsets --group tool --topic tool:0 --to-earliest --execute
 --reset-offsets --group tool --topic tool --to-datetime 2001-01-01T00:00:00.000 --execute
 --reset-offsets --group tool --all-topics --to-earliest --execute
+--reset-offsets --group tool --all-topics --to-current --export --dry-run
 --describe --group tool
 --describe --group tool --verbose
 --describe --group tool --state --verbose
@@ -196,6 +199,25 @@ def test_offsets(pair: BrokerPair) -> None:
         return script.add_records()
 
     assert len(pair.assert_same(run)) > 40
+
+
+def test_an_added_partition_starts_at_offset_zero(pair: BrokerPair, unique: str) -> None:
+    def run(broker: BrokerProcess, client: RawClient) -> Any:
+        client.create_topic(unique)
+        join_share_group(client, unique, unique)
+        client.request(
+            "create_partitions", 3, topics=[{"name": unique, "count": 2, "assignments": None}], timeout_ms=30_000
+        )
+        topic_id = client.wait_for_topic(unique, 2)
+
+        def is_initialized() -> bool:
+            join_share_group(client, unique, unique)
+            return bool(call_state_api(client, "summary", unique, topic_id, 1).state_epoch)
+
+        eventually(is_initialized)
+        return [call_state_api(client, "summary", unique, topic_id, index).start_offset for index in range(2)]
+
+    assert pair.assert_same(run) == [-1, 0]
 
 
 def test_tools(pair: BrokerPair) -> None:
