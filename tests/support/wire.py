@@ -2,6 +2,8 @@
 
 kio supplies only the field tables. Serialization happens here, so that tests can send invalid input (unknown tags,
 illegal nulls) and detect errors that a lenient decoder hides (trailing bytes, undefined or unordered tags).
+Versions that are newer than kio use the field tables of Odradek's declarations, which the differential tests verify by
+decoding Kafka's responses with them.
 
 Field names are Kafka's, in snake case. A uuid is 16 bytes, times are integer milliseconds (names end in ``_ms``),
 records are bytes and structs are :class:`Struct`. An omitted field gets its schema default, or otherwise null if it is
@@ -17,10 +19,17 @@ import typing
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from kio.index import load_request_schema, load_response_schema
+from kio.index import KioIndexError, load_request_schema, load_response_schema
 from kio.schema.index import api_key_map
 
-API_KEYS: Mapping[str, int] = {name: key for key, name in api_key_map.items()}
+from odradek.protocol.api_keys import ApiKey
+from odradek.protocol.codec.primitives import ArrayType
+from odradek.protocol.codec.schema import field_specs
+from odradek.protocol.messages import REQUESTS, RESPONSES
+
+API_KEYS: Mapping[str, int] = {key.name.lower(): key.value for key in ApiKey} | {
+    name: key for key, name in api_key_map.items()
+}
 
 _FIXED_WIDTH_FORMATS = {
     "bool": ">?",
@@ -63,6 +72,8 @@ class Field:
 @functools.cache
 def schema_fields(schema: type) -> tuple[Field, ...]:
     """List the fields of a kio schema class in wire order."""
+    if hasattr(schema, "declared_fields"):
+        return schema.declared_fields
     hints = typing.get_type_hints(schema)
     return tuple(_field(row, hints[row.name]) for row in dataclasses.fields(schema))
 
@@ -81,6 +92,20 @@ def _field(row: Any, hint: Any) -> Field:
         name += "_ms"
     default = row.default if row.default is not dataclasses.MISSING else dataclasses.MISSING
     return Field(name, kafka_type, nested, is_array, is_nullable, row.metadata.get("tag"), default)
+
+
+def _declared_schema(message_type: Any, version: int, is_flexible: bool | None = None) -> type:
+    """Build the equivalent of a kio schema class from one of Odradek's declarations."""
+    is_flexible = version >= message_type.FLEXIBLE_SINCE if is_flexible is None else is_flexible
+    fields = []
+    for name, spec in field_specs(message_type).items():
+        if spec.exists_in(version):
+            is_array = isinstance(spec.codec, ArrayType)
+            codec = spec.codec.element if is_array else spec.codec
+            nested = _declared_schema(codec, version, is_flexible) if isinstance(codec, type) else None
+            kafka_type, is_nullable = "struct" if nested else codec.name, version >= spec.nullable_since
+            fields.append(Field(name, kafka_type, nested, is_array, is_nullable, spec.tag, spec.default))
+    return type(message_type.__name__, (), {"__flexible__": is_flexible, "declared_fields": tuple(fields)})
 
 
 def _unwrap_optional(hint: Any) -> tuple[Any, bool]:
@@ -304,13 +329,19 @@ def _to_builtin(value: Any) -> Any:
 @functools.cache
 def request_schema(api: str, version: int) -> type:
     """Look up the request of an API by its snake-case name."""
-    return load_request_schema(API_KEYS[api], version)
+    try:
+        return load_request_schema(API_KEYS[api], version)
+    except KioIndexError:
+        return _declared_schema(REQUESTS[ApiKey(API_KEYS[api])], version)
 
 
 @functools.cache
 def response_schema(api: str, version: int) -> type:
     """Look up the response of an API by its snake-case name."""
-    return load_response_schema(API_KEYS[api], version)
+    try:
+        return load_response_schema(API_KEYS[api], version)
+    except KioIndexError:
+        return _declared_schema(RESPONSES[ApiKey(API_KEYS[api])], version)
 
 
 def encode_header(
