@@ -1,5 +1,8 @@
 """The structs that the messages and the stored records of streams groups (KIP-1071) have in common."""
 
+from collections.abc import Iterable, Iterator
+from typing import Any
+
 from odradek.protocol.codec.primitives import INT16, INT32, INT64, STRING, UINT16, array
 from odradek.protocol.codec.schema import field, message
 
@@ -75,3 +78,15 @@ class TaskOffset:
     subtopology_id: str = field(STRING)
     partition: int = field(INT32)
     offset: int = field(INT64)
+
+
+def iterate_topics(subtopologies: Iterable[Any]) -> Iterator[tuple[str, str, str]]:
+    """Yield the subtopology id, role and name of each topic, for stored or described subtopologies."""
+    for each in subtopologies:
+        for role, names in (
+            ("source", each.source_topics),
+            ("repartition-source", (topic.name for topic in each.repartition_source_topics)),
+            ("repartition-sink", each.repartition_sink_topics),
+            ("changelog", (topic.name for topic in each.state_changelog_topics)),
+        ):
+            yield from ((each.subtopology_id, role, name) for name in names)

@@ -45,6 +45,7 @@ USES: dict[str, list[tuple[str, str, str | None]]] = {
         ("--reset-offsets --group {topic} --topic {topic} --to-earliest --execute", "{topic}", DENIED),
         ("--describe --group {topic}", "START-OFFSET", DENIED),
     ],
+    "streams-groups": [("--list --state", "STATE", None)],
     "produce": [("--topic {topic}", "", DENIED)],
     "consume": [
         ("--topic {topic} --from-beginning --max-messages 1", "hello", DENIED),

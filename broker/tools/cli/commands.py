@@ -45,6 +45,7 @@ HELP_SECTIONS: tuple[tuple[str, tuple[Command, ...]], ...] = (
                 "kafka-consumer-groups.sh",
             ),
             Command("share-groups", "manage share groups and their offsets", "kafka-share-groups.sh"),
+            Command("streams-groups", "manage streams groups and their offsets", "kafka-streams-groups.sh"),
             Command("produce", "produce records from standard input", "kafka-console-producer.sh"),
             Command("consume", "consume records to standard output", "kafka-console-consumer.sh"),
             Command("get-offsets", "print partition offsets", "kafka-get-offsets.sh"),

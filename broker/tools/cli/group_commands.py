@@ -1,31 +1,38 @@
-"""Code shared by `odradek groups` and `odradek share-groups`. `reset_offsets` implements `--reset-offsets`."""
+"""Code shared by `odradek groups`, `share-groups` and `streams-groups`. See also `reset_offsets`."""
 
 from __future__ import annotations
 
 import sys
 from argparse import Namespace
 from collections.abc import Callable, Collection, Iterable, Sequence
-from typing import Any
+from typing import Any, TypeVar
 
 from odradek.broker.client.client import ClusterClient
 from odradek.broker.client.cluster import TopicPartition, group_by_topic
 from odradek.broker.client.config import ClientConfig
-from odradek.broker.client.errors import ResponseError
+from odradek.broker.client.errors import ResponseError, format_error_code
 from odradek.broker.client.groups import (
     CONSUMER_PROTOCOL_TYPES,
     ConsumerGroupDescription,
+    ConsumerGroupListing,
+    delete_offsets,
     list_groups,
 )
+from odradek.broker.client.streams_groups import StreamsGroupDescription
 from odradek.broker.tools.cli.client_options import add_connection_options, open_client
 from odradek.broker.tools.cli.errors import CommandError
 from odradek.broker.tools.cli.options import CommandParser
-from odradek.broker.tools.cli.output import print_json, print_lines
+from odradek.broker.tools.cli.output import Column, format_table, print_json, print_lines
+
+Description = TypeVar("Description", ConsumerGroupDescription, StreamsGroupDescription)
 
 REBALANCING_STATES = frozenset({"PreparingRebalance", "CompletingRebalance", "Assigning", "Reconciling"})
 
 
-def build_group_parser(command: str, group_type: str, *, default_timeout_ms: int) -> CommandParser:
-    """Build a parser with the options that the commands for consumer groups and share groups have in common."""
+def build_group_parser(
+    command: str, group_type: str, *, default_timeout_ms: int, topic_option: str = "topic"
+) -> CommandParser:
+    """Build a parser with the options that the commands for all group types have in common."""
     description = f"List, describe and delete {group_type} groups, and reset or delete their offsets."
     parser = CommandParser(command, description)
     add_connection_options(parser)
@@ -43,13 +50,19 @@ def build_group_parser(command: str, group_type: str, *, default_timeout_ms: int
         help="with --list or --all-groups: only groups created by this principal, such as User:etl, or address",
     )
     add(
-        "--topic",
+        f"--{topic_option}",
+        dest="topic",
         action="append",
         default=[],
         metavar="TOPIC[:0,1]",
         help="topic whose offsets to reset or delete (repeatable); partitions can follow, except to delete share state",
     )
-    add("--all-topics", action="store_true", help="with --reset-offsets: apply to all partitions that have offsets")
+    add(
+        f"--all-{topic_option}s",
+        dest="all_topics",
+        action="store_true",
+        help=f"instead of --{topic_option}: apply to all partitions that have offsets",
+    )
     add("--offsets", action="store_true", help="with --describe: show offsets and lag per partition (default)")
     add("--members", action="store_true", help="with --describe: show group members")
     add(
@@ -117,10 +130,22 @@ def parse_choices(label: str, text: str | None, valid_names: Sequence[str]) -> l
     return [names[value.lower()] for value in requested]
 
 
+def show_group_states(groups: Sequence[ConsumerGroupListing], options: Namespace) -> None:
+    """Print the result of --list for share groups or streams groups."""
+    if options.json:
+        for group in groups:
+            print_json({"group": group.group_id, "state": group.state})
+    elif options.state is None:
+        print_lines(group.group_id for group in groups)
+    else:
+        rows = ((group.group_id, group.state) for group in groups)
+        print_lines(format_table((Column("GROUP", 15), Column("STATE")), rows))
+
+
 def describe_groups(
     group_ids: Iterable[str],
-    describe: Callable[[str], ConsumerGroupDescription],
-    show: Callable[[ConsumerGroupDescription], None],
+    describe: Callable[[str], Description],
+    show: Callable[[Description], None],
     group_type: str,
 ) -> int:
     """Call `describe` and then `show` for each group, print any warnings and errors, and return the exit status."""
@@ -138,11 +163,13 @@ def describe_groups(
 
 
 def state_warning(group_id: str, state: str, group_type: str) -> str | None:
-    """Return the warning for an empty or rebalancing group, otherwise None."""
+    """Return the warning for a group that is empty, rebalancing or not ready, otherwise None."""
     if state == "Empty":
         return f"{group_type.title()} group '{group_id}' has no active members."
     if state in REBALANCING_STATES:
         return f"Warning: {group_type.title()} group '{group_id}' is rebalancing."
+    if state == "NotReady":
+        return f"Warning: {group_type.title()} group '{group_id}' is not ready. Check its topics with --topology."
     return None
 
 
@@ -152,7 +179,7 @@ def format_assignment(partitions: Iterable[TopicPartition]) -> str | None:
     return ";".join(f"{topic}:{','.join(map(str, indexes))}" for topic, indexes in by_topic.items()) or None
 
 
-def coordinator_to_json(group: ConsumerGroupDescription) -> dict[str, Any]:
+def coordinator_to_json(group: ConsumerGroupDescription | StreamsGroupDescription) -> dict[str, Any]:
     """Return the id and address of a group's coordinator."""
     return {"id": group.coordinator.id, "host": group.coordinator.host, "port": group.coordinator.port}
 
@@ -180,6 +207,27 @@ def delete_groups(group_ids: Sequence[str], delete: Callable[[str], None], group
         if deleted:
             print_lines(["", f"These {group_type} groups were deleted successfully: {_join_quoted(deleted)}"])
     return 1 if errors_by_group else 0
+
+
+def delete_group_offsets(client: ClusterClient, options: Namespace, partitions: Iterable[TopicPartition]) -> int:
+    """Delete committed offsets of the only --group, print the outcomes and return the exit status."""
+    (group_id,) = options.group
+    error_codes = delete_offsets(client, group_id, partitions)
+    has_errors = any(error_codes.values())
+    if options.json:
+        for (topic, index), code in sorted(error_codes.items()):
+            print_json({"topic": topic, "partition": index, "error": format_error_code(code) if code else None})
+        return 1 if has_errors else 0
+    if has_errors:
+        print_lines(["", "Error: Encountered some partition-level error, see the follow-up details."])
+    else:
+        print_lines([f"Request succeeded for deleting offsets from group {group_id}."])
+    rows = [
+        (topic, index, f"Error: {format_error_code(code)}" if code else "Successful")
+        for (topic, index), code in sorted(error_codes.items())
+    ]
+    print_lines(["", *format_table((Column("TOPIC", 15), Column("PARTITION", 10), Column("STATUS", 15)), rows)])
+    return 1 if has_errors else 0
 
 
 def _join_quoted(names: Sequence[str]) -> str:

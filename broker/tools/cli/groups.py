@@ -6,7 +6,6 @@ tool prints an error but exits with 0 (for example for an unknown group), this c
 
 from __future__ import annotations
 
-import sys
 from argparse import Namespace
 from collections.abc import Iterable, Sequence
 from functools import partial
@@ -14,23 +13,21 @@ from typing import Any, NamedTuple
 
 from odradek.broker.client.client import ClusterClient
 from odradek.broker.client.cluster import TopicPartition
-from odradek.broker.client.errors import format_error_code
 from odradek.broker.client.groups import (
     ConsumerGroupDescription,
     ConsumerGroupListing,
     MemberDescription,
     commit_offsets,
     delete_group,
-    delete_offsets,
     describe_group,
     fetch_committed_offsets,
     list_groups,
 )
-from odradek.broker.client.offset_reset import INACTIVE_STATES
 from odradek.broker.client.offsets import list_offsets
 from odradek.broker.tools.cli.group_commands import (
     build_group_parser,
     coordinator_to_json,
+    delete_group_offsets,
     delete_groups,
     describe_groups,
     format_assignment,
@@ -41,8 +38,11 @@ from odradek.broker.tools.cli.group_commands import (
 from odradek.broker.tools.cli.options import CommandParser, has_option, option_name, require_one_action
 from odradek.broker.tools.cli.output import Column, format_table, print_json, print_lines
 from odradek.broker.tools.cli.reset_offsets import (
+    CONSUMER_RESET_SCENARIOS,
     OffsetResetPlanner,
     PartitionOffsets,
+    add_relative_reset_options,
+    check_inactive,
     fetch_group_state,
     resolve_partitions,
     select_reset_scenario,
@@ -53,16 +53,6 @@ from odradek.protocol.messages.list_offsets import LATEST
 
 ACTIONS = ("list", "describe", "delete", "reset-offsets", "delete-offsets", "validate-regex")
 DESCRIBE_MODES = ("members", "offsets", "state")
-RESET_SCENARIOS = (
-    "to_offset",
-    "shift_by",
-    "to_datetime",
-    "by_duration",
-    "to_earliest",
-    "to_latest",
-    "to_current",
-    "from_file",
-)
 DEFAULT_TIMEOUT_MS = 5_000
 
 GROUP_STATES = ("PreparingRebalance", "CompletingRebalance", "Stable", "Dead", "Empty", "Assigning", "Reconciling")
@@ -81,8 +71,7 @@ def build_parser() -> CommandParser:
         metavar="TYPES",
         help="with --list: show each group's type; with a value, list only groups of those types",
     )
-    add("--shift-by", type=int, metavar="N", help="shift the committed offsets by N, which may be negative")
-    add("--by-duration", metavar="DURATION", help="reset to the offset at now minus DURATION (ISO 8601, e.g. PT1H)")
+    add_relative_reset_options(parser)
     return parser
 
 
@@ -94,7 +83,7 @@ def parse_options(arguments: Sequence[str]) -> Namespace:
     _check_scope(parser, options)
     _check_output_options(parser, options)
     if options.action == "reset-offsets":
-        select_reset_scenario(parser, options, RESET_SCENARIOS)
+        select_reset_scenario(parser, options, CONSUMER_RESET_SCENARIOS)
     return options
 
 
@@ -219,11 +208,6 @@ def format_state_table(group: ConsumerGroupDescription, *, verbose: bool) -> lis
     epochs = [group.epoch, group.assignment_epoch] * verbose
     row = [group.group_id, coordinator, group.assignor or None, group.state, *epochs, len(group.members)]
     return ["", *format_table(columns, [row])]
-
-
-def format_deleted_offsets_table(results: Iterable[tuple[str, object, str]]) -> list[str]:
-    """Format the `--delete-offsets` table."""
-    return ["", *format_table((Column("TOPIC", 15), Column("PARTITION", 10), Column("STATUS", 15)), results)]
 
 
 def run(arguments: Sequence[str]) -> int:
@@ -362,12 +346,7 @@ def _reset_offsets(client: ClusterClient, options: Namespace) -> int:
     status = 0
     for group_id in select_group_ids(client, options):
         state = fetch_group_state(partial(describe_group, client), group_id)
-        if state not in INACTIVE_STATES:
-            reason = (
-                f"Assignments can only be reset if the group '{group_id}' is inactive, but the current state is "
-                f"{state}."
-            )
-            print(f"\nError: {reason}", file=sys.stderr if options.json or options.export else sys.stdout)
+        if not check_inactive(group_id, state, options):
             status = 1
             continue
         plans[group_id] = planner.plan(group_id, _fetch_offsets)
@@ -390,24 +369,7 @@ def _delete_groups(client: ClusterClient, options: Namespace) -> int:
 
 
 def _delete_offsets(client: ClusterClient, options: Namespace) -> int:
-    (group_id,) = options.group
-    partitions = resolve_partitions(client, options.topic)
-    error_codes = delete_offsets(client, group_id, partitions)
-    has_errors = any(error_codes.values())
-    if options.json:
-        for (topic, index), code in sorted(error_codes.items()):
-            print_json({"topic": topic, "partition": index, "error": format_error_code(code) if code else None})
-        return 1 if has_errors else 0
-    if has_errors:
-        print_lines(["", "Error: Encountered some partition-level error, see the follow-up details."])
-    else:
-        print_lines([f"Request succeeded for deleting offsets from group {group_id}."])
-    rows = [
-        (topic, index, f"Error: {format_error_code(code)}" if code else "Successful")
-        for (topic, index), code in sorted(error_codes.items())
-    ]
-    print_lines(format_deleted_offsets_table(rows))
-    return 1 if has_errors else 0
+    return delete_group_offsets(client, options, resolve_partitions(client, options.topic))
 
 
 # --- regex validation

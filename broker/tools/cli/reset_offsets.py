@@ -1,4 +1,4 @@
-"""The `--reset-offsets` action of `odradek groups` and `odradek share-groups`."""
+"""The `--reset-offsets` action of `odradek groups`, `share-groups` and `streams-groups`."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from odradek.broker.client.errors import ResponseError, UnknownPartitionError
 from odradek.broker.client.groups import (
     ConsumerGroupDescription,
 )
-from odradek.broker.client.offset_reset import OffsetReset
+from odradek.broker.client.offset_reset import INACTIVE_STATES, OffsetReset
 from odradek.broker.client.offsets import list_offsets, require_offsets
 from odradek.broker.tools.cli.errors import CommandError
 from odradek.broker.tools.cli.options import CommandParser, has_option, option_name
@@ -26,10 +26,28 @@ MISSING_EXECUTE_WARNING = (
     "WARN: No action will be performed as the --execute option is missing. Add the --dry-run option to suppress"
     " this warning."
 )
+CONSUMER_RESET_SCENARIOS = (
+    "to_offset",
+    "shift_by",
+    "to_datetime",
+    "by_duration",
+    "to_earliest",
+    "to_latest",
+    "to_current",
+    "from_file",
+)
+"""The scenarios for groups that commit offsets."""
 
 PartitionOffsets = dict[TopicPartition, int]
 ResetPlans = dict[str, PartitionOffsets]
 """New offsets by group id."""
+
+
+def add_relative_reset_options(parser: CommandParser) -> None:
+    """Add the scenarios that only groups with committed offsets have."""
+    add = parser.add_argument
+    add("--shift-by", type=int, metavar="N", help="shift the committed offsets by N, which may be negative")
+    add("--by-duration", metavar="DURATION", help="reset to the offset at now minus DURATION (ISO 8601, e.g. PT1H)")
 
 
 def select_reset_scenario(parser: CommandParser, options: Namespace, supported: Sequence[str]) -> None:
@@ -54,6 +72,16 @@ def fetch_group_state(describe: Callable[[str], ConsumerGroupDescription], group
         if error.code != ErrorCode.GROUP_ID_NOT_FOUND:
             raise
         return "Dead"
+
+
+def check_inactive(group_id: str, state: str, options: Namespace) -> bool:
+    """Return whether a group's state allows a reset, and print an error if it does not."""
+    if state not in INACTIVE_STATES:
+        reason = (
+            f"Assignments can only be reset if the group '{group_id}' is inactive, but the current state is {state}."
+        )
+        print(f"\nError: {reason}", file=sys.stderr if options.json or options.export else sys.stdout)
+    return state in INACTIVE_STATES
 
 
 class OffsetResetPlanner:

@@ -32,6 +32,7 @@ from odradek.broker.tools.cli.group_commands import (
     parse_choices,
     run_action,
     select_group_ids,
+    show_group_states,
 )
 from odradek.broker.tools.cli.options import CommandParser, has_option, require_one_action
 from odradek.broker.tools.cli.output import Column, format_table, print_json, print_lines
@@ -100,13 +101,7 @@ def _print_table(columns: Sequence[Column], rows: Iterable[Sequence[object]]) ->
 def _list(client: ClusterClient, options: Namespace) -> int:
     states = parse_choices("states", options.state, GROUP_STATES)
     groups = list_groups(client, states, protocol_types=(SHARE_PROTOCOL_TYPE,), tenant=options.tenant)
-    if options.json:
-        for group in groups:
-            print_json({"group": group.group_id, "state": group.state})
-    elif options.state is None:
-        print_lines(group.group_id for group in groups)
-    else:
-        print_lines(format_table((_GROUP, Column("STATE")), ((group.group_id, group.state) for group in groups)))
+    show_group_states(groups, options)
     return 0
 
 

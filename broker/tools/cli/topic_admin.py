@@ -96,14 +96,18 @@ def alter(client: ClusterClient, options: Namespace) -> None:
 def delete(client: ClusterClient, options: Namespace) -> None:
     """Delete the topics."""
     names = resolve_topics(client, options.topic, allow_empty=options.if_exists)
-    if names:
-        request = DeleteTopicsRequest(
-            topics=[DeleteTopicState(name=name) for name in names], topic_names=names, timeout_ms=TIMEOUT_MS
-        )
-        for result in client.request_results(request, "responses", broker=client.find_controller()):
-            raise_for_error(result.error_code, result.error_message)
+    for result in delete_topics(client, names):
+        raise_for_error(result.error_code, result.error_message)
     if options.json:
         print_json({"deleted": names})
+
+
+def delete_topics(client: ClusterClient, names: list[str]) -> list[Any]:
+    """Delete topics by name, and return the result for each of them."""
+    request = DeleteTopicsRequest(
+        topics=[DeleteTopicState(name=name) for name in names], topic_names=names, timeout_ms=TIMEOUT_MS
+    )
+    return client.request_results(request, "responses", broker=client.find_controller()) if names else []
 
 
 def _parse_config(text: str) -> tuple[str, str]:

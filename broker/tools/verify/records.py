@@ -153,7 +153,7 @@ class RecordChecker:
                 else:
                     decode_coordinator_record(record, _RECORD_TYPES[self._content_type]())
             except UnknownRecord:
-                continue  # written by a newer release or for an unsupported group type
+                continue  # written by a newer release
             except (ProtocolError, ValueError) as error:
                 self.malformed_offsets.append(record.offset)
                 self._findings.add_error("record-decode", self._path, f"offset {record.offset}: {error}", position)
