@@ -239,6 +239,14 @@ groups:
           summary: "Group {{ $labels.consumergroup }} is rebalancing frequently"
           description: "The group rebalanced {{ $value }} times in 10 minutes."
           runbook: docs/how-to/alerts.md#odradekgrouprebalances
+      - alert: OdradekStreamsGroupNotReady
+        expr: odradek_consumer_group_state{job="odradek", state="NotReady"} > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Streams group {{ $labels.consumergroup }} is not ready"
+          description: "Its members get no tasks, because topics are missing or have the wrong partition count."
+          runbook: docs/how-to/alerts.md#odradekstreamsgroupnotready
       - alert: OdradekCoordinatorFailed
         expr: odradek_coordinator_partitions{job="odradek", state="failed"} > 0
         for: 1m

@@ -66,7 +66,7 @@ groups.gauge(
 )
 groups.gauge(
     "odradek_consumer_group_epoch",
-    "Generation id of a classic group or epoch of a consumer group; increases with every rebalance",
+    "Generation id of a classic group or epoch of any other group; increases with every rebalance",
     lambda row: row.snapshot.epochs[row.position],
 )
 groups.gauge(

@@ -14,6 +14,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from itertools import islice, zip_longest
 from typing import TYPE_CHECKING, NamedTuple
 
+from odradek.broker.coordinator.group.consumer.group import ConsumerGroupState
 from odradek.broker.coordinator.group.coordinator import GroupCoordinator
 from odradek.broker.coordinator.group.records import CommittedOffset
 from odradek.broker.coordinator.group.shard import AnyGroup, GroupCoordinatorShard
@@ -169,6 +170,7 @@ class LagHistory:
         partition_count: The number of committed offsets in the latest sample.
         uncommitted: For each consumer group with members but no offsets, the subscribed topics that have records, and
             the time of the first sample in which that was the case.
+        not_ready_since_ms: For each streams group in the state NotReady, the time of the first sample in that state.
     """
 
     def __init__(self, partitions: PartitionManager, peers: PeerOffsets, clock: Clock) -> None:
@@ -178,6 +180,7 @@ class LagHistory:
         self._groups: dict[str, _GroupHistory] = {}
         self.partition_count = 0
         self.uncommitted: dict[str, dict[str, int]] = {}
+        self.not_ready_since_ms: dict[str, int] = {}
 
     def has_lag(self) -> bool:
         """Return whether any group had a lag in the latest sample."""
@@ -233,7 +236,7 @@ class LagHistory:
             await time_slice.maybe_yield()
         series, partitions = FairBudget(MAX_SERIES, series_demands), FairBudget(MAX_PARTITIONS, partition_demands)
         now_ms, partition_count = self._clock.now_ms(), 0
-        histories, uncommitted = {}, {}
+        histories, uncommitted, not_ready = {}, {}, {}
         for shard, group in sorted(groups, key=lambda entry: not entry[1].members):
             group_id, tenant, offsets, positions = group.group_id, group.tenant, get_offsets(shard, group), {}
             for topic, entries in list(islice(offsets.items(), series.available(tenant))):
@@ -243,15 +246,18 @@ class LagHistory:
                     )
                     partition_count += len(entries)
                 await time_slice.maybe_yield()
+            if group.group_type == "streams" and group.state is ConsumerGroupState.NOT_READY:
+                not_ready[group_id] = self.not_ready_since_ms.get(group_id, now_ms)
             if positions:
                 history = histories[group_id] = self._groups.get(group_id) or _GroupHistory()
                 history.add_sample(positions, now_ms)
             elif not offsets and group.members and group.group_type != "share" and series.available(tenant):
                 topics = self._sample_uncommitted(group, image, end_offsets, now_ms)
-                if series.try_acquire(len(topics), tenant):
+                if group_id not in not_ready and series.try_acquire(len(topics), tenant):
                     uncommitted[group_id] = topics
             await time_slice.maybe_yield()
         self._groups, self.uncommitted, self.partition_count = histories, uncommitted, partition_count
+        self.not_ready_since_ms = not_ready
 
     def _sample_uncommitted(
         self, group: AnyGroup, image: MetadataImage, end_offsets: EndOffsets, now_ms: int

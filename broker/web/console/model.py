@@ -465,3 +465,39 @@ class GroupDetail(NamedTuple):
     """The latest ones that the coordinator has seen since it started, newest first."""
     broker: BrokerSummary | None = None
     """The broker that serves the page, which need not be the coordinator."""
+
+
+class StreamsMemberRow(NamedTuple):
+    """A member of a streams group. Each list has the first task ids, such as `0_3`, and then the number of others."""
+
+    member_id: str
+    instance_id: str | None
+    client_id: str
+    client_host: str
+    process_id: str
+    endpoint: str | None
+    """The host and port for interactive queries."""
+    active_tasks: tuple[str, ...]
+    standby_tasks: tuple[str, ...]
+
+
+class TopologyTopicRow(NamedTuple):
+    """A topic of a subtopology. `partition_count` is None if the topic does not exist."""
+
+    subtopology_id: str
+    role: str
+    topic: str
+    partition_count: int | None
+
+
+class StreamsGroupDetail(NamedTuple):
+    """What the page of a streams group shows in addition to its GroupDetail."""
+
+    members: tuple[StreamsMemberRow, ...]
+    topics: tuple[TopologyTopicRow, ...]
+    """The first topics of the topology that the user may describe."""
+    omitted_topic_count: int
+    """The number of further rows that the user may see."""
+    has_hidden_topics: bool
+    not_ready_reason: str
+    """Empty unless the group's state is NotReady."""

@@ -45,6 +45,7 @@ from odradek.broker.web.console.readers.resources import (
     read_topic_range,
 )
 from odradek.broker.web.console.readers.retention import read_retention
+from odradek.broker.web.console.readers.streams_groups import read_streams_group
 from odradek.broker.web.console.truncation import truncate_view
 from odradek.broker.web.server import HttpError, HttpUser
 
@@ -66,6 +67,7 @@ READERS: dict[str, Reader[Any]] = {
         read_record_timestamps,
         read_request_errors,
         read_retention,
+        read_streams_group,
         read_topic,
         read_topic_range,
     )

@@ -47,6 +47,7 @@ from odradek.broker.web.console.peers import (
 from odradek.broker.web.console.readers.groups import (
     MAX_TIMESTAMP_LOOKUPS,
     SHARE_GROUP_TYPE,
+    STREAMS_GROUP_TYPE,
     find_coordinator,
     read_groups,
     read_record_timestamps,
@@ -59,6 +60,7 @@ from odradek.broker.web.console.readers.resources import (
     read_topic,
 )
 from odradek.broker.web.console.readers.retention import read_retention
+from odradek.broker.web.console.readers.streams_groups import read_streams_group
 from odradek.broker.web.console.rendering import render
 from odradek.broker.web.console.serialization import select_page
 from odradek.broker.web.server import HttpError
@@ -272,6 +274,9 @@ async def show_group(page: PageContext) -> PageRenderers:
         detail = await read_group_from(page, find_coordinator(page.components, page.name))
     if detail is None:
         raise HttpError(NOT_FOUND, "group not found")
+    streams = None
+    if detail.group.group_type == STREAMS_GROUP_TYPE:
+        streams = await read_from(page, detail.coordinator, read_streams_group, page.name)
     offsets = await _add_lag_seconds(page, detail, query)
     shown = detail._replace(offsets=offsets, broker=read_broker_summary(page.components, page.user))
     return PageRenderers(
@@ -279,9 +284,10 @@ async def show_group(page: PageContext) -> PageRenderers:
             "group.html",
             page=_paginate_offsets(offsets, query),
             has_actions=page.user.has_data_access,
+            streams=streams,
             **shown._asdict(),
         ),
-        lambda: select_page(shown, "offsets", _paginate_offsets(offsets, query)),
+        lambda: select_page(shown, "offsets", _paginate_offsets(offsets, query)) | {"streams": streams},
     )
 
 

@@ -10,11 +10,12 @@ from confluent_kafka import Consumer, Producer, TopicPartition
 from confluent_kafka.admin import AdminClient, NewTopic
 from playwright.sync_api import Page, expect
 
-from odradek.broker.security.acl import GROUP_DESCRIBE, TOPIC_DESCRIBE, TOPIC_DESCRIBE_CONFIGS
-from tests.integration.console.conftest import TIMEOUT_S
+from odradek.broker.security.acl import GROUP_DESCRIBE, GROUP_READ, TOPIC_DESCRIBE, TOPIC_DESCRIBE_CONFIGS, TOPIC_READ
+from tests.integration.console.conftest import TIMEOUT_S, base_url
 from tests.integration.console.deployments import Deployment
 from tests.support.raw_client import eventually
 from tests.support.share_queue import ShareQueue
+from tests.support.streams_application import COMMITTED, RECORDS, StreamsApplication
 
 TOPIC, DESCRIBE_ONLY, HIDDEN = "pages-orders", "pages-plain", "hidden-pages"
 GROUPS = {"pages-a": "classic", "pages-b": "consumer"}
@@ -97,3 +98,50 @@ def test_share_group(deployment: Deployment, user_page: Page) -> None:
         user_page.get_by_role("row", name=f"{name} 5").get_by_role("link").click()
         expect(user_page.get_by_role("row", name=f"{name} 0 5 0")).to_be_visible()
         expect(user_page.locator("#members-table")).to_contain_text(f"{name}: 0")
+
+
+def wait_for_metrics(deployment: Deployment, page: Page, *samples: str) -> None:
+    def scrape() -> str:
+        return "".join(page.request.get(f"{base_url(node)}/metrics").text() for node in deployment.nodes)
+
+    eventually(lambda: all(map(scrape().__contains__, samples)), timeout_s=TIMEOUT_S)
+
+
+def test_streams_group(deployment: Deployment, user_page: Page) -> None:
+    page = user_page
+    deployment.allow("pages-streams", TOPIC_READ, GROUP_READ)
+    with deployment.connect() as client:
+        for group_id in ("pages-streams-a", "pages-streams-b")[: len(deployment.nodes)]:  # one on each coordinator
+            app = StreamsApplication(client, deployment.bootstrap, group_id, changelog=f"hidden-{group_id}")
+            app.join(2)
+            page.goto(f"/groups?q={group_id}")
+            page.get_by_role("row", name="NotReady 2 0 streams").get_by_role("link").click()
+            expect(page.locator("#not-ready")).to_contain_text(re.compile("source topic", re.IGNORECASE))
+            expect(page.get_by_role("row", name=f"{app.source} 0 source missing")).to_be_visible()
+
+            app.create_source()
+            app.stabilize()
+            page.reload()
+            expect(page.locator("#not-ready")).to_have_count(0)
+            for number, member in enumerate(app.members):
+                cells = page.get_by_role("row", name=f"app:{7000 + number} process-{member.member_id}").locator(
+                    ".tasks"
+                )
+                tasks = (
+                    ", ".join(f"{key}_{index}" for key, index in sorted(each))
+                    for each in (member.active, member.standby)
+                )
+                expect(cells).to_have_text([text or "none" for text in tasks])
+            assert (app.changelog in page.content()) != deployment.is_secured
+            streams = page.request.get(f"/groups/{group_id}", headers={"Accept": "application/json"}).json()["streams"]
+            assert (app.changelog in str(streams)) != deployment.is_secured
+            lag = f'odradek_consumer_group_max_lag{{consumergroup="{group_id}"}} {RECORDS - COMMITTED}'
+            state = f'odradek_consumer_group_state{{consumergroup="{group_id}",type="streams",state="Stable"}} 1'
+            wait_for_metrics(deployment, page, lag, state)
+
+            page.goto(f"/groups/{group_id}/reset-offsets?topic={app.source}&strategy=earliest")
+            page.get_by_role("button", name="Apply").click()
+            expect(page.get_by_role("alert")).to_contain_text("Stop all of its consumers")
+            app.stop()
+            page.get_by_role("button", name="Apply").click()
+            expect(page.locator(".card", has_text="Records behind")).to_contain_text(str(2 * RECORDS))

@@ -78,6 +78,7 @@ def group(label: str, *, lag: str, committed: str, members: int, lag_seconds: st
     return {
         series("kafka_consumergroup_current_offset", f'{topic}, partition="0"'): committed,
         series("odradek_consumer_group_epoch", label): constant(3),
+        series("odradek_consumer_group_state", f'{label}, state="Stable"'): constant(1),
         series("kafka_consumergroup_lag_sum", topic): lag,
         series("kafka_consumergroup_current_offset_sum", topic): committed,
         series("kafka_consumergroup_members", label): constant(members),
@@ -235,6 +236,11 @@ CASES = (
     Case("OdradekGroupLosesRecords", 11, {OLDEST: step_change(10, 0, 1e9)}),
     Case("OdradekGroupLosesRecords", 11, {OLDEST: "0 stale", PEER_LOG_START: step_change(10, 0, 1e9)}),
     Case("OdradekGroupRebalances", 29, {series("odradek_consumer_group_epoch", GROUP): f"3x9 4+1x{DURATION_MINUTES}"}),
+    Case(
+        "OdradekStreamsGroupNotReady",
+        15,  # the first minutes in that state are too short
+        {series("odradek_consumer_group_state", f'{GROUP}, state="NotReady"'): f"1x2 stale _x6 {constant(1)}"},
+    ),
     Case(
         "OdradekCoordinatorFailed",
         11,

@@ -16,7 +16,7 @@ from odradek.broker.metadata.image import MetadataImage
 from odradek.broker.runtime.limits import ResourceLimits
 from odradek.broker.runtime.usage import Usage
 from odradek.protocol.codec.lazy import ConstantArray
-from odradek.protocol.messages.streams_group_heartbeat import EndpointToPartitions, TopicPartition
+from odradek.protocol.messages.streams_group_heartbeat import EndpointToPartitions, Status, TopicPartition
 from odradek.protocol.stored.streams_group import StreamsGroupMetadataValue
 from odradek.protocol.streams import Endpoint
 from odradek.storage.limits import UNKNOWN_TENANT
@@ -62,6 +62,11 @@ class StreamsGroup(ConsumerGroup):
         """NotReady while the group has members and its topics are missing or do not fit the topology."""
         is_ready = self.topology is not None and self.topology.epoch == self.metadata.validated_topology_epoch
         return super().state if is_ready or self.is_empty else ConsumerGroupState.NOT_READY
+
+    @property
+    def topology_status(self) -> Status | None:
+        """Why the topics did not fit the topology at the latest heartbeat. None if they did, or if there was none."""
+        return None if self.configured_topology is None else self.configured_topology.status
 
     def remove_member(self, member_id: str) -> None:
         """Remove a member, if present. A shutdown request ends when the last member has left."""

@@ -1,4 +1,4 @@
-"""The form that resets the offsets of a consumer group or share group.
+"""The form that resets the offsets of a consumer group, share group or streams group.
 
 The preview is a GET request. It puts the new offsets in a hidden field, and the POST request commits exactly those,
 whatever has been produced since. The offsets are computed as for `odradek groups --reset-offsets`.
@@ -60,10 +60,15 @@ class Group(NamedTuple):
     """A group, and its committed offsets or start offsets on the topics that the user may describe."""
 
     coordinator_id: int
-    is_share: bool
+    group_type: str
     state: str
     offsets: dict[TopicPartition, int | None]
     """None if a share group has state for a partition but no start offset yet."""
+
+    @property
+    def is_share(self) -> bool:
+        """Whether the group has start offsets instead of committed offsets."""
+        return self.group_type == SHARE_GROUP_TYPE
 
 
 class OffsetChange(NamedTuple):
@@ -124,7 +129,7 @@ async def _describe_group(page: PageContext) -> Group:
     if result.error_code:
         raise HttpError(UNAVAILABLE, describe_error(result.error_code, getattr(result, "error_message", None)))
     offsets = await page.run_in_executor(partial(_parse_offsets, result, is_share))
-    return Group(node_id, is_share, detail.group.state, offsets)
+    return Group(node_id, detail.group.group_type, detail.group.state, offsets)
 
 
 def _parse_offsets(result: Any, is_share: bool) -> dict[TopicPartition, int | None]:

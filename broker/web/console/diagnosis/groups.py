@@ -6,11 +6,13 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
+from odradek.broker.coordinator.group.streams.topology import StatusCode
 from odradek.broker.coordinator.runtime.rebalance_log import MAX_REBALANCES_PER_GROUP, Rebalance
 from odradek.broker.runtime.names import shorten_name
 from odradek.broker.web.console.diagnosis.problems import Finding, Problem
 from odradek.broker.web.console.diagnosis.transactions import OpenTransaction
 from odradek.broker.web.console.formatting import format_duration, format_partitions, pluralize
+from odradek.protocol.messages.streams_group_heartbeat import Status
 
 STUCK_MS = 2 * 60_000
 """A partition with lag whose offset has not moved for this long is stuck. Clients commit at least once a minute."""
@@ -21,6 +23,8 @@ MARKER_LAG_MS = 14 * 60_000
 """A lag that is only a transaction marker is harmless, so it is reported just before OdradekGroupLags fires."""
 RETIRED_MS = 86_400_000
 """A group without members that has not committed for this long is no longer expected to return."""
+NOT_READY_MS = 30_000
+"""A new streams group is not ready until its internal topics have been created."""
 BEHIND_SECONDS = 300
 GROWING_SECONDS = 60
 """A growing lag is reported from this age."""
@@ -29,6 +33,23 @@ LOOP_REBALANCE_COUNT = 10
 QUIET_MS = 60_000
 CONSOLE_CONSUMER_PREFIX = "console-consumer-"
 """kafka-console-consumer.sh does not commit offsets for the groups whose ids it generates."""
+
+_NOT_READY_ADVICE: dict[int, tuple[str, str]] = {
+    StatusCode.MISSING_SOURCE_TOPICS: (
+        "A source topic of its topology does not exist.",
+        "Create the topic, or correct its name in the application.",
+    ),
+    StatusCode.INCORRECTLY_PARTITIONED_TOPICS: (
+        "The partition counts of its topics do not fit its topology.",
+        "Give joined topics the same partition count. If a source topic has received more partitions, reset the "
+        "application and delete its internal topics.",
+    ),
+    StatusCode.MISSING_INTERNAL_TOPICS: (
+        "A repartition or changelog topic of its topology has not been created.",
+        "The application's log has the error. Check that it may create topics, and check its replication.factor.",
+    ),
+}
+"""The cause and the next step by status. They name no topics."""
 
 
 class Consumer(NamedTuple):
@@ -89,6 +110,7 @@ class Consumption(NamedTuple):
         idle_ms: The time since the group's last commit in any topic. None for a share group.
         recent_lags: The topic's total lag during the last minutes, oldest first. Empty if the history is too short.
         is_rebalancing: Whether a classic group is between two assignments.
+        is_ready: False for a streams group in the state NotReady, which explains its lag.
         is_unassigned: Whether it is known that no member owns the first stuck partition.
         error: The most frequent recent error of the group's clients.
     """
@@ -100,6 +122,7 @@ class Consumption(NamedTuple):
     idle_ms: int | None = 0
     recent_lags: Sequence[float] = ()
     is_rebalancing: bool = False
+    is_ready: bool = True
     is_unassigned: bool = False
     error: RepeatedError | None = None
 
@@ -131,6 +154,8 @@ def check_consumption(consumption: Consumption) -> Finding | None:
             f"in {format_partitions(consumption.topic, [each.partition for each in lost])}: its offset "
             f"{lost[0].offset:,} is below the log start offset {lost[0].log_start_offset:,}",
         )
+    if not consumption.is_ready:
+        return None
     if not stuck:
         return _check_speed(consumption)
     # A consumer that assigns partitions itself commits without being a member.
@@ -162,6 +187,26 @@ def check_uncommitted(group_id: str, topic: str, waiting_ms: int, error: Repeate
         cause, next_step = ("", "") if error is None else _explain_error(error)
         yield Finding(
             Problem.GROUP_NEVER_COMMITTED, message, topic=topic, group_id=group_id, cause=cause, next_step=next_step
+        )
+
+
+def explain_not_ready(status: Status | None) -> tuple[str, str]:
+    """Return the cause and the next step for a streams group that is not ready. `status` is None if it is unknown."""
+    default = Problem.GROUP_NOT_READY.value
+    return (default.cause, default.next_step) if status is None else _NOT_READY_ADVICE[status.status_code]
+
+
+def check_not_ready(group_id: str, waiting_ms: int, status: Status | None) -> Iterator[Finding]:
+    """Report the streams group `group_id`, which has not been ready for `waiting_ms` because of `status`."""
+    if waiting_ms >= NOT_READY_MS:
+        cause, next_step = explain_not_ready(status)
+        yield Finding(
+            Problem.GROUP_NOT_READY,
+            f"Streams group {shorten_name(group_id)} has not been ready for {format_duration(waiting_ms / 1000)}",
+            group_id=group_id,
+            detail="" if status is None else status.status_detail.removesuffix(".") + ".",
+            cause=cause,
+            next_step=next_step,
         )
 
 

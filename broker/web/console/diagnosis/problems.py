@@ -131,6 +131,12 @@ class Problem(Enum):
         "Retention or a DeleteRecords request has removed records before the group read them.",
         "The group resumes according to auto.offset.reset. Reset its offsets, and increase the topic's retention.",
     )
+    GROUP_NOT_READY = ProblemType(
+        _WARNING,
+        "StreamsGroupNotReady",
+        "The coordinator has not yet checked the topics of the topology. It does so on the next heartbeat.",
+        "Read the logs of the application.",
+    )
     GROUP_STUCK = ProblemType(
         _WARNING,
         "GroupStuck ShareGroupStuck",

@@ -15,7 +15,12 @@ from odradek._platform import get_fd_limit, memory_limit_bytes, read_process_usa
 from odradek.broker.monitoring.components import HTTP_EXECUTOR, Coordinators, MonitoredComponents
 from odradek.broker.monitoring.health_sampling import sample_health
 from odradek.broker.runtime.slicing import collect, sliced
-from odradek.broker.web.console.diagnosis.groups import check_consumption, check_rebalances, check_uncommitted
+from odradek.broker.web.console.diagnosis.groups import (
+    check_consumption,
+    check_not_ready,
+    check_rebalances,
+    check_uncommitted,
+)
 from odradek.broker.web.console.diagnosis.problems import Finding, Problem, get_visibility
 from odradek.broker.web.console.diagnosis.transactions import HANGING_GRACE_MS, check_hanging, check_long_running
 from odradek.broker.web.console.diagnosis.trends import check_trends
@@ -161,6 +166,8 @@ async def _check_coordinators(components: MonitoredComponents, coordinators: Coo
             findings.append(finding)
     async for group_id, topic, waiting_ms, error in reader.read_uncommitted():
         findings += check_uncommitted(group_id, topic, waiting_ms, error)
+    async for group_id, waiting_ms, status in reader.read_not_ready():
+        findings += check_not_ready(group_id, waiting_ms, status)
     async for group_id, rebalances in sliced(coordinators.groups.group_stats.rebalance_log.items()):
         findings += check_rebalances(group_id, rebalances, now_ms)
     # Only the first findings are shown or sent to other brokers, so the tenants with the most come last.

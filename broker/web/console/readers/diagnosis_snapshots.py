@@ -9,8 +9,10 @@ from contextlib import suppress
 
 from odradek.broker.client.peers import PeerUnavailable
 from odradek.broker.coordinator.group.classic.group import ClassicGroupMember, ClassicGroupState
+from odradek.broker.coordinator.group.consumer.group import ConsumerGroupState
 from odradek.broker.coordinator.group.consumer.member import ConsumerGroupMember
 from odradek.broker.coordinator.group.shard import AnyGroup, GroupCoordinatorShard
+from odradek.broker.coordinator.group.streams.group import StreamsGroup
 from odradek.broker.coordinator.transaction.state import IDLE_STATES, TransactionMetadata
 from odradek.broker.monitoring.components import Coordinators, MonitoredComponents
 from odradek.broker.monitoring.lag.history import EndOffsets, Stall
@@ -30,6 +32,7 @@ from odradek.broker.web.console.diagnosis.transactions import OpenTransaction
 from odradek.broker.web.console.model import RequestErrorRow
 from odradek.broker.web.console.readers.groups import read_assignment
 from odradek.broker.web.console.readers.request_errors import read_all_request_errors
+from odradek.protocol.messages.streams_group_heartbeat import Status
 from odradek.storage.types import TopicPartition
 
 MIN_ERROR_COUNT = 3
@@ -113,6 +116,7 @@ class ConsumptionReader:
                 member_count=len(group.members),
                 idle_ms=min(commit_ages_ms, default=None),
                 recent_lags=self._read_recent_lags(group_id, topic) if needs_trend else (),
+                is_ready=group_id not in self._components.lag_history.not_ready_since_ms,
             )
             stuck = find_stuck(partitions)
             yield await self._add_causes(consumption, group, stuck[0]) if stuck else consumption
@@ -126,6 +130,15 @@ class ConsumptionReader:
             if group.members and not shard.offsets.get_group_offsets(group_id):  # the sample may be outdated
                 for topic, since_ms in uncommitted[group_id].items():
                     yield group_id, topic, self._now_ms - since_ms, self._find_error(group_id, topic, None)
+
+    async def read_not_ready(self) -> AsyncIterator[tuple[str, int, Status | None]]:
+        """Yield the arguments of `check_not_ready` for each streams group that is still not ready."""
+        since_ms = self._components.lag_history.not_ready_since_ms
+        groups = self._list_groups() if since_ms else {}
+        async for group_id in sliced(since_ms.keys() & groups.keys(), self._time_slice):
+            _, group = groups[group_id]
+            if isinstance(group, StreamsGroup) and group.state is ConsumerGroupState.NOT_READY:
+                yield group_id, self._now_ms - since_ms[group_id], group.topology_status
 
     def _list_groups(self) -> dict[str, tuple[GroupCoordinatorShard, AnyGroup]]:
         shards = self._coordinators.groups.shards()
@@ -234,7 +247,7 @@ class ConsumptionReader:
         is_certain = False
         members: Iterable[ClassicGroupMember | ConsumerGroupMember] = group.members.values()
         async for member in sliced(list(members), self._time_slice):
-            assignment = read_assignment(member, self._coordinators.image)
+            assignment = read_assignment(group, member, self._coordinators.image)
             if any(topic == tp.topic and tp.partition in indexes for topic, indexes in assignment):
                 return Consumer(member.client_id[:MAX_CLIENT_ID_LENGTH], member.client_host), False
             is_certain = is_certain or bool(assignment)  # an assignment that cannot be parsed is empty

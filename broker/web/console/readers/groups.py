@@ -17,6 +17,9 @@ from odradek.broker.coordinator.group.consumer.member import ConsumerGroupMember
 from odradek.broker.coordinator.group.consumer_protocol import CONSUMER_PROTOCOL_TYPE, parse_assignment
 from odradek.broker.coordinator.group.records import CommittedOffset
 from odradek.broker.coordinator.group.shard import AnyGroup
+from odradek.broker.coordinator.group.streams.assignor import ASSIGNOR_NAME
+from odradek.broker.coordinator.group.streams.group import StreamsGroup
+from odradek.broker.coordinator.group.streams.tasks import TaskRole
 from odradek.broker.metadata.image import NO_LEADER, MetadataImage
 from odradek.broker.monitoring.components import HTTP_EXECUTOR, Coordinators, MonitoredComponents
 from odradek.broker.monitoring.lag.history import EndOffsets, LagSample
@@ -55,6 +58,7 @@ OFFSETS_PER_REPLY = 5_000
 MAX_TIMESTAMP_LOOKUPS = 120
 LOOKUP_TIMEOUT_S = 1.0
 SHARE_GROUP_TYPE = "share"
+STREAMS_GROUP_TYPE = "streams"
 LOADING_REASON = "the group coordinator is loading"
 
 
@@ -256,9 +260,7 @@ async def _read_group(
     current = LagSample(components.clock.now_ms(), totals.lag, sum(row.committed_offset for row in offsets))
     return GroupDetail(
         group=totals,
-        protocol=", ".join(sorted(group.assignor_counts))
-        if isinstance(group, ConsumerGroup)
-        else group.protocol_name or "",
+        protocol=_get_assignor(group),
         members=members,
         offsets=tuple(offsets),
         coordinator=components.config.node_id,
@@ -268,6 +270,12 @@ async def _read_group(
             for each in reversed(coordinators.groups.group_stats.rebalance_log.get(group_id)[-MAX_SHOWN_REBALANCES:])
         ),
     )
+
+
+def _get_assignor(group: AnyGroup) -> str:
+    if isinstance(group, StreamsGroup):
+        return ASSIGNOR_NAME
+    return ", ".join(sorted(group.assignor_counts)) if isinstance(group, ConsumerGroup) else group.protocol_name or ""
 
 
 def _iterate_offsets(
@@ -336,7 +344,7 @@ async def _read_members(
     rows, owners = [], {}
     members: Iterable[ClassicGroupMember | ConsumerGroupMember] = group.members.values()
     for member in list(islice(members, MAX_SHOWN_MEMBERS)):
-        assigned = [(topic, indexes) for topic, indexes in read_assignment(member, image) if is_visible(topic)]
+        assigned = [(topic, indexes) for topic, indexes in read_assignment(group, member, image) if is_visible(topic)]
         owners.update({(topic, index): member.client_id for topic, indexes in assigned for index in indexes})
         lines = _format_assignment(assigned)
         if isinstance(member, ClassicGroupMember):
@@ -349,9 +357,17 @@ async def _read_members(
     return tuple(rows), owners
 
 
-def read_assignment(member: ClassicGroupMember | ConsumerGroupMember, image: MetadataImage) -> Assignment:
-    """Return the partitions of `member`, named after `image`. They are empty if its assignment cannot be parsed."""
+def read_assignment(
+    group: AnyGroup, member: ClassicGroupMember | ConsumerGroupMember, image: MetadataImage
+) -> Assignment:
+    """Return the partitions that a `member` of `group` consumes, named after `image`.
+
+    In a streams group, these are the inputs of its active tasks. An assignment that cannot be parsed is empty.
+    """
     if isinstance(member, ConsumerGroupMember):
+        if isinstance(group, StreamsGroup):
+            inputs = group.find_input_partitions(member.assigned, (TaskRole.ACTIVE,), image)
+            return [(entry.topic, entry.partitions) for entry in inputs]
         topics = image.topics_by_id
         return [(topics[topic_id].name, indexes) for topic_id, indexes in member.assigned.items() if topic_id in topics]
     if member.protocol_type == CONSUMER_PROTOCOL_TYPE and 0 < len(member.assignment) <= MAX_ASSIGNMENT_BYTES:

@@ -112,13 +112,13 @@ MEMBERS = Row(
     (
         time_series(
             "Groups by state",
-            "Empty groups have committed offsets and no members.",
+            "Empty groups have no members. NotReady streams groups have missing or wrongly partitioned topics.",
             (f"sum by (state) ({series('kafka_coordinator_group_groupmetadatamanager_numgroups')})", "{{state}}"),
             stacked=True,
         ),
         time_series(
             "Rebalances",
-            "Completed rebalances of classic groups and epoch bumps of consumer groups.",
+            "Completed rebalances of classic groups and epoch bumps of consumer, share and streams groups.",
             (
                 f"sum by (protocol) ({per_second('kafka_server_groupcoordinatormetrics_rebalance_count_total')})",
                 "{{protocol}}",
