@@ -30,6 +30,7 @@ nav:
           - how-to/retry-with-backoff.md
           - how-to/work-queue.md
           - how-to/deadlines.md
+          - how-to/kafka-streams.md
       - Deploy:
           - how-to/install.md
           - how-to/containers.md
