@@ -12,6 +12,7 @@ from tests.support.broker import BrokerProcess, KafkaProcess, broker_class
 from tests.support.log_dirs import log_dirs, new_directories
 from tests.support.raw_client import RawClient
 from tests.support.segment_files import segment_paths
+from tests.support.streams_groups import IMMEDIATE_ASSIGNMENT
 from tests.support.wire import Struct
 
 # Retention and cleaning run continuously. Topics that must stay unchanged opt out in their config.
@@ -25,6 +26,10 @@ PROPERTIES = {
     "transaction.state.log.num.partitions": "1",
     "share.coordinator.state.topic.num.partitions": "1",
     "group.share.min.record.lock.duration.ms": "1000",
+    **IMMEDIATE_ASSIGNMENT,
+    "group.streams.min.session.timeout.ms": "500",
+    "group.streams.min.heartbeat.interval.ms": "100",
+    "group.streams.max.size": "4",
     "broker.session.timeout.ms": "3000",
     "broker.heartbeat.interval.ms": "200",
 }
