@@ -8,8 +8,17 @@ import pytest
 
 from tests.support.acl_matrix.node import MatrixNode
 from tests.support.acl_matrix.principals import DESCRIBE_ONLY, EVERYTHING, NOBODY, ROUTES, build_principals
+from tests.support.acl_matrix.requests import TOPIC
 from tests.support.broker import BrokerProcess, KafkaProcess
 from tests.support.broker_pair import differences
+from tests.support.raw_client import eventually
+from tests.support.streams_groups import (
+    MISSING_INTERNAL_TOPICS,
+    RawStreamsMember,
+    internal_topic,
+    subtopology,
+    topology,
+)
 
 pytestmark = pytest.mark.jvm
 
@@ -43,3 +52,20 @@ def test_responses_match_kafka(nodes: tuple[MatrixNode, MatrixNode], listener: s
     assert ours
     different = differences(ours, kafka)
     assert not different, "as (Odradek, Kafka):\n" + "\n".join(f"{case}: {pair}" for case, pair in different.items())
+
+
+def test_streams_heartbeat_creates_internal_topics_only_with_permission(nodes: tuple[MatrixNode, MatrixNode]) -> None:
+    changelog = group = "app-changelog"
+    parts = topology(subtopology("0", TOPIC, changelogs=[internal_topic(changelog, replication_factor=1)]))
+    for node in nodes:
+        with node.connect("prefixed.GROUP-READ.TOPIC-DESCRIBE") as reader, node.connect(EVERYTHING) as creator:
+            member = RawStreamsMember(reader, group, "member")
+            assert member.join(parts).error_code == 0
+            assert "Unauthorized to CREATE" in member.status[MISSING_INTERNAL_TOPICS]
+            node.admin.create_topic(changelog)  # fails if the heartbeat has created it
+            node.admin.delete_topic(changelog)
+            member.client = creator
+            eventually(lambda member=member: member.report_owned().error_code == 0 and member.active)
+            member.leave()
+        node.admin.delete_topic(changelog)
+        assert node.admin.request("delete_groups", 2, groups_names=[group]).results[0].error_code == 0

@@ -20,6 +20,7 @@ from tests.support.groups import RawClassicMember, find_coordinator
 from tests.support.offsets import commit
 from tests.support.ports import free_port
 from tests.support.raw_client import RawClient, eventually
+from tests.support.streams_groups import IMMEDIATE_ASSIGNMENT, RawStreamsMember
 from tests.support.wire import Struct
 
 PASSWORD = "password"
@@ -72,6 +73,9 @@ class MatrixNode:
             "default.replication.factor": "2",  # so that an authorized auto-creation fails and can be repeated
             "group.consumer.session.timeout.ms": str(SESSION_TIMEOUT_MS),
             "group.consumer.max.session.timeout.ms": str(SESSION_TIMEOUT_MS),
+            "group.streams.session.timeout.ms": str(SESSION_TIMEOUT_MS),
+            "group.streams.max.session.timeout.ms": str(SESSION_TIMEOUT_MS),
+            **IMMEDIATE_ASSIGNMENT,
         }
         controller_port = int(broker.properties["controller.quorum.voters"].rpartition(":")[2])
         self._ports = {"broker": broker.port, "controller": controller_port}
@@ -109,6 +113,8 @@ class MatrixNode:
         assert member.join(TOPIC).error_code == 0
         eventually(lambda: member.report_owned().error_code == 0 and member.assigned)
         assert member.report_owned().error_code == 0
+        for group, topology in requests.STREAMS_TOPOLOGIES.items():
+            assert RawStreamsMember(admin, group, "member").join(topology).member_epoch == 2
         eventually(lambda: admin.request("find_coordinator", 1, key=OTHER, key_type=1).error_code == 0)
         for name in (requests.TRANSACTIONAL_ID, OTHER):
             values = {"transactional_id": name, "transaction_timeout_ms": 60_000}
@@ -178,6 +184,8 @@ class MatrixNode:
             return sorted(rows, key=json.dumps)
         if field in _NODE_SPECIFIC_FIELDS or (api == "describe_quorum" and field in _QUORUM_FIELDS):
             return value not in (None, "", -1, bytes(16))
+        if field == "status_detail":
+            return value.partition("; Creation failed")[0]  # the creation is asynchronous
         if field == "topic_id" and api == "alter_share_group_offsets":
             return None  # Kafka returns it even for a topic that the client may not read
         if field == "topic_id" and value not in (bytes(16), requests.MISSING_ID):

@@ -30,7 +30,7 @@ _NAMES = {
     ResourceType.TOPIC: (requests.TOPIC, requests.MISSING, requests.SCRATCH),
     ResourceType.GROUP: (
         *(requests.CLASSIC_GROUP, requests.CONSUMER_GROUP, requests.EMPTY_GROUP, requests.SHARE_GROUP),
-        *(requests.MISSING, requests.SCRATCH),
+        *(requests.STREAMS_GROUP, requests.OTHER_STREAMS_GROUP, requests.MISSING, requests.SCRATCH),
     ),
     ResourceType.TRANSACTIONAL_ID: (requests.TRANSACTIONAL_ID, requests.MISSING, requests.SCRATCH),
     ResourceType.CLUSTER: ("kafka-cluster",),

@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 
 from tests.support import batches, wire
 from tests.support.groups import subscription
+from tests.support.streams_groups import owned_tasks, subtopology, topology
 
 PREFIX = "app-"
 TOPIC, CLASSIC_GROUP, CONSUMER_GROUP, EMPTY_GROUP = "app-topic", "app-classic", "app-consumer", "app-empty"
@@ -18,6 +19,12 @@ TRANSACTIONAL_ID, MISSING, SCRATCH = "app-txn", "app-missing", "app-scratch"
 SHARE_GROUP = "app-share"
 OTHER = "other"
 """An existing topic, group and transactional id, which only wildcard ACLs match."""
+STREAMS_GROUP, OTHER_STREAMS_GROUP = "app-streams", "app-streams-other"
+STREAMS_TOPOLOGIES = {
+    STREAMS_GROUP: topology(subtopology("0", TOPIC, changelogs=[MISSING])),
+    OTHER_STREAMS_GROUP: topology(subtopology("0", TOPIC, changelogs=[OTHER])),
+}
+"""Every heartbeat of the first group tries to create its changelog, which fails even if it is authorized."""
 MISSING_ID = b"\x01" * 16
 SHARE_PARTITION_KEY = f"{SCRATCH}:{'A' * 22}:0"
 UNKNOWN_PRODUCER = {"producer_id": 999_999, "producer_epoch": 0}
@@ -53,6 +60,7 @@ def build_requests(topic_ids: Mapping[str, bytes], log_dir: str) -> list[Request
     return [
         *_data_requests(topics),
         *_group_requests(topics),
+        *_streams_group_requests(),
         *_transaction_requests(topics),
         *_share_state_requests(),
         *_topic_admin_requests(topics, topic_ids[SCRATCH]),
@@ -142,6 +150,22 @@ def _group_requests(topics: list[dict[str, Any]]) -> Iterator[Request]:
         yield Request("delete_share_group_offsets", group, {"group_id": group, "topics": named})
     values = {"group_ids": [SHARE_GROUP, *groups], "include_authorized_operations": True}
     yield Request("share_group_describe", "", values)
+
+
+def _streams_group_requests() -> Iterator[Request]:
+    join = {"member_id": "member", "rebalance_timeout_ms": 60_000, "process_id": "process-member", **owned_tasks()}
+    for group, parts in STREAMS_TOPOLOGIES.items():
+        yield Request("streams_group_heartbeat", f"{group} rejoin", join | {"group_id": group, "topology": parts})
+    for group in (*STREAMS_TOPOLOGIES, MISSING, OTHER):
+        member = {"group_id": group, "member_id": "member", "member_epoch": 2}
+        yield Request("streams_group_heartbeat", group, member)
+        yield Request("streams_group_topology_description_update", group, member)
+    for role in ("source_topics", "repartition_sinks", "repartition_sources", "changelogs"):
+        for name in (OTHER, "__consumer_offsets", "invalid name"):  # rejected at the latest as a topology update
+            values = join | {"group_id": STREAMS_GROUP, "topology": topology(subtopology("1", **{role: [name]}))}
+            yield Request("streams_group_heartbeat", f"{role} {name}", values)
+    values = {"group_ids": [*STREAMS_TOPOLOGIES, CONSUMER_GROUP, MISSING, OTHER], "include_authorized_operations": True}
+    yield Request("streams_group_describe", "", values | {"include_topology_description": True})
 
 
 def _transaction_requests(topics: list[dict[str, Any]]) -> Iterator[Request]:
