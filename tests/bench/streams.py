@@ -1,0 +1,208 @@
+"""Compares rebalances of a streams group with Apache Kafka: 100 members, 1,000 active and 1,000 standby tasks.
+
+Every member has a query endpoint. The members send their heartbeats in rounds, without waiting for the heartbeat
+interval, until all have their final tasks and the final endpoint information. Requests are encoded before a round and
+responses are decoded after it, so the time is the sum of the intervals in which the broker has requests to process. The
+"generator" rows show how much CPU time the load generator used within those intervals.
+
+Meanwhile, another process produces a record and commits an offset of another group every 10 ms. "Delay" is its longest
+round trip.
+"""
+
+import contextlib
+import time
+import uuid
+from collections.abc import Callable, Iterator, Mapping
+
+from odradek.broker.metadata.image import GROUP_RESOURCE
+from odradek.protocol.codec.serde import decode
+from odradek.protocol.messages.streams_group_heartbeat import StreamsGroupHeartbeatResponse
+from tests.bench.harness import process, requests
+from tests.bench.harness.bench import Bench, take_turns
+from tests.bench.harness.brokers import SIDES, SINGLE_NODE, Broker
+from tests.bench.harness.connection_pool import ConnectionPool, open_pool
+from tests.bench.harness.report import log
+from tests.support.admin import alter_configs, describe_configs
+from tests.support.groups import find_coordinator
+from tests.support.raw_client import RawClient, eventually
+from tests.support.streams_groups import (
+    IMMEDIATE_ASSIGNMENT,
+    Fields,
+    RawStreamsMember,
+    describe_streams_group,
+    owned_tasks,
+    subtopology,
+    topology,
+)
+
+MEMBER_COUNT, SUBTOPOLOGY_COUNT, PARTITION_COUNT = 100, 10, 100
+TOPOLOGY = topology(*(subtopology(str(n), f"source-{n}", changelogs=[f"store-{n}"]) for n in range(SUBTOPOLOGY_COUNT)))
+PROPERTIES = {**SINGLE_NODE, **IMMEDIATE_ASSIGNMENT, "group.streams.num.standby.replicas": "1"}
+VERSION, RESPONSE_HEADER_BYTES = 1, 5
+WARM_UP_S, PROBE_INTERVAL_S = 40, 0.01
+COLUMNS = (
+    ("time", "ms", "ratio <= 1"),
+    ("delay", "ms", "<= 100"),
+    ("broker CPU without JIT", "ms", ""),
+    ("generator CPU", "ms", ""),
+    ("heartbeats", "", ""),
+)
+"""The name, unit and target of each value in a sample."""
+
+Sample = tuple[float, ...]
+
+
+class Group:
+    """A new group with one connection per member, which adds up the cost of its heartbeats."""
+
+    def __init__(self, client: RawClient, pool: ConnectionPool) -> None:
+        self._client = client
+        self._pool = pool
+        self._name = uuid.uuid4().hex
+        self.members: dict[int, RawStreamsMember] = {}
+        self.elapsed_s = self.generator_cpu_s = 0.0
+        self.heartbeat_count = 0
+
+    def set_assignment_interval(self, interval_ms: int) -> None:
+        key, value = "streams.assignment.interval.ms", str(interval_ms)
+        assert alter_configs(self._client, self._name, {key: value}, resource_type=GROUP_RESOURCE).error_code == 0
+        eventually(
+            lambda: describe_configs(self._client, self._name, key, resource_type=GROUP_RESOURCE)[key][0] == value
+        )
+
+    def join(self, *indexes: int) -> None:
+        for index in indexes:
+            endpoint = (f"instance-{index}.example.com", 8080)
+            self.members[index] = RawStreamsMember(self._client, self._name, uuid.uuid4().hex, endpoint=endpoint)
+        self._exchange({index: self.members[index].build_join(TOPOLOGY) for index in indexes})
+
+    def leave(self, *indexes: int) -> None:
+        self._exchange({index: self.members[index].build_heartbeat(member_epoch=-1) for index in indexes})
+        for index in indexes:
+            del self.members[index]
+
+    def reconcile(self) -> None:
+        """Send rounds of heartbeats until one changes nothing. That round is not counted."""
+        while True:
+            totals = self.elapsed_s, self.generator_cpu_s, self.heartbeat_count
+            heartbeats = {
+                index: member.build_heartbeat(**owned_tasks(member.active, member.standby))
+                for index, member in self.members.items()
+            }
+            if not self._exchange(heartbeats):
+                self.elapsed_s, self.generator_cpu_s, self.heartbeat_count = totals
+                return
+
+    def check(self) -> None:
+        assert describe_streams_group(self._client, self._name).group_state == "Stable"
+        for role in ("active", "standby"):
+            tasks = [task for member in self.members.values() for task in getattr(member, role)]
+            assert len(tasks) == len(set(tasks)) == SUBTOPOLOGY_COUNT * PARTITION_COUNT, role
+        counts = [len(member.active) for member in self.members.values()]
+        assert max(counts) <= -(-sum(counts) // len(counts)), counts
+
+    def _exchange(self, heartbeats: Mapping[int, Fields]) -> bool:
+        """Send heartbeats concurrently, and return whether any member has learned something."""
+        frames: list[bytes | None] = [None] * len(self._pool)
+        for index, fields in heartbeats.items():
+            frames[index] = requests.frame("streams_group_heartbeat", VERSION, **fields)
+        start_s, cpu_start_s = time.perf_counter(), time.thread_time()
+        responses = self._pool.exchange(frames)
+        self.elapsed_s += time.perf_counter() - start_s
+        self.generator_cpu_s += time.thread_time() - cpu_start_s
+        self.heartbeat_count += len(heartbeats)
+        has_changed = False
+        for index in heartbeats:
+            response = decode(StreamsGroupHeartbeatResponse, VERSION, responses[index], RESPONSE_HEADER_BYTES)
+            assert response.error_code == 0, response
+            member = self.members[index]
+            has_changed |= bool(response.status) or response.member_epoch != member.epoch
+            has_changed |= response.active_tasks is not None or response.partitions_by_user_endpoint is not None
+            member.apply(response)
+        return has_changed
+
+
+def join_separately(group: Group) -> None:
+    """Without an assignment interval, every join causes a new assignment."""
+    group.join(*range(MEMBER_COUNT))
+
+
+def join_together(group: Group) -> None:
+    """As with the default assignment interval, one assignment covers all members but the first."""
+    group.set_assignment_interval(15_000)
+    group.join(*range(MEMBER_COUNT))
+    group.set_assignment_interval(0)
+
+
+PARTS: dict[str, dict[str, Callable[[Group], None]]] = {
+    "start": {"100 members join within the assignment interval": join_together},
+    "changes": {
+        "100 members join, with an assignment each": join_separately,
+        "1 of 100 members leaves": lambda group: group.leave(0),
+        "the 100th member joins": lambda group: group.join(0),
+    },
+}
+"""The consecutive changes to one group, for each part."""
+
+
+@contextlib.contextmanager
+def probe(broker: Broker) -> Iterator[list[float]]:
+    """Yield a list that holds the probe's round trips in milliseconds after the block."""
+    frames = (
+        requests.produce_frame("probe", {0: requests.build_record_batch()}),
+        requests.frame("offset_commit", 8, **requests.commit_values("probe", ["probe"], 1)),
+    )
+    with broker.connect() as client:
+
+        def send() -> float:
+            return max(requests.time_round_trip_ms(client, frame) for frame in frames)
+
+        send()
+        with requests.repeat_in_process(send, PROBE_INTERVAL_S) as round_trips_ms:
+            yield round_trips_ms
+
+
+def measure(broker: Broker, part: str) -> list[Sample]:
+    """Return one sample for each step."""
+    samples = []
+    with broker.connect() as client, open_pool(client.address, MEMBER_COUNT) as pool:
+        group = Group(client, pool)
+        for change in PARTS[part].values():
+            group.elapsed_s = group.generator_cpu_s = group.heartbeat_count = 0
+            with probe(broker) as round_trips_ms:
+                meter = process.CpuMeter(broker.pid)
+                change(group)
+                group.reconcile()
+                cpu = meter.read()
+            group.check()
+            cpu_ms = 1e3 * (cpu.running_s - cpu.jit_s), 1e3 * group.generator_cpu_s
+            samples.append((1e3 * group.elapsed_s, max(round_trips_ms), *cpu_ms, group.heartbeat_count))
+        group.leave(*group.members)
+    return samples
+
+
+def run(bench: Bench) -> None:
+    with contextlib.ExitStack() as stack:
+        brokers = []
+        for side in SIDES:
+            log(f"starting {side}")
+            broker, client = stack.enter_context(bench.run_broker(PROPERTIES, side))
+            brokers.append(broker)
+            find_coordinator(client, "probe")
+            for number in range(SUBTOPOLOGY_COUNT):
+                for kind in ("source", "store"):
+                    client.create_topic(f"{kind}-{number}", PARTITION_COUNT)
+            client.create_topic("probe")
+        log("warming the brokers up")
+        measure(brokers[0], "start")
+        end_s = time.monotonic() + WARM_UP_S * bench.scale
+        while time.monotonic() < end_s:
+            measure(brokers[1], "changes")
+
+        def compare(part: str) -> None:
+            for turn in zip(*take_turns(brokers, bench.rounds, lambda broker: measure(broker, part)), strict=True):
+                for step, *samples in zip(PARTS[part], *turn, strict=True):
+                    for (label, unit, target), ours, theirs in zip(COLUMNS, *samples, strict=True):
+                        bench.add(f"{step}: {label}", unit, ours, target, reference=theirs)
+
+        bench.run_parts({part: lambda _, part=part: compare(part) for part in PARTS})
