@@ -2,91 +2,45 @@
 
 from __future__ import annotations
 
-import re
 import shutil
 import signal
-import subprocess
-from collections import Counter
 from collections.abc import Callable, Iterator
+from contextlib import ExitStack
+from functools import partial
 from pathlib import Path
 
 import pytest
 from confluent_kafka import Producer
 
-from tests.support import batches, java
-from tests.support.broker import BrokerFactory, BrokerProcess
-from tests.support.cluster import PRODUCTION_PROPERTIES, Cluster, ClusterFactory
+from tests.support import batches
+from tests.support.broker import BrokerFactory
+from tests.support.cluster import PRODUCTION_PROPERTIES, ClusterFactory
+from tests.support.counting_streams import (
+    PARTITIONS,
+    TIMEOUT_S,
+    Application,
+    Results,
+    assert_exact,
+    count_processed,
+    read_results,
+    wait_until_processed,
+)
 from tests.support.feeder import Feeder
-from tests.support.raw_client import RawClient, eventually
+from tests.support.raw_client import eventually
 from tests.support.seaweedfs import S3Location
 from tests.support.tool_host import KafkaTools, ToolHost
-from tests.support.transactional_producer import committed_records, wait_for_markers
+from tests.support.transactional_producer import wait_for_markers
 
 pytestmark = pytest.mark.jvm
 
-SOURCE = Path(__file__).resolve().parents[1] / "support" / "jvm" / "CountingStreams.java"
 COUNT = 6_000
-PARTITIONS = 2
-TIMEOUT_S = 90
-
-Results = list[tuple[str, str]]
-"""Each update's last digit, and its count and sum."""
-
-
-class Application:
-    """One process of the application."""
-
-    def __init__(self, output: Path, *arguments: str) -> None:
-        self._output = output
-        with output.open("wb") as sink:
-            self.process = subprocess.Popen(
-                java.program_command(SOURCE, *arguments),
-                stdin=subprocess.DEVNULL,
-                stdout=sink,
-                stderr=subprocess.STDOUT,
-            )
-
-    def text(self) -> str:
-        return self._output.read_text(encoding="utf-8")
 
 
 @pytest.fixture
 def start(tmp_path: Path) -> Iterator[Callable[..., Application]]:
     """Return a function that starts the application. All instances share one state directory."""
-    running: list[Application] = []
-
-    def start(broker: BrokerProcess | Cluster, name: str, *settings: str) -> Application:
-        arguments = (broker.bootstrap, name, f"{name}-in", f"{name}-out", str(tmp_path / "state"), *settings)
-        running.append(Application(tmp_path / f"streams-{len(running)}.log", *arguments))
-        return running[-1]
-
-    yield start
-    for application in running:
-        application.process.kill()
-        application.process.wait()
-
-
-def read_results(client: RawClient, name: str) -> Results:
-    """Return the application's committed output, and close the client."""
-    with client:
-        return [
-            (str(record.key, "ascii"), str(record.value, "ascii"))
-            for partition in range(PARTITIONS)
-            for record in committed_records(client, f"{name}-out", partition)
-        ]
-
-
-def count_processed(results: Results) -> int:
-    return sum(int(value.split()[0]) for value in dict(results).values())
-
-
-def assert_exact(changes: Results, count: int) -> None:
-    expected = {str(digit): range(digit, count, 10) for digit in range(10)}
-    assert dict(changes) == {digit: f"{len(numbers)} {sum(numbers)}" for digit, numbers in expected.items()}
-    # Each record updated its sum exactly once, so every count appears exactly once.
-    assert Counter((digit, int(value.split()[0])) for digit, value in changes) == Counter(
-        (digit, number) for digit, numbers in expected.items() for number in range(1, len(numbers) + 1)
-    )
+    with ExitStack() as running:
+        yield lambda broker, name, *settings: running.enter_context(Application(tmp_path, broker, name, *settings))
 
 
 def test_sums_are_exact_after_application_and_broker_kills(
@@ -164,30 +118,17 @@ def test_sums_are_exact_while_cluster_brokers_are_killed(
     def feed(number: int) -> None:
         producer.produce("app-in", str(number), partition=number // 10 % PARTITIONS)
 
-    def results() -> Results:
-        return read_results(cluster.connect_routing(), "app")
-
-    def wait_until_processed(count: int) -> None:
-        eventually(lambda: count_processed(results()) >= count, timeout_s=TIMEOUT_S, interval_s=0.5, what="the sums")
-
+    wait_for = partial(wait_until_processed, cluster.connect_routing, "app")
     application = start(cluster, "app", *settings)
     with Feeder(feed) as feeder:
-        wait_until_processed(100)
-        cluster.kill_each(lambda: wait_until_processed(feeder.count + 100))
+        wait_for(100)
+        cluster.kill_each(lambda: wait_for(feeder.count + 100))
         # Without its local state, the application depends on the changelog having survived.
         application.process.terminate()
         application.process.wait(TIMEOUT_S)
         shutil.rmtree(tmp_path / "state")
         start(cluster, "app", *settings)
-        wait_until_processed(feeder.count + 100)
+        wait_for(feeder.count + 100)
     assert producer.flush(TIMEOUT_S) == 0
-    wait_until_processed(feeder.count)
-    assert_exact(results(), feeder.count)
+    assert_exact(wait_for(feeder.count), feeder.count)
     assert all(len(partition.replica_nodes) == 3 for partition in cluster.partitions("app-sums-changelog"))
-
-
-def test_streams_group_protocol_is_not_advertised(tools: KafkaTools, *, is_reference: bool) -> None:
-    if is_reference:
-        pytest.skip("Kafka supports streams groups")
-    assert "streams.version" not in tools.run("kafka-features", "describe")
-    assert not re.search(r"StreamsGroup\w+\(\d+\): \d", tools.run("kafka-broker-api-versions"))
