@@ -105,7 +105,7 @@ def tools(tool_host: ToolHost, bootstrap: str) -> KafkaTools:
 
 @pytest.fixture
 def switch_broker(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[BrokerSwitcher]:
-    """Return a function that starts a broker on the previous broker's two log directories.
+    """Return a function that starts a broker on the previous broker's two log directories and port.
 
     The previous broker must have stopped. All brokers use the test module's PROPERTIES.
     """
@@ -114,6 +114,9 @@ def switch_broker(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Br
     def start(broker_type: type[BrokerProcess]) -> BrokerProcess:
         properties = {**request.module.PROPERTIES, **log_dirs(*new_directories(tmp_path, 2))}
         brokers.append(broker_type(tmp_path / f"switched-broker-{len(brokers)}", properties))
+        listener, brokers[-1].port = brokers[-1].bootstrap, brokers[0].port
+        for key, value in brokers[-1].properties.items():
+            brokers[-1].properties[key] = value.replace(listener, brokers[0].bootstrap)
         brokers[-1].start()
         return brokers[-1]
 
