@@ -7,16 +7,19 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from odradek.protocol.codec.serde import decode, encode_bytes
-from odradek.protocol.stored import consumer_group
+from odradek.protocol.stored import consumer_group, streams_group
+from tests.support.batches import CONTROL
 from tests.support.broker import BrokerProcess
 from tests.support.raw_client import RawClient
 from tests.support.segment_files import stored_batches
 
 RECORD_TYPES = {
-    cls.RECORD_TYPE: name.removeprefix("ConsumerGroup").removesuffix("Key")
-    for name, cls in vars(consumer_group).items()
+    cls.RECORD_TYPE: (name.partition("Group")[2].removesuffix("Key"), cls, getattr(module, f"{name[:-3]}Value"))
+    for module in (consumer_group, streams_group)
+    for name, cls in vars(module).items()
     if name.endswith("Key") and hasattr(cls, "RECORD_TYPE")
 }
+"""The short name, key class and value class of each record of consumer groups and streams groups."""
 
 Partitions = Mapping[bytes, Sequence[int]]
 
@@ -86,11 +89,10 @@ def stored_group_records(broker: BrokerProcess, group: str) -> list[tuple[str, A
     records = []
     for batch in stored_batches(broker.data_directory, "__consumer_offsets"):
         for record in batch.records():
-            kind = RECORD_TYPES.get(int.from_bytes(record.key[:2], "big"))
-            if kind is None:
+            record_type = int.from_bytes(record.key[:2], "big")
+            if batch.attributes & CONTROL or record_type not in RECORD_TYPES:
                 continue
-            key_type = getattr(consumer_group, f"ConsumerGroup{kind}Key")
-            value_type = getattr(consumer_group, f"ConsumerGroup{kind}Value")
+            kind, key_type, value_type = RECORD_TYPES[record_type]
             key = decode(key_type, 0, record.key, 2)
             if key.group_id != group:
                 continue

@@ -18,7 +18,7 @@ from functools import partial
 from odradek.config.keys.security import STANDARD_AUTHORIZER
 from odradek.protocol.messages import REQUESTS
 from tests.bench.harness.bench import Bench
-from tests.bench.isolation import bombs, memory, requests, tenants
+from tests.bench.isolation import bombs, memory, requests, streams, tenants
 from tests.bench.isolation.hung_disk import hung_disk
 from tests.bench.isolation.run import Run
 
@@ -66,6 +66,7 @@ PARTS = {
     "concurrent-requests": Scenario(requests.concurrent_requests),
     "real-partitions": Scenario(requests.real_partitions),
     "many-topics": Scenario(requests.many_topics),
+    "streams-groups": Scenario(streams.largest_groups, streams.PROPERTIES),
     **{
         f"bombs-{codec}": Scenario(partial(bombs.bombs, codec), bombs.PROPERTIES)
         for codec in ("gzip", "snappy", "lz4", "zstd")

@@ -1,4 +1,4 @@
-"""Streams groups (KIP-1071) produce the same responses as in Kafka.
+"""Streams groups (KIP-1071) produce the same responses and stored records as in Kafka.
 
 Kafka's choice among equally good assignments depends on hash order. Scenarios with several members therefore compare
 the number of tasks instead of their ids, and check stickiness and standby placement on each broker.
@@ -14,11 +14,12 @@ from typing import Any
 import pytest
 
 from odradek.broker.metadata.image import GROUP_RESOURCE
+from odradek.protocol.codec.schema import field_specs
 from odradek.protocol.errors import ErrorCode
 from tests.support.admin import SET, describe_configs, incremental_alter_configs
 from tests.support.broker import BrokerProcess, KafkaProcess
 from tests.support.broker_pair import BrokerPair, differences
-from tests.support.consumer_groups import RawConsumerMember
+from tests.support.consumer_groups import RawConsumerMember, stored_group_records
 from tests.support.groups import RawClassicMember, find_coordinator
 from tests.support.raw_client import RawClient, eventually
 from tests.support.streams_groups import (
@@ -125,6 +126,21 @@ class GroupRecorder:
 
         eventually(has_count, interval_s=0.05, what=f"{count} members")
 
+    def observe_records(self) -> None:
+        """Record the group's stored records, without their timestamps and the hashes of topic ids."""
+
+        def to_struct(value: Any, name: str = "") -> Any:
+            if isinstance(value, list):
+                return list(map(to_struct, value))
+            if hasattr(value, "__slots__"):
+                return Struct(**{key: to_struct(getattr(value, key), key) for key in field_specs(type(value))})
+            return bool(value) if name in ("assignment_timestamp", "metadata_hash") else value
+
+        records = stored_group_records(self.broker, self.group)
+        self.observe(tuple(kind for kind, _, _ in records), "record types")
+        for kind, same_type in itertools.groupby(records, key=lambda record: record[0]):
+            self.observe([Struct(key=to_struct(key), value=to_struct(value)) for _, key, value in same_type], kind)
+
     def _normalize(self, value: Any) -> Any:
         """Convert structs to dicts, and sort lists, whose order Kafka often takes from a hash table."""
         if isinstance(value, list):
@@ -135,8 +151,8 @@ class GroupRecorder:
         if fields.get("status_code") == MISSING_INTERNAL_TOPICS:
             fields["status_detail"] = sorted(re.split(r"[,;]? ", fields["status_detail"]))
         if not self.compares_task_ids:
-            for name in ("active_tasks", "standby_tasks", "active_partitions", "standby_partitions"):
-                if fields.get(name) is not None:
+            for name in fields:
+                if name.startswith(("active_", "standby_")) and fields[name] is not None:
                     fields[name] = sum(len(row["partitions"]) for row in fields[name])
         return fields
 
@@ -153,24 +169,27 @@ def _comparable(actual: Any, expected: Any) -> Any:
     return fields
 
 
-Scenario = Callable[[GroupRecorder], None]
-Compare = Callable[[Scenario], None]
+Compare = Callable[..., None]
 
 
 @pytest.fixture
 def compare(pair: BrokerPair, unique: str) -> Compare:
-    def compare(scenario: Scenario) -> None:
+    def compare(scenario: Callable[[GroupRecorder], None], *, compares_records: bool = True) -> None:
         def run(broker: BrokerProcess, client: RawClient) -> list[tuple[str, Any]]:
             recorder = GroupRecorder(broker, client, unique)
             scenario(recorder)
+            if compares_records:
+                recorder.observe_records()
             return recorder.observed
 
+        ours, kafka = pair.run_on_both(run)
         different = [
             f"{position} {label}: {differences(_comparable(actual, expected), expected)}"
-            for position, ((label, actual), (_, expected)) in enumerate(zip(*pair.run_on_both(run), strict=True))
+            for position, ((label, actual), (_, expected)) in enumerate(zip(ours, kafka, strict=False))
             if _comparable(actual, expected) != expected
         ]
         assert not different, "as (Odradek, Kafka):\n" + "\n".join(different)
+        assert len(ours) == len(kafka)
 
     return compare
 
@@ -564,7 +583,7 @@ def test_assignments_are_balanced_and_sticky(compare: Compare, standby_count: in
         members.pop(0).leave()
         rebalance()
 
-    compare(scenario)
+    compare(scenario, compares_records=False)
 
 
 def test_group_max_size(compare: Compare) -> None:
@@ -636,6 +655,7 @@ def test_member_that_does_not_revoke_in_time_is_fenced(compare: Compare) -> None
         simple, slow, second = recorder.create_simple_topology(2), recorder.member("m1"), recorder.member("m2")
         slow.join(simple, rebalance_timeout_ms=200)
         second.join(simple)
+        recorder.compares_task_ids = False
         recorder.wait_for_member_count(1, slow.heartbeat)
         recorder.observe(slow.report_owned())
         recorder.observe(second.heartbeat())
@@ -838,6 +858,7 @@ def test_member_commits_for_a_task_until_it_has_revoked_it(compare: Compare) -> 
     def scenario(recorder: GroupRecorder) -> None:
         simple, member = recorder.create_simple_topology(2), recorder.member("m1")
         member.join(simple)
+        recorder.compares_task_ids = False
         old_epoch, before = member.epoch, member.active
         member.report_owned(rack_id="r")
         recorder.member("m2").join(simple)

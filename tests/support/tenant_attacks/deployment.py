@@ -20,6 +20,7 @@ from tests.support.groups import describe
 from tests.support.http_client import HttpResult, basic
 from tests.support.raw_client import DEFAULT_TIMEOUT_S, ConnectionClosed, RawClient, eventually
 from tests.support.routing_client import GROUP_KEY, TRANSACTION_KEY
+from tests.support.streams_groups import IMMEDIATE_ASSIGNMENT
 
 TOPIC = "shared"
 """All tenants use partition 0. In a cluster, the other partitions involve the other nodes."""
@@ -35,6 +36,7 @@ PROPERTIES = {
     "odradek.cluster.session.timeout.ms": "30000",
     "group.consumer.assignment.interval.ms": "0",
     "group.share.assignment.interval.ms": "0",
+    **IMMEDIATE_ASSIGNMENT,
     "odradek.http.metrics.access": "open",
 }
 DISCONNECTS = (ConnectionClosed, OSError, http.client.HTTPException)

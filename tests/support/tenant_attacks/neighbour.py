@@ -7,6 +7,7 @@ from tests.support.consumer_groups import RawConsumerMember
 from tests.support.groups import RawClassicMember
 from tests.support.raw_client import RawClient, eventually, fetch_row, fetch_values
 from tests.support.share_queue import join_share_group
+from tests.support.streams_groups import RawStreamsMember, subtopology, topology
 from tests.support.tenant_attacks.deployment import PARTITION_COUNT, TOPIC, Deployment, Tenant
 from tests.support.transactional_producer import RawProducer
 
@@ -27,6 +28,7 @@ def work_as_neighbour(deployment: Deployment) -> None:
         _produce_and_fetch(leader)
         group = _join_and_commit(tenant, coordinator)
         _consume_from_share_group(tenant, leader, coordinator)
+        _join_streams_group(tenant, coordinator)
         _run_transaction(tenant, leader, coordinator, group)
         for path in ("/readyz", "/", f"/groups/{group}", f"/topics/{TOPIC}/records?partition=1"):
             result = tenant.http(path)
@@ -74,6 +76,14 @@ def _consume_from_share_group(tenant: Tenant, leader: RawClient, coordinator: Ra
         return any(row.acquired_records for topic in response.responses for row in topic.partitions)
 
     eventually(acquire_record, what="a record from the share group")
+
+
+def _join_streams_group(tenant: Tenant, coordinator: RawClient) -> None:
+    member = RawStreamsMember(coordinator, tenant.new_id(), "member")
+    response = member.join(topology(subtopology("0", TOPIC, changelogs=[tenant.new_id()])))
+    assert response.error_code == 0, response
+    eventually(lambda: member.report_owned().error_code == 0 and member.active, what="active tasks")
+    member.leave()
 
 
 def _run_transaction(tenant: Tenant, leader: RawClient, group_coordinator: RawClient, group: str) -> None:
