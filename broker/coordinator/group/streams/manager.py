@@ -267,6 +267,8 @@ class StreamsGroupManager(MembershipHandler[StreamsGroup]):
         if group.topology is None:
             admission.acquire(admission.limits.groups, topology.size_bytes)
             records.append(streams_records.topology_record(group, topology))
+            if group.group_id not in self.groups:  # a temporary object, from which the response is built
+                group.topology = topology
         return topology, configured
 
     def _maybe_bump_group_epoch(
