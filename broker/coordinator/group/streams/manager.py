@@ -499,13 +499,14 @@ def _build_job(
         counts[task_key(TaskRole.ACTIVE, subtopology_id)] = count
         if config.num_standby_replicas and topology.subtopologies[subtopology_id].state_changelog_topics:
             counts[task_key(TaskRole.STANDBY, subtopology_id)] = count * config.num_standby_replicas
-    members = dict(group.members)
+    members, stored_target_ids = dict(group.members), set(group.target_assignments)
     if (replaced := group.static_member(updated.instance_id)) is not None and replaced.member_id != updated.member_id:
         del members[replaced.member_id]
+        stored_target_ids.add(updated.member_id)  # the replacement has copied the target
     members[updated.member_id] = updated
     specs = [
         AssignmentMemberSpec(
-            key, each.instance_id, frozenset(), group.target_assignment(each), key in group.target_assignments
+            key, each.instance_id, frozenset(), group.target_assignment(each), key in stored_target_ids
         )
         for key, each in members.items()
     ]
