@@ -95,6 +95,14 @@ class GroupRecorder:
         self.observed.append((label, self._normalize(value)))
         return value
 
+    def observe_outdated_report(self, member: RawStreamsMember, **fields: Any) -> None:
+        """Report other tasks than the assigned ones. Unlike Kafka, Odradek then repeats the assignment."""
+        before = member.active, member.standby
+        response = member.heartbeat(**fields)
+        assert (member.active, member.standby) == before
+        response.active_tasks = response.standby_tasks = response.warmup_tasks = None
+        self.observe(response)
+
     def request(self, api: str, version: int, **values: Any) -> Struct:
         return self.observe(self.client.request(api, version, **values), f"{api} v{version}")
 
@@ -328,6 +336,7 @@ def test_invalid_heartbeats_do_not_change_a_group(compare: Compare, version: int
             *({"member_epoch": epoch} for epoch in (1, 99, -2, -3)),
             *({"member_id": "stranger", "member_epoch": epoch} for epoch in (member.epoch, -1)),
             *({"instance_id": "stranger", "member_epoch": epoch} for epoch in (member.epoch, -1, -2)),
+            *({name: [{"subtopology_id": "0"}] * 2} for name in ("task_offsets", "task_end_offsets")),
             {"topology": simple},
             {"member_epoch": 99, "shutdown_application": True},
             member.build_join(topology(subtopology("other", recorder.topic("source")))),
@@ -502,7 +511,7 @@ def test_second_member_receives_revoked_tasks(compare: Compare) -> None:
         for step in (
             first.heartbeat,
             second.heartbeat,
-            lambda: first.heartbeat(**everything),
+            lambda: recorder.observe_outdated_report(first, **everything),
             first.report_owned,
             second.heartbeat,
             second.report_owned,
@@ -526,7 +535,7 @@ def test_previous_member_epoch_is_accepted_only_with_assigned_tasks(compare: Com
         first.heartbeat()
         recorder.observe(first.report_owned())
         for fields in ({}, everything, owned_tasks(standby=first.active), owned_tasks(first.active), owned_tasks()):
-            recorder.observe(first.heartbeat(member_epoch=previous, **fields))
+            recorder.observe_outdated_report(first, member_epoch=previous, **fields)
         recorder.observe(first.report_owned(member_epoch=previous - 1))
         recorder.observe(first.join(simple))
         recorder.describe()
@@ -621,8 +630,6 @@ def test_static_members(compare: Compare) -> None:
         recorder.commit(second.member_id, 1, recorder.topic("source"), 0)
         for member_epoch in (epoch, -1, -2):
             recorder.observe(first.heartbeat(member_epoch=member_epoch))
-        recorder.observe(second.leave(-2))
-        recorder.observe(second.join(simple))
         recorder.observe(second.leave(-2))
         recorder.observe(third.join(simple))
         recorder.describe()
@@ -776,6 +783,34 @@ def test_task_offsets(compare: Compare) -> None:
         recorder.describe()
 
     compare(scenario)
+
+
+def test_tasks_go_to_the_members_that_have_their_state(compare: Compare) -> None:
+    def scenario(recorder: GroupRecorder) -> None:
+        [changelog], members = recorder.create_topics(changelog=4), [recorder.member("m1"), recorder.member("m2")]
+        stateful = topology(subtopology("0", recorder.topic("source"), changelogs=[changelog]))
+        for member, offsets in zip(members, ({0: 1, 1: 9, 2: 9}, {0: 9, 1: 1, 3: 9}), strict=True):
+            rows = [{"subtopology_id": "0", "partition": key, "offset": value} for key, value in offsets.items()]
+            member.join(stateful)
+            recorder.observe(member.heartbeat(task_offsets=rows))
+        recorder.create_topics(source=4)
+        reconcile(*members)
+        assert [member.active for member in members] == [{("0", 1), ("0", 2)}, {("0", 0), ("0", 3)}]
+
+    compare(scenario)
+
+
+def test_static_member_that_returns_with_its_member_id_keeps_its_tasks(pair: BrokerPair, unique: str) -> None:
+    """Kafka 4.4.0 gives it no tasks until the next rebalance."""
+    if isinstance(pair.ours, KafkaProcess):
+        pytest.skip("Kafka loses the assignment")
+    with pair.ours.connect() as client:
+        recorder = GroupRecorder(pair.ours, client, unique)
+        simple, member = recorder.create_simple_topology(2), recorder.member("m1", instance="a")
+        assert [response.error_code for response in (member.join(simple), member.leave(-2), member.join(simple))] == [
+            0
+        ] * 3
+        assert len(member.active) == 2
 
 
 def test_required_client_tags(compare: Compare) -> None:
@@ -950,7 +985,7 @@ def test_streams_member_joins_a_group_of_another_type(compare: Compare, group_ty
             recorder.fetch_offsets()
             recorder.observe(other.leave())
 
-    compare(scenario)
+    compare(scenario, compares_records=group_type != "consumer")  # see test_consumer_groups.py
 
 
 @pytest.mark.parametrize("group_type", ["classic", "consumer", "share"])

@@ -108,13 +108,15 @@ class MatrixNode:
             for group in (requests.EMPTY_GROUP, OTHER):
                 commit(admin, group, topic, 1)
         find_coordinator(admin, requests.CLASSIC_GROUP)
+        for group, topology in requests.STREAMS_TOPOLOGIES.items():
+            streams_member = RawStreamsMember(admin, group, "member")
+            # Kafka describes the derived partition counts only after the second heartbeat and a later write.
+            assert streams_member.join(topology).member_epoch == streams_member.heartbeat().member_epoch == 2
         RawClassicMember(admin, requests.CLASSIC_GROUP, session_timeout_ms=SESSION_TIMEOUT_MS).become_stable()
         member = RawConsumerMember(admin, requests.CONSUMER_GROUP, "member")
         assert member.join(TOPIC).error_code == 0
         eventually(lambda: member.report_owned().error_code == 0 and member.assigned)
         assert member.report_owned().error_code == 0
-        for group, topology in requests.STREAMS_TOPOLOGIES.items():
-            assert RawStreamsMember(admin, group, "member").join(topology).member_epoch == 2
         eventually(lambda: admin.request("find_coordinator", 1, key=OTHER, key_type=1).error_code == 0)
         for name in (requests.TRANSACTIONAL_ID, OTHER):
             values = {"transactional_id": name, "transaction_timeout_ms": 60_000}

@@ -35,6 +35,7 @@ def request_large_assignments(attacker: Tenant, maximum: int) -> None:
     members = [RawStreamsMember(client, attacker.new_id(), "m") for _ in range(2 * maximum)]
     for member in members:
         member.join(large)
+        attacker.callback(member.leave)
     racks = itertools.count()
 
     def rebalance() -> None:
