@@ -2,7 +2,7 @@
 
 Every member has a query endpoint. The members send their heartbeats in rounds, without waiting for the heartbeat
 interval, until all have their final tasks and the final endpoint information. Requests are encoded before a round and
-responses are decoded after it, so the time is the sum of the intervals in which the broker has requests to process. The
+responses are decoded after it, so the time is the sum of the intervals in which the broker has work to do. The
 "generator" rows show how much CPU time the load generator used within those intervals.
 
 Meanwhile, another process produces a record and commits an offset of another group every 10 ms. "Delay" is its longest
@@ -39,7 +39,7 @@ MEMBER_COUNT, SUBTOPOLOGY_COUNT, PARTITION_COUNT = 100, 10, 100
 TOPOLOGY = topology(*(subtopology(str(n), f"source-{n}", changelogs=[f"store-{n}"]) for n in range(SUBTOPOLOGY_COUNT)))
 PROPERTIES = {**SINGLE_NODE, **IMMEDIATE_ASSIGNMENT, "group.streams.num.standby.replicas": "1"}
 VERSION, RESPONSE_HEADER_BYTES = 1, 5
-WARM_UP_S, PROBE_INTERVAL_S = 40, 0.01
+WARM_UP_S, PROBE_INTERVAL_S, POLL_INTERVAL_S = 40, 0.01, 0.002
 COLUMNS = (
     ("time", "ms", "ratio <= 1"),
     ("delay", "ms", "<= 100"),
@@ -62,6 +62,7 @@ class Group:
         self.members: dict[int, RawStreamsMember] = {}
         self.elapsed_s = self.generator_cpu_s = 0.0
         self.heartbeat_count = 0
+        self._is_assignment_delayed = False
 
     def set_assignment_interval(self, interval_ms: int) -> None:
         key, value = "streams.assignment.interval.ms", str(interval_ms)
@@ -69,6 +70,8 @@ class Group:
         eventually(
             lambda: describe_configs(self._client, self._name, key, resource_type=GROUP_RESOURCE)[key][0] == value
         )
+        self._is_assignment_delayed = interval_ms > 0
+        self._exchange({})
 
     def join(self, *indexes: int) -> None:
         for index in indexes:
@@ -108,18 +111,32 @@ class Group:
             frames[index] = requests.frame("streams_group_heartbeat", VERSION, **fields)
         start_s, cpu_start_s = time.perf_counter(), time.thread_time()
         responses = self._pool.exchange(frames)
+        # A broker may assign tasks in the background, which must not overlap with the decoding below.
+        while not self._is_assignment_delayed and self._is_assigning():
+            last = max(self.members)
+            self._apply(last, responses)
+            self.members[last].report_owned()
+            time.sleep(POLL_INTERVAL_S)
         self.elapsed_s += time.perf_counter() - start_s
         self.generator_cpu_s += time.thread_time() - cpu_start_s
         self.heartbeat_count += len(heartbeats)
-        has_changed = False
-        for index in heartbeats:
-            response = decode(StreamsGroupHeartbeatResponse, VERSION, responses[index], RESPONSE_HEADER_BYTES)
-            assert response.error_code == 0, response
-            member = self.members[index]
-            has_changed |= bool(response.status) or response.member_epoch != member.epoch
-            has_changed |= response.active_tasks is not None or response.partitions_by_user_endpoint is not None
-            member.apply(response)
-        return has_changed
+        return sum(self._apply(index, responses) for index in heartbeats) > 0
+
+    def _is_assigning(self) -> bool:
+        listed = self._client.request("list_groups", 4, states_filter=["Assigning"]).groups
+        return any(group.group_id == self._name for group in listed)
+
+    def _apply(self, index: int, responses: list[bytes | None]) -> bool:
+        """Remove a member's response from the list, apply it, and return whether it has any news."""
+        data, responses[index], member = responses[index], None, self.members[index]
+        if data is None:
+            return False
+        response = decode(StreamsGroupHeartbeatResponse, VERSION, data, RESPONSE_HEADER_BYTES)
+        assert response.error_code == 0, response
+        has_news = response.active_tasks is not None or response.partitions_by_user_endpoint is not None
+        has_news |= response.member_epoch != member.epoch
+        member.apply(response)
+        return has_news
 
 
 def join_separately(group: Group) -> None:
