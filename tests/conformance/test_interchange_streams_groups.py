@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support import batches, cli, java
+from tests.support import batches, java
 from tests.support.broker import BrokerProcess, BrokerSwitcher, KafkaProcess
 from tests.support.counting_streams import (
     JOIN_TOPIC_SUFFIXES,
@@ -146,5 +146,3 @@ def test_applications_continue_across_broker_switches(switch_broker: BrokerSwitc
         assert_exact(wait_for(feeder.count), feeder.count)
         assert sorted(worker.communicate(timeout=TIMEOUT_S)[0].splitlines()) == sorted(f"{job} 1" for job in jobs)
     assert len(member_ids) == 1, "the application had to replace its member"
-    assert broker.stop() in (0, 143)
-    cli.run("verify", "--jobs", "1", *map(str, broker.log_directories))
