@@ -277,7 +277,7 @@ class KafkaProcess(BrokerProcess):
     log_name = "kafka.log"  # an Odradek broker in the same directory must not report Kafka's errors as its own
     options = ("-Xms256m", "-Xmx512m", *java.QUICK_OPTIONS)
     # The metadata.version for new directories; this is Kafka's default.
-    release_version = "4.3-IV0"
+    release_version = "4.4-IV2"
 
     def default_properties(self) -> dict[str, str]:
         """Return the test defaults plus the properties that a single Kafka node needs."""
