@@ -12,7 +12,7 @@ from odradek.protocol.records import Buffer
 from odradek.protocol.records.batch import NO_LEADER_EPOCH, BatchHeader, parse_header
 from odradek.protocol.records.builder import build_key_value_batch
 from odradek.protocol.records.errors import InvalidBatch
-from odradek.protocol.records.record import iter_records
+from odradek.protocol.records.record import iter_records, iter_uncompressed_records, read_uncompressed_records
 
 _KEY = Struct(">hh")
 _MARKER_VALUE = Struct(">hi")
@@ -82,7 +82,9 @@ def parse_marker(buffer: Buffer, position: int = 0, header: BatchHeader | None =
     """
     if header is None:
         header = parse_header(buffer, position)
-    for record in iter_records(buffer, position, header):
+    for record in iter_uncompressed_records(
+        header, read_uncompressed_records(buffer, position, header), omit_headers=True
+    ):
         record_type = parse_control_type(record.key)
         if record_type not in (ControlRecordType.ABORT, ControlRecordType.COMMIT):
             return None
