@@ -269,8 +269,8 @@ class Downloader:
         Raises:
             RemoteStorageError: The download failed.
         """
-        block, location = _find_block(segment), find_packed_range(segment)
-        if block is None or location is None:
+        location = find_packed_range(segment)
+        if location is None or (block := _find_block(location)) is None:
             return None
         if (data := await self._get_block(block, self._store.get_partial_range)) is None:
             return None
@@ -318,7 +318,7 @@ class Downloader:
 
     def _record_block_demand(self, download: _Download) -> None:
         """Note a download's block on queueing, so that all partitions of a fetch are known before any download runs."""
-        download.block = block = _find_block(download.segment)
+        download.block = block = _find_block(find_packed_range(download.segment))
         if block is None or block in self._running_blocks or self._chunks.get_block(block) is not None:
             return
         key, partition, now_s = (download.tenant, block), download.segment.partition, self._now_s()
@@ -561,9 +561,8 @@ def _verify_small_segment(segment: RemoteSegment, data: memoryview) -> tuple[Seg
     return index, None
 
 
-def _find_block(segment: RemoteSegment) -> ObjectRange | None:
-    """Return the block that contains all of a segment, or None if there is none."""
-    location = find_packed_range(segment)
+def _find_block(location: ObjectRange | None) -> ObjectRange | None:
+    """Return the block that contains all of a segment's range in a pack, or None if there is none."""
     if location is None or location.position % BLOCK_BYTES + location.size > BLOCK_BYTES:
         return None
     return ObjectRange(location.key, location.position - location.position % BLOCK_BYTES, BLOCK_BYTES)
