@@ -8,7 +8,7 @@ from typing import Final
 
 from odradek.protocol.records.batch import CONTROL_BIT, BatchHeader, parse_header
 from odradek.protocol.records.control import EndTxnMarker, build_marker, parse_marker
-from odradek.protocol.records.errors import CorruptBatch, InvalidBatch
+from odradek.protocol.records.errors import RecordsError
 from odradek.storage.env.fs import Buffer
 from odradek.storage.errors import CorruptRecord
 from odradek.storage.log.integrity import SegmentCheck
@@ -55,17 +55,16 @@ def replay_batch(producers: ProducerStateManager, header: BatchHeader, batch: Bu
 
     Returns:
         The transaction that the batch completes, or None if it completes none.
+
+    Raises:
+        RecordsError: The batch is a malformed marker, which `iter_segment` would have reported as damage.
     """
     if header.producer_id < 0:
         producers.map_end_offset = header.next_offset
         return None
     if not header.attributes & CONTROL_BIT:
         return producers.append(header)
-    try:
-        marker = read_txn_marker(header, batch)
-    except InvalidBatch:
-        marker = None  # the CRC is valid, so this is an unknown control record type
-    return producers.append(header, marker)
+    return producers.append(header, read_txn_marker(header, batch))
 
 
 def rebuild_producer_state(
@@ -153,5 +152,5 @@ def _replay_range(state: LogState, segment: LogSegment, from_offset: int, end_of
             if batch.base_offset >= end_offset:
                 return
             replay_batch(state.producers, batch.header(), batch.data())
-    except CorruptBatch as error:
+    except RecordsError as error:
         raise CorruptRecord(f"cannot replay {segment.log.path}: {error}") from error

@@ -5,6 +5,9 @@ end at which the CRC matches, and the other two are checked against the neighbou
 within a gap left by compaction cannot be detected. Damage can extend into the base offset of the next batch, so that
 batch is part of the damaged range if its offset is in doubt and its neighbours do not determine it.
 
+A producer's control batch whose record is not a transaction marker is damage even if its CRC is valid, because the
+outcome of the transaction is unknown. Kafka fails to recover such a log.
+
 A record value may itself contain valid batches. The end of a damaged batch is therefore taken from its CRC, its length
 or its record lengths where possible. A search is the last resort, and it skips batches that do not fit their
 surroundings. The work is linear in the file size: when the budget is spent, the rest is one damaged range.
@@ -18,6 +21,7 @@ from typing import Final, NamedTuple
 from zlib import crc32
 
 from odradek.protocol.records.batch import (
+    CONTROL_BIT,
     CRC_DATA_START,
     CRC_OFFSET,
     HEADER,
@@ -32,6 +36,7 @@ from odradek.protocol.records.batch import (
     header_from_fields,
 )
 from odradek.protocol.records.compression import MAX_DECOMPRESSED_BYTES
+from odradek.protocol.records.control import parse_marker
 from odradek.protocol.records.crc import crc32c
 from odradek.protocol.records.errors import CorruptBatch, RecordsError
 from odradek.protocol.records.varint import encode_varint, read_varint, read_varlong
@@ -46,6 +51,7 @@ UNUSED_SPACE: Final = "unused space"
 MISSING_BATCHES: Final = "missing batches"
 """The reason of an empty range that stands for flushed batches that are no longer in the file."""
 TORN_BATCH: Final = "torn batch"
+MALFORMED_MARKER: Final = "malformed transaction marker"
 SECTOR_BYTES: Final = 512
 
 _MARKER_BYTES: Final = 78
@@ -197,6 +203,9 @@ def iter_segment(
     pending: DamagedRange | None = None
     while position < log.size:
         item = scanner.read_item(position)
+        batch = item if isinstance(item, BatchView) else item.restored
+        if batch is not None and batch.attributes & CONTROL_BIT and _is_malformed_marker(batch):
+            item = DamagedRange(position, batch.size, batch.base_offset, None, MALFORMED_MARKER)
         if isinstance(item, BatchView):
             position += item.size
             first_offset = item.base_offset
@@ -215,6 +224,14 @@ def iter_segment(
             pending = None
         yield item
     yield from _with_end(pending, end_offset)
+
+
+def _is_malformed_marker(batch: BatchView) -> bool:
+    """Check a control batch. Those of the metadata log have no producer, and compaction can leave an empty one."""
+    try:
+        return batch.producer_id >= 0 and batch.record_count != 0 and parse_marker(batch.data()) is None
+    except RecordsError:
+        return True
 
 
 def _extend(damage: DamagedRange, end_position: int) -> DamagedRange:

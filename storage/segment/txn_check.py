@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from contextlib import suppress
 
 from odradek.protocol.records.batch import BatchHeader
 from odradek.protocol.records.control import parse_marker
-from odradek.protocol.records.errors import InvalidBatch
 from odradek.storage.segment.txn_index import AbortedTxn
 
 
@@ -43,10 +41,9 @@ class TxnIndexChecker:
             self._ongoing.setdefault(producer_id, offset)
             return
         first_offset = self._ongoing.pop(producer_id, offset)
-        with suppress(InvalidBatch):
-            marker = parse_marker(batch, 0, header)
-            if marker is not None and marker.is_abort:
-                self._on_abort(producer_id, first_offset, offset)
+        marker = parse_marker(batch, 0, header) if header.has_producer_id else None
+        if marker is not None and marker.is_abort:
+            self._on_abort(producer_id, first_offset, offset)
         self._min_first_offsets[producer_id] = offset + 1
 
     def _on_abort(self, producer_id: int, first_offset: int, offset: int) -> None:

@@ -26,7 +26,7 @@ from odradek.storage.checkpoints.checkpoint_file import read_leader_epochs
 from odradek.storage.checkpoints.metadata_files import is_same_topic_id, read_partition_metadata
 from odradek.storage.env.fs import FileSystem
 from odradek.storage.errors import CorruptCheckpoint
-from odradek.storage.segment.damage import TORN_BATCH, UNUSED_SPACE, DamagedRange, iter_segment
+from odradek.storage.segment.damage import MALFORMED_MARKER, TORN_BATCH, UNUSED_SPACE, DamagedRange, iter_segment
 from odradek.storage.segment.indexes import MAX_RELATIVE_OFFSET
 from odradek.storage.segment.log_file import BatchView, LogFile
 from odradek.storage.segment.names import (
@@ -42,6 +42,7 @@ from odradek.storage.segment.names import (
 )
 
 _FINDINGS_BY_REASON = {
+    MALFORMED_MARKER: ("control", MALFORMED_MARKER),
     "wrong CRC": ("batch-crc", "CRC mismatch"),
     "wrong offset": ("batch-offsets", "the base offset is out of order"),
     "wrong leader epoch": ("batch-epoch", "the leader epoch is out of order"),

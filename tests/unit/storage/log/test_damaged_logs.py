@@ -16,7 +16,7 @@ from odradek.storage.log.partition_log import PartitionLog
 from odradek.storage.producers.snapshot import encode_snapshot
 from odradek.storage.stats import StorageStats
 from odradek.storage.types import AppendOrigin
-from tests.support.corruption import batch_positions, flip_bits
+from tests.support.corruption import batch_positions, flip_bits, patch_batch
 from tests.support.sim.faulty_fs import FaultyFS
 from tests.support.sim.logs import (
     NOW,
@@ -382,6 +382,20 @@ def test_damaged_abort_marker_exposes_nothing(open_log, file, clean, is_sealed, 
         assert aborted_at(log, 3) == ([] if damage[0] == 0 else [(8, 2)])
         assert log.last_stable_offset == 6
         log.close()
+
+
+@any_shutdown
+@pytest.mark.parametrize("is_sealed", [True, False])
+@pytest.mark.parametrize("damage", [(61, b"\x7e"), (65, b"\1"), (69, b"\x09")], ids=["length", "key", "type"])
+def test_malformed_abort_marker_with_a_valid_crc_is_damage(open_log, file, clean, is_sealed, damage):
+    write_transactions(open_log, is_sealed=is_sealed)
+    content = patch_batch(file(0), 3, *damage).read_bytes()
+    for _ in range(2):
+        log = open_log(clean=clean, high_watermark=7)
+        assert [aborted_at(log, offset) for offset in (0, 2, 4)] == [[], [(8, 2)], []]
+        assert [(damage.first_offset, damage.end_offset) for _, damage in log.damaged_ranges()] == [(3, 4)]
+        log.close()
+    assert file(0).read_bytes() == content
 
 
 @pytest.mark.parametrize("is_sealed", [True, False])
