@@ -14,7 +14,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Collection, Coroutine, Sequence
 from contextlib import ExitStack, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, Final, Protocol, TypeVar
 
@@ -23,6 +23,7 @@ import asyncpg
 from odradek.broker.cluster.database import ClusterDatabase
 from odradek.broker.cluster.errors import ControllerStopped, DatabaseRegressed, WriterFenced
 from odradek.broker.cluster.placement import SharedReplicaPolicy
+from odradek.broker.metadata.bootstrap import build_bootstrap_records
 from odradek.broker.metadata.builder import MetadataImageBuilder
 from odradek.broker.metadata.controller.base import (
     MAX_INLINE_OPERATION_SIZE,
@@ -44,13 +45,12 @@ from odradek.broker.metadata.errors import (
     EligibleLeadersNotAvailable,
 )
 from odradek.broker.metadata.features import (
-    BOOTSTRAP_METADATA_VERSION_LEVEL,
+    KRAFT_VERSION_LEVEL,
     METADATA_VERSION,
-    bootstrap_records,
     check_feature_levels,
+    feature_levels,
 )
 from odradek.broker.metadata.image import MetadataDelta, MetadataImage, diff_images
-from odradek.broker.metadata.initial_credentials import parse_initial_credentials
 from odradek.broker.metadata.log import Voter, check_batch_size
 from odradek.broker.metadata.serde import build_data_batch, iter_metadata_batches
 from odradek.broker.metadata.snapshot import SnapshotId, broker_record, decode_snapshot, encode_snapshot, image_records
@@ -174,7 +174,8 @@ class SharedController(Controller):
         Raises:
             MetadataError: The log is corrupt or unsupported.
         """
-        self.image = MetadataImage(cluster_id, epoch=EPOCH)
+        # There is no quorum. Reporting the latest kraft.version lets an upgrade to a release version succeed.
+        self.image = MetadataImage(cluster_id, epoch=EPOCH, kraft_version=KRAFT_VERSION_LEVEL)
         async with self._publish_lock:
             await self._load_snapshot()
         await self._read_to_end()
@@ -190,15 +191,12 @@ class SharedController(Controller):
             The first published image.
 
         Raises:
-            InvalidConfig: The log is empty and odradek.add.scram is invalid.
+            InvalidConfig: The log is empty, and odradek.release.version or odradek.add.scram is invalid.
         """
-
-        credentials = self._topic_policy.resolver(self.image).get("odradek.add.scram") or ""
+        resolver = self._topic_policy.resolver(self.image)
 
         def plan(image: MetadataImage) -> ControllerResult[None]:
-            records: list[object] = []
-            if METADATA_VERSION not in image.features:
-                records += [*bootstrap_records(), *parse_initial_credentials(credentials, "odradek.add.scram")]
+            records = [] if METADATA_VERSION in image.features else build_bootstrap_records(resolver)
             broker = new_broker_image(registration, image.end_offset + len(records))
             return ControllerResult([*records, broker_record(broker._replace(fenced=False, log_dirs=()))], None)
 
@@ -356,7 +354,7 @@ class SharedController(Controller):
         """Return the batch that continues `image`. It is replayed first, because a bad one would stop every broker."""
         batch = build_data_batch(
             records,
-            metadata_version=_metadata_version(image),
+            metadata_version=(image.features or feature_levels(records))[METADATA_VERSION],
             base_offset=image.end_offset,
             epoch=image.epoch,
             timestamp_ms=self._clock.now_ms(),
@@ -408,7 +406,7 @@ class SharedController(Controller):
         def decode() -> tuple[MetadataImage, MetadataDelta]:
             snapshot_id = SnapshotId(end_offset, parse_header(data).partition_leader_epoch)
             image, _ = decode_snapshot(data, snapshot_id, previous.cluster_id)
-            return image, diff_images(previous, image)
+            return replace(image, kraft_version=previous.kraft_version), diff_images(previous, image)
 
         await self._publish(*await self._run_in_executor(decode))
         self._snapshot_offset, self._bytes_since_snapshot = end_offset, 0
@@ -440,7 +438,7 @@ class SharedController(Controller):
             encode = partial(
                 encode_snapshot,
                 image_records(image),
-                metadata_version=_metadata_version(image),
+                metadata_version=image.features[METADATA_VERSION],
                 epoch=image.epoch,
                 last_timestamp_ms=image.last_timestamp_ms,
                 now_ms=self._clock.now_ms(),
@@ -522,10 +520,6 @@ async def read_image(session: asyncpg.Connection, cluster_id: str) -> MetadataIm
     if (update := _replay(image, batches)) is None:
         raise CorruptMetadata(f"the metadata log has a gap after offset {end_offset}")
     return update[0]
-
-
-def _metadata_version(image: MetadataImage) -> int:
-    return image.features.get(METADATA_VERSION, BOOTSTRAP_METADATA_VERSION_LEVEL)
 
 
 def _replay(image: MetadataImage, batches: Sequence[bytes]) -> tuple[MetadataImage, MetadataDelta] | None:

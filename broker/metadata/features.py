@@ -1,8 +1,9 @@
 """Supported, bootstrap and finalized feature levels.
 
-Eligible leader replicas are not implemented, so that feature is neither supported nor finalized. Its level in a log
-imported from Apache Kafka is preserved, but is not reported to clients. A feature that is absent from the log is at
-level 0 until an administrator upgrades it.
+A feature that is absent from the log is at level 0 until an administrator upgrades it.
+
+Eligible leader replicas have no effect without replication, so a new cluster leaves that feature at level 0. Level 1 is
+accepted, because `kafka-features upgrade --release-version` includes it.
 
 Source: QuorumFeatures, MetadataVersion, KRaftVersion; KIP-584, KIP-1022.
 """
@@ -23,15 +24,30 @@ from odradek.protocol.stored.cluster import (
 
 METADATA_VERSION = "metadata.version"
 KRAFT_VERSION = "kraft.version"
+ELR_VERSION = "eligible.leader.replicas.version"
 GROUP_VERSION = "group.version"
 SHARE_VERSION = "share.version"
 STREAMS_VERSION = "streams.version"
 TRANSACTION_VERSION = "transaction.version"
 
-BOOTSTRAP_METADATA_VERSION_LEVEL = 29
-"""4.2-IV1, the level of a new cluster. It covers everything Odradek needs, and Kafka 4.2 can read it."""
-MAX_METADATA_VERSION_LEVEL = 30
-"""4.3-IV0, the bootstrap level of Apache Kafka 4.3. Logs formatted by that version stay at this level."""
+METADATA_VERSION_NAMES = dict(
+    enumerate(
+        "3.3-IV3 3.4-IV0 3.5-IV0 3.5-IV1 3.5-IV2 3.6-IV0 3.6-IV1 3.6-IV2 3.7-IV0 3.7-IV1 3.7-IV2 3.7-IV3 3.7-IV4 "  # noqa: SIM905
+        "3.8-IV0 3.9-IV0 4.0-IV0 4.0-IV1 4.0-IV2 4.0-IV3 4.1-IV0 4.1-IV1 4.2-IV0 4.2-IV1 4.3-IV0 4.4-IV0 4.4-IV1 "
+        "4.4-IV2".split(),
+        start=7,
+    )
+)
+"""Kafka's name for each supported `metadata.version` level."""
+MAX_METADATA_VERSION_LEVEL = max(METADATA_VERSION_NAMES)
+"""The level of a new cluster, unless `odradek.release.version` selects an older one."""
+LATEST_RELEASE = METADATA_VERSION_NAMES[MAX_METADATA_VERSION_LEVEL].partition("-")[0]
+ELR_LEVEL = 23
+"""4.0-IV1, which added eligible leader replicas to the partition records (KIP-966)."""
+CIDR_ACLS_LEVEL = 32
+"""4.4-IV1, from which the host of a new ACL may be a CIDR block."""
+CONTROLLER_UNREGISTRATION_LEVEL = 33
+"""4.4-IV2, which introduced UnregisterControllerRecord."""
 METADATA_TRANSACTIONS_LEVEL = 13
 """3.6-IV1, which introduced metadata transactions (KIP-868)."""
 KRAFT_VERSION_LEVEL = 1
@@ -46,9 +62,10 @@ TRANSACTION_VERSION_LEVEL = 2
 """KIP-890: level 1 adds transaction log fields; level 2 bumps the producer epoch per transaction."""
 
 SUPPORTED_FEATURES = (
+    FeatureRange(ELR_VERSION, 0, 1),
     FeatureRange(GROUP_VERSION, 0, GROUP_VERSION_LEVEL),
     FeatureRange(KRAFT_VERSION, 0, KRAFT_VERSION_LEVEL),
-    FeatureRange(METADATA_VERSION, 7, MAX_METADATA_VERSION_LEVEL),
+    FeatureRange(METADATA_VERSION, min(METADATA_VERSION_NAMES), MAX_METADATA_VERSION_LEVEL),
     FeatureRange(SHARE_VERSION, 0, SHARE_VERSION_LEVEL),
     FeatureRange(STREAMS_VERSION, 0, STREAMS_VERSION_LEVEL),
     FeatureRange(TRANSACTION_VERSION, 0, TRANSACTION_VERSION_LEVEL),
@@ -57,15 +74,44 @@ SUPPORTED_FEATURES = (
 
 _SUPPORTED_BY_NAME = {feature.name: feature for feature in SUPPORTED_FEATURES}
 
+_DEFAULT_LEVEL_THRESHOLDS = {
+    ELR_VERSION: (26,),
+    GROUP_VERSION: (22,),
+    KRAFT_VERSION: (21,),
+    SHARE_VERSION: (28, 31),
+    STREAMS_VERSION: (29,),
+    TRANSACTION_VERSION: (24, 24),
+}
+"""The `metadata.version` levels from which level 1, 2 and so on of each feature is Kafka's default."""
 
-def bootstrap_records() -> list[FeatureLevelRecord]:
+
+def parse_release_version(text: str) -> int:
+    """Return the `metadata.version` level of a name such as `4.2-IV0`, or the last level of `4.2` or `4.2.1`.
+
+    Raises:
+        ValueError: The release is not supported.
+    """
+    name = ".".join(text.split(".")[:2])
+    for level, known_name in reversed(METADATA_VERSION_NAMES.items()):
+        if name in (known_name, known_name.partition("-")[0]):
+            return level
+    raise ValueError(f"Unknown release version '{text}'. The latest supported version is {LATEST_RELEASE}.")
+
+
+def default_levels(metadata_version: int) -> dict[str, int]:
+    """Return Kafka's default level of each feature at a `metadata.version` level, starting with that feature."""
+    return {METADATA_VERSION: metadata_version} | {
+        name: sum(metadata_version >= min_level for min_level in thresholds)
+        for name, thresholds in _DEFAULT_LEVEL_THRESHOLDS.items()
+    }
+
+
+def bootstrap_records(metadata_version: int = MAX_METADATA_VERSION_LEVEL) -> list[FeatureLevelRecord]:
     """Return the feature records of a new cluster; `metadata.version` comes first, as readers of a log expect."""
     return [
-        FeatureLevelRecord(name=METADATA_VERSION, feature_level=BOOTSTRAP_METADATA_VERSION_LEVEL),
-        FeatureLevelRecord(name=GROUP_VERSION, feature_level=GROUP_VERSION_LEVEL),
-        FeatureLevelRecord(name=SHARE_VERSION, feature_level=SHARE_VERSION_LEVEL),
-        FeatureLevelRecord(name=STREAMS_VERSION, feature_level=STREAMS_VERSION_LEVEL),
-        FeatureLevelRecord(name=TRANSACTION_VERSION, feature_level=TRANSACTION_VERSION_LEVEL),
+        FeatureLevelRecord(name=name, feature_level=level)
+        for name, level in default_levels(metadata_version).items()
+        if level and name not in (KRAFT_VERSION, ELR_VERSION)
     ]
 
 
@@ -121,7 +167,7 @@ def check_feature_levels(levels: Mapping[str, int]) -> None:
         if level is not None and not supported.min_level <= level <= supported.max_level:
             raise UnsupportedMetadataVersion(
                 f"the metadata log is at {supported.name} {level}; this broker supports levels "
-                f"{supported.min_level} to {supported.max_level} (up to Apache Kafka 4.3)"
+                f"{supported.min_level} to {supported.max_level} (up to Apache Kafka {LATEST_RELEASE})"
             )
 
 
@@ -147,11 +193,11 @@ def feature_levels(records: Iterable[object]) -> dict[str, int]:
     return {record.name: record.feature_level for record in records if isinstance(record, FeatureLevelRecord)}
 
 
-_CONTROLLED_SHUTDOWN_LEVEL, _ZK_MIGRATION_LEVEL, _JBOD_LEVEL, _ELR_LEVEL, _CORDONED_DIRS_LEVEL = 7, 8, 17, 23, 30
+_CONTROLLED_SHUTDOWN_LEVEL, _ZK_MIGRATION_LEVEL, _JBOD_LEVEL, _CORDONED_DIRS_LEVEL = 7, 8, 17, 30
 
 _RECORD_VERSION_THRESHOLDS: dict[type, tuple[int, ...]] = {
-    PartitionRecord: (_JBOD_LEVEL, _ELR_LEVEL),
-    PartitionChangeRecord: (_JBOD_LEVEL, _ELR_LEVEL),
+    PartitionRecord: (_JBOD_LEVEL, ELR_LEVEL),
+    PartitionChangeRecord: (_JBOD_LEVEL, ELR_LEVEL),
     RegisterBrokerRecord: (_CONTROLLED_SHUTDOWN_LEVEL, _ZK_MIGRATION_LEVEL, _JBOD_LEVEL, _CORDONED_DIRS_LEVEL),
     BrokerRegistrationChangeRecord: (_CONTROLLED_SHUTDOWN_LEVEL, _JBOD_LEVEL, _CORDONED_DIRS_LEVEL),
 }

@@ -206,7 +206,7 @@ def open_metadata_log(
     config: BrokerConfig,
     stats: StorageStats,
     has_partition_logs: Callable[[], bool],
-    initial_credentials: Sequence[object] = (),
+    bootstrap: Sequence[object] = (),
 ) -> MetadataLog:
     """Verify and open the metadata log, formatting it if it is new. Blocks while reading the whole log.
 
@@ -219,7 +219,7 @@ def open_metadata_log(
         config: Supplies the node id and the segment configs.
         stats: Storage counters to update.
         has_partition_logs: Returns whether partition logs exist. If they do, an empty metadata log is an error.
-        initial_credentials: The SCRAM credential records to store if the log is new.
+        bootstrap: The bootstrap records to store if the directory is new. The default is the latest feature levels.
 
     Returns:
         The open log, ready for `load`.
@@ -239,7 +239,7 @@ def open_metadata_log(
                 "migrate it to KRaft with Apache Kafka 3.9 first"
             )
         check_log_not_lost(fs, path, has_partition_logs=has_partition_logs())
-        check_feature_levels(feature_levels(read_bootstrap_records(fs, directory.path)))
+        check_feature_levels(feature_levels(read_bootstrap_records(fs, path)))
     replayed = None if is_new else replay_as_sole_voter(fs, path, cluster_id, config.node_id)
     if replayed is not None:
         check_can_serve_alone(fs, replayed.image, config)
@@ -248,7 +248,7 @@ def open_metadata_log(
     if is_empty:  # also completes an interrupted formatting
         replayed = None
         directory.persist_meta_properties()
-        format_metadata_dir(fs, clock, directory.path, path, voter, initial_credentials)
+        format_metadata_dir(fs, clock, directory.path, path, voter, bootstrap)
     log = PartitionLog.open(
         fs,
         clock,

@@ -15,7 +15,6 @@ from __future__ import annotations
 
 import json
 import logging
-import os.path
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, contextmanager
 from functools import partial
@@ -23,9 +22,9 @@ from typing import NamedTuple
 
 from odradek.broker.metadata.errors import CorruptMetadata, PolicyViolation, UnsupportedVoterSet
 from odradek.broker.metadata.features import (
-    BOOTSTRAP_METADATA_VERSION_LEVEL,
     KRAFT_VERSION,
     KRAFT_VERSION_LEVEL,
+    MAX_METADATA_VERSION_LEVEL,
     METADATA_TRANSACTIONS_LEVEL,
     METADATA_VERSION,
     bootstrap_records,
@@ -42,6 +41,7 @@ from odradek.broker.metadata.serde import (
 )
 from odradek.broker.metadata.snapshot import (
     BOOTSTRAP_FILE,
+    BOOTSTRAP_SNAPSHOT_ID,
     PART_SUFFIX,
     SNAPSHOT_SUFFIX,
     QuorumRecords,
@@ -224,7 +224,7 @@ class MetadataLog:
         self._quorum_records = QuorumRecords(0, None)
         self.removed_tiered_ids: frozenset[bytes] = frozenset()
         # Changed by every append and snapshot.
-        self._metadata_version = BOOTSTRAP_METADATA_VERSION_LEVEL
+        self._metadata_version = MAX_METADATA_VERSION_LEVEL
         self.records_since_snapshot = 0
         self.bytes_since_snapshot = 0
 
@@ -273,13 +273,13 @@ class MetadataLog:
         self.removed_tiered_ids = replayed.removed_tiered_ids
         self.records_since_snapshot = image.end_offset - replayed.snapshot_end_offset
         self.bytes_since_snapshot = replayed.bytes_since_snapshot
-        self._metadata_version = image.features.get(METADATA_VERSION, BOOTSTRAP_METADATA_VERSION_LEVEL)
+        self._metadata_version = image.features.get(METADATA_VERSION, MAX_METADATA_VERSION_LEVEL)
         self.epoch = image.epoch
         return image, replayed.has_open_transaction
 
     def bootstrap_batch(self) -> Sequence[object]:
         """Return the first metadata records of a new cluster. Blocks on disk I/O."""
-        records = read_bootstrap_records(self._fs, os.path.dirname(self._directory)) or bootstrap_records()
+        records = read_bootstrap_records(self._fs, self._directory) or bootstrap_records()
         if feature_levels(records).get(METADATA_VERSION, 0) < METADATA_TRANSACTIONS_LEVEL:
             return records
         return [BeginTransactionRecord(name=BOOTSTRAP_TRANSACTION_NAME), *records, EndTransactionRecord()]
@@ -316,6 +316,17 @@ class MetadataLog:
     def kraft_version(self) -> int:
         """The quorum's `kraft.version` level."""
         return self._quorum_records.kraft_version
+
+    def upgrade_kraft_version(self) -> None:
+        """Store the static voter set in the log, which raises `kraft.version` to 1. May raise StorageError."""
+        voters = voters_record(self._voter)
+        messages: list[KRaftVersionRecord | VotersRecord] = [
+            KRaftVersionRecord(k_raft_version=KRAFT_VERSION_LEVEL),
+            voters,
+        ]
+        now_ms = self._clock.now_ms()
+        self._append(build_control_batch(messages, base_offset=self.end_offset, epoch=self.epoch, timestamp_ms=now_ms))
+        self._quorum_records = QuorumRecords(KRAFT_VERSION_LEVEL, voters)
 
     def build_next_batch(self, records: Sequence[object]) -> bytearray:
         """Encode records for the next `append`, or raise PolicyViolation. Any thread may call this."""
@@ -394,7 +405,7 @@ class MetadataLog:
         """
         content = encode_snapshot(
             image_records(image),
-            metadata_version=image.features.get(METADATA_VERSION, BOOTSTRAP_METADATA_VERSION_LEVEL),
+            metadata_version=image.features.get(METADATA_VERSION, MAX_METADATA_VERSION_LEVEL),
             epoch=image.epoch,
             last_timestamp_ms=image.last_timestamp_ms,
             now_ms=self._clock.now_ms(),
@@ -543,13 +554,13 @@ def voters_record(voter: Voter) -> VotersRecord:
 
 
 def format_metadata_dir(
-    fs: FileSystem, clock: Clock, log_dir: str, partition_dir: str, voter: Voter, credentials: Sequence[object] = ()
+    fs: FileSystem, clock: Clock, log_dir: str, partition_dir: str, voter: Voter, records: Sequence[object] = ()
 ) -> None:
     """Format a new metadata directory like `kafka-storage format --standalone`. Blocks on disk I/O.
 
-    The bootstrap file holds the initial feature levels and the records in `credentials`, and the snapshot at offset 0
-    holds the voters. Apache Kafka needs both to start without a log. If Kafka has formatted the directory for a static
-    quorum, only the bootstrap file exists, and it is kept.
+    The bootstrap file holds `records`, and the snapshot at offset 0 holds the voters. Kafka 4.4 formats a directory
+    differently (KIP-1170) but also reads this layout, whereas older releases read only this one. A directory that
+    already has bootstrap records in either layout is left as it is.
 
     Args:
         fs: File system that holds the directory.
@@ -557,16 +568,16 @@ def format_metadata_dir(
         log_dir: The log directory, which receives the bootstrap file.
         partition_dir: The metadata partition's directory, which receives the snapshot.
         voter: This node, as the only voter.
-        credentials: Metadata records of the initial SCRAM users.
+        records: The initial feature levels and SCRAM credentials. The default is the latest feature levels.
     """
     fs.make_dirs(partition_dir)
-    if fs.exists(f"{log_dir}/{BOOTSTRAP_FILE}"):
+    if read_bootstrap_records(fs, partition_dir):
         fs.sync_dir(log_dir)
         return
     now_ms = clock.now_ms()
     bootstrap = encode_snapshot(
-        iter([*bootstrap_records(), *credentials]),
-        metadata_version=BOOTSTRAP_METADATA_VERSION_LEVEL,
+        iter(records or bootstrap_records()),
+        metadata_version=MAX_METADATA_VERSION_LEVEL,
         epoch=0,
         last_timestamp_ms=0,
         now_ms=now_ms,
@@ -574,12 +585,12 @@ def format_metadata_dir(
     quorum = QuorumRecords(KRAFT_VERSION_LEVEL, voters_record(voter))
     empty_snapshot = encode_snapshot(
         iter(()),
-        metadata_version=BOOTSTRAP_METADATA_VERSION_LEVEL,
+        metadata_version=MAX_METADATA_VERSION_LEVEL,
         epoch=0,
         last_timestamp_ms=now_ms,
         now_ms=now_ms,
         quorum=quorum,
     )
     if not list_snapshots(fs, partition_dir):
-        write_snapshot(fs, partition_dir, SnapshotId(0, 0).file_name, empty_snapshot)
+        write_snapshot(fs, partition_dir, BOOTSTRAP_SNAPSHOT_ID.file_name, empty_snapshot)
     write_snapshot(fs, log_dir, BOOTSTRAP_FILE, bootstrap)

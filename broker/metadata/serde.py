@@ -12,7 +12,7 @@ import struct
 from collections.abc import Iterable, Iterator, Sequence
 
 from odradek.broker.metadata.errors import CorruptMetadata
-from odradek.broker.metadata.features import record_version
+from odradek.broker.metadata.features import LATEST_RELEASE, record_version
 from odradek.protocol.codec.serde import decode, encode_bytes
 from odradek.protocol.errors import ProtocolError
 from odradek.protocol.records.batch import BatchHeader, has_valid_crc, iter_batches
@@ -135,7 +135,8 @@ def _decode_messages(data: bytes | memoryview, position: int, header: BatchHeade
                 yield record.offset, decode_metadata_record(record.value or b"")[0]
         except UnknownRecord as error:
             raise CorruptMetadata(
-                f"the record at offset {record.offset} cannot be read, as it needs a release after Kafka 4.3: {error}"
+                f"the record at offset {record.offset} cannot be read, as it needs a release after Kafka "
+                f"{LATEST_RELEASE}: {error}"
             ) from error
         except (ProtocolError, KeyError, ValueError, struct.error) as error:
             raise CorruptMetadata(f"the record at offset {record.offset} cannot be read: {error}") from error

@@ -9,8 +9,10 @@ Source: RecordsSnapshotWriter, FileRawSnapshotWriter, Snapshots (names); image/*
 
 from __future__ import annotations
 
+import os.path
 import re
 from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
 from typing import NamedTuple
 
 from odradek.broker.metadata.access import access_records
@@ -56,6 +58,10 @@ class SnapshotId(NamedTuple):
     def file_name(self) -> str:
         """The snapshot's file name."""
         return f"{self.end_offset:020d}-{self.epoch:010d}{SNAPSHOT_SUFFIX}"
+
+
+BOOTSTRAP_SNAPSHOT_ID = SnapshotId(0, 0)
+"""Written by formatting. Its metadata records take effect only when the first leader appends them to the log."""
 
 
 class QuorumRecords(NamedTuple):
@@ -157,7 +163,7 @@ def decode_snapshot(data: bytes, snapshot_id: SnapshotId, cluster_id: str) -> tu
                     quorum = quorum._replace(voters=message)
                 case SnapshotFooterRecord():
                     has_footer = True
-                case _:
+                case _ if snapshot_id != BOOTSTRAP_SNAPSHOT_ID:
                     # Offsets within the file start at 0, and would make the features epoch decrease.
                     builder.replay(message, snapshot_id.end_offset - 1)
     if not has_footer:
@@ -166,13 +172,21 @@ def decode_snapshot(data: bytes, snapshot_id: SnapshotId, cluster_id: str) -> tu
     return image, quorum
 
 
-def read_bootstrap_records(fs: FileSystem, log_dir: str) -> list[object]:
-    """Return the initial feature levels and SCRAM credentials that formatting stored, or none without the file."""
-    try:
-        data = fs.read_file(f"{log_dir}/{BOOTSTRAP_FILE}")
-    except FileNotFoundError:
-        return []
-    return [record for header, records in iter_metadata_batches(data) if not header.is_control for _, record in records]
+def read_bootstrap_records(fs: FileSystem, directory: str) -> list[object]:
+    """Return the initial feature levels and SCRAM credentials that formatting stored, if any. Blocks on disk I/O.
+
+    Kafka 4.4 stores them in the snapshot at offset 0 (KIP-1170). Odradek and older releases use the bootstrap file.
+
+    Args:
+        fs: File system.
+        directory: Path of the `__cluster_metadata-0` directory.
+    """
+    for path in (f"{directory}/{BOOTSTRAP_SNAPSHOT_ID.file_name}", f"{os.path.dirname(directory)}/{BOOTSTRAP_FILE}"):
+        with suppress(FileNotFoundError):
+            batches = iter_metadata_batches(fs.read_file(path))
+            if records := [record for header, batch in batches if not header.is_control for _, record in batch]:
+                return records
+    return []
 
 
 def write_snapshot(fs: FileSystem, directory: str, file_name: str, content: bytes) -> None:

@@ -22,10 +22,10 @@ from odradek.broker.background.moves.manager import AlterLogDirsManager
 from odradek.broker.background.recovery import LogRecoveryManager
 from odradek.broker.background.retention import RetentionManager
 from odradek.broker.background.scrubber import LogScrubber
+from odradek.broker.metadata.bootstrap import build_bootstrap_records
 from odradek.broker.metadata.controller.base import Controller
 from odradek.broker.metadata.dynamic_config import DynamicBrokerConfig
 from odradek.broker.metadata.image import MetadataImage
-from odradek.broker.metadata.initial_credentials import parse_initial_credentials
 from odradek.broker.metadata.initial_topics import parse_initial_topics
 from odradek.broker.metadata.loader import build_topic_policy, find_metadata_dir, open_dedicated_dir
 from odradek.broker.network.prefetch import ExecutorPageLoader
@@ -97,9 +97,7 @@ class RuntimeComponents:
         self.static_resolver = static_resolver  # dynamic configs come from the metadata image
         self.config = build_broker_config(static_resolver)
         self.dynamic_config = DynamicBrokerConfig(static_resolver, self.config.node_id)
-        self.initial_credentials = parse_initial_credentials(
-            static_resolver.get("odradek.add.scram") or "", "odradek.add.scram"
-        )
+        self.bootstrap_records = build_bootstrap_records(static_resolver)
         self.initial_topics = parse_initial_topics(self.config.initial_topics)
         self.clock = environment.clock
         self.rng = environment.rng

@@ -183,7 +183,7 @@ class SingleNodeMode:
             config=runtime.config,
             stats=storage.logs.stats,
             has_partition_logs=storage.logs.has_logs,
-            initial_credentials=runtime.initial_credentials,
+            bootstrap=runtime.bootstrap_records,
         )
         log = await storage.stall_monitor.run_startup_step(open_log)
         storage.metadata_dir.mark_loaded(METADATA_LOG_KIND)

@@ -211,6 +211,15 @@ KEYS: tuple[ConfigKey, ...] = (
         "Time allowed for a TLS handshake, excluding its wait behind other handshakes, and again for a SASL login.",
     ),
     broker_key(
+        "odradek.release.version",
+        STRING,
+        None,
+        None,
+        MEDIUM,
+        "The Kafka release, such as `4.2`, whose feature levels a new metadata directory or a new cluster gets, so that "
+        "this release can read it. The default is the latest one. An existing directory or cluster keeps its levels.",
+    ),
+    broker_key(
         "odradek.add.scram",
         PASSWORD,
         None,

@@ -74,7 +74,7 @@ UNSUPPORTED = {
     "kraft.version 2": control(raft.KRaftVersionRecord(k_raft_version=2)),
     "metadata.version 31": records(feature("metadata.version", 31)),
     "transaction.version 3": records(feature("transaction.version", 3)),
-    "after Kafka 4.3": build_batch([(None, bytes([1, 99, 0, 0]))], base_offset=1, leader_epoch=1, timestamp=1),
+    "after Kafka 4.4": build_batch([(None, bytes([1, 99, 0, 0]))], base_offset=1, leader_epoch=1, timestamp=1),
     "ZooKeeper is unfinished": records(cluster.ZkMigrationStateRecord(zk_migration_state=1)),
 }
 

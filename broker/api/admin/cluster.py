@@ -7,8 +7,8 @@
   request.
 - UnregisterBroker (key 64), version 0.
 
-Unlike in Kafka, a running broker cannot be unregistered, `kraft.version` cannot be changed, and the per-feature results
-in v0 and v1 have no error message.
+Unlike in Kafka, a running broker cannot be unregistered, and the per-feature results in v0 and v1 have no error
+message.
 
 See KIP-584, KIP-595, KIP-836, KIP-853, KIP-1022 and KafkaRaftClient.handleDescribeQuorumRequest.
 """

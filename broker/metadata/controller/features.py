@@ -11,9 +11,10 @@ from typing import NamedTuple
 
 from odradek.broker.metadata.controller.result import ControllerResult
 from odradek.broker.metadata.errors import InvalidUpdateVersion
-from odradek.broker.metadata.features import KRAFT_VERSION, METADATA_VERSION, SUPPORTED_FEATURES
+from odradek.broker.metadata.features import ELR_LEVEL, ELR_VERSION, KRAFT_VERSION, METADATA_VERSION, SUPPORTED_FEATURES
 from odradek.broker.metadata.image import FeatureRange, MetadataImage
 from odradek.protocol.stored.cluster import FeatureLevelRecord
+from odradek.protocol.stored.raft import KRaftVersionRecord
 
 
 class UpgradeType(IntEnum):
@@ -33,7 +34,7 @@ class FeatureUpdate(NamedTuple):
     """The UpgradeType code from the request. It is validated by `plan_update_features`."""
 
 
-_RECORD_FORMAT_CHANGE_LEVELS = (7, 8, 11, 13, 14, 15, 17, 23, 30)
+_RECORD_FORMAT_CHANGE_LEVELS = (7, 8, 11, 13, 14, 15, 17, 23, 30, 32, 33)
 """Supported `metadata.version` levels that changed a record format (MetadataVersion.checkIfMetadataChanged)."""
 
 
@@ -43,7 +44,7 @@ def plan_update_features(
     """Validate an UpdateFeatures request and generate its records. Either all updates succeed or none does.
 
     Every registered broker must support the new level. `metadata.version` cannot be downgraded across a record format
-    change, which would lose data. `kraft.version` is stored in control records and cannot be changed here.
+    change, which would lose data. `kraft.version` can only be upgraded.
 
     Args:
         image: Metadata to validate against.
@@ -51,19 +52,25 @@ def plan_update_features(
         node_id: This node's id, for error messages.
 
     Returns:
-        One record per changed level.
+        One record per changed level. That of `kraft.version` is a control record, and comes first.
 
     Raises:
         InvalidUpdateVersion: Any update is invalid.
     """
     records: list[object] = []
-    for update in {update.name: update for update in updates}.values():
-        error_message = _update_error_message(image, update, node_id)
+    by_name = {update.name: update for update in updates}
+    levels = {**image.features, **{name: update.level for name, update in by_name.items()}}
+    for update in by_name.values():
+        error_message = _update_error_message(image, update, levels.get(METADATA_VERSION, 0), node_id)
         if error_message is not None:
             raise InvalidUpdateVersion(
                 f"The update failed for all features since the following feature had an error: {error_message}"
             )
-        if update.level != _current_level(image, update.name):
+        if update.level == _current_level(image, update.name):
+            continue
+        if update.name == KRAFT_VERSION:
+            records.insert(0, KRaftVersionRecord(k_raft_version=update.level))
+        else:
             records.append(FeatureLevelRecord(name=update.name, feature_level=update.level))
     return ControllerResult(records, None)
 
@@ -72,9 +79,13 @@ def _current_level(image: MetadataImage, name: str) -> int:
     return image.kraft_version if name == KRAFT_VERSION else image.features.get(name, 0)
 
 
-def _update_error_message(image: MetadataImage, update: FeatureUpdate, node_id: int) -> str | None:
-    """Return the error message for an invalid update, or None."""
+def _update_error_message(
+    image: MetadataImage, update: FeatureUpdate, metadata_version: int, node_id: int
+) -> str | None:
+    """Return the error message for an invalid update, or None. `metadata_version` is the level after the request."""
     reason = _invalid_update_reason(image, update, node_id)
+    if reason is None and update.name == ELR_VERSION and update.level and metadata_version < ELR_LEVEL:
+        reason = f"{ELR_VERSION} could not be set to {update.level} because it depends on {METADATA_VERSION} level {ELR_LEVEL}"
     if reason is not None:
         return f"Invalid update version {update.level} for feature {update.name}. {reason}"
     current = _current_level(image, update.name)
@@ -111,8 +122,8 @@ def _invalid_update_reason(image: MetadataImage, update: FeatureUpdate, node_id:
         )
     if level > current and upgrade_type != UpgradeType.UPGRADE:
         return "Can't downgrade to a newer version."
-    if name == KRAFT_VERSION and level != current:
-        return f"Changing kraft.version from {current} is not supported."
+    if name == KRAFT_VERSION and level < current:
+        return "Can't downgrade the version of this feature."
     return None
 
 

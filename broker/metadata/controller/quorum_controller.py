@@ -19,8 +19,8 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import deque
-from collections.abc import Awaitable, Callable, Collection, Sequence
-from contextlib import ExitStack
+from collections.abc import Awaitable, Callable, Collection, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from functools import partial
 from typing import NamedTuple, TypeVar
@@ -63,7 +63,8 @@ from odradek.broker.runtime.descriptors import retry_transient, retry_transient_
 from odradek.broker.runtime.executors import RunInExecutor
 from odradek.broker.runtime.limits import ResourceLimits
 from odradek.broker.runtime.tasks import TaskOwner
-from odradek.protocol.stored.cluster import AbortTransactionRecord
+from odradek.protocol.stored.cluster import AbortTransactionRecord, NoOpRecord
+from odradek.protocol.stored.raft import KRaftVersionRecord
 from odradek.storage.env.clock import Clock, Rng
 from odradek.storage.errors import StorageError, StorageFailure
 
@@ -301,6 +302,11 @@ class QuorumController(Controller):
         async with self._write_lock:
             plan = await self._plan(planner, self._pending_image, size)
             records, prepared = [] if validate_only else plan.records, None
+            if records and isinstance(records[0], KRaftVersionRecord) and self._failure is None:
+                with self._handle_append_errors():
+                    self._log.upgrade_kraft_version()
+                self._pending_image = replace(self._pending_image, kraft_version=self._log.kraft_version)
+                records = [NoOpRecord(), *records[1:]]  # its commit includes the control batch
             if records and max(size, len(records)) > MAX_INLINE_OPERATION_SIZE:
                 prepared = await self._run_in_executor(partial(self._prepare, records))
             commit_future = self._submit(records, prepared)
@@ -326,18 +332,24 @@ class QuorumController(Controller):
         return commit_future
 
     def _append_and_replay(self, records: Sequence[object], prepared: _PreparedBatch | None = None) -> MetadataDelta:
-        """Append records as one batch and replay them on the pending image. A disk failure is fatal."""
+        """Append records as one batch and replay them on the pending image."""
         prepared = prepared or self._prepare(records)
-        try:
+        with self._handle_append_errors():
             self._log.append(records, prepared.batch)
+        self._pending_image = prepared.image
+        return prepared.delta
+
+    @contextmanager
+    def _handle_append_errors(self) -> Iterator[None]:
+        """Convert a StorageError to ControllerClosed. A disk failure is fatal."""
+        try:
+            yield
         except StorageError as failure:
             if isinstance(failure, StorageFailure) and failure.is_transient:
                 raise ControllerClosed(f"the controller is temporarily unavailable: {failure}") from failure
             self._fail(failure)
             self._tasks.report_failure("append", failure)
             raise ControllerClosed(f"the controller stopped: {failure}") from failure
-        self._pending_image = prepared.image
-        return prepared.delta
 
     def _prepare(self, records: Sequence[object]) -> _PreparedBatch:
         batch, base_offset = self._log.build_next_batch(records), self._log.end_offset

@@ -6,7 +6,7 @@ import asyncio
 import sys
 from collections.abc import Sequence
 
-from odradek.broker.metadata.initial_credentials import parse_initial_credentials
+from odradek.broker.metadata.bootstrap import build_bootstrap_records
 from odradek.broker.security.keystores import InvalidSslConfig
 from odradek.broker.security.sasl_config import SaslListeners
 from odradek.broker.tools.cli.broker_options import load_broker_config
@@ -32,7 +32,7 @@ def run(arguments: Sequence[str]) -> int:
 
 def _check_security_settings(resolver: ConfigResolver) -> None:
     """Build the security components as startup does, which reads the JAAS file, JWKS files and stores."""
-    parse_initial_credentials(resolver.get("odradek.add.scram") or "", "odradek.add.scram")
+    build_bootstrap_records(resolver)
     network = build_network_config(resolver, lambda: "localhost")  # no DNS lookup; the name is not used
     listeners = network.listeners + network.controller_listeners
     SaslListeners(resolver, listeners, get_scram_credentials=dict, run_in_executor=asyncio.to_thread)

@@ -1,7 +1,7 @@
 """`odradek storage`: the `random-uuid`, `format` and `info` subcommands of kafka-storage.sh.
 
-The broker formats new log directories at startup, so `format` is only needed to set the cluster id or the first SCRAM
-users in advance. Options for features and voters are ignored with a warning.
+The broker formats new log directories at startup, so `format` is only needed to set the cluster id, the release version or
+the first SCRAM users in advance. Options for single features and for voters are ignored with a warning.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ import sys
 from argparse import Namespace
 from collections.abc import Sequence
 
-from odradek.broker.metadata.initial_credentials import parse_initial_credentials
+from odradek.broker.metadata.bootstrap import build_bootstrap_records
 from odradek.broker.metadata.loader import find_metadata_dir, metadata_log_path, open_dedicated_dir
 from odradek.broker.metadata.log import Voter, format_metadata_dir
 from odradek.broker.tools.cli.broker_options import resolve_broker_config
@@ -19,6 +19,7 @@ from odradek.broker.tools.cli.options import CommandParser, has_option
 from odradek.broker.tools.cli.output import print_lines
 from odradek.config.builders import build_broker_config
 from odradek.config.errors import InvalidConfig
+from odradek.config.resolver import ConfigResolver
 from odradek.config.views import BrokerConfig
 from odradek.protocol.uuids import format_uuid, random_uuid
 from odradek.storage.checkpoints.metadata_files import read_meta_properties
@@ -27,7 +28,7 @@ from odradek.storage.env.clock import SystemClock, SystemRng
 from odradek.storage.env.posix import PosixFileSystem
 from odradek.storage.errors import StorageError
 
-IGNORED_OPTIONS = ("--release-version", "--feature", "--initial-controllers")
+IGNORED_OPTIONS = ("--feature", "--initial-controllers")
 
 
 def run(arguments: Sequence[str]) -> int:
@@ -48,7 +49,7 @@ def run(arguments: Sequence[str]) -> int:
     )
     try:
         config = build_broker_config(resolver)
-        return _format_log_dirs(config, options) if options.action == "format" else _print_info(config)
+        return _format_log_dirs(resolver, config, options) if options.action == "format" else _print_info(config)
     except (StorageError, InvalidConfig, OSError) as error:
         raise CommandError(str(error)) from error
 
@@ -72,6 +73,12 @@ def _build_parser() -> CommandParser:
         metavar="CREDENTIAL",
         help="create a user, such as 'SCRAM-SHA-256=[name=alice,password=secret]'; may be repeated",
     )
+    parser.add_argument(
+        "--release-version",
+        "-r",
+        metavar="VERSION",
+        help="use the feature levels of this Kafka release, such as 4.2, so that it can read the directories",
+    )
     for name in ("--standalone", "--no-initial-controllers"):
         parser.add_argument(name, action="store_true", help="ignored; this node is always the only controller")
     for name in IGNORED_OPTIONS:
@@ -87,17 +94,22 @@ def _random_cluster_id() -> str:
     return cluster_id
 
 
-def _format_log_dirs(config: BrokerConfig, options: Namespace) -> int:
-    credentials = parse_initial_credentials(" ".join(options.add_scram or ()), "--add-scram")
+def _format_log_dirs(resolver: ConfigResolver, config: BrokerConfig, options: Namespace) -> int:
+    add_scram = " ".join(options.add_scram or ())
+    records = build_bootstrap_records(resolver, release_version=options.release_version, add_scram=add_scram)
+    bootstrap_options = [name for name in ("add-scram", "release-version") if has_option(options, name)]
     fs = PosixFileSystem()
-    if credentials and fs.exists(config.metadata_log_dir) and read_meta_properties(fs, config.metadata_log_dir):
+    if bootstrap_options and fs.exists(config.metadata_log_dir) and read_meta_properties(fs, config.metadata_log_dir):
         if not options.ignore_formatted:
             raise CommandError(
                 f"Metadata directory {config.metadata_log_dir} is already formatted. "
-                "Add users to an existing cluster with `odradek configs`."
+                "Change the users of an existing cluster with `odradek configs`, and its levels with `odradek features`."
             )
-        print("odradek: warning: --add-scram is ignored: the metadata directory is already formatted", file=sys.stderr)
-        credentials = []
+        for name in bootstrap_options:
+            print(
+                f"odradek: warning: --{name} is ignored: the metadata directory is already formatted", file=sys.stderr
+            )
+        bootstrap_options = []
     meta_properties_by_dir = {path: read_meta_properties(fs, path) for path in config.log_dirs if fs.exists(path)}
     for path, meta_properties in meta_properties_by_dir.items():
         if meta_properties is not None and not options.ignore_formatted:
@@ -107,8 +119,8 @@ def _format_log_dirs(config: BrokerConfig, options: Namespace) -> int:
             )
     manager = LogManager(fs, SystemClock(), SystemRng(), config.log_dirs)
     cluster_id = manager.open_dirs(config.node_id, options.cluster_id)
-    if credentials:
-        _format_metadata_dir(fs, manager, config, cluster_id, credentials)
+    if bootstrap_options:
+        _format_metadata_dir(fs, manager, config, cluster_id, records)
     for log_dir in manager.online_dirs():
         log_dir.persist_meta_properties()
     manager.close(clean=False)  # no logs were loaded, so there is nothing to mark as clean
@@ -120,7 +132,7 @@ def _format_log_dirs(config: BrokerConfig, options: Namespace) -> int:
 
 
 def _format_metadata_dir(
-    fs: PosixFileSystem, manager: LogManager, config: BrokerConfig, cluster_id: str, credentials: Sequence[object]
+    fs: PosixFileSystem, manager: LogManager, config: BrokerConfig, cluster_id: str, records: Sequence[object]
 ) -> None:
     directory = find_metadata_dir(fs, manager, config)
     if directory not in manager.dirs:
@@ -128,7 +140,7 @@ def _format_metadata_dir(
     try:
         directory.persist_meta_properties()
         voter = Voter(config.node_id, directory.directory_id)
-        format_metadata_dir(fs, SystemClock(), directory.path, metadata_log_path(directory), voter, credentials)
+        format_metadata_dir(fs, SystemClock(), directory.path, metadata_log_path(directory), voter, records)
     finally:
         if directory not in manager.dirs:
             directory.release()

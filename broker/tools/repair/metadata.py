@@ -26,6 +26,7 @@ from odradek.broker.metadata.snapshot import (
     image_records,
     list_snapshots,
     partition_record,
+    read_bootstrap_records,
 )
 from odradek.broker.security.acl import (
     CLUSTER_RESOURCE_NAME,
@@ -46,6 +47,7 @@ from odradek.broker.tools.verify.findings import FindingCollector
 from odradek.broker.tools.verify.metadata import check_metadata_snapshot, salvage_metadata
 from odradek.protocol.stored.cluster import (
     ConfigRecord,
+    FeatureLevelRecord,
     ProducerIdsRecord,
     TopicRecord,
 )
@@ -125,6 +127,14 @@ def _salvage_snapshot(fs: FileSystem, path: str) -> Iterator[object]:
                 yield from (record for _, messages in iter_metadata_batches(data) for _, record in messages)
 
 
+def _find_initial_levels(fs: FileSystem, log: LogRepair) -> list[FeatureLevelRecord]:
+    """Return the levels with which the directory was formatted, so that a repair does not upgrade it."""
+    records: list[object] = []
+    with suppress(CorruptMetadata):
+        records = read_bootstrap_records(fs, log.context.directory)
+    return [record for record in records if isinstance(record, FeatureLevelRecord)] or bootstrap_records()
+
+
 def _reconstruct(
     fs: FileSystem,
     log: LogRepair,
@@ -133,7 +143,7 @@ def _reconstruct(
     catalog: CatalogReplay | None,
 ) -> bytes:
     image = salvage_metadata(MetadataImage(""), records)
-    additions: list[object] = [] if METADATA_VERSION in image.features else [*bootstrap_records()]
+    additions: list[object] = [] if METADATA_VERSION in image.features else [*_find_initial_levels(fs, log)]
     additions += _recover_topics(fs, image, log_dirs, log.changes)
     for name, path in _find_tiered_topics(fs, log_dirs, catalog).items():
         additions.append(ConfigRecord(resource_type=TOPIC_RESOURCE, resource_name=name, name=_TIERED_KEY, value="true"))

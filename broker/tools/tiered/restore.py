@@ -11,11 +11,10 @@ from collections.abc import Iterable, Sequence
 from contextlib import closing
 from itertools import cycle
 
+from odradek.broker.metadata.bootstrap import build_bootstrap_records
 from odradek.broker.metadata.controller.configs import topic_config_records
 from odradek.broker.metadata.controller.producer_ids import BLOCK_SIZE
-from odradek.broker.metadata.features import METADATA_VERSION, feature_levels
 from odradek.broker.metadata.image import PartitionImage
-from odradek.broker.metadata.initial_credentials import parse_initial_credentials
 from odradek.broker.metadata.loader import open_metadata_log
 from odradek.broker.metadata.snapshot import partition_record
 from odradek.broker.metadata.topic_names import REMOTE_LOG_METADATA, REMOTE_LOG_METADATA_CONFIGS
@@ -43,7 +42,7 @@ from odradek.broker.tools.tiered.plan import (
 from odradek.config.builders import build_broker_config, cordoned_log_dirs
 from odradek.config.resolver import ConfigResolver
 from odradek.config.views import BrokerConfig, LogConfig, build_log_config
-from odradek.protocol.stored.cluster import ProducerIdsRecord, TopicRecord
+from odradek.protocol.stored.cluster import FeatureLevelRecord, ProducerIdsRecord, TopicRecord
 from odradek.protocol.uuids import random_uuid
 from odradek.storage.checkpoints.checkpoint_file import write_offsets
 from odradek.storage.dirs.log_dir import LogDir
@@ -82,7 +81,7 @@ class ClusterRestore:
         self._resolver = resolver
         self._progress = progress
         self._config = build_broker_config(resolver)
-        self._credentials = parse_initial_credentials(resolver.get("odradek.add.scram") or "", "odradek.add.scram")
+        self._bootstrap = build_bootstrap_records(resolver)
         self._dirs = TargetDirs(fs, self._config)
         self._clock = SystemClock()
         self.report: list[Change] = []
@@ -199,7 +198,7 @@ class ClusterRestore:
             max((log.max_producer_id for log in logs), default=0) + BLOCK_SIZE,
         )
         records.append(ProducerIdsRecord(broker_id=-1, broker_epoch=-1, next_producer_id=next_producer_id))
-        write_metadata_log(fs, self._dirs.metadata_dir, cluster_id, self._config, records, self._credentials)
+        write_metadata_log(fs, self._dirs.metadata_dir, cluster_id, self._config, records, self._bootstrap)
 
 
 def write_metadata_log(
@@ -208,7 +207,7 @@ def write_metadata_log(
     cluster_id: str,
     config: BrokerConfig,
     records: Sequence[object],
-    initial_credentials: Sequence[object] = (),
+    bootstrap: Sequence[object] = (),
 ) -> None:
     """Create the metadata log of a single node.
 
@@ -217,8 +216,8 @@ def write_metadata_log(
         directory: The formatted metadata directory.
         cluster_id: The cluster id.
         config: The node's config.
-        records: The metadata. Unless it begins with `metadata.version`, the bootstrap records precede it.
-        initial_credentials: SCRAM credentials for the bootstrap records.
+        records: The metadata. It must begin with `metadata.version`, unless `bootstrap` is given.
+        bootstrap: The bootstrap records of a new cluster, which precede the metadata.
     """
     log = open_metadata_log(
         fs,
@@ -229,14 +228,13 @@ def write_metadata_log(
         config,
         StorageStats(),
         has_partition_logs=lambda: False,
-        initial_credentials=initial_credentials,
+        bootstrap=bootstrap or [record for record in records if isinstance(record, FeatureLevelRecord)],
     )
     with closing(log):
         log.load()
         log.begin_epoch()
-        has_version = METADATA_VERSION in feature_levels(records[:1])  # it decides the encoding of later batches
-        log.append(records[:1] if has_version else log.bootstrap_batch())
-        log.append_in_chunks(records[1:] if has_version else records)
+        log.append(log.bootstrap_batch() if bootstrap else records[:1])  # metadata.version decides later encodings
+        log.append_in_chunks(records if bootstrap else records[1:])
 
 
 def write_catalog(

@@ -1,6 +1,7 @@
-"""Parses the SCRAM credentials with which a new cluster starts, in the syntax of `kafka-storage format --add-scram`.
+"""The first metadata records of a new cluster: its feature levels and SCRAM credentials.
 
-See KIP-900 and Kafka's ScramParser.
+The settings have the syntax of `kafka-storage format --release-version` and `--add-scram`. See KIP-900 and Kafka's
+ScramParser.
 """
 
 from __future__ import annotations
@@ -10,8 +11,16 @@ import secrets
 from base64 import b64decode
 
 from odradek.broker.metadata.access import credential_record
+from odradek.broker.metadata.features import (
+    KRAFT_VERSION,
+    LATEST_RELEASE,
+    bootstrap_records,
+    default_levels,
+    parse_release_version,
+)
 from odradek.broker.security.scram import MAX_ITERATIONS, MIN_ITERATIONS, SCRAM_MECHANISMS
 from odradek.config.errors import InvalidConfig
+from odradek.config.resolver import ConfigResolver
 from odradek.protocol.stored.cluster import UserScramCredentialRecord
 
 SALT_BYTES = 24
@@ -21,7 +30,31 @@ _SEPARATOR = re.compile(r"(?<=\])[\s,;]+(?=SCRAM-)")
 _FIELD = re.compile(r'(name|password|saltedpassword|salt|iterations)=(?:"(.*?)"|([^,]*))(?:,|\Z)')
 
 
-def parse_initial_credentials(text: str, source: str) -> list[UserScramCredentialRecord]:
+def build_bootstrap_records(
+    resolver: ConfigResolver, *, release_version: str | None = None, add_scram: str | None = None
+) -> list[object]:
+    """Return the first metadata records of a new cluster. Hashes passwords, which is CPU-intensive.
+
+    Args:
+        resolver: The static config.
+        release_version: A command-line option that overrides `odradek.release.version`.
+        add_scram: A command-line option that overrides `odradek.add.scram`.
+
+    Raises:
+        InvalidConfig: The release version or a credential is invalid.
+    """
+    source = "--release-version" if release_version else "odradek.release.version"
+    try:
+        level = parse_release_version(release_version or resolver.get(source) or LATEST_RELEASE)
+    except ValueError as error:
+        raise InvalidConfig(f"{source}: {error}") from None
+    if not default_levels(level)[KRAFT_VERSION]:  # a new metadata log stores its voter set
+        raise InvalidConfig(f"{source}: a new cluster needs release version 3.9 or later")
+    source = "--add-scram" if add_scram else "odradek.add.scram"
+    return [*bootstrap_records(level), *_parse_credentials(add_scram or resolver.get(source) or "", source)]
+
+
+def _parse_credentials(text: str, source: str) -> list[UserScramCredentialRecord]:
     """Create the records for credentials such as `SCRAM-SHA-256=[name=alice,password=secret]`.
 
     Args:
