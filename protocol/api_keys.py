@@ -188,6 +188,7 @@ VERSIONS: dict[ApiKey, SchemaVersions] = {
     ApiKey.DESCRIBE_CLUSTER: SchemaVersions(0, 2, 0),
     ApiKey.DESCRIBE_PRODUCERS: SchemaVersions(0, 0, 0),
     ApiKey.UNREGISTER_BROKER: SchemaVersions(0, 0, 0),
+    ApiKey.UNREGISTER_CONTROLLER: SchemaVersions(0, 0, 0),
     ApiKey.DESCRIBE_TRANSACTIONS: SchemaVersions(0, 0, 0),
     ApiKey.LIST_TRANSACTIONS: SchemaVersions(0, 2, 0),
     ApiKey.CONSUMER_GROUP_HEARTBEAT: SchemaVersions(0, 1, 0),

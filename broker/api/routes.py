@@ -279,6 +279,9 @@ _TABLE = (
     ),
     _route(ApiKey.UNREGISTER_BROKER, ClusterAdminApi.unregister_broker, acl.CLUSTER_ALTER, is_on_controller=True),
     _route(
+        ApiKey.UNREGISTER_CONTROLLER, ClusterAdminApi.unregister_controller, acl.CLUSTER_ALTER, is_on_controller=True
+    ),
+    _route(
         ApiKey.DESCRIBE_TRANSACTIONS,
         TransactionAdminApi.describe_transactions,
         acl.TRANSACTIONAL_ID_DESCRIBE,

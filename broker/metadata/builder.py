@@ -53,6 +53,7 @@ from odradek.protocol.stored.cluster import (
     TopicRecord,
     UnfenceBrokerRecord,
     UnregisterBrokerRecord,
+    UnregisterControllerRecord,
     ZkMigrationStateRecord,
 )
 from odradek.storage.limits import UNKNOWN_TENANT
@@ -432,7 +433,7 @@ class MetadataImageBuilder:
         key = uninterpreted_record_key(record)
         if self._uninterpreted_records is None:
             self._uninterpreted_records = dict(self._base.uninterpreted_records)
-        if isinstance(record, RemoveDelegationTokenRecord):
+        if isinstance(record, RemoveDelegationTokenRecord | UnregisterControllerRecord):
             self._uninterpreted_records.pop(key, None)
         else:
             self._uninterpreted_records[key] = record
@@ -483,7 +484,7 @@ def uninterpreted_record_key(record: MetadataRecord) -> UninterpretedRecordKey:
     match record:
         case DelegationTokenRecord() | RemoveDelegationTokenRecord():
             return ("token", record.token_id)
-        case RegisterControllerRecord():
+        case RegisterControllerRecord() | UnregisterControllerRecord():
             return ("controller", str(record.controller_id))
         case ZkMigrationStateRecord():
             return ZK_MIGRATION_KEY

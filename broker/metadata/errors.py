@@ -71,6 +71,10 @@ class BrokerIdNotRegistered(MetadataError, code=ErrorCode.BROKER_ID_NOT_REGISTER
     """No broker is registered with this id."""
 
 
+class ControllerIdNotRegistered(MetadataError, code=ErrorCode.CONTROLLER_ID_NOT_REGISTERED):
+    """No controller is registered with this id."""
+
+
 class UnsupportedVersion(MetadataError, code=ErrorCode.UNSUPPORTED_VERSION):
     """The operation is not supported at the current version."""
 

@@ -467,6 +467,18 @@ class ClearElrRecord:
     topic_name: str = field(STRING)
 
 
+@message
+class UnregisterControllerRecord:
+    """Removes the registration of a controller. Version 0, flexible."""
+
+    RECORD_TYPE: ClassVar[int] = 29
+    MIN_VERSION: ClassVar[int] = 0
+    MAX_VERSION: ClassVar[int] = 0
+    FLEXIBLE_SINCE: ClassVar[int] = 0
+
+    controller_id: int = field(INT32)
+
+
 RECORDS: dict[int, type] = {
     record_type.RECORD_TYPE: record_type
     for record_type in (
@@ -496,6 +508,7 @@ RECORDS: dict[int, type] = {
         RemoveDelegationTokenRecord,
         RegisterControllerRecord,
         ClearElrRecord,
+        UnregisterControllerRecord,
     )
 }
 """Metadata record classes by record type ID."""

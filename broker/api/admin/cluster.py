@@ -5,7 +5,7 @@
   has no quorum: each broker reports itself as the voter, and the other live brokers as observers.
 - UpdateFeatures (key 57), versions 0 to 2: v1 adds validate_only and upgrade types. v2 returns one result for the whole
   request.
-- UnregisterBroker (key 64), version 0.
+- UnregisterBroker (key 64) and UnregisterController (key 94), version 0.
 
 Unlike in Kafka, a running broker cannot be unregistered, and the per-feature results in v0 and v1 have no error
 message.
@@ -20,7 +20,7 @@ from collections.abc import Callable, Sequence
 from odradek.broker.api.admin.authorization import authorize
 from odradek.broker.api.errors import to_error_code
 from odradek.broker.metadata.controller.base import Controller
-from odradek.broker.metadata.controller.brokers import plan_unregister_broker
+from odradek.broker.metadata.controller.brokers import plan_unregister_broker, plan_unregister_controller
 from odradek.broker.metadata.controller.features import FeatureUpdate, UpgradeType, plan_update_features
 from odradek.broker.metadata.errors import MetadataError
 from odradek.broker.metadata.topic_names import CLUSTER_METADATA
@@ -40,6 +40,7 @@ from odradek.protocol.messages.describe_quorum import (
     ResponseTopicData,
 )
 from odradek.protocol.messages.unregister_broker import UnregisterBrokerRequest, UnregisterBrokerResponse
+from odradek.protocol.messages.unregister_controller import UnregisterControllerRequest, UnregisterControllerResponse
 from odradek.protocol.messages.update_features import (
     UpdatableFeatureResult,
     UpdateFeaturesRequest,
@@ -51,7 +52,7 @@ UNKNOWN_OFFSET = -1
 
 
 class ClusterAdminApi:
-    """Handles DescribeQuorum, UpdateFeatures and UnregisterBroker.
+    """Handles DescribeQuorum, UpdateFeatures, UnregisterBroker and UnregisterController.
 
     Args:
         controller: Validates metadata changes and commits them to the metadata log.
@@ -147,6 +148,20 @@ class ClusterAdminApi:
         except MetadataError as exc:
             return UnregisterBrokerResponse(error_code=to_error_code(exc, context), error_message=str(exc))
         return UnregisterBrokerResponse(error_message=None)
+
+    async def unregister_controller(
+        self, request: UnregisterControllerRequest, context: RequestContext
+    ) -> UnregisterControllerResponse:
+        """Remove the registration of a former Kafka controller."""
+        node_id = self._controller.voter.node_id
+        try:
+            authorize(context, CLUSTER_ALTER)
+            await self._controller.execute(
+                lambda image: plan_unregister_controller(image, request.controller_id, node_id)
+            )
+        except MetadataError as exc:
+            return UnregisterControllerResponse(error_code=to_error_code(exc, context), error_message=str(exc))
+        return UnregisterControllerResponse(error_message=None)
 
 
 def _to_upgrade_type(allow_downgrade: bool) -> UpgradeType:

@@ -12,9 +12,15 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
+from odradek.broker.metadata.builder import uninterpreted_record_key
 from odradek.broker.metadata.controller.result import ControllerResult
-from odradek.broker.metadata.errors import BrokerIdNotRegistered, InvalidRequest
-from odradek.broker.metadata.features import SUPPORTED_FEATURES
+from odradek.broker.metadata.errors import (
+    BrokerIdNotRegistered,
+    ControllerIdNotRegistered,
+    InvalidRequest,
+    UnsupportedVersion,
+)
+from odradek.broker.metadata.features import CONTROLLER_UNREGISTRATION_LEVEL, METADATA_VERSION, SUPPORTED_FEATURES
 from odradek.broker.metadata.image import (
     NO_LEADER,
     BrokerImage,
@@ -28,6 +34,7 @@ from odradek.protocol.stored.cluster import (
     BrokerRegistrationChangeRecord,
     PartitionChangeRecord,
     UnregisterBrokerRecord,
+    UnregisterControllerRecord,
 )
 
 FENCE, UNFENCE = 1, -1
@@ -65,6 +72,24 @@ def plan_unregister_broker(image: MetadataImage, broker_id: int, node_id: int) -
     ]
     records.append(UnregisterBrokerRecord(broker_id=broker_id, broker_epoch=broker.epoch))
     return ControllerResult(records, None)
+
+
+def plan_unregister_controller(image: MetadataImage, controller_id: int, node_id: int) -> ControllerResult[None]:
+    """Generate the record that removes a controller's registration, which only Apache Kafka can have written.
+
+    Raises:
+        InvalidRequest: The controller is this node, whose id is `node_id`.
+        UnsupportedVersion: `metadata.version` is below 4.4-IV2.
+        ControllerIdNotRegistered: The controller is unknown.
+    """
+    if controller_id == node_id:
+        raise InvalidRequest("Controller cannot unregister itself while it is active.")
+    if image.features.get(METADATA_VERSION, 0) < CONTROLLER_UNREGISTRATION_LEVEL:
+        raise UnsupportedVersion("The current MetadataVersion is too old to support controller unregistration.")
+    record = UnregisterControllerRecord(controller_id=controller_id)
+    if uninterpreted_record_key(record) not in image.uninterpreted_records:
+        raise ControllerIdNotRegistered(f"Controller ID {controller_id} is not currently registered.")
+    return ControllerResult([record], None)
 
 
 def _build_broker_removal_record(entry: PartitionDelta, broker_id: int) -> PartitionChangeRecord:
