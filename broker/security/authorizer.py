@@ -4,12 +4,15 @@
 2. Otherwise a matching DENY rule denies the operation, and else a matching ALLOW rule allows it.
 3. If no rule matches, the operation is denied, unless `allow.everyone.if.no.acl.found` is set and the resource has no
    ACL at all, for any principal.
+
+The host of a rule is `*`, an address or a CIDR block. As in Kafka, a stored block applies at every `metadata.version`.
 """
 
 from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
+from contextlib import suppress
 from functools import lru_cache
 from ipaddress import IPv6Address
 from logging import DEBUG
@@ -28,6 +31,7 @@ from odradek.broker.security.acl import (
 )
 from odradek.broker.security.audit import AuditLog
 from odradek.broker.security.audit import logger as audit_logger
+from odradek.broker.security.cidr import parse_cidr, to_address_number
 from odradek.config.views import AuthorizerConfig
 
 MAX_CACHED_DECISIONS: Final = 16_384
@@ -66,6 +70,7 @@ class StandardAuthorizer:
         self._by_pattern: dict[tuple[int, int, str], dict[str, dict[bytes, Acl]]] = {}
         # (resource type, principal, operation) -> ACL id -> ALLOW rule
         self._grants: dict[tuple[int, str, int], dict[bytes, Acl]] = {}
+        self._cidr_blocks: dict[bytes, range] = {}  # by ACL id
         self._prefix_lengths: Counter[int] = Counter()
         self._decisions: dict[tuple[str, str, Permission, str | None], bool] = {}
         self.epoch = 0
@@ -157,7 +162,7 @@ class StandardAuthorizer:
             acl.permission_type != AclPermissionType.ALLOW and acl.operation in (permission.operation, AclOperation.ALL)
             for pattern, by_principal in self._by_pattern.items()
             if pattern[0] == permission.resource_type
-            for acl in _select_acls(by_principal, principal, host)
+            for acl in self._select_acls(by_principal, principal, host)
         )
 
     def authorized_operations(self, principal: str, host: str, resource_type: ResourceType, name: str) -> int:
@@ -207,7 +212,7 @@ class StandardAuthorizer:
             if by_principal is None:
                 continue
             has_resource_acls = True
-            for acl in _select_acls(by_principal, principal, host):
+            for acl in self._select_acls(by_principal, principal, host):
                 is_match = acl.operation in (operation, AclOperation.ALL)
                 if acl.permission_type != AclPermissionType.ALLOW:
                     if is_match:
@@ -224,8 +229,10 @@ class StandardAuthorizer:
             return False
         for grantee in (principal, WILDCARD_PRINCIPAL):
             for operation in (permission.operation, AclOperation.ALL):
-                for acl in self._grants.get((permission.resource_type, grantee, operation), {}).values():
-                    if acl.host in (host, WILDCARD) and not self._is_covered_by_deny(principal, host, permission, acl):
+                for acl_id, acl in self._grants.get((permission.resource_type, grantee, operation), {}).items():
+                    if self._matches_host(acl_id, acl, host) and not self._is_covered_by_deny(
+                        principal, host, permission, acl
+                    ):
                         return True
         return False
 
@@ -243,7 +250,7 @@ class StandardAuthorizer:
         by_principal = self._by_pattern.get((permission.resource_type, pattern_type, name))
         return by_principal is not None and any(
             acl.permission_type != AclPermissionType.ALLOW and acl.operation in (permission.operation, AclOperation.ALL)
-            for acl in _select_acls(by_principal, principal, host)
+            for acl in self._select_acls(by_principal, principal, host)
         )
 
     def _add(self, acl_id: bytes, acl: Acl) -> None:
@@ -253,11 +260,15 @@ class StandardAuthorizer:
             self._grants.setdefault((acl.resource_type, acl.principal, acl.operation), {})[acl_id] = acl
         if acl.pattern_type == PatternType.PREFIXED:
             self._prefix_lengths[len(acl.resource_name)] += 1
+        if "/" in acl.host:
+            with suppress(ValueError):  # hosts were not validated before Kafka 4.4; such a rule matches no client
+                self._cidr_blocks[acl_id] = parse_cidr(acl.host)
 
     def _remove(self, acl_id: bytes, acl: Acl) -> None:
         pattern = acl.resource_type, acl.pattern_type, acl.resource_name
         by_principal = self._by_pattern[pattern]
         del by_principal[acl.principal][acl_id]
+        self._cidr_blocks.pop(acl_id, None)
         if not by_principal[acl.principal]:
             del by_principal[acl.principal]
         if not by_principal:
@@ -273,12 +284,17 @@ class StandardAuthorizer:
             if not self._prefix_lengths[length]:
                 del self._prefix_lengths[length]
 
+    def _select_acls(self, by_principal: dict[str, dict[bytes, Acl]], principal: str, host: str) -> Iterator[Acl]:
+        """Yield the ACLs of one resource pattern that apply to a client."""
+        for name in (principal, WILDCARD_PRINCIPAL):
+            if name in by_principal:
+                yield from [acl for acl_id, acl in by_principal[name].items() if self._matches_host(acl_id, acl, host)]
 
-def _select_acls(by_principal: dict[str, dict[bytes, Acl]], principal: str, host: str) -> Iterator[Acl]:
-    """Yield the ACLs of one resource pattern that apply to a client."""
-    for name in (principal, WILDCARD_PRINCIPAL):
-        if name in by_principal:
-            yield from [acl for acl in by_principal[name].values() if acl.host in (host, WILDCARD)]
+    def _matches_host(self, acl_id: bytes, acl: Acl, host: str) -> bool:
+        if acl.host in (host, WILDCARD):
+            return True
+        block = self._cidr_blocks.get(acl_id)
+        return block is not None and to_address_number(host) in block
 
 
 @lru_cache(maxsize=1024)

@@ -15,7 +15,8 @@ from typing import NamedTuple
 
 from odradek.broker.metadata.access import acl_record
 from odradek.broker.metadata.controller.result import MAX_RECORDS_PER_OPERATION, ControllerResult
-from odradek.broker.metadata.errors import InvalidRequest, MetadataError, PolicyViolation
+from odradek.broker.metadata.errors import InvalidRequest, MetadataError, PolicyViolation, UnsupportedVersion
+from odradek.broker.metadata.features import CIDR_ACLS_LEVEL, METADATA_VERSION, METADATA_VERSION_NAMES
 from odradek.broker.metadata.image import MetadataImage
 from odradek.broker.security.acl import (
     CLUSTER_RESOURCE_NAME,
@@ -26,6 +27,7 @@ from odradek.broker.security.acl import (
     PatternType,
     ResourceType,
 )
+from odradek.broker.security.cidr import parse_cidr
 from odradek.protocol.stored.cluster import RemoveAccessControlEntryRecord
 
 MAX_FILTER_COMPARISONS = 10_000_000
@@ -77,6 +79,7 @@ def plan_create_acls(
     for acl in acls:
         try:
             _validate_new_acl(acl)
+            _validate_host(acl.host, image)
         except MetadataError as error:
             results.append(error.detached())
             continue
@@ -194,3 +197,18 @@ def _validate_new_acl(acl: Acl) -> None:
             f"Could not parse principal from `{acl.principal}` (no colon is present separating the principal type from "
             "the principal name)"
         )
+
+
+def _validate_host(host: str, image: MetadataImage) -> None:
+    if not host:
+        raise InvalidRequest("Host pattern cannot be null or empty")
+    if "/" not in host:
+        return
+    if image.features.get(METADATA_VERSION, 0) < CIDR_ACLS_LEVEL:  # an older broker would ignore the rule
+        raise UnsupportedVersion(
+            f"CIDR-based ACL host patterns require metadata version {METADATA_VERSION_NAMES[CIDR_ACLS_LEVEL]} or higher."
+        )
+    try:
+        parse_cidr(host)
+    except ValueError as error:
+        raise InvalidRequest(f"Invalid CIDR notation '{host}': {error}") from None

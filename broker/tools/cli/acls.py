@@ -143,9 +143,9 @@ def _build_parser() -> CommandParser:
     for name, metavar, help_text in (
         ("operation", "OPERATION", f"one of {', '.join(OPERATIONS)} (default: All)"),
         ("allow-principal", "TYPE:NAME", "principal to allow, e.g. User:alice or User:*"),
-        ("allow-host", "IP", "client address that --allow-principal applies to (default: *)"),
+        ("allow-host", "IP", "client address or CIDR block that --allow-principal applies to (default: *)"),
         ("deny-principal", "TYPE:NAME", "principal to deny; a denial overrides every allow rule"),
-        ("deny-host", "IP", "client address that --deny-principal applies to (default: *)"),
+        ("deny-host", "IP", "client address or CIDR block that --deny-principal applies to (default: *)"),
         ("principal", "TYPE:NAME", "list only this principal's ACLs"),
     ):
         add(f"--{name}", action="append", default=[], metavar=metavar, help=f"{help_text} (repeatable)")
