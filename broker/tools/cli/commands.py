@@ -53,6 +53,7 @@ HELP_SECTIONS: tuple[tuple[str, tuple[Command, ...]], ...] = (
             Command("reassign-partitions", "move partitions between log directories", "kafka-reassign-partitions.sh"),
             Command("log-dirs", "describe log directory usage", "kafka-log-dirs.sh"),
             Command("api-versions", "list supported API versions", "kafka-broker-api-versions.sh"),
+            Command("features", "describe, upgrade and downgrade feature levels", "kafka-features.sh"),
             Command("cluster", "describe, import or export a cluster", "kafka-cluster.sh"),
         ),
     ),
