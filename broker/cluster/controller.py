@@ -12,7 +12,7 @@ records. Notifications and heartbeats wake it up.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Collection, Coroutine, Sequence
+from collections.abc import Callable, Collection, Coroutine, Mapping, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass, replace
 from functools import partial
@@ -46,6 +46,7 @@ from odradek.broker.metadata.errors import (
 )
 from odradek.broker.metadata.features import (
     KRAFT_VERSION_LEVEL,
+    MAX_METADATA_VERSION_LEVEL,
     METADATA_VERSION,
     check_feature_levels,
     feature_levels,
@@ -354,7 +355,7 @@ class SharedController(Controller):
         """Return the batch that continues `image`. It is replayed first, because a bad one would stop every broker."""
         batch = build_data_batch(
             records,
-            metadata_version=(image.features or feature_levels(records))[METADATA_VERSION],
+            metadata_version=_metadata_version(image.features or feature_levels(records)),
             base_offset=image.end_offset,
             epoch=image.epoch,
             timestamp_ms=self._clock.now_ms(),
@@ -438,7 +439,7 @@ class SharedController(Controller):
             encode = partial(
                 encode_snapshot,
                 image_records(image),
-                metadata_version=image.features[METADATA_VERSION],
+                metadata_version=_metadata_version(image.features),
                 epoch=image.epoch,
                 last_timestamp_ms=image.last_timestamp_ms,
                 now_ms=self._clock.now_ms(),
@@ -520,6 +521,10 @@ async def read_image(session: asyncpg.Connection, cluster_id: str) -> MetadataIm
     if (update := _replay(image, batches)) is None:
         raise CorruptMetadata(f"the metadata log has a gap after offset {end_offset}")
     return update[0]
+
+
+def _metadata_version(levels: Mapping[str, int]) -> int:
+    return levels.get(METADATA_VERSION, MAX_METADATA_VERSION_LEVEL)
 
 
 def _replay(image: MetadataImage, batches: Sequence[bytes]) -> tuple[MetadataImage, MetadataDelta] | None:

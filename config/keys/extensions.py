@@ -216,8 +216,8 @@ KEYS: tuple[ConfigKey, ...] = (
         None,
         None,
         MEDIUM,
-        "The Kafka release, such as `4.2`, whose feature levels a new metadata directory or a new cluster gets, so that "
-        "this release can read it. The default is the latest one. An existing directory or cluster keeps its levels.",
+        "The Kafka release, such as `4.2`, whose feature levels a new metadata directory or a new cluster gets, so "
+        "that this release can read it. The default is the latest one. Existing directories keep their levels.",
     ),
     broker_key(
         "odradek.add.scram",

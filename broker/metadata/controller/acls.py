@@ -205,9 +205,8 @@ def _validate_host(host: str, image: MetadataImage) -> None:
     if "/" not in host:
         return
     if image.features.get(METADATA_VERSION, 0) < CIDR_ACLS_LEVEL:  # an older broker would ignore the rule
-        raise UnsupportedVersion(
-            f"CIDR-based ACL host patterns require metadata version {METADATA_VERSION_NAMES[CIDR_ACLS_LEVEL]} or higher."
-        )
+        name = METADATA_VERSION_NAMES[CIDR_ACLS_LEVEL]
+        raise UnsupportedVersion(f"CIDR-based ACL host patterns require metadata version {name} or higher.")
     try:
         parse_cidr(host)
     except ValueError as error:

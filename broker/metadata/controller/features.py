@@ -85,7 +85,7 @@ def _update_error_message(
     """Return the error message for an invalid update, or None. `metadata_version` is the level after the request."""
     reason = _invalid_update_reason(image, update, node_id)
     if reason is None and update.name == ELR_VERSION and update.level and metadata_version < ELR_LEVEL:
-        reason = f"{ELR_VERSION} could not be set to {update.level} because it depends on {METADATA_VERSION} level {ELR_LEVEL}"
+        reason = f"{ELR_VERSION} could not be set to 1 because it depends on {METADATA_VERSION} level {ELR_LEVEL}"
     if reason is not None:
         return f"Invalid update version {update.level} for feature {update.name}. {reason}"
     current = _current_level(image, update.name)

@@ -1,7 +1,7 @@
 """`odradek storage`: the `random-uuid`, `format` and `info` subcommands of kafka-storage.sh.
 
-The broker formats new log directories at startup, so `format` is only needed to set the cluster id, the release version or
-the first SCRAM users in advance. Options for single features and for voters are ignored with a warning.
+The broker formats new log directories at startup, so `format` is only needed to set the cluster id, the release
+version or the first SCRAM users in advance. Options for single features and voters are ignored with a warning.
 """
 
 from __future__ import annotations
@@ -103,7 +103,7 @@ def _format_log_dirs(resolver: ConfigResolver, config: BrokerConfig, options: Na
         if not options.ignore_formatted:
             raise CommandError(
                 f"Metadata directory {config.metadata_log_dir} is already formatted. "
-                "Change the users of an existing cluster with `odradek configs`, and its levels with `odradek features`."
+                "Add users with `odradek configs`, and change feature levels with `odradek features`."
             )
         for name in bootstrap_options:
             print(
