@@ -13,6 +13,9 @@ COLLECTION_STAMP := $(VENV)/.tests-collected
 BENCH_STAMP := $(VENV)/.bench-installed
 FUZZ_STAMP := $(VENV)/.fuzz-installed
 CLASSPATH := build/jvm-classpath.txt
+# The jars of the previous Kafka release, which must be able to run on directories at its feature levels.
+PREVIOUS_KAFKA_VERSION := 4.3.1
+PREVIOUS_CLASSPATH := build/jvm-classpath-previous.txt
 JVM_CLASSES := build/jvm-classes.jsa
 SEAWEEDFS_VERSION := 4.18
 SEAWEEDFS_STAMP := build/seaweedfs/.installed-$(SEAWEEDFS_VERSION)
@@ -248,11 +251,16 @@ $(CLASSPATH): tests/support/jvm/pom.xml
 	@mkdir -p $(@D)
 	@mvn --batch-mode --quiet --file $< dependency:build-classpath -Dmdep.outputFile=$(CURDIR)/$@
 
+$(PREVIOUS_CLASSPATH): tests/support/jvm/pom.xml
+	@mkdir -p $(@D)
+	@mvn --batch-mode --quiet --file $< dependency:build-classpath -Dmdep.outputFile=$(CURDIR)/$@ \
+		-Dkafka.version=$(PREVIOUS_KAFKA_VERSION)
+
 # A class data sharing archive halves JVM startup time. It is optional, because old JVMs cannot create one.
 $(JVM_CLASSES): $(CLASSPATH) $(DEV_STAMP)
 	@$(BIN)/python -m tests.support.java_archive >/dev/null 2>&1 || true
 
-jvm: $(CLASSPATH) $(JVM_CLASSES)
+jvm: $(CLASSPATH) $(PREVIOUS_CLASSPATH) $(JVM_CLASSES)
 
 $(SEAWEEDFS_STAMP):
 	@conda=$$(command -v micromamba || command -v mamba || command -v conda) || { \

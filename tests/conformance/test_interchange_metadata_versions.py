@@ -7,16 +7,18 @@ log directories, so Kafka's tools see the directories that Odradek cordons.
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from odradek.broker.metadata.features import METADATA_VERSION_NAMES, default_levels
 from tests.support import batches, tool_host
 from tests.support.admin import BROKER, DELETE, SET, describe_configs, incremental_alter_configs
-from tests.support.broker import BrokerProcess, BrokerSwitcher, KafkaProcess
-from tests.support.log_dirs import describe, replica_locations, wait_for_leaders
+from tests.support.broker import BrokerProcess, BrokerSwitcher, KafkaProcess, PreviousKafkaProcess
+from tests.support.log_dirs import describe, log_dirs, new_directories, replica_locations, wait_for_leaders
 from tests.support.offsets import commit, fetch_committed
 from tests.support.raw_client import RawClient, eventually
 
@@ -30,25 +32,28 @@ PROPERTIES = {
 CORDONED = "cordoned.log.dirs"
 
 
-class Kafka42(KafkaProcess):
-    """A node whose directory was formatted as Apache Kafka 4.2 formats it."""
-
-    release_version = "4.2-IV1"
+class OdradekAtRelease42(BrokerProcess):
+    def default_properties(self) -> dict[str, str]:
+        return {**super().default_properties(), "odradek.release.version": "4.2"}
 
 
 def connect(broker: BrokerProcess) -> RawClient:
     return RawClient((broker.host, broker.port))
 
 
-def finalized_level(client: RawClient) -> int:
+def finalized_levels(client: RawClient) -> dict[str, int]:
     response = client.request("api_versions", 4, client_software_name="test", client_software_version="1")
-    levels = {feature.name: feature.max_version_level for feature in response.finalized_features}
-    return int(levels["metadata.version"])
+    return {feature.name: feature.max_version_level for feature in response.finalized_features}
+
+
+def finalized_level(client: RawClient) -> int:
+    return finalized_levels(client)["metadata.version"]
 
 
 def snapshot_state(client: RawClient) -> dict[str, Any]:
     """Return the state that must be identical on both brokers."""
     return {
+        "features": finalized_levels(client),
         "data": {topic: client.fetch_all(topic) for topic in ("topic-a", "topic-b")},
         "config": describe_configs(client, "topic-a", "retention.ms", "segment.bytes"),
         "group": fetch_committed(client, "group", "topic-a"),
@@ -81,13 +86,9 @@ def broker_registration_records(broker: BrokerProcess) -> Iterator[tuple[str, in
             yield record["type"].split("_")[-2], record["version"], record["data"].get("cordonedLogDirs")
 
 
-@pytest.mark.parametrize(
-    ("kafka", "level", "versions"),
-    [(KafkaProcess, 30, {"BROKER": 4, "CHANGE": 3}), (Kafka42, 29, {"BROKER": 3, "CHANGE": 2})],
-    ids=["4.3-IV0", "4.2-IV1"],
-)
+@pytest.mark.parametrize(("kafka", "level"), [(KafkaProcess, 33), (PreviousKafkaProcess, 30)], ids=["4.4", "4.3"])
 def test_round_trip_preserves_metadata_version(
-    switch_broker: BrokerSwitcher, kafka: type[KafkaProcess], level: int, versions: dict[str, int]
+    switch_broker: BrokerSwitcher, kafka: type[KafkaProcess], level: int
 ) -> None:
     broker = switch_broker(kafka)
     dir_a, dir_b = broker.log_directories
@@ -96,8 +97,7 @@ def test_round_trip_preserves_metadata_version(
         client.append("topic-a", batches.from_values("by Kafka"))
         commit(client, "group", "topic-a", 1, metadata="m")
         assert finalized_level(client) == level
-        if level >= 30:
-            cordon(client, dir_a)
+        cordon(client, dir_a)
     broker.stop()
     kafka_records = list(broker_registration_records(broker))
 
@@ -105,8 +105,7 @@ def test_round_trip_preserves_metadata_version(
     wait_for_leaders(broker, "topic-a")
     with connect(broker) as client:
         assert finalized_level(client) == level
-        assert cordoned(client) == ({str(dir_a)} if level >= 30 else set())
-        cordon(client, dir_a)
+        assert cordoned(client) == {str(dir_a)}
         client.create_topic("topic-b")
         assert list(replica_locations(client, "topic-b")) == [str(dir_b)]
         client.append("topic-b", batches.from_values("by Odradek"))
@@ -116,42 +115,79 @@ def test_round_trip_preserves_metadata_version(
     broker.stop()
     all_records = list(broker_registration_records(broker))
     odradek_records = all_records[len(kafka_records) :]
-    assert {(kind, version) for kind, version, _ in odradek_records} == set(versions.items())
-    if level >= 30:
-        ids = [
-            None if cordoned_ids is None else [directory_id(dir_a)] == cordoned_ids
-            for _, _, cordoned_ids in odradek_records
-        ]
-        assert ids == [None, None, True, False], "expected: register, unfence, cordon first, cordon second"
-        assert odradek_records[-1][2] == [directory_id(dir_b)]
+    assert {(kind, version) for kind, version, _ in odradek_records} == {("BROKER", 4), ("CHANGE", 3)}
+    ids = [
+        None if cordoned_ids is None else [directory_id(dir_a)] == cordoned_ids
+        for _, _, cordoned_ids in odradek_records
+    ]
+    assert ids == [None, None, True, False], "expected: register, unfence, cordon first, cordon second"
+    assert odradek_records[-1][2] == [directory_id(dir_b)]
 
     broker = switch_broker(kafka)
     wait_for_leaders(broker, "topic-a")
     with connect(broker) as client:
         assert finalized_level(client) == level
         assert snapshot_state(client) == odradek_state
-        if level >= 30:
-            assert cordoned(client) == {str(dir_b)}
+        assert cordoned(client) == {str(dir_b)}
     broker.stop()
 
 
-def test_kafka_starts_on_directory_formatted_by_odradek(switch_broker: BrokerSwitcher) -> None:
-    broker = switch_broker(BrokerProcess)
+@pytest.mark.parametrize(
+    ("odradek", "kafka", "level", "versions"),
+    [
+        (BrokerProcess, KafkaProcess, 33, {"BROKER": 4, "CHANGE": 3}),
+        (OdradekAtRelease42, PreviousKafkaProcess, 29, {"BROKER": 3, "CHANGE": 2}),
+    ],
+    ids=["default", "4.2"],
+)
+def test_kafka_starts_on_directory_formatted_by_odradek(
+    switch_broker: BrokerSwitcher,
+    odradek: type[BrokerProcess],
+    kafka: type[KafkaProcess],
+    level: int,
+    versions: dict[str, int],
+) -> None:
+    broker = switch_broker(odradek)
     with connect(broker) as client:
         client.create_topic("topic-a", retention_ms="-1")
         client.create_topic("topic-b")
         client.append("topic-b", batches.from_values("by Odradek"))
         commit(client, "group", "topic-a", 0)
         cordon(client, broker.log_directories[0])
-        assert finalized_level(client) == 29
+        assert finalized_level(client) == level
         odradek_state = snapshot_state(client)
     broker.stop()
-    assert {(kind, version) for kind, version, _ in broker_registration_records(broker)} == {
-        ("BROKER", 3),
-        ("CHANGE", 2),
-    }
+    assert {(kind, version) for kind, version, _ in broker_registration_records(broker)} == set(versions.items())
+    broker = switch_broker(kafka)
+    wait_for_leaders(broker, "topic-b")
+    with connect(broker) as client:
+        assert snapshot_state(client) == odradek_state
+
+
+def test_directory_that_kafka_only_formatted_is_upgraded_online(switch_broker: BrokerSwitcher, tmp_path: Path) -> None:
+    formatter = KafkaProcess(tmp_path / "formatter", log_dirs(*new_directories(tmp_path, 2)))
+    formatter.release_version = "3.9"
+    formatter.prepare()
+
+    broker = switch_broker(BrokerProcess)
+    with connect(broker) as client:
+        assert finalized_levels(client) == {"metadata.version": 21}
+        client.create_topic("topic-a")
+        tool_host.run("kafka-features", "--bootstrap-server", broker.bootstrap, "upgrade", "--release-version", "4.4")
+        assert finalized_levels(client) == default_levels(33)
+        client.create_topic("topic-b")
+        client.append("topic-b", batches.from_values("by Odradek"))
+        commit(client, "group", "topic-a", 0)
+        odradek_state = snapshot_state(client)
+    broker.stop()
+
     broker = switch_broker(KafkaProcess)
     wait_for_leaders(broker, "topic-b")
     with connect(broker) as client:
-        assert finalized_level(client) == 29
         assert snapshot_state(client) == odradek_state
+
+
+def test_release_versions_have_the_default_levels_of_kafka() -> None:
+    for level, release in METADATA_VERSION_NAMES.items():
+        output = tool_host.run("kafka-storage", "version-mapping", "--release-version", release)
+        assert {name: int(value) for name, value in re.findall(r"(\S+)=(\d+)", output)} == default_levels(level)

@@ -68,7 +68,7 @@ def test_users_and_acls_survive_a_round_trip(tmp_path: Path) -> None:
     no_access = (DENIED, DENIED)
     before = {
         "alice": [(ALLOWED, DENIED), no_access, no_access],
-        "bob": [(DENIED, ALLOWED)] * 3,
+        "bob": [(DENIED, ALLOWED), (DENIED, ALLOWED), no_access],
         "carol": None,
     }
     after = before | {"bob": [no_access] * 3, "carol": [no_access, no_access, (ALLOWED, ALLOWED)]}
@@ -83,6 +83,8 @@ def test_users_and_acls_survive_a_round_trip(tmp_path: Path) -> None:
             "kafka-acls --add --allow-principal User:alice --operation Write --topic orders "
             "--resource-pattern-type prefixed",
             "kafka-acls --add --deny-principal User:alice --deny-host 127.0.0.1 --operation All --topic orders-secret",
+            "kafka-acls --add --deny-principal User:bob --deny-host 127.9.9.9/8 --operation All --topic payments",
+            "kafka-acls --add --deny-principal User:bob --deny-host ::/0 --deny-host 10.0.0.0/8 --topic orders",
             "kafka-acls --add --allow-principal User:bob --operation Read --topic *",
         )
         eventually(lambda: probe(kafka) == before)
@@ -93,7 +95,7 @@ def test_users_and_acls_survive_a_round_trip(tmp_path: Path) -> None:
         administer(
             ours,
             add_user("carol"),
-            "kafka-acls --add --allow-principal User:carol --operation All --topic payments",
+            "kafka-acls --add --allow-principal User:carol --allow-host 127.0.0.0/31 --operation All --topic payments",
             "kafka-acls --remove --force --allow-principal User:bob --operation Read --topic *",
         )
         assert probe(ours) == after

@@ -42,8 +42,8 @@ def test_election_is_no_op_for_current_leaders(tools: KafkaTools, unique: str) -
     assert missing.code and f"{unique}-9" in missing.text
 
 
-def test_features_are_described_and_set(tools: KafkaTools, *, is_reference: bool) -> None:
-    name, level = ("4.3-IV0", 30) if is_reference else ("4.2-IV1", 29)
+def test_features_are_described_and_set(tools: KafkaTools) -> None:
+    name, level = "4.4-IV2", 33
     described = tools.run("kafka-features", "describe")
     assert re.search(
         rf"Feature: metadata\.version\s+SupportedMinVersion: 3\.3-IV3\s.*FinalizedVersionLevel: {name}\s", described

@@ -58,6 +58,7 @@ USES: dict[str, list[tuple[str, str, str | None]]] = {
     "reassign-partitions": [("--list", "No partition reassignments", DENIED)],
     "log-dirs": [("--describe", "{topic}-0", DENIED)],
     "api-versions": [("", "SaslHandshake", None)],
+    "features": [("describe", "metadata.version", None), ("upgrade --feature group.version=1", "upgraded", DENIED)],
     "cluster": [("cluster-id", "Cluster ID", None)],
 }
 Runner = Callable[..., CommandResult]

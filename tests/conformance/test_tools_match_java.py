@@ -311,6 +311,20 @@ def test_error_messages_match_java_tools(pair: BrokerPair, tool_host: ToolHost, 
         assert reason and reason in java_result.text, (line, reason, java_result.text[:300])
 
 
+@pytest.mark.parametrize(
+    "arguments",
+    [
+        "describe",
+        "upgrade --release-version 4.4 --dry-run",
+        "downgrade --feature share.version=1 --feature group.version=0 --dry-run",
+        "disable --feature streams.version --dry-run",
+    ],
+)
+def test_features_output_matches_java_tool(pair: BrokerPair, tool_host: ToolHost, arguments: str) -> None:
+    java = KafkaTools(tool_host, pair.ours.bootstrap).run("kafka-features", *arguments.split())
+    assert cli.run("features", *arguments.split(), bootstrap=pair.ours.bootstrap) == java
+
+
 def test_api_versions_output_matches_java_tool(pair: BrokerPair, tool_host: ToolHost) -> None:
     for broker in pair.brokers:
         ours = cli.run("api-versions", bootstrap=broker.bootstrap).splitlines()

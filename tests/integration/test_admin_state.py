@@ -32,7 +32,7 @@ def alter_admin_state(client: RawClient) -> None:
     quota = {"entity": entity, "ops": [{"key": "producer_byte_rate", "value": 1024.0, "remove": False}]}
     changed = client.request("alter_client_quotas", 1, entries=[quota], validate_only=False)
     assert [row.error_code for row in changed.entries] == [0]
-    level = {"feature": "metadata.version", "max_version_level": 30, "upgrade_type": 1}
+    level = {"feature": "share.version", "max_version_level": 1, "upgrade_type": 2}
     updated = client.request("update_features", 2, timeout_ms=15000, feature_updates=[level], validate_only=False)
     assert updated.error_code == 0, updated
 
@@ -53,7 +53,7 @@ def describe_admin_state(client: RawClient) -> dict[str, Any]:
         "users": [(u.user, [(entry.mechanism, entry.iterations) for entry in u.credential_infos]) for u in users],
         "rules": [(r.resource_name, r.pattern_type, [entry.principal for entry in r.acls]) for r in acls],
         "quotas": [([p.entity_name for p in q.entity], [(v.key, v.value) for v in q.values]) for q in quotas],
-        "level": levels["metadata.version"],
+        "level": levels["share.version"],
     }
 
 
@@ -63,7 +63,7 @@ EXPECTED = {
     "users": [("alice", [(2, 8192)])],
     "rules": [("t", 4, ["User:bob"])],
     "quotas": [([None], [("producer_byte_rate", 1024.0)])],
-    "level": 30,
+    "level": 1,
 }
 
 

@@ -72,7 +72,7 @@ UNSUPPORTED = {
     "nodes .1, 2, 3": control(raft.LeaderChangeMessage(voters=[raft.LeaderChangeVoter(voter_id=n) for n in (1, 2, 3)])),
     "nodes .1, 4": control(raft.VotersRecord(voters=[raft.VotersVoter(voter_id=n) for n in (1, 4)])),
     "kraft.version 2": control(raft.KRaftVersionRecord(k_raft_version=2)),
-    "metadata.version 31": records(feature("metadata.version", 31)),
+    "metadata.version 34": records(feature("metadata.version", 34)),
     "transaction.version 3": records(feature("transaction.version", 3)),
     "after Kafka 4.4": build_batch([(None, bytes([1, 99, 0, 0]))], base_offset=1, leader_epoch=1, timestamp=1),
     "ZooKeeper is unfinished": records(cluster.ZkMigrationStateRecord(zk_migration_state=1)),
@@ -182,17 +182,20 @@ async def test_dedicated_metadata_directory_keeps_its_identity(tmp_path: Path) -
     assert all("cluster.id=kafka" in (tmp_path / name / "meta.properties").read_text() for name in ("data", "metadata"))
 
 
-async def test_directory_that_kafka_only_formatted_keeps_its_bootstrap_records(tmp_path: Path) -> None:
+@pytest.mark.parametrize("file", ["bootstrap.checkpoint", f"{METADATA}/{0:020}-{0:010}.checkpoint"])
+async def test_directory_that_kafka_only_formatted_keeps_its_bootstrap_records(tmp_path: Path, file: str) -> None:
     def format_directory(level: int) -> None:
         initial = [feature("metadata.version", level), cluster.UserScramCredentialRecord(name="alice", mechanism=1)]
         content = encode_snapshot(iter(initial), metadata_version=level, epoch=0, last_timestamp_ms=0, now_ms=0)
-        (tmp_path / "bootstrap.checkpoint").write_bytes(content)
+        (tmp_path / file).parent.mkdir(exist_ok=True)
+        (tmp_path / file).write_bytes(content)
         (tmp_path / "meta.properties").write_text(META_PROPERTIES)
 
-    format_directory(31)
-    await check_rejected(tmp_path, "metadata.version 31")
+    format_directory(34)
+    await check_rejected(tmp_path, "metadata.version 34")
     format_directory(19)
     await start_and_stop(tmp_path)
+    (tmp_path / file).unlink()  # Kafka reads the records from the log
     image = read_image(tmp_path)
     assert (image.features, list(image.access.credentials)) == ({"metadata.version": 19}, [("alice", 1)])
     assert json.loads((tmp_path / METADATA / "quorum-state").read_text())["currentVoters"] == [{"voterId": 1}]

@@ -278,6 +278,7 @@ class KafkaProcess(BrokerProcess):
     options = ("-Xms256m", "-Xmx512m", *java.QUICK_OPTIONS)
     # The metadata.version for new directories; this is Kafka's default.
     release_version = "4.4-IV2"
+    classpath_file = java.CLASSPATH_FILE
 
     def default_properties(self) -> dict[str, str]:
         """Return the test defaults plus the properties that a single Kafka node needs."""
@@ -303,19 +304,37 @@ class KafkaProcess(BrokerProcess):
         """Write the properties file and format the directories if they are fresh."""
         super().prepare()
         if not any((path / "meta.properties").exists() or path.is_file() for path in self.log_directories):
-            tool_host.run(
-                *("kafka-storage", "format", "--config", str(self.properties_path)),
+            self.run_storage_tool(
+                *("format", "--config", str(self.properties_path)),
                 *("--cluster-id", "MkU3OEVBNTcwNTJENDM2Qk", "--release-version", self.release_version),
             )
+
+    def run_storage_tool(self, *arguments: str) -> None:
+        """Run the kafka-storage tool of this node's release."""
+        tool_host.run("kafka-storage", *arguments)
 
     def command(self) -> list[str]:
         """Return the command line of the JVM."""
         options = (*self.options, "-Dorg.slf4j.simpleLogger.defaultLogLevel=info")
-        return java.command_line("kafka.Kafka", str(self.properties_path), jvm_options=options)
+        return java.command_line(
+            "kafka.Kafka", str(self.properties_path), jvm_options=options, classpath_file=self.classpath_file
+        )
 
     def logged_errors(self) -> list[str]:
         """Return no errors; Apache Kafka's log is not checked."""
         return []
+
+
+class PreviousKafkaProcess(KafkaProcess):
+    """A node of the previous Apache Kafka release, from its own jars."""
+
+    release_version = "4.3-IV0"
+    classpath_file = java.PREVIOUS_CLASSPATH_FILE
+
+    def run_storage_tool(self, *arguments: str) -> None:
+        """Run the tool in its own JVM, because the shared one has the current release."""
+        command = java.command_line(java.MAIN_CLASSES["kafka-storage"], *arguments, classpath_file=self.classpath_file)
+        subprocess.run(command, check=True, timeout=java.TIMEOUT_S)
 
 
 # Type of the `broker_factory` fixture: make(properties, environment=..., arguments=..., start=True).

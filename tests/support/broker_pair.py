@@ -33,8 +33,6 @@ PROPERTIES = {
     "broker.session.timeout.ms": "3000",
     "broker.heartbeat.interval.ms": "200",
 }
-# Odradek's initial metadata.version. Both brokers must use the same one.
-ODRADEK_RELEASE_VERSION = "4.2-IV1"
 _T = TypeVar("_T")
 
 
@@ -47,14 +45,11 @@ class BrokerPair:
         *,
         disks: int = 0,
         properties: Mapping[str, str] = {},
-        release_version: str = ODRADEK_RELEASE_VERSION,
     ):
         """Start both brokers. With `disks`, each gets that many identically named log directories."""
         self.ours = broker_class()(directory / "ours", {**PROPERTIES, **properties})
         self.kafka = KafkaProcess(directory / "kafka", {**PROPERTIES, **properties})
         for broker in self.brokers:
-            if isinstance(broker, KafkaProcess):
-                broker.release_version = release_version
             if disks:
                 broker.properties.update(log_dirs(*new_directories(broker.directory, disks)))
             broker.start()

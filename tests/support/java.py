@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any
 
 CLASSPATH_FILE = Path(__file__).resolve().parents[2] / "build" / "jvm-classpath.txt"
+PREVIOUS_CLASSPATH_FILE = CLASSPATH_FILE.with_name("jvm-classpath-previous.txt")
 # Class data sharing (CDS) archive of Kafka's classes, created by `make jvm`. See java_archive.py.
 ARCHIVE_FILE = CLASSPATH_FILE.with_name("jvm-classes.jsa")
 TIMEOUT_S = 120.0
@@ -69,9 +70,11 @@ def unavailable_reason() -> str | None:
     return None
 
 
-def command_line(main_class: str, *arguments: str, jvm_options: tuple[str, ...] = TOOL_OPTIONS) -> list[str]:
+def command_line(
+    main_class: str, *arguments: str, jvm_options: tuple[str, ...] = TOOL_OPTIONS, classpath_file: Path = CLASSPATH_FILE
+) -> list[str]:
     """Return the command that runs a main class."""
-    class_path = CLASSPATH_FILE.read_text(encoding="utf-8").strip()
+    class_path = classpath_file.read_text(encoding="utf-8").strip()
     return ["java", *jvm_options, "-cp", class_path, main_class, *arguments]
 
 

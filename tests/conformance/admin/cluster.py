@@ -55,12 +55,12 @@ def features() -> list[Step]:
         "unknown feature": [_feature("no.such.feature", 1)],
         "no name": [_feature("", 1)],
         "unknown feature to 0": [_feature("no.such.feature", 0, 2)],
-        "metadata version unchanged": [_feature("metadata.version", 29)],
-        "metadata version unchanged, safe downgrade": [_feature("metadata.version", 29, 2)],
+        "metadata version unchanged": [_feature("metadata.version", 33)],
+        "metadata version unchanged, safe downgrade": [_feature("metadata.version", 33, 2)],
         "metadata version too high": [_feature("metadata.version", 500)],
-        "metadata version down as upgrade": [_feature("metadata.version", 28)],
-        "metadata version down, safe": [_feature("metadata.version", 28, 2)],
-        "metadata version down, unsafe": [_feature("metadata.version", 28, 3)],
+        "metadata version down as upgrade": [_feature("metadata.version", 32)],
+        "metadata version down, safe": [_feature("metadata.version", 32, 2)],
+        "metadata version down, unsafe": [_feature("metadata.version", 32, 3)],
         "metadata version far down, safe": [_feature("metadata.version", 7, 2)],
         "metadata version far down, unsafe": [_feature("metadata.version", 7, 3)],
         "metadata version below the lowest": [_feature("metadata.version", 6, 3)],
@@ -69,12 +69,16 @@ def features() -> list[Step]:
         "kraft version unchanged": [_feature("kraft.version", 1)],
         "kraft version too high": [_feature("kraft.version", 9)],
         "kraft version down": [_feature("kraft.version", 0, 2)],
-        "unknown type": [_feature("metadata.version", 29, 7)],
-        "type 0": [_feature("metadata.version", 29, 0)],
-        "duplicate feature": [_feature("metadata.version", 29), _feature("metadata.version", 28, 2)],
+        "unknown type": [_feature("metadata.version", 33, 7)],
+        "type 0": [_feature("metadata.version", 33, 0)],
+        "duplicate feature": [_feature("metadata.version", 33), _feature("metadata.version", 32, 2)],
+        "eligible leader replicas": [_feature("eligible.leader.replicas.version", 1)],
+        "share version down": [_feature("share.version", 1, 2)],
+        "share version too high": [_feature("share.version", 3)],
+        "streams version down": [_feature("streams.version", 0, 2)],
         "group version too high": [_feature("group.version", 5)],
         "transaction version too high": [_feature("transaction.version", 5)],
-        "one good, one bad": [_feature("metadata.version", 29), _feature("no.such.feature", 1)],
+        "one good, one bad": [_feature("metadata.version", 33), _feature("no.such.feature", 1)],
     }
     steps = []
     for name, updates in cases.items():
@@ -86,16 +90,20 @@ def features() -> list[Step]:
             for row in cases[name]
         ]
         steps.append(Step(f"{name}, v0", "update_features", 0, {"timeout_ms": 15000, "feature_updates": rows}))
-    values = {"timeout_ms": 15000, "feature_updates": [_feature("metadata.version", 29)], "validate_only": False}
+    values = {"timeout_ms": 15000, "feature_updates": [_feature("metadata.version", 33)], "validate_only": False}
     return [*steps, Step("apply unchanged level", "update_features", 2, values)]
 
 
 def brokers() -> list[Step]:
-    """Unregister unknown brokers."""
+    """Unregister unknown brokers and controllers, and the active controller."""
     return [
         *(
             Step(f"unregister {broker}", "unregister_broker", 0, {"broker_id": broker})
             for broker in (77, -1, 2**31 - 1)
+        ),
+        *(
+            Step(f"unregister controller {node}", "unregister_controller", 0, {"controller_id": node})
+            for node in (77, -1, 1)
         ),
     ]
 

@@ -38,7 +38,6 @@ def three_disks(tmp_path_factory: pytest.TempPathFactory) -> Iterator[BrokerPair
         tmp_path_factory.mktemp("cordoned"),
         disks=3,
         properties={"replica.fetch.backoff.ms": "100", "log.retention.ms": "-1"},
-        release_version="4.3-IV0",
     )
     yield broker_pair
     broker_pair.close()

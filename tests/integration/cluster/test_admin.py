@@ -10,8 +10,9 @@ from pathlib import Path
 
 import pytest
 
+from odradek.broker.metadata.features import ELR_VERSION, default_levels
 from odradek.protocol.errors import ErrorCode
-from tests.support import batches, tool_host
+from tests.support import batches, cli, tool_host
 from tests.support.admin import BROKER, SET, describe_configs, incremental_alter_configs, set_configs
 from tests.support.cluster import TIMEOUT_S, Cluster, ClusterFactory
 from tests.support.raw_client import RawClient, eventually, produce_values
@@ -25,6 +26,7 @@ PROPERTIES = {
     "default.replication.factor": "5",
     "min.insync.replicas": "4",
     "odradek.cluster.session.timeout.ms": "60000",
+    "odradek.release.version": "4.2",
 }
 
 
@@ -156,15 +158,14 @@ def test_configs_apply_to_one_broker_or_to_all(cluster: Cluster, clients: Client
     eventually(lambda: clients[3].produce("configured", batch).error_code == ErrorCode.MESSAGE_TOO_LARGE)
 
 
-def test_features_and_producer_ids_are_shared(clients: Clients) -> None:
-    update = {"feature": "metadata.version", "max_version_level": 30, "upgrade_type": 1}
-    assert clients[2].request("update_features", 2, timeout_ms=30_000, feature_updates=[update]).error_code == 0
+def test_features_and_producer_ids_are_shared(cluster: Cluster, clients: Clients) -> None:
+    def levels(node_id: int) -> dict[str, int]:
+        features = cli.run_json("features", "describe", bootstrap=cluster[node_id].bootstrap)["features"]
+        return {name: feature["finalizedVersionLevel"] for name, feature in features.items()}
 
-    def level(client: RawClient) -> int:
-        response = client.request("api_versions", 3, client_software_name="test", client_software_version="1")
-        return {feature.name: feature.max_version_level for feature in response.finalized_features}["metadata.version"]
-
-    eventually(lambda: {level(client) for client in clients.values()} == {30})
+    assert levels(1) == default_levels(29) | {ELR_VERSION: 0}
+    cli.run("features", "upgrade", "--release-version", "4.4", bootstrap=cluster[2].bootstrap)
+    eventually(lambda: all(levels(node_id) == default_levels(33) for node_id in clients))
     assert len({client.producer_id() for client in clients.values() for _ in range(2)}) == 6
 
 

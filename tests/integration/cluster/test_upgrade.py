@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import re
 import subprocess
 import sys
 from collections.abc import AsyncIterator, Callable, Iterator
@@ -23,6 +24,7 @@ from odradek.broker.cluster.schema import FIRST_VERSION, SCHEMA_VERSION, migrate
 from odradek.broker.cluster.startup import open_cluster
 from odradek.broker.cluster.writer import Writer
 from odradek.broker.tools.migration.session import read_cluster
+from tests.support import cli
 from tests.support.broker import ROOT
 from tests.support.client_host import ClientHost
 from tests.support.clients import stock_clients
@@ -238,6 +240,9 @@ def test_applications_see_no_error_in_a_rolling_upgrade(
             cluster.wait_until_balanced()
             workload.wait_for_progress()
             check_consoles(cluster)
+            upgrade = cli.run_unchecked("features", "upgrade", "--release-version=4.4", bootstrap=cluster[3].bootstrap)
+            assert upgrade.code == 0 if node_id == 1 else re.search("Broker [12] ", upgrade.err), upgrade
+        workload.wait_for_progress()
         workload.finish()
 
     run_command(cluster, "verify")

@@ -13,8 +13,7 @@ from tests.support.acl_matrix import requests
 from tests.support.acl_matrix.principals import ADMIN, PRINCIPALS
 from tests.support.acl_matrix.requests import OTHER, SCRATCH, TOPIC, Request
 from tests.support.admin import SET, incremental_alter_configs
-from tests.support.broker import BrokerProcess, KafkaProcess
-from tests.support.broker_pair import ODRADEK_RELEASE_VERSION
+from tests.support.broker import BrokerProcess
 from tests.support.consumer_groups import RawConsumerMember
 from tests.support.groups import RawClassicMember, find_coordinator
 from tests.support.offsets import commit
@@ -67,8 +66,6 @@ class MatrixNode:
 
     def __init__(self, broker_type: type[BrokerProcess], directory: Path) -> None:
         self.broker = broker = broker_type(directory)
-        if isinstance(broker, KafkaProcess):
-            broker.release_version = ODRADEK_RELEASE_VERSION
         broker.properties |= secured_properties(broker, dict.fromkeys((ADMIN, *PRINCIPALS), PASSWORD)) | {
             "default.replication.factor": "2",  # so that an authorized auto-creation fails and can be repeated
             "group.consumer.session.timeout.ms": str(SESSION_TIMEOUT_MS),

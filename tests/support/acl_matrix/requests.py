@@ -260,6 +260,7 @@ def _cluster_requests(topics: list[dict[str, Any]], log_dir: str) -> Iterator[Re
     update = {"feature": "no.such.feature", "max_version_level": 1}
     yield Request("update_features", "", {"feature_updates": [update], **TIMEOUT})
     yield Request("unregister_broker", "", {"broker_id": 2})
+    yield Request("unregister_controller", "", {"controller_id": 2})
 
     acl = {"resource_type": 2, "resource_name": SCRATCH, "resource_pattern_type": 3, "principal": f"User:{SCRATCH}"}
     yield Request("create_acls", "", {"creations": [acl | {"host": "*", "operation": 3, "permission_type": 3}]})

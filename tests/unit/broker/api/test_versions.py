@@ -2,6 +2,7 @@ import pytest
 
 from odradek.broker.api.routes import ROUTES
 from odradek.broker.api.versions import MAX_SOFTWARE_INFO_LENGTH, ApiVersionsApi
+from odradek.broker.metadata.features import SUPPORTED_FEATURES
 from odradek.broker.metadata.image import MetadataImage
 from odradek.broker.network.route import RequestContext, Route
 from odradek.protocol.api_keys import ApiKey
@@ -44,7 +45,7 @@ async def test_response_lists_handler_table_in_ascending_order(send_request: Sen
     ("version", "supported"),
     [
         (3, ["metadata.version"]),
-        (4, ["group.version", "kraft.version", "metadata.version", "share.version", "transaction.version"]),
+        (4, [feature.name for feature in SUPPORTED_FEATURES]),
     ],
 )
 async def test_features_with_zero_minimum_require_v4(
@@ -66,7 +67,7 @@ async def test_connection_keeps_only_the_start_of_long_software_info() -> None:
 
 
 async def test_unsupported_features_are_not_reported(send_request: SendRequest) -> None:
-    image = MetadataImage("c", features={"metadata.version": 29, "streams.version": 1, "group.version": 1})
+    image = MetadataImage("c", features={"metadata.version": 29, "unknown.version": 1, "group.version": 1})
     request = ApiVersionsRequest(client_software_name="x", client_software_version="1")
     response = await send_request(create_api(image), request, 4)
     assert [f.name for f in response.finalized_features] == ["group.version", "metadata.version"]

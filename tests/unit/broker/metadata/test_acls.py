@@ -5,13 +5,14 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import replace
 from itertools import count
+from types import NoneType
 
 import pytest
 
 from odradek.broker.metadata.access import AccessImage
 from odradek.broker.metadata.controller import acls
 from odradek.broker.metadata.controller.acls import AclFilter, find_acls, plan_create_acls, plan_delete_acls
-from odradek.broker.metadata.errors import InvalidRequest, PolicyViolation
+from odradek.broker.metadata.errors import InvalidRequest, PolicyViolation, UnsupportedVersion
 from odradek.broker.metadata.image import MetadataImage
 from odradek.broker.security.acl import Acl
 from tests.unit.broker.conftest import Node
@@ -43,6 +44,7 @@ def make_image(*rules: Acl) -> MetadataImage:
         *((ACL._replace(operation=number), f"Invalid operation {number}") for number in (0, 1, 16)),
         *((ACL._replace(permission_type=number), f"Invalid permissionType {number}") for number in (0, 1, 4)),
         (ACL._replace(principal="alice"), "Could not parse principal from `alice`"),
+        (ACL._replace(host=""), "Host pattern cannot be null or empty"),
     ],
 )
 def test_invalid_acl_is_rejected(acl: Acl, message: str, new_id: Callable[[], bytes]) -> None:
@@ -50,6 +52,17 @@ def test_invalid_acl_is_rejected(acl: Acl, message: str, new_id: Callable[[], by
     error, created = plan.result
     assert isinstance(error, InvalidRequest) and str(error).startswith(message)
     assert created is None and len(plan.records) == 1
+
+
+@pytest.mark.parametrize(
+    ("host", "level", "error_type"),
+    [("10.0.0.0/8", 31, UnsupportedVersion), ("10.0.0.0/33", 32, InvalidRequest), ("10.0.0.0/8", 32, NoneType)],
+)
+def test_cidr_block_must_be_valid_and_enabled(
+    host: str, level: int, error_type: type, new_id: Callable[[], bytes]
+) -> None:
+    plan = plan_create_acls(replace(EMPTY, features={"metadata.version": level}), [ACL._replace(host=host)], new_id)
+    assert type(plan.result[0]) is error_type and len(plan.records) == (error_type is NoneType)
 
 
 def test_creating_existing_acl_writes_no_record(new_id: Callable[[], bytes]) -> None:

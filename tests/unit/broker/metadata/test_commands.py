@@ -292,13 +292,14 @@ def test_other_brokers_are_fenced() -> None:
 
 def test_metadata_version_is_first_and_unsupported_features_are_hidden() -> None:
     assert [(r.name, r.feature_level) for r in bootstrap_records()] == [
-        ("metadata.version", 29),
+        ("metadata.version", 33),
         ("group.version", 1),
-        ("share.version", 1),
+        ("share.version", 2),
+        ("streams.version", 1),
         ("transaction.version", 2),
     ]
     image = MetadataImage(
-        "c", features={"metadata.version": 29, "transaction.version": 2, "group.version": 1, "streams.version": 1}
+        "c", features={"metadata.version": 29, "transaction.version": 2, "group.version": 1, "unknown.version": 1}
     )
     implemented = [("group.version", 1), ("metadata.version", 29), ("transaction.version", 2)]
     assert finalized_features(image) == implemented
@@ -312,9 +313,9 @@ def test_transaction_version_defaults_to_zero_and_is_capped() -> None:
 
 
 def test_unsupported_metadata_version_is_rejected() -> None:
-    for level in (7, 29, 30):
+    for level in (7, 29, 33):
         check_feature_levels({"metadata.version": level})
-    for level in (6, 31):
+    for level in (6, 34):
         with pytest.raises(UnsupportedMetadataVersion, match=str(level)):
             check_feature_levels({"metadata.version": level})
 
@@ -331,7 +332,7 @@ def test_a_registration_carries_the_supported_features() -> None:
     record = broker_record(new_broker_image(BrokerRegistration(1, bytes(16), (), "r", (DIR,)), 12))
     assert record.broker_epoch == 12
     assert record.fenced
-    assert FeatureRange("metadata.version", 7, 30) in [
+    assert FeatureRange("metadata.version", 7, 33) in [
         FeatureRange(f.name, f.min_supported_version, f.max_supported_version) for f in record.features
     ]
 

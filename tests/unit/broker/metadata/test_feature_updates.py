@@ -9,15 +9,17 @@ import pytest
 from odradek.broker.metadata.controller.features import FeatureUpdate, UpgradeType, plan_update_features
 from odradek.broker.metadata.controller.topics import NewTopic
 from odradek.broker.metadata.errors import InvalidUpdateVersion
+from odradek.broker.metadata.features import ELR_VERSION, SUPPORTED_FEATURES, bootstrap_records
 from odradek.broker.metadata.image import FeatureRange, MetadataImage
+from odradek.broker.metadata.log import format_metadata_dir
 from odradek.protocol.stored.cluster import FeatureLevelRecord
+from odradek.storage.env.clock import SystemClock
+from odradek.storage.env.posix import PosixFileSystem
 from tests.support.partition_host import broker_image
 from tests.unit.broker.conftest import Node
 
 UP, SAFE, UNSAFE = UpgradeType
-BROKER = broker_image(1)._replace(
-    features=(FeatureRange("kraft.version", 0, 1), FeatureRange("metadata.version", 7, 30))
-)
+BROKER = broker_image(1)._replace(features=SUPPORTED_FEATURES)
 IMAGE = MetadataImage("c", brokers={1: BROKER}, features={"metadata.version": 29}, kraft_version=1)
 
 
@@ -42,15 +44,15 @@ def records(image: MetadataImage, *updates: tuple[str, int, int]) -> list[object
     [
         (("x", 1, UP), "Invalid update version 1 for feature x. Local controller 1 does not support this feature."),
         (("x", 0, SAFE), "Invalid update version 0 for feature x. Feature x not found."),
-        (("metadata.version", 31, UP), "Local controller 1 only supports versions 7-30"),
-        (("metadata.version", 6, UNSAFE), "Local controller 1 only supports versions 7-30"),
+        (("metadata.version", 34, UP), "Local controller 1 only supports versions 7-33"),
+        (("metadata.version", 6, UNSAFE), "Local controller 1 only supports versions 7-33"),
         (("metadata.version", -1, UP), "A feature version cannot be less than 0."),
         (("metadata.version", 29, 0), "The controller does not support the given upgrade type."),
         (("metadata.version", 29, 4), "The controller does not support the given upgrade type."),
         (("metadata.version", 28, UP), "Can't downgrade the version of this feature without"),
         (("metadata.version", 22, SAFE), "Refusing to perform the requested downgrade"),
         (("metadata.version", 22, UNSAFE), "Unsafe metadata downgrade is not supported"),
-        (("kraft.version", 0, SAFE), "Changing kraft.version from 1 is not supported."),
+        (("kraft.version", 0, SAFE), "Can't downgrade the version of this feature."),
     ],
 )
 def test_invalid_update_is_rejected(update: tuple[str, int, int], reason: str) -> None:
@@ -75,11 +77,15 @@ def test_downgrade_without_format_change_is_allowed(level: int) -> None:
     ]
 
 
-def test_downgrade_from_level_30_is_rejected() -> None:
-    assert records(IMAGE, ("metadata.version", 30, UP))
-    assert "Refusing to perform the requested downgrade" in update_error(
-        image_at_level(30), ("metadata.version", 29, SAFE)
-    )
+@pytest.mark.parametrize("level", [30, 32, 33])
+def test_downgrade_across_a_format_change_is_rejected(level: int) -> None:
+    assert records(IMAGE, ("metadata.version", level, UP))
+    assert "Refusing to perform" in update_error(image_at_level(level), ("metadata.version", level - 1, SAFE))
+
+
+def test_eligible_leader_replicas_depend_on_metadata_version() -> None:
+    assert "depends on metadata.version level 23" in update_error(image_at_level(22), (ELR_VERSION, 1, UP))
+    assert len(records(image_at_level(22), (ELR_VERSION, 1, UP), ("metadata.version", 23, UP))) == 2
 
 
 def test_unchanged_level_writes_no_record() -> None:
@@ -93,6 +99,8 @@ def test_last_update_wins_and_any_error_fails_request() -> None:
 
 
 async def test_changed_metadata_version_survives_restart(node: Node) -> None:
+    path = str(node.log_path)
+    format_metadata_dir(PosixFileSystem(), SystemClock(), str(node.directory), path, node.voter, bootstrap_records(29))
     controller = await node.start()
     await controller.execute(
         lambda image: plan_update_features(image, [FeatureUpdate("metadata.version", 23, SAFE)], 1)

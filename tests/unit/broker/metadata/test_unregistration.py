@@ -2,12 +2,20 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
 from odradek.broker.metadata.builder import MetadataImageBuilder
-from odradek.broker.metadata.controller.brokers import plan_unregister_broker
-from odradek.broker.metadata.errors import BrokerIdNotRegistered, InvalidRequest
+from odradek.broker.metadata.controller.brokers import plan_unregister_broker, plan_unregister_controller
+from odradek.broker.metadata.errors import (
+    BrokerIdNotRegistered,
+    ControllerIdNotRegistered,
+    InvalidRequest,
+    UnsupportedVersion,
+)
 from odradek.broker.metadata.image import NO_LEADER, MetadataImage, PartitionImage, TopicImage
+from odradek.protocol.stored.cluster import RegisterControllerRecord
 from tests.support.partition_host import broker_image
 
 ID = bytes([5]) * 16
@@ -53,3 +61,22 @@ def test_unknown_or_local_broker_is_rejected() -> None:
         plan_unregister_broker(IMAGE, 7, node_id=1)
     with pytest.raises(InvalidRequest, match="Broker ID 1 is handling this request"):
         plan_unregister_broker(IMAGE, 1, node_id=1)
+
+
+def test_only_another_registered_controller_is_unregistered() -> None:
+    def replay(image: MetadataImage, *records: object) -> MetadataImage:
+        builder = MetadataImageBuilder(image)
+        for record in records:
+            builder.replay(record, 0)
+        return builder.build(end_offset=1, epoch=0, timestamp_ms=0)[0]
+
+    first, second = RegisterControllerRecord(controller_id=1), RegisterControllerRecord(controller_id=2)
+    image = replay(MetadataImage("c", features={"metadata.version": 33}), first, second)
+    with pytest.raises(InvalidRequest):
+        plan_unregister_controller(image, 1, node_id=1)
+    with pytest.raises(UnsupportedVersion):
+        plan_unregister_controller(replace(image, features={"metadata.version": 32}), 2, node_id=1)
+    image = replay(image, *plan_unregister_controller(image, 2, node_id=1).records)
+    assert list(image.uninterpreted_records.values()) == [first]
+    with pytest.raises(ControllerIdNotRegistered):
+        plan_unregister_controller(image, 2, node_id=1)

@@ -174,3 +174,26 @@ def test_flood_of_denials_does_not_hide_those_of_another_tenant(caplog: pytest.L
         authorizer.authorize(principal, HOST, TOPIC_READ, "a", ApiKey.FETCH)
     assert "User:bob" in caplog.text
     assert {denial.principal for denial in audit.recent_denials} == {ALICE, "User:bob"}
+
+
+@pytest.mark.parametrize(
+    ("block", "inside", "outside"),
+    [
+        ("10.0.0.0/24", ["10.0.0.0", "10.0.0.255"], ["10.0.1.0", "9.255.255.255", "::a00:1"]),
+        ("010.0.0.77/08", ["10.9.9.9"], ["8.0.0.1"]),
+        ("10.0.0.1/32", ["10.0.0.1"], ["10.0.0.2"]),
+        ("0.0.0.0/0", ["255.255.255.255"], ["::1", "unknown"]),
+        ("::/0", ["::1", "ffff::"], ["10.0.0.1"]),
+        ("2001:DB8::5/32", ["2001:db8::", "2001:db8:ffff::1"], ["2001:db9::"]),
+        ("[0fe80::%1]/+010", ["fe80::1%eth0"], ["fec0::1"]),
+        *((block, [], ["10.0.0.1"]) for block in ("10.0.0.1/33", "10.0.0/8", "::ffff:10.0.0.0/104", "10.0.0.1/")),
+    ],
+)
+def test_cidr_block_allows_and_denies_its_addresses(block: str, inside: list[str], outside: list[str]) -> None:
+    allowing, _ = create_authorizer(f"allow read orders {ALICE} {block}")
+    denying, _ = create_authorizer(f"allow read *; deny read * {ALICE} {block}")
+    for host in inside + outside:
+        for authorizer, expected in ((allowing, host in inside), (denying, host in outside)):
+            assert authorizer.authorize(ALICE, host, TOPIC_READ, "orders", None) == expected, host
+            assert authorizer.authorize_by_resource_type(ALICE, host, TOPIC_READ) == expected, host
+        assert denying.authorize_all_resources(ALICE, host, TOPIC_READ) == (host in outside)

@@ -81,30 +81,30 @@ async def test_feature_updates_are_atomic(
     send_request: SendRequest, api: ClusterAdminApi, controller: Controller, version: int
 ) -> None:
     request = UpdateFeaturesRequest(
-        feature_updates=[update("metadata.version", 28, 2, allow_downgrade=True), update("x", 1)]
+        feature_updates=[update("share.version", 1, 2, allow_downgrade=True), update("x", 1)]
     )
     response = await send_request(api, request, version)
     assert response.error_code == 95 and response.results == []
     assert "feature x" in response.error_message
-    assert controller.image.features["metadata.version"] == 29
+    assert controller.image.features["share.version"] == 2
     response = await send_request(api, UpdateFeaturesRequest(feature_updates=request.feature_updates[:1]), version)
     assert (response.error_code, response.error_message) == (0, None)
     if version < 2:
-        assert [(item.feature, item.error_code) for item in response.results] == [("metadata.version", 0)]
-    assert controller.image.features["metadata.version"] == 28
+        assert [(item.feature, item.error_code) for item in response.results] == [("share.version", 0)]
+    assert controller.image.features["share.version"] == 1
 
 
 async def test_v0_downgrade_requires_allow_downgrade(send_request: SendRequest, api: ClusterAdminApi) -> None:
-    response = await send_request(api, UpdateFeaturesRequest(feature_updates=[update("metadata.version", 28)]), 0)
+    response = await send_request(api, UpdateFeaturesRequest(feature_updates=[update("share.version", 1)]), 0)
     assert response.error_code == 95
 
 
 async def test_validate_only_changes_nothing(
     send_request: SendRequest, api: ClusterAdminApi, controller: Controller
 ) -> None:
-    request = UpdateFeaturesRequest(feature_updates=[update("metadata.version", 28, 2)], validate_only=True)
+    request = UpdateFeaturesRequest(feature_updates=[update("share.version", 1, 2)], validate_only=True)
     assert (await send_request(api, request, 2)).error_code == 0
-    assert controller.image.features["metadata.version"] == 29
+    assert controller.image.features["share.version"] == 2
 
 
 async def test_unknown_or_local_broker_cannot_be_unregistered(send_request: SendRequest, api: ClusterAdminApi) -> None:

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from odradek.broker.metadata.features import feature_levels
 from odradek.broker.metadata.snapshot import read_bootstrap_records
 from odradek.broker.tools.cli import main
 from odradek.protocol.stored.cluster import UserScramCredentialRecord
@@ -66,15 +67,31 @@ def test_invalid_arguments_print_one_line_error(arguments: list[str], capsys: py
 
 
 def test_ignored_options_print_warnings(config: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    assert main(["storage", "format", "-t", CLUSTER_ID, "-c", config, "--release-version", "3.9"]) == 0
-    assert capsys.readouterr().err.splitlines() == ["odradek: warning: --release-version is ignored"]
+    assert main(["storage", "format", "-t", CLUSTER_ID, "-c", config, "--feature", "group.version=0"]) == 0
+    assert capsys.readouterr().err.splitlines() == ["odradek: warning: --feature is ignored"]
+
+
+@pytest.mark.parametrize(
+    ("release", "levels"),
+    [
+        ("3.9", {"metadata.version": 21}),
+        ("4.0-IV1", {"metadata.version": 23, "group.version": 1}),
+        ("4.1.2", {"metadata.version": 27, "group.version": 1, "transaction.version": 2}),
+        *((release, {}) for release in ("3.8", "4.5", "4", "latest")),
+    ],
+)
+def test_release_version_selects_feature_levels(
+    config: str, tmp_path: Path, release: str, levels: dict[str, int]
+) -> None:
+    assert main(["storage", "format", "-t", CLUSTER_ID, "-c", config, "--release-version", release]) == (not levels)
+    assert feature_levels(read_bootstrap_records(PosixFileSystem(), str(tmp_path / "a/__cluster_metadata-0"))) == levels
 
 
 def test_add_scram_stores_credentials_only_in_a_new_directory(
     config: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     def stored() -> list[tuple[str, int, bytes, int]]:
-        records = read_bootstrap_records(PosixFileSystem(), str(tmp_path / "a"))
+        records = read_bootstrap_records(PosixFileSystem(), str(tmp_path / "a/__cluster_metadata-0"))
         return [
             (r.name, r.mechanism, r.stored_key, r.iterations)
             for r in records
