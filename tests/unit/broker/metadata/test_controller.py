@@ -55,6 +55,7 @@ async def test_new_log_matches_kafka_bootstrap_layout(node: Node) -> None:
         "FeatureLevelRecord",
         "FeatureLevelRecord",
         "FeatureLevelRecord",
+        "FeatureLevelRecord",
         "EndTransactionRecord",
         "RegisterBrokerRecord",
         "BrokerRegistrationChangeRecord",
