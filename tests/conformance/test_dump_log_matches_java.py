@@ -37,6 +37,8 @@ def build_command_lines(directory: Path) -> list[list[str]]:
             ]
         elif path.suffix in INDEX_SUFFIXES:
             option_sets = [(), ("--verify-index-only",), ("--index-sanity-check",)]
+            if topic == "__cluster_metadata":  # Kafka does not trim these indexes, and its own check aborts on them
+                option_sets.pop()
         else:
             option_sets = [()] if path.suffix in OTHER_SUFFIXES else []
         for option_set in option_sets:

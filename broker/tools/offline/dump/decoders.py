@@ -24,6 +24,7 @@ from odradek.protocol.stored.coordinator import (
 )
 from odradek.protocol.stored.framing import UnknownRecord, decode_metadata_record, decode_versioned
 from odradek.protocol.stored.group import GroupMetadataValue
+from odradek.protocol.stored.transaction import TransactionLogValue
 from odradek.protocol.uuids import format_uuid
 
 DecodedKeyValue = tuple[Any, Any]
@@ -31,6 +32,20 @@ RecordDecoder = Callable[[Record], DecodedKeyValue]
 
 TOMBSTONE_LABEL = "<DELETE>"
 _CONSUMER_PROTOCOL_TYPE = "consumer"
+_TRANSACTION_STATES = dict(
+    enumerate(
+        (
+            "Empty",
+            "Ongoing",
+            "PrepareCommit",
+            "PrepareAbort",
+            "CompleteCommit",
+            "CompleteAbort",
+            "Dead",
+            "PrepareEpochFence",
+        )
+    )
+)
 _WORD_START = re.compile(r"(?<!^)(?=[A-Z])")
 
 
@@ -70,6 +85,8 @@ def _coordinator_record_to_json(record: Record, types: dict[int, tuple[type, typ
         for member, member_json in zip(value.members, data["members"], strict=True):
             _decode_embedded_field(member_json, "subscription", ConsumerProtocolSubscription, member.subscription)
             _decode_embedded_field(member_json, "assignment", ConsumerProtocolAssignment, member.assignment)
+    elif isinstance(value, TransactionLogValue):
+        data["transactionStatus"] = _TRANSACTION_STATES.get(value.transaction_status, str(value.transaction_status))
     return key_json, {"version": str(version), "data": data}
 
 
