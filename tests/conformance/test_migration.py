@@ -165,7 +165,9 @@ def test_mirror_maker_config_copies_records_and_group_offsets(
         source.create_topic("orders", cleanup_policy="compact")
         source.append("orders", batches.build(records))
         commit(source, "billing", "orders", 2)
-        command = java.command_line("org.apache.kafka.connect.mirror.MirrorMaker", str(path))
+        command = java.command_line(
+            "org.apache.kafka.connect.mirror.MirrorMaker", str(path), classpath_file=java.PREVIOUS_CLASSPATH_FILE
+        )
         with subprocess.Popen(command, stdout=log, stderr=log) as process:
             try:
                 eventually(lambda: fetch_committed(target, "billing", "orders")[0] == 2, timeout_s=120, interval_s=0.2)
