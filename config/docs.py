@@ -142,6 +142,7 @@ def find_implemented_keys() -> set[tuple[str, str]]:
             "config.providers",
             "log.dirs",
             "odradek.object.store.url",
+            "odradek.release.version",
             "process.roles",
             "controller.quorum.voters",
             "remote.log.storage.system.enable",
