@@ -9,6 +9,9 @@ from pathlib import Path
 
 import pytest
 
+from odradek.broker.metadata.features import bootstrap_records
+from odradek.broker.metadata.replay import replay_metadata
+from odradek.broker.metadata.snapshot import encode_snapshot
 from odradek.broker.tools.repair.repairer import LogDirRepairer
 from odradek.broker.tools.verify.verifier import LogDirVerifier
 from odradek.config.views import LogConfig
@@ -219,10 +222,15 @@ def test_corrupt_only_snapshot_makes_no_log_a_stray_log(images: dict[str, Image]
     retained = [batch.raw for batch in log_batches(images["clean"], METADATA) if batch.base_offset >= int(start)]
     (root / METADATA / f"{start}.log").write_bytes(b"".join(retained))
     snapshot.write_bytes(snapshot.read_bytes().replace(b"metadata.version", b"metadata.versioN"))
+    bootstrap = encode_snapshot(
+        iter(bootstrap_records(29)), metadata_version=29, epoch=0, last_timestamp_ms=0, now_ms=0
+    )
+    (root / "bootstrap.checkpoint").write_bytes(bootstrap)
     assert "stray-log" not in cli.run_unchecked("verify", "--jobs", "1", str(root)).out
     assert repair(root, "--execute")[0] == 1
     assert repair(root, "--execute", "--accept-metadata-loss")[0] == 0
     assert "stray-log" not in cli.run("verify", "--jobs", "1", str(root))
+    assert replay_metadata(PosixFileSystem(), str(root / METADATA), "").image.features["metadata.version"] == 29
 
 
 @pytest.mark.slow

@@ -42,11 +42,7 @@ MESSAGE_DIFFERENCES = {
     "features": (
         *(f"metadata version unchanged, v{version}" for version in (0, 1)),
         *("metadata version unchanged, safe downgrade, v1", "kraft version unchanged, v1", "duplicate feature, v1"),
-        *("metadata version down, safe, v1", "metadata version down, unsafe, v1"),
-        *(f"group version too high, v{version}" for version in (1, 2)),
-        # Level 30 is stable only in later Kafka releases, and the messages include the highest level.
-        *(f"metadata version too high, v{version}" for version in (0, 1, 2)),
-        *(f"metadata version {which}, v{version}" for which in ("below the lowest", "to 0") for version in (1, 2)),
+        *("eligible leader replicas, v1", "share version down, v1", "streams version down, v1"),
     ),
     "quorum": (*(f"{what}, v2" for what in ("another partition", "another topic", "two partitions", "two topics")),),
     "quota validation": ("address and user", "duplicate key", "set and remove"),

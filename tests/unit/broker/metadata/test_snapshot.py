@@ -5,6 +5,7 @@ import pytest
 
 from odradek.broker.metadata.access import AccessImage
 from odradek.broker.metadata.errors import CorruptMetadata
+from odradek.broker.metadata.features import feature_levels
 from odradek.broker.metadata.image import (
     BrokerImage,
     EndpointImage,
@@ -22,6 +23,7 @@ from odradek.broker.metadata.snapshot import (
     encode_snapshot,
     image_records,
     parse_snapshot_name,
+    read_bootstrap_records,
 )
 from odradek.broker.security.acl import Acl
 from odradek.broker.security.scram import ScramCredential
@@ -111,6 +113,7 @@ def test_image_with_large_records_can_be_written_as_a_log(tmp_path: Path) -> Non
     (segment,) = tmp_path.glob("*/*.log")
     records = [record for _, batch in iter_metadata_batches(segment.read_bytes()) for _, record in batch]
     assert [(32, each.resource_name) for each in records if isinstance(each, ConfigRecord)] == list(image.configs)
+    assert feature_levels(read_bootstrap_records(fs, str(segment.parent))) == image.features
 
 
 @pytest.mark.parametrize(("level", "expected"), [(29, None), (30, (DIR,))])
