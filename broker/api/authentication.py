@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any
 
 from odradek.broker.network.connection import PendingRequest
@@ -66,7 +66,8 @@ class SaslGate:
 
     async def _handle_api_versions(self, request: ApiVersionsRequest, version: int) -> ApiVersionsResponse:
         self._context.api_version = version
-        response: ApiVersionsResponse = await self._routes[ApiKey.API_VERSIONS].handler(request, self._context)
+        handler: Callable[..., Any] = self._routes[ApiKey.API_VERSIONS].handler
+        response: ApiVersionsResponse = await handler(request, self._context, is_before_login=True)
         return response
 
     async def _process(self, frame: bytes | memoryview, request: PendingRequest) -> None:

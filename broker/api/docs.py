@@ -6,15 +6,16 @@ import sys
 
 from odradek.broker.api.routes import ROUTES
 from odradek.broker.network.route import Route
-from odradek.protocol.api_keys import CONTROLLER_ONLY_APIS, ApiKey
+from odradek.protocol.api_keys import ApiKey
 
 _INTRODUCTION = """\
 # APIs
 
 <!-- Generated from the handler table by `make docs`; do not edit. -->
 
-These APIs behave as in Apache Kafka 4.3, apart from the [documented differences](compatibility.md). A request with an
-unsupported version closes the connection, except for ApiVersions, which returns a version 0 response.
+These APIs behave as in Apache Kafka 4.4, apart from the [documented differences](compatibility.md). A request with an
+unsupported version closes the connection, except for ApiVersions, which returns a version 0 response. The
+delegation token and voter APIs [only return errors](compatibility.md#unsupported-features).
 
 The permissions are those that the API may check if [ACLs are enabled](../how-to/acls.md). Which of them a request needs
 depends on its contents, and some are alternatives. An API without permissions is open to every client.
@@ -23,18 +24,10 @@ depends on its contents, and some are alternatives. An API without permissions i
 |---:|---|---|---|---|
 """
 
-_UNSUPPORTED_SECTION = """
-## Unsupported APIs
-
-The broker does not advertise {}.
-"""
-
 
 def render_apis() -> str:
     """Render docs/reference/apis.md."""
-    rows = "".join(_render_row(route) for route in ROUTES.values())
-    unsupported_apis = [format_api_name(key) for key in ApiKey if key not in ROUTES and key not in CONTROLLER_ONLY_APIS]
-    return _INTRODUCTION + rows + _UNSUPPORTED_SECTION.format(", ".join(unsupported_apis))
+    return _INTRODUCTION + "".join(_render_row(route) for route in ROUTES.values())
 
 
 def format_api_name(key: ApiKey) -> str:

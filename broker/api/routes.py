@@ -12,6 +12,7 @@ from typing import Any
 
 from odradek.broker.api.admin.cluster import ClusterAdminApi
 from odradek.broker.api.admin.configs import AlterConfigsApi, DescribeConfigsApi
+from odradek.broker.api.admin.disabled import DisabledApis
 from odradek.broker.api.admin.log_dirs import AlterLogDirsApi, DescribeLogDirsApi
 from odradek.broker.api.admin.partitions import DeleteRecordsApi, ElectLeadersApi, ReassignmentsApi
 from odradek.broker.api.admin.quotas import ClientQuotasApi
@@ -129,7 +130,7 @@ _TABLE = (
         is_listing=True,
         is_forwardable=True,
     ),
-    _route(ApiKey.SASL_HANDSHAKE, SaslApi.sasl_handshake),  # used before login
+    _route(ApiKey.SASL_HANDSHAKE, SaslApi.sasl_handshake, is_on_controller=True),  # used before login
     _route(ApiKey.API_VERSIONS, ApiVersionsApi.api_versions, is_on_controller=True),  # clients send it before login
     _route(
         ApiKey.CREATE_TOPICS,
@@ -217,8 +218,17 @@ _TABLE = (
         is_listing=True,
         is_forwardable=True,
     ),
-    _route(ApiKey.SASL_AUTHENTICATE, SaslApi.sasl_authenticate),
+    _route(ApiKey.SASL_AUTHENTICATE, SaslApi.sasl_authenticate, is_on_controller=True),
     _route(ApiKey.CREATE_PARTITIONS, TopicsApi.create_partitions, acl.TOPIC_ALTER, is_on_controller=True),
+    _route(
+        ApiKey.CREATE_DELEGATION_TOKEN,
+        DisabledApis.create_delegation_token,
+        acl.USER_CREATE_TOKENS,
+        is_on_controller=True,
+    ),
+    _route(ApiKey.RENEW_DELEGATION_TOKEN, DisabledApis.access_delegation_token, is_on_controller=True),
+    _route(ApiKey.EXPIRE_DELEGATION_TOKEN, DisabledApis.access_delegation_token, is_on_controller=True),
+    _route(ApiKey.DESCRIBE_DELEGATION_TOKEN, DisabledApis.access_delegation_token, is_on_controller=True),
     _route(ApiKey.DELETE_GROUPS, GroupAdminApi.delete_groups, acl.GROUP_DELETE),
     _route(ApiKey.ELECT_LEADERS, ElectLeadersApi.elect_leaders, acl.CLUSTER_ALTER, is_on_controller=True),
     _route(
@@ -350,6 +360,8 @@ _TABLE = (
     _route(
         ApiKey.SHARE_ACKNOWLEDGE, ShareFetchRoutes.share_acknowledge, acl.GROUP_READ, acl.TOPIC_READ, has_group_id=True
     ),
+    _route(ApiKey.ADD_RAFT_VOTER, DisabledApis.change_raft_voter, acl.CLUSTER_ALTER, is_on_controller=True),
+    _route(ApiKey.REMOVE_RAFT_VOTER, DisabledApis.change_raft_voter, acl.CLUSTER_ALTER, is_on_controller=True),
     _route(
         ApiKey.INITIALIZE_SHARE_GROUP_STATE, ShareStateApi.handle_share_state, acl.CLUSTER_ACTION, is_quota_exempt=True
     ),

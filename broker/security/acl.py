@@ -106,6 +106,7 @@ CLUSTER_ALTER_CONFIGS: Final = Permission(AclOperation.ALTER_CONFIGS, ResourceTy
 CLUSTER_IDEMPOTENT_WRITE: Final = Permission(AclOperation.IDEMPOTENT_WRITE, ResourceType.CLUSTER)
 TRANSACTIONAL_ID_WRITE: Final = Permission(AclOperation.WRITE, ResourceType.TRANSACTIONAL_ID)
 TRANSACTIONAL_ID_DESCRIBE: Final = Permission(AclOperation.DESCRIBE, ResourceType.TRANSACTIONAL_ID)
+USER_CREATE_TOKENS: Final = Permission(AclOperation.CREATE_TOKENS, ResourceType.USER)
 
 SUPPORTED_PERMISSIONS: Final[Mapping[ResourceType, tuple[Permission, ...]]] = {
     ResourceType.TOPIC: (

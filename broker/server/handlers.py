@@ -6,6 +6,7 @@ from functools import partial
 
 from odradek.broker.api.admin.cluster import ClusterAdminApi
 from odradek.broker.api.admin.configs import AlterConfigsApi, DescribeConfigsApi
+from odradek.broker.api.admin.disabled import DisabledApis
 from odradek.broker.api.admin.log_dirs import DescribeLogDirsApi
 from odradek.broker.api.admin.partitions import ElectLeadersApi, ReassignmentsApi
 from odradek.broker.api.admin.quotas import ClientQuotasApi
@@ -118,6 +119,7 @@ def build_routes(
         ClusterAdminApi(controller, runtime.clock.now_ms, network.socket_server.controller_listeners),
         ScramCredentialsApi(controller, image),
         SaslApi(),
+        DisabledApis(image),
         AclsApi(controller, image, partial(random_uuid, runtime.rng.random_bytes)),
         ClientQuotasApi(controller, image),
         TelemetryApi(image, subscriptions, network.client_metrics, executors, now_ms, config.telemetry_max_bytes),
@@ -135,7 +137,7 @@ def build_routes(
         TxnOffsetCommitApi(groups, image),
         OffsetDeleteApi(groups, image),
         GroupAdminApi(groups),
-        ApiVersionsApi(lambda: routes, image),
+        ApiVersionsApi(lambda: routes, image, config.node_id),
     )
     routes: dict[ApiKey, Route] = build_handler_table(handlers)
     return routes, fetch, share_fetch

@@ -1,10 +1,11 @@
-"""ApiVersions (key 18), versions 0 to 4, flexible since 3.
+"""ApiVersions (key 18), versions 0 to 5, flexible since 3.
 
 - v1: response adds throttle_time_ms.
 - v2: same layout as v1.
 - v3: request adds client_software_name, client_software_version; response adds supported_features,
   finalized_features_epoch, finalized_features, zk_migration_ready; flexible.
 - v4: same layout as v3.
+- v5: request adds cluster_id, node_id.
 """
 
 from typing import ClassVar
@@ -20,11 +21,13 @@ class ApiVersionsRequest:
 
     API_KEY: ClassVar[ApiKey] = ApiKey.API_VERSIONS
     MIN_VERSION: ClassVar[int] = 0
-    MAX_VERSION: ClassVar[int] = 4
+    MAX_VERSION: ClassVar[int] = 5
     FLEXIBLE_SINCE: ClassVar[int] = 3
 
     client_software_name: str = field(STRING, since=3)
     client_software_version: str = field(STRING, since=3)
+    cluster_id: str | None = field(STRING, since=5, nullable=True, default=None)
+    node_id: int = field(INT32, since=5, default=-1)
 
 
 @message
@@ -60,7 +63,7 @@ class ApiVersionsResponse:
 
     API_KEY: ClassVar[ApiKey] = ApiKey.API_VERSIONS
     MIN_VERSION: ClassVar[int] = 0
-    MAX_VERSION: ClassVar[int] = 4
+    MAX_VERSION: ClassVar[int] = 5
     FLEXIBLE_SINCE: ClassVar[int] = 3
 
     error_code: int = field(INT16)

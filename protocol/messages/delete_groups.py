@@ -1,7 +1,8 @@
-"""DeleteGroups (key 42), versions 0 to 2, flexible since 2.
+"""DeleteGroups (key 42), versions 0 to 3, flexible since 2.
 
 - v1: same layout as v0.
 - v2: flexible.
+- v3: response adds error_message.
 """
 
 from typing import ClassVar
@@ -17,7 +18,7 @@ class DeleteGroupsRequest:
 
     API_KEY: ClassVar[ApiKey] = ApiKey.DELETE_GROUPS
     MIN_VERSION: ClassVar[int] = 0
-    MAX_VERSION: ClassVar[int] = 2
+    MAX_VERSION: ClassVar[int] = 3
     FLEXIBLE_SINCE: ClassVar[int] = 2
 
     groups_names: list[str] = field(array(STRING))
@@ -29,6 +30,7 @@ class DeletableGroupResult:
 
     group_id: str = field(STRING)
     error_code: int = field(INT16)
+    error_message: str | None = field(STRING, since=3, nullable=True, default=None)
 
 
 @message
@@ -37,7 +39,7 @@ class DeleteGroupsResponse:
 
     API_KEY: ClassVar[ApiKey] = ApiKey.DELETE_GROUPS
     MIN_VERSION: ClassVar[int] = 0
-    MAX_VERSION: ClassVar[int] = 2
+    MAX_VERSION: ClassVar[int] = 3
     FLEXIBLE_SINCE: ClassVar[int] = 2
 
     throttle_time_ms: int = field(INT32)

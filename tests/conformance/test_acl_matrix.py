@@ -6,12 +6,13 @@ from collections.abc import Iterator
 
 import pytest
 
+from odradek.protocol.errors import ErrorCode
 from tests.support.acl_matrix.node import MatrixNode
 from tests.support.acl_matrix.principals import DESCRIBE_ONLY, EVERYTHING, NOBODY, ROUTES, build_principals
 from tests.support.acl_matrix.requests import TOPIC
 from tests.support.broker import BrokerProcess, KafkaProcess
 from tests.support.broker_pair import differences
-from tests.support.raw_client import eventually
+from tests.support.raw_client import RawClient, eventually
 from tests.support.streams_groups import (
     MISSING_INTERNAL_TOPICS,
     RawStreamsMember,
@@ -24,8 +25,11 @@ pytestmark = pytest.mark.jvm
 
 USERS_WITH_ALL_VERSIONS = (NOBODY, DESCRIBE_ONLY, EVERYTHING)
 """The other users send only the oldest and the newest version of each request."""
-UNIMPLEMENTED_IN_KAFKA = {("controller", "describe_user_scram_credentials")}
-"""Kafka advertises this, but responds with UNKNOWN_SERVER_ERROR."""
+UNIMPLEMENTED_IN_KAFKA = {
+    ("controller", "describe_user_scram_credentials"),
+    ("controller", "describe_delegation_token"),
+}
+"""Kafka advertises these, but responds with UNKNOWN_SERVER_ERROR."""
 
 
 @pytest.fixture(scope="module")
@@ -69,3 +73,11 @@ def test_streams_heartbeat_creates_internal_topics_only_with_permission(nodes: t
             member.leave()
         node.admin.delete_topic(changelog)
         assert node.admin.request("delete_groups", 2, groups_names=[group]).results[0].error_code == 0
+
+
+def test_api_versions_before_login_ignores_the_expected_node(nodes: tuple[MatrixNode, MatrixNode]) -> None:
+    values = {"client_software_name": "test", "client_software_version": "1", "node_id": 2}
+    for node in nodes:
+        with RawClient((node.broker.host, node.broker.port)) as client:
+            assert client.request("api_versions", 5, **values).error_code == ErrorCode.INVALID_REQUEST
+            assert client.request("api_versions", 5, **values, cluster_id="other").error_code == ErrorCode.NONE

@@ -143,17 +143,18 @@ def test_commit_with_wrong_member_or_epoch_is_rejected(
     assert commit(client, group, topic, other.member_id, current) == UNKNOWN_MEMBER
     producer = RawProducer(client, make_name("txn")).init()
     assert producer.add_group(group) == 0
-    for version in client.supported_versions("txn_offset_commit", 3, 4, 5):
+    for version in client.supported_versions("txn_offset_commit", 3, 4, 5, 6):
 
         def txn_commit(version: int = version, **member: Any) -> int:
             return producer.commit_offsets(group, [(topic, 0, 5)], version=version, **member)[0]
 
+        stale = STALE_EPOCH if version >= 6 else ILLEGAL_GENERATION
         identity = {"member_id": member.member_id, "generation_id": current}
         assert txn_commit(**identity) == 0
         assert txn_commit() == 0, "member metadata is optional"
-        assert txn_commit(**(identity | {"generation_id": current + 1})) == ILLEGAL_GENERATION, version
+        assert txn_commit(**(identity | {"generation_id": current + 1})) == stale, version
         assert txn_commit(**(identity | {"member_id": other.member_id})) == UNKNOWN_MEMBER, version
-        assert txn_commit(**(identity | {"generation_id": -1})) == ILLEGAL_GENERATION, version
+        assert txn_commit(**(identity | {"generation_id": -1})) == stale, version
     assert producer.finish(commit=True) == 0
 
 

@@ -138,6 +138,11 @@ class RawProducer:
         """
         if version >= 3:
             member = {"generation_id": -1, "member_id": "", "group_instance_id": None} | member
+        field, keys = "name", {topic: topic for topic, _, _ in offsets}
+        if version >= 6:
+            member["generation_id_or_member_epoch"] = member.pop("generation_id")
+            field, keys = "topic_id", {topic: self.client.topic(topic).topic_id for topic in keys}
+        names = {key: topic for topic, key in keys.items()}
         response = self.client.request(
             "txn_offset_commit",
             version,
@@ -147,7 +152,7 @@ class RawProducer:
             producer_epoch=self.epoch,
             topics=[
                 {
-                    "name": topic,
+                    field: keys[topic],
                     "partitions": [
                         {"partition_index": partition, "committed_offset": offset, "committed_metadata": metadata}
                     ],
@@ -157,7 +162,9 @@ class RawProducer:
             **member,
         )
         codes = [
-            (topic.name, row.partition_index, row.error_code) for topic in response.topics for row in topic.partitions
+            (names[getattr(topic, field)], row.partition_index, row.error_code)
+            for topic in response.topics
+            for row in topic.partitions
         ]
         return [code for _, _, code in sorted(codes)]
 

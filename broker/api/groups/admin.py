@@ -4,8 +4,9 @@
 - DescribeGroups (key 15), versions 0 to 6: v3 adds authorized operations and v4 static members. An unknown or
   non-classic group is an error in v6 and is reported as Dead in earlier versions. Member metadata is returned only
   while the group is stable, but the last assignment is always returned.
-- DeleteGroups (key 42), versions 0 to 2: a repeated group id is listed once in the response. Deleting a group also
-  deletes its offsets.
+- DeleteGroups (key 42), versions 0 to 3: a repeated group id is listed once in the response. Deleting a group also
+  deletes its offsets. v3 adds an error message, which Kafka needs for the failures of its topology description plugin.
+  Here it is always null.
 
 See KIP-518, KIP-848, KIP-1043 and Kafka's KafkaApis, GroupMetadataManager.describeGroups and listGroups.
 """

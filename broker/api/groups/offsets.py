@@ -14,10 +14,11 @@ OffsetFetch (key 9), versions 1 to 10:
   gets the old topic's offsets. Kafka checks the topic id only in v10.
 - Unlike in Kafka, if a request lists a group several times with topics=null, the response lists the group once.
 
-TxnOffsetCommit (key 28), versions 0 to 5:
+TxnOffsetCommit (key 28), versions 0 to 6:
 
 - v2 adds leader epochs. v3 is flexible and adds the member and generation (KIP-447). v4 adds TRANSACTION_ABORTABLE. In
-  v5 the broker adds the group's __consumer_offsets partition to the transaction (KIP-890).
+  v5 the broker adds the group's __consumer_offsets partition to the transaction (KIP-890). v6 adds topic ids, and
+  GROUP_ID_NOT_FOUND and STALE_MEMBER_EPOCH, which were previously ILLEGAL_GENERATION (KIP-1319).
 - Before v2, COORDINATOR_LOAD_IN_PROGRESS is replaced by COORDINATOR_NOT_AVAILABLE, because old producers retry only the
   latter.
 - Offsets are validated as in OffsetCommit and take effect when the transaction commits.
@@ -110,6 +111,8 @@ RequestedTopic = OffsetFetchRequestTopic | OffsetFetchRequestTopics
 FIRST_TXN_COMMIT_VERSION_WITH_LOAD_IN_PROGRESS = 2
 FIRST_TXN_COMMIT_VERSION_WITH_ABORTABLE_ERROR = 4
 FIRST_TXN_COMMIT_VERSION_WITH_IMPLICIT_ADD_PARTITION = 5
+FIRST_TXN_COMMIT_VERSION_WITH_TOPIC_IDS = 6
+FIRST_TXN_COMMIT_VERSION_WITH_GROUP_ERRORS = 6
 
 
 class _GroupFetchResult(NamedTuple):
@@ -174,17 +177,9 @@ class GroupOffsetsApi:
 
         If the whole request was denied, `denial` is the error of every partition.
         """
-        image = self._image()
         uses_topic_ids = context.api_version >= FIRST_COMMIT_VERSION_WITH_TOPIC_IDS
-        topic = (
-            image.topics_by_id.get(requested.topic_id) if uses_topic_ids else image.topics_by_name.get(requested.name)
-        )
-        error = denial
-        if error is None and uses_topic_ids and topic is None:
-            error = ErrorCode.UNKNOWN_TOPIC_ID
-        elif error is None and not context.is_authorized(TOPIC_READ, requested.name if topic is None else topic.name):
-            error = ErrorCode.TOPIC_AUTHORIZATION_FAILED
-        partition_count = 0 if topic is None or error is not None else len(topic.partitions)
+        topic, error = _find_commit_topic(self._image(), requested, context, denial, uses_topic_ids)
+        partition_count = 0 if topic is None else len(topic.partitions)
         partition_responses: list[OffsetCommitResponsePartition] = []
         for partition in requested.partitions:
             if time_slice.step():
@@ -193,7 +188,7 @@ class GroupOffsetsApi:
             partition_response = OffsetCommitResponsePartition(partition_index=partition_index)
             partition_responses.append(partition_response)
             if topic is None or not 0 <= partition_index < partition_count:
-                partition_response.error_code = error or ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
+                partition_response.error_code = error
                 continue
             pending_responses.append(partition_response)
             entries.append(_to_offset_entry(topic, partition))
@@ -303,6 +298,24 @@ class GroupOffsetsApi:
             if current is not None and topic.topic_id in (ZERO_UUID, current.topic_id):
                 resolved.append((topic._replace(topic_id=current.topic_id), error))
         return resolved
+
+
+def _find_commit_topic(
+    image: MetadataImage,
+    requested: OffsetCommitRequestTopic | TxnOffsetCommitRequestTopic,
+    context: RequestContext,
+    denial: ErrorCode | None,
+    uses_topic_ids: bool,
+) -> tuple[TopicImage | None, ErrorCode]:
+    """Return the topic if the client may commit offsets for it, and the error for the partitions that are rejected."""
+    if denial is not None:
+        return None, denial
+    topic = image.topics_by_id.get(requested.topic_id) if uses_topic_ids else image.topics_by_name.get(requested.name)
+    if uses_topic_ids and topic is None:
+        return None, ErrorCode.UNKNOWN_TOPIC_ID
+    if not context.is_authorized(TOPIC_READ, requested.name if topic is None else topic.name):
+        return None, ErrorCode.TOPIC_AUTHORIZATION_FAILED
+    return topic, ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
 
 
 def _to_offset_entry(
@@ -460,9 +473,8 @@ class TxnOffsetCommitApi:
 
         If the whole request was denied, `denial` is the error of every partition.
         """
-        if denial is None and not context.is_authorized(TOPIC_READ, requested.name):
-            denial = ErrorCode.TOPIC_AUTHORIZATION_FAILED
-        topic = self._image().topics_by_name.get(requested.name) if denial is None else None
+        uses_topic_ids = context.api_version >= FIRST_TXN_COMMIT_VERSION_WITH_TOPIC_IDS
+        topic, error = _find_commit_topic(self._image(), requested, context, denial, uses_topic_ids)
         partition_responses: list[TxnOffsetCommitResponsePartition] = []
         for partition in requested.partitions:
             if time_slice.step():
@@ -470,18 +482,20 @@ class TxnOffsetCommitApi:
             partition_response = TxnOffsetCommitResponsePartition(partition_index=partition.partition_index)
             partition_responses.append(partition_response)
             if topic is None or not 0 <= partition.partition_index < len(topic.partitions):
-                partition_response.error_code = denial or ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
+                partition_response.error_code = error
                 continue
             pending_responses.append(partition_response)
             entries.append(_to_offset_entry(topic, partition))
-        return TxnOffsetCommitResponseTopic(name=requested.name, partitions=partition_responses)
+        return TxnOffsetCommitResponseTopic(
+            name=requested.name, topic_id=requested.topic_id, partitions=partition_responses
+        )
 
     async def _commit(
         self, request: TxnOffsetCommitRequest, version: int, entries: list[OffsetCommitEntry], tenant: str
     ) -> Sequence[ErrorCode]:
         commit = CommitRequest(
             group_id=request.group_id,
-            generation_id=request.generation_id,
+            generation_id=request.generation_id_or_member_epoch,
             member_id=request.member_id,
             group_instance_id=request.group_instance_id,
             retention_time_ms=NO_RETENTION_TIME,
@@ -499,6 +513,9 @@ class TxnOffsetCommitApi:
             return await self._coordinator.commit_transactional_offsets(commit, producer)
         except CoordinatorError as exc:
             code = exc.error_code
+        is_group_error = code in (ErrorCode.GROUP_ID_NOT_FOUND, ErrorCode.STALE_MEMBER_EPOCH)
+        if is_group_error and version < FIRST_TXN_COMMIT_VERSION_WITH_GROUP_ERRORS:
+            code = ErrorCode.ILLEGAL_GENERATION
         if code is ErrorCode.COORDINATOR_LOAD_IN_PROGRESS and version < FIRST_TXN_COMMIT_VERSION_WITH_LOAD_IN_PROGRESS:
             code = ErrorCode.COORDINATOR_NOT_AVAILABLE
         return [code] * len(entries)

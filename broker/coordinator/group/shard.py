@@ -22,9 +22,7 @@ from odradek.broker.coordinator.errors import (
     ApiError,
     CoordinatorError,
     GroupIdNotFound,
-    IllegalGeneration,
     NonEmptyGroup,
-    StaleMemberEpoch,
 )
 from odradek.broker.coordinator.group.classic.group import ClassicGroup, ClassicGroupMember, ClassicGroupState
 from odradek.broker.coordinator.group.classic.limits import measure_subscribed_topics
@@ -545,15 +543,12 @@ class GroupCoordinatorShard:
         """Commit offsets in a transaction. Unlike in `commit_offsets`, the member id is optional.
 
         Raises:
-            IllegalGeneration: The generation is not current, or the request has one but the group does not exist.
+            GroupIdNotFound: The request has a generation but the group does not exist.
             CoordinatorError: The member fails the group's validation.
         """
         group = self.find_group(request.group_id)
         if isinstance(group, ConsumerGroup):
-            try:
-                self._validate_consumer_group_commit(group, request, is_transactional=True)
-            except StaleMemberEpoch:
-                raise IllegalGeneration from None
+            self._validate_consumer_group_commit(group, request, is_transactional=True)
         elif group is not None:
             group.validate_offset_commit(
                 member_id=request.member_id,
@@ -562,7 +557,7 @@ class GroupCoordinatorShard:
                 is_transactional=True,
             )
         elif request.generation_id >= 0:
-            raise IllegalGeneration
+            raise GroupIdNotFound(request.group_id)
         return self._build_commit_result(request, is_transactional=True)
 
     def _validate_consumer_group_commit(

@@ -108,6 +108,36 @@ def brokers() -> list[Step]:
     ]
 
 
+def voters() -> list[Step]:
+    """Add and remove voters of a static quorum."""
+    voter = {"voter_id": 2, "voter_directory_id": b"\x07" * 16}
+    listeners = {"listeners": [{"name": "CONTROLLER", "host": "localhost", "port": 1}]}
+    cases: dict[str, dict[str, Any]] = {
+        "valid": voter,
+        "existing id": voter | {"voter_id": 1},
+        "negative id": voter | {"voter_id": -1},
+        "no directory": voter | {"voter_directory_id": bytes(16)},
+        "another cluster": voter | {"cluster_id": "other"},
+    }
+    return [
+        *(
+            Step(f"add {name}, v{version}", "add_raft_voter", version, values | listeners)
+            for name, values in cases.items()
+            for version in (0, 1)
+        ),
+        *(Step(f"remove {name}", "remove_raft_voter", 0, values) for name, values in cases.items()),
+    ]
+
+
+def delegation_tokens() -> list[Step]:
+    """Use delegation tokens on a plaintext listener. The ACL matrix uses them after a login."""
+    return [
+        Step(f"{operation}, v{version}", f"{operation}_delegation_token", version, {})
+        for operation, highest in (("create", 3), ("renew", 2), ("expire", 2), ("describe", 3))
+        for version in range(1, highest + 1)
+    ]
+
+
 def quorum() -> list[Step]:
     """Describe the metadata quorum."""
 
@@ -189,6 +219,7 @@ def topics() -> list[Step]:
         Step("lower partition count", "create_partitions", 3, add_partitions("{t}", 1)),
         Step("partition count 0", "create_partitions", 3, add_partitions("{t}", 0)),
         Step("higher partition count", "create_partitions", 3, add_partitions("{t}", 5)),
+        Step("add too many partitions", "create_partitions", 3, add_partitions("{t}", 10_003)),
         Step("add partitions to unknown topic", "create_partitions", 3, add_partitions("{t}-unknown", 5)),
         Step("too few assignments", "create_partitions", 3, add_partitions("{t}", 5, [[1]])),
         Step("add partitions on unknown broker", "create_partitions", 3, add_partitions("{t}", 3, [[99]])),

@@ -61,6 +61,7 @@ def groups() -> list[Step]:
         Step("describe unknown, v6", "describe_groups", 6, {"groups": ["{t}", ""]}),
         Step("describe nothing", "describe_groups", 6, {"groups": []}),
         Step("delete unknown", "delete_groups", 2, {"groups_names": ["{t}", "", "{t}"]}),
+        Step("delete unknown, v3", "delete_groups", 3, {"groups_names": ["{t}", "", "{t}"]}),
         Step("delete nothing", "delete_groups", 2, {"groups_names": []}),
         Step("list by unknown state", "list_groups", 5, {"states_filter": ["Nothing"], "types_filter": []}),
         Step("list by unknown type", "list_groups", 5, {"states_filter": [], "types_filter": ["nothing"]}),

@@ -16,6 +16,8 @@ SCENARIOS = {
     "features": cluster.features,
     "brokers": cluster.brokers,
     "quorum": cluster.quorum,
+    "voters": cluster.voters,
+    "delegation tokens": cluster.delegation_tokens,
     "scram credentials": access.credentials,
     "acls": access.acls,
     "quota validation": quotas.quota_validation,

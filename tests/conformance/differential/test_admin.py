@@ -29,7 +29,6 @@ KNOWN_DIFFERENCES = {
     ("client metrics", "unknown operation"): "Kafka returns UNKNOWN_SERVER_ERROR; Odradek returns INVALID_REQUEST",
     ("features", "kraft version down, v1"): "Odradek stores the voter set in the log, which requires kraft.version 1",
     ("features", "kraft version down, v2"): "Odradek stores the voter set in the log, which requires kraft.version 1",
-    ("quota validation", "not a number"): "a NaN quota would not limit anything",
 }
 
 # Same error code but a different message. Kafka's is empty, version-specific or misleading.
@@ -45,6 +44,7 @@ MESSAGE_DIFFERENCES = {
         *("eligible leader replicas, v1", "share version down, v1", "streams version down, v1"),
     ),
     "quorum": (*(f"{what}, v2" for what in ("another partition", "another topic", "two partitions", "two topics")),),
+    "voters": tuple(step.name for step in SCENARIOS["voters"]()),
     "quota validation": ("address and user", "duplicate key", "set and remove"),
     "topics": (
         *("create an illegal name", "create no name", "create a dot", "create a long name", "create factor 2"),

@@ -34,6 +34,7 @@ _NAMES = {
     ),
     ResourceType.TRANSACTIONAL_ID: (requests.TRANSACTIONAL_ID, requests.MISSING, requests.SCRATCH),
     ResourceType.CLUSTER: ("kafka-cluster",),
+    ResourceType.USER: (f"User:{requests.SCRATCH}",),
 }
 
 Acls = list[dict[str, Any]]
@@ -44,7 +45,8 @@ def _build_acls(permissions: Iterable[Permission], pattern: str, is_allowed: boo
         if pattern == "wildcard":
             return ("*",)
         is_prefixed = pattern == "prefixed" and resource_type != ResourceType.CLUSTER
-        return (requests.PREFIX,) if is_prefixed else _NAMES[resource_type]
+        prefix = f"User:{requests.PREFIX}" if resource_type == ResourceType.USER else requests.PREFIX
+        return (prefix,) if is_prefixed else _NAMES[resource_type]
 
     return [
         {

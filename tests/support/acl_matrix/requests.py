@@ -279,5 +279,16 @@ def _cluster_requests(topics: list[dict[str, Any]], log_dir: str) -> Iterator[Re
     yield Request("describe_client_quotas", "", {"components": [{"entity_type": "user", "match": OTHER}]})
 
     yield Request("api_versions", "", {"client_software_name": "test", "client_software_version": "1"})
+    other_node = {"client_software_name": "test", "client_software_version": "1", "cluster_id": "other", "node_id": 2}
+    yield Request("api_versions", "another node", other_node, range(5, 100))
+    yield Request("create_delegation_token", "own", {})
+    for owner in (SCRATCH, OTHER):
+        values = {"owner_principal_type": "User", "owner_principal_name": owner}
+        yield Request("create_delegation_token", owner, values, range(3, 100))
+    for operation in ("renew", "expire", "describe"):
+        yield Request(f"{operation}_delegation_token", "", {})
+    listeners = [{"name": "CONTROLLER", "host": "localhost", "port": 1}]
+    for api in ("add_raft_voter", "remove_raft_voter"):
+        yield Request(api, "", {"voter_id": 2, "voter_directory_id": MISSING_ID, "listeners": listeners})
     yield Request("get_telemetry_subscriptions", "", {})
     yield Request("push_telemetry", "", {"client_instance_id": bytes(16)})

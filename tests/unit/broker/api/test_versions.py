@@ -6,6 +6,7 @@ from odradek.broker.metadata.features import SUPPORTED_FEATURES
 from odradek.broker.metadata.image import MetadataImage
 from odradek.broker.network.route import RequestContext, Route
 from odradek.protocol.api_keys import ApiKey
+from odradek.protocol.errors import ErrorCode
 from odradek.protocol.messages.api_versions import ApiVersionsRequest
 from tests.unit.broker.conftest import PLAINTEXT_LISTENER, SendRequest
 
@@ -18,7 +19,7 @@ async def noop_handler(request: object, context: RequestContext) -> None:
 
 def create_api(image: MetadataImage = IMAGE) -> ApiVersionsApi:
     table: dict[ApiKey, Route] = {}
-    api = ApiVersionsApi(lambda: table, image_of(image))
+    api = ApiVersionsApi(lambda: table, image_of(image), node_id=2)
     table[ApiKey.METADATA] = Route(ApiKey.METADATA, 0, 13, noop_handler, ())
     table[ApiKey.PRODUCE] = Route(ApiKey.PRODUCE, 0, 13, noop_handler, (), reject_below_version=3)
     table[ApiKey.API_VERSIONS] = ROUTES[ApiKey.API_VERSIONS]
@@ -29,7 +30,7 @@ def image_of(image: MetadataImage):
     return lambda: image
 
 
-@pytest.mark.parametrize("version", range(5))
+@pytest.mark.parametrize("version", range(6))
 async def test_response_lists_handler_table_in_ascending_order(send_request: SendRequest, version: int) -> None:
     request = ApiVersionsRequest(client_software_name="probe", client_software_version="1.0")
     response = await send_request(create_api(), request, version)
@@ -37,7 +38,7 @@ async def test_response_lists_handler_table_in_ascending_order(send_request: Sen
     assert [(k.api_key, k.min_version, k.max_version) for k in response.api_keys] == [
         (0, 0, 13),
         (3, 0, 13),
-        (18, 0, 4),
+        (18, 0, 5),
     ]
 
 
@@ -95,3 +96,20 @@ async def test_software_name_and_version_are_validated(
     response = await send_request(create_api(), request, version)
     assert response.error_code == code
     assert bool(response.api_keys) == (code == 0)
+
+
+@pytest.mark.parametrize(
+    ("cluster_id", "node_id", "code"),
+    [
+        ("c", 2, ErrorCode.NONE),
+        ("c", 1, ErrorCode.REBOOTSTRAP_REQUIRED),
+        ("other", 2, ErrorCode.REBOOTSTRAP_REQUIRED),
+        ("c", -1, ErrorCode.INVALID_REQUEST),
+        (None, 2, ErrorCode.INVALID_REQUEST),
+    ],
+)
+async def test_v5_checks_the_expected_cluster_and_node(
+    send_request: SendRequest, cluster_id: str | None, node_id: int, code: ErrorCode
+) -> None:
+    response = await send_request(create_api(), ApiVersionsRequest("x", "1", cluster_id, node_id), 5)
+    assert response.error_code == code

@@ -33,7 +33,7 @@ from tests.support.waiting import settle
 E = ErrorCode
 PRODUCER_ID, EPOCH = 7, 3
 UNSTABLE = (-1, E.UNSTABLE_OFFSET_COMMIT)
-VERSIONS = range(6)
+VERSIONS = range(7)
 
 
 async def commit(
@@ -45,6 +45,7 @@ async def commit(
     row = TxnOffsetCommitRequestPartition(
         partition_index=partition, committed_offset=offset, committed_leader_epoch=4, committed_metadata=metadata
     )
+    topic_id = harness.image().topics_by_name[topic].topic_id if topic in harness.image().topics_by_name else b"?" * 16
     request = TxnOffsetCommitRequest(
         **{
             "transactional_id": "id",
@@ -54,7 +55,7 @@ async def commit(
             "member_id": "",
         }
         | fields,
-        topics=[TxnOffsetCommitRequestTopic(name=topic, partitions=[row])],
+        topics=[TxnOffsetCommitRequestTopic(name=topic, topic_id=topic_id, partitions=[row])],
     )
     response = await harness.call(request, version)
     return int(response.topics[0].partitions[0].error_code)
@@ -136,7 +137,7 @@ async def test_verification_mode_depends_on_version(version: int) -> None:
     harness = GroupRig()
     operation = (
         TransactionSupportedOperation.ADD_PARTITION
-        if version == 5
+        if version >= 5
         else TransactionSupportedOperation.GENERIC_ERROR_SUPPORTED
         if version == 4
         else TransactionSupportedOperation.DEFAULT_ERROR
@@ -175,13 +176,15 @@ async def test_loading_maps_to_coordinator_not_available_before_v2() -> None:
     harness = GroupRig()
     harness.verifier.error = E.COORDINATOR_LOAD_IN_PROGRESS
     codes = [await commit(harness, 5, version=version) for version in VERSIONS]
-    assert codes == [E.COORDINATOR_NOT_AVAILABLE] * 2 + [E.COORDINATOR_LOAD_IN_PROGRESS] * 4
+    assert codes == [E.COORDINATOR_NOT_AVAILABLE] * 2 + [E.COORDINATOR_LOAD_IN_PROGRESS] * 5
 
 
 async def test_unknown_partition_and_oversized_metadata_are_rejected() -> None:
     harness = GroupRig()
     assert await commit(harness, 5, partition=9) == E.UNKNOWN_TOPIC_OR_PARTITION
     assert await commit(harness, 5, topic="nowhere") == E.UNKNOWN_TOPIC_OR_PARTITION
+    assert await commit(harness, 5, partition=9, version=6) == E.UNKNOWN_TOPIC_OR_PARTITION
+    assert await commit(harness, 5, topic="nowhere", version=6) == E.UNKNOWN_TOPIC_ID
     assert not harness.verifier.calls
     assert await commit(harness, 5, metadata="m" * 4097) == E.OFFSET_METADATA_TOO_LARGE
     assert await commit(harness, 5, metadata=None) == 0
@@ -199,16 +202,23 @@ async def test_without_an_offsets_topic_the_first_commit_creates_it() -> None:
 
 async def test_member_is_validated_only_if_identified() -> None:
     harness = GroupRig()
-    assert await commit(harness, 5, generation_id=3) == E.ILLEGAL_GENERATION
+    assert await commit(harness, 5, generation_id_or_member_epoch=3) == E.ILLEGAL_GENERATION
+    assert await commit(harness, 5, generation_id_or_member_epoch=3, version=6) == E.GROUP_ID_NOT_FOUND
     joining = harness.start(join_request(), 3)
     await harness.time.advance(0)
     member_id, generation = (await joining).member_id, 1
     # Also allowed during a rebalance, when a consumer finishes its work from the previous generation.
-    assert await commit(harness, 5, generation_id=generation, member_id=member_id) == 0
+    assert await commit(harness, 5, generation_id_or_member_epoch=generation, member_id=member_id) == 0
     await harness.call(sync_request(generation, member_id, {}), 5)
-    assert await commit(harness, 6, generation_id=generation, member_id=member_id) == 0
-    assert await commit(harness, 6, generation_id=generation + 1, member_id=member_id) == E.ILLEGAL_GENERATION
-    assert await commit(harness, 6, generation_id=generation, member_id="unknown-id") == E.UNKNOWN_MEMBER_ID
+    assert await commit(harness, 6, generation_id_or_member_epoch=generation, member_id=member_id) == 0
+    assert (
+        await commit(harness, 6, generation_id_or_member_epoch=generation + 1, member_id=member_id)
+        == E.ILLEGAL_GENERATION
+    )
+    assert (
+        await commit(harness, 6, generation_id_or_member_epoch=generation, member_id="unknown-id")
+        == E.UNKNOWN_MEMBER_ID
+    )
     assert await commit(harness, 6, member_id="unknown-id") == E.UNKNOWN_MEMBER_ID
     assert await commit(harness, 6, group_instance_id="unknown-id") == E.UNKNOWN_MEMBER_ID
     assert await commit(harness, 7) == 0
