@@ -62,6 +62,7 @@ from odradek.broker.coordinator.group.consumer.membership import (
 )
 from odradek.broker.coordinator.group.consumer.migration import GroupMigrator
 from odradek.broker.coordinator.group.consumer.records import (
+    assignment_epoch_record,
     current_assignment_record,
     group_epoch_record,
     member_metadata_record,
@@ -104,7 +105,7 @@ class MemberUpdate:
     ConsumerGroupHeartbeat and a classic member's JoinGroup both run these steps:
 
     1. Write the member metadata if it changed.
-    2. Bump the group epoch if a subscription or the topic metadata changed.
+    2. Bump the group epoch if a subscription, the preferred assignor or the topic metadata changed.
     3. Compute a new target assignment if the group epoch is greater than the assignment epoch and the assignment
        interval has elapsed. The interval lets one assignment cover a burst of joins (KIP-1263).
     4. Move the member's current assignment one step towards its target assignment (reconciliation).
@@ -135,6 +136,13 @@ class MemberUpdate:
             return False
         self.records.append(member_metadata_record(self._group.group_id, self.new, self._group.tenant))
         return self.new.topic_names != self.old.topic_names
+
+    def changes_assignor(self) -> bool:
+        """Return whether the update makes the group prefer another assignor."""
+        if self.new.server_assignor == self.old.server_assignor:
+            return False
+        prefer, default = self._group.preferred_assignor, self._context.config.assignors[0]
+        return prefer(self.old, self.new, default) != prefer(self.old, self.old, default)
 
     def maybe_bump_group_epoch(self, *, has_subscription_changed: bool) -> None:
         """Bump the group epoch if subscriptions or topic metadata changed."""
@@ -264,7 +272,7 @@ class ConsumerMembershipHandler(MembershipHandler[ConsumerGroup]):
             return self.leave(self.get_group(request.group_id), request, left)
         records: list[CoordinatorRecord] = []
         group = self._get_or_create_group(request, records, admission)
-        self.validate_capacity(group, request.member_id)
+        self.validate_capacity(group, request.member_id, request.instance_id)
         member_id = request.member_id or self._context.new_uuid()
         old = self.get_or_create_member(group, member_id, request, records)
         update = MemberUpdate(
@@ -275,7 +283,9 @@ class ConsumerMembershipHandler(MembershipHandler[ConsumerGroup]):
             group, old, update.new, records, request.may_describe_topic
         )
         update.maybe_bump_group_epoch(
-            has_subscription_changed=topic_names_changed or regex_change is RegexChange.CHANGED_RESOLVED
+            has_subscription_changed=topic_names_changed
+            or regex_change is RegexChange.CHANGED_RESOLVED
+            or update.changes_assignor()
         )
         reconciled_member = update.reconcile(
             update.maybe_update_target_assignment(),
@@ -336,10 +346,14 @@ class ConsumerMembershipHandler(MembershipHandler[ConsumerGroup]):
                         group.group_id, member.member_id, member.classic_info.session_timeout_ms
                     )
 
-    def validate_capacity(self, group: ConsumerGroup, member_id: str) -> None:
-        """Raise GroupMaxSizeReached if the group is full and the member is new."""
+    def validate_capacity(self, group: ConsumerGroup, member_id: str, instance_id: str | None) -> None:
+        """Raise GroupMaxSizeReached if the group is full, and the member is new and replaces no static member."""
         max_size = self._context.config.max_size
-        if len(group.members) >= max_size and member_id not in group.members:
+        if (
+            len(group.members) >= max_size
+            and member_id not in group.members
+            and instance_id not in group.static_members
+        ):
             raise GroupMaxSizeReached(f"The consumer group has reached its maximum capacity of {max_size} members.")
 
     # -- member removal --
@@ -376,6 +390,8 @@ class ConsumerMembershipHandler(MembershipHandler[ConsumerGroup]):
         topics = group.subscribed_topics(excluding=members)
         metadata_hash = self._context.topic_hashes.group_hash(topics, self._context.image())
         records.append(group_epoch_record(group_id, group.epoch + 1, metadata_hash, group.tenant))
+        if len(members) == len(group.members):  # without a timestamp, so that the next member is assigned immediately
+            records.append(assignment_epoch_record(group_id, group.epoch + 1, 0))
         self._context.record_rebalance("consumer", group, reason, members[0])
         return CoordinatorResult(response, records)
 
@@ -433,7 +449,7 @@ class ClassicMemberHandler:
         if not config.allows_upgrade and not config.allows_downgrade:
             raise InconsistentGroupProtocol
         member_id = request.member_id or self._context.new_uuid()
-        self._membership.validate_capacity(group, member_id)
+        self._membership.validate_capacity(group, member_id, request.group_instance_id)
         if not group.supports_classic_protocols(request.protocol_type, (name for name, _ in request.protocols)):
             raise InconsistentGroupProtocol
         instance_id = request.group_instance_id

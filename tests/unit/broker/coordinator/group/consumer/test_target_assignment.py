@@ -97,7 +97,7 @@ async def test_assignment_is_dropped_when_all_members_left(rig: GroupRig, execut
     await member.leave()
     await executor.release()
     group = get_group(rig)
-    assert (group.target_assignments, group.assignment_epoch) == ({}, 1)
+    assert (group.target_assignments, group.assignment_epoch, group.assignment_timestamp_ms) == ({}, group.epoch, 0)
 
 
 async def test_replaced_static_member_inherits_computed_target(rig: GroupRig, executor: ManualExecutor) -> None:
