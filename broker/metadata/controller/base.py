@@ -325,12 +325,14 @@ class Controller(ABC):
         Returns:
             An error or None per target, in request order.
         """
+        cordoned_brokers = self._topic_policy.cordoned_brokers(self.image)
         return await self.execute_move(
             lambda image: plan_reassignments(
                 image,
                 targets,
                 allow_replication_factor_change=allow_replication_factor_change,
                 policy=self._topic_policy.replicas,
+                cordoned_brokers=cordoned_brokers,
             ),
             size=len(targets),
         )

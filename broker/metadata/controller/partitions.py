@@ -82,9 +82,12 @@ LOCAL_REPLICAS = ReplicaPolicy()
 
 
 def check_assignment(
-    brokers: Mapping[int, BrokerImage], replicas: Sequence[int], replication_factor: int | None
+    brokers: Mapping[int, BrokerImage],
+    replicas: Sequence[int],
+    replication_factor: int | None,
+    cordoned_brokers: Container[int],
 ) -> None:
-    """Raise InvalidReplicaAssignment unless `replicas` lists one or more distinct, registered brokers.
+    """Raise InvalidReplicaAssignment unless `replicas` lists one or more distinct, registered, uncordoned brokers.
 
     The number of replicas must equal `replication_factor`, unless that is None.
     """
@@ -94,6 +97,11 @@ def check_assignment(
     if unknown is not None:
         raise InvalidReplicaAssignment(
             f"The manual partition assignment includes broker {unknown}, but no such broker is registered."
+        )
+    cordoned = next((broker_id for broker_id in sorted(replicas) if broker_id in cordoned_brokers), None)
+    if cordoned is not None:
+        raise InvalidReplicaAssignment(
+            f"The manual partition assignment includes broker {cordoned}, but all its log directories are cordoned."
         )
     if len(set(replicas)) != len(replicas):
         duplicate = next(broker_id for broker_id in sorted(replicas) if list(replicas).count(broker_id) > 1)
@@ -153,10 +161,15 @@ def plan_create_partitions(
 ) -> ControllerResult[list[CreatePartitionsResult]]:
     """Validate a CreatePartitions request, and return its records and one result per distinct topic.
 
-    Duplicate topics are rejected. `cordoned_brokers`, whose log directories are all cordoned (KIP-1066), receive
-    replicas only through manual assignment.
+    Duplicate topics are rejected. `cordoned_brokers`, whose log directories are all cordoned (KIP-1066), receive no
+    replicas.
     """
     counts = Counter(topic.name for topic in topics)
+    requested_count = sum(
+        max(0, topic.total_count - len(image.topics_by_name[topic.name].partitions))
+        for topic in topics
+        if counts[topic.name] == 1 and topic.name in image.topics_by_name
+    )
     place = policy.new_placer(image, cordoned_brokers)
     records: list[object] = []
     results: list[CreatePartitionsResult] = []
@@ -166,9 +179,9 @@ def plan_create_partitions(
                 raise InvalidRequest("Duplicate topic name.")
             if name in protected:
                 raise PolicyViolation(f"Topic {name} cannot be given partitions while tiered storage is enabled.")
-            added = _build_added_partitions(image, request, place)
-            if len(records) + len(added) > MAX_RECORDS_PER_OPERATION:
-                raise PolicyViolation("Excessively large number of partitions per request.")
+            if requested_count > MAX_RECORDS_PER_OPERATION:
+                raise PolicyViolation("Excessively large number of additional partitions per request.")
+            added = _build_added_partitions(image, request, place, cordoned_brokers)
             topic = image.topics_by_name[name]
             count = len(topic.partitions)
             tenant = budget.reserve(
@@ -186,7 +199,9 @@ def plan_create_partitions(
     return ControllerResult(records, results)
 
 
-def _build_added_partitions(image: MetadataImage, request: NewPartitions, place: ReplicaPlacer) -> list[PartitionImage]:
+def _build_added_partitions(
+    image: MetadataImage, request: NewPartitions, place: ReplicaPlacer, cordoned_brokers: Container[int]
+) -> list[PartitionImage]:
     topic = image.topics_by_name.get(request.name)
     if topic is None:
         raise UnknownTopicOrPartition("This server does not host this topic-partition.")
@@ -199,8 +214,6 @@ def _build_added_partitions(image: MetadataImage, request: NewPartitions, place:
             f"{request.total_count} would not be an increase."
         )
     added_count = request.total_count - current_count
-    if added_count > MAX_RECORDS_PER_OPERATION:
-        raise PolicyViolation("Excessively large number of partitions per request.")
     replication_factor = len(topic.partitions[0].replicas)
     if request.assignments is None:
         assignments: Sequence[Sequence[int]] = place(added_count, replication_factor, topic.partitions)
@@ -212,7 +225,7 @@ def _build_added_partitions(image: MetadataImage, request: NewPartitions, place:
                 "were specified."
             )
         for replicas in assignments:
-            check_assignment(image.brokers, replicas, replication_factor)
+            check_assignment(image.brokers, replicas, replication_factor, cordoned_brokers)
     partitions = [new_partition(image.brokers, replicas) for replicas in assignments]
     if None in partitions:
         raise InvalidReplicaAssignment("All brokers specified in the manual partition assignment are fenced.")

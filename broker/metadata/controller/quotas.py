@@ -176,7 +176,9 @@ def _validate_entity(entity: QuotaEntity, unknown_hosts: Collection[str]) -> Map
 def _check_value(valid_keys: Mapping[str, tuple[str, float] | None], key: str, value: float) -> None:
     if key not in valid_keys:
         raise InvalidRequest(f"Invalid configuration key {key}")
-    if math.isnan(value) or value <= 0:
+    if not math.isfinite(value):
+        raise InvalidRequest(f"Quota {key} must be a finite number")
+    if value <= 0:
         raise InvalidRequest(f"Quota {key} must be greater than 0")
     integer_type = valid_keys[key]
     if integer_type is None:

@@ -15,7 +15,7 @@ Source: ReplicationControlManager, PartitionReassignmentReplicas, PartitionReass
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Container, Iterable, Iterator, Sequence
 from typing import NamedTuple
 
 from odradek.broker.metadata.controller.partitions import (
@@ -59,13 +59,14 @@ def plan_reassignments(
     *,
     allow_replication_factor_change: bool,
     policy: ReplicaPolicy = LOCAL_REPLICAS,
+    cordoned_brokers: Container[int] = (),
 ) -> ControllerResult[list[MetadataError | None]]:
     """Validate reassignments, and return their records and an error or None per target in request order."""
     records: list[object] = []
     results: list[MetadataError | None] = []
     for target in targets:
         try:
-            record = _plan_reassignment(image, target, allow_replication_factor_change, policy)
+            record = _plan_reassignment(image, target, allow_replication_factor_change, policy, cordoned_brokers)
             if record is not None:
                 if len(records) == MAX_RECORDS_PER_OPERATION:
                     raise PolicyViolation("Excessively large number of partitions per request.")
@@ -105,7 +106,11 @@ def _is_being_reassigned(partition: PartitionImage) -> bool:
 
 
 def _plan_reassignment(
-    image: MetadataImage, target: Reassignment, allow_replication_factor_change: bool, policy: ReplicaPolicy
+    image: MetadataImage,
+    target: Reassignment,
+    allow_replication_factor_change: bool,
+    policy: ReplicaPolicy,
+    cordoned_brokers: Container[int],
 ) -> PartitionChangeRecord | None:
     """Return the record for one reassignment, or None if nothing changes."""
     topic = image.topics_by_name.get(target.topic)
@@ -116,7 +121,7 @@ def _plan_reassignment(
     partition = topic.partitions[target.partition]
     if target.replicas is None:
         return _build_change_record(topic, target.partition, _original_replicas(topic, target.partition))
-    check_assignment(image.brokers, target.replicas, None)
+    check_assignment(image.brokers, target.replicas, None, cordoned_brokers)
     if not allow_replication_factor_change:
         _check_replication_factor(partition, len(target.replicas))
     if target.replicas == partition.replicas and not _is_being_reassigned(partition):

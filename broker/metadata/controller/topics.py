@@ -134,8 +134,9 @@ class TopicControlContext(NamedTuple):
     share_config: ShareCoordinatorConfig = ShareCoordinatorConfig()
 
     def cordoned_brokers(self, image: MetadataImage) -> frozenset[int]:
-        """Return the brokers that are excluded from automatic placement."""
-        return frozenset() if self.accepts_replicas(image) else frozenset({self.broker_config.node_id})
+        """Return the brokers that cannot receive new replicas. In a cluster, log directories are only caches."""
+        is_usable = self.replicas.is_storage_shared or self.accepts_replicas(image)
+        return frozenset() if is_usable else frozenset({self.broker_config.node_id})
 
 
 def internal_topic(name: str, policy: TopicControlContext) -> NewTopic | None:
@@ -278,7 +279,7 @@ def _build_partitions(
     image: MetadataImage, topic: NewTopic, policy: TopicControlContext, place: ReplicaPlacer
 ) -> list[PartitionImage]:
     if topic.assignments:
-        return _build_assigned_partitions(image, topic)
+        return _build_assigned_partitions(image, topic, policy.cordoned_brokers(image))
     if topic.replication_factor == 0 or topic.replication_factor < USE_DEFAULT:
         raise InvalidReplicationFactor("Replication factor must be larger than 0, or -1 to use the default value.")
     if topic.num_partitions == 0 or topic.num_partitions < USE_DEFAULT:
@@ -299,7 +300,9 @@ def _build_partitions(
     return partitions
 
 
-def _build_assigned_partitions(image: MetadataImage, topic: NewTopic) -> list[PartitionImage]:
+def _build_assigned_partitions(
+    image: MetadataImage, topic: NewTopic, cordoned_brokers: Container[int]
+) -> list[PartitionImage]:
     if topic.replication_factor != USE_DEFAULT:
         raise InvalidRequest("A manual partition assignment was specified, but replication factor was not set to -1.")
     if topic.num_partitions != USE_DEFAULT:
@@ -309,7 +312,7 @@ def _build_assigned_partitions(image: MetadataImage, topic: NewTopic) -> list[Pa
     for partition_id, replicas in topic.assignments:
         if partition_id in partitions:
             raise InvalidReplicaAssignment(f"Found multiple manual partition assignments for partition {partition_id}")
-        check_assignment(image.brokers, replicas, replication_factor)
+        check_assignment(image.brokers, replicas, replication_factor, cordoned_brokers)
         replication_factor = len(replicas)
         partition = new_partition(image.brokers, replicas)
         if partition is None:

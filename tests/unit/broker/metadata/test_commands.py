@@ -350,19 +350,26 @@ def test_cordoned_broker_is_excluded_from_placement(factor: int) -> None:
     assert str(result.error) == f"Unable to replicate the partition {abs(factor)} time(s): {ALL_CORDONED_MESSAGE}"
 
 
-def test_cordoned_broker_accepts_manual_assignment() -> None:
+def test_cordoned_broker_rejects_manual_assignment() -> None:
     assigned = NewTopic("t", assignments=((0, (1,)),))
     [result] = plan_create_topics(image_with(), [assigned], CORDONED_POLICY, topic_id_generator()).result
-    assert result.error is None
+    assert isinstance(result.error, InvalidReplicaAssignment)
 
 
-def test_create_partitions_on_cordoned_broker_requires_manual_assignment() -> None:
+def test_create_partitions_on_cordoned_broker_is_rejected() -> None:
     image = image_with(NewTopic("t", 1, 1), NewTopic("u", 1, 1))
     requests = [NewPartitions("t", 2), NewPartitions("u", 2, ((1,),))]
-    rejected, accepted = plan_create_partitions(image, requests, CORDONED_POLICY.cordoned_brokers(image)).result
+    rejected, assigned = plan_create_partitions(image, requests, CORDONED_POLICY.cordoned_brokers(image)).result
     assert isinstance(rejected.error, InvalidReplicationFactor)
     assert str(rejected.error) == ALL_CORDONED_MESSAGE
-    assert accepted.error is None
+    assert isinstance(assigned.error, InvalidReplicaAssignment)
+
+
+def test_too_many_additional_partitions_fail_the_whole_request() -> None:
+    image = image_with(NewTopic("t", 1, 1), NewTopic("u", 1, 1))
+    plan = plan_create_partitions(image, [NewPartitions("t", 2), NewPartitions("u", 10_001)])
+    assert not plan.records
+    assert [type(result.error) for result in plan.result] == [PolicyViolation] * 2
 
 
 def test_replication_factor_above_broker_count_is_rejected() -> None:
