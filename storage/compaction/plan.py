@@ -155,6 +155,7 @@ def create_cleaning_task(
     dirty_range: DirtyRange,
     *,
     producers: ProducerStateManager,
+    high_watermark: int,
     now_ms: int,
     cleaner_config: CleanerConfig,
 ) -> CleaningTask | None:
@@ -164,6 +165,7 @@ def create_cleaning_task(
         log: The log to clean.
         dirty_range: The result of `compute_dirty_range` for the log.
         producers: The log's producer state. The last batch of each active producer is retained.
+        high_watermark: The batch that ends here is retained, so that consumers can reach the end of the log.
         now_ms: Wall clock time used to set and check delete horizons.
         cleaner_config: Provides the buffer sizes, which are divided among log.cleaner.threads.
 
@@ -196,6 +198,8 @@ def create_cleaning_task(
         ),
         first_dirty_offset=dirty_range.first_dirty_offset,
         first_uncleanable_offset=dirty_range.first_uncleanable_offset,
+        # A cache is rebuilt from its uploads, so its cleaned range keeps its end.
+        retained_end_offset=dirty_range.first_uncleanable_offset if config.is_cache else high_watermark,
         now_ms=now_ms,
         segment_bytes=config.segment_bytes,
         segment_index_bytes=config.segment_index_bytes,

@@ -147,7 +147,7 @@ class _Cleaner:
                 transactions,
                 task.active_producers,
                 now_ms=task.now_ms,
-                upper_bound_offset=task.first_uncleanable_offset,
+                upper_bound_offset=task.retained_end_offset,
             )
             groups = []
             for group_sources in self._group_segments(sources):

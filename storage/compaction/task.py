@@ -47,6 +47,7 @@ class CleaningTask(NamedTuple):
     active_producers: tuple[LastRecord, ...]
     first_dirty_offset: int
     first_uncleanable_offset: int
+    retained_end_offset: int  # a batch that ends here is kept even if it becomes empty
     now_ms: int
     segment_bytes: int
     segment_index_bytes: int

@@ -65,7 +65,12 @@ class LogCompaction:
         if self._state.is_closed:
             return None
         return create_cleaning_task(
-            self._state, dirty_range, producers=self._state.producers, now_ms=now_ms, cleaner_config=cleaner_config
+            self._state,
+            dirty_range,
+            producers=self._state.producers,
+            high_watermark=self._state.offsets.high_watermark,
+            now_ms=now_ms,
+            cleaner_config=cleaner_config,
         )
 
     def plan_swap(self, group: CleanedGroup, truncation_count: int) -> SegmentSwap | None:
