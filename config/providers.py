@@ -103,16 +103,20 @@ def _create_provider(alias: str, texts: Mapping[str, str], environ: Mapping[str,
     if read is None:
         reason = f"only FileConfigProvider, DirectoryConfigProvider and EnvVarConfigProvider in {_PACKAGE[:-1]} work"
         raise invalid_value(prefix + "class", class_name or None, reason)
-    allowed = [os.path.normpath(path) for path in texts.get(prefix + "param.allowed.paths", "").split(",") if path]
+    allowed = [_real_path(path) for path in texts.get(prefix + "param.allowed.paths", "").split(",") if path]
 
     def provide(path: str, key: str) -> str | None:
         if allowed:
-            path = os.path.normpath(path)
+            path = _real_path(path)  # so that a symbolic link cannot lead out of the allowed paths
             if not any(Path(path).is_relative_to(parent) for parent in allowed):
                 return None
         return read(path, key) if path else None
 
     return provide
+
+
+def _real_path(path: str) -> str:
+    return os.path.realpath(path)  # noqa: TID251 - process set-up
 
 
 def _has_content(path: Path) -> bool:

@@ -73,6 +73,9 @@ def test_comma_between_super_users_causes_a_warning(users: str, warning_count: i
 def resolve(directory: Path, text: str, *parameters: str) -> str:
     (directory / "secrets").write_text("a=from-file\nb=${env:NAME}\n")
     (directory / "password").write_text("from-directory\n")
+    if "allowed/link" in text:
+        (directory / "allowed").mkdir()
+        (directory / "allowed" / "link").symlink_to(directory / "secrets")
     overrides = [*PROVIDERS, *(f"config.providers.{entry}" for entry in parameters), f"ssl.key.password={text}"]
     config = load_config(None, {"NAME": "from-env"}, [entry.replace("DIR", str(directory)) for entry in overrides])
     assert config.warnings == ()
@@ -107,6 +110,7 @@ def test_providers_resolve_variables_once(tmp_path: Path, text: str, expected: s
         ("${env:NAME}", ["env.param.allowlist.pattern=N"]),
         ("${file:DIR/allowed/../secrets:a}", ["file.param.allowed.paths=DIR/allowed"]),
         ("${file:DIR/secrets:a}", ["file.param.allowed.paths=DIR/secret"]),
+        ("${file:DIR/allowed/link:a}", ["file.param.allowed.paths=DIR/allowed"]),
         ("${dir:DIR:password}", ["dir.param.allowed.paths=DIR/allowed"]),
     ],
 )
