@@ -60,7 +60,7 @@ endif
 
 .PHONY: help run setup dev compile fmt lint test test-one test-extended test-all soak coverage jvm bench \
 	simulate fuzz soak-resources soak-cluster loadgen rdkafka-produce matplotlib run-cluster test-cluster seaweedfs docs image clean \
-	test-upgrade record-migrations test-lowest lock
+	test-upgrade record-migrations test-lowest lock compare-kafka
 
 help:
 	@echo "make run [ARGS=...]    start the broker on 127.0.0.1:9092, with its data in ./data"
@@ -76,6 +76,7 @@ help:
 	@echo "make test-cluster      run all stock-client conformance tests against three brokers"
 	@echo "make test-upgrade      upgrade three brokers of the previous release under load; needs the Git history"
 	@echo "make test-lowest       run a sample of the tests, or T=..., with the lowest versions that pyproject.toml allows"
+	@echo "make compare-kafka     compare APIs, schemas, error codes, configs and features with Kafka's; KAFKA=... sets its version"
 	@echo "make lock              regenerate the image's lock files after changing a dependency"
 	@echo "make record-migrations record the checksums of the cluster's schema migrations after adding one"
 	@echo "make seaweedfs         install the S3 server for the tiered storage tests from conda-forge"
@@ -255,6 +256,13 @@ $(PREVIOUS_CLASSPATH): tests/support/jvm/pom.xml
 	@mkdir -p $(@D)
 	@mvn --batch-mode --quiet --file $< dependency:build-classpath -Dmdep.outputFile=$(CURDIR)/$@ \
 		-Dkafka.version=$(PREVIOUS_KAFKA_VERSION)
+
+build/kafka-%-classpath.txt: tests/support/jvm/pom.xml
+	@mkdir -p $(@D)
+	@mvn --batch-mode --quiet --file $< dependency:build-classpath -Dmdep.outputFile=$(CURDIR)/$@ -Dkafka.version=$*
+
+compare-kafka: $(if $(KAFKA),build/kafka-$(KAFKA)-classpath.txt,$(CLASSPATH)) dev
+	@ODRADEK_PURE=1 $(BIN)/python -m tests.support.kafka_definitions $<
 
 # A class data sharing archive halves JVM startup time. It is optional, because old JVMs cannot create one.
 $(JVM_CLASSES): $(CLASSPATH) $(DEV_STAMP)

@@ -26,7 +26,7 @@ class TopicPartitions:
 
     topic_id: bytes = field(UUID)
     partitions: list[int] = field(array(INT32))
-    assignment_epochs: list[int] | None = field(array(INT32), nullable=True, default=None, tag=0)
+    assignment_epochs: list[int] | None = field(array(INT32), nullable=True, tag=0)
 
 
 @message

@@ -73,14 +73,5 @@ def test_an_unknown_key_has_no_class() -> None:
         REQUESTS[4]  # type: ignore[index]
 
 
-def test_controller_only_api_keys() -> None:
-    assert {int(key) for key in CONTROLLER_ONLY_APIS} == {52, 53, 54, 56, 58, 59, 62, 63, 67, 70, 73, 82}
-
-
-def test_metadata_record_type_ids() -> None:
-    numbers = {record.__name__: number for number, record in RECORDS.items()}
-    assert numbers["TopicRecord"] == 2
-    assert numbers["PartitionRecord"] == 3
-    assert numbers["ConfigRecord"] == 4
-    assert numbers["RegisterBrokerRecord"] == 0
-    assert len(RECORDS) == 26
+def test_metadata_records_are_indexed_by_their_type_ids() -> None:
+    assert all(number == record.RECORD_TYPE for number, record in RECORDS.items())
