@@ -17,7 +17,7 @@ from collections.abc import Callable, Iterable, Mapping
 from typing import Any, NamedTuple
 
 from odradek.config import regex
-from odradek.config.definition import ConfigKey, parse_value
+from odradek.config.definition import ConfigKey, ListOf, parse_value
 from odradek.config.errors import InvalidConfig, invalid_value
 from odradek.config.keys import (
     BROKER_KEYS,
@@ -332,16 +332,9 @@ def _check_remote_storage(values: Mapping[str, str], resolver: ConfigResolver) -
         raise InvalidConfig(
             "Remote log storage only supports topics with cleanup.policy=delete or cleanup.policy being an empty list."
         )
-    units = ("bytes", "ms")
-    for unit in units:
-        _check_local_retention(
-            f"local.retention.{unit}",
-            resolver.topic_value(f"local.retention.{unit}", values),
-            f"retention.{unit}",
-            resolver.topic_value(f"retention.{unit}", values),
-        )
+    _check_local_retention(lambda name: resolver.topic_value(name, values))
     if resolver.topic_value("remote.log.copy.disable", values):
-        for unit in units:
+        for unit in ("bytes", "ms"):
             local = resolver.topic_value(f"local.retention.{unit}", values)
             if local not in (INHERIT_TOTAL_RETENTION, resolver.topic_value(f"retention.{unit}", values)):
                 raise InvalidConfig(
@@ -352,20 +345,23 @@ def _check_remote_storage(values: Mapping[str, str], resolver: ConfigResolver) -
 
 
 def _check_default_local_retention(resolver: ConfigResolver) -> None:
-    for unit in ("ms", "bytes"):
-        name = f"log.local.retention.{unit}"
-        _check_local_retention(name, resolver.get(name), f"log.retention.{unit}", resolver.get(f"retention.{unit}"))
+    _check_local_retention(lambda name: resolver.topic_value(name, {}), prefix="log.")
 
 
-def _check_local_retention(local_name: str, local: int, total_name: str, total: int) -> None:
-    """Raise InvalidConfig if local retention exceeds total retention."""
-    if total < 0 or local == INHERIT_TOTAL_RETENTION:
-        return
-    if local == -1:
-        raise invalid_value(local_name, local, f"Value must not be -1 as {total_name} value is set as {total}.")
-    if local > total:
-        reason = f"Value must not be more than {total_name} property value: {total}"
-        raise invalid_value(local_name, local, reason)
+def _check_local_retention(get: Callable[[str], Any], prefix: str = "") -> None:
+    """Raise InvalidConfig unless copy lag <= local retention <= total retention. `get` takes a topic key."""
+    for unit in ("bytes", "ms"):
+        names = f"remote.copy.lag.{unit}", f"local.retention.{unit}", f"retention.{unit}"
+        lag, local, total = map(get, names)
+        lag_name, local_name, total_name = (prefix + name for name in names)
+        if local == INHERIT_TOTAL_RETENTION:
+            local = total
+        if total >= 0 and local == -1:
+            raise invalid_value(local_name, local, f"Value must not be -1 as {total_name} value is set as {total}.")
+        if 0 <= total < local:
+            raise invalid_value(local_name, local, f"Value must not be more than {total_name} property value: {total}")
+        if 0 <= local < lag:
+            raise invalid_value(lag_name, lag, f"Value must not exceed {local_name} (effective value: {local})")
 
 
 class _GroupConfigBounds(NamedTuple):
@@ -374,30 +370,28 @@ class _GroupConfigBounds(NamedTuple):
     name: str
     min_key: str | None
     max_key: str | None
-    only_if_set: bool = False
-    """Whether the bounds are checked only if the group overrides the key."""
 
 
-def _make_bounds(group_type: str, suffix: str, *, only_if_set: bool = False) -> _GroupConfigBounds:
+def _make_bounds(group_type: str, suffix: str) -> _GroupConfigBounds:
     return _GroupConfigBounds(
-        f"{group_type}.{suffix}", f"group.{group_type}.min.{suffix}", f"group.{group_type}.max.{suffix}", only_if_set
+        f"{group_type}.{suffix}", f"group.{group_type}.min.{suffix}", f"group.{group_type}.max.{suffix}"
     )
 
 
 _GROUP_CONFIG_BOUNDS = (
     _make_bounds("consumer", "heartbeat.interval.ms"),
     _make_bounds("consumer", "session.timeout.ms"),
-    _make_bounds("consumer", "assignment.interval.ms", only_if_set=True),
+    _make_bounds("consumer", "assignment.interval.ms"),
     _make_bounds("share", "heartbeat.interval.ms"),
     _make_bounds("share", "session.timeout.ms"),
     _make_bounds("share", "record.lock.duration.ms"),
     _make_bounds("share", "delivery.count.limit"),
     _make_bounds("share", "partition.max.record.locks"),
-    _make_bounds("share", "assignment.interval.ms", only_if_set=True),
+    _make_bounds("share", "assignment.interval.ms"),
     _make_bounds("streams", "heartbeat.interval.ms"),
     _make_bounds("streams", "session.timeout.ms"),
     _GroupConfigBounds("streams.num.standby.replicas", None, "group.streams.max.standby.replicas"),
-    _make_bounds("streams", "assignment.interval.ms", only_if_set=True),
+    _make_bounds("streams", "assignment.interval.ms"),
     _GroupConfigBounds("streams.task.offset.interval.ms", "group.streams.min.task.offset.interval.ms", None),
     _GroupConfigBounds("streams.num.warmup.replicas", None, "group.streams.max.warmup.replicas"),
 )
@@ -434,13 +428,9 @@ def validate_group_configs(values: Mapping[str, str], resolver: ConfigResolver) 
         value: int = resolver.resolve_with_overrides(GROUP_KEYS[name], result, ConfigSource.GROUP).value
         return value
 
-    for name, min_key, max_key, only_if_set in _GROUP_CONFIG_BOUNDS:
-        if only_if_set and name not in result:
-            continue
-        if min_key is not None and effective_value(name) < resolver.get(min_key):
-            raise InvalidConfig(f"{name} must be greater than or equal to {min_key}")
-        if max_key is not None and effective_value(name) > resolver.get(max_key):
-            raise InvalidConfig(f"{name} must be less than or equal to {max_key}")
+    for name, *bound_keys in _GROUP_CONFIG_BOUNDS:
+        if name in result:
+            _check_range(name, effective_value(name), *(resolver.get(key) if key else None for key in bound_keys))
     if (assignor := result.get("streams.assignor.name", "sticky")) != "sticky":
         raise InvalidConfig(
             f"streams.assignor.name '{assignor}' is not a registered task assignor. Registered assignors are: [sticky]."
@@ -449,9 +439,21 @@ def validate_group_configs(values: Mapping[str, str], resolver: ConfigResolver) 
         raise InvalidConfig("errors.deadletterqueue.topic.name: DLQ topic name must not start with '__'")
     for group_type in ("consumer", "share", "streams"):
         timeout_key, interval_key = f"{group_type}.session.timeout.ms", f"{group_type}.heartbeat.interval.ms"
-        if effective_value(timeout_key) <= effective_value(interval_key):
+        is_overridden = timeout_key in result or interval_key in result
+        if is_overridden and effective_value(timeout_key) <= effective_value(interval_key):
             raise InvalidConfig(f"{timeout_key} must be greater than {interval_key}")
     return result
+
+
+def _check_range(name: str, value: int, minimum: int | None, maximum: int | None) -> None:
+    """Raise InvalidConfig if a value is out of range. One of the bounds may be None."""
+    if (minimum is None or value >= minimum) and (maximum is None or value <= maximum):
+        return
+    if minimum is None:
+        raise InvalidConfig(f"{name} must be less than or equal to {maximum}")
+    if maximum is None:
+        raise InvalidConfig(f"{name} must be greater than or equal to {minimum}")
+    raise InvalidConfig(f"{name} must be in the range {minimum} to {maximum} inclusive.")
 
 
 def validate_client_metrics_configs(values: Mapping[str, str]) -> dict[str, str]:
@@ -539,6 +541,9 @@ def validate_broker_configs(values: Mapping[str, str], current: ConfigResolver, 
         )
     check_sasl_keys_are_static(values, current)
     result = {name: _normalize_broker_value(name, text) for name, text in values.items()}
+    for name, text in values.items():  # only the properties file and topic configs may repeat an element
+        if (config_key := BROKER_KEYS.get(name)) is not None and isinstance(config_key.validator, ListOf):
+            ListOf().check(name, config_key.parse(text))
     if is_default and (names := [name for name in values if _needs_broker_id(name)]):
         raise InvalidConfig(
             "Cannot update these configs at default cluster level, broker id must be specified: " + _format_names(names)

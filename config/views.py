@@ -18,6 +18,8 @@ from odradek.config.resolver import ConfigResolver
 
 NO_DECOMPRESSED_LIMIT = INT_MAX - 8
 """Default of max.decompressed.message.bytes, treated as unlimited."""
+_MAX_RECORD_LENGTH_BYTES = 5
+"""Size of the varint before a record, which max.decompressed.message.bytes does not count."""
 
 
 def _log_key(name: str) -> Any:
@@ -96,6 +98,8 @@ class LogConfig:
     remote_log_delete_on_disable: bool = _log_key("remote.log.delete.on.disable")
     local_retention_ms: int = _log_key("local.retention.ms")
     local_retention_bytes: int = _log_key("local.retention.bytes")
+    remote_copy_lag_ms: int = _log_key("remote.copy.lag.ms")
+    remote_copy_lag_bytes: int = _log_key("remote.copy.lag.bytes")
     # Cluster mode: the log is a disposable cache of the write-ahead log and the remote tier.
     is_cache: bool = False
     # Scheduled delivery: an Odradek extension that hides records from consumers until their timestamp is reached.
@@ -117,9 +121,12 @@ class LogConfig:
     def max_decompressed_size(self) -> int:
         """The maximum decompressed size of one batch's records in bytes.
 
-        Clients control max.message.bytes, so it can raise the limit only to what they could send uncompressed.
+        Clients control topic configs, so these can raise the limit only to what they could send uncompressed.
         """
-        return max(self.max_decompressed_batch_bytes, min(4 * self.max_message_bytes, self.max_request_bytes))
+        wanted = 4 * self.max_message_bytes
+        if self.max_decompressed_message_bytes < NO_DECOMPRESSED_LIMIT:
+            wanted = max(wanted, self.max_decompressed_message_bytes + _MAX_RECORD_LENGTH_BYTES)
+        return max(self.max_decompressed_batch_bytes, min(wanted, self.max_request_bytes))
 
     @property
     def has_remote_tier(self) -> bool:

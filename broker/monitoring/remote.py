@@ -13,6 +13,7 @@ from odradek.broker.remote.stats import RemoteStats
 from odradek.broker.remote.store import ObjectStore
 from odradek.storage.errors import RemoteStorageError
 from odradek.storage.log.partition_log import PartitionLog
+from odradek.storage.log.upload import find_upload_due_ms
 from odradek.storage.remote.layout import CLUSTER_KEY
 
 STORE_RECHECK_INTERVAL_MS: Final = 30_000
@@ -26,7 +27,10 @@ class TieredLogState(NamedTuple):
     copy_lag_bytes: int
     copy_lag_segment_count: int
     waiting_since_ms: int | None
-    """When the oldest segment of the copy lag was sealed, or when the log was loaded if that is later."""
+    """When the oldest segment of the copy lag was sealed, or when the log was loaded if that is later.
+
+    If the topic delays its copies, this is when the segment is due, which may be in the future.
+    """
 
 
 class RemoteProblem(NamedTuple):
@@ -67,12 +71,13 @@ class RemoteTierMonitor:
         is_copied = self.catalog is not None and not log.config.remote_log_copy_disable
         segments = log.state.segments.from_offset(remote.end_offset) if is_copied else []
         waiting = segments[:-1]
+        due_ms = find_upload_due_ms(log, waiting[0]) if waiting else None
         return TieredLogState(
             remote_bytes=remote.size_bytes,
             remote_segment_count=len(remote),
             copy_lag_bytes=sum(segment.size for segment in waiting),
             copy_lag_segment_count=len(waiting),
-            waiting_since_ms=segments[1].created_ms if waiting else None,
+            waiting_since_ms=None if due_ms is None else max(due_ms, segments[1].created_ms),
         )
 
     def find_problems(self) -> list[RemoteProblem]:

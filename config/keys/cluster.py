@@ -281,15 +281,6 @@ KEYS: tuple[ConfigKey, ...] = (
         internal=True,
     ),
     broker_key(
-        "internal.metadata.max.fetch.size.in.bytes",
-        INT,
-        8_388_608,
-        None,
-        LOW,
-        "Maximum number of bytes read by one metadata log fetch.",
-        internal=True,
-    ),
-    broker_key(
         "controlled.shutdown.enable",
         BOOLEAN,
         True,

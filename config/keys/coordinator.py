@@ -97,6 +97,16 @@ KEYS: tuple[ConfigKey, ...] = (
         "Server-side assignors available to KIP-848 consumer groups. The first is the default.",
     ),
     broker_key(
+        "group.consumer.assignor.offload.enable",
+        BOOLEAN,
+        True,
+        None,
+        MEDIUM,
+        "Whether the assignments of consumer groups are computed in the background.",
+        CLUSTER_WIDE,
+        internal=True,
+    ),
+    broker_key(
         "group.consumer.heartbeat.interval.ms",
         INT,
         5000,

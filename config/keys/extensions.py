@@ -538,8 +538,9 @@ KEYS: tuple[ConfigKey, ...] = (
         67_108_864,
         Range(1),
         LOW,
-        "Maximum decompressed size of a batch that is produced or searched by timestamp. Four times the topic's "
-        "max.message.bytes is also allowed, up to socket.request.max.bytes.",
+        "Maximum decompressed size of a batch that is produced or searched by timestamp. The topic's "
+        "max.decompressed.message.bytes, if it is set, and four times its max.message.bytes are also allowed, up to "
+        "socket.request.max.bytes.",
     ),
     broker_key(
         "odradek.log.read.buffer.cap.bytes",

@@ -15,6 +15,15 @@ KEYS: tuple[ConfigKey, ...] = (
         (Synonym("group.consumer.assignment.interval.ms"),),
     ),
     group_key(
+        "consumer.assignor.offload.enable",
+        BOOLEAN,
+        True,
+        None,
+        "Whether the assignments of this consumer group are computed in the background.",
+        (Synonym("group.consumer.assignor.offload.enable"),),
+        internal=True,
+    ),
+    group_key(
         "consumer.heartbeat.interval.ms",
         INT,
         5000,
@@ -53,6 +62,15 @@ KEYS: tuple[ConfigKey, ...] = (
         Range(0),
         "Minimum time between assignment computations for this share group. 0 means no delay.",
         (Synonym("group.share.assignment.interval.ms"),),
+    ),
+    group_key(
+        "share.assignor.offload.enable",
+        BOOLEAN,
+        True,
+        None,
+        "Whether the assignments of this share group are computed in the background.",
+        (Synonym("group.share.assignor.offload.enable"),),
+        internal=True,
     ),
     group_key(
         "share.auto.offset.reset",

@@ -189,6 +189,28 @@ KEYS: tuple[ConfigKey, ...] = (
         CLUSTER_WIDE,
     ),
     broker_key(
+        "log.remote.copy.lag.bytes",
+        LONG,
+        -1,
+        Range(-1),
+        MEDIUM,
+        "Size of the newer records at which a sealed segment is copied to the remote tier, unless "
+        "log.remote.copy.lag.ms is reached first. 0 copies immediately, and -1 uses the local retention size. It has "
+        "no effect in a cluster.",
+        CLUSTER_WIDE,
+    ),
+    broker_key(
+        "log.remote.copy.lag.ms",
+        LONG,
+        0,
+        Range(-1),
+        MEDIUM,
+        "Age of its newest record at which a sealed segment is copied to the remote tier, unless "
+        "log.remote.copy.lag.bytes is reached first. 0 copies immediately, and -1 uses the local retention time. It "
+        "has no effect in a cluster.",
+        CLUSTER_WIDE,
+    ),
+    broker_key(
         "log.cleanup.policy",
         LIST,
         ("delete",),
@@ -455,7 +477,9 @@ KEYS: tuple[ConfigKey, ...] = (
         2_147_483_639,
         Range(1),
         MEDIUM,
-        "Maximum decompressed size of a single record in a compressed batch. The default means no limit.",
+        "Maximum decompressed size of a single record in a compressed batch. By default, only "
+        "odradek.log.max.decompressed.batch.bytes applies. A value above that limit raises it, up to "
+        "socket.request.max.bytes.",
         CLUSTER_WIDE,
     ),
 )

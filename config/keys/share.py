@@ -94,7 +94,16 @@ KEYS: tuple[ConfigKey, ...] = (
         MEDIUM,
         "Upper bound for the group config share.assignment.interval.ms.",
     ),
-    broker_key("group.share.enable", BOOLEAN, False, None, MEDIUM, "Whether share groups are enabled.", internal=True),
+    broker_key(
+        "group.share.assignor.offload.enable",
+        BOOLEAN,
+        True,
+        None,
+        MEDIUM,
+        "Whether the assignments of share groups are computed in the background.",
+        CLUSTER_WIDE,
+        internal=True,
+    ),
     broker_key(
         "group.share.heartbeat.interval.ms",
         INT,

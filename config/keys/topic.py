@@ -223,6 +223,25 @@ KEYS: tuple[ConfigKey, ...] = (
         (Synonym("log.preallocate"),),
     ),
     topic_key(
+        "remote.copy.lag.bytes",
+        LONG,
+        -1,
+        Range(-1),
+        "Size of the newer records at which a sealed segment is copied to the remote tier, unless remote.copy.lag.ms "
+        "is reached first. 0 copies immediately, and -1 uses the local retention size. It has no effect in a cluster.",
+        (Synonym("log.remote.copy.lag.bytes"),),
+    ),
+    topic_key(
+        "remote.copy.lag.ms",
+        LONG,
+        0,
+        Range(-1),
+        "Age of its newest record at which a sealed segment is copied to the remote tier, unless "
+        "remote.copy.lag.bytes is reached first. 0 copies immediately, and -1 uses the local retention time. It has "
+        "no effect in a cluster.",
+        (Synonym("log.remote.copy.lag.ms"),),
+    ),
+    topic_key(
         "remote.log.copy.disable",
         BOOLEAN,
         False,
@@ -313,7 +332,9 @@ KEYS: tuple[ConfigKey, ...] = (
         INT,
         2_147_483_639,
         Range(1),
-        "Maximum decompressed size of a single record in a compressed batch. The default means no limit.",
+        "Maximum decompressed size of a single record in a compressed batch. By default, only "
+        "odradek.log.max.decompressed.batch.bytes applies. A value above that limit raises it, up to "
+        "socket.request.max.bytes.",
         (Synonym("max.decompressed.message.bytes"),),
     ),
     topic_key(

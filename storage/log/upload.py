@@ -23,6 +23,7 @@ from odradek.storage.env.fs import FileSystem
 from odradek.storage.errors import CheckPending, CorruptRecord, StorageFailure
 from odradek.storage.log.integrity import ensure_trusted
 from odradek.storage.log.partition_log import PartitionLog
+from odradek.storage.log.retention import with_local_retention
 from odradek.storage.log.tiering import ensure_snapshot
 from odradek.storage.remote.layout import INDEX_SECTIONS, IndexSection
 from odradek.storage.remote.metadata import RemoteSegment, TopicIdPartition
@@ -30,6 +31,7 @@ from odradek.storage.remote.read_index import CHUNK_BYTES, Chunk, ChunkLocation,
 from odradek.storage.segment.damage import iter_segment
 from odradek.storage.segment.indexes import OFFSET_ENTRY, TIME_ENTRY, BatchLocation, IndexUpdate, compute_index_entries
 from odradek.storage.segment.log_file import BatchView, LogFile, parse_header_any_magic
+from odradek.storage.segment.segment import LogSegment
 from odradek.storage.segment.snapshots import LogSnapshot, lookup_position
 from odradek.storage.segment.txn_index import AbortedTxn, encode_aborted_txns
 
@@ -53,7 +55,7 @@ class UploadedIndexes(NamedTuple):
 
 
 def find_next_upload(log: PartitionLog, copied_end_offset: int) -> OffsetRange | None:
-    """Return the offsets of the next segment to upload, or None unless it is sealed and below the last stable offset.
+    """Return the offsets of the next segment to upload, or None unless it is sealed, stable and due.
 
     Args:
         log: A tiered log.
@@ -64,9 +66,41 @@ def find_next_upload(log: PartitionLog, copied_end_offset: int) -> OffsetRange |
     if segment is None or segment is segments.active:
         return None
     end_offset = log.state.segment_end_offset(segment)
-    if end_offset > log.last_stable_offset:
+    due_ms = find_upload_due_ms(log, segment)
+    if end_offset > log.last_stable_offset or due_ms is None or (due_ms and due_ms > log.state.clock.now_ms()):
         return None
     return OffsetRange(max(copied_end_offset, segment.base_offset), end_offset)
+
+
+def find_upload_due_ms(log: PartitionLog, segment: LogSegment) -> int | None:
+    """Return when a sealed segment reaches remote.copy.lag.ms or remote.copy.lag.bytes. Performs no I/O.
+
+    Args:
+        log: A tiered log.
+        segment: One of its sealed segments. If its timestamps are unknown, its age counts from the next one's creation.
+
+    Returns:
+        The time in epoch ms, 0 if uploads are not delayed, or None if only further records can make the segment due.
+    """
+    lag_ms, lag_bytes = log.config.remote_copy_lag_ms, log.config.remote_copy_lag_bytes
+    if lag_ms == 0 or lag_bytes == 0:
+        return 0
+    local = with_local_retention(log.config)
+    lag_ms = local.retention_ms if lag_ms < 0 else lag_ms
+    lag_bytes = local.retention_bytes if lag_bytes < 0 else lag_bytes
+    newer, times_ms = log.state.segments.from_offset(segment.base_offset)[1:], []
+    if lag_ms >= 0:
+        newest_ms = segment.largest_timestamp if segment.is_largest_timestamp_known else NO_TIMESTAMP
+        if newest_ms > log.state.clock.now_ms():
+            return 0
+        times_ms.append((newest_ms if newest_ms >= 0 else newer[0].created_ms) + lag_ms)
+    if lag_bytes >= 0:
+        for other in newer:
+            lag_bytes -= other.size
+            if lag_bytes <= 0:
+                times_ms.append(other.created_ms)
+                break
+    return min(times_ms, default=None)
 
 
 class BatchUpload:

@@ -313,7 +313,8 @@ def _decompress_records(
         if config.compression_type == "uncompressed" and max_size == config.max_message_bytes:
             raise RecordTooLarge(max_size + 1, config.max_message_bytes) from size_error
         raise InvalidRecord(
-            f"Record batch decompresses to more than {max_size} bytes (odradek.log.max.decompressed.batch.bytes)"
+            f"Record batch decompresses to more than {max_size} bytes "
+            "(see max.decompressed.message.bytes and odradek.log.max.decompressed.batch.bytes)"
         ) from size_error
     limit = config.max_decompressed_message_bytes
     if limit < NO_DECOMPRESSED_LIMIT and len(record_bytes) > limit:

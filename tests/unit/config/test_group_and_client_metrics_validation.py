@@ -26,19 +26,19 @@ EMPTY = ConfigResolver({})
         ({"consumer.session.timeout.ms": "0"}, "Value must be at least 1"),
         (
             {"consumer.session.timeout.ms": "44999"},
-            "consumer.session.timeout.ms must be greater than or equal to group.consumer.min.session.timeout.ms",
+            "consumer.session.timeout.ms must be in the range 45000 to 60000",
         ),
         (
             {"consumer.session.timeout.ms": "60001"},
-            "consumer.session.timeout.ms must be less than or equal to group.consumer.max.session.timeout.ms",
+            "consumer.session.timeout.ms must be in the range 45000 to 60000",
         ),
-        ({"consumer.heartbeat.interval.ms": "4999"}, "group.consumer.min.heartbeat.interval.ms"),
-        ({"consumer.heartbeat.interval.ms": "15001"}, "group.consumer.max.heartbeat.interval.ms"),
-        ({"share.record.lock.duration.ms": "14999"}, "group.share.min.record.lock.duration.ms"),
-        ({"consumer.assignment.interval.ms": "15001"}, "group.consumer.max.assignment.interval.ms"),
-        ({"share.delivery.count.limit": "11"}, "group.share.max.delivery.count.limit"),
-        ({"share.partition.max.record.locks": "4001"}, "group.share.max.partition.max.record.locks"),
-        ({"streams.num.standby.replicas": "3"}, "group.streams.max.standby.replicas"),
+        ({"consumer.heartbeat.interval.ms": "4999"}, "5000 to 15000"),
+        ({"consumer.heartbeat.interval.ms": "15001"}, "5000 to 15000"),
+        ({"share.record.lock.duration.ms": "14999"}, "15000 to 60000"),
+        ({"consumer.assignment.interval.ms": "15001"}, "0 to 15000"),
+        ({"share.delivery.count.limit": "11"}, "2 to 10"),
+        ({"share.partition.max.record.locks": "4001"}, "100 to 4000"),
+        ({"streams.num.standby.replicas": "3"}, "less than or equal to 2"),
     ],
 )
 def test_invalid_group_configs_are_rejected(values: dict[str, str], message: str) -> None:
@@ -57,7 +57,7 @@ def test_group_configs_are_trimmed() -> None:
 def test_assignment_interval_bounds_apply_only_to_overrides() -> None:
     resolver = ConfigResolver({"group.streams.min.assignment.interval.ms": SourcedValue("2000", "test")})
     assert validate_group_configs({"streams.session.timeout.ms": "50000"}, resolver)
-    with pytest.raises(InvalidConfig, match=r"group\.streams\.min\.assignment\.interval\.ms"):
+    with pytest.raises(InvalidConfig, match="2000 to 15000"):
         validate_group_configs({"streams.assignment.interval.ms": "1000"}, resolver)
 
 

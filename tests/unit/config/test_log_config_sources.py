@@ -168,6 +168,8 @@ FIELD_CASES = (
     boolean_field("remote_log_delete_on_disable", "remote.log.delete.on.disable"),
     numeric_field("local_retention_ms", "local.retention.ms", "log.local.retention.ms", -2, -3),
     numeric_field("local_retention_bytes", "local.retention.bytes", "log.local.retention.bytes", -2, -3),
+    numeric_field("remote_copy_lag_ms", "remote.copy.lag.ms", "log.remote.copy.lag.ms", 0, -2),
+    numeric_field("remote_copy_lag_bytes", "remote.copy.lag.bytes", "log.remote.copy.lag.bytes", -1, -2),
     FieldCase("delivery_mode", "delivery.mode", (), "immediate", ("scheduled",) * 4, ("later", "")),
     numeric_field("delivery_max_delay_ms", "delivery.max.delay.ms", (), 7 * DAY_MS, -2),
     boolean_field("delivery_schedule_monotonic", "delivery.schedule.monotonic"),

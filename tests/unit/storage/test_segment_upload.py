@@ -117,6 +117,31 @@ def test_a_segment_waits_for_its_transactions_and_lists_those_aborted_later(open
     assert find_next_upload(log, 5) is None
 
 
+@pytest.mark.parametrize(
+    ("configs", "delay_ms"),
+    [
+        ({"remote_copy_lag_ms": 1000}, 1000),
+        ({"remote_copy_lag_ms": -1, "local_retention_ms": 500}, 500),
+        ({"remote_copy_lag_ms": -1, "retention_ms": 700}, 700),
+        ({"remote_copy_lag_ms": 1000, "remote_copy_lag_bytes": 0}, 0),
+        ({"remote_copy_lag_ms": 1000, "remote_copy_lag_bytes": 100}, 0),
+        ({"remote_copy_lag_ms": 1000, "remote_copy_lag_bytes": 10_000}, 1000),
+        ({"remote_copy_lag_ms": 1000, "local_retention_bytes": 100}, 0),
+        ({"remote_copy_lag_ms": -1, "retention_ms": -1}, None),
+    ],
+)
+def test_copy_lag_delays_an_upload(open_log, clock, configs, delay_ms):
+    log = open_log(**configs)
+    append(log, timestamp=clock.now_ms())
+    log.roll()
+    append(log, 20, timestamp=clock.now_ms())
+    if delay_ms != 0:
+        clock.wall_ms += (delay_ms or 10**12) - 1
+        assert find_next_upload(log, -1) is None
+        clock.wall_ms += 1
+    assert find_next_upload(log, -1) == (None if delay_ms is None else (0, 1))
+
+
 def test_an_upload_continues_inside_a_segment(open_log):
     log = open_log(index_interval_bytes=1)
     for epoch in range(6):

@@ -366,6 +366,18 @@ def test_max_message_bytes_raises_the_decompression_limit_only_to_the_request_si
     assert_rejected(InvalidRecord, make_batch(bytes(100_000), codec=CompressionType.ZSTD), config)
 
 
+@pytest.mark.parametrize(("max_request_bytes", "is_accepted"), [(100_000, True), (49_000, False)])
+def test_record_size_limit_raises_the_batch_limit_only_to_the_request_size(max_request_bytes, is_accepted):
+    config = LogConfig(
+        max_message_bytes=1000,
+        max_decompressed_batch_bytes=1000,
+        max_decompressed_message_bytes=50_009,
+        max_request_bytes=max_request_bytes,
+    )
+    batch = make_batch(bytes(50_000), codec=CompressionType.ZSTD)
+    accept(batch, config) if is_accepted else assert_rejected(InvalidRecord, batch, config)
+
+
 def test_high_zstd_level_is_never_used_inline():
     accept(make_batch(b"v"), LogConfig(compression_type="zstd"), inline=True)
     config = LogConfig(compression_type="zstd", compression_zstd_level=22)
