@@ -118,7 +118,7 @@ def test_clients_and_users_and_their_defaults(tools: KafkaTools, unique: str, ki
     entity.delete(*QUOTAS)
     assert describe(*defaults.entity_args) == describe(*entity.entity_args) == []
     assert "many" in entity.add_expecting_error("producer_byte_rate=many")
-    assert "Unexpected config names: Set(no_such_rate)" in entity.add_expecting_error("no_such_rate=1")
+    assert "Unexpected config names: no_such_rate" in entity.add_expecting_error("no_such_rate=1")
 
 
 def test_users_with_clients(tools: KafkaTools, unique: str) -> None:
@@ -181,7 +181,7 @@ def test_groups(tools: KafkaTools, unique: str) -> None:
     assert f"Dynamic configs for group {unique} are:" in tools.run(CONFIGS, "--entity-type", "groups", "--describe")
     group.delete(timeout, level)
     assert group.describe() == {}
-    assert "must be less than or equal to group.consumer.max.session" in group.add_expecting_error(f"{timeout}=60001")
+    assert "must be in the range 45000 to 60000" in group.add_expecting_error(f"{timeout}=60001")
 
 
 def test_client_metrics(tools: KafkaTools, unique: str) -> None:

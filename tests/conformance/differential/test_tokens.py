@@ -15,7 +15,6 @@ from tests.support.sasl import bearer_token
 
 # docs/how-to/sasl.md gives the reason for each difference.
 KAFKA_DIFFERENCES = {
-    "cognito: ID token": "rejected",
     "custom: no kid, second key": "rejected",
     "custom: not the key's algorithm": "accepted",
     "custom: published private key": "accepted",
