@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from odradek.config.keys import GROUP_KEYS
 from tests.support.tool_host import KafkaTools
 
 pytestmark = pytest.mark.jvm
@@ -174,7 +175,8 @@ def test_groups(tools: KafkaTools, unique: str) -> None:
     }
     assert group.describe() == overrides
     all_configs = group.describe("--all")
-    assert len(all_configs) == 17 and overrides.items() <= all_configs.items()
+    assert all_configs.keys() == {name for name, key in GROUP_KEYS.items() if not key.internal}
+    assert overrides.items() <= all_configs.items()
     assert all_configs["streams.num.standby.replicas"] == (
         "0 sensitive=false synonyms={DEFAULT_CONFIG:group.streams.num.standby.replicas=0}"
     )

@@ -1,4 +1,7 @@
-"""Kafka Connect file connectors: standalone across restarts, distributed exactly-once across kills."""
+"""Kafka Connect file connectors: standalone across restarts, distributed exactly-once across kills.
+
+The workers use the previous Kafka release, because the connectors in pom.xml do not run on the current one.
+"""
 
 from __future__ import annotations
 
@@ -65,7 +68,9 @@ class Worker:
         self._log = directory / "log"
         with self._log.open("wb") as log:
             self.process = subprocess.Popen(
-                java.command_line(main_class, *map(str, files), jvm_options=options),
+                java.command_line(
+                    main_class, *map(str, files), jvm_options=options, classpath_file=java.PREVIOUS_CLASSPATH_FILE
+                ),
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=subprocess.STDOUT,

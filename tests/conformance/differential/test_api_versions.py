@@ -17,7 +17,6 @@ pytestmark = pytest.mark.jvm
 SOFTWARE = {"client_software_name": "test", "client_software_version": "1"}
 TELEMETRY_APIS = {API_KEYS["get_telemetry_subscriptions"], API_KEYS["push_telemetry"]}
 """Kafka advertises these only if it has a telemetry plugin."""
-UNSUPPORTED_FEATURE = "eligible.leader.replicas.version"
 
 
 @pytest.mark.parametrize("version", range(6))
@@ -25,7 +24,7 @@ def test_apis_and_features_match_kafka(pair: BrokerPair, version: int) -> None:
     def run(broker: BrokerProcess, client: RawClient) -> set[tuple[Any, int, int]]:
         response = client.request("api_versions", version, **(SOFTWARE if version >= 3 else {}))
         apis = [row for row in response.api_keys if row.api_key not in TELEMETRY_APIS]
-        features = [row for row in getattr(response, "supported_features", ()) if row.name != UNSUPPORTED_FEATURE]
+        features = getattr(response, "supported_features", ())
         return {(row.api_key, row.min_version, row.max_version) for row in apis} | {
             (row.name, row.min_version, row.max_version) for row in features
         }

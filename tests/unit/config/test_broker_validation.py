@@ -68,6 +68,8 @@ def validation_error(values, *, is_default=False, current=STATIC):
             "group.consumer.assignment.interval.ms must be less than or equal to "
             "group.consumer.max.assignment.interval.ms",
         ),
+        ({"log.remote.copy.lag.ms": "604800001"}, None),
+        ({"log.cleanup.policy": "delete,delete"}, None),
         ({"log.retention.ms": "0"}, None),
         ({"log.flush.interval.ms": "-1"}, None),
         ({"log.cleaner.min.compaction.lag.ms": "5", "log.cleaner.max.compaction.lag.ms": "4"}, None),

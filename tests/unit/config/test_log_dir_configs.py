@@ -97,7 +97,7 @@ INVALID_CORDONED_DIRS = [
     ("*,/d1", WILDCARD_WITH_OTHER_VALUES),
     ("/nope", f"{MISSING} : /nope"),
     ("/d1/", f"{MISSING} : /d1/"),
-    ("/nope,/d1,/nada,/nope", f"{MISSING} : /nope, /nada"),
+    ("/nope,/d1,/nada", f"{MISSING} : /nope, /nada"),
 ]
 
 
@@ -120,10 +120,8 @@ def test_invalid_static_cordoned_dirs_are_rejected(text, message):
     [
         ("/d1", "/d1", {"/d1"}),
         (" /d1 ", "/d1", {"/d1"}),
-        ("/d1,/d1", "/d1", {"/d1"}),
         ("/d2, /d1", "/d2,/d1", {"/d1", "/d2"}),
         ("*", "*", {"/d1", "/d2"}),
-        ("*,*", "*", {"/d1", "/d2"}),
         ("", "", set()),
         (" ", "", set()),
     ],

@@ -146,6 +146,8 @@ def test_valid_tiered_storage_configs(overrides):
             {COPY_DISABLE: "true", "retention.bytes": "6", "local.retention.bytes": "5", "local.retention.ms": "5"},
             "the `local.retention.bytes` and `retention.bytes` must be set to the identical value",
         ),
+        ({"retention.ms": "5", "remote.copy.lag.ms": "6"}, "must not exceed local.retention.ms (effective value: 5)"),
+        ({"local.retention.bytes": "5", "remote.copy.lag.bytes": "6"}, "must not exceed local.retention.bytes"),
         ({"local.retention.ms": "-3"}, "Value must be at least -2"),
     ],
 )

@@ -86,13 +86,13 @@ def test_ip_cannot_be_combined_with_user() -> None:
     [
         (RATE, 0.0, f"Quota {RATE} must be greater than 0"),
         (RATE, -1.0, f"Quota {RATE} must be greater than 0"),
-        ("request_percentage", math.nan, "Quota request_percentage must be greater than 0"),
+        ("request_percentage", math.nan, "Quota request_percentage must be a finite number"),
         (RATE, 1.5, f"{RATE} cannot be a fractional value."),
         (RATE, 1e30, f"Proposed value for {RATE} is too large for a LONG."),
         (RATE, 2.0000001, None),
         (RATE, 2.0**63 - 1024, None),
         ("request_percentage", 0.5, None),
-        ("controller_mutation_rate", math.inf, None),
+        ("controller_mutation_rate", math.inf, "Quota controller_mutation_rate must be a finite number"),
         ("no_such_key", 1.0, "Invalid configuration key no_such_key"),
         ("no_such_key", None, None),  # removing an unknown key is allowed
     ],

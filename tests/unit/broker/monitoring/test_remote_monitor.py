@@ -31,9 +31,9 @@ def remote_segment(size: int) -> RemoteSegment:
     return RemoteSegment(SECRET, bytes(16), 0, 1, NOW_MS, (), size, 0, 0)
 
 
-def create_tiered(host: PartitionHost, topic: str, remote_bytes: int, *, is_copy_disabled: bool = False) -> None:
+def create_tiered(host: PartitionHost, topic: str, remote_bytes: int, **configs) -> None:
     """Create four segments a second apart, of which the first is also remote."""
-    config = LogConfig(segment_bytes=1000, remote_storage_enable=True, remote_log_copy_disable=is_copy_disabled)
+    config = LogConfig(segment_bytes=1000, remote_storage_enable=True, **configs)
     partition = host.create(topic, config=config)
     for _ in range(4):
         partition.append(bytearray(BATCH))
@@ -46,11 +46,18 @@ async def test_copy_lag_is_the_sealed_segments_to_copy(
     tmp_path: Path, is_copy_disabled: bool, count: int, seconds: int
 ):
     metrics = build_metrics_harness(tmp_path)
-    create_tiered(metrics.host, "tiered", 7, is_copy_disabled=is_copy_disabled)
+    create_tiered(metrics.host, "tiered", 7, remote_log_copy_disable=is_copy_disabled)
     assert metrics.value(f"{KAFKA}copylagsegments", topic="tiered") == count
     assert metrics.value("odradek_remote_copy_lag_bytes", topic="tiered", partition="0") == count * len(BATCH)
     assert metrics.value("odradek_remote_copy_lag_seconds") == seconds
     assert metrics.value(f"{KAFKA}copylagsegments", topic="t") is None
+
+
+async def test_delayed_copy_is_not_waiting(tmp_path: Path):
+    metrics = build_metrics_harness(tmp_path)
+    create_tiered(metrics.host, "tiered", 7, remote_copy_lag_ms=-1, retention_ms=-1)
+    assert metrics.value(f"{KAFKA}copylagsegments", topic="tiered") == 2
+    assert metrics.value("odradek_remote_copy_lag_seconds") == 0
 
 
 async def test_garbage_of_a_deleted_topic_counts_only_in_the_total(tmp_path: Path) -> None:

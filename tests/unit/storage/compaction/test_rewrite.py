@@ -243,15 +243,18 @@ def test_tombstones_beyond_offset_map_get_delete_horizon(open_log, put, fs, cloc
 # --- batches without records ---
 
 
-def test_last_batch_of_cleanable_range_is_retained_empty(open_log, put, fs, clock):
+@pytest.mark.parametrize("ends_log", [True, False])
+def test_emptied_batch_is_retained_only_at_the_end_of_the_log(open_log, put, fs, clock, ends_log):
     log = open_log(replace(COMPACT, delete_retention_ms=0))
     put(log, (b"a", b"1"), (b"b", b"1"))
     put(log, (b"b", None), roll=True)
-    put(log, (b"z", b"z"))
+    if not ends_log:
+        put(log, (b"z", b"z"))
     clean(log, fs, clock)
     clean(log, fs, clock)
-    first, last, _ = headers(log)
-    assert (first.base_offset, last.base_offset, last.record_count, last.base_timestamp) == (0, 2, 0, -1)
+    first, last = headers(log)
+    assert (first.base_offset, last.base_offset, last.record_count) == ((0, 2, 0) if ends_log else (0, 3, 1))
+    assert (last.base_timestamp == -1) is ends_log
 
 
 def test_last_sequence_of_active_producer_survives_restart(open_log, put, fs, clock):

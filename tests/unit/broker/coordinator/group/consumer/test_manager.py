@@ -353,3 +353,19 @@ async def test_consumer_protocol_requires_feature_and_config() -> None:
     assert (await SimConsumer(rig, "m1").step()).error_code == ErrorCode.UNSUPPORTED_VERSION
     disabled = GroupRig(rebalance_protocols=("classic",))
     assert (await SimConsumer(disabled, "m1").step()).error_code == ErrorCode.UNSUPPORTED_VERSION
+
+
+async def test_static_member_can_replace_itself_in_a_full_group() -> None:
+    rig = make_rig(max_size=1)
+    member = SimConsumer(rig, "m1", instance_id="a")
+    await member.join()
+    await member.leave(-2)
+    assert (await SimConsumer(rig, "m2", instance_id="b").join()).error_code == ErrorCode.GROUP_MAX_SIZE_REACHED
+    assert (await SimConsumer(rig, "m2", instance_id="a").join()).error_code == ErrorCode.NONE
+
+
+@pytest.mark.parametrize(("assignor", "bump"), [("uniform", 0), ("range", 1)])
+async def test_change_of_the_preferred_assignor_bumps_the_group_epoch(assignor: str, bump: int) -> None:
+    member = SimConsumer(make_rig(), "m1")
+    await member.join()
+    assert (await member.send(server_assignor=assignor)).member_epoch == member.epoch + bump

@@ -129,6 +129,11 @@ async def test_partitions_are_assigned_once_they_have_state(monkeypatch, max_inl
     assert rig.log.batch_count() == batch_count
 
 
+async def test_assignment_of_an_empty_group_is_current() -> None:
+    group = await describe_group(await empty_group())
+    assert group.assignment_epoch == group.group_epoch
+
+
 async def test_failed_initialization_is_retried_with_a_later_state_epoch() -> None:
     member = Member(await start_rig())
     member.rig.persister.error = ErrorCode.COORDINATOR_NOT_AVAILABLE
