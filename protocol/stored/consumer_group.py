@@ -1,4 +1,4 @@
-"""Records of `__consumer_offsets` for groups of the new consumer protocol (KIP-848), as of Kafka 4.3."""
+"""Records of `__consumer_offsets` for groups of the new consumer protocol (KIP-848), as of Kafka 4.4."""
 
 from typing import ClassVar
 

@@ -292,6 +292,6 @@ def _measure_copy_lag(tier: RemoteTier) -> Rows[int]:
 copy_lag = TIERING_METRICS.table((), _measure_copy_lag)
 copy_lag.gauge(
     "odradek_remote_copy_lag_seconds",
-    "Time for which the oldest sealed segment has been waiting to be copied, counted from startup at most",
+    "Time for which the oldest sealed segment has been due for its copy, counted from startup at most",
     lambda lag_ms: lag_ms / 1000,
 )
