@@ -32,7 +32,7 @@ class StreamsGroupMetadataValue:
     epoch: int = field(INT32)
     metadata_hash: int = field(INT64)
     validated_topology_epoch: int = field(INT32, default=-1, tag=0)
-    last_assignment_configs: list[KeyValue] | None = field(array(KeyValue), nullable=True, default=None, tag=1)
+    last_assignment_configs: list[KeyValue] | None = field(array(KeyValue), nullable=True, tag=1)
     stored_description_topology_epoch: int = field(INT32, default=-1, tag=2)
     failed_description_topology_epoch: int = field(INT32, default=-1, tag=3)
 
@@ -141,7 +141,7 @@ class AssignedTaskIds:
 
     subtopology_id: str = field(STRING)
     partitions: list[int] = field(array(INT32))
-    assignment_epochs: list[int] | None = field(array(INT32), nullable=True, default=None, tag=0)
+    assignment_epochs: list[int] | None = field(array(INT32), nullable=True, tag=0)
 
 
 @message

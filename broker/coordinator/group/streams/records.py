@@ -119,7 +119,7 @@ def _to_stored_tasks(tasks: AssignmentWithEpochs) -> tuple[list[stored.AssignedT
     by_role: tuple[list[stored.AssignedTaskIds], ...] = [], [], []
     for key, epochs in sorted(tasks.items()):
         partitions = sorted(epochs)
-        stored_epochs = [epochs[each] for each in partitions] if key[0] == TaskRole.ACTIVE else None
+        stored_epochs = [epochs[each] for each in partitions] if key[0] == TaskRole.ACTIVE else []
         by_role[key[0]].append(stored.AssignedTaskIds(key[1:].decode(), partitions, stored_epochs))
     return by_role
 
