@@ -150,7 +150,7 @@ def test_api_versions_falls_back_to_supported_version():
     )
     with ScriptedBroker({ApiKey.API_VERSIONS: legacy_handler}) as peer, ClusterClient(peer.address) as client:
         client.fetch_metadata()
-        assert [request.version for request in peer.received] == [4, 2, 1]
+        assert [request.version for request in peer.received] == [5, 2, 1]
 
 
 def test_reconnects_when_reused_connection_is_closed():
