@@ -289,9 +289,6 @@ _TABLE = (
     ),
     _route(ApiKey.UNREGISTER_BROKER, ClusterAdminApi.unregister_broker, acl.CLUSTER_ALTER, is_on_controller=True),
     _route(
-        ApiKey.UNREGISTER_CONTROLLER, ClusterAdminApi.unregister_controller, acl.CLUSTER_ALTER, is_on_controller=True
-    ),
-    _route(
         ApiKey.DESCRIBE_TRANSACTIONS,
         TransactionAdminApi.describe_transactions,
         acl.TRANSACTIONAL_ID_DESCRIBE,
@@ -419,6 +416,9 @@ _TABLE = (
         StreamsGroupRoutes.handle_streams_group,
         acl.GROUP_READ,
         has_group_id=True,
+    ),
+    _route(
+        ApiKey.UNREGISTER_CONTROLLER, ClusterAdminApi.unregister_controller, acl.CLUSTER_ALTER, is_on_controller=True
     ),
 )
 ROUTES = {route.api_key: route for route in _TABLE}
