@@ -14,6 +14,7 @@ Mirrors the streams group methods of Kafka's GroupMetadataManager.
 from __future__ import annotations
 
 import logging
+import zlib
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
@@ -149,6 +150,15 @@ class StreamsGroupManager(MembershipHandler[StreamsGroup]):
         self.replayer = streams_records.StreamsGroupReplayer(
             groups, on_created, self.timers.cancel_member, self._on_group_deleted
         )
+
+    def on_loaded(self) -> None:
+        """Start the members' timers, and choose a random endpoint information epoch for each group.
+
+        That epoch is not stored. Kafka counts from 0 again, so a member can have the current epoch and old information.
+        """
+        super().on_loaded()
+        for group in self.groups.values():
+            group.endpoint_information_epoch = zlib.crc32(self._context.new_uuid().encode()) >> 2
 
     def on_unloaded(self) -> None:
         """Cancel all timers."""

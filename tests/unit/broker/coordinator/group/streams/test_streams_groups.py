@@ -47,6 +47,7 @@ class Member:
     def __init__(self, rig: GroupRig, member_id: str = "m", subtopologies: Any = COUNTING, **join_fields: Any) -> None:
         self.rig, self.member_id = rig, member_id
         self.join_fields = {"process_id": member_id, "topology": Topology(0, subtopologies)} | join_fields
+        self.endpoint_epoch, self.endpoints = -1, {}
         self.reset()
 
     def reset(self) -> None:
@@ -58,6 +59,7 @@ class Member:
 
     async def heartbeat(self, *, is_lost: bool = False, **fields: Any) -> Any:
         values = {"group_id": "g", "member_id": self.member_id, "member_epoch": self.epoch}
+        values |= {"endpoint_information_epoch": self.endpoint_epoch}
         values |= {"instance_id": self.join_fields.get("instance_id"), **(self.tasks if self.must_report else {})}
         if fields.get("member_epoch", self.epoch) == 0:
             values |= {"rebalance_timeout_ms": 30_000, **self.join_fields}
@@ -71,6 +73,12 @@ class Member:
             self.epoch, self.must_report = response.member_epoch, response.active_tasks is not None
             if self.must_report:
                 self.tasks = {role: getattr(response, role) for role in ROLES}
+            self.endpoint_epoch = response.endpoint_information_epoch
+            if (entries := response.partitions_by_user_endpoint) is not None:
+                self.endpoints = {
+                    entry.user_endpoint.host: {(t.topic, i) for t in entry.active_partitions for i in t.partitions}
+                    for entry in entries
+                }
         return response
 
 
@@ -250,6 +258,17 @@ async def test_endpoints_follow_the_assignment() -> None:
         entry.user_endpoint.host: {(str("tr".index(t.topic)), i) for t in entry.active_partitions for i in t.partitions}
         for entry in entries
     } == {each.member_id: each.owned() for each in members}
+
+
+async def test_endpoint_change_after_a_restart_reaches_all_members() -> None:
+    rig = await start_rig()
+    observer, moving = Member(rig, "observer"), Member(rig, "moving", user_endpoint=Endpoint("first", 80))
+    await stabilize(observer, moving)
+    observer.rig = moving.rig = await start_rig(rig)
+    for port in range(observer.endpoint_epoch):  # an epoch that restarted at 0 would now be the observer's
+        await moving.heartbeat(user_endpoint=Endpoint("second", port))
+    await observer.heartbeat()
+    assert list(observer.endpoints) == ["second"]
 
 
 async def test_deleted_group_leaves_no_state() -> None:
