@@ -55,6 +55,7 @@ class StreamsGroup(ConsumerGroup):
         self.task_offsets: dict[str, TaskOffsets] = {}  # by member id
         self.shutdown_member_id: str | None = None  # the member that has asked the application to shut down
         self.endpoint_information_epoch = 0
+        self.has_unannounced_endpoints = False  # whether their information may have changed within that epoch
         self._endpoint_cache: dict[str, tuple[ConsumerGroupMember, object, EndpointToPartitions]] = {}
 
     @property
@@ -94,6 +95,11 @@ class StreamsGroup(ConsumerGroup):
         """Return the key of the active tasks that read a topic, or a key that no assignment has."""
         subtopology_id = None if self.topology is None else self.topology.readers.get(topic)
         return b"" if subtopology_id is None else task_key(TaskRole.ACTIVE, subtopology_id)
+
+    @property
+    def has_endpoints(self) -> bool:
+        """Whether any member serves interactive queries."""
+        return any(member.streams_info.user_endpoint is not None for member in self.members.values())
 
     def find_input_partitions(
         self, tasks: Mapping[bytes, Iterable[int]], roles: Iterable[TaskRole], image: MetadataImage

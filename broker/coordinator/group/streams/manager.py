@@ -24,6 +24,7 @@ from odradek.broker.coordinator.errors import GroupIdNotFound, GroupMaxSizeReach
 from odradek.broker.coordinator.group.classic.group import ClassicGroup
 from odradek.broker.coordinator.group.consumer.assignors import AssignmentMemberSpec
 from odradek.broker.coordinator.group.consumer.context import ConsumerGroupContext
+from odradek.broker.coordinator.group.consumer.group import ConsumerGroupState
 from odradek.broker.coordinator.group.consumer.limits import reserve_assignment
 from odradek.broker.coordinator.group.consumer.manager import SpawnTask
 from odradek.broker.coordinator.group.consumer.member import (
@@ -221,6 +222,7 @@ class StreamsGroupManager(MembershipHandler[StreamsGroup]):
             self.timers.update_rebalance_timeout(group.group_id, reconciled)
         self.timers.schedule_session_timeout(group.group_id, new.member_id, config.session_timeout_ms)
 
+        _maybe_bump_endpoint_epoch(group, old, reconciled, is_group_unchanged=not records)
         response = self._build_response(group, old, reconciled, request, config)
         response.status = statuses + _find_group_statuses(group, new, request, config)
         on_written = partial(self._on_heartbeat_written, group, request)
@@ -297,6 +299,8 @@ class StreamsGroupManager(MembershipHandler[StreamsGroup]):
         assignment_configs = {"num.standby.replicas": str(config.num_standby_replicas)}
         if config.rack_aware_assignment_tags:
             assignment_configs["rack.aware.assignment.tags"] = ",".join(config.rack_aware_assignment_tags)
+        if configured.metadata_hash != stored.metadata_hash and group.has_endpoints:
+            group.has_unannounced_endpoints = True
         if _affects_assignment(old, new):
             reason = "joined the group" if new.epoch == 0 else "changed its metadata"
             self._context.record_rebalance("streams", group, reason, new)
@@ -355,13 +359,11 @@ class StreamsGroupManager(MembershipHandler[StreamsGroup]):
             task_offset_interval_ms=config.task_offset_interval_ms,
             acceptable_recovery_lag=config.acceptable_recovery_lag,
         )
-        have_tasks_changed = member.assigned != old.assigned
-        if have_tasks_changed or _may_have_missed_assignment(member, request.common):
+        if member.assigned != old.assigned or _may_have_missed_assignment(member, request.common):
             response.active_tasks, response.standby_tasks, response.warmup_tasks = to_task_ids(member.assigned)
-        endpoint = member.streams_info.user_endpoint
-        if endpoint != old.streams_info.user_endpoint or (have_tasks_changed and endpoint is not None):
-            group.endpoint_information_epoch += 1
-        if group.endpoint_information_epoch != request.endpoint_information_epoch:
+        # The epoch of a joining member may be from a deleted group with the same id.
+        is_epoch_unreliable = request.common.epoch == JOIN_GROUP_MEMBER_EPOCH and group.has_endpoints
+        if is_epoch_unreliable or group.endpoint_information_epoch != request.endpoint_information_epoch:
             own_ids = member.member_id, group.static_members.get(member.instance_id or "")
             members = [*(each for each in group.members.values() if each.member_id not in own_ids), member]
             response.partitions_by_user_endpoint = lazy_map(
@@ -442,6 +444,7 @@ class StreamsGroupManager(MembershipHandler[StreamsGroup]):
         for member in members:
             logger.info("member removed group=%s member=%s reason=%s", group_id, member.member_id, reason)
             records += streams_records.member_tombstones(group_id, member.member_id)
+            group.has_unannounced_endpoints |= member.streams_info.user_endpoint is not None
         self._context.record_rebalance("streams", group, reason, members[0])
         reserve_assignment(group, members[0].tenant)
         records.append(streams_records.group_epoch_record(group, replace(group.metadata, epoch=epoch)))
@@ -481,6 +484,24 @@ def _may_have_missed_assignment(member: ConsumerGroupMember, request: ConsumerHe
     return request.epoch == JOIN_GROUP_MEMBER_EPOCH or (
         owned is not None and {key: each for key, each in owned.items() if each} != without_epochs(member.assigned)
     )
+
+
+def _maybe_bump_endpoint_epoch(
+    group: StreamsGroup, old: ConsumerGroupMember, new: ConsumerGroupMember, *, is_group_unchanged: bool
+) -> None:
+    """Bump the endpoint information epoch if a member's endpoint, or the tasks at that endpoint, have changed.
+
+    The removal of a member and a change of the topics also change the information, and their rebalance usually bumps
+    the epoch. Otherwise it is bumped when the rebalance has ended, whereas Kafka's members keep the old information.
+    """
+    endpoint = new.streams_info.user_endpoint
+    if (
+        endpoint != old.streams_info.user_endpoint
+        or (endpoint is not None and new.assigned != old.assigned)
+        or (group.has_unannounced_endpoints and is_group_unchanged and group.state is ConsumerGroupState.STABLE)
+    ):
+        group.endpoint_information_epoch += 1
+        group.has_unannounced_endpoints = False
 
 
 def _validate_owned_tasks(owned: MemberAssignment | None, configured: ConfiguredTopology) -> None:

@@ -271,6 +271,36 @@ async def test_endpoint_change_after_a_restart_reaches_all_members() -> None:
     assert list(observer.endpoints) == ["second"]
 
 
+async def test_endpoint_of_a_removed_member_is_withdrawn() -> None:
+    rig = await start_rig()
+    observer, leaving = Member(rig, "observer"), Member(rig, "leaving", user_endpoint=Endpoint("host", 80))
+    await stabilize(observer, leaving)
+    assert observer.endpoints
+    await leaving.heartbeat(member_epoch=-1)
+    await stabilize(observer)
+    assert not observer.endpoints
+
+
+async def test_endpoints_include_a_new_partition_of_an_existing_task() -> None:
+    rig = await start_rig()
+    rig.add_topic("small", 1)
+    member = Member(rig, subtopologies=[Subtopology("0", ["t", "small"])], user_endpoint=Endpoint("host", 80))
+    await stabilize(member)
+    rig.add_topic("small", 2)
+    rig.coordinator.get_group("g").on_topics_changed(frozenset({"small"}))
+    await stabilize(member)
+    assert ("small", 1) in member.endpoints["host"]
+
+
+async def test_member_of_a_deleted_group_receives_the_endpoints_of_its_successor() -> None:
+    rig = await start_rig()
+    owner, survivor = Member(rig, "owner", user_endpoint=Endpoint("host", 80)), Member(rig, "survivor")
+    await stabilize(owner)
+    survivor.endpoint_epoch = owner.endpoint_epoch
+    await survivor.heartbeat()
+    assert survivor.endpoints == owner.endpoints
+
+
 async def test_deleted_group_leaves_no_state() -> None:
     member = Member(await start_rig())
     await stabilize(member)
