@@ -29,6 +29,7 @@ from odradek.broker.coordinator.group.consumer.limits import reserve_assignment
 from odradek.broker.coordinator.group.consumer.manager import SpawnTask
 from odradek.broker.coordinator.group.consumer.member import (
     EMPTY_ASSIGNMENT,
+    NO_STREAMS_INFO,
     ConsumerGroupMember,
     MemberAssignment,
     StreamsMemberInfo,
@@ -47,6 +48,7 @@ from odradek.broker.coordinator.group.streams.group import NO_TASK_OFFSETS, Stre
 from odradek.broker.coordinator.group.streams.requests import StreamsHeartbeatRequest, StreamsHeartbeatResult
 from odradek.broker.coordinator.group.streams.tasks import (
     TaskRole,
+    drop_process_tasks,
     parse_task_key,
     reconcile_tasks,
     task_key,
@@ -216,7 +218,9 @@ class StreamsGroupManager(MembershipHandler[StreamsGroup]):
             self._maybe_start_initial_delay(group, config)
             statuses = _find_stale_topology(new, topology) + self._find_delay(group, group_epoch, new, config)
             target_epoch, target = self._update_target(group, group_epoch, new, topology, config, records)
-            reconciled = reconcile_tasks(group, new, target_epoch, target, common.owned_partitions)
+            has_moved = common.epoch == JOIN_GROUP_MEMBER_EPOCH and _has_changed_process(old, new)
+            current = drop_process_tasks(group, new) if has_moved else new
+            reconciled = reconcile_tasks(group, current, target_epoch, target, common.owned_partitions)
         if reconciled != new:
             records.append(streams_records.current_assignment_record(group.group_id, reconciled))
             self.timers.update_rebalance_timeout(group.group_id, reconciled)
@@ -472,6 +476,10 @@ def _affects_assignment(old: ConsumerGroupMember, new: ConsumerGroupMember) -> b
         return new is not old and new._replace(tenant=old.tenant) != old
     info = new.streams_info._replace(user_endpoint=old.streams_info.user_endpoint)
     return info != old.streams_info or new.rack_id != old.rack_id
+
+
+def _has_changed_process(old: ConsumerGroupMember, new: ConsumerGroupMember) -> bool:
+    return old.streams_info is not NO_STREAMS_INFO and old.streams_info.process_id != new.streams_info.process_id
 
 
 def _may_have_missed_assignment(member: ConsumerGroupMember, request: ConsumerHeartbeatRequest) -> bool:

@@ -131,6 +131,22 @@ def reconcile_tasks(
     return member.with_state(target_epoch, state, assigned, NO_PARTITIONS)
 
 
+def drop_process_tasks(group: ConsumerGroup, member: ConsumerGroupMember) -> ConsumerGroupMember:
+    """Return a member that rejoins from another process, without the tasks that another thread of that process holds.
+
+    This happens if the threads of a static instance return one by one after it has lost its state directory.
+    """
+    process_tasks = _find_process_tasks(group, member)
+    assigned = {
+        key: kept
+        for key, epochs in member.assigned.items()
+        if (kept := {index: epoch for index, epoch in epochs.items() if (key[1:], index) not in process_tasks})
+    }
+    if assigned == member.assigned:
+        return member
+    return member._replace(state=MemberState.UNRELEASED_PARTITIONS, assigned=assigned, pending_revocation=NO_PARTITIONS)
+
+
 def _with_role(key: bytes, role: TaskRole) -> bytes:
     return bytes((role,)) + key[1:]
 

@@ -220,6 +220,21 @@ def test_shard_routes_every_record_type_of_streams_groups() -> None:
     assert StreamsGroupReplayer.record_types.keys() == STREAMS_GROUP_RECORD_TYPES
 
 
+async def test_threads_that_return_in_a_new_process_do_not_share_a_task() -> None:
+    rig = await start_rig(num_standby_replicas="1", assignment_interval_ms="0")
+    threads = [Member(rig, name, instance_id=name, process_id="old") for name in "ab"]
+    await stabilize(*threads)
+    for thread in threads:
+        await thread.heartbeat(member_epoch=-2)
+    first, second = (Member(rig, f"new {name}", instance_id=name, process_id="new") for name in "ab")
+    for thread in (first, first, first, second):
+        await thread.heartbeat()
+    assert first.owned("standby_tasks")
+    assert not first.owned("standby_tasks") & second.owned()
+    await stabilize(first, second)
+    assert first.owned() | second.owned() == ALL_TASKS
+
+
 async def test_members_expire_after_a_restart() -> None:
     first = Member(await start_rig(), "first")
     await stabilize(first)
