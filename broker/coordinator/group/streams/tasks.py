@@ -18,6 +18,7 @@ from odradek.broker.coordinator.group.consumer.group import ConsumerGroup
 from odradek.broker.coordinator.group.consumer.member import (
     NO_OWNER_EPOCH,
     NO_PARTITIONS,
+    AssignmentWithEpochs,
     ConsumerGroupMember,
     MemberAssignment,
     MemberState,
@@ -90,7 +91,7 @@ def reconcile_tasks(
     if member.is_reconciled_to(target_epoch):
         return member
     if member.state is MemberState.UNREVOKED_PARTITIONS:
-        if may_still_own_any(owned, member.pending_revocation):
+        if _may_still_hold_any(owned, member.pending_revocation, member.assigned):
             return member
         epoch += 1
     elif member.state is MemberState.UNKNOWN:
@@ -106,7 +107,7 @@ def reconcile_tasks(
         for partition, assignment_epoch in epochs.items():
             destination = assigned if partition in kept or partition in promoted else to_revoke
             destination.setdefault(key, {})[partition] = assignment_epoch
-    is_revoking = bool(to_revoke) and may_still_own_any(owned, to_revoke)
+    is_revoking = bool(to_revoke) and _may_still_hold_any(owned, to_revoke, target)
 
     # 2. Add the released tasks. A member that is revoking only receives the standby tasks that replace its active ones.
     has_unreleased = False
@@ -145,6 +146,16 @@ def drop_process_tasks(group: ConsumerGroup, member: ConsumerGroupMember) -> Con
     if assigned == member.assigned:
         return member
     return member._replace(state=MemberState.UNRELEASED_PARTITIONS, assigned=assigned, pending_revocation=NO_PARTITIONS)
+
+
+def _may_still_hold_any(
+    owned: MemberAssignment | None, revoked: AssignmentWithEpochs, allowed: Mapping[bytes, Collection[int]]
+) -> bool:
+    """Return whether a member may hold a revoked task, also as a standby task because it has missed the promotion."""
+    return may_still_own_any(owned, revoked) or any(
+        not partitions.difference(allowed.get(key, ())).isdisjoint(revoked.get(_with_role(key, TaskRole.ACTIVE), ()))
+        for key, partitions in (owned or {}).items()
+    )
 
 
 def _with_role(key: bytes, role: TaskRole) -> bytes:

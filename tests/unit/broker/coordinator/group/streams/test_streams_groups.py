@@ -11,9 +11,12 @@ import pytest
 
 from odradek.broker.coordinator.errors import StaleMemberEpoch
 from odradek.broker.coordinator.group.consumer import target_assignment
+from odradek.broker.coordinator.group.consumer.group import ConsumerGroup
+from odradek.broker.coordinator.group.consumer.member import ConsumerGroupMember
 from odradek.broker.coordinator.group.shard import STREAMS_GROUP_RECORD_TYPES
 from odradek.broker.coordinator.group.streams import topology as topologies
 from odradek.broker.coordinator.group.streams.records import StreamsGroupReplayer
+from odradek.broker.coordinator.group.streams.tasks import TaskRole, reconcile_tasks, task_key
 from odradek.broker.coordinator.group.streams.topology import StatusCode
 from odradek.broker.metadata.image import GROUP_RESOURCE
 from odradek.protocol.errors import ErrorCode
@@ -233,6 +236,15 @@ async def test_threads_that_return_in_a_new_process_do_not_share_a_task() -> Non
     assert not first.owned("standby_tasks") & second.owned()
     await stabilize(first, second)
     assert first.owned() | second.owned() == ALL_TASKS
+
+
+def test_member_that_missed_a_promotion_must_revoke_the_standby_task() -> None:
+    active, standby = (task_key(role, "1") for role in (TaskRole.ACTIVE, TaskRole.STANDBY))
+    group, member = ConsumerGroup("g"), ConsumerGroupMember("m", epoch=2, assigned={active: {0: 2}})
+    for _ in range(2):
+        member = reconcile_tasks(group, member, 3, {}, owned={standby: frozenset({0})})
+        assert member.pending_revocation == {active: {0: 2}}
+    assert reconcile_tasks(group, member, 3, {}, owned={}).is_reconciled_to(3)
 
 
 async def test_members_expire_after_a_restart() -> None:
