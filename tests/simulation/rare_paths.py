@@ -56,6 +56,8 @@ REQUIRED_COUNTS = (
     "liveness: served during a fault that lasted beyond its deadline",
     "peer-timeouts: silent connection",
     "snapshots: cluster restored",
+    "streams-group: group deleted",
+    "streams-group: source topic recreated",
 )
 
 

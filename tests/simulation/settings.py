@@ -105,6 +105,7 @@ CONSTANTS = {
     "storage.remote.metadata.SEGMENTS_PER_BLOCK": (2,),
     "storage.remote.read_index.CHUNK_BYTES": (512, 4 * KIB),
     "storage.log.direct_writes.MAX_INLINE_WRITE_BYTES": (0, 200),
+    "broker.coordinator.group.consumer.target_assignment.MAX_INLINE_COST": (0,),
 }
 """Sizes that have no config key, and that only gigabytes of data or thousands of partitions would otherwise reach."""
 

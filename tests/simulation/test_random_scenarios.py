@@ -38,7 +38,8 @@ def test_fixed_seed(seed: int) -> None:
 def test_a_greedy_tenant_does_not_disturb_the_others() -> None:
     """Seed 2 selects a cluster, and seed 6 a single node."""
     find_program("initdb")
-    workloads = (f"--workload={name}" for name in ("greedy-tenant", "classic-group", "consumer-group", "transactions"))
+    names = ("greedy-tenant", "classic-group", "consumer-group", "streams-group", "transactions")
+    workloads = (f"--workload={name}" for name in names)
     faults = (f"--fault={name}" for name in ("kill", "restart", "failover"))
     run_simulator("--seed", 2, 6, "--duration=30", *workloads, *faults)
 

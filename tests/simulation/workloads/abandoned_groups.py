@@ -9,12 +9,14 @@ from odradek.protocol.errors import ErrorCode
 from tests.simulation.client import COORDINATOR_ERRORS, GROUP, Client, Retriable, check_error
 from tests.simulation.plugins import Workload
 from tests.simulation.workloads.group_members import SESSION_PROPERTIES, ClassicMember, ConsumerMember, Group, Member
+from tests.simulation.workloads.streams_members import StreamsMember
 
 EXPIRATION_TIMEOUT_S = 60.0
 """Each load of a coordinator restarts the sessions, and partitions still move after the last fault."""
 DESCRIBE_REQUESTS = {
     ClassicMember: ("describe_groups", 6, "groups"),
     ConsumerMember: ("consumer_group_describe", 0, "group_ids"),
+    StreamsMember: ("streams_group_describe", 0, "group_ids"),
 }
 """The API, its version and the field for the group ids."""
 

@@ -43,7 +43,8 @@ class CommittedOffsets:
         self._name = name
         self._require_stable = require_stable
         initial = Commit("", dict.fromkeys(range(partition_count), -1), 0, is_possible=True, applied_s=0)
-        self._commits = {"": initial}
+        self._commits: dict[str, Commit] = {}
+        self._deletions = [initial]
         self._latest = dict.fromkeys(initial.offsets, initial)  # of the applied commits, the one that was sent last
         self._listed: set[int] = set()  # the partitions for which OffsetFetch has returned a commit
         self.highest = dict.fromkeys(initial.offsets, 0)
@@ -52,6 +53,11 @@ class CommittedOffsets:
         metadata = f"{member} commit {len(self._commits)}"
         commit = self._commits[metadata] = Commit(metadata, offsets, self._simulation.now_s, is_possible)
         return commit
+
+    def begin_deletion(self) -> Commit:
+        """Return the deletion of the group, as a commit of -1 for every partition."""
+        self._deletions.append(Commit("", self._deletions[0].offsets, self._simulation.now_s, is_possible=True))
+        return self._deletions[-1]
 
     def to_topics(self, commit: Commit) -> list[dict[str, Any]]:
         """Return the `topics` of an OffsetCommit or TxnOffsetCommit request."""
@@ -92,10 +98,16 @@ class CommittedOffsets:
             elif indexes is None and self._require_stable and index not in listed:
                 continue  # like Kafka, the broker omits a partition whose first commit still waits for its marker
             offsets[index], metadata = (-1, "") if row is None else (row.committed_offset, row.metadata)
-            commit = self._commits.get(metadata)
+            commit = self._commits.get(metadata) if metadata else self._find_deletion(latest[index])
             if commit is None or not commit.is_possible or commit.offsets.get(index) != offsets[index]:
                 raise Violation(f"{what} returned {row}, which has not been committed: {commit}")
             if commit.applied_s < latest[index].sent_s:
                 raise Violation(f"{what} returned {commit}, which had been overwritten by {latest[index]}")
-            self.mark_applied(commit)
+            if metadata:
+                self.mark_applied(commit)
         return offsets
+
+    def _find_deletion(self, latest: Commit) -> Commit:
+        """Return a deletion that can explain a missing offset, or else the initial state."""
+        possible = (each for each in self._deletions if each.is_possible and each.applied_s >= latest.sent_s)
+        return next(possible, self._deletions[0])

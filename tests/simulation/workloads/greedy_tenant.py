@@ -18,6 +18,7 @@ from tests.simulation.plugins import Workload
 from tests.simulation.runtime.kernel import Violation
 from tests.simulation.settings import MIB
 from tests.simulation.workloads.records import produce
+from tests.simulation.workloads.streams_members import TASK_FIELDS
 from tests.support import batches
 
 HOST = "10.0.9.3"
@@ -117,17 +118,21 @@ class GreedyTenantWorkload(Workload):
             pass
 
     async def _add_member(self, shard: int, padding: str) -> int:
-        group_id = f"{self.name}{shard}"
+        """Alternate between a consumer group and a streams group."""
+        if (number := next(self._numbers)) % 2:
+            api, version = "consumer_group_heartbeat", 1
+            fields = {"rack_id": padding or None, "subscribed_topic_names": [self.name], "topic_partitions": []}
+        else:
+            api, version = "streams_group_heartbeat", 0
+            fields = {
+                "process_id": f"{padding}process",
+                "topology": {"subtopologies": [{"subtopology_id": "0", "source_topics": [self.name]}]},
+                "task_offsets": [{"subtopology_id": "0", "partition": index} for index in range(3)],
+                **{role: [] for role in TASK_FIELDS},
+            }
+        group_id = f"{self.name} {api} {shard}"
         response = await (await self._client.coordinator(GROUP, group_id)).request(
-            "consumer_group_heartbeat",
-            1,
-            group_id=group_id,
-            member_id=str(next(self._numbers)),
-            member_epoch=0,
-            rack_id=padding or None,
-            rebalance_timeout_ms=5_000,
-            subscribed_topic_names=[self.name],
-            topic_partitions=[],
+            api, version, group_id=group_id, member_id=str(number), member_epoch=0, rebalance_timeout_ms=5_000, **fields
         )
         return response.error_code
 

@@ -1,7 +1,8 @@
-"""The membership protocols of consumers: classic with an eager assignor, and KIP-848."""
+"""The membership protocols of consumers: classic with an eager assignor, and KIP-848, which streams groups extend."""
 
 from __future__ import annotations
 
+import asyncio
 import math
 import struct
 from collections.abc import Collection, Iterable
@@ -15,8 +16,9 @@ from tests.support.wire import Struct
 
 SESSION_TIMEOUT_MS = 8_000
 SESSION_PROPERTIES = {
-    "group.consumer.session.timeout.ms": SESSION_TIMEOUT_MS,
-    "group.consumer.min.session.timeout.ms": SESSION_TIMEOUT_MS,
+    f"group.{group_type}.{bound}session.timeout.ms": SESSION_TIMEOUT_MS
+    for group_type in ("consumer", "streams")
+    for bound in ("", "min.")
 }
 MEMBERSHIP_RETRIABLE_ERRORS = COORDINATOR_ERRORS - {ErrorCode.REQUEST_TIMED_OUT}
 LEAVE_EPOCH, STATIC_LEAVE_EPOCH = -1, -2
@@ -53,6 +55,12 @@ class Group:
     partition_count: int
     is_migrating: bool
     members: list[Member]
+    deletion_count: int = 0  # the DeleteGroups requests that have not been rejected
+
+    @property
+    def may_be_replaced(self) -> bool:
+        """Whether the group may have been deleted or changed its type, after which it repeats its epochs."""
+        return self.is_migrating or self.deletion_count > 0
 
 
 class Member:
@@ -66,6 +74,7 @@ class Member:
         epoch: The generation or member epoch.
         claims: By partition index.
         former_claims: The latest claim that the member has given up, by partition index.
+        must_leave: Set when its application shuts down.
     """
 
     def __init__(self, client: Client, group: Group, instance_id: str | None) -> None:
@@ -76,6 +85,7 @@ class Member:
         self.epoch = 0
         self.claims: dict[int, Claim] = {}
         self.former_claims: dict[int, Claim] = {}
+        self.must_leave = asyncio.Event()
         self._simulation = client.simulation
         self._rebalance_timeout_ms = client.rng.choice((5_000, 15_000))
         self._lease_end_s = 0.0
@@ -101,19 +111,22 @@ class Member:
                     f"received partition {index} at {self.claims[index].superseded_s:.3f} s"
                 )
 
+    def _must_revoke(self, indexes: Collection[int]) -> bool:
+        return any(index not in indexes for index in self.claims)
+
     def _confirm(self, indexes: Collection[int], sent_s: float) -> None:
         """Replace the claims with the assignment that the coordinator has confirmed."""
         now_s, added = self._simulation.now_s, [index for index in indexes if index not in self.claims]
         if added or len(indexes) != len(self.claims):
             self._record(f"owns {sorted(indexes)} as {self.member_id} with epoch {self.epoch}")
-        revoked = {index: claim for index, claim in self.claims.items() if index not in indexes}
-        self.former_claims |= revoked
+        is_revoking = self._must_revoke(indexes)
+        self.former_claims |= {index: claim for index, claim in self.claims.items() if index not in indexes}
         self.claims = {index: self.claims.get(index) or Claim(now_s) for index in sorted(indexes)}
         for claim in self.claims.values():
             claim.member_id, claim.epoch = self.member_id, self.epoch
         self._check_not_superseded(indexes, sent_s, "a heartbeat")
         has_lease = self.instance_id is None or not (self.group.is_migrating or isinstance(self, ClassicMember))
-        if has_lease and not revoked:  # an earlier heartbeat may have started the rebalance timeout
+        if has_lease and not is_revoking:  # an earlier heartbeat may have started the rebalance timeout
             self._lease_end_s = sent_s + 0.9 * min(SESSION_TIMEOUT_MS, self._rebalance_timeout_ms) / 1000
         for other in self.group.members:
             for index in added:
@@ -136,8 +149,10 @@ class Member:
         connection = await self.client.coordinator(GROUP, self.group.name)
         response = await connection.request(api, version, timeout_s, group_id=self.group.name, **values)
         fatal = [] if self.instance_id is None else [ErrorCode.FENCED_INSTANCE_ID, ErrorCode.UNRELEASED_INSTANCE_ID]
-        if self.group.is_migrating and api == "consumer_group_heartbeat" and values["member_epoch"]:
-            fatal.append(ErrorCode.GROUP_ID_NOT_FOUND)  # removing this member has downgraded the group
+        if self.group.may_be_replaced and values.get("member_epoch"):
+            fatal.append(
+                ErrorCode.GROUP_ID_NOT_FOUND
+            )  # the group was downgraded or deleted after this member's removal
         what = f"{api} of {self.client.name} ({getattr(response, 'error_message', None)})"
         code = check_error(response.error_code, MEMBERSHIP_RETRIABLE_ERRORS, what, expected=[*expected, *fatal])
         if code in (ErrorCode.UNKNOWN_MEMBER_ID, *fatal) and self._simulation.now_s < self._lease_end_s:
@@ -241,16 +256,68 @@ class ClassicMember(Member):
         return [index for (index,) in struct.iter_unpack(">i", data[6 + len(self._encode_topic()) + 4 : -4])]
 
 
-class ConsumerMember(Member):
-    """Uses ConsumerGroupHeartbeat. Like the Java client, it omits unchanged fields unless a request has failed."""
+class IncrementalMember(Member):
+    """Uses only heartbeats. Like the Java client, it omits unchanged fields unless a request has failed."""
 
     def __init__(self, client: Client, group: Group, instance_id: str | None) -> None:
         super().__init__(client, group, instance_id)
         self.member_id = client.name
-        self._topic_id = b""
         self._assigned: list[int] = []
         self._has_slow_listener = client.rng.random() < 0.5
         self._sent: dict[str, Any] = {}
+
+    def _describe(self) -> dict[str, Any]:
+        """Return the fields of a full heartbeat."""
+        raise NotImplementedError
+
+    def _omit_unchanged(self, fields: dict[str, Any], sent: dict[str, Any]) -> dict[str, Any]:
+        return {key: value for key, value in fields.items() if sent.get(key) != value}
+
+    async def _request_heartbeat(self, expected: list[ErrorCode], **values: Any) -> Struct:
+        raise NotImplementedError
+
+    def _on_response(self, response: Struct, sent_s: float) -> None:
+        """Update `_assigned` from a successful response."""
+        raise NotImplementedError
+
+    async def heartbeat(self) -> None:
+        fields, sent, self._sent = self._describe(), self._sent, {}
+        sent_s = self._simulation.now_s
+        response = await self._send(self.epoch, self._omit_unchanged(fields, sent))
+        if response.error_code:
+            self._release(ErrorCode(response.error_code).name)
+            self.epoch, self._assigned = 0, []
+            if self.group.may_be_replaced:
+                self.former_claims.clear()
+            return
+        if response.member_epoch < self.epoch:
+            raise Violation(f"the epoch of {self.client.name} went from {self.epoch} to {response.member_epoch}")
+        self._sent, self.epoch = fields, response.member_epoch
+        self._on_response(response, sent_s)
+        if self._must_revoke(self._assigned) and self._has_slow_listener and self._simulation.now_s < self._lease_end_s:
+            return  # until its rebalance listener returns, a member keeps its partitions, commits and sends heartbeats
+        self._confirm(self._assigned, sent_s)
+        if self._describe() != fields and self.client.rng.random() < 0.7:
+            await self.heartbeat()
+
+    async def leave(self) -> None:
+        self._release("leaving")
+        await self._send(LEAVE_EPOCH if self.instance_id is None else STATIC_LEAVE_EPOCH, {})
+
+    async def _send(self, epoch: int, fields: dict[str, Any]) -> Struct:
+        expected = [ErrorCode.UNKNOWN_MEMBER_ID, ErrorCode.FENCED_MEMBER_EPOCH] if epoch else []
+        if epoch < 0:
+            expected.append(ErrorCode.GROUP_ID_NOT_FOUND)  # it may never have joined
+        identity = {"member_id": self.member_id, "member_epoch": epoch, "instance_id": self.instance_id}
+        return await self._request_heartbeat(expected, **identity, **fields)
+
+
+class ConsumerMember(IncrementalMember):
+    """Uses ConsumerGroupHeartbeat."""
+
+    def __init__(self, client: Client, group: Group, instance_id: str | None) -> None:
+        super().__init__(client, group, instance_id)
+        self._topic_id = b""
         self._subscription = {
             "rebalance_timeout_ms": self._rebalance_timeout_ms,
             "server_assignor": client.rng.choice((None, "uniform", "range")),
@@ -263,39 +330,15 @@ class ConsumerMember(Member):
             ),
         }
 
-    async def heartbeat(self) -> None:
+    def _describe(self) -> dict[str, Any]:
         owned = [{"topic_id": self._topic_id, "partitions": list(self.claims)}] if self.claims else []
-        fields, sent, self._sent = self._subscription | {"topic_partitions": owned}, self._sent, {}
-        sent_s = self._simulation.now_s
-        response = await self._send(self.epoch, {key: value for key, value in fields.items() if sent.get(key) != value})
-        if response.error_code:
-            self._release(ErrorCode(response.error_code).name)
-            self.epoch, self._assigned = 0, []
-            if self.group.is_migrating:  # an empty group that changes its type repeats its epochs
-                self.former_claims.clear()
-            return
-        if response.member_epoch < self.epoch:
-            raise Violation(f"the epoch of {self.client.name} went from {self.epoch} to {response.member_epoch}")
-        self._sent, self.epoch = fields, response.member_epoch
+        return self._subscription | {"topic_partitions": owned}
+
+    async def _request_heartbeat(self, expected: list[ErrorCode], **values: Any) -> Struct:
+        return await self._request("consumer_group_heartbeat", 1, expected, **values)
+
+    def _on_response(self, response: Struct, sent_s: float) -> None:
         if response.assignment is not None:
             topics = response.assignment.topic_partitions
             self._topic_id = topics[0].topic_id if topics else self._topic_id
             self._assigned = [index for topic in topics for index in topic.partitions]
-        is_revoking = bool(self.claims.keys() - self._assigned)
-        if is_revoking and self._has_slow_listener and self._simulation.now_s < self._lease_end_s:
-            return  # until its rebalance listener returns, a member keeps its partitions, commits and sends heartbeats
-        is_changed = set(self._assigned) != set(self.claims)
-        self._confirm(self._assigned, sent_s)
-        if is_changed and self.client.rng.random() < 0.7:
-            await self.heartbeat()
-
-    async def leave(self) -> None:
-        self._release("leaving")
-        await self._send(LEAVE_EPOCH if self.instance_id is None else STATIC_LEAVE_EPOCH, {})
-
-    async def _send(self, epoch: int, fields: dict[str, Any]) -> Struct:
-        expected = [ErrorCode.UNKNOWN_MEMBER_ID, ErrorCode.FENCED_MEMBER_EPOCH] if epoch else []
-        if epoch < 0:
-            expected.append(ErrorCode.GROUP_ID_NOT_FOUND)  # it may never have joined
-        identity = {"member_id": self.member_id, "member_epoch": epoch, "instance_id": self.instance_id}
-        return await self._request("consumer_group_heartbeat", 1, expected, **identity, **fields)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import ClassVar
 
@@ -17,6 +17,7 @@ from tests.simulation.workloads.coordinators import CoordinatorWorkload
 from tests.simulation.workloads.group_members import (
     SESSION_PROPERTIES,
     SESSION_TIMEOUT_MS,
+    Claim,
     ClassicMember,
     ConsumerMember,
     Group,
@@ -50,6 +51,7 @@ class GroupWorkload(CoordinatorWorkload):
 
     member_kinds: ClassVar[Sequence[type[Member]]]
     is_transactional: ClassVar[bool] = False
+    max_application_count: ClassVar[int] = 3
 
     def draw_properties(self) -> dict[str, object]:
         return super().draw_properties() | {
@@ -60,7 +62,7 @@ class GroupWorkload(CoordinatorWorkload):
     async def set_up(self) -> None:
         partition_count = self.rng.randint(1, 5)
         self._kinds = (
-            self.rng.choice(([ClassicMember], [ConsumerMember], self.member_kinds))
+            self.rng.choice((*([kind] for kind in self.member_kinds), self.member_kinds))
             if self.is_transactional
             else self.member_kinds
         )
@@ -72,26 +74,39 @@ class GroupWorkload(CoordinatorWorkload):
         self._consumed: set[str] = set()
         self._numbers = itertools.count()
         self._mean_lifetime_s = self.rng.choice((10, 25, 100))
-        self._has_converged = False
+        self._has_converged = self._is_stopped = False
         await self._input.create_topic()
         await self.compact_often(GROUP)
 
     async def run(self) -> None:
         async with asyncio.TaskGroup() as self._tasks:
-            for slot in range(self.rng.randint(2, 3)):
+            for slot in range(self.rng.randint(2, self.max_application_count)):
                 self._tasks.create_task(self._run_application(f"{self.name}-{slot}", is_static=self.rng.random() < 0.3))
             for node in self.simulation.nodes:
                 self._tasks.create_task(self._probe_offsets(node.id))
             await self._produce()
-            claim = f"the members of {self.name} own all partitions and commit their end offsets"
-            await self.simulation.wait_until(self._is_converged, CONVERGENCE_TIMEOUT_S, claim)
+            await self._check_final_state()
             self._has_converged = True
 
-    def _is_converged(self) -> bool:
+    async def _check_final_state(self) -> None:
+        try:
+            await self.simulation.wait_until(
+                lambda: not any(self._find_differences()), CONVERGENCE_TIMEOUT_S, f"{self.name} converges"
+            )
+        except Violation as violation:
+            raise Violation(f"{violation}, but {'; '.join(self._find_differences())}") from None
+
+    def _list_assignable(self) -> list[int]:
+        return list(range(self._group.partition_count))
+
+    def _find_differences(self) -> Iterator[str]:
+        """Describe how the group differs from the state that it must reach after the last fault."""
         owned = sorted(index for member in self._group.members for index in member.claims)
-        return owned == list(range(self._group.partition_count)) and all(
-            self._offsets.highest[index] >= offset for (_, index), offset in self._input.end_offsets.items()
-        )
+        if owned != self._list_assignable():
+            yield f"its members own {owned} instead of {self._list_assignable()}"
+        for (_, index), offset in self._input.end_offsets.items():
+            if self._offsets.highest[index] < offset:
+                yield f"the end offset of partition {index} has not been committed"
 
     async def _produce(self) -> None:
         producer = Producer(Client(self.simulation, f"{self.name} producer"))
@@ -115,28 +130,27 @@ class GroupWorkload(CoordinatorWorkload):
     async def _run_application(self, name: str, *, is_static: bool) -> None:
         """Run one member after another. At the end, avoid rebalances, which would repair an incomplete assignment."""
         while not self._has_converged:
-            if not self.scenario.is_ending or not self._group.members:
+            if not self._is_stopped and (not self.scenario.is_ending or not self._group.members):
                 client = Client(self.simulation, f"{name}/{next(self._numbers)}")
                 member = self.rng.choice(self._kinds)(client, self._group, name if is_static else None)
                 self._group.members.append(member)
-                must_leave = asyncio.Event()
-                task = self._tasks.create_task(self._run_member(name, member, must_leave))
+                task = self._tasks.create_task(self._run_member(name, member))
                 await asyncio.wait([task], timeout=self.rng.expovariate(1 / self._mean_lifetime_s))
                 if self.scenario.is_ending:
                     await task
                 elif (fate := self.rng.random()) < 0.3:
                     task.cancel()
                 elif fate < 0.5:  # it continues as a zombie while its successor starts
-                    asyncio.get_running_loop().call_later(self.rng.uniform(0, 10), must_leave.set)
+                    asyncio.get_running_loop().call_later(self.rng.uniform(0, 10), member.must_leave.set)
                 else:
-                    must_leave.set()
+                    member.must_leave.set()
                     await task
             await self.think(self.rng.choice((0.1, 5)))
 
-    async def _run_member(self, application: str, member: Member, must_leave: asyncio.Event) -> None:
+    async def _run_member(self, application: str, member: Member) -> None:
         try:
             await self._start_member(application, member)
-            while not must_leave.is_set() and not self._has_converged:
+            while not (member.must_leave.is_set() or self._is_stopped or self._has_converged):
                 try:
                     await member.heartbeat()
                     await self._send_delayed_commit(member)
@@ -157,13 +171,18 @@ class GroupWorkload(CoordinatorWorkload):
     async def _start_member(self, application: str, member: Member) -> None:
         """Prepare what `_process` needs."""
 
+    def _select_input(self, claims: Mapping[int, Claim]) -> dict[int, Claim]:
+        """Return the claims on the group's topic. The members of a streams group also have other tasks."""
+        return {index: claim for index, claim in claims.items() if index < self._group.partition_count}
+
     async def _poll(self, member: Member) -> None:
-        if unknown := [index for index, claim in member.claims.items() if claim.position is None]:
+        claims = self._select_input(member.claims)
+        if unknown := [index for index, claim in claims.items() if claim.position is None]:
             connection = await member.client.coordinator(GROUP, self.name)
             for index, offset in (await self._offsets.fetch(connection, unknown, REQUEST_TIMEOUT_S)).items():
                 member.claims[index].position = max(offset, 0)
         records: dict[int, list[Record]] = {}
-        for index, claim in member.claims.items():
+        for index, claim in claims.items():
             partition = (self.name, index)
             if claim.position < self._input.end_offsets[partition]:
                 records[index] = (await fetch(member.client, partition, claim.position, is_committed=False)).records
@@ -197,7 +216,8 @@ class GroupWorkload(CoordinatorWorkload):
 
         A request on an abandoned connection can arrive that late, and so can one from an application's worker thread.
         """
-        superseded = [index for index, claim in member.former_claims.items() if claim.superseded_s < math.inf]
+        former_claims = self._select_input(member.former_claims)
+        superseded = [index for index, claim in former_claims.items() if claim.superseded_s < math.inf]
         if not superseded or self.rng.random() < 0.5:
             return
         claim = member.former_claims.pop(index := self.rng.choice(superseded))
@@ -220,7 +240,8 @@ class GroupWorkload(CoordinatorWorkload):
             topics=self._offsets.to_topics(commit),
         )
         code = max(row.error_code for row in response.topics[0].partitions)
-        if check_error(code, RETRIABLE_ERRORS, commit.metadata, expected=FENCED_COMMIT_ERRORS):
+        expected = [*FENCED_COMMIT_ERRORS, *[ErrorCode.GROUP_ID_NOT_FOUND] * self._group.deletion_count]
+        if check_error(code, RETRIABLE_ERRORS, commit.metadata, expected=expected):
             self.count(f"offset commit: {ErrorCode(code).name}")
         return not code
 
