@@ -46,9 +46,10 @@ _PLAUSIBLE: dict[str, list[Any]] = {
     r"mechanism:int": [1, 2],
     r"partition(s|_index|_indexes)?:|\.index:": [0, 1],
     r"instance_id:string": [None, None, None, "i0", "i1"],
+    r"subtopology_id:": ["0", "1"],
     r"protocol_type:": ["consumer"],
     r"Protocol\.name:|protocol_name:|assignor:": ["range"],
-    r"(regex|pattern):": [None, None, ".*", "p.*"],
+    r"(regex|pattern):string": [None, None, ".*", "p.*"],
     r"cluster_id:|rack_id:": [None],
     r"filters?:string": ["Stable", "Empty", "consumer", "Ongoing"],
     r"entity_type:": ["client-id", "client-id", "user", "ip"],
@@ -132,6 +133,12 @@ class MessageGenerator:
             if self.rng.random() < 0.7:
                 self._session |= sessions[-1 if self.rng.random() < 0.8 else 0]
         return self._struct(message_type, version)
+
+    def override(self, message: Any, **values: Any) -> None:
+        """Change fields of the latest message, so that `learn` also uses the new values."""
+        self._chosen |= values
+        for name, value in values.items():
+            setattr(message, name, value)
 
     def learn(self, response: Any) -> str | None:
         """Remember the ids and epochs in the response to the latest message, and return the id's field name."""

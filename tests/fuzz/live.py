@@ -14,6 +14,7 @@ from odradek.protocol.api_keys import ApiKey
 from odradek.protocol.codec.serde import decode, encode_bytes
 from odradek.protocol.headers import encode_request_header, encode_response_header
 from odradek.protocol.messages import REQUESTS, RESPONSES
+from odradek.protocol.streams import Subtopology, TopicInfo, Topology
 from tests.fuzz.generator import THROTTLED_CLIENT, TOPICS, MessageGenerator, mutate
 from tests.support import batches, cli
 from tests.support.broker import BrokerProcess
@@ -27,6 +28,9 @@ _PROPERTIES = {
     "transaction.state.log.num.partitions": "2",
     "share.coordinator.state.topic.num.partitions": "2",
     "group.min.session.timeout.ms": "1",
+    "group.streams.assignment.interval.ms": "0",
+    "group.streams.initial.rebalance.delay.ms": "0",
+    "group.streams.num.standby.replicas": "1",
     "log.cleaner.backoff.ms": "500",
     "log.initial.task.delay.ms": "0",
     "log.retention.check.interval.ms": "500",
@@ -43,11 +47,24 @@ _WEIGHTS = {
     ApiKey.FETCH: 3,
     ApiKey.JOIN_GROUP: 3,
     ApiKey.CONSUMER_GROUP_HEARTBEAT: 4,
+    ApiKey.STREAMS_GROUP_HEARTBEAT: 4,
     ApiKey.INCREMENTAL_ALTER_CONFIGS: 3,
 }
 _MAY_WAIT = {ApiKey.FETCH, ApiKey.JOIN_GROUP, ApiKey.SYNC_GROUP}
-_NEVER_MUTATED = {ApiKey.ALTER_CLIENT_QUOTAS, ApiKey.CREATE_TOPICS, ApiKey.CREATE_PARTITIONS}
+_NEVER_MUTATED = {
+    ApiKey.ALTER_CLIENT_QUOTAS,
+    ApiKey.CREATE_TOPICS,
+    ApiKey.CREATE_PARTITIONS,
+    ApiKey.STREAMS_GROUP_HEARTBEAT,
+}
 """A mutation could throttle the fuzzer or create thousands of partitions."""
+_STREAMS_GROUPS = ("s0", "s1", "s2")
+_TOPOLOGY = Topology(
+    subtopologies=[
+        Subtopology("0", source_topics=TOPICS[:1], repartition_sink_topics=["t0"]),
+        Subtopology("1", repartition_source_topics=[TopicInfo("t0")], state_changelog_topics=[TopicInfo("t1")]),
+    ]
+)
 
 
 def run(directory: Path, request_count: int, seed: int) -> Counter[str]:
@@ -115,6 +132,8 @@ class _Sender:
         low, high = self._versions[key]
         version = rng.choice([high, rng.randint(max(low, REQUESTS[key].MIN_VERSION), high)])
         request = generator.message(REQUESTS[key], version, rng.choice([0, 0.03, 0.1, 0.3]))
+        if key is ApiKey.STREAMS_GROUP_HEARTBEAT and rng.random() < 0.9:
+            _make_streams_heartbeat_consistent(request, generator)
         _keep_broker_usable(key, request)
         body = encode_bytes(request, version)
         is_mutated = rng.random() < 0.05 and key not in _NEVER_MUTATED and key is not ApiKey.UNREGISTER_BROKER
@@ -153,6 +172,26 @@ class _Sender:
     def close(self) -> None:
         for client in self._clients:
             client.close()
+
+
+def _make_streams_heartbeat_consistent(request: Any, generator: MessageGenerator) -> None:
+    """Continue the session of a streams member, or else join. All members of a group need the same topology."""
+    rng = generator.rng
+    for entries in filter(None, (request.client_tags, request.task_offsets, request.task_end_offsets)):
+        del entries[1:]  # duplicates are rejected
+    if request.group_id in _STREAMS_GROUPS and request.member_epoch != 0:
+        request.topology = None
+        return
+    generator.override(
+        request, group_id=rng.choice(_STREAMS_GROUPS), member_id=request.member_id or "m", member_epoch=0
+    )
+    request.active_tasks = request.standby_tasks = request.warmup_tasks = []
+    if request.topology is None or rng.random() < 0.6:
+        request.topology = _TOPOLOGY
+    for subtopology in request.topology.subtopologies:
+        subtopology.source_topic_regex = []
+        for topic in subtopology.state_changelog_topics:
+            topic.partitions = 0
 
 
 def _keep_broker_usable(key: ApiKey, request: Any) -> None:
