@@ -39,7 +39,7 @@ REQUEST_TIMEOUT_S = 5.0
 MAX_CONNECTIONS = 4
 RESERVED_CONNECTIONS = {ApiKey.ENVELOPE: MAX_ENVELOPE_CONNECTIONS, ApiKey.PRODUCE: MAX_PRODUCE_CONNECTIONS}
 MAX_PENDING_REQUESTS = 256
-"""Per peer, including the requests in flight. Those with reserved slots do not count: their senders limit them."""
+"""Per peer, including the requests in flight. Those with a reserved pool do not count: their senders limit them."""
 MAX_RESPONSE_BYTES = 16 * 1024 * 1024
 MIN_BACKOFF_S, MAX_BACKOFF_S = 0.05, 1.0
 LOG_INTERVAL_S = 30.0
@@ -57,19 +57,12 @@ class PeerSecurity(NamedTuple):
     login: SaslLogin | None = None
 
 
-class _Peer:
-    """The connections to one registration of a broker."""
+class _Pool:
+    """The connections for one kind of request. Pools share none, because a quota mutes a connection after its use."""
 
-    def __init__(self, broker_epoch: int, endpoint: EndpointImage) -> None:
-        self.broker_epoch = broker_epoch
-        self.endpoint = endpoint
-        self.slots = asyncio.Semaphore(MAX_CONNECTIONS)
-        self.reserved_slots = {key: asyncio.Semaphore(count) for key, count in RESERVED_CONNECTIONS.items()}
+    def __init__(self, size: int) -> None:
+        self.slots = asyncio.Semaphore(size)
         self.idle: list[AsyncConnection] = []
-        self.pending_count = 0
-        self.backoff = Backoff(MIN_BACKOFF_S, MAX_BACKOFF_S)
-        self.next_connect_s = 0.0
-        self.is_closed = False
 
     def take_idle(self) -> AsyncConnection | None:
         while self.idle:
@@ -79,13 +72,28 @@ class _Peer:
             connection.close()
         return None
 
+
+class _Peer:
+    """The connections to one registration of a broker."""
+
+    def __init__(self, broker_epoch: int, endpoint: EndpointImage) -> None:
+        self.broker_epoch = broker_epoch
+        self.endpoint = endpoint
+        self.pool = _Pool(MAX_CONNECTIONS)
+        self.reserved_pools = {key: _Pool(size) for key, size in RESERVED_CONNECTIONS.items()}
+        self.pending_count = 0
+        self.backoff = Backoff(MIN_BACKOFF_S, MAX_BACKOFF_S)
+        self.next_connect_s = 0.0
+        self.is_closed = False
+
     def close(self) -> None:
         self.is_closed = True
         self.close_idle()
 
     def close_idle(self) -> None:
-        while self.idle:
-            self.idle.pop().close()
+        for pool in (self.pool, *self.reserved_pools.values()):
+            while pool.idle:
+                pool.idle.pop().close()
 
 
 class PeerClient:
@@ -210,14 +218,14 @@ class PeerClient:
     async def _use_connection(
         self, peer: _Peer, action: Callable[[AsyncConnection], Awaitable[T]], api_key: ApiKey
     ) -> T:
-        slots = peer.reserved_slots.get(api_key, peer.slots)
-        is_counted = slots is peer.slots
+        pool = peer.reserved_pools.get(api_key, peer.pool)
+        is_counted = pool is peer.pool
         if is_counted and peer.pending_count >= MAX_PENDING_REQUESTS:
             raise PeerUnavailable("too many pending requests")
         peer.pending_count += is_counted
         try:
-            async with slots:
-                connection = peer.take_idle() or await self._connect(peer)
+            async with pool.slots:
+                connection = pool.take_idle() or await self._connect(peer)
                 try:
                     response = await action(connection)
                 except BaseException:
@@ -226,7 +234,7 @@ class PeerClient:
                     raise
                 peer.backoff.reset()
                 peer.next_connect_s = 0.0
-                peer.idle.append(connection)
+                pool.idle.append(connection)
                 if peer.is_closed:
                     peer.close()
                 return response

@@ -32,9 +32,13 @@ from odradek.protocol.messages.alter_user_scram_credentials import (
     ScramCredentialUpsertion,
 )
 from odradek.protocol.messages.list_groups import ListGroupsRequest
+from odradek.protocol.messages.produce import PartitionProduceData, ProduceRequest, TopicProduceData
 from odradek.testing import EmbeddedBroker
 from odradek.testing.certificates import CertificateAuthority
+from tests.support import batches
 from tests.support.proxies import TcpProxy
+from tests.support.quotas import set_quota
+from tests.support.raw_client import RawClient
 from tests.support.sasl import sasl_properties
 from tests.support.tls import store_properties
 
@@ -134,6 +138,18 @@ async def test_one_silent_connection_closes_the_idle_ones() -> None:
         with mock.patch("asyncio.open_connection", wraps=asyncio.open_connection) as connect:
             await client.request(2, ListGroupsRequest(), 4, timeout_s=60)
         connect.assert_called()
+
+
+async def test_other_requests_do_not_use_a_connection_that_a_produce_quota_has_muted() -> None:
+    with EmbeddedBroker() as broker:
+        port = int(broker.bootstrap_servers.rpartition(":")[2])
+        with RawClient(("127.0.0.1", port)) as admin, closing(create_client(port, PeerSecurity())) as client:
+            admin.create_topic("t", 1)
+            set_quota(admin, {"client-id": None}, producer_byte_rate=1)
+            data = TopicProduceData("t", partition_data=[PartitionProduceData(0, batches.of_size(10_000))])
+            response = await client.request(2, ProduceRequest(acks=1, topic_data=[data]), 12, timeout_s=60)
+            assert response.throttle_time_ms > 60_000
+            await client.request(2, ListGroupsRequest(), 4, timeout_s=10)
 
 
 async def test_scram_login_over_mutual_tls(tmp_path: Path) -> None:
