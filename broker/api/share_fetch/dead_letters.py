@@ -33,7 +33,7 @@ from odradek.broker.metadata.controller.base import Controller
 from odradek.broker.metadata.controller.topics import NewTopic
 from odradek.broker.metadata.dynamic_config import DynamicBrokerConfig
 from odradek.broker.metadata.features import supports_dead_letter_queues
-from odradek.broker.metadata.image import GROUP_RESOURCE, TopicImage
+from odradek.broker.metadata.image import GROUP_RESOURCE, NO_LEADER, TopicImage
 from odradek.broker.network.route import TIME_SLICE_NS, Handler, RequestContext
 from odradek.broker.partition.partition import ACKS_ALL, Partition
 from odradek.broker.partition.purgatory import DelayedOperation
@@ -56,6 +56,7 @@ from odradek.protocol.messages.produce import (
     PartitionProduceData,
     PartitionProduceResponse,
     ProduceRequest,
+    ProduceResponse,
     TopicProduceData,
 )
 from odradek.protocol.records.errors import PoolLimitExceeded
@@ -69,10 +70,11 @@ logger = logging.getLogger(__name__)
 
 PRODUCE_VERSION: Final = 13
 """It has topic ids, so a topic that is created with the same name after the checks gets no dead letters."""
-PRODUCE_TIMEOUT_MS: Final = 4_000
-"""Below the timeout of requests to other brokers."""
-WAIT_TIMEOUT_S: Final = 30.0
-"""For the creation of the topic, a download of the source records, and a local append or flush."""
+PRODUCE_TIMEOUT_MS: Final = 30_000
+"""As in Kafka. A write that times out usually succeeds later, so a shorter timeout would cause duplicates."""
+WAIT_TIMEOUT_S: Final = 35.0
+"""For the creation of the topic, a download of the source records, a Produce response, and a flush."""
+FENCING_CHECK_INTERVAL_S: Final = 0.5
 MAX_BATCH_LETTERS: Final = 1_000
 READ_BYTES: Final = 256 * 1024
 LOG_INTERVAL_S: Final = 10.0
@@ -128,11 +130,13 @@ class DeadLetterWriter:
         )
         self._failure_log = LogRateLimiter(LOG_INTERVAL_S)
 
+    def is_enabled(self, group_id: str) -> bool:
+        """See `DeadLetterQueues`."""
+        return supports_dead_letter_queues(self._controller.image) and self.find_queue(group_id) is not None
+
     def find_queue(self, group_id: str) -> DeadLetterQueue | None:
         """See `DeadLetterQueues`."""
-        image = self._controller.image
-        overrides = image.configs.get((GROUP_RESOURCE, group_id))
-        return find_dead_letter_queue(overrides) if overrides and supports_dead_letter_queues(image) else None
+        return find_dead_letter_queue(self._controller.image.configs.get((GROUP_RESOURCE, group_id), {}))
 
     async def write(self, source: SharePartition, queue: DeadLetterQueue, letters: Sequence[DeadLetters]) -> int:
         """See `DeadLetterQueues`."""
@@ -160,6 +164,8 @@ class DeadLetterWriter:
             topic = await self._get_topic(queue.topic, source.tenant)
             index = source.key.partition % len(topic.partitions)
             leader = topic.partitions[index].leader
+            if leader == NO_LEADER:
+                raise DeadLetterError(f"Partition {index} of the topic has no leader.")
             async with self._slots[leader].hold(source.tenant):
                 batch = await self._build_batch(source, letters, max_count, topic.name, copies_records)
                 error = None if batch is None else await self._send(leader, topic, index, batch.data, source.tenant)
@@ -178,6 +184,8 @@ class DeadLetterWriter:
                 max_count = max(1, batch.letter_count // 2)
                 copies_records &= batch.letter_count > 1
                 batch = None
+            elif error.error_code == ErrorCode.TOPIC_AUTHORIZATION_FAILED:
+                raise DeadLetterError("The brokers' principal needs WRITE on the topic, or must be in super.users.")
             else:
                 code = ErrorCode.for_code(error.error_code)
                 raise DeadLetterError(f"{code.name}: {error.error_message or code.text}")
@@ -270,8 +278,7 @@ class DeadLetterWriter:
         if leader != self._node_id:
             data = TopicProduceData(topic.name, topic.topic_id, [PartitionProduceData(index, records)])
             request = ProduceRequest(acks=ACKS_ALL, timeout_ms=PRODUCE_TIMEOUT_MS, topic_data=[data])
-            response = await self._peers.request(leader, request, PRODUCE_VERSION)
-            row: PartitionProduceResponse = response.responses[0].partition_responses[0]
+            row = (await self._request(leader, request)).responses[0].partition_responses[0]
             return row if row.error_code else None
         call, entry = ProduceCall(None, ACKS_ALL, PRODUCE_TIMEOUT_MS), ProduceTopic(topic.name, topic.topic_id)
         call.topics = [entry]
@@ -283,6 +290,29 @@ class DeadLetterWriter:
         async with timeout(WAIT_TIMEOUT_S):
             await _wait_for_response(self._produce(call, context))
         return call.batches[0].error
+
+    async def _request(self, node_id: int, request: ProduceRequest) -> ProduceResponse:
+        """Wait for a slow broker, but time out as soon as it is fenced, because its partitions get new leaders."""
+        loop = asyncio.get_running_loop()
+        timer: asyncio.TimerHandle
+
+        def check_fencing() -> None:
+            nonlocal timer
+            broker = self._controller.image.brokers.get(node_id)
+            if broker is None or broker.fenced:
+                scope.reschedule(loop.time())
+            else:
+                timer = loop.call_later(FENCING_CHECK_INTERVAL_S, check_fencing)
+
+        async with timeout(None) as scope:
+            timer = loop.call_later(FENCING_CHECK_INTERVAL_S, check_fencing)
+            try:
+                response: ProduceResponse = await self._peers.request(
+                    node_id, request, PRODUCE_VERSION, timeout_s=WAIT_TIMEOUT_S
+                )
+                return response
+            finally:
+                timer.cancel()
 
 
 async def _wait_for_response(result: Any) -> None:

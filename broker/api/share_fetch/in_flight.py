@@ -84,7 +84,7 @@ class InFlightRecords:
         start_offset: The share-partition start offset.
         batches: The stored state, sorted and disjoint.
         stats: Receives the record counts.
-        has_dead_letter_queue: Returns a true value while the group has one.
+        has_dead_letter_queue: Returns whether the group has one at present.
 
     Attributes:
         delivery_complete_count: Number of acknowledged or archived offsets from start_offset onwards.
@@ -97,7 +97,7 @@ class InFlightRecords:
         start_offset: int,
         batches: Sequence[StateBatch],
         stats: ShareStats,
-        has_dead_letter_queue: Callable[[], object] = bool,
+        has_dead_letter_queue: Callable[[], bool] = lambda: False,
     ) -> None:
         self.start_offset = self.end_offset = start_offset
         self.delivery_complete_count = self.archiving_count = 0

@@ -61,8 +61,11 @@ class DeadLetterError(Exception):
 class DeadLetterQueues(Protocol):
     """The dead-letter queues of all share groups."""
 
+    def is_enabled(self, group_id: str) -> bool:
+        """Return whether a group has a dead-letter queue and `share.version` allows new dead letters."""
+
     def find_queue(self, group_id: str) -> DeadLetterQueue | None:
-        """Return a group's dead-letter queue, or None if it has none or `share.version` is below 2."""
+        """Return a group's dead-letter queue, if any. Pending dead letters are written at any `share.version`."""
 
     async def write(self, source: SharePartition, queue: DeadLetterQueue, letters: Sequence[DeadLetters]) -> int:
         """Write one or more of the first dead letters durably and return their number, or raise DeadLetterError."""
@@ -303,8 +306,8 @@ class SharePartition:
                 self.key, ShareState(state.state_epoch, self._leader_epoch, start_offset, 0)
             )
         self._saved_start_offset = start_offset
-        find_queue = partial(self._services.dead_letters.find_queue, self.key.group_id)
-        self.records = InFlightRecords(start_offset, state.batches, self._services.stats, find_queue)
+        is_enabled = partial(self._services.dead_letters.is_enabled, self.key.group_id)
+        self.records = InFlightRecords(start_offset, state.batches, self._services.stats, is_enabled)
         self.is_active = self.failure is None
         self.save()
         self.notify()

@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+import pytest
+
 from odradek.broker.api.share_fetch.dead_letter_records import find_originals
 from odradek.protocol.records.builder import build_batch
+from odradek.protocol.records.errors import PoolLimitExceeded
+from tests.support import batches
 
 
 def find_values(data: bytes, *offsets: int) -> list[bytes | None]:
@@ -25,3 +29,12 @@ def test_markers_gaps_and_damaged_batches_have_no_record() -> None:
 
 def test_an_invalid_header_does_not_prevent_progress() -> None:
     assert find_values(b"\xff" * 100, 0, 1) == [None]
+
+
+def test_legacy_messages_are_decoded_outside_the_shared_pool() -> None:
+    inner = b"".join(batches.legacy_message(b"%d" % (5 + index), magic=1, offset=index) for index in range(3))
+    wrapper = batches.legacy_message(batches.compress(batches.GZIP, inner), magic=1, attributes=batches.GZIP, offset=7)
+    data = batches.legacy_message(b"4", magic=0, offset=4) + wrapper
+    with pytest.raises(PoolLimitExceeded):
+        find_values(data, 4)
+    assert [record and record.value for record in find_originals(data, [4, 5, 7], pooled=False)] == [b"4", b"5", b"7"]

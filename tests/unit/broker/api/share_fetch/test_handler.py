@@ -76,6 +76,9 @@ class FakeDeadLetterQueues:
         self.is_failing = False
         self.offsets: list[int] = []
 
+    def is_enabled(self, group_id: str) -> bool:
+        return self.queue is not None
+
     def find_queue(self, group_id: str) -> DeadLetterQueue | None:
         return self.queue
 
