@@ -12,8 +12,8 @@ from functools import partial
 from typing import Any
 
 from odradek.config.errors import InvalidConfig, invalid_value
-from odradek.config.fields import read_config
-from odradek.config.keys import BROKER_KEYS, GROUP_KEYS, LISTENER_PREFIX
+from odradek.config.fields import read_config, read_group_overrides
+from odradek.config.keys import BROKER_KEYS, LISTENER_PREFIX
 from odradek.config.listeners import parse_listeners, resolvable_host_name, resolve_inter_broker_listener_name
 from odradek.config.resolver import ConfigResolver
 from odradek.config.validation import ALL_LOG_DIRS, log_dirs_key
@@ -245,28 +245,12 @@ def build_per_group_config(config: ConsumerGroupConfig, overrides: Mapping[str, 
     """
     if not overrides:
         return config.defaults
-    return PerGroupConfig(
-        *(
-            min(max(_parse_group_override(name, overrides, default), minimum), maximum)
-            for name, default, minimum, maximum in zip(
-                PER_GROUP_CONFIG_KEYS, config.defaults, config.minimums, config.maximums, strict=True
-            )
-        )
-    )
+    minimums, maximums = config.minimums._asdict(), config.maximums._asdict()
+    return config.defaults._replace(**read_group_overrides(overrides, _GROUP_KEYS_BY_FIELD, minimums, maximums))
 
 
-PER_GROUP_CONFIG_KEYS = tuple("consumer." + name.replace("_", ".") for name in PerGroupConfig._fields)
-"""Key names in the field order of PerGroupConfig."""
-
-
-def _parse_group_override(name: str, overrides: Mapping[str, str], default: int) -> int:
-    if name not in overrides:
-        return default
-    try:
-        value: int = GROUP_KEYS[name].parse(overrides[name])
-    except InvalidConfig:  # invalid values are reported when they are set
-        return default
-    return value
+_GROUP_KEYS_BY_FIELD = {field: "consumer." + field.replace("_", ".") for field in PerGroupConfig._fields}
+PER_GROUP_CONFIG_KEYS = tuple(_GROUP_KEYS_BY_FIELD.values())
 
 
 def _resolve_log_dirs(resolver: ConfigResolver) -> tuple[str, ...]:

@@ -7,9 +7,12 @@
 `CleanerConfig()` has the key's default, and `read_config(CleanerConfig, resolver)` its effective value.
 """
 
-from collections.abc import Callable
+import contextlib
+from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple, TypeVar
 
+from odradek.config.errors import InvalidConfig
+from odradek.config.keys import GROUP_KEYS
 from odradek.config.resolver import ConfigResolver
 
 T = TypeVar("T")
@@ -58,3 +61,26 @@ def read_config(cls: type[T], resolver: ConfigResolver, **computed: Any) -> T:
         **computed: The fields that depend on several keys.
     """
     return cls(**{field: binding.read(resolver) for field, binding in _BINDINGS[cls].items()}, **computed)
+
+
+def read_group_overrides(
+    overrides: Mapping[str, str],
+    keys_by_field: Mapping[str, str],
+    minimums: Mapping[str, Any],
+    maximums: Mapping[str, Any],
+) -> dict[str, Any]:
+    """Return the values that a group overrides, by field.
+
+    Args:
+        overrides: Stored group configs. Unparsable values are ignored, because they are reported when they are set.
+        keys_by_field: The name of each field's group config.
+        minimums: The broker's lower bounds, by field. They may have changed since the overrides were stored.
+        maximums: The upper bounds.
+    """
+    values = {}
+    for field, name in keys_by_field.items():
+        if name in overrides:
+            with contextlib.suppress(InvalidConfig):
+                value = GROUP_KEYS[name].parse(overrides[name])
+                values[field] = min(max(value, minimums.get(field, value)), maximums.get(field, value))
+    return values

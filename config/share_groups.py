@@ -2,14 +2,11 @@
 
 from __future__ import annotations
 
-import contextlib
 from collections.abc import Mapping
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from odradek.config.durations import parse_iso_duration_ms
-from odradek.config.errors import InvalidConfig
-from odradek.config.fields import DEFAULTS, key, read_config, typed_config
-from odradek.config.keys import GROUP_KEYS
+from odradek.config.fields import DEFAULTS, key, read_config, read_group_overrides, typed_config
 from odradek.config.resolver import ConfigResolver
 
 _BOUNDED_FIELDS = (
@@ -78,15 +75,13 @@ class ShareGroupConfig(NamedTuple):
         Returns:
             The effective values, clamped to the broker's bounds, which may have changed since the overrides were set.
         """
-        values: dict[str, Any] = {}
-        for field, name in _KEYS_BY_FIELD.items() if overrides else ():
-            if name in overrides:
-                with contextlib.suppress(InvalidConfig):  # invalid values are reported when they are set
-                    value = GROUP_KEYS[name].parse(overrides[name])
-                    if field in _BOUNDED_FIELDS:
-                        value = min(max(value, getattr(self.minimums, field)), getattr(self.maximums, field))
-                    values[field] = value.lower() if isinstance(value, str) else value
-        return self.defaults._replace(**values) if values else self.defaults
+        if not overrides:
+            return self.defaults
+        bounds = (dict(zip(_BOUNDED_FIELDS, each, strict=False)) for each in (self.minimums, self.maximums))
+        values = read_group_overrides(overrides, _KEYS_BY_FIELD, *bounds)
+        return self.defaults._replace(
+            **{name: each.lower() if isinstance(each, str) else each for name, each in values.items()}
+        )
 
 
 class DeadLetterQueue(NamedTuple):

@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-import contextlib
 from collections.abc import Mapping
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
-from odradek.config.errors import InvalidConfig
-from odradek.config.fields import key, read_config, typed_config
-from odradek.config.keys import BROKER_KEYS, GROUP_KEYS
+from odradek.config.fields import key, read_config, read_group_overrides, typed_config
+from odradek.config.keys import BROKER_KEYS
 from odradek.config.resolver import ConfigResolver
 
 
@@ -48,13 +46,9 @@ class StreamsGroupConfig(NamedTuple):
         Returns:
             The effective values, clamped to the broker's bounds, which may have changed since the overrides were set.
         """
-        values: dict[str, Any] = {}
-        for field, name in _KEYS_BY_FIELD.items() if overrides else ():
-            if name in overrides:
-                with contextlib.suppress(InvalidConfig):  # invalid values are reported when they are set
-                    value = GROUP_KEYS[name].parse(overrides[name])
-                    values[field] = min(max(value, self.minimums.get(field, value)), self.maximums.get(field, value))
-        return self.defaults._replace(**values) if values else self.defaults
+        if not overrides:
+            return self.defaults
+        return self.defaults._replace(**read_group_overrides(overrides, _KEYS_BY_FIELD, self.minimums, self.maximums))
 
 
 def build_streams_group_config(resolver: ConfigResolver) -> StreamsGroupConfig:
