@@ -21,6 +21,7 @@ from typing import Final, NamedTuple
 from zlib import crc32
 
 from odradek.protocol.records.batch import (
+    CODEC_MASK,
     CONTROL_BIT,
     CRC_DATA_START,
     CRC_OFFSET,
@@ -60,6 +61,8 @@ _SEARCH_BYTES: Final = 1 << 14
 _MAX_END_CANDIDATES: Final = 16
 _MAX_EMBEDDED_BYTES: Final = 16 << 20  # a longer run of batches is not taken for a record value
 _CANDIDATE_COST: Final = 256  # the budget charged for each header that a search examines, in bytes
+# A marker's record: its length, three zero fields, the key (ABORT or COMMIT), the value and no headers.
+_USUAL_MARKER: Final = re.compile(rb"\x20\0\0\0\x08\0\0\0[\0\x01]\x0c\0\0....\0", re.DOTALL)
 # The magic, CRC and attributes of a v2 batch; or the length, CRC, magic and attributes of a legacy message.
 _V2_PATTERN: Final = re.compile(rb"\x02(?=....\x00[\x00-\x7f]{2})", re.DOTALL)
 _ANY_PATTERN: Final = re.compile(
@@ -228,8 +231,13 @@ def iter_segment(
 
 def _is_malformed_marker(batch: BatchView) -> bool:
     """Check a control batch. Those of the metadata log have no producer, and compaction can leave an empty one."""
+    if batch.producer_id < 0:
+        return False
+    is_single_record = batch.record_count == 1 and not batch.attributes & CODEC_MASK
+    if is_single_record and _USUAL_MARKER.fullmatch(batch.buffer, batch.start + HEADER_SIZE, batch.start + batch.size):
+        return False  # fast path
     try:
-        return batch.producer_id >= 0 and batch.record_count != 0 and parse_marker(batch.data()) is None
+        return parse_marker(batch.data()) is None and batch.record_count != 0
     except RecordsError:
         return True
 

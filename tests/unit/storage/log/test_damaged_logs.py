@@ -386,7 +386,9 @@ def test_damaged_abort_marker_exposes_nothing(open_log, file, clean, is_sealed, 
 
 @any_shutdown
 @pytest.mark.parametrize("is_sealed", [True, False])
-@pytest.mark.parametrize("damage", [(61, b"\x7e"), (65, b"\1"), (69, b"\x09")], ids=["length", "key", "type"])
+@pytest.mark.parametrize(
+    "damage", [(60, b"\0"), (61, b"\x7e"), (65, b"\1"), (69, b"\x09")], ids=["count", "length", "key", "type"]
+)
 def test_malformed_abort_marker_with_a_valid_crc_is_damage(open_log, file, clean, is_sealed, damage):
     write_transactions(open_log, is_sealed=is_sealed)
     content = patch_batch(file(0), 3, *damage).read_bytes()

@@ -5,10 +5,13 @@ from itertools import product
 
 import pytest
 
+from odradek.protocol.records.control import build_marker, parse_marker
+from odradek.protocol.records.errors import RecordsError
 from odradek.storage.segment.damage import UNUSED_SPACE, DamagedRange, iter_segment
 from odradek.storage.segment.log_file import LogFile
 from odradek.storage.segment.quarantine import quarantine
 from tests.support import batches
+from tests.support.corruption import patch_batch
 
 
 @pytest.fixture
@@ -137,3 +140,20 @@ def test_leader_epochs_that_start_again_are_not_damage(scan):
     epochs = enumerate((5, 5, 0, 0, 1))
     log = [batches.from_values("v", base_offset=offset, partition_leader_epoch=epoch) for offset, epoch in epochs]
     assert scan(b"".join(log), max_epoch=1) == (log, [])
+
+
+def test_marker_is_damage_exactly_if_it_cannot_be_replayed(scan, tmp_path):
+    marker = build_marker(is_abort=True, producer_id=1, producer_epoch=0, coordinator_epoch=0, timestamp=0)
+    path = tmp_path / "marker"
+    for position, mask in [(22, 1), *product(range(57, len(marker)), (1, 2, 0x80))]:
+        path.write_bytes(marker)
+        content = patch_batch(path, 0, position, bytes([marker[position] ^ mask])).read_bytes()
+        try:
+            is_valid = parse_marker(content) is not None
+        except RecordsError:
+            is_valid = False
+        assert scan(content)[0] == [content] * is_valid, (position, mask)
+
+    path.write_bytes(marker[:8] + struct.pack(">i", 49) + marker[12:61])
+    emptied_by_compaction = patch_batch(path, 0, 57, bytes(4)).read_bytes()
+    assert scan(emptied_by_compaction) == ([emptied_by_compaction], [])
