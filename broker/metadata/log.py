@@ -319,6 +319,8 @@ class MetadataLog:
 
     def upgrade_kraft_version(self) -> None:
         """Store the static voter set in the log, which raises `kraft.version` to 1. May raise StorageError."""
+        if self.kraft_version:  # an earlier request failed after this step
+            return
         voters = voters_record(self._voter)
         messages: list[KRaftVersionRecord | VotersRecord] = [
             KRaftVersionRecord(k_raft_version=KRAFT_VERSION_LEVEL),

@@ -206,7 +206,6 @@ class QuorumController(Controller):
         """
         self.damaged_partitions = frozenset(tp for tp, directory in assignments.items() if directory == LOST_DIR)
         self._log.begin_epoch()
-        self._pending_image = replace(self._pending_image, kraft_version=self._log.kraft_version)
         if self._has_open_transaction:
             self._append_and_replay([AbortTransactionRecord(reason="Controller failover")])
         if METADATA_VERSION not in self._pending_image.features:
@@ -305,7 +304,6 @@ class QuorumController(Controller):
             if records and isinstance(records[0], KRaftVersionRecord) and self._failure is None:
                 with self._handle_append_errors():
                     self._log.upgrade_kraft_version()
-                self._pending_image = replace(self._pending_image, kraft_version=self._log.kraft_version)
                 records = [NoOpRecord(), *records[1:]]  # its commit includes the control batch
             if records and max(size, len(records)) > MAX_INLINE_OPERATION_SIZE:
                 prepared = await self._run_in_executor(partial(self._prepare, records))
@@ -353,7 +351,8 @@ class QuorumController(Controller):
 
     def _prepare(self, records: Sequence[object]) -> _PreparedBatch:
         batch, base_offset = self._log.build_next_batch(records), self._log.end_offset
-        builder = MetadataImageBuilder(self._pending_image)
+        # A new kraft.version enters the image with the next data batch, so that it is never seen before its commit.
+        builder = MetadataImageBuilder(replace(self._pending_image, kraft_version=self._log.kraft_version))
         for offset, record in enumerate(records, base_offset):
             builder.replay(record, offset)
         image, delta = builder.build(

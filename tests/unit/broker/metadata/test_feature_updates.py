@@ -7,14 +7,17 @@ from dataclasses import replace
 import pytest
 
 from odradek.broker.metadata.controller.features import FeatureUpdate, UpgradeType, plan_update_features
+from odradek.broker.metadata.controller.result import ControllerResult
 from odradek.broker.metadata.controller.topics import NewTopic
-from odradek.broker.metadata.errors import InvalidUpdateVersion
+from odradek.broker.metadata.errors import ControllerClosed, InvalidUpdateVersion
 from odradek.broker.metadata.features import ELR_VERSION, SUPPORTED_FEATURES, bootstrap_records
 from odradek.broker.metadata.image import FeatureRange, MetadataImage
-from odradek.broker.metadata.log import format_metadata_dir
+from odradek.broker.metadata.log import MetadataLog, format_metadata_dir, read_quorum_state, voters_record
+from odradek.broker.metadata.replay import replay_metadata
 from odradek.protocol.stored.cluster import FeatureLevelRecord
 from odradek.storage.env.clock import SystemClock
 from odradek.storage.env.posix import PosixFileSystem
+from odradek.storage.errors import DiskFull, StorageFailure
 from tests.support.partition_host import broker_image
 from tests.unit.broker.conftest import Node
 
@@ -114,3 +117,32 @@ async def test_changed_metadata_version_survives_restart(node: Node) -> None:
     await controller.execute(lambda image: plan_update_features(image, [FeatureUpdate("metadata.version", 29, UP)], 1))
     assert controller.image.features["metadata.version"] == 29
     await controller.close()
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+async def test_kraft_version_upgrade_can_be_repeated_after_a_failure_between_its_batches(
+    node: Node, monkeypatch: pytest.MonkeyPatch, restarts: bool
+) -> None:
+    def fail(*_: object) -> None:
+        raise StorageFailure("cannot append") from DiskFull()
+
+    def plan(image: MetadataImage) -> ControllerResult[None]:
+        return plan_update_features(image, [FeatureUpdate("kraft.version", 1, UP)], 1)
+
+    node.log_path.mkdir()  # without a voter set, the quorum is static
+    controller = await node.start()
+    with monkeypatch.context() as patch, pytest.raises(ControllerClosed, match="temporarily"):
+        patch.setattr(MetadataLog, "append", fail)
+        await controller.execute(plan)
+    assert controller.image.kraft_version == 0
+    if restarts:
+        await controller.close()
+        controller = await node.start()
+    await controller.execute(plan)
+    assert controller.image.kraft_version == 1
+    await controller.close()
+
+    fs, path = PosixFileSystem(), str(node.log_path)
+    assert replay_metadata(fs, path, "c").quorum_records == (1, voters_record(node.voter))
+    await (await node.start()).close()
+    assert read_quorum_state(fs, path) == (1, 2 + restarts, ())
