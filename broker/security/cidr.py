@@ -17,7 +17,15 @@ _IPV4_MAPPED_PREFIX = 0xFFFF
 _IPV4_ADDRESS = re.compile(r"(?:[0-9]{1,3}\.){3}[0-9]{1,3}")
 _IPV4_PREFIX_LENGTH = re.compile(r"[0-9]{1,2}")
 _IPV6_PREFIX_LENGTH = re.compile(r"[+-]?\d+")
+_NUMERIC_ZONE = re.compile(r"[0-9]{1,9}\]?/.*")
 _LEADING_ZEROS = re.compile(r"\b0+\B")
+
+
+def validate_cidr(text: str) -> None:
+    """Raise ValueError unless Kafka accepts a block on every machine, which excludes the name of an interface."""
+    parse_cidr(text)
+    if "%" in text and not _NUMERIC_ZONE.fullmatch(text.partition("%")[2]):
+        raise ValueError("The zone must be a number. Omit it, because a rule applies to all interfaces.")
 
 
 def parse_cidr(text: str) -> range:

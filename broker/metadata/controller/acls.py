@@ -27,7 +27,7 @@ from odradek.broker.security.acl import (
     PatternType,
     ResourceType,
 )
-from odradek.broker.security.cidr import parse_cidr
+from odradek.broker.security.cidr import validate_cidr
 from odradek.protocol.stored.cluster import RemoveAccessControlEntryRecord
 
 MAX_FILTER_COMPARISONS = 10_000_000
@@ -208,6 +208,6 @@ def _validate_host(host: str, image: MetadataImage) -> None:
         name = METADATA_VERSION_NAMES[CIDR_ACLS_LEVEL]
         raise UnsupportedVersion(f"CIDR-based ACL host patterns require metadata version {name} or higher.")
     try:
-        parse_cidr(host)
+        validate_cidr(host)
     except ValueError as error:
         raise InvalidRequest(f"Invalid CIDR notation '{host}': {error}") from None

@@ -56,7 +56,11 @@ def test_invalid_acl_is_rejected(acl: Acl, message: str, new_id: Callable[[], by
 
 @pytest.mark.parametrize(
     ("host", "level", "error_type"),
-    [("10.0.0.0/8", 31, UnsupportedVersion), ("10.0.0.0/33", 32, InvalidRequest), ("10.0.0.0/8", 32, NoneType)],
+    [
+        ("10.0.0.0/8", 31, UnsupportedVersion),
+        *((host, 32, InvalidRequest) for host in ("10.0.0.0/33", "fe80::%eth0/64", "fe80::%/64", "fe80::%1x/64")),
+        *((host, 32, NoneType) for host in ("10.0.0.0/8", "fe80::%1/64", "[fe80::%1]/64")),
+    ],
 )
 def test_cidr_block_must_be_valid_and_enabled(
     host: str, level: int, error_type: type, new_id: Callable[[], bytes]
