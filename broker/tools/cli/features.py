@@ -18,7 +18,7 @@ from odradek.broker.tools.cli.client_options import add_connection_options, open
 from odradek.broker.tools.cli.errors import CommandError
 from odradek.broker.tools.cli.options import CommandParser, check_mutually_exclusive, parse_key_values
 from odradek.broker.tools.cli.output import print_json, print_lines
-from odradek.protocol.messages.api_versions import ApiVersionsRequest
+from odradek.protocol.messages.api_versions import ApiVersionsRequest, ApiVersionsResponse
 from odradek.protocol.messages.update_features import FeatureUpdateKey, UpdateFeaturesRequest
 
 MAX_LEVEL = 32_767
@@ -43,8 +43,16 @@ def run(arguments: Sequence[str]) -> int:
     with open_client(options) as client:
         if options.action == "describe":
             _describe(client, as_json=options.json)
-        else:
-            _update(client, levels, options)
+            return 0
+        if options.action == "downgrade" and options.release_version is not None:
+            # A feature can be below the release's default, and a downgrade to a higher level fails the whole request.
+            current = _finalized_levels(_request_features(client))
+            levels = {
+                name: level
+                for name, level in levels.items()
+                if name == METADATA_VERSION or level <= current.get(name, 0)
+            }
+        _update(client, levels, options)
     return 0
 
 
@@ -66,10 +74,19 @@ def _parse_levels(options: Namespace) -> dict[str, int]:
     return {name: int(text) for name, text in texts.items()}
 
 
+def _request_features(client: ClusterClient) -> ApiVersionsResponse:
+    request = ApiVersionsRequest(client_software_name="odradek", client_software_version=__version__)
+    response: ApiVersionsResponse = client.request(request)
+    return response
+
+
+def _finalized_levels(response: ApiVersionsResponse) -> dict[str, int]:
+    return {feature.name: feature.max_version_level for feature in response.finalized_features}
+
+
 def _describe(client: ClusterClient, *, as_json: bool) -> None:
-    response = client.request(ApiVersionsRequest(client_software_name="odradek", client_software_version=__version__))
-    finalized = {feature.name: feature.max_version_level for feature in response.finalized_features}
-    epoch = response.finalized_features_epoch
+    response = _request_features(client)
+    finalized, epoch = _finalized_levels(response), response.finalized_features_epoch
     features = {
         feature.name: {
             "supportedMinVersion": feature.min_version,
@@ -95,8 +112,9 @@ def _update(client: ClusterClient, levels: dict[str, int], options: Namespace) -
         for name, level in sorted(levels.items())
     ]
     response = client.request(UpdateFeaturesRequest(feature_updates=updates, validate_only=options.dry_run))
-    if response.error_code:
-        raise CommandError(f"Could not {options.action} the features. {response.error_message}")
+    for result in (response, *response.results):  # before Kafka 4.0, each feature succeeds or fails by itself
+        if result.error_code:
+            raise CommandError(f"Could not {options.action} the features. {result.error_message}")
     if options.json:
         print_json({"dryRun": options.dry_run, "features": levels})
         return
