@@ -515,8 +515,10 @@ def _recover(
         if segment is state.segments.active:
             progress.remaining_segments = 0
             break
+    # The cleaner flushes what it writes, so a gap up to its checkpoint is not a lost write.
+    durable_offset = max(evidence.flushed_offset, evidence.cleaner_offset)
     for segment in reversed(list(state.segments)):  # on a full disk, several rolls can overtake the postponed writes
-        if segment is not state.segments.active or segment.base_offset <= evidence.flushed_offset:
+        if segment is not state.segments.active or segment.base_offset <= durable_offset:
             break
         _remove_empty_segment_after_gap(state)
     return True

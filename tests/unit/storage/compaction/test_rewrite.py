@@ -257,6 +257,17 @@ def test_emptied_batch_is_retained_only_at_the_end_of_the_log(open_log, put, fs,
     assert (last.base_timestamp == -1) is ends_log
 
 
+def test_cleaned_offsets_are_not_reused_if_a_crash_loses_the_later_records(open_log, put, fs, clock):
+    log = open_log(replace(COMPACT, delete_retention_ms=0))
+    put(log, (b"a", b"1"), (b"b", b"1"))
+    put(log, (b"b", None), roll=True)
+    put(log, (b"z", b"z"))
+    clean(log, fs, clock)
+    clean(log, fs, clock)
+    os.truncate(log.state.segments.active.log.path, 0)
+    assert open_log(clean=False, cleaner_offset=3).log_end_offset == 3
+
+
 def test_last_sequence_of_active_producer_survives_restart(open_log, put, fs, clock):
     log = open_log(replace(COMPACT, delete_retention_ms=0))
     put(log, (b"a", b"1"), producer_id=7, producer_epoch=1, base_sequence=0)
