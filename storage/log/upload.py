@@ -20,7 +20,7 @@ from odradek.protocol.records.crc import crc32c
 from odradek.protocol.records.errors import CorruptBatch
 from odradek.storage.checkpoints.checkpoint_file import format_leader_epochs
 from odradek.storage.env.fs import FileSystem
-from odradek.storage.errors import CheckPending, CorruptRecord, StorageFailure
+from odradek.storage.errors import CheckPending, CorruptRecord, StorageError, StorageFailure
 from odradek.storage.log.integrity import ensure_trusted
 from odradek.storage.log.partition_log import PartitionLog
 from odradek.storage.log.retention import with_local_retention
@@ -57,6 +57,8 @@ class UploadedIndexes(NamedTuple):
 def find_next_upload(log: PartitionLog, copied_end_offset: int) -> OffsetRange | None:
     """Return the offsets of the next segment to upload, or None unless it is sealed, stable and due.
 
+    If the topic delays its uploads, this may block on an index read.
+
     Args:
         log: A tiered log.
         copied_end_offset: The end offset of the remote segments, or -1 if there are none.
@@ -66,18 +68,28 @@ def find_next_upload(log: PartitionLog, copied_end_offset: int) -> OffsetRange |
     if segment is None or segment is segments.active:
         return None
     end_offset = log.state.segment_end_offset(segment)
-    due_ms = find_upload_due_ms(log, segment)
-    if end_offset > log.last_stable_offset or due_ms is None or (due_ms and due_ms > log.state.clock.now_ms()):
+    if end_offset > log.last_stable_offset or not _is_upload_due(log, segment):
         return None
     return OffsetRange(max(copied_end_offset, segment.base_offset), end_offset)
 
 
-def find_upload_due_ms(log: PartitionLog, segment: LogSegment) -> int | None:
-    """Return when a sealed segment reaches remote.copy.lag.ms or remote.copy.lag.bytes. Performs no I/O.
+def _is_upload_due(log: PartitionLog, segment: LogSegment) -> bool:
+    may_block = not log.disk.is_stalled
+    try:
+        due_ms = log.state.with_storage_errors("read", lambda: find_upload_due_ms(log, segment, may_block=may_block))
+    except StorageError:
+        return True  # as in Kafka; the upload reports the failure if it persists
+    return due_ms is not None and due_ms <= log.state.clock.now_ms()
+
+
+def find_upload_due_ms(log: PartitionLog, segment: LogSegment, *, may_block: bool = False) -> int | None:
+    """Return when a sealed segment reaches remote.copy.lag.ms or remote.copy.lag.bytes.
 
     Args:
         log: A tiered log.
-        segment: One of its sealed segments. If its timestamps are unknown, its age counts from the next one's creation.
+        segment: One of its sealed segments.
+        may_block: Whether to read the segment's age from the disk, as retention does. Otherwise an unknown age counts
+            from the creation of the next segment, or from startup.
 
     Returns:
         The time in epoch ms, 0 if uploads are not delayed, or None if only further records can make the segment due.
@@ -91,9 +103,11 @@ def find_upload_due_ms(log: PartitionLog, segment: LogSegment) -> int | None:
     newer, times_ms = log.state.segments.from_offset(segment.base_offset)[1:], []
     if lag_ms >= 0:
         newest_ms = segment.largest_timestamp if segment.is_largest_timestamp_known else NO_TIMESTAMP
+        if newest_ms < 0:
+            newest_ms = segment.retention_timestamp() if may_block else newer[0].created_ms
         if newest_ms > log.state.clock.now_ms():
             return 0
-        times_ms.append((newest_ms if newest_ms >= 0 else newer[0].created_ms) + lag_ms)
+        times_ms.append(newest_ms + lag_ms)
     if lag_bytes >= 0:
         for other in newer:
             lag_bytes -= other.size

@@ -77,7 +77,7 @@ class SegmentCopier:
         self._quota = CopyQuota(context.config, context.clock, context.stats)
 
     def maybe_start(self, partition: Partition) -> None:
-        """Start copying a partition's segments, unless it has none to copy or a task is running. Cheap."""
+        """Start copying a partition's segments, unless it has none to copy or a task is running."""
         if _next_upload(partition.log) is not None:
             tasks = self._tasks_by_topic.setdefault(partition.topic_id, {})
             if partition not in tasks or tasks[partition].done():

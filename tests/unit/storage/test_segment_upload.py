@@ -142,6 +142,31 @@ def test_copy_lag_delays_an_upload(open_log, clock, configs, delay_ms):
     assert find_next_upload(log, -1) == (None if delay_ms is None else (0, 1))
 
 
+@pytest.mark.parametrize("timestamp", [NOW, -1])
+def test_a_restart_does_not_extend_the_copy_lag(open_log, clock, timestamp):
+    log = open_log()
+    append(log, timestamp=timestamp)
+    log.roll()
+    append(log)
+    log.close()
+    os.utime(Path(log.path, f"{0:020}.log"), (NOW / 1000, NOW / 1000))
+    clock.wall_ms = NOW + 999
+    log = open_log(clean=True, recovery_point=2, high_watermark=2, remote_copy_lag_ms=1000)
+    assert find_next_upload(log, -1) is None
+    clock.wall_ms += 1
+    assert find_next_upload(log, -1) == (0, 1)
+
+
+def test_a_segment_of_unreadable_age_is_due(open_log, clock):
+    log = open_log(remote_copy_lag_ms=10**15)
+    clock.wall_ms = 10**13  # later than the modification time
+    append(log, timestamp=-1)
+    log.roll()
+    assert find_next_upload(log, -1) is None
+    Path(log.path, f"{0:020}.log").unlink()
+    assert find_next_upload(log, -1) == (0, 1)
+
+
 def test_an_upload_continues_inside_a_segment(open_log):
     log = open_log(index_interval_bytes=1)
     for epoch in range(6):
