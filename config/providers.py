@@ -116,7 +116,10 @@ def _create_provider(alias: str, texts: Mapping[str, str], environ: Mapping[str,
 
 
 def _real_path(path: str) -> str:
-    return os.path.realpath(path)  # noqa: TID251 - process set-up
+    try:
+        return os.path.realpath(path)  # noqa: TID251 - process set-up
+    except ValueError:  # such as a null character
+        raise InvalidConfig("invalid path") from None
 
 
 def _has_content(path: Path) -> bool:

@@ -111,6 +111,7 @@ def test_providers_resolve_variables_once(tmp_path: Path, text: str, expected: s
         ("${file:DIR/allowed/../secrets:a}", ["file.param.allowed.paths=DIR/allowed"]),
         ("${file:DIR/secrets:a}", ["file.param.allowed.paths=DIR/secret"]),
         ("${file:DIR/allowed/link:a}", ["file.param.allowed.paths=DIR/allowed"]),
+        ("${file:DIR/\0:a}", ["file.param.allowed.paths=DIR/allowed"]),
         ("${dir:DIR:password}", ["dir.param.allowed.paths=DIR/allowed"]),
     ],
 )
