@@ -119,7 +119,7 @@ def test_cordoned_directory_gets_no_new_partitions(client: RawClient, paths: lis
     assert log_dir_by_partition[b] == {}
 
 
-def test_fully_cordoned_broker_accepts_only_manual_assignments(client: RawClient, topic_name: str) -> None:
+def test_fully_cordoned_broker_accepts_no_new_partitions(client: RawClient, topic_name: str) -> None:
     client.create_topic(topic_name)
     assert set_broker_config(client, CORDONED, "*")[0] == 0
     eventually(lambda: all(entry.is_cordoned for entry in describe_log_dirs(client, [])))
@@ -133,11 +133,10 @@ def test_fully_cordoned_broker_accepts_only_manual_assignments(client: RawClient
     [result] = client.request("create_partitions", 3, topics=[more], timeout_ms=15000, validate_only=False).results
     assert (result.error_code, result.error_message) == (38, ALL_CORDONED_ERROR)
     assert client.metadata([f"{topic_name}.asked"], create=True).topics[0].error_code == 3
-    assert create(client, f"{topic_name}.manual", manual=True).error_code == 0
+    assert create(client, f"{topic_name}.manual", manual=True).error_code == 39
     more["assignments"] = [{"broker_ids": [1]}]
     [result] = client.request("create_partitions", 3, topics=[more], timeout_ms=15000, validate_only=False).results
-    assert result.error_code == 0
-    client.wait_for_topic(topic_name, 2)
+    assert result.error_code == 39
     client.append(topic_name, batches.from_values("grows on"))
     assert set_broker_config(client, CORDONED, None)[0] == 0
     eventually(lambda: not any(entry.is_cordoned for entry in describe_log_dirs(client, [])))

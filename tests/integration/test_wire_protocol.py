@@ -28,7 +28,7 @@ IMPLEMENTED = {
     "sync_group": (0, 5),
     "describe_groups": (0, 6),
     "list_groups": (0, 5),
-    "api_versions": (0, 4),
+    "api_versions": (0, 5),
     "create_topics": (2, 7),
     "delete_topics": (1, 6),
     "init_producer_id": (0, 5),
@@ -81,7 +81,7 @@ def test_unsupported_api_versions_request_gets_v0_response(client: RawClient) ->
     client.socket.sendall(data)
     response_id, response = client.receive("api_versions", 0)
     assert (response_id, response.error_code) == (correlation_id, 35)
-    assert [(row.api_key, row.min_version, row.max_version) for row in response.api_keys] == [(18, 0, 4)]
+    assert [(row.api_key, row.min_version, row.max_version) for row in response.api_keys] == [(18, 0, 5)]
     assert client.request("api_versions", 4, client_software_name="x", client_software_version="1").error_code == 0
 
 
