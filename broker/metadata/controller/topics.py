@@ -44,6 +44,7 @@ from odradek.broker.metadata.snapshot import partition_record
 from odradek.broker.metadata.topic_names import (
     CLUSTER_METADATA,
     CONSUMER_OFFSETS,
+    INTERNAL_TOPICS,
     REMOTE_LOG_METADATA,
     REMOTE_LOG_METADATA_CONFIGS,
     SHARE_GROUP_STATE,
@@ -273,6 +274,9 @@ def _check_name(image: MetadataImage, name: str, names_by_collision_key: Mapping
     other = names_by_collision_key.get(collision_key(name)) if has_collision_chars(name) else None
     if other is not None:
         raise InvalidTopic(f"Topic '{name}' collides with existing topic: {other}")
+    if name != collision_key(name) and collision_key(name) in (*INTERNAL_TOPICS, REMOTE_LOG_METADATA):
+        # The broker creates these on first use, which this topic would prevent.
+        raise InvalidTopic(f"Topic '{name}' collides with internal topic: {collision_key(name)}")
 
 
 def _build_partitions(

@@ -121,6 +121,7 @@ def test_directory_is_unassigned_with_multiple_log_dirs() -> None:
         (NewTopic("a/b"), InvalidTopic, "ASCII"),
         (NewTopic("a_b", 1, 3), TopicAlreadyExists, "Topic 'a_b' already exists."),
         (NewTopic("a.b", 1, 1), InvalidTopic, "collides with existing topic: a_b"),
+        (NewTopic("__transaction.state", 1, 1), InvalidTopic, "collides with internal topic"),
         (NewTopic("x", 1, 3), InvalidReplicationFactor, r"because only 1 broker\(s\) are registered"),
         (NewTopic("x", 1, 0), InvalidReplicationFactor, "larger than 0"),
         (NewTopic("x", 0, 1), InvalidPartitions, "non-positive"),
