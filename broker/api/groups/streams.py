@@ -7,18 +7,20 @@
 All three return UNSUPPORTED_VERSION while the `streams.version` feature is 0, or if
 `group.coordinator.rebalance.protocols` does not include `streams`.
 
-A joining member needs DESCRIBE on every topic of its topology, and so does a client that describes the group. A
-heartbeat creates the missing internal topics if its sender may create all of them. Unlike in Kafka, the response waits
-for that, so that it can report a failure. The next heartbeat then finds the topics.
+A joining member needs DESCRIBE on every topic of its own topology and of the group's, and a client that describes the
+group on the latter. A heartbeat creates the missing internal topics if its sender may create all of them. Unlike in
+Kafka, the response waits for that, so that it can report a failure. The next heartbeat then finds the topics.
 
 See Kafka's KafkaApis, GroupCoordinatorService and AutoTopicCreationManager.
 """
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
+from itertools import accumulate, chain
 from operator import attrgetter
 
 from odradek.broker.api.groups.consumer import may_describe_topics
@@ -31,7 +33,7 @@ from odradek.broker.coordinator.group.streams.requests import parse_heartbeat
 from odradek.broker.coordinator.group.streams.tasks import to_task_ids
 from odradek.broker.coordinator.group.streams.topology import StatusCode, all_topics
 from odradek.broker.metadata.controller.base import Controller
-from odradek.broker.metadata.controller.result import unlimited_quota
+from odradek.broker.metadata.controller.result import MAX_RECORDS_PER_OPERATION, unlimited_quota
 from odradek.broker.metadata.controller.topics import NewTopic
 from odradek.broker.metadata.errors import MetadataError, TopicAlreadyExists
 from odradek.broker.metadata.features import supports_streams_groups
@@ -100,7 +102,7 @@ class StreamsGroupApi:
             if request.topology is not None:
                 names = dict.fromkeys(await collect(all_topics(request.topology.subtopologies)))
                 await _validate_topic_names(names)
-                if not await may_describe_topics(names, context):
+                if not await may_describe_topics(chain(names, self._find_group_topics(request.group_id)), context):
                     return StreamsGroupHeartbeatResponse(error_code=ErrorCode.TOPIC_AUTHORIZATION_FAILED)
             heartbeat = await parse_heartbeat(
                 request,
@@ -120,12 +122,24 @@ class StreamsGroupApi:
             status.status_detail += f"; {failure[:MAX_MESSAGE_LENGTH]}."
         return response
 
+    def _find_group_topics(self, group_id: str) -> Iterable[str]:
+        """Return the topics of a group's topology. A member with an older topology epoch may not have named them."""
+        try:
+            group = self._coordinator.get_group(group_id)
+        except GroupIdNotFound:
+            return ()
+        topology = group.topology if isinstance(group, StreamsGroup) else None
+        return () if topology is None else all_topics(topology.subtopologies.values())
+
     async def _create_internal_topics(self, topics: Sequence[NewTopic], context: RequestContext) -> str | None:
         """Create topics as the client, within its quota and limits. Return a description of the failure, if any."""
         if not context.is_authorized(CLUSTER_CREATE, audit=False) and (
             denied := [each.name async for each in sliced(topics) if not context.is_authorized(TOPIC_CREATE, each.name)]
         ):
             return f"Unauthorized to CREATE on topics {', '.join(denied)}"
+        # The controller limits the size of one operation, so later heartbeats create the remaining topics.
+        totals = list(accumulate(topic.num_partitions for topic in topics))
+        topics = topics[: max(1, bisect_right(totals, MAX_RECORDS_PER_OPERATION))]
         quota = None if context.request_quotas is None else context.request_quotas.new_auto_create_quota(strict=True)
         try:
             results = await self._controller.create_topics(
