@@ -308,7 +308,7 @@ class ConsumerMembershipHandler(MembershipHandler[ConsumerGroup]):
                 without_epochs(reconciled_member.assigned) if include_assignment else None,
             ),
             records,
-            partial(self.assignment_manager.on_written, group.group_id),
+            partial(self.assignment_manager.on_written, group),
         )
 
     def _get_or_create_group(
@@ -496,7 +496,7 @@ class ClassicMemberHandler:
         )
 
         def on_written(code: ErrorCode) -> None:
-            self._membership.assignment_manager.on_written(group.group_id, code)
+            self._membership.assignment_manager.on_written(group, code)
             if code is not ErrorCode.NONE:
                 respond(JoinResult(code, request.member_id))
                 return

@@ -40,6 +40,8 @@ MAX_INLINE_COST = 4_000
 """A job whose estimated cost exceeds this runs in an executor. One unit is roughly a microsecond."""
 TOPIC_COST = 20
 """Cost of one topic, relative to a cost of 1 per partition or member."""
+KEY_BYTES_PER_COST = 100
+"""Keeps the records of an inline job within one batch."""
 
 
 class TargetAssignmentResult(NamedTuple):
@@ -63,12 +65,20 @@ class AssignmentJob:
     @property
     def cost(self) -> int:
         """Estimated computation cost, in the units of MAX_INLINE_COST."""
-        return sum(self.partition_counts.values()) + TOPIC_COST * len(self.partition_counts) + len(self.members)
+        counts = self.partition_counts
+        return (
+            sum(counts.values()) + TOPIC_COST * len(counts) + len(self.members) + self._key_bytes // KEY_BYTES_PER_COST
+        )
+
+    @property
+    def _key_bytes(self) -> int:
+        """Every member's record repeats the group id and the member id."""
+        return sum(len(self.group_id) + len(member.member_id) for member in self.members)
 
     @property
     def size_bytes(self) -> int:
-        """Estimated memory of the inputs."""
-        return len(self.group_id) + ENTRY_BYTES * (len(self.members) + len(self.partition_counts))
+        """Estimated memory of the inputs and of the records' keys."""
+        return self._key_bytes + ENTRY_BYTES * (len(self.members) + len(self.partition_counts))
 
     def restrict(self, max_counts: Mapping[bytes, int]) -> AssignmentJob:
         """Return a job for the previous epoch that covers only the first `max_counts` partitions of each topic."""
@@ -116,19 +126,21 @@ class TargetAssignmentManager:
         self._context = context
         self._spawn = spawn
         self._submit = submit
-        self._jobs: dict[str, AssignmentJob | None] = {}  # in an executor, by group id; None if it is discarded
+        # By group id, the group whose assignment an executor is computing, or None if the result must be discarded.
+        self._computing: dict[str, ConsumerGroup | None] = {}
 
     def is_computing(self, group_id: str) -> bool:
         """Return whether the group's assignment is being computed in an executor."""
-        return group_id in self._jobs
+        return group_id in self._computing
 
-    def on_written(self, group_id: str, code: ErrorCode) -> None:
-        """Discard a running job if a write of its group has failed. Every caller of `assign_or_offload` must call this.
+    def on_written(self, group: ConsumerGroup, code: ErrorCode) -> None:
+        """Tie a running job to the stored group. Every caller of `assign_or_offload` must call this after its write.
 
-        The job may be for an epoch in that write. Another change could take that epoch and count as assigned.
+        A new group is a temporary object until its records are replayed. If the write has failed, the job is discarded,
+        because another change could take its epoch and count as assigned.
         """
-        if code is not ErrorCode.NONE and group_id in self._jobs:
-            self._jobs[group_id] = None
+        if self._computing.get(group.group_id) is group:
+            self._computing[group.group_id] = self._groups.get(group.group_id) if code is ErrorCode.NONE else None
 
     def is_due(self, group: ConsumerGroup, interval_ms: int, tenant: str) -> bool:
         """Return whether the assignment interval has elapsed and no computation is in progress.
@@ -160,7 +172,7 @@ class TargetAssignmentManager:
             reserve_assignment(group, tenant)
             job = job.restrict(group.reserved_partition_counts)
         if job.cost > MAX_INLINE_COST:
-            self._jobs[job.group_id] = job
+            self._computing[job.group_id] = group
             self._spawn(f"assign-{job.group_id}", self._compute_in_executor(job, tenant))
             return None
         result = job.compute()
@@ -175,14 +187,16 @@ class TargetAssignmentManager:
         except Exception as error:  # The next heartbeat retries the computation.
             if not isinstance(error, CoordinatorNotAvailable):
                 logger.exception("failed to compute target assignment group=%s epoch=%d", job.group_id, job.group_epoch)
-            del self._jobs[job.group_id]
+            del self._computing[job.group_id]
             return
         self._submit(lambda: self.store_result(job, result))
 
     def store_result(self, job: AssignmentJob, result: TargetAssignmentResult) -> CoordinatorResult[None]:
         """Store the targets of members that are still in the group, unless the result is outdated."""
-        is_discarded, group = self._jobs.pop(job.group_id) is None, self._groups.get(job.group_id)
-        if is_discarded or group is None or not group.assignment_epoch < job.group_epoch <= group.epoch:
+        group = self._computing.pop(job.group_id)
+        if group is None or group is not self._groups.get(job.group_id):  # a new group may have the same id and epoch
+            return CoordinatorResult(None)
+        if not group.assignment_epoch < job.group_epoch <= group.epoch:
             return CoordinatorResult(None)
         member_id_by_instance_id = {
             member.instance_id: member.member_id for member in job.members if member.instance_id is not None
@@ -204,7 +218,8 @@ class TargetAssignmentManager:
         if not covers_any_member:
             return CoordinatorResult(None)
         records.append(self._log_and_build_epoch_record(job, len(records)))
-        return CoordinatorResult(None, records)
+        # The epoch is last, so a partly written assignment is computed again.
+        return CoordinatorResult(None, records, is_atomic=False)
 
     def _log_and_build_epoch_record(self, job: AssignmentJob, changed_count: int) -> CoordinatorRecord:
         logger.info(

@@ -204,7 +204,7 @@ class ShareGroupManager:
         return CoordinatorResult(
             ConsumerHeartbeatResult(member_id, new.epoch, config.heartbeat_interval_ms, assignment),
             records,
-            partial(self._assignments.on_written, group_id),
+            partial(self._assignments.on_written, group),
         )
 
     def _validate_member(self, group: ShareGroup, request: ConsumerHeartbeatRequest) -> ConsumerGroupMember:

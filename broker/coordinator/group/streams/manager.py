@@ -79,7 +79,7 @@ COMPUTING_HEARTBEAT_INTERVAL_MS = 200
 """While an executor computes an assignment, members are asked to return this soon, so that they do not wait for it."""
 
 _NOT_VALIDATED = -1
-_TASK_COST = 8
+_TASK_COST = 7
 """The cost of assigning a task and storing it, in the units of MAX_INLINE_COST."""
 
 
@@ -91,7 +91,7 @@ class _StreamsAssignmentJob(AssignmentJob):
 
     @property
     def cost(self) -> int:
-        return _TASK_COST * (sum(self.partition_counts.values()) + self._count_known_tasks() + len(self.members))
+        return super().cost + _TASK_COST * (sum(self.partition_counts.values()) + self._count_known_tasks())
 
     @property
     def size_bytes(self) -> int:
@@ -327,7 +327,7 @@ class StreamsGroupManager(MembershipHandler[StreamsGroup]):
 
     def _on_heartbeat_written(self, group: StreamsGroup, request: StreamsHeartbeatRequest, code: ErrorCode) -> None:
         """Apply the parts of a successful heartbeat that are not persisted."""
-        self._assignments.on_written(group.group_id, code)
+        self._assignments.on_written(group, code)
         member_id = request.common.member_id
         if code is not ErrorCode.NONE or group.is_empty:
             return

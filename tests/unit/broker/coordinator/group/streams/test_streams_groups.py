@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import random
 from collections import Counter
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -103,6 +104,19 @@ async def stabilize(*members: Member) -> None:
     assert (await describe(members[0].rig)).group_state == "Stable"
 
 
+def delay_executor(rig: GroupRig, monkeypatch: pytest.MonkeyPatch) -> asyncio.Event:
+    """Send every assignment to an executor that waits for the returned event."""
+    monkeypatch.setattr(target_assignment, "MAX_INLINE_COST", 0)
+    may_compute = asyncio.Event()
+
+    async def run_later(function: Any) -> Any:
+        await may_compute.wait()
+        return function()
+
+    monkeypatch.setattr(rig.coordinator._context, "run_in_executor", run_later)
+    return may_compute
+
+
 async def describe(rig: GroupRig) -> Any:
     return (await rig.call(StreamsGroupDescribeRequest(group_ids=["g"]), 1)).groups[0]
 
@@ -177,17 +191,10 @@ async def test_active_task_is_demoted_and_standby_task_promoted_without_a_gap() 
 
 
 async def test_assignment_for_an_epoch_that_was_not_written_is_discarded(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(target_assignment, "MAX_INLINE_COST", 0)
     first = Member(await start_rig(assignment_interval_ms="0"), "first")
     await stabilize(first)
     rig, last = first.rig, Member(first.rig, "last")
-    may_compute = asyncio.Event()
-
-    async def run_later(function: Any) -> Any:
-        await may_compute.wait()
-        return function()
-
-    monkeypatch.setattr(rig.coordinator._context, "run_in_executor", run_later)
+    may_compute = delay_executor(rig, monkeypatch)
     rig.log.failure = StorageDown()
     assert (await Member(rig, "failed").heartbeat()).error_code
     rig.log.failure = None
@@ -195,6 +202,52 @@ async def test_assignment_for_an_epoch_that_was_not_written_is_discarded(monkeyp
     may_compute.set()
     await stabilize(first, last)
     assert first.owned() | last.owned() == ALL_TASKS
+
+
+async def test_assignment_of_a_deleted_group_is_discarded(monkeypatch: pytest.MonkeyPatch) -> None:
+    rig = await start_rig(initial_rebalance_delay_ms="0")
+    may_compute = delay_executor(rig, monkeypatch)
+    old, new = (Member(rig, subtopologies=[Subtopology(name, ["u"])]) for name in ("old", "new"))
+    await old.heartbeat()
+    await old.heartbeat(member_epoch=-1)
+    assert await rig.coordinator.delete_groups(["g"]) == {"g": ErrorCode.NONE}
+    await new.heartbeat()
+    may_compute.set()
+    await stabilize(new)
+    assert new.owned() == {("new", 0)}
+
+
+async def test_assignment_that_exceeds_one_batch_is_written_in_several(monkeypatch: pytest.MonkeyPatch) -> None:
+    rig = await start_rig()
+    append = rig.log.append
+
+    async def append_small_batch(partition: int, batch: bytearray, verification: Any = None) -> int:
+        assert len(batch) <= 1024 * 1024
+        return await append(partition, batch, verification)
+
+    monkeypatch.setattr(rig.log, "append", append_small_batch)
+    members = [Member(rig, f"{index:030000}") for index in range(40)]
+    for _ in range(4):
+        for member in members:
+            assert not (await member.heartbeat()).error_code
+        await rig.time.advance(3000)
+    assert set().union(*(member.owned() for member in members)) == ALL_TASKS
+
+
+async def test_member_with_an_older_topology_needs_access_to_the_topics_of_the_group() -> None:
+    rig = await start_rig()
+    await Member(rig, topology=Topology(1, COUNTING)).heartbeat()
+    rig.authorizer = SimpleNamespace(authorize=lambda principal, host, permission, name, api_key: name != "t")
+    assert (await Member(rig, "stale", []).heartbeat()).error_code == ErrorCode.TOPIC_AUTHORIZATION_FAILED
+
+
+async def test_internal_topics_beyond_one_controller_operation_are_created_in_turn() -> None:
+    rig = await start_rig()
+    rig.add_topic("wide", 4_000)
+    member = Member(rig, subtopologies=[Subtopology("0", ["wide"], state_changelog_topics=list(map(TopicInfo, "abc")))])
+    for expected in ("ab", "abc"):
+        await member.heartbeat()
+        assert rig.topics.keys() & set("abc") == set(expected)
 
 
 async def test_failed_join_leaves_no_offsets_or_shutdown_request() -> None:
