@@ -14,7 +14,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import Any, NamedTuple
+from typing import Any, ClassVar, NamedTuple
 
 from odradek.broker.coordinator.errors import CoordinatorNotAvailable
 from odradek.broker.coordinator.group.consumer.assignors import (
@@ -62,6 +62,9 @@ class AssignmentJob:
     members: Sequence[AssignmentMemberSpec]
     partition_counts: Mapping[bytes, int]
 
+    is_atomic: ClassVar[bool] = True
+    """Whether the targets must be written in one batch. Kafka's uniform assignor fails on overlapping targets."""
+
     @property
     def cost(self) -> int:
         """Estimated computation cost, in the units of MAX_INLINE_COST."""
@@ -73,7 +76,9 @@ class AssignmentJob:
     @property
     def _key_bytes(self) -> int:
         """Every member's record repeats the group id and the member id."""
-        return sum(len(self.group_id) + len(member.member_id) for member in self.members)
+        return len(self.group_id.encode()) * len(self.members) + sum(
+            len(each.member_id.encode()) for each in self.members
+        )
 
     @property
     def size_bytes(self) -> int:
@@ -218,8 +223,7 @@ class TargetAssignmentManager:
         if not covers_any_member:
             return CoordinatorResult(None)
         records.append(self._log_and_build_epoch_record(job, len(records)))
-        # The epoch is last, so a partly written assignment is computed again.
-        return CoordinatorResult(None, records, is_atomic=False)
+        return CoordinatorResult(None, records, is_atomic=job.is_atomic)
 
     def _log_and_build_epoch_record(self, job: AssignmentJob, changed_count: int) -> CoordinatorRecord:
         logger.info(

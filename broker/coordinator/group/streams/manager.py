@@ -89,6 +89,9 @@ class _StreamsAssignmentJob(AssignmentJob):
 
     assignor_members: Sequence[TaskAssignorMember]
 
+    # The assignor ignores the stored targets. The epoch is written last, so a partial result is computed again.
+    is_atomic = False
+
     @property
     def cost(self) -> int:
         return super().cost + _TASK_COST * (sum(self.partition_counts.values()) + self._count_known_tasks())
