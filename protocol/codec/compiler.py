@@ -22,7 +22,7 @@ from typing import Any
 
 from construct import Bytes, FormatField
 
-from odradek.protocol.codec.lazy import ConstantArray
+from odradek.protocol.codec.lazy import ConstantArray, EncodedArray
 from odradek.protocol.codec.primitives import (
     MAX_ARRAY_LENGTH,
     MAX_STRING_BYTES,
@@ -386,6 +386,7 @@ class _EncoderGenerator(_SourceGenerator):
         super().__init__(
             BYTES_LIKE=BYTES_LIKE,
             ConstantArray=ConstantArray,
+            EncodedArray=EncodedArray,
             pack=pack,
             encode_compact_length=encode_compact_length,
             encode_compact_string_length=encode_compact_string_length,
@@ -520,7 +521,11 @@ class _EncoderGenerator(_SourceGenerator):
 
     def _write_elements(self, element: Any, items: str) -> None:
         item = self.new_name("item")
-        with self.block(f"for {item} in {items}:"):
+        with self.block(f"if type({items}) is EncodedArray:"), self.block(f"for {item} in {items}.encode():"):
+            self.emit(f"out += {item}")
+            if self._is_incremental:
+                self.emit("yield")
+        with self.block("else:"), self.block(f"for {item} in {items}:"):
             self.write(element, item)
             if self._is_incremental:
                 self.emit("yield")

@@ -22,6 +22,29 @@ class ConstantArray(list[T]):
         self.encoded = b""
 
 
+class EncodedArray:
+    """The result of `encoded_array`."""
+
+    __slots__ = ("_count", "encode")
+
+    def __init__(self, count: int, encode: Callable[[], Iterable[bytes | bytearray]]) -> None:
+        self._count = count
+        self.encode = encode
+
+    def __len__(self) -> int:
+        return self._count
+
+
+def encoded_array(count: int, encode: Callable[[], Iterable[bytes | bytearray]]) -> list[Any]:
+    """Return the value of an array field whose structs the caller encodes, so that it can cache each encoding.
+
+    Args:
+        count: The number of structs, none of which may have an error code.
+        encode: Returns their encoding in parts. Like `lazy_map`'s builder, it runs while the response is encoded.
+    """
+    return cast("list[Any]", EncodedArray(count, encode))
+
+
 class _LazyArray:
     __slots__ = ("_build", "_items")
 

@@ -329,7 +329,10 @@ class GroupCoordinatorShard:
         parsed = record.parsed
         if parsed is not None:
             if type(parsed) is not ParsedOffset:
-                self._consumer_replayer.apply_parsed(parsed, record.tenants)
+                if parse_type_or_version(record.key) in STREAMS_GROUP_RECORD_TYPES:
+                    self.streams_manager.replayer.apply_parsed(parsed)
+                else:
+                    self._consumer_replayer.apply_parsed(parsed, record.tenants)
                 return
             key, committed = parsed
             self._replay_offset(key, _new_tuple(CommittedOffset, (*committed[:-1], offset)), producer_id)

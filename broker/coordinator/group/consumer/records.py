@@ -384,6 +384,29 @@ class GroupReplayer(ABC, Generic[G]):
             self._replay_methods[type(key)](group, key, value)
             apply_tenants(group, key, record.tenants)
 
+    def apply_parsed(self, parsed: ParsedConsumerRecord, tenants: tuple[str, ...] = NO_TENANTS) -> None:
+        """Apply a record that this broker just wrote, without decoding it."""
+        group = self._get_or_create_group(parsed.group_id)
+        if type(parsed) is ParsedMemberMetadata:
+            self._replay_member_metadata(group, parsed.key, parsed.value)
+            apply_tenants(group, parsed.key, tenants)
+        elif type(parsed) is ParsedTargetAssignment:
+            group.target_assignments[parsed.member_id] = parsed.target
+        elif type(parsed) is ParsedCurrentAssignment:
+            member = parsed.member
+            group.update_member(
+                _get_or_create_member(group, member.member_id)._replace(
+                    epoch=member.epoch,
+                    previous_epoch=member.previous_epoch,
+                    state=member.state,
+                    assigned=member.assigned,
+                    pending_revocation=member.pending_revocation,
+                )
+            )
+        else:
+            assert type(parsed) is ParsedRegex
+            group.resolved_regexes[parsed.expression] = parsed.resolved
+
     def _get_or_create_group(self, group_id: str) -> G:
         group = self._groups.get(group_id)
         if group is None:
@@ -452,29 +475,6 @@ class ConsumerGroupReplayer(GroupReplayer[ConsumerGroup]):
             ConsumerGroupCurrentMemberAssignmentKey: self._replay_current_assignment,
             ConsumerGroupRegularExpressionKey: self._replay_regex,
         }
-
-    def apply_parsed(self, parsed: ParsedConsumerRecord, tenants: tuple[str, ...] = NO_TENANTS) -> None:
-        """Apply a record that this broker just wrote, without decoding it."""
-        group = self._get_or_create_group(parsed.group_id)
-        if type(parsed) is ParsedMemberMetadata:
-            self._replay_member_metadata(group, parsed.key, parsed.value)
-            apply_tenants(group, parsed.key, tenants)
-        elif type(parsed) is ParsedTargetAssignment:
-            group.target_assignments[parsed.member_id] = parsed.target
-        elif type(parsed) is ParsedCurrentAssignment:
-            member = parsed.member
-            group.update_member(
-                _get_or_create_member(group, member.member_id)._replace(
-                    epoch=member.epoch,
-                    previous_epoch=member.previous_epoch,
-                    state=member.state,
-                    assigned=member.assigned,
-                    pending_revocation=member.pending_revocation,
-                )
-            )
-        else:
-            assert type(parsed) is ParsedRegex
-            group.resolved_regexes[parsed.expression] = parsed.resolved
 
     def _replay_partition_metadata(self, group: ConsumerGroup, key: Any, value: object) -> None:
         group.has_legacy_partition_metadata = value is not None

@@ -7,7 +7,11 @@ from collections.abc import Iterable, Iterator, Mapping
 from typing import ClassVar, NamedTuple
 
 from odradek.broker.coordinator.group.consumer.group import ConsumerGroup, ConsumerGroupState
-from odradek.broker.coordinator.group.consumer.member import ConsumerGroupMember
+from odradek.broker.coordinator.group.consumer.member import (
+    AssignmentWithEpochs,
+    ConsumerGroupMember,
+    StreamsMemberInfo,
+)
 from odradek.broker.coordinator.group.sizes import ENTRY_BYTES
 from odradek.broker.coordinator.group.streams.assignor import Task
 from odradek.broker.coordinator.group.streams.tasks import TaskRole, parse_task_key, task_key
@@ -15,14 +19,24 @@ from odradek.broker.coordinator.group.streams.topology import ConfiguredTopology
 from odradek.broker.metadata.image import MetadataImage
 from odradek.broker.runtime.limits import ResourceLimits
 from odradek.broker.runtime.usage import Usage
-from odradek.protocol.codec.lazy import ConstantArray
+from odradek.protocol.codec.serde import encode_bytes
 from odradek.protocol.messages.streams_group_heartbeat import EndpointToPartitions, Status, TopicPartition
 from odradek.protocol.stored.streams_group import StreamsGroupMetadataValue
 from odradek.protocol.streams import Endpoint
 from odradek.storage.limits import UNKNOWN_TENANT
 
-MAX_CACHED_PARTITIONS_PER_TASK = 4
+MAX_CACHED_BYTES_PER_TASK = 4 * ENTRY_BYTES
 """A member pays for its tasks, so its cached endpoint information must not be much larger than they are."""
+ENDPOINT_PART_BYTES = 64 * 1024
+
+
+class _CachedEndpoint(NamedTuple):
+    """A member's encoded endpoint information, and the objects that it was derived from."""
+
+    assigned: AssignmentWithEpochs
+    info: StreamsMemberInfo
+    configured: ConfiguredTopology | None
+    encoded: bytes
 
 
 class TaskOffsets(NamedTuple):
@@ -56,7 +70,7 @@ class StreamsGroup(ConsumerGroup):
         self.shutdown_member_id: str | None = None  # the member that has asked the application to shut down
         self.endpoint_information_epoch = 0
         self.has_unannounced_endpoints = False  # whether their information may have changed within that epoch
-        self._endpoint_cache: dict[str, tuple[ConsumerGroupMember, object, EndpointToPartitions]] = {}
+        self._endpoint_cache: dict[str, _CachedEndpoint] = {}
 
     @property
     def state(self) -> ConsumerGroupState:
@@ -114,31 +128,42 @@ class StreamsGroup(ConsumerGroup):
                     found.append(TopicPartition(topic=name, partitions=partitions))
         return found
 
-    def describe_endpoint(
-        self, image: MetadataImage, configured: ConfiguredTopology | None, member: ConsumerGroupMember
-    ) -> EndpointToPartitions:
-        """Return the partitions for which a member with an endpoint serves interactive queries.
+    def encode_endpoints(
+        self, image: MetadataImage, configured: ConfiguredTopology | None, members: Iterable[ConsumerGroupMember]
+    ) -> Iterator[bytearray]:
+        """Yield, in parts, the encoded partitions for which each member serves interactive queries at its endpoint.
 
-        During a rebalance every member receives this for every other member, so it is cached with its encoding.
-        `configured` is the configured topology at the time of `image`. The cache is valid only for that object.
+        During a rebalance every member receives this for every other member, so the encodings are cached. `configured`
+        is the configured topology at the time of `image`, and a cache entry is valid only for that object.
         """
-        cached = self._endpoint_cache.get(member.member_id)
-        if cached is not None and cached[0] is member and cached[1] is configured:
-            return cached[2]
-        active = self.find_input_partitions(member.assigned, (TaskRole.ACTIVE,), image)
-        standby = self.find_input_partitions(member.assigned, (TaskRole.STANDBY, TaskRole.WARMUP), image)
+        part, cache = bytearray(), self._endpoint_cache
+        for member in members:
+            cached = cache.get(member.member_id)
+            if (
+                cached is not None
+                and cached.assigned is member.assigned
+                and cached.info is member.streams_info
+                and cached.configured is configured
+            ):
+                part += cached.encoded
+                if len(part) < ENDPOINT_PART_BYTES:
+                    continue
+            else:
+                part += (encoded := self._encode_endpoint(image, member))
+                max_bytes = MAX_CACHED_BYTES_PER_TASK * (1 + sum(map(len, member.assigned.values())))
+                if member.member_id in self.members and len(encoded) <= max_bytes:
+                    cache[member.member_id] = _CachedEndpoint(member.assigned, member.streams_info, configured, encoded)
+            yield part
+            part = bytearray()
+        yield part
+
+    def _encode_endpoint(self, image: MetadataImage, member: ConsumerGroupMember) -> bytes:
         entry = EndpointToPartitions(
             user_endpoint=Endpoint(*member.streams_info.user_endpoint or ()),
-            active_partitions=ConstantArray(active),
-            standby_partitions=ConstantArray(standby),
+            active_partitions=self.find_input_partitions(member.assigned, (TaskRole.ACTIVE,), image),
+            standby_partitions=self.find_input_partitions(member.assigned, (TaskRole.STANDBY, TaskRole.WARMUP), image),
         )
-        max_count = MAX_CACHED_PARTITIONS_PER_TASK * sum(map(len, member.assigned.values()))
-        if (
-            self.members.get(member.member_id) is member
-            and sum(len(t.partitions) for t in active + standby) <= max_count
-        ):
-            self._endpoint_cache[member.member_id] = member, configured, entry
-        return entry
+        return encode_bytes(entry, 0)
 
     def measure_state(self, limits: ResourceLimits) -> Iterator[Usage]:
         """Yield the estimated memory of the topology and the task offsets."""

@@ -33,7 +33,6 @@ from odradek.broker.coordinator.group.consumer.member import (
     ConsumerGroupMember,
     MemberAssignment,
     StreamsMemberInfo,
-    without_epochs,
 )
 from odradek.broker.coordinator.group.consumer.membership import MembershipHandler, apply_heartbeat
 from odradek.broker.coordinator.group.consumer.requests import JOIN_GROUP_MEMBER_EPOCH, ConsumerHeartbeatRequest
@@ -49,6 +48,7 @@ from odradek.broker.coordinator.group.streams.requests import StreamsHeartbeatRe
 from odradek.broker.coordinator.group.streams.tasks import (
     TaskRole,
     drop_process_tasks,
+    has_same_tasks,
     parse_task_key,
     reconcile_tasks,
     task_key,
@@ -66,7 +66,7 @@ from odradek.broker.coordinator.runtime.timers import Timer, TimerQueue
 from odradek.broker.metadata.controller.topics import USE_DEFAULT, NewTopic
 from odradek.broker.metadata.image import GROUP_RESOURCE
 from odradek.config.streams_groups import PerStreamsGroupConfig, StreamsGroupConfig
-from odradek.protocol.codec.lazy import lazy_map
+from odradek.protocol.codec.lazy import encoded_array, lazy_map
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.messages.streams_group_heartbeat import Status, StreamsGroupHeartbeatResponse
 from odradek.protocol.streams import KeyValue
@@ -372,10 +372,10 @@ class StreamsGroupManager(MembershipHandler[StreamsGroup]):
         is_epoch_unreliable = request.common.epoch == JOIN_GROUP_MEMBER_EPOCH and group.has_endpoints
         if is_epoch_unreliable or group.endpoint_information_epoch != request.endpoint_information_epoch:
             own_ids = member.member_id, group.static_members.get(member.instance_id or "")
-            members = [*(each for each in group.members.values() if each.member_id not in own_ids), member]
-            response.partitions_by_user_endpoint = lazy_map(
-                partial(group.describe_endpoint, self._context.image(), group.configured_topology),
-                [each for each in members if each.streams_info.user_endpoint is not None],
+            members = [each for key, each in group.members.items() if key not in own_ids]
+            members = [each for each in (*members, member) if each.streams_info.user_endpoint is not None]
+            response.partitions_by_user_endpoint = encoded_array(
+                len(members), partial(group.encode_endpoints, self._context.image(), group.configured_topology, members)
             )
         if group.group_id in self.groups:  # the epoch of a new group restarts at 0 when its records are replayed
             response.endpoint_information_epoch = group.endpoint_information_epoch
@@ -493,7 +493,7 @@ def _may_have_missed_assignment(member: ConsumerGroupMember, request: ConsumerHe
     """
     owned = request.owned_partitions
     return request.epoch == JOIN_GROUP_MEMBER_EPOCH or (
-        owned is not None and {key: each for key, each in owned.items() if each} != without_epochs(member.assigned)
+        owned is not None and not has_same_tasks(member.assigned, owned)
     )
 
 
@@ -520,7 +520,8 @@ def _validate_owned_tasks(owned: MemberAssignment | None, configured: Configured
         subtopology_id = parse_task_key(key)[1]
         if (count := configured.task_counts.get(subtopology_id)) is None:
             raise InvalidRequest(f"Subtopology {subtopology_id} does not exist in the topology.")
-        if invalid := [each for each in partitions if not 0 <= each < count]:
+        if partitions and (min(partitions) < 0 or max(partitions) >= count):
+            invalid = [each for each in partitions if not 0 <= each < count]
             raise InvalidRequest(
                 f"Task {invalid[0]} for subtopology {subtopology_id} is invalid. "
                 f"Number of tasks for this subtopology: {count}"

@@ -8,6 +8,7 @@ Mirrors Kafka's StreamsCoordinatorRecordHelpers and GroupMetadataManager.replay.
 
 from __future__ import annotations
 
+from struct import pack
 from typing import Any
 
 from odradek.broker.coordinator.group.consumer.member import (
@@ -18,7 +19,10 @@ from odradek.broker.coordinator.group.consumer.member import (
     StreamsMemberInfo,
 )
 from odradek.broker.coordinator.group.consumer.records import (
+    VALUE_VERSION,
     GroupReplayer,
+    ParsedCurrentAssignment,
+    ParsedTargetAssignment,
     ReplayMethods,
     build_record,
     build_tombstone,
@@ -28,9 +32,15 @@ from odradek.broker.coordinator.group.streams.group import StreamsGroup
 from odradek.broker.coordinator.group.streams.tasks import TaskRole, from_task_ids, task_key, to_task_ids
 from odradek.broker.coordinator.group.streams.topology import StreamsTopology
 from odradek.broker.coordinator.runtime.interfaces import CoordinatorRecord
+from odradek.protocol.records.varint import encode_uvarint
 from odradek.protocol.stored import streams_group as stored
 from odradek.protocol.stored.coordinator import collect_record_types
+from odradek.protocol.stored.framing import encode_key
 from odradek.protocol.streams import Endpoint, KeyValue
+
+_NO_TAGS = b"\x00"
+_ASSIGNMENT_EPOCHS_TAG = b"\x01\x00"
+"""Tagged field header: one field, with tag 0."""
 
 _STORED_STATES = {
     MemberState.STABLE: 1,
@@ -79,20 +89,22 @@ def assignment_epoch_record(group_id: str, epoch: int, timestamp_ms: int) -> Coo
 def target_assignment_record(group_id: str, member_id: str, target: MemberAssignment) -> CoordinatorRecord:
     """Build a member's target assignment record."""
     value = stored.StreamsGroupTargetAssignmentMemberValue(*to_task_ids(target))
-    return build_record(stored.StreamsGroupTargetAssignmentMemberKey(group_id=group_id, member_id=member_id), value)
+    return build_record(
+        stored.StreamsGroupTargetAssignmentMemberKey(group_id=group_id, member_id=member_id),
+        value,
+        ParsedTargetAssignment(group_id, member_id, target),
+    )
 
 
 def current_assignment_record(group_id: str, member: ConsumerGroupMember) -> CoordinatorRecord:
-    """Build the record for a member's epoch and current assignment."""
-    value = stored.StreamsGroupCurrentMemberAssignmentValue(
-        member.epoch,
-        member.previous_epoch,
-        _STORED_STATES[member.state],
-        *_to_stored_tasks(member.assigned),
-        *_to_stored_tasks(member.pending_revocation),
-    )
+    """Build the record for a member's epoch and current assignment.
+
+    Every member writes one in every rebalance, so the StreamsGroupCurrentMemberAssignmentValue is encoded directly.
+    """
+    head = pack(">hiib", VALUE_VERSION, member.epoch, member.previous_epoch, _STORED_STATES[member.state])
+    value = head + _encode_tasks(member.assigned) + _encode_tasks(member.pending_revocation) + _NO_TAGS
     key = stored.StreamsGroupCurrentMemberAssignmentKey(group_id=group_id, member_id=member.member_id)
-    return build_record(key, value)
+    return CoordinatorRecord(encode_key(key), value, ParsedCurrentAssignment(group_id, member))
 
 
 def member_tombstones(group_id: str, member_id: str) -> list[CoordinatorRecord]:
@@ -115,13 +127,20 @@ def group_tombstones(group_id: str) -> list[CoordinatorRecord]:
     return [build_tombstone(key_type(group_id=group_id)) for key_type in key_types]
 
 
-def _to_stored_tasks(tasks: AssignmentWithEpochs) -> tuple[list[stored.AssignedTaskIds], ...]:
-    by_role: tuple[list[stored.AssignedTaskIds], ...] = [], [], []
-    for key, epochs in sorted(tasks.items()):
-        partitions = sorted(epochs)
-        stored_epochs = [epochs[each] for each in partitions] if key[0] == TaskRole.ACTIVE else []
-        by_role[key[0]].append(stored.AssignedTaskIds(key[1:].decode(), partitions, stored_epochs))
-    return by_role
+def _encode_tasks(tasks: AssignmentWithEpochs) -> bytes:
+    """Encode one array of AssignedTaskIds for each role."""
+    by_role: tuple[list[bytes], ...] = [], [], []
+    for key in sorted(tasks):
+        epochs, tags = tasks[key], _NO_TAGS
+        partitions, length, layout = sorted(epochs), encode_uvarint(len(epochs) + 1), f">{len(epochs)}i"
+        if key[0] == TaskRole.ACTIVE:
+            field = length + pack(layout, *map(epochs.__getitem__, partitions))
+            tags = _ASSIGNMENT_EPOCHS_TAG + encode_uvarint(len(field)) + field
+        subtopology_id = key[1:]
+        by_role[key[0]].append(
+            encode_uvarint(len(subtopology_id) + 1) + subtopology_id + length + pack(layout, *partitions) + tags
+        )
+    return b"".join([encode_uvarint(len(entries) + 1) + b"".join(entries) for entries in by_role])
 
 
 def _from_stored_tasks(member_epoch: int, *by_role: list[stored.AssignedTaskIds]) -> AssignmentWithEpochs:

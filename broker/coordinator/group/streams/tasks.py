@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Mapping
 from enum import IntEnum
-from functools import cache
+from functools import cache, lru_cache
 
 from odradek.broker.coordinator.errors import FencedMemberEpoch
 from odradek.broker.coordinator.group.consumer.group import ConsumerGroup
@@ -26,6 +26,8 @@ from odradek.broker.coordinator.group.consumer.member import (
 )
 from odradek.protocol.streams import TaskIds
 
+MAX_CACHED_KEYS = 1024
+
 
 class TaskRole(IntEnum):
     """The role of a task, in the order of the lists in requests and records. No assignor creates warm-up tasks yet."""
@@ -35,11 +37,13 @@ class TaskRole(IntEnum):
     WARMUP = 2
 
 
+@lru_cache(maxsize=MAX_CACHED_KEYS)
 def task_key(role: TaskRole, subtopology_id: str) -> bytes:
     """Return the key under which an assignment holds the tasks that have this role and subtopology."""
     return bytes((role,)) + subtopology_id.encode()
 
 
+@lru_cache(maxsize=MAX_CACHED_KEYS)
 def parse_task_key(key: bytes) -> tuple[TaskRole, str]:
     """Return the role and the subtopology id in a task key."""
     return TaskRole(key[0]), key[1:].decode()
@@ -60,6 +64,11 @@ def from_task_ids(*by_role: Iterable[TaskIds]) -> MemberAssignment:
         for entry in entries:
             partitions.setdefault(task_key(role, entry.subtopology_id), []).extend(entry.partitions)
     return {key: frozenset(each) for key, each in partitions.items()}
+
+
+def has_same_tasks(assigned: AssignmentWithEpochs, tasks: MemberAssignment) -> bool:
+    """Return whether two assignments are equal apart from their epochs and empty entries."""
+    return {key: each.keys() for key, each in assigned.items()} == {key: each for key, each in tasks.items() if each}
 
 
 def reconcile_tasks(
@@ -98,6 +107,8 @@ def reconcile_tasks(
         if owned is None or owned:
             raise FencedMemberEpoch("The member is in an unknown state. It must abandon all its tasks and rejoin.")
         epoch = target_epoch
+    if has_same_tasks(member.assigned, target):  # as for most members in most rebalances
+        return member.with_state(target_epoch, MemberState.STABLE, member.assigned, NO_PARTITIONS)
 
     # 1. Keep the tasks that are in the target, and the standby tasks that will become active. Revoke the others.
     assigned: dict[bytes, dict[int, int]] = {}

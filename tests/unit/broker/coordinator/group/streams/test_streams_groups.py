@@ -16,13 +16,15 @@ from odradek.broker.coordinator.group.consumer.group import ConsumerGroup
 from odradek.broker.coordinator.group.consumer.member import ConsumerGroupMember
 from odradek.broker.coordinator.group.shard import STREAMS_GROUP_RECORD_TYPES
 from odradek.broker.coordinator.group.streams import topology as topologies
-from odradek.broker.coordinator.group.streams.records import StreamsGroupReplayer
+from odradek.broker.coordinator.group.streams.records import StreamsGroupReplayer, current_assignment_record
 from odradek.broker.coordinator.group.streams.tasks import TaskRole, reconcile_tasks, task_key
 from odradek.broker.coordinator.group.streams.topology import StatusCode
 from odradek.broker.metadata.image import GROUP_RESOURCE
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.messages.streams_group_describe import StreamsGroupDescribeRequest
 from odradek.protocol.messages.streams_group_heartbeat import StreamsGroupHeartbeatRequest
+from odradek.protocol.stored.framing import encode_versioned
+from odradek.protocol.stored.streams_group import AssignedTaskIds, StreamsGroupCurrentMemberAssignmentValue
 from odradek.protocol.streams import (
     CopartitionGroup,
     Endpoint,
@@ -270,6 +272,17 @@ async def test_static_member_that_rejoins_with_its_member_id_expires() -> None:
     assert not (await member.heartbeat()).error_code
     await member.rig.time.advance(45_001)
     assert (await describe(member.rig)).group_state == "Empty"
+
+
+@pytest.mark.parametrize("count", [1, 31, 200])
+def test_current_assignment_is_encoded_as_by_its_schema(count: int) -> None:
+    partitions, epochs = list(range(count)), list(range(7, 7 + count))
+    active, standby = dict(zip(reversed(partitions), reversed(epochs), strict=True)), dict.fromkeys(partitions, 0)
+    tasks = {task_key(TaskRole.STANDBY, "0"): standby, task_key(TaskRole.ACTIVE, "\u20ac" * 60): active}
+    member = ConsumerGroupMember("m", epoch=9, previous_epoch=-2, assigned=tasks, pending_revocation=tasks)
+    lists = [AssignedTaskIds("\u20ac" * 60, partitions, epochs)], [AssignedTaskIds("0", partitions)], []
+    expected = StreamsGroupCurrentMemberAssignmentValue(9, -2, 1, *lists, *lists)
+    assert current_assignment_record("g", member).value == encode_versioned(expected, 0)
 
 
 def test_shard_routes_every_record_type_of_streams_groups() -> None:
