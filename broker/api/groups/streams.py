@@ -102,7 +102,9 @@ class StreamsGroupApi:
             if request.topology is not None:
                 names = dict.fromkeys(await collect(all_topics(request.topology.subtopologies)))
                 await _validate_topic_names(names)
-                if not await may_describe_topics(chain(names, self._find_group_topics(request.group_id)), context):
+                if not await may_describe_topics(
+                    chain(names, self._find_newer_topics(request.group_id, request.topology.epoch)), context
+                ):
                     return StreamsGroupHeartbeatResponse(error_code=ErrorCode.TOPIC_AUTHORIZATION_FAILED)
             heartbeat = await parse_heartbeat(
                 request,
@@ -122,14 +124,14 @@ class StreamsGroupApi:
             status.status_detail += f"; {failure[:MAX_MESSAGE_LENGTH]}."
         return response
 
-    def _find_group_topics(self, group_id: str) -> Iterable[str]:
-        """Return the topics of a group's topology. A member with an older topology epoch may not have named them."""
+    def _find_newer_topics(self, group_id: str, epoch: int) -> Iterable[str]:
+        """Return the topics of a group's topology if it is newer than a member's, which is then not compared with it."""
         try:
             group = self._coordinator.get_group(group_id)
         except GroupIdNotFound:
             return ()
         topology = group.topology if isinstance(group, StreamsGroup) else None
-        return () if topology is None else all_topics(topology.subtopologies.values())
+        return () if topology is None or topology.epoch <= epoch else all_topics(topology.subtopologies.values())
 
     async def _create_internal_topics(self, topics: Sequence[NewTopic], context: RequestContext) -> str | None:
         """Create topics as the client, within its quota and limits. Return a description of the failure, if any."""

@@ -57,7 +57,8 @@ def test_dead_letters_match_kafka(pair: BrokerPair, unique: str, copy: str) -> N
             assert consumer.fetch().acquired == [(4, 5, 2)]
             assert consumer.acknowledge((4, 4, RELEASE), share_session_epoch=-1) == 0  # which releases the other
             letters = read_dead_letters(client, topic, 8)
-            eventually(lambda: read_share_offsets(client, unique, unique)[0][0] >= 4)
+            if broker is pair.brokers[0]:  # Kafka's stored start offset depends on the order in which its writes end
+                eventually(lambda: read_share_offsets(client, unique, unique)[0][0] == 10)
             return [*summarize(letters), client.end_offset(topic, 1)]
 
     pair.assert_same(run)
