@@ -255,11 +255,12 @@ $(CLASSPATH): tests/support/jvm/pom.xml
 $(PREVIOUS_CLASSPATH): tests/support/jvm/pom.xml
 	@mkdir -p $(@D)
 	@mvn --batch-mode --quiet --file $< dependency:build-classpath -Dmdep.outputFile=$(CURDIR)/$@ \
-		-Dkafka.version=$(PREVIOUS_KAFKA_VERSION)
+		-Dkafka.version=$(PREVIOUS_KAFKA_VERSION) -Dstorage.classifier=test
 
 build/kafka-%-classpath.txt: tests/support/jvm/pom.xml
 	@mkdir -p $(@D)
-	@mvn --batch-mode --quiet --file $< dependency:build-classpath -Dmdep.outputFile=$(CURDIR)/$@ -Dkafka.version=$*
+	@mvn --batch-mode --quiet --file $< dependency:build-classpath -Dmdep.outputFile=$(CURDIR)/$@ \
+		-Dkafka.version=$* -Dstorage.classifier=test
 
 compare-kafka: $(if $(KAFKA),build/kafka-$(KAFKA)-classpath.txt,$(CLASSPATH)) dev
 	@ODRADEK_PURE=1 $(BIN)/python -m tests.support.kafka_definitions $<

@@ -255,4 +255,8 @@ def test_output_matches_java_tools(tool_env: ToolEnvironment, script: str) -> No
     java = [tool_env.run_command(line, "java") for line in lines]
     ours = [tool_env.run_command(line, "ours") for line in lines]
     mismatches = [describe_mismatch(*runs) for runs in zip(lines, ours, java, strict=True)]
+    for index, line in enumerate(lines if script is READ_ONLY_COMMANDS else ()):
+        for _ in range(2):  # the brokers are shared, so a member from another test may have expired between the runs
+            if mismatches[index]:
+                mismatches[index] = describe_mismatch(line, *(tool_env.run_command(line, s) for s in ("ours", "java")))
     assert not any(mismatches), "\n".join(filter(None, mismatches))

@@ -125,7 +125,7 @@ class StreamsGroupApi:
         return response
 
     def _find_newer_topics(self, group_id: str, epoch: int) -> Iterable[str]:
-        """Return the topics of a group's topology if it is newer than a member's, which is then not compared with it."""
+        """Return the topics of a group's topology if it is newer than the member's, which may then name others."""
         try:
             group = self._coordinator.get_group(group_id)
         except GroupIdNotFound:

@@ -11,6 +11,8 @@
     <kafka.version>4.4.0</kafka.version>
     <!-- The 4.4.0 builds of these two artifacts cannot be resolved everywhere. -->
     <connectors.version>4.3.1</connectors.version>
+    <!-- Before 4.4, LocalTieredStorage was in the jar with the classifier "test", which every release has. -->
+    <storage.classifier>test-fixtures</storage.classifier>
     <project.build.sourceEncoding>UTF-8</project.build.sourceEncoding>
   </properties>
 
@@ -50,7 +52,7 @@
       <groupId>org.apache.kafka</groupId>
       <artifactId>kafka-storage</artifactId>
       <version>${kafka.version}</version>
-      <classifier>test</classifier>
+      <classifier>${storage.classifier}</classifier>
     </dependency>
     <dependency>
       <groupId>org.slf4j</groupId>
