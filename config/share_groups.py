@@ -79,9 +79,9 @@ class ShareGroupConfig(NamedTuple):
             return self.defaults
         bounds = (dict(zip(_BOUNDED_FIELDS, each, strict=False)) for each in (self.minimums, self.maximums))
         values = read_group_overrides(overrides, _KEYS_BY_FIELD, *bounds)
-        return self.defaults._replace(
-            **{name: each.lower() if isinstance(each, str) else each for name, each in values.items()}
-        )
+        for name in values.keys() & {"isolation_level", "auto_offset_reset"}:
+            values[name] = values[name].lower()
+        return self.defaults._replace(**values)
 
 
 class DeadLetterQueue(NamedTuple):
