@@ -10,7 +10,6 @@ from odradek.broker.coordinator.group.consumer.group import ConsumerGroup, Consu
 from odradek.broker.coordinator.group.consumer.member import (
     AssignmentWithEpochs,
     ConsumerGroupMember,
-    StreamsMemberInfo,
 )
 from odradek.broker.coordinator.group.sizes import ENTRY_BYTES
 from odradek.broker.coordinator.group.streams.assignor import Task
@@ -34,9 +33,13 @@ class _CachedEndpoint(NamedTuple):
     """A member's encoded endpoint information, and the objects that it was derived from."""
 
     assigned: AssignmentWithEpochs
-    info: StreamsMemberInfo
+    endpoint: tuple[str, int] | None
     configured: ConfiguredTopology | None
     encoded: bytes
+
+    def describes(self, member: ConsumerGroupMember) -> bool:
+        """Return whether the member still has these tasks and this endpoint."""
+        return self.assigned is member.assigned and self.endpoint == member.streams_info.user_endpoint
 
 
 class TaskOffsets(NamedTuple):
@@ -82,6 +85,13 @@ class StreamsGroup(ConsumerGroup):
     def topology_status(self) -> Status | None:
         """Why the topics did not fit the topology at the latest heartbeat. None if they did, or if there was none."""
         return None if self.configured_topology is None else self.configured_topology.status
+
+    def update_member(self, member: ConsumerGroupMember) -> None:
+        """Add or replace a member. Outdated endpoint information is dropped, because no limit would cover it."""
+        super().update_member(member)
+        cached = self._endpoint_cache.get(member.member_id)
+        if cached is not None and not cached.describes(member):
+            del self._endpoint_cache[member.member_id]
 
     def remove_member(self, member_id: str) -> None:
         """Remove a member, if present. A shutdown request ends when the last member has left."""
@@ -139,20 +149,17 @@ class StreamsGroup(ConsumerGroup):
         part, cache = bytearray(), self._endpoint_cache
         for member in members:
             cached = cache.get(member.member_id)
-            if (
-                cached is not None
-                and cached.assigned is member.assigned
-                and cached.info is member.streams_info
-                and cached.configured is configured
-            ):
+            if cached is not None and cached.configured is configured and cached.describes(member):
                 part += cached.encoded
                 if len(part) < ENDPOINT_PART_BYTES:
                     continue
             else:
                 part += (encoded := self._encode_endpoint(image, member))
                 max_bytes = MAX_CACHED_BYTES_PER_TASK * (1 + sum(map(len, member.assigned.values())))
-                if member.member_id in self.members and len(encoded) <= max_bytes:
-                    cache[member.member_id] = _CachedEndpoint(member.assigned, member.streams_info, configured, encoded)
+                entry = _CachedEndpoint(member.assigned, member.streams_info.user_endpoint, configured, encoded)
+                stored = self.members.get(member.member_id)
+                if stored is not None and entry.describes(stored) and len(encoded) <= max_bytes:
+                    cache[member.member_id] = entry
             yield part
             part = bytearray()
         yield part

@@ -394,6 +394,17 @@ async def test_member_of_a_deleted_group_receives_the_endpoints_of_its_successor
     assert survivor.endpoints == owner.endpoints
 
 
+async def test_endpoint_information_is_not_kept_after_a_member_has_dropped_its_endpoint() -> None:
+    member = Member(await start_rig(), user_endpoint=Endpoint("a", 80))
+    await stabilize(member)
+    await member.heartbeat(endpoint_information_epoch=-1)
+    cache = member.rig.coordinator.get_group("g")._endpoint_cache
+    assert cache
+    member.reset()
+    await member.heartbeat(user_endpoint=None)
+    assert not cache
+
+
 async def test_deleted_group_leaves_no_state() -> None:
     member = Member(await start_rig())
     await stabilize(member)
