@@ -89,7 +89,7 @@ def list_groups(
     client: ClusterClient,
     states: Iterable[str] = (),
     types: Iterable[str] = (),
-    protocol_types: Collection[str] = CONSUMER_PROTOCOL_TYPES,
+    protocol_types: Collection[str] | None = CONSUMER_PROTOCOL_TYPES,
     tenant: str | None = None,
 ) -> list[ConsumerGroupListing]:
     """List the groups on all brokers.
@@ -98,7 +98,7 @@ def list_groups(
         client: Cluster client.
         states: Group states to include. Empty means all.
         types: Group types to include. Empty means all.
-        protocol_types: Protocol types to include. The default selects consumer groups.
+        protocol_types: Protocol types to include, or None for all. The default selects consumer groups.
         tenant: Include only the groups that this tenant created. Kafka reports no tenants, so none match.
 
     Returns:
@@ -115,7 +115,7 @@ def list_groups(
         response = client.request_with_retries(request, broker=broker)
         raise_for_error(response.error_code)
         for group in response.groups:
-            if group.protocol_type in protocol_types and tenant in (None, group.tenant):
+            if (protocol_types is None or group.protocol_type in protocol_types) and tenant in (None, group.tenant):
                 listings[group.group_id] = ConsumerGroupListing(
                     group.group_id,
                     group.protocol_type,

@@ -13,6 +13,7 @@ import pytest
 from tests.support import cli
 from tests.support.broker import BrokerProcess
 from tests.support.broker_pair import BrokerPair
+from tests.support.offsets import commit
 from tests.support.raw_client import eventually
 from tests.support.routing_client import RoutingClient
 from tests.support.streams_application import COMMITTED, PARTITIONS, RECORDS, StreamsApplication
@@ -166,6 +167,20 @@ def test_inspecting_and_resetting_an_application(
     eventually(lambda: list_topics(shared_broker, unique) == {app.source, app.changelog})
     assert run(*reset, "--delete-internal-topic", app.changelog, "--delete-internal-topic", app.repartition).code == 0
     eventually(lambda: list_topics(shared_broker, unique) == {app.source})
+
+
+def test_topic_of_an_application_with_a_longer_id_is_not_deleted(
+    application: StreamsApplication, shared_broker: BrokerProcess, unique: str
+) -> None:
+    app, other_id = application, f"{application.group}-v2"
+    app.changelog = f"{other_id}-counts-changelog"
+    app.start().stop()
+    with RoutingClient((shared_broker.host, shared_broker.port)) as client:
+        commit(client, other_id, app.source, 0)
+    arguments = ("--group", app.group, "--delete", "--delete-all-internal-topics")
+    result = cli.run_unchecked("streams-groups", *arguments, bootstrap=app.bootstrap)
+    assert result.code == 0 and app.changelog in result.err
+    eventually(lambda: list_topics(shared_broker, unique) == {app.source, app.changelog})
 
 
 def test_replacing_the_topology_keeps_the_offsets(application: StreamsApplication, tmp_path: Path) -> None:

@@ -293,11 +293,14 @@ def _reset_offsets(client: ClusterClient, options: Namespace) -> int:
         for name in sorted({tp.topic for tp in plan} - topics):
             raise CommandError(f"The topic '{name}' is not part of the group '{group.group_id}'.")
     # 2. Commit before deleting topics, because the commit fails if a member has joined meanwhile.
-    is_complete = len(inactive) == len(groups)
+    is_complete, all_ids = len(inactive) == len(groups), _list_all_group_ids(client, options)
     for group in inactive if options.execute else ():
         if plans[group.group_id]:
             commit_offsets(client, group.group_id, plans[group.group_id])
-        is_complete &= _delete_internal_topics(client, group.group_id, _select_internal_topics(group, options))
+        elif not check_inactive(group.group_id, describe_streams_group(client, group.group_id).state, options):
+            is_complete = False
+            continue
+        is_complete &= _delete_internal_topics(client, group.group_id, _select_internal_topics(group, all_ids, options))
     show_resets(plans, options)
     return 0 if is_complete else 1
 
@@ -315,6 +318,7 @@ def _delete_offsets(client: ClusterClient, options: Namespace) -> int:
 def _delete(client: ClusterClient, options: Namespace) -> int:
     streams_group_ids = {each.group_id for each in list_groups(client, (), ("Streams",), (STREAMS_PROTOCOL_TYPE,))}
     topics_by_group: dict[str, list[str]] = {}
+    all_ids = _list_all_group_ids(client, options)
 
     def delete(group_id: str) -> None:
         if group_id not in streams_group_ids:  # DeleteGroups would delete a group of any type
@@ -322,7 +326,7 @@ def _delete(client: ClusterClient, options: Namespace) -> int:
             raise ResponseError(ErrorCode.GROUP_ID_NOT_FOUND, message)
         group = describe_streams_group(client, group_id) if options.delete_all_internal_topics else None
         delete_group(client, group_id)
-        if group is not None and (topics := _select_internal_topics(group, options)):
+        if group is not None and (topics := _select_internal_topics(group, all_ids, options)):
             topics_by_group[group_id] = topics
 
     group_ids = select_group_ids(client, options, (STREAMS_PROTOCOL_TYPE,))
@@ -334,19 +338,31 @@ def _delete(client: ClusterClient, options: Namespace) -> int:
     return status if len(cleaned) == len(topics_by_group) else 1
 
 
-def _select_internal_topics(group: StreamsGroupDescription, options: Namespace) -> list[str]:
+def _list_all_group_ids(client: ClusterClient, options: Namespace) -> list[str]:
+    """List the groups of all types for `_select_internal_topics`, before any of them is deleted."""
+    groups = list_groups(client, protocol_types=None) if options.delete_all_internal_topics else []
+    return [each.group_id for each in groups]
+
+
+def _select_internal_topics(
+    group: StreamsGroupDescription, all_group_ids: Sequence[str], options: Namespace
+) -> list[str]:
     """Return the internal topics to delete.
 
     A topology can declare any topic as internal. Unless the user names it, a topic is therefore deleted only if it has
-    a name that Kafka Streams generates for this application.
+    a name that Kafka Streams generates for this application, and not for one with a longer id.
     """
     selected = group.internal_topics.intersection(options.delete_internal_topic)
     for name in sorted(group.internal_topics - selected) if options.delete_all_internal_topics else ():
-        if name.startswith(f"{group.group_id}-") and _INTERNAL_TOPIC_SUFFIX.search(name):
-            selected.add(name)
-        else:
+        others = [each for each in all_group_ids if len(each) > len(group.group_id) and name.startswith(f"{each}-")]
+        if not (name.startswith(f"{group.group_id}-") and _INTERNAL_TOPIC_SUFFIX.search(name)):
             reason = f"it is not named like an internal topic of the group '{group.group_id}'"
-            print(f"WARN: The topic '{name}' is not deleted, because {reason}.", file=sys.stderr)
+        elif others:
+            reason = f"it may belong to the group '{others[0]}'"
+        else:
+            selected.add(name)
+            continue
+        print(f"WARN: The topic '{name}' is not deleted, because {reason}.", file=sys.stderr)
     return sorted(selected)
 
 
