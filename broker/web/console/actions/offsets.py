@@ -150,6 +150,8 @@ def _select_partitions(page: PageContext, form: Form, group: Group) -> list[Topi
     if not form["topic"]:
         if listed:
             raise FormError("Choose a topic to reset only some of its partitions.", "partitions")
+        if group.group_type == "streams":  # moving the offsets of its repartition topics would skip or repeat records
+            raise FormError("Choose a topic. A streams group is reset one source topic at a time.", "topic")
         return sorted(group.offsets)
     topic = _find_topic(page, form.get_text("topic"))
     count = len(topic.partitions)

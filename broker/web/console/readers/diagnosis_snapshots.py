@@ -244,6 +244,12 @@ class ConsumptionReader:
 
     async def _find_owner(self, group: AnyGroup, tp: TopicPartition) -> tuple[Consumer | None, bool]:
         """Return the member that a partition is assigned to, and whether it is certain that there is none."""
+        if isinstance(group, StreamsGroup):  # listing a member's partitions would take time for each topic
+            key = group.assignment_key(tp.topic, b"")
+            async for owner in sliced(list(group.members.values()), self._time_slice):
+                if tp.partition in owner.assigned.get(key, ()):
+                    return Consumer(owner.client_id[:MAX_CLIENT_ID_LENGTH], owner.client_host), False
+            return None, any(each.assigned for each in group.members.values())
         is_certain = False
         members: Iterable[ClassicGroupMember | ConsumerGroupMember] = group.members.values()
         async for member in sliced(list(members), self._time_slice):
