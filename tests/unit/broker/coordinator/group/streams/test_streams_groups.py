@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import random
 from collections import Counter
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -20,6 +19,10 @@ from odradek.broker.coordinator.group.streams.records import StreamsGroupReplaye
 from odradek.broker.coordinator.group.streams.tasks import TaskRole, reconcile_tasks, task_key
 from odradek.broker.coordinator.group.streams.topology import StatusCode
 from odradek.broker.metadata.image import GROUP_RESOURCE
+from odradek.broker.security.acl import TOPIC_DESCRIBE, Acl
+from odradek.broker.security.audit import AuditLog
+from odradek.broker.security.authorizer import StandardAuthorizer
+from odradek.config.views import AuthorizerConfig
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.messages.streams_group_describe import StreamsGroupDescribeRequest
 from odradek.protocol.messages.streams_group_heartbeat import StreamsGroupHeartbeatRequest
@@ -39,6 +42,7 @@ from tests.support.sim.groups import GroupRig, StorageDown
 from tests.support.sweeps import sized
 from tests.support.waiting import settle
 
+LITERAL, ALLOW = 3, 3
 ROLES = ("active_tasks", "standby_tasks", "warmup_tasks")
 COUNTING = [
     Subtopology("0", source_topics=["t"], repartition_sink_topics=["r"]),
@@ -239,7 +243,9 @@ async def test_assignment_that_exceeds_one_batch_is_written_in_several(monkeypat
 async def test_member_with_an_older_topology_needs_access_to_the_topics_of_the_group() -> None:
     rig = await start_rig()
     await Member(rig, topology=Topology(1, COUNTING)).heartbeat()
-    rig.authorizer = SimpleNamespace(authorize=lambda principal, host, permission, name, api_key: name != "t")
+    rig.authorizer = StandardAuthorizer(AuthorizerConfig(frozenset(), True), AuditLog(lambda: 0))
+    acl = Acl(TOPIC_DESCRIBE.resource_type, "t", LITERAL, "User:other", "*", TOPIC_DESCRIBE.operation, ALLOW)
+    rig.authorizer.update({b"id": acl})  # a topic with an ACL is closed to all other principals
     assert (await Member(rig, "stale", []).heartbeat()).error_code == ErrorCode.TOPIC_AUTHORIZATION_FAILED
 
 
