@@ -15,7 +15,7 @@ import tempfile
 import warnings
 import weakref
 from collections.abc import Callable, Iterable, Mapping
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, suppress
 from dataclasses import replace
 from functools import partial
 from importlib import import_module
@@ -533,4 +533,6 @@ def _format_topic(topic: str | Topic) -> str:
 def _remove_temp_dir(temp_dir: Path, owner_pid: int) -> None:
     """Delete the temporary directory, unless called in a fork of the owning process."""
     if os.getpid() == owner_pid:
+        with suppress(OSError):  # at exit, an unclosed in-process broker could otherwise create files meanwhile
+            temp_dir = temp_dir.rename(temp_dir.with_suffix(".deleted"))
         shutil.rmtree(temp_dir, ignore_errors=True)
