@@ -63,11 +63,7 @@ class TopicPartition:
 
 @message
 class EndpointToPartitions:
-    """An element of StreamsGroupHeartbeatResponse.partitions_by_user_endpoint, which can be encoded on its own."""
-
-    MIN_VERSION: ClassVar[int] = 0
-    MAX_VERSION: ClassVar[int] = 0
-    FLEXIBLE_SINCE: ClassVar[int] = 0
+    """An element of StreamsGroupHeartbeatResponse.partitions_by_user_endpoint."""
 
     user_endpoint: Endpoint = field(Endpoint)
     active_partitions: list[TopicPartition] = field(array(TopicPartition))

@@ -215,6 +215,8 @@ def test_an_added_partition_starts_at_offset_zero(pair: BrokerPair, unique: str)
             return bool(call_state_api(client, "summary", unique, topic_id, 1).state_epoch)
 
         eventually(is_initialized)
+        leave = {"group_id": unique, "member_id": "joiner", "member_epoch": -1, "subscribed_topic_names": None}
+        assert client.request("share_group_heartbeat", 1, **leave).error_code == 0  # other tests list stable groups
         return [call_state_api(client, "summary", unique, topic_id, index).start_offset for index in range(2)]
 
     assert pair.assert_same(run) == [-1, 0]

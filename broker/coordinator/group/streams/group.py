@@ -29,6 +29,12 @@ MAX_CACHED_BYTES_PER_TASK = 4 * ENTRY_BYTES
 ENDPOINT_PART_BYTES = 64 * 1024
 
 
+class _EndpointMessage(EndpointToPartitions):
+    """Lets the codec encode the struct on its own. It is the same in all versions of the response."""
+
+    MIN_VERSION = MAX_VERSION = FLEXIBLE_SINCE = 0
+
+
 class _CachedEndpoint(NamedTuple):
     """A member's encoded endpoint information, and the objects that it was derived from."""
 
@@ -165,7 +171,7 @@ class StreamsGroup(ConsumerGroup):
         yield part
 
     def _encode_endpoint(self, image: MetadataImage, member: ConsumerGroupMember) -> bytes:
-        entry = EndpointToPartitions(
+        entry = _EndpointMessage(
             user_endpoint=Endpoint(*member.streams_info.user_endpoint or ()),
             active_partitions=self.find_input_partitions(member.assigned, (TaskRole.ACTIVE,), image),
             standby_partitions=self.find_input_partitions(member.assigned, (TaskRole.STANDBY, TaskRole.WARMUP), image),
