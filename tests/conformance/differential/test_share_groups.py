@@ -62,7 +62,8 @@ class Script:
 
     def __init__(self, broker: BrokerProcess, client: RawClient, group: str, topics: dict[str, int]) -> None:
         self.broker, self.client, self.group = broker, client, group
-        self.names = {client.create_topic(name, count): name for name, count in topics.items()}
+        # The records have old timestamps, so retention could otherwise delete them between two compared steps.
+        self.names = {client.create_topic(name, count, retention_ms="-1"): name for name, count in topics.items()}
         self.observed: dict[str, Any] = {}
         for name in topics:
             client.append(name, batches.from_values(*"abcde"))
