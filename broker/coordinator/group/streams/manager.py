@@ -573,8 +573,8 @@ def _find_group_statuses(
     group: StreamsGroup, member: ConsumerGroupMember, request: StreamsHeartbeatRequest, config: PerStreamsGroupConfig
 ) -> list[Status]:
     statuses = []
-    if group.configured_topology is not None and group.configured_topology.status is not None:
-        statuses.append(replace(group.configured_topology.status))  # the caller may extend its copy
+    if group.topology_status is not None:
+        statuses.append(replace(group.topology_status))  # the caller may extend its copy
     if group.shutdown_member_id is not None or request.shutdown_application:
         detail = (
             f"Streams group member {(group.shutdown_member_id or member.member_id)[:1000]} encountered a fatal error "

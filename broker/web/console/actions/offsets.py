@@ -36,7 +36,7 @@ from odradek.broker.web.console.actions.forms import (
 from odradek.broker.web.console.client import UNAVAILABLE
 from odradek.broker.web.console.context import PageContext, PageRenderers
 from odradek.broker.web.console.peers import read_group_from
-from odradek.broker.web.console.readers.groups import SHARE_GROUP_TYPE
+from odradek.broker.web.console.readers.groups import SHARE_GROUP_TYPE, STREAMS_GROUP_TYPE
 from odradek.broker.web.server import HttpError, HttpResponse
 from odradek.protocol.messages.list_offsets import (
     LATEST,
@@ -150,7 +150,7 @@ def _select_partitions(page: PageContext, form: Form, group: Group) -> list[Topi
     if not form["topic"]:
         if listed:
             raise FormError("Choose a topic to reset only some of its partitions.", "partitions")
-        if group.group_type == "streams":  # moving the offsets of its repartition topics would skip or repeat records
+        if group.group_type == STREAMS_GROUP_TYPE:  # resetting its repartition topics would skip or repeat records
             raise FormError("Choose a topic. A streams group is reset one source topic at a time.", "topic")
         return sorted(group.offsets)
     topic = _find_topic(page, form.get_text("topic"))
