@@ -29,7 +29,7 @@ Results = list[tuple[str, str]]
 
 
 class Query(NamedTuple):
-    """What an instance knows about a key: the ports of its active and standby hosts, and its local value or "null"."""
+    """An interactive query result: the ports of a key's active and standby hosts, and its local value or "null"."""
 
     active: str
     standbys: str

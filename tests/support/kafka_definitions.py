@@ -206,7 +206,7 @@ def _format_versions(versions: range, within: range = range(0)) -> str:
 
 
 def _format_default(text: str) -> str:
-    """Give one name to the zero values of all types, because a schema may state or omit them."""
+    """Normalize a default value, so that an explicit zero value of any type equals an omitted default."""
     return "zero" if text in ("", "0", "0.0", "false") else text
 
 

@@ -491,7 +491,7 @@ class TopologyTopicRow(NamedTuple):
 
 
 class StreamsGroupDetail(NamedTuple):
-    """What the page of a streams group shows in addition to its GroupDetail."""
+    """The view model of the streams-specific sections of a group page. GroupDetail holds the common sections."""
 
     members: tuple[StreamsMemberRow, ...]
     topics: tuple[TopologyTopicRow, ...]

@@ -204,8 +204,9 @@ def _configure(subtopologies: list[Subtopology], existing: dict[str, int], metad
 
 
 def _derive_repartition_counts(subtopologies: Sequence[Subtopology], existing: Mapping[str, int]) -> dict[str, int]:
-    """Give each repartition topic without a fixed count the highest count among the inputs of its writer.
+    """Derive the partition count of each repartition topic for which the topology does not specify one.
 
+    The result is the maximum partition count of the source topics of the upstream subtopology, which writes the topic.
     Kafka passes over the subtopologies repeatedly, and uses the inputs that are known when it first reaches a writer
     that has any. The heap of (pass, position) pairs visits the writers in the same order, but each only once.
     """
