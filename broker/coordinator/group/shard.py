@@ -172,7 +172,7 @@ class GroupCoordinatorShard:
 
             return ShareGroupManager(
                 groups=self.share_groups,
-                is_id_in_use=self._is_id_in_use,
+                find_group=self.find_group,
                 context=context,
                 config=share_config,
                 timers=timers,
@@ -248,9 +248,6 @@ class GroupCoordinatorShard:
 
     def _has_offsets(self, group_id: str) -> bool:
         return self.offsets.has_offsets(group_id)
-
-    def _is_id_in_use(self, group_id: str) -> bool:
-        return self.find_group(group_id) is not None
 
     @property
     def share_manager(self) -> ShareGroupManager:

@@ -1,4 +1,4 @@
-"""The membership rules that consumer groups and streams groups share: epochs, static members, leaves and timeouts."""
+"""The membership rules common to consumer, share and streams groups: epochs, static members, leaves and timeouts."""
 
 from __future__ import annotations
 

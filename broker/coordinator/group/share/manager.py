@@ -6,10 +6,10 @@ Mirrors the share group methods of Kafka's GroupMetadataManager.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, TypeVar
 
 from odradek.broker.coordinator.errors import (
     FencedMemberEpoch,
@@ -27,6 +27,7 @@ from odradek.broker.coordinator.group.consumer.member import (
     with_epoch,
     without_epochs,
 )
+from odradek.broker.coordinator.group.consumer.membership import MembershipHandler
 from odradek.broker.coordinator.group.consumer.requests import (
     JOIN_GROUP_MEMBER_EPOCH,
     ConsumerHeartbeatRequest,
@@ -55,6 +56,8 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
+R = TypeVar("R")
+
 
 @dataclass(frozen=True)
 class _ShareAssignmentJob(AssignmentJob):
@@ -76,12 +79,12 @@ class _ShareAssignmentJob(AssignmentJob):
         return share_records.assignment_epoch_record(self.group_id, self.group_epoch, timestamp_ms)
 
 
-class ShareGroupManager:
+class ShareGroupManager(MembershipHandler[ShareGroup]):
     """Manages the members and share-partitions of one shard's share groups.
 
     Args:
         groups: The shard's share groups, updated in place.
-        is_id_in_use: Returns whether the shard has a group of any type with an id.
+        find_group: Returns the shard's group of any type with an id, or None.
         context: Cluster metadata, limits and metrics.
         config: Returns the current broker-wide config.
         timers: Creates the session timers.
@@ -93,36 +96,28 @@ class ShareGroupManager:
         self,
         *,
         groups: dict[str, ShareGroup],
-        is_id_in_use: Callable[[str], bool],
+        find_group: Callable[[str], object | None],
         context: ConsumerGroupContext,
         config: Callable[[], ShareGroupConfig],
         timers: TimerQueue,
         submit: SubmitOperation,
         spawn: SpawnTask,
     ) -> None:
-        self._groups = groups
-        self._is_id_in_use = is_id_in_use
+        super().__init__(groups, MemberTimers(timers, submit, self.fence_expired_member), share_records)
+        self._find_group = find_group
         self._context = context
         self._config = config
         self._assignments = TargetAssignmentManager(groups, context, spawn, submit)
-        self.timers = MemberTimers(timers, submit, self.fence_expired_member)
 
     def replay(self, record: CoordinatorRecord) -> None:
         """Apply a share group record."""
-        share_records.replay(self._groups, record, self.timers.cancel_member)
-
-    def on_loaded(self) -> None:
-        """Start the session timers of all members."""
-        for group_id, group in self._groups.items():
-            timeout_ms = self._get_config(group_id).session_timeout_ms
-            for member_id in group.members:
-                self.timers.schedule_session_timeout(group_id, member_id, timeout_ms)
+        share_records.replay(self.groups, record, self.timers.cancel_member)
 
     def get_group(self, group_id: str, *, creator: str | None = None) -> ShareGroup:
         """Return a share group, or raise GroupIdNotFound. With `creator`, a missing group is new and not stored."""
-        if (group := self._groups.get(group_id)) is not None:
+        if (group := self.groups.get(group_id)) is not None:
             return group
-        if self._is_id_in_use(group_id):
+        if self._find_group(group_id) is not None:
             raise GroupIdNotFound(group_id, f"Group {group_id} is not a share group.")
         if creator is None:
             raise GroupIdNotFound(group_id)
@@ -130,6 +125,9 @@ class ShareGroupManager:
 
     def _get_config(self, group_id: str) -> PerShareGroupConfig:
         return self._config().for_group(self._context.image().configs.get((GROUP_RESOURCE, group_id), {}))
+
+    def _get_session_timeout_ms(self, group_id: str) -> int:
+        return self._get_config(group_id).session_timeout_ms
 
     def _bump_epoch(self, group: ShareGroup, metadata_hash: int) -> CoordinatorRecord:
         logger.info("bumped group epoch group=%s epoch=%d", group.group_id, group.epoch + 1)
@@ -148,15 +146,15 @@ class ShareGroupManager:
         """
         group_id, member_id, image = request.group_id, request.member_id, self._context.image()
         is_joining = request.epoch == JOIN_GROUP_MEMBER_EPOCH
-        if request.epoch > JOIN_GROUP_MEMBER_EPOCH and not self._is_id_in_use(group_id):
+        if request.epoch > JOIN_GROUP_MEMBER_EPOCH and self._find_group(group_id) is None:
             raise GroupIdNotFound(group_id, f"Share group {group_id} not found.")
         group = self.get_group(group_id, creator=request.tenant if is_joining else None)
         if request.epoch < JOIN_GROUP_MEMBER_EPOCH:
-            records = self._fence_member(group, group.get_member(member_id), "left the group")
-            return CoordinatorResult(ConsumerHeartbeatResult(member_id, request.epoch), records)
+            response = ConsumerHeartbeatResult(member_id, request.epoch)
+            return self.fence_members(group, [group.get_member(member_id)], "left the group", response)
         old = self._validate_member(group, request)
         with Admission(self._context.limits, request.tenant) as admission:
-            request = admit_heartbeat(admission, self._groups.get(group_id), request)
+            request = admit_heartbeat(admission, self.groups.get(group_id), request)
         new = old._replace(
             rack_id=request.rack_id or old.rack_id,
             client_id=request.client_id,
@@ -235,7 +233,11 @@ class ShareGroupManager:
         counts = {topic_id: len(indexes) for topic_id, indexes in partitions.items() if topic_id in topic_ids}
         return _ShareAssignmentJob(group.group_id, group_epoch, ASSIGNOR_NAME, specs, counts, partitions)
 
-    def _fence_member(self, group: ShareGroup, member: ConsumerGroupMember, reason: str) -> list[CoordinatorRecord]:
+    def fence_members(
+        self, group: ShareGroup, members: Sequence[ConsumerGroupMember], reason: str, response: R
+    ) -> CoordinatorResult[R]:
+        """See `MembershipHandler`. The members of a share group are removed one at a time."""
+        [member] = members
         logger.info("member removed group=%s member=%s reason=%s", group.group_id, member.member_id, reason)
         self._context.record_rebalance("share", group, reason, member)
         reserve_assignment(group, member.tenant)
@@ -247,17 +249,7 @@ class ShareGroupManager:
         ]
         if len(group.members) == 1:  # no heartbeat will compute the assignment of the empty group
             records.append(share_records.assignment_epoch_record(group.group_id, group.epoch + 1, 0))
-        return records
-
-    def fence_expired_member(
-        self, group_id: str, member_id: str, reason: str, epoch: int | None
-    ) -> CoordinatorResult[None]:
-        """Remove a member if it still exists."""
-        group = self._groups.get(group_id)
-        if group is None or member_id not in group.members:
-            self.timers.cancel_member(group_id, member_id)
-            return CoordinatorResult(None)
-        return CoordinatorResult(None, self._fence_member(group, group.members[member_id], reason))
+        return CoordinatorResult(response, records)
 
     # -- share-partitions -------------------------------------------------------------------------------------------
 
@@ -298,7 +290,7 @@ class ShareGroupManager:
         initializing, initialized, deleting = group.state_partitions
         tenants, existing = dict(group.topic_tenants), merge_assignments((initializing, initialized))
         with Admission(self._context.limits, tenant) as admission:
-            if group.group_id not in self._groups:
+            if group.group_id not in self.groups:
                 admit_group(admission, group.group_id)
             for topic_id, indexes in partitions.items():
                 previous = existing.get(topic_id, frozenset())
@@ -351,7 +343,7 @@ class ShareGroupManager:
         """Remove deleted topics from the groups that have them. The share coordinator deletes their state itself."""
         records = (
             self._state_record(group, group.state_partitions)
-            for group in list(self._groups.values())
+            for group in list(self.groups.values())
             if any(map(is_deleted, group.state_partitions.topic_ids))
         )
         return bulk_result(None, records)
