@@ -18,16 +18,10 @@ from odradek.broker.coordinator.group.share.group import Partitions, ShareGroup,
 from odradek.broker.coordinator.runtime.interfaces import CoordinatorRecord
 from odradek.broker.metadata.image import MetadataImage
 from odradek.protocol.stored import share_group as stored
+from odradek.protocol.stored.coordinator import collect_record_types
 from odradek.protocol.stored.framing import decode_key, decode_versioned
 
-_VALUE_TYPES: dict[Any, Any] = {
-    stored.ShareGroupMemberMetadataKey: stored.ShareGroupMemberMetadataValue,
-    stored.ShareGroupMetadataKey: stored.ShareGroupMetadataValue,
-    stored.ShareGroupTargetAssignmentMetadataKey: stored.ShareGroupTargetAssignmentMetadataValue,
-    stored.ShareGroupTargetAssignmentMemberKey: stored.ShareGroupTargetAssignmentMemberValue,
-    stored.ShareGroupCurrentMemberAssignmentKey: stored.ShareGroupCurrentMemberAssignmentValue,
-    stored.ShareGroupStatePartitionMetadataKey: stored.ShareGroupStatePartitionMetadataValue,
-}
+_VALUE_TYPES: dict[Any, Any] = dict(collect_record_types(stored).values())
 
 
 def member_metadata_record(group_id: str, member: ConsumerGroupMember, group_tenant: str) -> CoordinatorRecord:
