@@ -32,6 +32,7 @@ from odradek.config.keys.security import SASL_KEYS
 from odradek.config.listeners import LOOPBACK_NAME, parse_listeners
 from odradek.config.providers import has_variable, is_variable
 from odradek.config.resolver import ConfigResolver, ConfigSource
+from odradek.config.share_groups import DEAD_LETTER_TOPIC_KEY
 
 _DEDUPE_BUFFER_MIN_BYTES = 1024 * 1024
 """Minimum dedupe buffer per cleaner thread; a smaller one may not fit the keys of one batch."""
@@ -435,8 +436,8 @@ def validate_group_configs(values: Mapping[str, str], resolver: ConfigResolver) 
         raise InvalidConfig(
             f"streams.assignor.name '{assignor}' is not a registered task assignor. Registered assignors are: [sticky]."
         )
-    if result.get("errors.deadletterqueue.topic.name", "").strip().startswith("__"):
-        raise InvalidConfig("errors.deadletterqueue.topic.name: DLQ topic name must not start with '__'")
+    if result.get(DEAD_LETTER_TOPIC_KEY, "").strip().startswith("__"):
+        raise InvalidConfig(f"{DEAD_LETTER_TOPIC_KEY}: DLQ topic name must not start with '__'")
     for group_type in ("consumer", "share", "streams"):
         timeout_key, interval_key = f"{group_type}.session.timeout.ms", f"{group_type}.heartbeat.interval.ms"
         is_overridden = timeout_key in result or interval_key in result
