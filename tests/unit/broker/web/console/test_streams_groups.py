@@ -73,6 +73,13 @@ async def test_partition_belongs_to_the_member_with_the_active_task(harness: Sta
     assert issue.kind == "group_stuck" and "member b" in issue.cause
 
 
+async def test_partition_with_only_a_standby_task_is_unassigned(harness: StatusHarness) -> None:
+    add_group(harness, Subtopology("0", source_topics=["t"]), a={task_key(STANDBY, "0"): {0: 0}})
+    await diagnose_after(harness, 0)
+    [issue] = await diagnose_after(harness, STUCK_MS)
+    assert issue.kind == "group_stuck" and "not assigned" in issue.cause
+
+
 @pytest.mark.parametrize("offsets", [{"t": {0: 4}}, {}])
 async def test_not_ready_replaces_the_other_findings(
     harness: StatusHarness, offsets: dict[str, dict[int, int]]

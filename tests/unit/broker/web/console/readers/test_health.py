@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
+from contextvars import Context
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -13,7 +14,7 @@ from odradek.broker.coordinator.group.consumer.group import ConsumerGroup
 from odradek.broker.coordinator.group.records import CommittedOffset
 from odradek.broker.web.console.model import BrokerHealth, HealthIssue, HealthLevel
 from odradek.broker.web.console.readers.diagnosis import diagnose
-from odradek.broker.web.console.readers.health import read_broker_summary
+from odradek.broker.web.console.readers.health import DIAGNOSED_ISSUES, read_broker_summary
 from odradek.broker.web.server import HttpUser
 from odradek.config.views import LogConfig
 from odradek.protocol.records.builder import build_batch
@@ -62,6 +63,14 @@ def test_offline_log_dir_is_listed_before_warnings(harness: StatusHarness) -> No
         (HealthLevel.WARNING, f"Log directory {first_dir.path} has 3% free space."),
     ]
     assert read_broker_summary(harness.context, HttpUser()).health.level is HealthLevel.ERROR
+
+
+def test_unknown_issue_from_a_newer_broker_is_listed_last(harness: StatusHarness) -> None:
+    user, context = HttpUser(), Context()
+    issues = [HealthIssue(HealthLevel.WARNING, "", kind, node_id=2) for kind in ("unknown", "group_stuck")]
+    context.run(DIAGNOSED_ISSUES.set, (user, issues))
+    health = context.run(read_broker_summary, harness.context, user).health
+    assert [issue.kind for issue in health.issues] == ["group_stuck", "unknown"]
 
 
 def test_loading_and_failed_coordinator_partitions_are_reported(harness: StatusHarness) -> None:
