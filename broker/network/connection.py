@@ -440,11 +440,11 @@ class Connection:
             return
         now_ns = self._resources.monotonic_ns()
         if self._resources.run_queue.is_congested(now_ns):
-            # New input has separate turns, so that it does not wait for all busy connections of its own tenant.
             self._is_resume_scheduled = True
-            self._resources.run_queue.add(self._on_turn_to_read, f"new {self.context.tenant}")
             if self._previous_frame_bytes <= SMALL_REQUEST_BYTES:  # reading ahead would slow down bulk traffic
                 self._read_ahead()
+            api = self.recv_buffer[SIZE_PREFIX_BYTES : SIZE_PREFIX_BYTES + _API_KEY_BYTES].hex()  # empty if unknown
+            self._resources.run_queue.add_new_input(self._on_turn_to_read, self.context.tenant, api)
             return
         shared_buffer, large_frame = self._resources.shared_buffer, self.large_frame
         buffered_bytes = len(self.recv_buffer)

@@ -29,30 +29,30 @@ MAX_LATE_REQUESTS: Final = 3
 """This many still start immediately, because the cause may be a single slow request."""
 
 
-class TenantQueue(Generic[T]):
-    """Returns the items of the tenants in turn, and those of one tenant in FIFO order."""
+class RoundRobinQueue(Generic[T]):
+    """Returns the items of different keys, such as tenants, in turn, and those of one key in FIFO order."""
 
     def __init__(self) -> None:
         self._items: dict[str, deque[T]] = {}
         self._turns: deque[str] = deque()
         self.size = 0
 
-    def add(self, item: T, tenant: str) -> None:
-        """Append an item to a tenant's queue."""
-        if tenant not in self._items:
-            self._items[tenant] = deque()
-            self._turns.append(tenant)
-        self._items[tenant].append(item)
+    def add(self, item: T, key: str) -> None:
+        """Append an item to a key's queue."""
+        if key not in self._items:
+            self._items[key] = deque()
+            self._turns.append(key)
+        self._items[key].append(item)
         self.size += 1
 
     def pop(self) -> T:
         """Remove and return the next item. There must be one."""
-        tenant = self._turns.popleft()
-        items = self._items[tenant]
+        key = self._turns.popleft()
+        items = self._items[key]
         if len(items) > 1:
-            self._turns.append(tenant)
+            self._turns.append(key)
         else:
-            del self._items[tenant]
+            del self._items[key]
         self.size -= 1
         return items.popleft()
 
@@ -69,7 +69,8 @@ class RunQueue:
 
     def __init__(self, clock_ns: Callable[[], int] | None = None) -> None:
         self._clock_ns = clock_ns or current_threads.get().monotonic_ns
-        self._callbacks: TenantQueue[Callable[[], None]] = TenantQueue()
+        self._callbacks: RoundRobinQueue[Callable[[], None]] = RoundRobinQueue()
+        self._new_input: dict[str, RoundRobinQueue[Callable[[], None]]] = {}  # by tenant, and then by API
         self._is_running = False
         self._next_check_ns = 0
         self._unchecked_count = UNCHECKED_REQUESTS
@@ -132,6 +133,23 @@ class RunQueue:
         self._callbacks.add(callback, tenant)
         if not self._is_scheduled:
             self._schedule()
+
+    def add_new_input(self, callback: Callable[[], None], tenant: str, api: str) -> None:
+        """Like `add`, but for a connection that has become readable.
+
+        New input has separate turns, so that it does not wait for all busy connections of its own tenant. The APIs
+        share those turns, so that a burst of one type of request, as in a rebalance, does not delay the other types.
+        """
+        if tenant not in self._new_input:
+            self._new_input[tenant] = RoundRobinQueue()
+        self._new_input[tenant].add(callback, api)
+        self.add(lambda: self._run_new_input(tenant), f"new {tenant}")
+
+    def _run_new_input(self, tenant: str) -> None:
+        callbacks = self._new_input[tenant]
+        if callbacks.size == 1:
+            del self._new_input[tenant]
+        callbacks.pop()()
 
     def repeat(self, step: Callable[[], bool], tenant: str = UNKNOWN_TENANT) -> asyncio.Future[None]:
         """Run `step` once per turn for as long as it returns True.

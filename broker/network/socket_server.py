@@ -17,7 +17,7 @@ from odradek.broker.network.connection_slots import GUARANTEED_PENDING_CONNECTIO
 from odradek.broker.network.memory import Holders, RequestMemory, ResponseMemory
 from odradek.broker.network.prefetch import PageCacheLoader
 from odradek.broker.network.route import RequestContext
-from odradek.broker.network.run_queue import TenantQueue
+from odradek.broker.network.run_queue import RoundRobinQueue
 from odradek.broker.network.transport import SYSTEM_SOCKETS, PlaintextTransport, Sockets
 from odradek.broker.quota.connections import ConnectionRateQuotas
 from odradek.broker.runtime.errors import is_descriptor_shortage
@@ -114,7 +114,7 @@ class SocketServer:
         self._throttled_sockets: Holders[socket.socket] = Holders(self._resource_limits.throttled_connections)
         self._throttled_sockets.limit.resize(min(MAX_THROTTLED_CONNECTIONS, max_sockets // 5))
         self._max_connection_fds = max_sockets - self._throttled_sockets.limit.maximum
-        self._admission_queues: dict[str, TenantQueue[_AcceptedSocket]] = {}  # of the listeners that are throttled
+        self._admission_queues: dict[str, RoundRobinQueue[_AcceptedSocket]] = {}  # of the listeners that are throttled
         self.update_limits(config.limits)
         self._accepted_count = 0
         self._in_process_count = 0  # these connections have negative ids
@@ -268,7 +268,7 @@ class SocketServer:
         """Count a connection towards the listener's rates. If it must wait, schedule an admission and return True."""
         delay_ms = self._rate_quotas.record_listener_connection(listener.name) if self._rate_quotas.is_active else 0
         if delay_ms:
-            self._admission_queues.setdefault(listener.name, TenantQueue())
+            self._admission_queues.setdefault(listener.name, RoundRobinQueue())
             self._scheduler.call_later(delay_ms, self._admit_after_throttle, listener)
         return delay_ms > 0
 

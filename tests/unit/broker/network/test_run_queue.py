@@ -48,21 +48,25 @@ async def test_overrun_that_the_handler_and_the_connection_report_counts_once() 
     assert queue.is_overrun
 
 
-async def test_many_readable_connections_do_not_delay_another_tenant() -> None:
-    served: list[str] = []  # each request takes a millisecond
+@pytest.mark.parametrize("light", [("other", b"\0\x58"), ("busy", b"\0\0")], ids=["another tenant", "another API"])
+async def test_many_readable_connections_do_not_delay_a_different_request(light: tuple[str, bytes]) -> None:
+    served: list[tuple[str, bytes]] = []  # each request takes a millisecond
     resources = create_resources(
         SimpleNamespace(
-            monotonic_ns=lambda: len(served) * 1_000_000, execute=lambda _, context: served.append(context.tenant) or []
+            monotonic_ns=lambda: len(served) * 1_000_000,
+            execute=lambda frame, context: served.append((context.tenant, bytes(frame))) or [],
         )
     )
-    peers = [SocketPeer(resources, host) for host in ["heavy"] * 50 + ["light"] + ["heavy"] * 50]
-    for peer in peers:
-        peer.queue(b"request")
+    burst = [("busy", b"\0\x58")] * 50
+    requests = [*burst, light, *burst]
+    peers = [SocketPeer(resources, host) for host, _ in requests]
+    for peer, (_, api_key) in zip(peers, requests, strict=True):
+        peer.queue(api_key)
         peer.write()
     await wait_until(lambda: len(served) == len(peers))
     for peer in peers:
         peer.close()
-    assert served.index("light") < UNCHECKED_REQUESTS + 12
+    assert served.index(light) < UNCHECKED_REQUESTS + 12
 
 
 @pytest.mark.parametrize("size", [10, SMALL_REQUEST_BYTES - 4, SMALL_REQUEST_BYTES, 150_000])
