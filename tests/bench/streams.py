@@ -1,13 +1,13 @@
 """Compares rebalances of a streams group with Apache Kafka: 100 members, 1,000 active and 1,000 standby tasks.
 
 Every member has a query endpoint. The members send their heartbeats in rounds, without waiting for the heartbeat
-interval, until all have their final tasks and the final endpoint information. Requests are encoded before a round and
-responses are decoded after it, so the time is the sum of the intervals in which the broker has work to do. The
-"generator" rows show how much CPU time the load generator used within those intervals.
+interval, until all have their final tasks and the final endpoint information. Like the Java client, they report their
+tasks only after a change. Requests are encoded before a round and responses are decoded after it, so the time is the
+sum of the intervals in which the broker has work to do. The "generator" rows show how much CPU time the load generator
+used within those intervals.
 
 Meanwhile, two other processes each produce a record and commit an offset of another group every 10 ms. "Delay" is the
-longest round trip. One of them has the members' address, so Odradek counts it as the same tenant and queues its
-requests behind a burst of heartbeats.
+longest round trip. One of them has the members' address, so Odradek counts it as the same tenant.
 """
 
 import contextlib
@@ -30,6 +30,7 @@ from tests.support.streams_groups import (
     IMMEDIATE_ASSIGNMENT,
     Fields,
     RawStreamsMember,
+    Task,
     describe_streams_group,
     owned_tasks,
     subtopology,
@@ -40,6 +41,7 @@ MEMBER_COUNT, SUBTOPOLOGY_COUNT, PARTITION_COUNT = 100, 10, 100
 TOPOLOGY = topology(*(subtopology(str(n), f"source-{n}", changelogs=[f"store-{n}"]) for n in range(SUBTOPOLOGY_COUNT)))
 PROPERTIES = {**SINGLE_NODE, **IMMEDIATE_ASSIGNMENT, "group.streams.num.standby.replicas": "1"}
 VERSION, RESPONSE_HEADER_BYTES = 1, 5
+HOST_PREFIX = "instance-"
 WARM_UP_S, PROBE_INTERVAL_S, POLL_INTERVAL_S = 40, 0.01, 0.002
 COLUMNS = (
     ("time", "ms", "ratio <= 1"),
@@ -62,6 +64,7 @@ class Group:
         self._pool = pool
         self._name = uuid.uuid4().hex
         self.members: dict[int, RawStreamsMember] = {}
+        self._reported: dict[int, tuple[set[Task], set[Task]]] = {}
         self.elapsed_s = self.generator_cpu_s = 0.0
         self.heartbeat_count = 0
         self._is_assignment_delayed = False
@@ -77,7 +80,8 @@ class Group:
 
     def join(self, *indexes: int) -> None:
         for index in indexes:
-            endpoint = (f"instance-{index}.example.com", 8080)
+            self._reported[index] = set(), set()
+            endpoint = (f"{HOST_PREFIX}{index}.example.com", 8080)
             self.members[index] = RawStreamsMember(self._client, self._name, uuid.uuid4().hex, endpoint=endpoint)
         self._exchange({index: self.members[index].build_join(TOPOLOGY) for index in indexes})
 
@@ -90,13 +94,15 @@ class Group:
         """Send rounds of heartbeats until one changes nothing. That round is not counted."""
         while True:
             totals = self.elapsed_s, self.generator_cpu_s, self.heartbeat_count
-            heartbeats = {
-                index: member.build_heartbeat(**owned_tasks(member.active, member.standby))
-                for index, member in self.members.items()
-            }
-            if not self._exchange(heartbeats):
+            if not self._exchange({index: self._build_heartbeat(index) for index in self.members}):
                 self.elapsed_s, self.generator_cpu_s, self.heartbeat_count = totals
                 return
+
+    def _build_heartbeat(self, index: int) -> Fields:
+        member = self.members[index]
+        reported, self._reported[index] = self._reported[index], (member.active, member.standby)
+        is_unchanged = reported == self._reported[index]
+        return member.build_heartbeat(**{} if is_unchanged else owned_tasks(member.active, member.standby))
 
     def check(self) -> None:
         assert describe_streams_group(self._client, self._name).group_state == "Stable"
@@ -133,12 +139,21 @@ class Group:
         data, responses[index], member = responses[index], None, self.members[index]
         if data is None:
             return False
-        response = decode(StreamsGroupHeartbeatResponse, VERSION, data, RESPONSE_HEADER_BYTES)
+        response = decode(StreamsGroupHeartbeatResponse, VERSION, drop_endpoints(data), RESPONSE_HEADER_BYTES)
         assert response.error_code == 0, response
         has_news = response.active_tasks is not None or response.partitions_by_user_endpoint is not None
         has_news |= response.member_epoch != member.epoch
         member.apply(response)
         return has_news
+
+
+def drop_endpoints(response: bytes) -> bytes:
+    """Empty the last field of a response, which takes the generator longer to decode than a broker takes to assign.
+
+    The first host name follows the length of that array and its own length, which have one byte each.
+    """
+    position = response.find(HOST_PREFIX.encode())
+    return response if position < 0 else response[: position - 2] + b"\x01\x00"
 
 
 def join_separately(group: Group) -> None:
