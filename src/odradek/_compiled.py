@@ -12,6 +12,7 @@ In addition to passing `mypy --strict`, a compiled module must not:
 - rely on a generator expression being lazy, because it is evaluated like a list comprehension;
 - subclass a built-in type other than Exception, or assign undeclared attributes;
 - test an attribute for None in the function that set it to None (mypyc assumes that no call in between changes it);
+- run a long loop in an executor without I/O or calls to uncompiled code, because it would keep the GIL throughout;
 - let `i64` arithmetic leave the int64 range, where compiled code wraps and Python does not. `int + i64` is an `i64`, so
   assign an unbounded value, such as a timestamp delta, to a variable declared as `int` first.
 
@@ -49,9 +50,13 @@ MODULES = (
     "odradek.broker.api.produce.delayed",
     "odradek.broker.api.produce.handler",
     "odradek.broker.api.produce.transactions",
+    "odradek.broker.coordinator.group.consumer.limits",
+    "odradek.broker.coordinator.group.limits",
     "odradek.broker.coordinator.group.offsets",
     "odradek.broker.coordinator.group.records",
     "odradek.broker.coordinator.group.shard",
+    "odradek.broker.coordinator.group.streams.requests",
+    "odradek.broker.coordinator.group.streams.tasks",
     "odradek.broker.coordinator.runtime.admission",
     "odradek.broker.coordinator.runtime.fair_queue",
     "odradek.broker.coordinator.runtime.replay",
@@ -116,7 +121,7 @@ MODULES = (
     "odradek.storage.segment.segment",
     "odradek.storage.types",
 )
-"""The paths of Produce, Fetch and coordinator writes, and the inner loops of compaction, recovery and loading."""
+"""The paths of Produce, Fetch, coordinator writes and streams heartbeats, and the loops of compaction and recovery."""
 
 PURE_ENV_VAR = "ODRADEK_PURE"
 LIBRARY = "odradek__mypyc"

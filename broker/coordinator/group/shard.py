@@ -327,7 +327,7 @@ class GroupCoordinatorShard:
         if parsed is not None:
             if type(parsed) is not ParsedOffset:
                 if parse_type_or_version(record.key) in STREAMS_GROUP_RECORD_TYPES:
-                    self.streams_manager.replayer.apply_parsed(parsed)
+                    self.streams_manager.replayer.apply_parsed(parsed, record.tenants)
                 else:
                     self._consumer_replayer.apply_parsed(parsed, record.tenants)
                 return

@@ -26,7 +26,6 @@ from odradek.broker.coordinator.errors import (
 )
 from odradek.broker.coordinator.group.consumer.member import (
     EMPTY_ASSIGNMENT,
-    NO_OWNER_EPOCH,
     ConsumerGroupMember,
     MemberAssignment,
     MemberState,
@@ -98,7 +97,7 @@ class ConsumerGroup:
         self.assignor_counts: Counter[str] = Counter()
         self.classic_protocol_counts: Counter[str] = Counter()
         self.classic_member_count = 0
-        self._owner_epochs: dict[bytes, dict[int, int]] = {}
+        self._owners: dict[bytes, dict[int, str]] = {}  # member id by topic id and partition
         # (topic names, regex) -> (`image.topics_by_name`, resolved regex, the topic ids computed from those two).
         self._topic_id_cache: dict[
             tuple[frozenset[str], str | None], tuple[Mapping[str, TopicImage], ResolvedRegex, frozenset[bytes]]
@@ -145,10 +144,9 @@ class ConsumerGroup:
         """
         return self.metadata_refresh_epoch is None or self.epoch < self.metadata_refresh_epoch
 
-    def owner_epoch(self, topic_id: bytes, partition: int) -> int:
-        """Return the member epoch of the partition's current owner, or NO_OWNER_EPOCH."""
-        owner_epochs = self._owner_epochs.get(topic_id)
-        return NO_OWNER_EPOCH if owner_epochs is None else owner_epochs.get(partition, NO_OWNER_EPOCH)
+    def has_owner(self, topic_id: bytes, partition: int) -> bool:
+        """Return whether a partition is assigned to a member, or a member has yet to revoke it."""
+        return partition in self._owners.get(topic_id, ())
 
     # -- members ----------------------------------------------------------------------------------------------------
 
@@ -175,16 +173,22 @@ class ConsumerGroup:
         """Add or replace a member and update the derived indexes."""
         old = self.members.get(member.member_id)
         if old is not None:
-            self._remove_owner_epochs(old)
             self._remove_instance_id(old)
         self.members[member.member_id] = member
         if old is None or not old.has_same_subscription(member):
             if old is not None:
                 self._update_counts(old, -1)
             self._update_counts(member, 1)
-        for assignment in (member.assigned, member.pending_revocation):
-            for topic_id, epochs in assignment.items():
-                self._owner_epochs.setdefault(topic_id, {}).update(dict.fromkeys(epochs, member.epoch))
+        if (
+            old is None
+            or old.assigned is not member.assigned
+            or old.pending_revocation is not member.pending_revocation
+        ):
+            if old is not None:
+                self._release_partitions(old)
+            for assignment in (member.assigned, member.pending_revocation):
+                for topic_id, epochs in assignment.items():
+                    self._owners.setdefault(topic_id, {}).update(dict.fromkeys(epochs, member.member_id))
         if member.instance_id is not None:
             self.static_members[member.instance_id] = member.member_id
 
@@ -194,7 +198,7 @@ class ConsumerGroup:
         if old is None:
             return
         self._update_counts(old, -1)
-        self._remove_owner_epochs(old)
+        self._release_partitions(old)
         self._remove_instance_id(old)
         if not self.members:
             self.reserved_partition_counts = {}
@@ -203,18 +207,18 @@ class ConsumerGroup:
         if member.instance_id is not None and self.static_members.get(member.instance_id) == member.member_id:
             del self.static_members[member.instance_id]
 
-    def _remove_owner_epochs(self, member: ConsumerGroupMember) -> None:
+    def _release_partitions(self, member: ConsumerGroupMember) -> None:
         for assignment in (member.assigned, member.pending_revocation):
             for topic_id, epochs in assignment.items():
-                owner_epochs = self._owner_epochs.get(topic_id)
-                if owner_epochs is None:
+                owners = self._owners.get(topic_id)
+                if owners is None:
                     continue
                 for partition in epochs:
-                    # Skip partitions that were reassigned to another member in a later epoch.
-                    if owner_epochs.get(partition) == member.epoch:
-                        del owner_epochs[partition]
-                if not owner_epochs:
-                    del self._owner_epochs[topic_id]
+                    # In a compacted log, the record of the next owner can precede this member's release.
+                    if owners.get(partition) == member.member_id:
+                        del owners[partition]
+                if not owners:
+                    del self._owners[topic_id]
 
     def _update_counts(self, member: ConsumerGroupMember, delta: int) -> None:
         if delta > 0:
@@ -338,8 +342,7 @@ class ConsumerGroup:
         if member.state is not MemberState.UNRELEASED_PARTITIONS:
             return False
         return any(
-            partition not in member.assigned.get(topic_id, {})
-            and self.owner_epoch(topic_id, partition) != NO_OWNER_EPOCH
+            partition not in member.assigned.get(topic_id, {}) and self.has_owner(topic_id, partition)
             for topic_id, partitions in self.target_assignments.get(member.member_id, EMPTY_ASSIGNMENT).items()
             for partition in partitions
         )

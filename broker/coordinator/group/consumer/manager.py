@@ -202,7 +202,7 @@ class MemberUpdate:
         reconciliation_target = ReconciliationTarget(
             assignment_epoch, target, subscribed_topic_ids, has_subscription_changed
         )
-        reconciled_member = reconcile_member(new, reconciliation_target, owned_partitions, group.owner_epoch)
+        reconciled_member = reconcile_member(new, reconciliation_target, owned_partitions, group.has_owner)
         if reconciled_member == new:
             return new
         self.records.append(current_assignment_record(group.group_id, reconciled_member))

@@ -40,10 +40,6 @@ NO_PARTITIONS: AssignmentWithEpochs = {}
 EMPTY_ASSIGNMENT: MemberAssignment = {}
 
 
-NO_OWNER_EPOCH = -1
-"""Used in place of the owner's member epoch for a partition that no member owns."""
-
-
 class MemberState(IntEnum):
     """A member's reconciliation state. The values are persisted."""
 
@@ -195,7 +191,7 @@ def reconcile_member(
     member: ConsumerGroupMember,
     target: ReconciliationTarget,
     owned: MemberAssignment | None,
-    get_owner_epoch: Callable[[bytes, int], int],
+    has_owner: Callable[[bytes, int], bool],
 ) -> ConsumerGroupMember:
     """Advance a member by one reconciliation step, without side effects.
 
@@ -203,7 +199,7 @@ def reconcile_member(
         member: The member's current state.
         target: The target epoch and assignment.
         owned: Partitions that the member reports owning, or None if the heartbeat omits them.
-        get_owner_epoch: Returns the member epoch of a partition's current owner, or NO_OWNER_EPOCH.
+        has_owner: Returns whether any member currently owns a partition.
 
     Returns:
         The updated member, or the same member if it cannot advance.
@@ -213,7 +209,7 @@ def reconcile_member(
     """
     if member.state is MemberState.STABLE:
         if member.epoch != target.epoch:
-            return _compute_next_assignment(member, target, owned, get_owner_epoch)
+            return _compute_next_assignment(member, target, owned, has_owner)
         return _revoke_unsubscribed(member, target, owned) if target.has_subscription_changed else member
     if member.state is MemberState.UNREVOKED_PARTITIONS and may_still_own_any(owned, member.pending_revocation):
         return _revoke_unsubscribed(member, target, owned) if target.has_subscription_changed else member
@@ -224,7 +220,7 @@ def reconcile_member(
                 "The member must abandon all its partitions and rejoin."
             )
         member = member._replace(epoch=target.epoch)
-    return _compute_next_assignment(member, target, owned, get_owner_epoch)
+    return _compute_next_assignment(member, target, owned, has_owner)
 
 
 def may_still_own_any(owned: MemberAssignment | None, partitions: AssignmentWithEpochs) -> bool:
@@ -258,7 +254,7 @@ def _compute_next_assignment(
     member: ConsumerGroupMember,
     target: ReconciliationTarget,
     owned: MemberAssignment | None,
-    get_owner_epoch: Callable[[bytes, int], int],
+    has_owner: Callable[[bytes, int], bool],
 ) -> ConsumerGroupMember:
     assigned: dict[bytes, dict[int, int]] = {}
     new_pending_revocation: dict[bytes, dict[int, int]] = {}
@@ -275,7 +271,7 @@ def _compute_next_assignment(
             new_pending_revocation[topic_id] = to_revoke
         pending_revocation = member.pending_revocation.get(topic_id, {})
         for partition in sorted(target_partitions.difference(current)):
-            if get_owner_epoch(topic_id, partition) == NO_OWNER_EPOCH or partition in pending_revocation:
+            if not has_owner(topic_id, partition) or partition in pending_revocation:
                 assignable.setdefault(topic_id, []).append(partition)
             else:
                 has_unreleased = True

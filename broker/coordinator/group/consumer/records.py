@@ -63,15 +63,15 @@ ReplayMethods = Mapping[Any, Callable[[Any, Any, Any], None]]
 
 
 class ParsedMemberMetadata(NamedTuple):
-    """A deserialized member metadata record."""
+    """A deserialized member metadata record, with the key and value classes of its group type."""
 
-    key: ConsumerGroupMemberMetadataKey
-    value: ConsumerGroupMemberMetadataValue
+    key: Any
+    value: Any
 
     @property
     def group_id(self) -> str:
         """The member's group."""
-        return self.key.group_id
+        return str(self.key.group_id)
 
 
 class ParsedTargetAssignment(NamedTuple):
@@ -384,7 +384,7 @@ class GroupReplayer(ABC, Generic[G]):
             self._replay_methods[type(key)](group, key, value)
             apply_tenants(group, key, record.tenants)
 
-    def apply_parsed(self, parsed: ParsedConsumerRecord, tenants: tuple[str, ...] = NO_TENANTS) -> None:
+    def apply_parsed(self, parsed: ParsedConsumerRecord, tenants: tuple[str, ...]) -> None:
         """Apply a record that this broker just wrote, without decoding it."""
         group = self._get_or_create_group(parsed.group_id)
         if type(parsed) is ParsedMemberMetadata:

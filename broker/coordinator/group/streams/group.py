@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Mapping
+from itertools import chain
 from typing import ClassVar, NamedTuple
 
 from odradek.broker.coordinator.group.consumer.group import ConsumerGroup, ConsumerGroupState
@@ -18,6 +19,7 @@ from odradek.broker.coordinator.group.streams.topology import ConfiguredTopology
 from odradek.broker.metadata.image import MetadataImage
 from odradek.broker.runtime.limits import ResourceLimits
 from odradek.broker.runtime.usage import Usage
+from odradek.protocol.codec.lazy import encoded_array
 from odradek.protocol.codec.serde import encode_bytes
 from odradek.protocol.messages.streams_group_heartbeat import EndpointToPartitions, Status, TopicPartition
 from odradek.protocol.stored.streams_group import StreamsGroupMetadataValue
@@ -35,17 +37,16 @@ class _EndpointMessage(EndpointToPartitions):
     MIN_VERSION = MAX_VERSION = FLEXIBLE_SINCE = 0
 
 
-class _CachedEndpoint(NamedTuple):
-    """A member's encoded endpoint information, and the objects that it was derived from."""
+class _MemberEndpoint:
+    """A member's endpoint and tasks, and their encoding for the configured topology that was used last."""
 
-    assigned: AssignmentWithEpochs
-    endpoint: tuple[str, int] | None
-    configured: ConfiguredTopology | None
-    encoded: bytes
+    __slots__ = ("address", "assigned", "configured", "encoded")
 
-    def describes(self, member: ConsumerGroupMember) -> bool:
-        """Return whether the member still has these tasks and this endpoint."""
-        return self.assigned is member.assigned and self.endpoint == member.streams_info.user_endpoint
+    def __init__(self, address: tuple[str, int], assigned: AssignmentWithEpochs) -> None:
+        self.address = address
+        self.assigned = assigned
+        self.configured: ConfiguredTopology | None = None
+        self.encoded = b""
 
 
 class TaskOffsets(NamedTuple):
@@ -79,7 +80,7 @@ class StreamsGroup(ConsumerGroup):
         self.shutdown_member_id: str | None = None  # the member that has asked the application to shut down
         self.endpoint_information_epoch = 0
         self.has_unannounced_endpoints = False  # whether their information may have changed within that epoch
-        self._endpoint_cache: dict[str, _CachedEndpoint] = {}
+        self._endpoints: dict[str, _MemberEndpoint] = {}  # by member id, for the members that have one
 
     @property
     def state(self) -> ConsumerGroupState:
@@ -93,17 +94,18 @@ class StreamsGroup(ConsumerGroup):
         return None if self.configured_topology is None else self.configured_topology.status
 
     def update_member(self, member: ConsumerGroupMember) -> None:
-        """Add or replace a member. Outdated endpoint information is dropped, because no limit would cover it."""
+        """Add or replace a member and its endpoint."""
         super().update_member(member)
-        cached = self._endpoint_cache.get(member.member_id)
-        if cached is not None and not cached.describes(member):
-            del self._endpoint_cache[member.member_id]
+        if (endpoint := self._find_endpoint(member)) is not None:
+            self._endpoints[member.member_id] = endpoint
+        else:
+            self._endpoints.pop(member.member_id, None)
 
     def remove_member(self, member_id: str) -> None:
         """Remove a member, if present. A shutdown request ends when the last member has left."""
         super().remove_member(member_id)
         self.task_offsets.pop(member_id, None)
-        self._endpoint_cache.pop(member_id, None)
+        self._endpoints.pop(member_id, None)
         if self.is_empty:
             self.shutdown_member_id = None
 
@@ -129,7 +131,7 @@ class StreamsGroup(ConsumerGroup):
     @property
     def has_endpoints(self) -> bool:
         """Whether any member serves interactive queries."""
-        return any(member.streams_info.user_endpoint is not None for member in self.members.values())
+        return bool(self._endpoints)
 
     def find_input_partitions(
         self, tasks: Mapping[bytes, Iterable[int]], roles: Iterable[TaskRole], image: MetadataImage
@@ -144,37 +146,54 @@ class StreamsGroup(ConsumerGroup):
                     found.append(TopicPartition(topic=name, partitions=partitions))
         return found
 
-    def encode_endpoints(
-        self, image: MetadataImage, configured: ConfiguredTopology | None, members: Iterable[ConsumerGroupMember]
+    def describe_endpoints(self, receiver: ConsumerGroupMember, image: MetadataImage) -> list[EndpointToPartitions]:
+        """Return the members' endpoints for a response. The last is that of `receiver`, in its new state."""
+        others, configured = dict(self._endpoints), self.configured_topology
+        assert configured is not None
+        for member_id in (receiver.member_id, self.static_members.get(receiver.instance_id or "", "")):
+            others.pop(member_id, None)
+
+        def encode() -> Iterator[bytearray]:
+            own = self._find_endpoint(receiver)  # its records have been replayed by now, so the encoding is shared
+            return self._encode_endpoints(image, configured, chain(others.values(), () if own is None else (own,)))
+
+        return encoded_array(len(others) + (receiver.streams_info.user_endpoint is not None), encode)
+
+    def _find_endpoint(self, member: ConsumerGroupMember) -> _MemberEndpoint | None:
+        """Return the member's stored endpoint if it is current, otherwise a new one, or None if the member has none."""
+        address, stored = member.streams_info.user_endpoint, self._endpoints.get(member.member_id)
+        if stored is not None and stored.assigned is member.assigned and stored.address == address:
+            return stored
+        return None if address is None else _MemberEndpoint(address, member.assigned)
+
+    def _encode_endpoints(
+        self, image: MetadataImage, configured: ConfiguredTopology, endpoints: Iterable[_MemberEndpoint]
     ) -> Iterator[bytearray]:
-        """Yield, in parts, the encoded partitions for which each member serves interactive queries at its endpoint.
+        """Yield, in parts, the encoded partitions for which each endpoint serves interactive queries.
 
         During a rebalance every member receives this for every other member, so the encodings are cached. `configured`
-        is the configured topology at the time of `image`, and a cache entry is valid only for that object.
+        is the configured topology at the time of `image`, and a cached encoding is valid only for that object.
         """
-        part, cache = bytearray(), self._endpoint_cache
-        for member in members:
-            cached = cache.get(member.member_id)
-            if cached is not None and cached.configured is configured and cached.describes(member):
-                part += cached.encoded
+        part = bytearray()
+        for endpoint in endpoints:
+            if endpoint.configured is configured:
+                part += endpoint.encoded
                 if len(part) < ENDPOINT_PART_BYTES:
                     continue
             else:
-                part += (encoded := self._encode_endpoint(image, member))
-                max_bytes = MAX_CACHED_BYTES_PER_TASK * (1 + sum(map(len, member.assigned.values())))
-                entry = _CachedEndpoint(member.assigned, member.streams_info.user_endpoint, configured, encoded)
-                stored = self.members.get(member.member_id)
-                if stored is not None and entry.describes(stored) and len(encoded) <= max_bytes:
-                    cache[member.member_id] = entry
+                part += (encoded := self._encode_endpoint(image, endpoint))
+                if len(encoded) <= MAX_CACHED_BYTES_PER_TASK * (1 + sum(map(len, endpoint.assigned.values()))):
+                    endpoint.configured, endpoint.encoded = configured, encoded
             yield part
             part = bytearray()
         yield part
 
-    def _encode_endpoint(self, image: MetadataImage, member: ConsumerGroupMember) -> bytes:
+    def _encode_endpoint(self, image: MetadataImage, endpoint: _MemberEndpoint) -> bytes:
+        tasks = endpoint.assigned
         entry = _EndpointMessage(
-            user_endpoint=Endpoint(*member.streams_info.user_endpoint or ()),
-            active_partitions=self.find_input_partitions(member.assigned, (TaskRole.ACTIVE,), image),
-            standby_partitions=self.find_input_partitions(member.assigned, (TaskRole.STANDBY, TaskRole.WARMUP), image),
+            user_endpoint=Endpoint(*endpoint.address),
+            active_partitions=self.find_input_partitions(tasks, (TaskRole.ACTIVE,), image),
+            standby_partitions=self.find_input_partitions(tasks, (TaskRole.STANDBY, TaskRole.WARMUP), image),
         )
         return encode_bytes(entry, 0)
 

@@ -18,7 +18,7 @@ import zlib
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import TypeVar
+from typing import NamedTuple, TypeVar
 
 from odradek.broker.coordinator.errors import GroupIdNotFound, GroupMaxSizeReached, InvalidRequest, UnknownMemberId
 from odradek.broker.coordinator.group.classic.group import ClassicGroup
@@ -53,6 +53,7 @@ from odradek.broker.coordinator.group.streams.tasks import (
     reconcile_tasks,
     task_key,
     to_task_ids,
+    validate_tasks,
 )
 from odradek.broker.coordinator.group.streams.topology import (
     ConfiguredTopology,
@@ -66,7 +67,7 @@ from odradek.broker.coordinator.runtime.timers import Timer, TimerQueue
 from odradek.broker.metadata.controller.topics import USE_DEFAULT, NewTopic
 from odradek.broker.metadata.image import GROUP_RESOURCE
 from odradek.config.streams_groups import PerStreamsGroupConfig, StreamsGroupConfig
-from odradek.protocol.codec.lazy import encoded_array, lazy_map
+from odradek.protocol.codec.lazy import lazy_map
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.messages.streams_group_heartbeat import Status, StreamsGroupHeartbeatResponse
 from odradek.protocol.streams import KeyValue
@@ -116,6 +117,14 @@ class _StreamsAssignmentJob(AssignmentJob):
         return streams_records.assignment_epoch_record(self.group_id, self.group_epoch, timestamp_ms)
 
 
+class _ParsedConfig(NamedTuple):
+    """A group's effective config, and the objects that it was derived from."""
+
+    broker: StreamsGroupConfig
+    overrides: Mapping[str, str]
+    effective: PerStreamsGroupConfig
+
+
 class StreamsGroupManager(MembershipHandler[StreamsGroup]):
     """Manages the members and topologies of one shard's streams groups.
 
@@ -153,6 +162,7 @@ class StreamsGroupManager(MembershipHandler[StreamsGroup]):
         self._on_deleted = on_deleted
         self._assignments = TargetAssignmentManager(groups, context, spawn, submit)
         self._initial_delays: dict[str, Timer] = {}  # the running timers, by group id
+        self._latest_config: _ParsedConfig | None = None
         self.replayer = streams_records.StreamsGroupReplayer(
             groups, on_created, self.timers.cancel_member, self._on_group_deleted
         )
@@ -182,7 +192,14 @@ class StreamsGroupManager(MembershipHandler[StreamsGroup]):
         self._on_deleted(group_id, tenant)
 
     def _get_config(self, group_id: str) -> PerStreamsGroupConfig:
-        return self._config().for_group(self._context.image().configs.get((GROUP_RESOURCE, group_id), {}))
+        config, overrides = self._config(), self._context.image().configs.get((GROUP_RESOURCE, group_id))
+        if not overrides:
+            return config.defaults
+        # The heartbeats of a rebalance arrive together, and neither object is replaced unless it changes.
+        latest = self._latest_config
+        if latest is None or latest.broker is not config or latest.overrides is not overrides:
+            latest = self._latest_config = _ParsedConfig(config, overrides, config.for_group(overrides))
+        return latest.effective
 
     def _get_session_timeout_ms(self, group_id: str) -> int:
         return self._get_config(group_id).session_timeout_ms
@@ -215,7 +232,8 @@ class StreamsGroupManager(MembershipHandler[StreamsGroup]):
             if new != old:
                 records.append(streams_records.member_metadata_record(group.group_id, new, group.tenant))
             topology, configured = self._update_topology(group, request, records, admission)
-            _validate_owned_tasks(common.owned_partitions, configured)
+            if common.owned_partitions and configured.status is None:
+                validate_tasks(common.owned_partitions, configured.task_counts)
             config = self._get_config(group.group_id)
             group_epoch = self._maybe_bump_group_epoch(group, old, new, topology, config, records)
             self._maybe_start_initial_delay(group, config)
@@ -233,7 +251,8 @@ class StreamsGroupManager(MembershipHandler[StreamsGroup]):
         response = self._build_response(group, old, reconciled, request, config)
         response.status = statuses + _find_group_statuses(group, new, request, config)
         on_written = partial(self._on_heartbeat_written, group, request)
-        return CoordinatorResult(StreamsHeartbeatResult(response, _to_new_topics(configured)), records, on_written)
+        missing_topics = _to_new_topics(configured) if configured.missing_topics else ()
+        return CoordinatorResult(StreamsHeartbeatResult(response, missing_topics), records, on_written)
 
     def _get_group(self, group_id: str, not_found_message: str | None) -> StreamsGroup:
         if (group := self.groups.get(group_id)) is not None:
@@ -371,12 +390,7 @@ class StreamsGroupManager(MembershipHandler[StreamsGroup]):
         # The epoch of a joining member may be from a deleted group with the same id.
         is_epoch_unreliable = request.common.epoch == JOIN_GROUP_MEMBER_EPOCH and group.has_endpoints
         if is_epoch_unreliable or group.endpoint_information_epoch != request.endpoint_information_epoch:
-            own_ids = member.member_id, group.static_members.get(member.instance_id or "")
-            members = [each for key, each in group.members.items() if key not in own_ids]
-            members = [each for each in (*members, member) if each.streams_info.user_endpoint is not None]
-            response.partitions_by_user_endpoint = encoded_array(
-                len(members), partial(group.encode_endpoints, self._context.image(), group.configured_topology, members)
-            )
+            response.partitions_by_user_endpoint = group.describe_endpoints(member, self._context.image())
         if group.group_id in self.groups:  # the epoch of a new group restarts at 0 when its records are replayed
             response.endpoint_information_epoch = group.endpoint_information_epoch
         return response
@@ -462,6 +476,9 @@ class StreamsGroupManager(MembershipHandler[StreamsGroup]):
 
 def _apply_streams_heartbeat(member: ConsumerGroupMember, request: StreamsHeartbeatRequest) -> ConsumerGroupMember:
     """Return the member updated with the fields in the heartbeat. A join without an endpoint removes the endpoint."""
+    member = apply_heartbeat(member, request.common)
+    if not request.has_member_info:
+        return member
     old, topology = member.streams_info, request.topology
     info = StreamsMemberInfo(
         topology_epoch=old.topology_epoch if topology is None else topology.epoch,
@@ -469,7 +486,6 @@ def _apply_streams_heartbeat(member: ConsumerGroupMember, request: StreamsHeartb
         user_endpoint=request.user_endpoint or (old.user_endpoint if topology is None else None),
         client_tags=old.client_tags if request.client_tags is None else request.client_tags,
     )
-    member = apply_heartbeat(member, request.common)
     return member if info == old else member._replace(streams_info=info)
 
 
@@ -513,19 +529,6 @@ def _maybe_bump_endpoint_epoch(
     ):
         group.endpoint_information_epoch += 1
         group.has_unannounced_endpoints = False
-
-
-def _validate_owned_tasks(owned: MemberAssignment | None, configured: ConfiguredTopology) -> None:
-    for key, partitions in owned.items() if owned and configured.status is None else ():
-        subtopology_id = parse_task_key(key)[1]
-        if (count := configured.task_counts.get(subtopology_id)) is None:
-            raise InvalidRequest(f"Subtopology {subtopology_id} does not exist in the topology.")
-        if partitions and (min(partitions) < 0 or max(partitions) >= count):
-            invalid = [each for each in partitions if not 0 <= each < count]
-            raise InvalidRequest(
-                f"Task {invalid[0]} for subtopology {subtopology_id} is invalid. "
-                f"Number of tasks for this subtopology: {count}"
-            )
 
 
 def _build_job(

@@ -22,6 +22,7 @@ from odradek.broker.coordinator.group.consumer.records import (
     VALUE_VERSION,
     GroupReplayer,
     ParsedCurrentAssignment,
+    ParsedMemberMetadata,
     ParsedTargetAssignment,
     ReplayMethods,
     build_record,
@@ -29,18 +30,20 @@ from odradek.broker.coordinator.group.consumer.records import (
     with_assignment_epochs,
 )
 from odradek.broker.coordinator.group.streams.group import StreamsGroup
-from odradek.broker.coordinator.group.streams.tasks import TaskRole, from_task_ids, task_key, to_task_ids
+from odradek.broker.coordinator.group.streams.tasks import (
+    NO_TAGS,
+    TaskRole,
+    encode_assigned_tasks,
+    from_task_ids,
+    task_key,
+    to_task_ids,
+)
 from odradek.broker.coordinator.group.streams.topology import StreamsTopology
 from odradek.broker.coordinator.runtime.interfaces import CoordinatorRecord
-from odradek.protocol.records.varint import encode_uvarint
 from odradek.protocol.stored import streams_group as stored
 from odradek.protocol.stored.coordinator import collect_record_types
 from odradek.protocol.stored.framing import encode_key
 from odradek.protocol.streams import Endpoint, KeyValue
-
-_NO_TAGS = b"\x00"
-_ASSIGNMENT_EPOCHS_TAG = b"\x01\x00"
-"""Tagged field header: one field, with tag 0."""
 
 _STORED_STATES = {
     MemberState.STABLE: 1,
@@ -66,7 +69,7 @@ def member_metadata_record(group_id: str, member: ConsumerGroupMember, group_ten
         client_tags=[KeyValue(*tag) for tag in info.client_tags.items()],
     )
     key = stored.StreamsGroupMemberMetadataKey(group_id=group_id, member_id=member.member_id)
-    return build_record(key, value, tenants=(group_tenant, member.tenant))
+    return build_record(key, value, ParsedMemberMetadata(key, value), tenants=(group_tenant, member.tenant))
 
 
 def topology_record(group: StreamsGroup, topology: StreamsTopology) -> CoordinatorRecord:
@@ -102,7 +105,7 @@ def current_assignment_record(group_id: str, member: ConsumerGroupMember) -> Coo
     Every member writes one in every rebalance, so the StreamsGroupCurrentMemberAssignmentValue is encoded directly.
     """
     head = pack(">hiib", VALUE_VERSION, member.epoch, member.previous_epoch, _STORED_STATES[member.state])
-    value = head + _encode_tasks(member.assigned) + _encode_tasks(member.pending_revocation) + _NO_TAGS
+    value = head + encode_assigned_tasks(member.assigned) + encode_assigned_tasks(member.pending_revocation) + NO_TAGS
     key = stored.StreamsGroupCurrentMemberAssignmentKey(group_id=group_id, member_id=member.member_id)
     return CoordinatorRecord(encode_key(key), value, ParsedCurrentAssignment(group_id, member))
 
@@ -125,22 +128,6 @@ def group_tombstones(group_id: str) -> list[CoordinatorRecord]:
         stored.StreamsGroupTopologyKey,
     )
     return [build_tombstone(key_type(group_id=group_id)) for key_type in key_types]
-
-
-def _encode_tasks(tasks: AssignmentWithEpochs) -> bytes:
-    """Encode one array of AssignedTaskIds for each role."""
-    by_role: tuple[list[bytes], ...] = [], [], []
-    for key in sorted(tasks):
-        epochs, tags = tasks[key], _NO_TAGS
-        partitions, length, layout = sorted(epochs), encode_uvarint(len(epochs) + 1), f">{len(epochs)}i"
-        if key[0] == TaskRole.ACTIVE:
-            field = length + pack(layout, *map(epochs.__getitem__, partitions))
-            tags = _ASSIGNMENT_EPOCHS_TAG + encode_uvarint(len(field)) + field
-        subtopology_id = key[1:]
-        by_role[key[0]].append(
-            encode_uvarint(len(subtopology_id) + 1) + subtopology_id + length + pack(layout, *partitions) + tags
-        )
-    return b"".join([encode_uvarint(len(entries) + 1) + b"".join(entries) for entries in by_role])
 
 
 def _from_stored_tasks(member_epoch: int, *by_role: list[stored.AssignedTaskIds]) -> AssignmentWithEpochs:

@@ -58,12 +58,20 @@ class StreamsHeartbeatRequest(NamedTuple):
     understands_missing_tags: bool
 
     @property
+    def has_member_info(self) -> bool:
+        """Whether any of the fields for a StreamsMemberInfo is present, which is rare after the join."""
+        return (self.topology, self.process_id, self.user_endpoint, self.client_tags) != (None, None, None, None)
+
+    @property
     def size_bytes(self) -> int:
         """The estimated memory of the queued request."""
-        info = StreamsMemberInfo(0, self.process_id or "", self.user_endpoint, self.client_tags or {})
-        offsets = TaskOffsets(self.task_offsets or {}, self.task_end_offsets or {})
-        topology_bytes = 0 if self.topology is None else self.topology.size_bytes
-        return request_bytes(self.common) + streams_info_bytes(info) + offsets.size_bytes + topology_bytes
+        size = request_bytes(self.common) + (0 if self.topology is None else self.topology.size_bytes)
+        if self.has_member_info:
+            info = StreamsMemberInfo(0, self.process_id or "", self.user_endpoint, self.client_tags or {})
+            size += streams_info_bytes(info)
+        if self.task_offsets or self.task_end_offsets:
+            size += TaskOffsets(self.task_offsets or {}, self.task_end_offsets or {}).size_bytes
+        return size
 
 
 class StreamsHeartbeatResult(NamedTuple):
@@ -86,6 +94,7 @@ async def parse_heartbeat(
     """
     _validate(request)
     topology, endpoint, tags = request.topology, request.user_endpoint, request.client_tags
+    offsets, end_offsets = request.task_offsets, request.task_end_offsets
     owned = None
     if request.active_tasks is not None:
         by_role = request.active_tasks, request.standby_tasks or [], request.warmup_tasks or []
@@ -114,8 +123,8 @@ async def parse_heartbeat(
         process_id=request.process_id,
         user_endpoint=None if endpoint is None else (endpoint.host, endpoint.port),
         client_tags=None if tags is None else {tag.key: tag.value for tag in tags},
-        task_offsets=await _parse_offsets(request.task_offsets),
-        task_end_offsets=await _parse_offsets(request.task_end_offsets),
+        task_offsets=None if offsets is None else await _parse_offsets(offsets),
+        task_end_offsets=None if end_offsets is None else await _parse_offsets(end_offsets),
         endpoint_information_epoch=request.endpoint_information_epoch,
         shutdown_application=request.shutdown_application,
         understands_missing_tags=version >= 1,
@@ -153,10 +162,8 @@ def _validate(request: StreamsGroupHeartbeatRequest) -> None:
         raise InvalidRequest(f"ClientTags can't have duplicate keys, or more than {MAX_CLIENT_TAGS} tags.")
 
 
-async def _parse_offsets(entries: Sequence[TaskOffset] | None) -> dict[Task, int] | None:
+async def _parse_offsets(entries: Sequence[TaskOffset]) -> dict[Task, int]:
     """Return the offsets in task order. They are only hints, so those that no topology can have are dropped."""
-    if entries is None:
-        return None
     offsets: dict[Task, int] = {}
     async for entry in sliced(entries[:MAX_INPUT_PARTITIONS]):
         if (task := (entry.subtopology_id, entry.partition)) in offsets:

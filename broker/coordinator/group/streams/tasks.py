@@ -12,11 +12,12 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterable, Mapping
 from enum import IntEnum
 from functools import cache, lru_cache
+from struct import pack
+from typing import Final
 
-from odradek.broker.coordinator.errors import FencedMemberEpoch
+from odradek.broker.coordinator.errors import FencedMemberEpoch, InvalidRequest
 from odradek.broker.coordinator.group.consumer.group import ConsumerGroup
 from odradek.broker.coordinator.group.consumer.member import (
-    NO_OWNER_EPOCH,
     NO_PARTITIONS,
     AssignmentWithEpochs,
     ConsumerGroupMember,
@@ -24,9 +25,14 @@ from odradek.broker.coordinator.group.consumer.member import (
     MemberState,
     may_still_own_any,
 )
+from odradek.protocol.records.varint import encode_uvarint
 from odradek.protocol.streams import TaskIds
 
 MAX_CACHED_KEYS = 1024
+
+NO_TAGS: Final = b"\x00"
+_ASSIGNMENT_EPOCHS_TAG: Final = b"\x01\x00"
+"""Tagged field header: one field, with tag 0."""
 
 
 class TaskRole(IntEnum):
@@ -35,6 +41,10 @@ class TaskRole(IntEnum):
     ACTIVE = 0
     STANDBY = 1
     WARMUP = 2
+
+
+_ACTIVE: Final = int(TaskRole.ACTIVE)
+_KEY_PREFIXES: Final = [bytes((role,)) for role in TaskRole]
 
 
 @lru_cache(maxsize=MAX_CACHED_KEYS)
@@ -57,18 +67,54 @@ def to_task_ids(assignment: Mapping[bytes, Iterable[int]]) -> tuple[list[TaskIds
     return by_role
 
 
-def from_task_ids(*by_role: Iterable[TaskIds]) -> MemberAssignment:
+def from_task_ids(active: list[TaskIds], standby: list[TaskIds], warmup: list[TaskIds]) -> MemberAssignment:
     """Convert the lists of active, standby and warm-up tasks to an assignment."""
     partitions: dict[bytes, list[int]] = {}
-    for role, entries in zip(TaskRole, by_role, strict=True):
+    for prefix, entries in zip(_KEY_PREFIXES, [active, standby, warmup]):  # noqa: B905
         for entry in entries:
-            partitions.setdefault(task_key(role, entry.subtopology_id), []).extend(entry.partitions)
+            partitions.setdefault(prefix + entry.subtopology_id.encode(), []).extend(entry.partitions)
     return {key: frozenset(each) for key, each in partitions.items()}
+
+
+def encode_assigned_tasks(tasks: AssignmentWithEpochs) -> bytes:
+    """Encode one array of AssignedTaskIds for each role, as in a current assignment record."""
+    by_role: list[list[bytes]] = [[], [], []]
+    for key in sorted(tasks):
+        epochs, tags = tasks[key], NO_TAGS
+        partitions, length, layout = sorted(epochs), encode_uvarint(len(epochs) + 1), f">{len(epochs)}i"
+        if key[0] == _ACTIVE:
+            field = length + pack(layout, *[epochs[partition] for partition in partitions])
+            tags = _ASSIGNMENT_EPOCHS_TAG + encode_uvarint(len(field)) + field
+        subtopology_id = key[1:]
+        by_role[key[0]].append(
+            encode_uvarint(len(subtopology_id) + 1) + subtopology_id + length + pack(layout, *partitions) + tags
+        )
+    return b"".join([encode_uvarint(len(entries) + 1) + b"".join(entries) for entries in by_role])
+
+
+def validate_tasks(tasks: MemberAssignment, task_counts: Mapping[str, int]) -> None:
+    """Raise InvalidRequest unless all tasks exist. `task_counts` has the number of tasks by subtopology id."""
+    for key, partitions in tasks.items():
+        subtopology_id = key[1:].decode()
+        if (count := task_counts.get(subtopology_id)) is None:
+            raise InvalidRequest(f"Subtopology {subtopology_id} does not exist in the topology.")
+        for partition in partitions:
+            if not 0 <= partition < count:
+                raise InvalidRequest(
+                    f"Task {partition} for subtopology {subtopology_id} is invalid. "
+                    f"Number of tasks for this subtopology: {count}"
+                )
 
 
 def has_same_tasks(assigned: AssignmentWithEpochs, tasks: MemberAssignment) -> bool:
     """Return whether two assignments are equal apart from their epochs and empty entries."""
-    return {key: each.keys() for key, each in assigned.items()} == {key: each for key, each in tasks.items() if each}
+    key_count = 0
+    for key, partitions in tasks.items():
+        if partitions:
+            key_count += 1
+            if key not in assigned or len(assigned[key]) != len(partitions) or not partitions.issuperset(assigned[key]):
+                return False
+    return key_count == len(assigned)
 
 
 def reconcile_tasks(
@@ -170,7 +216,7 @@ def _may_still_hold_any(
 
 
 def _with_role(key: bytes, role: TaskRole) -> bytes:
-    return bytes((role,)) + key[1:]
+    return _KEY_PREFIXES[role] + key[1:]
 
 
 def _select_released(
@@ -186,8 +232,7 @@ def _select_released(
     return [
         partition
         for partition in partitions
-        if (subtopology, partition) not in process_tasks
-        and not (is_active and group.owner_epoch(key, partition) != NO_OWNER_EPOCH)
+        if (subtopology, partition) not in process_tasks and not (is_active and group.has_owner(key, partition))
     ]
 
 

@@ -404,7 +404,7 @@ async def test_endpoint_information_is_not_kept_after_a_member_has_dropped_its_e
     member = Member(await start_rig(), user_endpoint=Endpoint("a", 80))
     await stabilize(member)
     await member.heartbeat(endpoint_information_epoch=-1)
-    cache = member.rig.coordinator.get_group("g")._endpoint_cache
+    cache = member.rig.coordinator.get_group("g")._endpoints
     assert cache
     member.reset()
     await member.heartbeat(user_endpoint=None)
