@@ -12,6 +12,7 @@ import pytest
 from odradek.broker.coordinator.errors import CoordinatorError
 from odradek.broker.coordinator.group.consumer import target_assignment
 from odradek.broker.coordinator.group.consumer.group import ConsumerGroup
+from odradek.broker.coordinator.group.consumer.member import ConsumerGroupMember
 from odradek.broker.coordinator.runtime.retries import MAX_BACKOFF_MS
 from odradek.broker.runtime.executors import RunInExecutor
 from odradek.config.views import ConsumerGroupConfig, PerGroupConfig
@@ -369,3 +370,14 @@ async def test_change_of_the_preferred_assignor_bumps_the_group_epoch(assignor: 
     member = SimConsumer(make_rig(), "m1")
     await member.join()
     assert (await member.send(server_assignor=assignor)).member_epoch == member.epoch + bump
+
+
+@pytest.mark.parametrize("next_epoch", [5, 6])
+def test_partition_keeps_an_owner_whose_record_precedes_the_release(next_epoch: int) -> None:
+    group, topic_id = ConsumerGroup("g"), b"t"
+    group.update_member(ConsumerGroupMember("previous", epoch=5, assigned={topic_id: {0: 5, 1: 5}}))
+    group.update_member(ConsumerGroupMember("next", epoch=next_epoch, assigned={topic_id: {0: next_epoch}}))
+    group.update_member(ConsumerGroupMember("previous", epoch=7))
+    assert [group.has_owner(topic_id, partition) for partition in (0, 1)] == [True, False]
+    group.remove_member("next")
+    assert not group.has_owner(topic_id, 0)

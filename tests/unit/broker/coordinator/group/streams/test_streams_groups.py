@@ -411,6 +411,13 @@ async def test_endpoint_information_is_not_kept_after_a_member_has_dropped_its_e
     assert not cache
 
 
+async def test_each_heartbeat_uses_the_current_config_of_its_group() -> None:
+    rig = await start_rig()
+    for group_id, interval_ms in (("g", 6_000), ("g", 7_000), ("other", 8_000)):
+        rig.configs[GROUP_RESOURCE, group_id] = {"streams.heartbeat.interval.ms": str(interval_ms)}
+        assert (await Member(rig).heartbeat(group_id=group_id)).heartbeat_interval_ms == interval_ms
+
+
 async def test_deleted_group_leaves_no_state() -> None:
     member = Member(await start_rig())
     await stabilize(member)
