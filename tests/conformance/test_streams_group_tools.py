@@ -169,18 +169,22 @@ def test_inspecting_and_resetting_an_application(
     eventually(lambda: list_topics(shared_broker, unique) == {app.source})
 
 
-def test_topic_of_an_application_with_a_longer_id_is_not_deleted(
-    application: StreamsApplication, shared_broker: BrokerProcess, unique: str
+@pytest.mark.parametrize(
+    ("suffix", "is_kept"),
+    [("counts-changelog", True), ("KTABLE-FK-JOIN-SUBSCRIPTION-RESPONSE-0000000014-topic", True), ("changelog", False)],
+)
+def test_topic_is_kept_if_an_application_with_a_longer_id_could_have_named_it(
+    application: StreamsApplication, shared_broker: BrokerProcess, unique: str, suffix: str, is_kept: bool
 ) -> None:
     app, other_id = application, f"{application.group}-v2"
-    app.changelog = f"{other_id}-counts-changelog"
+    app.changelog = f"{other_id}-{suffix}"
     app.start().stop()
     with RoutingClient((shared_broker.host, shared_broker.port)) as client:
         commit(client, other_id, app.source, 0)
     arguments = ("--group", app.group, "--delete", "--delete-all-internal-topics")
     result = cli.run_unchecked("streams-groups", *arguments, bootstrap=app.bootstrap)
-    assert result.code == 0 and app.changelog in result.err
-    eventually(lambda: list_topics(shared_broker, unique) == {app.source, app.changelog})
+    assert result.code == 0 and (app.changelog in result.err) is is_kept
+    eventually(lambda: list_topics(shared_broker, unique) == {app.source, *[app.changelog] * is_kept})
 
 
 def test_replacing_the_topology_keeps_the_offsets(application: StreamsApplication, tmp_path: Path) -> None:

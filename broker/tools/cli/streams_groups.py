@@ -65,8 +65,8 @@ _ALLOWED_ACTIONS = {
     "delete-all-internal-topics": ("delete", "reset-offsets"),
 }
 _INTERNAL_TOPIC_SUFFIX = re.compile(
-    r"-(changelog|repartition|subscription-(registration|response)-topic"
-    r"|KTABLE-FK-JOIN-SUBSCRIPTION-(REGISTRATION|RESPONSE)-\d+-topic)$"
+    r"-(changelog|repartition|subscription-(registration|response)-topic)$"
+    r"|(?<=-)KTABLE-FK-JOIN-SUBSCRIPTION-(REGISTRATION|RESPONSE)-\d+-topic$"
 )
 _GROUP = Column("GROUP", 15)
 
@@ -354,8 +354,8 @@ def _select_internal_topics(
     """
     selected = group.internal_topics.intersection(options.delete_internal_topic)
     for name in sorted(group.internal_topics - selected) if options.delete_all_internal_topics else ():
-        others = [each for each in all_group_ids if len(each) > len(group.group_id) and name.startswith(f"{each}-")]
-        if not (name.startswith(f"{group.group_id}-") and _INTERNAL_TOPIC_SUFFIX.search(name)):
+        others = [each for each in all_group_ids if len(each) > len(group.group_id) and _is_named_for(each, name)]
+        if not _is_named_for(group.group_id, name):
             reason = f"it is not named like an internal topic of the group '{group.group_id}'"
         elif others:
             reason = f"it may belong to the group '{others[0]}'"
@@ -364,6 +364,11 @@ def _select_internal_topics(
             continue
         print(f"WARN: The topic '{name}' is not deleted, because {reason}.", file=sys.stderr)
     return sorted(selected)
+
+
+def _is_named_for(group_id: str, topic: str) -> bool:
+    """Return whether a topic's name consists of an application id, a store or operator name, and a known suffix."""
+    return topic.startswith(f"{group_id}-") and _INTERNAL_TOPIC_SUFFIX.search(topic, len(group_id) + 1) is not None
 
 
 def _delete_internal_topics(client: ClusterClient, group_id: str, topics: list[str]) -> bool:
