@@ -101,13 +101,14 @@ async def reset_offsets(page: PageContext) -> PageRenderers | HttpResponse:
         except HttpError as error:
             preview_error = FormError(f"The offsets could not be looked up: {error}.")
     topics = await page.run_in_executor(lambda: nsmallest(MAX_TOPIC_CHOICES, {tp.topic for tp in group.offsets}))
+    no_topic_label = "Choose a source topic" if group.group_type == STREAMS_GROUP_TYPE else "All topics of the group"
     return await handle_form(
         page,
         form,
         partial(_apply, page, form, group, changes),
         "reset_offsets.html",
         group=group,
-        topics={"": "All topics of the group"} | {name: name for name in (*topics, form["topic"]) if name},
+        topics={"": no_topic_label} | {name: name for name in (*topics, form["topic"]) if name},
         strategies=STRATEGIES,
         changes=changes,
         error=preview_error,
@@ -150,8 +151,10 @@ def _select_partitions(page: PageContext, form: Form, group: Group) -> list[Topi
     if not form["topic"]:
         if listed:
             raise FormError("Choose a topic to reset only some of its partitions.", "partitions")
-        if group.group_type == STREAMS_GROUP_TYPE:  # resetting its repartition topics would skip or repeat records
-            raise FormError("Choose a topic. A streams group is reset one source topic at a time.", "topic")
+        if group.group_type == STREAMS_GROUP_TYPE:
+            raise FormError(
+                "Choose a source topic. Resetting a repartition topic would skip or repeat records.", "topic"
+            )
         return sorted(group.offsets)
     topic = _find_topic(page, form.get_text("topic"))
     count = len(topic.partitions)
