@@ -443,8 +443,9 @@ class Connection:
             self._is_resume_scheduled = True
             if self._previous_frame_bytes <= SMALL_REQUEST_BYTES:  # reading ahead would slow down bulk traffic
                 self._read_ahead()
-            api = self.recv_buffer[SIZE_PREFIX_BYTES : SIZE_PREFIX_BYTES + _API_KEY_BYTES].hex()  # empty if unknown
-            self._resources.run_queue.add_new_input(self._on_turn_to_read, self.context.tenant, api)
+            key_bytes = self.recv_buffer[SIZE_PREFIX_BYTES : SIZE_PREFIX_BYTES + _API_KEY_BYTES]
+            api_key = int.from_bytes(key_bytes) if len(key_bytes) else self.context.api_key  # of the previous request
+            self._resources.run_queue.add_new_input(self._on_turn_to_read, self.context.tenant, api_key)
             return
         shared_buffer, large_frame = self._resources.shared_buffer, self.large_frame
         buffered_bytes = len(self.recv_buffer)

@@ -134,7 +134,7 @@ class RunQueue:
         if not self._is_scheduled:
             self._schedule()
 
-    def add_new_input(self, callback: Callable[[], None], tenant: str, api: str) -> None:
+    def add_new_input(self, callback: Callable[[], None], tenant: str, api_key: int) -> None:
         """Like `add`, but for a connection that has become readable.
 
         New input has separate turns, so that it does not wait for all busy connections of its own tenant. The APIs
@@ -142,7 +142,7 @@ class RunQueue:
         """
         if tenant not in self._new_input:
             self._new_input[tenant] = RoundRobinQueue()
-        self._new_input[tenant].add(callback, api)
+        self._new_input[tenant].add(callback, str(api_key))
         self.add(lambda: self._run_new_input(tenant), f"new {tenant}")
 
     def _run_new_input(self, tenant: str) -> None:
