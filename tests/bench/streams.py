@@ -111,24 +111,37 @@ class Group:
             assert len(tasks) == len(set(tasks)) == SUBTOPOLOGY_COUNT * PARTITION_COUNT, role
         counts = [len(member.active) for member in self.members.values()]
         assert max(counts) <= -(-sum(counts) // len(counts)), counts
+        endpoints = self.members[max(self.members)].heartbeat(endpoint_information_epoch=-1).partitions_by_user_endpoint
+        assert {
+            (row.user_endpoint.host, row.user_endpoint.port): {
+                (each.topic.removeprefix("source-"), index)
+                for each in row.active_partitions
+                for index in each.partitions
+            }
+            for row in endpoints
+        } == {member.endpoint: member.active for member in self.members.values()}
 
     def _exchange(self, heartbeats: Mapping[int, Fields]) -> bool:
         """Send heartbeats concurrently, and return whether any member has learned something."""
-        frames: list[bytes | None] = [None] * len(self._pool)
-        for index, fields in heartbeats.items():
-            frames[index] = requests.frame("streams_group_heartbeat", VERSION, **fields)
+        frames = self._encode(heartbeats)
         start_s, cpu_start_s = time.perf_counter(), time.thread_time()
         responses = self._pool.exchange(frames)
         # A broker may assign tasks in the background, which must not overlap with the decoding below.
         while not self._is_assignment_delayed and self._is_assigning():
             last = max(self.members)
             self._apply(last, responses)
-            self.members[last].report_owned()
+            responses[last] = self._pool.exchange(self._encode({last: self._build_heartbeat(last)}))[last]
             time.sleep(POLL_INTERVAL_S)
         self.elapsed_s += time.perf_counter() - start_s
         self.generator_cpu_s += time.thread_time() - cpu_start_s
         self.heartbeat_count += len(heartbeats)
-        return sum(self._apply(index, responses) for index in heartbeats) > 0
+        return sum(self._apply(index, responses) for index in self.members) > 0
+
+    def _encode(self, heartbeats: Mapping[int, Fields]) -> list[bytes | None]:
+        frames: list[bytes | None] = [None] * len(self._pool)
+        for index, fields in heartbeats.items():
+            frames[index] = requests.frame("streams_group_heartbeat", VERSION, **fields)
+        return frames
 
     def _is_assigning(self) -> bool:
         listed = self._client.request("list_groups", 4, states_filter=["Assigning"]).groups
