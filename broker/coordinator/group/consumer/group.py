@@ -145,7 +145,10 @@ class ConsumerGroup:
         return self.metadata_refresh_epoch is None or self.epoch < self.metadata_refresh_epoch
 
     def has_owner(self, topic_id: bytes, partition: int) -> bool:
-        """Return whether a partition is assigned to a member, or a member has yet to revoke it."""
+        """Return whether a partition is assigned to a member, or a member has yet to revoke it.
+
+        The result is unreliable for what several members may hold: standby tasks and the partitions of share groups.
+        """
         return partition in self._owners.get(topic_id, ())
 
     # -- members ----------------------------------------------------------------------------------------------------

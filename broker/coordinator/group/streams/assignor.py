@@ -107,6 +107,8 @@ def assign_sticky(
     standbys = [task for task in reversed(tasks) for _ in range(replicas[task.subtopology_id])]
     standby = _Placement(TaskRole.STANDBY, by_subtopology, len(tasks) + len(standbys), states)
     standby.assign_to_least_loaded(standby.assign_to_candidates(standbys, is_owner_only=False), processes.values())
+    for process in processes.values():
+        process.members.clear()  # a reference cycle would leak if `collect_and_freeze` has run meanwhile
     return {state.member_id: {key: frozenset(each) for key, each in state.partitions.items()} for state in states}
 
 

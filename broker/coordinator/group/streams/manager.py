@@ -195,7 +195,7 @@ class StreamsGroupManager(MembershipHandler[StreamsGroup]):
         config, overrides = self._config(), self._context.image().configs.get((GROUP_RESOURCE, group_id))
         if not overrides:
             return config.defaults
-        # The heartbeats of a rebalance arrive together, and neither object is replaced unless it changes.
+        # Both objects are immutable, so `is` detects a change. One entry suffices for the heartbeats of a rebalance.
         latest = self._latest_config
         if latest is None or latest.broker is not config or latest.overrides is not overrides:
             latest = self._latest_config = _ParsedConfig(config, overrides, config.for_group(overrides))

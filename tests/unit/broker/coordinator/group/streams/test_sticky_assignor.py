@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 from collections import Counter
 
 from hypothesis import given, settings
@@ -80,6 +81,12 @@ def test_tasks_of_a_lost_process_move_to_their_standbys() -> None:
 def test_task_goes_to_the_member_with_the_most_recent_state() -> None:
     result = assign([1, 1, 1], {"0": 1}, p1t0={("0", 0): 5}, p2t0={("0", 0): 9})
     assert [name for name, each in result.items() if each] == ["p2t0"]
+
+
+def test_assignor_leaves_no_reference_cycles() -> None:
+    """The broker freezes the heap periodically, so a cycle that exists at that time is never collected."""
+    assign([2, 2], {"0": 12}, 1)
+    assert not [each for each in gc.get_objects() if type(each).__module__ == assign_sticky.__module__]
 
 
 def test_few_tasks_are_spread_over_the_processes() -> None:
