@@ -86,7 +86,8 @@ def test_task_goes_to_the_member_with_the_most_recent_state() -> None:
 def test_assignor_leaves_no_reference_cycles() -> None:
     """The broker freezes the heap periodically, so a cycle that exists at that time is never collected."""
     assign([2, 2], {"0": 12}, 1)
-    assert not [each for each in gc.get_objects() if type(each).__module__ == assign_sticky.__module__]
+    types = {each for each in map(type, gc.get_objects()) if each.__module__ == assign_sticky.__module__}
+    assert types <= {TaskAssignorMember}  # inputs, which other tests may have left
 
 
 def test_few_tasks_are_spread_over_the_processes() -> None:
