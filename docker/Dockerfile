@@ -32,7 +32,7 @@ RUN /opt/build/bin/pip wheel --no-cache-dir --quiet --no-index --no-deps --no-bu
     && rm -r /opt/odradek/lib/python3*/site-packages/Cryptodome/SelfTest \
         /opt/odradek/lib/python3*/site-packages/tornado/test /opt/odradek/lib/python3*/site-packages/asyncpg/_testbase \
         /opt/odradek/lib/python3*/site-packages/zstandard/*_cffi.* \
-    && find /opt/odradek \( -name '*.pyi' -o -name '*.pyx' -o -name '*.px[di]' \) -delete \
+    && find /opt/odradek \( -name '*.pyi' -o -name '*.pyx' -o -name '*.px[di]' -o -name '*.[ch]' \) -delete \
     && find /opt/odradek -name '*.so' -exec strip --strip-unneeded {} + \
     && /opt/odradek/bin/python -m compileall -q --invalidation-mode unchecked-hash /opt/odradek/lib
 # Wrappers named after Kafka's scripts, and the paths that tools expect in Confluent's images.
@@ -61,6 +61,7 @@ RUN apt-get update -qq \
     && DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends \
         ca-certificates python3-minimal libpython3-stdlib >/dev/null \
     && rm -rf /usr/lib/python3.*/ensurepip /usr/lib/python3.*/pydoc_data /usr/lib/python3.*/test \
+        /usr/lib/python3.*/turtle.py /usr/lib/python3.*/__pycache__/turtle.* \
     && python3 -m compileall -q --invalidation-mode unchecked-hash /usr/lib/python3.* \
     && rm -rf /var/lib/apt/lists/* /var/cache/apt/*.bin /var/cache/apt/archives/*.deb /var/cache/debconf/*-old \
         /var/log/apt /var/log/dpkg.log \
