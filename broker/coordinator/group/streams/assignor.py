@@ -12,18 +12,17 @@ from __future__ import annotations
 import heapq
 from collections.abc import Iterable, Mapping, Sequence
 from operator import attrgetter
-from typing import Final, NamedTuple
+from typing import NamedTuple
 
 from odradek.broker.coordinator.group.consumer.member import AssignmentWithEpochs, MemberAssignment
-from odradek.broker.coordinator.group.streams.tasks import TaskRole, task_key
+from odradek.broker.coordinator.group.streams.tasks import TaskRole, parse_task_key, task_key
 
 ASSIGNOR_NAME = "sticky"
 
 Task = tuple[str, int]
 """A subtopology id and a partition."""
 
-_ACTIVE_RANK: Final = int(TaskRole.ACTIVE)
-_LOCAL_STATE_RANK: Final = len(TaskRole)
+_LOCAL_STATE_RANK = len(TaskRole)
 
 
 class TaskAssignorMember(NamedTuple):
@@ -116,12 +115,12 @@ def _add_candidate(by_subtopology: dict[str, list[_Task]], member: TaskAssignorM
     """Add a member to the candidates of the existing tasks whose state it has, once for each role and local copy."""
     offsets = member.task_offsets
     for key, partitions in member.assigned.items():
-        subtopology_id = key[1:].decode()
+        role, subtopology_id = parse_task_key(key)
         tasks = by_subtopology.get(subtopology_id, [])
         for partition in partitions:
             if 0 <= partition < len(tasks):
                 offset = offsets.get((subtopology_id, partition), 0) if offsets else 0
-                tasks[partition].candidates.append((key[0], -offset, index))
+                tasks[partition].candidates.append((role, -offset, index))
     for (subtopology_id, partition), offset in offsets.items():
         tasks = by_subtopology.get(subtopology_id, [])
         if 0 <= partition < len(tasks):
@@ -150,7 +149,7 @@ class _Placement:
             for rank, _, index in task.candidates[:1] if is_owner_only else task.candidates:
                 member = self._members[index]
                 if (
-                    (rank == _ACTIVE_RANK or not is_owner_only)
+                    (rank == TaskRole.ACTIVE or not is_owner_only)
                     and member.task_count < self._share + (self._remainder > 0)
                     and task not in member.process.tasks
                 ):

@@ -43,10 +43,6 @@ class TaskRole(IntEnum):
     WARMUP = 2
 
 
-_ACTIVE: Final = int(TaskRole.ACTIVE)
-_KEY_PREFIXES: Final = [bytes((role,)) for role in TaskRole]
-
-
 @lru_cache(maxsize=MAX_CACHED_KEYS)
 def task_key(role: TaskRole, subtopology_id: str) -> bytes:
     """Return the key under which an assignment holds the tasks that have this role and subtopology."""
@@ -67,12 +63,12 @@ def to_task_ids(assignment: Mapping[bytes, Iterable[int]]) -> tuple[list[TaskIds
     return by_role
 
 
-def from_task_ids(active: list[TaskIds], standby: list[TaskIds], warmup: list[TaskIds]) -> MemberAssignment:
+def from_task_ids(*by_role: Iterable[TaskIds]) -> MemberAssignment:
     """Convert the lists of active, standby and warm-up tasks to an assignment."""
     partitions: dict[bytes, list[int]] = {}
-    for prefix, entries in zip(_KEY_PREFIXES, [active, standby, warmup]):  # noqa: B905
+    for role, entries in zip(TaskRole, by_role, strict=True):
         for entry in entries:
-            partitions.setdefault(prefix + entry.subtopology_id.encode(), []).extend(entry.partitions)
+            partitions.setdefault(task_key(role, entry.subtopology_id), []).extend(entry.partitions)
     return {key: frozenset(each) for key, each in partitions.items()}
 
 
@@ -82,7 +78,7 @@ def encode_assigned_tasks(tasks: AssignmentWithEpochs) -> bytes:
     for key in sorted(tasks):
         epochs, tags = tasks[key], NO_TAGS
         partitions, length, layout = sorted(epochs), encode_uvarint(len(epochs) + 1), f">{len(epochs)}i"
-        if key[0] == _ACTIVE:
+        if key[0] == TaskRole.ACTIVE:
             field = length + pack(layout, *[epochs[partition] for partition in partitions])
             tags = _ASSIGNMENT_EPOCHS_TAG + encode_uvarint(len(field)) + field
         subtopology_id = key[1:]
@@ -95,7 +91,7 @@ def encode_assigned_tasks(tasks: AssignmentWithEpochs) -> bytes:
 def validate_tasks(tasks: MemberAssignment, task_counts: Mapping[str, int]) -> None:
     """Raise InvalidRequest unless all tasks exist. `task_counts` has the number of tasks by subtopology id."""
     for key, partitions in tasks.items():
-        subtopology_id = key[1:].decode()
+        subtopology_id = parse_task_key(key)[1]
         if (count := task_counts.get(subtopology_id)) is None:
             raise InvalidRequest(f"Subtopology {subtopology_id} does not exist in the topology.")
         for partition in partitions:
@@ -216,7 +212,7 @@ def _may_still_hold_any(
 
 
 def _with_role(key: bytes, role: TaskRole) -> bytes:
-    return _KEY_PREFIXES[role] + key[1:]
+    return bytes((role,)) + key[1:]
 
 
 def _select_released(
