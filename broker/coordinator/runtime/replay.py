@@ -34,6 +34,11 @@ class ShardReplayer:
         self._tenants = NO_TENANTS
         self.record_count = 0
 
+    @property
+    def last_offset(self) -> int:
+        """The last offset of the batch that is being replayed, or -1 before the first batch."""
+        return self._next_offset - 1
+
     def replay(self, data: bytes) -> Iterator[None]:
         """Replay consecutive complete batches, yielding after each step, even in the middle of a batch."""
         replay_record = self._shard.replay

@@ -296,6 +296,7 @@ class CoordinatorLoader(Generic[S]):
     async def load(self, context: CoordinatorContext[S]) -> None:
         """Wait for a shard's partition and replay it, one shard at a time. Mark it as FAILED if it cannot be read."""
         is_opened = False
+        replayer = ShardReplayer(context.shard, LOAD_RECORDS_PER_YIELD)
         try:
             await self._log.open(context.partition, lambda: context.state is CoordinatorState.CLOSED)
             is_opened = True
@@ -303,7 +304,7 @@ class CoordinatorLoader(Generic[S]):
                 if context.state is CoordinatorState.LOADING:
                     self._limits.replay_count += 1
                     try:
-                        await self._replay(context)
+                        await self._replay(context, replayer)
                     finally:
                         self._limits.replay_count -= 1
         except Exception as error:  # Only this partition fails.
@@ -311,8 +312,8 @@ class CoordinatorLoader(Generic[S]):
                 return
             if not is_opened or self._log.is_current(context.partition):
                 logger.error(
-                    "coordinator load failed coordinator=%s partition=%d reason=%s",
-                    self._name, context.partition, error, exc_info=exc_info_if_unexpected(error),
+                    "coordinator load failed coordinator=%s partition=%d last_read_offset=%d reason=%s",
+                    self._name, context.partition, replayer.last_offset, error, exc_info=exc_info_if_unexpected(error),
                 )  # fmt: skip
                 self._stats.failed_loads += 1
                 context.state = CoordinatorState.FAILED
@@ -321,9 +322,8 @@ class CoordinatorLoader(Generic[S]):
             if context.state is CoordinatorState.LOADING:
                 self._reload(context.partition)
 
-    async def _replay(self, context: CoordinatorContext[S]) -> None:
+    async def _replay(self, context: CoordinatorContext[S], replayer: ShardReplayer) -> None:
         started_ms = self._monotonic_ms()
-        replayer = ShardReplayer(context.shard, LOAD_RECORDS_PER_YIELD)
         async for data in self._log.scan(context.partition):
             if context.state is not CoordinatorState.LOADING:
                 return

@@ -145,11 +145,15 @@ def validate_topology(topology: Topology) -> None:
                 _reject_duplicates([config.key for config in topic.topic_configs], "configs of an internal topic")
                 if topic.partitions < 0:
                     raise StreamsInvalidTopology(f"Repartition topic {topic.name} has a negative partition count.")
-        for group in each.copartition_groups:
-            if not all(0 <= index < len(each.source_topics) for index in group.source_topics) or not all(
-                0 <= index < len(each.repartition_source_topics) for index in group.repartition_source_topics
-            ):
-                raise StreamsInvalidTopology("A copartition group has an index that is out of range.")
+        _check_copartition_indexes(each)
+
+
+def _check_copartition_indexes(subtopology: Subtopology) -> None:
+    for group in subtopology.copartition_groups:
+        if not all(0 <= index < len(subtopology.source_topics) for index in group.source_topics) or not all(
+            0 <= index < len(subtopology.repartition_source_topics) for index in group.repartition_source_topics
+        ):
+            raise StreamsInvalidTopology("A copartition group has an index that is out of range.")
 
 
 def configure_topology(
@@ -158,7 +162,7 @@ def configure_topology(
     """Derive the task counts and the internal topics' partition counts from the existing topics.
 
     Args:
-        topology: A topology that `validate_topology` has accepted.
+        topology: The stored topology, or that of the first member.
         topics: The existing topics by name.
         metadata_hash: The hash of the topology's required topics.
 
@@ -254,6 +258,7 @@ def _enforce_copartitioning(
     fixed_names = {topic.name for topic in repartition_topics if topic.partitions}
     fixed_counts = {existing.get(name) or derived[name] for name in fixed_names}
     for each in subtopologies:
+        _check_copartition_indexes(each)  # a topology that Kafka stored has not passed `validate_topology`
         for group in each.copartition_groups:
             names = {each.source_topics[index] for index in group.source_topics}
             names.update(each.repartition_source_topics[index].name for index in group.repartition_source_topics)

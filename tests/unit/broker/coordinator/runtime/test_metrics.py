@@ -9,6 +9,7 @@ from odradek.broker.coordinator.runtime.internal_topics import GROUP_METADATA_TO
 from odradek.broker.metadata.image import MetadataDelta, MetadataImage, full_delta
 from odradek.config.views import ConsumerGroupConfig, PerGroupConfig
 from odradek.protocol.errors import ErrorCode
+from odradek.protocol.records.builder import build_batch
 from tests.support.sim.consumer_members import SimConsumer
 from tests.support.sim.groups import NODE_ID, GroupRig, MemoryLog, topic_image
 from tests.support.sim.members import join_request
@@ -65,6 +66,13 @@ async def test_failed_load_is_counted() -> None:
     rig = GroupRig(log=log)
     assert rig.coordinator.stats.failed_loads == 1
     assert rig.coordinator.count_partitions() == {"active": 3, "failed": 1}
+
+
+async def test_failed_load_logs_the_offset_of_the_undecodable_batch(caplog: pytest.LogCaptureFixture) -> None:
+    log = MemoryLog()
+    log.batches[1] = [bytes(build_batch([(b"\0\1truncated", b"")], base_offset=41, timestamp=1))]
+    GroupRig(log=log)
+    assert "last_read_offset=41" in caplog.text
 
 
 # -- topic deletion --

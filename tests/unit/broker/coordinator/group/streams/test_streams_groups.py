@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from odradek.broker.coordinator.errors import StaleMemberEpoch
+from odradek.broker.coordinator.errors import StaleMemberEpoch, StreamsInvalidTopology
 from odradek.broker.coordinator.group.consumer import target_assignment
 from odradek.broker.coordinator.group.consumer.group import ConsumerGroup
 from odradek.broker.coordinator.group.consumer.member import ConsumerGroupMember
@@ -457,3 +457,9 @@ async def test_topology_with_too_many_partitions_creates_no_topics() -> None:
     member = Member(await start_rig(), subtopologies=huge)
     assert (await member.heartbeat()).status[-1].status_code == StatusCode.INCORRECTLY_PARTITIONED_TOPICS
     assert "r" not in member.rig.topics
+
+
+def test_stored_topology_with_an_invalid_copartition_index_is_invalid() -> None:
+    stored = topologies.StreamsTopology(0, [Subtopology("0", copartition_groups=[CopartitionGroup(source_topics=[1])])])
+    with pytest.raises(StreamsInvalidTopology):
+        topologies.configure_topology(stored, {}, 0)
