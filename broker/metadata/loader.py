@@ -20,7 +20,7 @@ from contextlib import closing
 from odradek.broker.metadata.controller.quorum_controller import SnapshotPolicy
 from odradek.broker.metadata.controller.topics import TopicControlContext
 from odradek.broker.metadata.errors import CorruptMetadata, UnsupportedCluster
-from odradek.broker.metadata.features import check_feature_levels, feature_levels
+from odradek.broker.metadata.features import METADATA_VERSION, check_feature_levels, feature_levels
 from odradek.broker.metadata.image import MetadataImage
 from odradek.broker.metadata.log import (
     MetadataLog,
@@ -239,8 +239,9 @@ def open_metadata_log(
                 "migrate it to KRaft with Apache Kafka 3.9 first"
             )
         check_log_not_lost(fs, path, has_partition_logs=has_partition_logs())
-        check_feature_levels(feature_levels(read_bootstrap_records(fs, path)))
     replayed = None if is_new else replay_as_sole_voter(fs, path, cluster_id, config.node_id)
+    if replayed is None or METADATA_VERSION not in replayed.image.features:
+        check_feature_levels(feature_levels(read_bootstrap_records(fs, path)))
     if replayed is not None:
         check_can_serve_alone(fs, replayed.image, config)
     # Nothing has been written up to here.

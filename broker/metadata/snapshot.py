@@ -12,13 +12,12 @@ from __future__ import annotations
 import os.path
 import re
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import suppress
 from typing import NamedTuple
 
 from odradek.broker.metadata.access import access_records
 from odradek.broker.metadata.builder import MetadataImageBuilder
 from odradek.broker.metadata.errors import CorruptMetadata
-from odradek.broker.metadata.features import METADATA_VERSION
+from odradek.broker.metadata.features import METADATA_VERSION, feature_levels
 from odradek.broker.metadata.image import BrokerImage, ConfigResource, MetadataImage, PartitionImage
 from odradek.broker.metadata.serde import (
     build_batch_from_values,
@@ -172,6 +171,11 @@ def decode_snapshot(data: bytes, snapshot_id: SnapshotId, cluster_id: str) -> tu
     return image, quorum
 
 
+def bootstrap_paths(directory: str) -> list[str]:
+    """Return the files that may hold the bootstrap records of a `__cluster_metadata-0` directory, by precedence."""
+    return [f"{directory}/{BOOTSTRAP_SNAPSHOT_ID.file_name}", f"{os.path.dirname(directory)}/{BOOTSTRAP_FILE}"]
+
+
 def read_bootstrap_records(fs: FileSystem, directory: str) -> list[object]:
     """Return the initial feature levels and SCRAM credentials that formatting stored, if any. Blocks on disk I/O.
 
@@ -180,13 +184,35 @@ def read_bootstrap_records(fs: FileSystem, directory: str) -> list[object]:
     Args:
         fs: File system.
         directory: Path of the `__cluster_metadata-0` directory.
+
+    Raises:
+        CorruptMetadata: One of these files is damaged, and the other has no bootstrap records.
     """
-    for path in (f"{directory}/{BOOTSTRAP_SNAPSHOT_ID.file_name}", f"{os.path.dirname(directory)}/{BOOTSTRAP_FILE}"):
-        with suppress(FileNotFoundError):
-            batches = iter_metadata_batches(fs.read_file(path))
-            if records := [record for header, batch in batches if not header.is_control for _, record in batch]:
+    failure = None
+    for path in bootstrap_paths(directory):
+        try:
+            if records := _decode_bootstrap_records(fs.read_file(path)):
                 return records
+        except FileNotFoundError:
+            continue
+        except CorruptMetadata as error:
+            failure = f"cannot read the bootstrap records in {path}: {error}"
+    if failure is not None:
+        raise CorruptMetadata(f"{failure}; restore the file, or recreate the directory if the broker has never run")
     return []
+
+
+def _decode_bootstrap_records(data: bytes) -> list[object]:
+    batches = list(iter_metadata_batches(data))
+    types = {type(message) for _, messages in batches for _, message in messages}
+    # A bootstrap file may have neither a header nor a footer.
+    lacks_footer = SnapshotHeaderRecord in types and SnapshotFooterRecord not in types
+    if not batches or lacks_footer or sum(header.size_bytes for header, _ in batches) < len(data):
+        raise CorruptMetadata("the file is truncated")
+    records = [record for header, messages in batches if not header.is_control for _, record in messages]
+    if records and not feature_levels(records).get(METADATA_VERSION):
+        raise CorruptMetadata(f"they do not set {METADATA_VERSION}")
+    return records
 
 
 def write_snapshot(fs: FileSystem, directory: str, file_name: str, content: bytes) -> None:

@@ -17,15 +17,18 @@ from odradek.broker.metadata.topic_names import REMOTE_LOG_METADATA
 from odradek.broker.server.broker import Broker
 from odradek.config.keys.security import STANDARD_AUTHORIZER
 from odradek.config.loader import load_config
+from odradek.protocol.records.batch import iter_batches
 from odradek.protocol.records.builder import build_batch
 from odradek.protocol.stored import cluster, raft, remote_log
 from odradek.protocol.stored.framing import encode_metadata_record
 from odradek.storage.env.posix import PosixFileSystem
 from odradek.storage.errors import StorageError
 from tests.integration.test_startup_failures import FIRST_LOG, METADATA, read_files
+from tests.support import cli
 
 TOPIC_ID = bytes(range(16))
 TOPIC = cluster.TopicRecord(name="t", topic_id=TOPIC_ID)
+BOOTSTRAP_FILES = ["bootstrap.checkpoint", f"{METADATA}/{0:020}-{0:010}.checkpoint"]
 META_PROPERTIES = "version=1\nnode.id=1\ncluster.id=kafka\n"
 
 
@@ -182,7 +185,37 @@ async def test_dedicated_metadata_directory_keeps_its_identity(tmp_path: Path) -
     assert all("cluster.id=kafka" in (tmp_path / name / "meta.properties").read_text() for name in ("data", "metadata"))
 
 
-@pytest.mark.parametrize("file", ["bootstrap.checkpoint", f"{METADATA}/{0:020}-{0:010}.checkpoint"])
+@pytest.mark.parametrize("file", BOOTSTRAP_FILES)
+@pytest.mark.parametrize("is_first_startup_interrupted", [False, True])
+async def test_damaged_bootstrap_records_are_not_replaced_with_defaults(
+    tmp_path: Path, file: str, is_first_startup_interrupted: bool
+) -> None:
+    def encode(*levels: object) -> bytes:
+        initial = [*levels, cluster.UserScramCredentialRecord(name="alice", mechanism=1)]
+        return encode_snapshot(iter(initial), metadata_version=29, epoch=0, last_timestamp_ms=0, now_ms=0)
+
+    (tmp_path / file).parent.mkdir(exist_ok=True)
+    (tmp_path / "meta.properties").write_text(META_PROPERTIES)
+    if is_first_startup_interrupted:
+        election = raft.LeaderChangeMessage(leader_id=1, voters=[raft.LeaderChangeVoter(voter_id=1)])
+        batch = build_control_batch([election], base_offset=0, epoch=1, timestamp_ms=1)
+        (tmp_path / METADATA).mkdir(exist_ok=True)
+        (tmp_path / METADATA / FIRST_LOG).write_bytes(batch)
+    intact = encode(feature("metadata.version", 29))
+    truncated = [intact[: position + extra] for position, _ in iter_batches(intact) for extra in (0, 65)]
+    for content in (*truncated, intact.replace(b"alice", b"alicE"), encode(), encode(feature("metadata.version", 0))):
+        (tmp_path / file).write_bytes(content)
+        assert cli.run_unchecked("verify", "--jobs", "1", str(tmp_path)).code == 1
+        assert cli.run_unchecked("repair", "--execute", str(tmp_path)).code == 2
+        await check_rejected(tmp_path, file)
+    (tmp_path / file).write_bytes(intact)
+    await start_and_stop(tmp_path)
+    (tmp_path / file).write_bytes(b"")  # no longer needed
+    await start_and_stop(tmp_path)
+    assert list(read_image(tmp_path).access.credentials) == [("alice", 1)]
+
+
+@pytest.mark.parametrize("file", BOOTSTRAP_FILES)
 async def test_directory_that_kafka_only_formatted_keeps_its_bootstrap_records(tmp_path: Path, file: str) -> None:
     def format_directory(level: int) -> None:
         initial = [feature("metadata.version", level), cluster.UserScramCredentialRecord(name="alice", mechanism=1)]

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 
 from odradek.broker.metadata.errors import CorruptMetadata
-from odradek.broker.metadata.snapshot import BOOTSTRAP_FILE
+from odradek.broker.metadata.snapshot import BOOTSTRAP_FILE, read_bootstrap_records
 from odradek.broker.tools.repair.log import LogRepair, list_marked_segments
 from odradek.broker.tools.repair.metadata import plan_snapshots
 from odradek.broker.tools.repair.plan import Change, RepairError, replace_saving_original
@@ -93,7 +93,8 @@ class LogDirRepairer:
             The changes, and the damage that cannot be repaired.
 
         Raises:
-            RepairError: A meta.properties file is corrupt, or the directories belong to different brokers.
+            RepairError: A meta.properties file or the only copy of the bootstrap records is corrupt, or the directories
+                belong to different brokers.
             OSError: A file cannot be read.
         """
         findings: dict[str, list[Finding]] = {}
@@ -109,6 +110,7 @@ class LogDirRepairer:
                 findings.setdefault(directory, []).append(finding)
         results = {result.directory: result for result in self._report.results}
         for log_dir in self._verifier.log_dirs:
+            self._check_bootstrap_records(log_dir.path)
             end_offsets = {}
             interrupted = self._read_interrupted(log_dir.path)
             for log in log_dir.logs:
@@ -133,6 +135,15 @@ class LogDirRepairer:
                     self._changes += repair.changes
             self._plan_log_dir(log_dir, {finding.path for finding in findings.get(log_dir.path, ())}, end_offsets)
         return self._changes
+
+    def _check_bootstrap_records(self, log_dir: str) -> None:
+        """Without its damaged bootstrap records, a new broker would start with default levels and without its users."""
+        if self._accept_metadata_loss or self._verifier.is_bootstrapped:
+            return
+        try:
+            read_bootstrap_records(self._fs, os.path.join(log_dir, f"{names.CLUSTER_METADATA_TOPIC}-0"))
+        except CorruptMetadata as error:
+            raise RepairError(str(error)) from error
 
     def _read_interrupted(self, log_dir: str) -> list[str]:
         path = os.path.join(log_dir, names.REPAIR_IN_PROGRESS_FILE)

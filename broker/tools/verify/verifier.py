@@ -20,9 +20,10 @@ from typing import NamedTuple
 
 from odradek.broker.metadata.dynamic_config import DynamicBrokerConfig
 from odradek.broker.metadata.errors import UnsupportedCluster, UnsupportedMetadataVersion, UnsupportedVoterSet
+from odradek.broker.metadata.features import METADATA_VERSION
 from odradek.broker.metadata.image import MetadataImage
 from odradek.broker.metadata.loader import METADATA_PARTITION
-from odradek.broker.metadata.snapshot import BOOTSTRAP_FILE
+from odradek.broker.metadata.snapshot import bootstrap_paths
 from odradek.broker.tools.verify.catalog import (
     RemoteTier,
     check_tiers,
@@ -350,6 +351,11 @@ class LogDirVerifier:
 
     # --- the cluster's metadata
 
+    @property
+    def is_bootstrapped(self) -> bool:
+        """Whether the metadata log that was read contains the bootstrap records."""
+        return METADATA_VERSION in self._image.features
+
     def _read_metadata(self, on_progress: Callable[[int], None]) -> str | None:
         """Check and replay the metadata log, and return its path. Its findings are dropped unless it is selected."""
         for directory in (*self.log_dirs, *(directory for directory, _ in self._standalone_logs)):
@@ -358,8 +364,9 @@ class LogDirVerifier:
                     self._read_metadata_log(directory, log, on_progress)
                     return log.path
         for directory in self.log_dirs if not self._topics else ():
-            # Formatting writes the bootstrap file next to the metadata log.
-            if directory.meta_properties and self._fs.exists(os.path.join(directory.path, BOOTSTRAP_FILE)):
+            # Only the metadata directory has the files that formatting writes.
+            paths = bootstrap_paths(os.path.join(directory.path, str(METADATA_PARTITION)))
+            if directory.meta_properties and any(map(self._fs.exists, paths)):
                 if failure := self._load_metadata(directory, directory.meta_properties)[0].failure:
                     self._findings.add(
                         Finding(True, "missing-log", directory.path, None, str(failure.error), failure.action)
