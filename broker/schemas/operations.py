@@ -1,0 +1,78 @@
+"""The functions that run in a schema process. They import the schema libraries on first use, and raise SchemaError."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Sequence
+from functools import lru_cache
+from typing import TYPE_CHECKING, NamedTuple, cast
+
+from odradek.protocol.schemas.model import AVRO, JSON, PROTOBUF, InvalidSchema, InvalidValue, ParsedSchema, SchemaSource
+
+if TYPE_CHECKING:
+    from odradek.protocol.schemas.protobuf import ProtobufSchema
+
+
+class SchemaTexts(NamedTuple):
+    """See `ParsedSchema.canonical_text` and `ParsedSchema.normalized_text`."""
+
+    canonical: str
+    normalized: str
+
+
+@lru_cache(maxsize=64)
+def _parse(source: SchemaSource) -> ParsedSchema:
+    if source.schema_type == AVRO:
+        from odradek.protocol.schemas.avro import AvroSchema
+
+        return AvroSchema(source)
+    if source.schema_type == JSON:
+        from odradek.protocol.schemas.json_schema import JsonSchema
+
+        return JsonSchema(source)
+    if source.schema_type == PROTOBUF:
+        from odradek.broker.schemas.protoc import run_protoc
+        from odradek.protocol.schemas.protobuf import ProtobufSchema
+
+        return ProtobufSchema(source, run_protoc)
+    raise InvalidSchema(f"unknown schema type {source.schema_type[:100]}")
+
+
+def canonicalize(source: SchemaSource) -> SchemaTexts:
+    """Validate a schema and return its standard forms."""
+    schema = _parse(source)
+    return SchemaTexts(schema.canonical_text, schema.normalized_text)
+
+
+def serialize_descriptor(source: SchemaSource) -> str:
+    """Return the FileDescriptorProto of a Protobuf schema in base64."""
+    return cast("ProtobufSchema", _parse(source)).serialized_text
+
+
+def find_incompatibilities(reader: SchemaSource, writer: SchemaSource) -> list[str]:
+    """Return the reasons why `reader` cannot read all data that was written with `writer`."""
+    if reader.schema_type != writer.schema_type:
+        return [f"the reader's schema type is {reader.schema_type}, but the writer's is {writer.schema_type}"]
+    return _parse(reader).find_incompatibilities(_parse(writer))
+
+
+def decode(source: SchemaSource, payloads: Sequence[bytes]) -> list[bytes | InvalidValue]:
+    """Convert the bytes after the schema id of each record to JSON in UTF-8, or to the reason why that fails."""
+    schema = _parse(source)
+    results: list[bytes | InvalidValue] = []
+    for payload in payloads:
+        try:
+            text = json.dumps(schema.decode(payload), ensure_ascii=False, separators=(",", ":"))
+            results.append(text.encode(errors="backslashreplace"))
+        except InvalidValue as error:
+            results.append(error)
+    return results
+
+
+def encode(source: SchemaSource, json_text: bytes, message_name: str = "") -> bytes:
+    """Convert JSON to the bytes that follow the schema id. See `ParsedSchema.encode`."""
+    try:
+        value = json.loads(json_text)
+    except (ValueError, RecursionError) as error:
+        raise InvalidValue(f"the value is not JSON: {error}") from None
+    return _parse(source).encode(value, message_name)
