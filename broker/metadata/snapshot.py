@@ -191,7 +191,7 @@ def read_bootstrap_records(fs: FileSystem, directory: str) -> list[object]:
     failure = None
     for path in bootstrap_paths(directory):
         try:
-            if records := _decode_bootstrap_records(fs.read_file(path)):
+            if records := _decode_bootstrap_records(fs.read_file(path), is_required=path.endswith(BOOTSTRAP_FILE)):
                 return records
         except FileNotFoundError:
             continue
@@ -202,7 +202,7 @@ def read_bootstrap_records(fs: FileSystem, directory: str) -> list[object]:
     return []
 
 
-def _decode_bootstrap_records(data: bytes) -> list[object]:
+def _decode_bootstrap_records(data: bytes, *, is_required: bool) -> list[object]:
     batches = list(iter_metadata_batches(data))
     types = {type(message) for _, messages in batches for _, message in messages}
     # A bootstrap file may have neither a header nor a footer.
@@ -210,7 +210,7 @@ def _decode_bootstrap_records(data: bytes) -> list[object]:
     if not batches or lacks_footer or sum(header.size_bytes for header, _ in batches) < len(data):
         raise CorruptMetadata("the file is truncated")
     records = [record for header, messages in batches if not header.is_control for _, record in messages]
-    if records and not feature_levels(records).get(METADATA_VERSION):
+    if (records or is_required) and not feature_levels(records).get(METADATA_VERSION):
         raise CorruptMetadata(f"they do not set {METADATA_VERSION}")
     return records
 

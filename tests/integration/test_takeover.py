@@ -203,12 +203,16 @@ async def test_damaged_bootstrap_records_are_not_replaced_with_defaults(
         (tmp_path / METADATA / FIRST_LOG).write_bytes(batch)
     intact = encode(feature("metadata.version", 29))
     truncated = [intact[: position + extra] for position, _ in iter_batches(intact) for extra in (0, 65)]
+    if file == "bootstrap.checkpoint":  # only the snapshot may lack records
+        truncated.append(encode_snapshot(iter(()), metadata_version=29, epoch=0, last_timestamp_ms=0, now_ms=0))
     for content in (*truncated, intact.replace(b"alice", b"alicE"), encode(), encode(feature("metadata.version", 0))):
         (tmp_path / file).write_bytes(content)
         assert cli.run_unchecked("verify", "--jobs", "1", str(tmp_path)).code == 1
-        assert cli.run_unchecked("repair", "--execute", str(tmp_path)).code == 2
+        assert cli.run_unchecked("repair", "--execute", str(tmp_path)).code != 0
+        assert (tmp_path / file).read_bytes() == content
         await check_rejected(tmp_path, file)
-    (tmp_path / file).write_bytes(intact)
+    (tmp_path / file).write_bytes(b"\1" + intact[1:])  # the CRC does not cover the base offset
+    cli.run_unchecked("repair", "--execute", str(tmp_path))
     await start_and_stop(tmp_path)
     (tmp_path / file).write_bytes(b"")  # no longer needed
     await start_and_stop(tmp_path)

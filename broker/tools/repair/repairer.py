@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 
 from odradek.broker.metadata.errors import CorruptMetadata
-from odradek.broker.metadata.snapshot import BOOTSTRAP_FILE, read_bootstrap_records
+from odradek.broker.metadata.snapshot import BOOTSTRAP_FILE, bootstrap_paths
 from odradek.broker.tools.repair.log import LogRepair, list_marked_segments
 from odradek.broker.tools.repair.metadata import plan_snapshots
 from odradek.broker.tools.repair.plan import Change, RepairError, replace_saving_original
@@ -110,7 +110,6 @@ class LogDirRepairer:
                 findings.setdefault(directory, []).append(finding)
         results = {result.directory: result for result in self._report.results}
         for log_dir in self._verifier.log_dirs:
-            self._check_bootstrap_records(log_dir.path)
             end_offsets = {}
             interrupted = self._read_interrupted(log_dir.path)
             for log in log_dir.logs:
@@ -134,16 +133,19 @@ class LogDirRepairer:
                     self.logs.append(repair)
                     self._changes += repair.changes
             self._plan_log_dir(log_dir, {finding.path for finding in findings.get(log_dir.path, ())}, end_offsets)
+            self._check_bootstrap_records(log_dir.path)
         return self._changes
 
     def _check_bootstrap_records(self, log_dir: str) -> None:
         """Without its damaged bootstrap records, a new broker would start with default levels and without its users."""
         if self._accept_metadata_loss or self._verifier.is_bootstrapped:
             return
-        try:
-            read_bootstrap_records(self._fs, os.path.join(log_dir, f"{names.CLUSTER_METADATA_TOPIC}-0"))
-        except CorruptMetadata as error:
-            raise RepairError(str(error)) from error
+        for path in bootstrap_paths(os.path.join(log_dir, f"{names.CLUSTER_METADATA_TOPIC}-0")):
+            if path in self._files:
+                raise RepairError(
+                    f"{path} is damaged, and may have the only copy of the initial feature levels and users; "
+                    "restore it, or pass all log directories and --accept-metadata-loss"
+                )
 
     def _read_interrupted(self, log_dir: str) -> list[str]:
         path = os.path.join(log_dir, names.REPAIR_IN_PROGRESS_FILE)

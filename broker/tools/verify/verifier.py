@@ -20,7 +20,6 @@ from typing import NamedTuple
 
 from odradek.broker.metadata.dynamic_config import DynamicBrokerConfig
 from odradek.broker.metadata.errors import UnsupportedCluster, UnsupportedMetadataVersion, UnsupportedVoterSet
-from odradek.broker.metadata.features import METADATA_VERSION
 from odradek.broker.metadata.image import MetadataImage
 from odradek.broker.metadata.loader import METADATA_PARTITION
 from odradek.broker.metadata.snapshot import bootstrap_paths
@@ -353,8 +352,8 @@ class LogDirVerifier:
 
     @property
     def is_bootstrapped(self) -> bool:
-        """Whether the metadata log that was read contains the bootstrap records."""
-        return METADATA_VERSION in self._image.features
+        """Whether the metadata log that was read has a broker registration, which follows the bootstrap records."""
+        return bool(self._image.brokers)
 
     def _read_metadata(self, on_progress: Callable[[int], None]) -> str | None:
         """Check and replay the metadata log, and return its path. Its findings are dropped unless it is selected."""
