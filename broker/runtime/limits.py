@@ -84,6 +84,7 @@ class ResourceLimits:
         self.telemetry_instances = fixed("telemetry.instances", 16_384)
         self.telemetry_series = fixed("telemetry.series", 2_500)  # each costs about 20 µs per scrape
         self.console_scans = fixed("console.scans", 9)
+        self.schema_processes = fixed("schema.processes", 2)
         self.producer_ids = configured("odradek.max.producer.ids")
         self.small_segments = configured("odradek.max.small.segments")
         self.rejected_producers = fixed("rejected.producers", 10_000)

@@ -541,3 +541,10 @@ def lower_priority(*, niceness: int, time_slice_ns: int, oom_score: int) -> None
         )
     with suppress(OSError), open("/proc/self/oom_score_adj", "w", encoding="ascii") as file:
         file.write(str(oom_score))
+
+
+def limit_memory(max_bytes: int) -> None:
+    """Disable core dumps, and make allocations fail above a total size. macOS does not enforce the size."""
+    resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
+    with suppress(ValueError):  # a lower limit is set already
+        resource.setrlimit(resource.RLIMIT_DATA, (max_bytes, max_bytes))

@@ -28,6 +28,7 @@ from odradek.broker.background.cleaner.ipc import (
     SetRateRequest,
     encode_message,
 )
+from odradek.broker.runtime.child_process import spawn_child
 from odradek.broker.runtime.executors import RunInExecutor
 
 CLEANER_COMMAND = (sys.executable, "-P", "-m", "odradek.broker.background.cleaner.process")
@@ -111,7 +112,7 @@ class CleanerProcess:
         """
         parent_socket, child_socket = socket.socketpair()  # noqa: TID251
         try:
-            process = await run_in_executor(partial(_spawn, command, child_socket))
+            process = await run_in_executor(partial(spawn_child, command, child_socket, os.environ))
         except BaseException:
             parent_socket.close()  # if the child did start, this makes it exit
             raise
@@ -197,18 +198,6 @@ class CleanerProcess:
         self._is_closed = True
         if self._response is not None and not self._response.done():
             self._response.set_result(None)
-
-
-def _spawn(command: Sequence[str], child_socket: socket.socket) -> subprocess.Popen[bytes]:  # noqa: TID251
-    """Spawn the child, then close the broker's copy of `child_socket`.
-
-    The socket is closed in this thread because a cancelled caller cannot know whether the spawn still needs it.
-    """
-    # The child must import the same code as the broker, whether installed or run from source.
-    environment = {**os.environ, "PYTHONPATH": os.pathsep.join(sys.path)}
-    with child_socket:
-        fd = child_socket.fileno()
-        return subprocess.Popen([*command, str(os.getpid())], stdin=fd, stdout=fd, env=environment)  # noqa: TID251
 
 
 class _Receiver(asyncio.Protocol):

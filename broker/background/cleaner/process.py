@@ -17,7 +17,6 @@ from __future__ import annotations
 
 import gc
 import os
-import signal
 import sys
 import threading
 import time
@@ -26,7 +25,6 @@ from collections.abc import Callable
 from queue import SimpleQueue  # noqa: TID251 - the child's own set-up
 from typing import Any
 
-from odradek import _platform
 from odradek.broker.background.cleaner.ipc import (
     CleanerMessage,
     CleanFailure,
@@ -38,19 +36,12 @@ from odradek.broker.background.cleaner.ipc import (
     SetRateRequest,
     encode_message,
 )
+from odradek.broker.runtime.child_process import configure_child
 from odradek.storage.compaction.rewrite import clean_segments
 from odradek.storage.env.clock import SystemClock
 from odradek.storage.env.posix import PosixFileSystem
 from odradek.storage.errors import DISK_FAILURE_ERRNOS, UncleanableLog
 
-NICENESS = 10
-"""Gives the cleaner about a tenth of the broker's CPU weight, so that it neither slows requests nor starves."""
-TIME_SLICE_NS = 100_000
-"""Scheduler time slice of this process. A shorter one lets the broker preempt it sooner.
-
-Setting it requires Linux 6.12 or later. The kernel's default is about 3 ms.
-"""
-OOM_SCORE_ADJ = 500
 REPORT_INTERVAL_NS = 500_000_000
 MAX_SLEEP_SECONDS = 0.5
 """Longest single sleep while throttled. Bounds the delay in noticing a rate change."""
@@ -179,16 +170,6 @@ def _write(output_fd: int, data: bytes) -> None:
             os._exit(0)
 
 
-def configure_process(parent_pid: int) -> None:
-    """Make the process exit with its parent, lower its CPU priority and raise its OOM score."""
-    for signal_number in (signal.SIGINT, signal.SIGTERM):
-        signal.signal(signal_number, signal.SIG_IGN)
-    _platform.set_parent_death_signal(signal.SIGKILL)
-    if os.getppid() != parent_pid:  # the parent exited before the signal was set
-        os._exit(0)
-    _platform.lower_priority(niceness=NICENESS, time_slice_ns=TIME_SLICE_NS, oom_score=OOM_SCORE_ADJ)
-
-
 def clean_log(task: Any, report: Callable[[Any], None]) -> Any:
     """Compact one log on the real file system."""
     return clean_segments(task, PosixFileSystem(), SystemClock(), report=report)
@@ -197,7 +178,7 @@ def clean_log(task: Any, report: Callable[[Any], None]) -> Any:
 def main(clean: CleanFunction = clean_log) -> None:
     """Serve cleaning requests from the parent process."""
     parent_pid = int(sys.argv[1])
-    configure_process(parent_pid)
+    configure_child(parent_pid)
     gc.disable()  # compaction allocates millions of tuples but creates no cycles
     output_fd = os.dup(1)
     os.dup2(2, 1)  # keep stray prints out of the message stream

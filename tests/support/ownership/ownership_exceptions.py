@@ -64,6 +64,7 @@ THREAD_SAFE = {
     "LogDir._last_checkpoints",
     "LogDir._stored_checkpoints",
     "RecentLogHandler",
+    "SchemaProcess",
 }
 """Classes, with their subclasses, or single attributes that are designed for several threads."""
 

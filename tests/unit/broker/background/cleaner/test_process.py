@@ -21,7 +21,7 @@ import uvloop
 
 from odradek.broker.background.cleaner.child import CleanerProcess, CleanerProcessDied, CleaningFailed
 from odradek.broker.background.cleaner.ipc import CleanFailureKind, CleanRequest
-from odradek.broker.background.cleaner.process import NICENESS
+from odradek.broker.runtime.child_process import NICENESS
 from odradek.storage.compaction.task import CleaningProgress
 from tests.support.log_cleaner import COMPACT, CleanerHarness
 from tests.support.partition_host import PartitionHost
