@@ -129,14 +129,16 @@ $(FUZZ_STAMP): requirements-fuzz.lock | dev
 	@$(PIP) install --quiet --no-deps -r requirements-fuzz.lock
 	@touch $@
 
-# $(call read_pyproject,TABLE,KEY) prints a list, one item per line.
-read_pyproject = $(BIN)/python -c 'import tomllib; print(*tomllib.load(open("pyproject.toml", "rb"))["$(1)"]["$(2)"], sep="\n")'
+# $(call read_pyproject,KEY...) prints the list at a path of keys, one item per line.
+read_pyproject = $(BIN)/python -c 'import tomllib; print(*tomllib.load(open("pyproject.toml", "rb"))$(1:%=["%"]), sep="\n")'
+runtime_requirements = { $(call read_pyproject,project dependencies); \
+	$(call read_pyproject,project optional-dependencies schemas); }
 site_packages = $$($(1)/bin/python -c 'import sysconfig; print(sysconfig.get_path("platlib"))')
 
 # Holds only the declared dependencies. The project and all other packages come from $(VENV), later on the path.
 $(LOWEST_STAMP): $(DEV_STAMP)
 	@$(BIN)/python -m venv --clear --without-pip $(@D)
-	@$(call read_pyproject,project,dependencies) | sed 's/>=/==/' > $(@D)/requirements.txt
+	@$(runtime_requirements) | sed 's/>=/==/' > $(@D)/requirements.txt
 	@$(PIP) --python $(@D)/bin/python install --quiet --no-deps --no-compile -r $(@D)/requirements.txt
 	@echo "import site; site.addsitedir('$(call site_packages,$(VENV))')" > "$(call site_packages,$(@D))/dev.pth"
 	@sed 's|/$(BIN)/python|/$(@D)/bin/python|' $(BIN)/odradek > $(@D)/bin/odradek && chmod +x $(@D)/bin/odradek
@@ -151,8 +153,8 @@ $(UV): | $(RUNTIME_STAMP)
 COMPILE_LOCK = $(UV) pip compile - --quiet --universal --python-version 3.11 --constraints requirements-build.lock \
 	--only-binary :all: --generate-hashes --no-annotate --no-emit-package colorama --custom-compile-command 'make lock'
 lock: $(UV)
-	$(call read_pyproject,project,dependencies) | $(COMPILE_LOCK) --output-file docker/requirements.lock
-	$(call read_pyproject,build-system,requires) | $(COMPILE_LOCK) --output-file docker/requirements-build.lock
+	$(runtime_requirements) | $(COMPILE_LOCK) --output-file docker/requirements.lock
+	$(call read_pyproject,build-system requires) | $(COMPILE_LOCK) --output-file docker/requirements-build.lock
 
 # New tools or a new build script can generate different code from the same sources.
 $(BUILD_TOOLS_STAMP): $(RUNTIME_STAMP) setup.py src/odradek/_compiled.py | $(PROJECT_STAMP)

@@ -10,8 +10,9 @@ from packaging.utils import canonicalize_name
 
 ROOT = Path(__file__).resolve().parents[3]
 PYPROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())
+PROJECT = PYPROJECT["project"]
 IMAGE_LOCKS = {
-    "docker/requirements.lock": PYPROJECT["project"]["dependencies"],
+    "docker/requirements.lock": [*PROJECT["dependencies"], *PROJECT["optional-dependencies"]["schemas"]],
     "docker/requirements-build.lock": PYPROJECT["build-system"]["requires"],
 }
 
