@@ -48,6 +48,7 @@ START_TIMEOUT_S = 30.0
 LOG_DIR_KEYS = ("log.dirs", "log.dir")
 LISTENER_KEYS = ("listeners", "advertised.listeners")
 HTTP_LISTENER_KEY = "odradek.http.listener"
+REGISTRY_LISTENER_KEY = "odradek.schema.registry.listener"
 EMBEDDED_DEFAULTS = {"group.initial.rebalance.delay.ms": "100"}
 """Defaults that differ from those of `odradek serve`: a short delay lets consumers share their first rebalance."""
 CREATE_TOPICS_KEY = "odradek.create.topics"
@@ -92,6 +93,7 @@ class EmbeddedBroker:
             `admin` or `add_user`. If `config` sets listeners, the first one must be named SASL_SSL.
         tiered: Enable tiered storage on a temporary `file://` store, with retention checks every 100 ms. To keep the
             data after `close`, also set odradek.object.store.url in `config`.
+        schema_registry: Start the built-in schema registry at `schema_registry_url`.
         in_process: Run in a thread of this process instead of a child process.
         start_timeout_s: Maximum time to wait for startup, in seconds.
 
@@ -112,6 +114,7 @@ class EmbeddedBroker:
         port: int = 0,
         secure: bool = False,
         tiered: bool = False,
+        schema_registry: bool = False,
         in_process: bool = False,
         start_timeout_s: float = START_TIMEOUT_S,
     ) -> None:
@@ -130,6 +133,7 @@ class EmbeddedBroker:
         self._requested_port = port
         self._is_secure = secure
         self._is_tiered = tiered
+        self._schema_registry = schema_registry
         self._in_process = in_process
         self._start_timeout_s = start_timeout_s
         # Set by the first start and cleared by close.
@@ -161,6 +165,12 @@ class EmbeddedBroker:
         """
         port = self._startup_info.http_port
         return "" if port is None else f"http://{HOST}:{port}"
+
+    @property
+    def schema_registry_url(self) -> str:
+        """The base URL of the schema registry, or "" if there is none. It stays the same across restarts."""
+        listener = self._properties.get(REGISTRY_LISTENER_KEY)
+        return f"http://{listener}" if listener else ""
 
     @property
     def data_dir(self) -> Path:
@@ -471,6 +481,8 @@ class EmbeddedBroker:
             properties["listeners"] = re.sub(r"://[^,]*:", f"://{HOST}:", self._config["advertised.listeners"])
         if HTTP_LISTENER_KEY not in self._config:
             properties[HTTP_LISTENER_KEY] = f"{HOST}:{self._reserve_port()}"
+        if self._schema_registry is True:
+            properties[REGISTRY_LISTENER_KEY] = f"{HOST}:{self._reserve_port()}"
         if not _platform.CAN_REBIND_PORT:  # a reservation would make the broker's own bind fail
             for port in self._reserved_ports:
                 port.close()

@@ -1,0 +1,173 @@
+"""A client of Confluent's REST API that does no I/O of its own, caches nothing, and distrusts the responses.
+
+In the broker: `await RegistryClient(partial(registry.request, principal=..., host=...)).resolve_id(7)`.
+For blocking callers, see `blocking`.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Awaitable, Callable
+from typing import Any, NamedTuple
+from urllib.parse import quote
+
+from odradek.broker.schemas.interfaces import RestRequest, RestResponse, T
+from odradek.protocol.schemas.framing import MAX_SCHEMA_ID
+from odradek.protocol.schemas.model import AVRO, InvalidSchema, SchemaError, SchemaSource
+
+MAX_DEPENDENCIES = 256
+MAX_SOURCE_CHARS = 16 << 20
+MAX_MESSAGE_CHARS = 4000
+
+
+class RegistryError(SchemaError):
+    """A request failed. `status` is the HTTP status, which is 5xx if the registry is unavailable."""
+
+    def __init__(self, message: str, status: int = 502) -> None:
+        super().__init__(message)
+        self.status = status
+
+
+class Reference(NamedTuple):
+    """The subject version that defines a type name or an imported file."""
+
+    name: str
+    subject: str
+    version: int
+
+
+class Schema(NamedTuple):
+    """A schema as a registry holds it, with unresolved references."""
+
+    schema_type: str
+    text: str
+    references: tuple[Reference, ...] = ()
+
+    def to_json(self) -> dict[str, Any]:
+        """Return the body of a registration."""
+        references = [reference._asdict() for reference in self.references]
+        return {"schemaType": self.schema_type, "schema": self.text, "references": references}
+
+
+class SubjectVersion(NamedTuple):
+    """One version of a subject."""
+
+    subject: str
+    version: int
+    schema_id: int
+    schema: Schema
+
+
+class RegistryClient:
+    """Sends requests through a function. Every method raises RegistryError if a request fails."""
+
+    def __init__(self, send: Callable[[RestRequest], Awaitable[RestResponse]]) -> None:
+        self._send = send
+
+    async def call(self, method: str, *path: str | int, query: str = "", body: object = None) -> Any:
+        """Return the JSON response to any request. `path` has the segments, without percent-encoding."""
+        if any(segment in ("", ".", "..") for segment in path):  # a server would resolve them to another resource
+            raise RegistryError("a subject or version cannot be empty, '.' or '..'", 422)
+        target = "".join(f"/{quote(str(segment), safe='', errors='surrogatepass')}" for segment in path)
+        data = b"" if body is None else json.dumps(body).encode()
+        return parse_response(await self._send(RestRequest(method, f"{target}?{query}" if query else target, data)))
+
+    async def list_subjects(self) -> list[str]:
+        """Return the subjects in alphabetical order."""
+        return sorted(expect(subject, str) for subject in expect(await self.call("GET", "subjects"), list))
+
+    async def list_versions(self, subject: str) -> list[int]:
+        """Return the version numbers of a subject in ascending order."""
+        versions = await self.call("GET", "subjects", subject, "versions")
+        return sorted(expect(version, int) for version in expect(versions, list))
+
+    async def get_version(
+        self, subject: str, version: int | str = "latest", *, deleted: bool = False
+    ) -> SubjectVersion:
+        """Return a version of a subject. With `deleted`, it may be soft-deleted."""
+        found = await self.call("GET", "subjects", subject, "versions", version, query="deleted=true" * deleted)
+        return SubjectVersion(subject, get_member(found, "version", int), _parse_id(found), _parse_schema(found))
+
+    async def get_compatibility(self, subject: str) -> str:
+        """Return the compatibility level that applies to a subject."""
+        config = await self.call("GET", "config", subject, query="defaultToGlobal=true")
+        return get_member(config, "compatibilityLevel", str)
+
+    async def register(self, subject: str, schema: Schema) -> int:
+        """Add a schema to a subject unless the subject has it already, and return the schema id."""
+        return _parse_id(await self.call("POST", "subjects", subject, "versions", body=schema.to_json()))
+
+    async def resolve_id(self, schema_id: int) -> SchemaSource:
+        """Fetch a schema and its dependencies. See `resolve`."""
+        return await self.resolve(_parse_schema(await self.call("GET", "schemas", "ids", schema_id)))
+
+    async def resolve(self, schema: Schema) -> SchemaSource:
+        """Fetch the direct and indirect references of a schema. The first reference with a name defines that name.
+
+        Raises:
+            InvalidSchema: The dependencies are too many or too large.
+        """
+        names: set[str] = set()
+        dependencies: list[tuple[str, str]] = []
+        size = 0
+
+        async def visit(referrer: Schema) -> None:
+            nonlocal size
+            size += len(referrer.text) + sum(len(each.name) + len(each.subject) for each in referrer.references)
+            if size > MAX_SOURCE_CHARS or len(names) > MAX_DEPENDENCIES:
+                raise InvalidSchema("the references of the schema are too many or too large")
+            for name, subject, version in referrer.references:
+                if name not in names:
+                    names.add(name)
+                    # Records outlive the deletion of their schema and its references.
+                    referenced = (await self.get_version(subject, version, deleted=True)).schema
+                    await visit(referenced)
+                    dependencies.append((name, referenced.text))
+
+        await visit(schema)
+        return SchemaSource(schema.schema_type, schema.text, tuple(dependencies))
+
+
+def parse_response(response: RestResponse) -> Any:
+    """Return the JSON body of a successful response, or raise RegistryError."""
+    try:
+        document = json.loads(response.body)
+    except (ValueError, RecursionError):
+        document = None
+    if response.status != 200:
+        message = document.get("message") if isinstance(document, dict) else None
+        message = message or f"the schema registry returned HTTP status {response.status}"
+        raise RegistryError(str(message)[:MAX_MESSAGE_CHARS], response.status)
+    if document is None:
+        raise RegistryError("the response of the schema registry is not JSON")
+    return document
+
+
+def expect(value: object, expected_type: type[T]) -> T:
+    """Return a part of a response, or raise RegistryError if it has another type."""
+    if not isinstance(value, expected_type):
+        raise RegistryError("the response of the schema registry is malformed")
+    return value
+
+
+def get_member(document: object, name: str, expected_type: type[T], default: T | None = None) -> T:
+    """Return a member of a JSON object, or raise RegistryError. `default` replaces a missing member or a null."""
+    value = expect(document, dict).get(name)
+    return expect(default if value is None else value, expected_type)
+
+
+def _parse_id(document: object) -> int:
+    if not 0 <= (schema_id := get_member(document, "id", int)) <= MAX_SCHEMA_ID:
+        raise RegistryError("the schema registry returned an invalid schema id")
+    return schema_id
+
+
+def _parse_schema(document: object) -> Schema:
+    entries = get_member(document, "references", list, [])
+    if len(entries) > MAX_DEPENDENCIES:
+        raise RegistryError(f"the schema has more than {MAX_DEPENDENCIES} references", 422)
+    references = tuple(
+        Reference(get_member(entry, "name", str), get_member(entry, "subject", str), get_member(entry, "version", int))
+        for entry in entries
+    )
+    return Schema(get_member(document, "schemaType", str, AVRO), get_member(document, "schema", str), references)
