@@ -1,0 +1,233 @@
+"""Avro schemas. Apache's Python library parses and compares them, adjusted where it differs from the Java library."""
+
+import warnings
+from collections.abc import Iterable
+from typing import Any, Self
+
+from avro import compatibility
+from avro.compatibility import CompatibleResult, SchemaCompatibilityResult, SchemaIncompatibilityType
+from avro.constants import NAMED_TYPES, PRIMITIVE_TYPES
+from avro.name import Names
+from avro.schema import NamedSchema, RecordSchema, Schema, make_avsc_object
+
+from odradek.protocol.schemas.avro_values import decode_value, encode_value, get_type_name, has_valid_default
+from odradek.protocol.schemas.model import InvalidSchema, InvalidValue, SchemaSource
+from odradek.protocol.schemas.text import dump_json, limit_reasons, load_json, report_as
+
+# Java prints these attributes first, then custom properties, then the aliases of a type.
+_TYPE_ATTRIBUTES = ("type", "name", "namespace", "doc", "fields", "symbols", "items", "values", "size", "default")
+_FIELD_ATTRIBUTES = ("name", "type", "doc", "default", "order", "aliases")
+
+
+class AvroSchema:
+    """A `ParsedSchema` for Avro. The constructor raises InvalidSchema."""
+
+    def __init__(self, source: SchemaSource) -> None:
+        with report_as(InvalidSchema), warnings.catch_warnings(action="ignore"):  # unknown logical types are valid
+            imported: dict[str, NamedSchema] = {}
+            for _, text in source.dependencies:
+                _parse(load_json(text), imported)
+            document = load_json(source.text)
+            sorted_document = load_json(dump_json(document, sort_keys=True))
+            self.canonical_text = dump_json(_Formatter(imported).format(document))
+            self.normalized_text = dump_json(_Formatter(imported).format(sorted_document))
+            self._schema = _parse(document, imported)
+
+    def find_incompatibilities(self, writer: Self) -> list[str]:
+        """See `ParsedSchema.find_incompatibilities`."""
+        checker = _Checker()
+        with report_as(InvalidSchema):
+            checker.get_compatibility(self._schema, writer._schema, "")
+        return limit_reasons(checker.reasons)
+
+    def decode(self, payload: bytes) -> Any:
+        """See `ParsedSchema.decode`."""
+        with report_as(InvalidValue):
+            return decode_value(self._schema, payload)
+
+    def encode(self, value: Any, message_name: str = "") -> bytes:
+        """See `ParsedSchema.encode`."""
+        with report_as(InvalidValue):
+            return encode_value(self._schema, value)
+
+
+class _FullNames(Names):
+    """Ignores the enclosing namespace, which the library would also apply to types in the null namespace."""
+
+    default_namespace: Any = property(lambda self: None, lambda self, namespace: None)
+
+    def add_name(self, name_attr: str, space_attr: str | None, new_schema: NamedSchema) -> Any:
+        self.names.pop(name_attr, None)  # several dependencies may contain the same type
+        return super().add_name(name_attr, space_attr, new_schema)
+
+
+def _parse(document: Any, types: dict[str, NamedSchema]) -> Schema:
+    """Parse a schema that may refer to `types`, and add its own named types to them."""
+    document = _Formatter(types, is_for_parser=True).format(document)
+    if isinstance(document, str) and document in types:
+        return types[document]
+    names = _FullNames(validate_names=False)
+    names.names = types
+    return make_avsc_object(document, names, validate_names=False)
+
+
+def _qualify(name: str, namespace: str) -> str:
+    return (name if "." in name else f"{namespace}.{name}").removeprefix(".")
+
+
+def _get_list(node: dict[str, Any], key: str, item_type: type) -> list[Any]:
+    items = node.get(key)
+    if not isinstance(items, list) or not all(isinstance(item, item_type) for item in items):
+        raise InvalidSchema(f"{node['name']} needs a list of {'strings' if item_type is str else 'objects'} as {key}")
+    return items
+
+
+def _order(node: dict[str, Any], attributes: Iterable[str]) -> dict[str, Any]:
+    """Move `attributes` to the front, and remove the attributes that have no effect."""
+    ordered = {key: node[key] for key in attributes if key in node} | node
+    return dict(item for item in ordered.items() if item not in (("doc", None), ("aliases", [])))
+
+
+class _Formatter:
+    """Rewrites one document like Java's Schema.toString, and checks its names.
+
+    The Python library's own output inlines references and loses attributes.
+
+    Args:
+        imported: The full names of the types in the dependencies.
+        is_for_parser: Write only full names, and write errors as records, which the checker requires.
+    """
+
+    def __init__(self, imported: Iterable[str], *, is_for_parser: bool = False) -> None:
+        self._known = set(imported)
+        self._defined: set[str] = set()
+        self._is_for_parser = is_for_parser
+
+    def format(self, node: Any, namespace: str = "") -> Any:
+        if isinstance(node, list):
+            branches = [self.format(branch, namespace) for branch in node]
+            names = [item.get("name", item["type"]) if isinstance(item, dict) else str(item) for item in branches]
+            if self._is_for_parser and len(set(names)) < len(names):
+                raise InvalidSchema(f"a union contains a type twice: {names}")
+            return branches
+        node = dict(node) if isinstance(node, dict) else {"type": node}
+        kind = node.get("type")
+        if not isinstance(kind, str):
+            raise InvalidSchema(f"expected a type, but found {dump_json(kind)}")
+        if kind in NAMED_TYPES and len(node) > 1:
+            self._format_definition(node, namespace)
+        elif kind in ("array", "map"):
+            key = "items" if kind == "array" else "values"
+            node[key] = self.format(node.get(key), namespace)
+        elif kind not in PRIMITIVE_TYPES:
+            name = _qualify(kind, namespace)
+            if name not in self._known and (name := kind) not in self._known:
+                raise InvalidSchema(f"the type {kind} is not defined in the schema or its references")
+            return name if name == kind and "." not in name else self._abbreviate(name, namespace)
+        return kind if len(node) == 1 else _order(node, _TYPE_ATTRIBUTES)
+
+    def _abbreviate(self, full_name: str, enclosing: str) -> str:
+        if self._is_for_parser:
+            return full_name
+        namespace, _, name = full_name.rpartition(".")
+        is_reserved = name in (*PRIMITIVE_TYPES, "array", "map")
+        return name if namespace == enclosing and not is_reserved else f"{namespace}.{name}"
+
+    def _format_definition(self, node: dict[str, Any], enclosing: str) -> None:
+        name, namespace = node.get("name"), node.pop("namespace", None)
+        if not isinstance(name, str) or not isinstance(namespace, str | None):
+            raise InvalidSchema(f"the name and the namespace of each {node['type']} must be strings")
+        full_name = _qualify(name, enclosing if namespace is None else namespace)
+        namespace, _, name = full_name.rpartition(".")
+        if not name.isidentifier() or full_name.startswith("."):  # existing namespaces often contain hyphens
+            raise InvalidSchema(f"{full_name!r} is not a valid type name")
+        if full_name in self._defined:
+            raise InvalidSchema(f"the type {full_name} is defined twice")
+        self._defined.add(full_name)
+        self._known.add(full_name)
+        if self._is_for_parser:
+            node.update(name=full_name, type="record" if node["type"] == "error" else node["type"])
+        else:
+            node.update({} if namespace == enclosing else {"namespace": namespace}, name=name)
+        if "aliases" in node:
+            aliases = {_qualify(alias, namespace) for alias in _get_list(node, "aliases", str)}
+            del node["aliases"]
+            node["aliases"] = [self._abbreviate(alias, namespace) for alias in sorted(aliases)]
+        if node["type"] == "enum":
+            _get_list(node, "symbols", str)
+        elif node["type"] != "fixed":
+            node["fields"] = [self._format_field(field, namespace) for field in _get_list(node, "fields", dict)]
+
+    def _format_field(self, field: dict[str, Any], namespace: str) -> dict[str, Any]:
+        if not isinstance(name := field.get("name"), str) or not name.isidentifier():
+            raise InvalidSchema(f"{dump_json(name)} is not a valid field name")
+        field = field | {"type": self.format(field.get("type"), namespace)}
+        if "aliases" in field:
+            field["aliases"] = sorted(_get_list(field, "aliases", str))
+        if (order := str(field.pop("order", "ascending")).lower()) != "ascending":
+            field["order"] = order
+        return _order(field, _FIELD_ATTRIBUTES)
+
+
+class _Checker(compatibility.ReaderWriterCompatibilityChecker):
+    """Collects the incompatibilities in `reasons` instead of returning them.
+
+    The library's results do not pair messages with locations, and omit the cause of a mismatch inside a union.
+    """
+
+    def __init__(self) -> None:
+        super().__init__()  # type: ignore[no-untyped-call]
+        self.reasons: list[str] = []
+
+    def _report(self, location: list[str], message: str, kind: SchemaIncompatibilityType) -> None:
+        self.reasons.append(f"/{'/'.join(filter(None, location))}: {message} ({kind.name.upper()})")
+
+    def calculate_compatibility(self, reader: Any, writer: Any, location: list[str]) -> SchemaCompatibilityResult:
+        if writer.type == "union":
+            for branch in writer.schemas:
+                self.get_compatibility(reader, branch, "", location)
+        elif reader.type != "union":
+            for kind in super().calculate_compatibility(reader, writer, location).incompatibilities:
+                message = f"the reader's {_describe(reader)} cannot read the writer's {_describe(writer)}"
+                if kind is SchemaIncompatibilityType.missing_enum_symbols:
+                    missing = ", ".join(sorted(set(writer.symbols) - set(reader.symbols)))
+                    message = f"the reader's {_describe(reader)} has no default and lacks {missing}"
+                self._report(location, message, kind)
+        elif branch := _select_branch(reader.schemas, writer):
+            self.get_compatibility(branch, writer, "", location)
+        else:
+            message = f"the reader's union lacks the writer's {_describe(writer)}"
+            self._report(location, message, SchemaIncompatibilityType.missing_union_branch)
+        return CompatibleResult
+
+    def check_reader_writer_record_fields(
+        self, reader: RecordSchema, writer: RecordSchema, location: list[str]
+    ) -> SchemaCompatibilityResult:
+        written = writer.fields_dict  # the library rebuilds this for each field
+        for field in reader.fields:
+            names = [name for name in (field.name, *field.props.get("aliases", ())) if name in written]
+            for name in names:  # implementations disagree on which of several matches they read
+                self.get_compatibility(field.type, written[name].type, field.name, location)
+            if not names and not has_valid_default(field):
+                problem = "a default of the wrong type" if field.has_default else "no default"
+                message = f"the reader's field '{field.name}' has {problem}, and the writer lacks the field"
+                kind = SchemaIncompatibilityType.reader_field_missing_default_value
+                self._report([*location, field.name], message, kind)
+        return CompatibleResult
+
+
+def _select_branch(branches: list[Any], writer: Any) -> Any:
+    """Return the branch that a decoder selects, or None. The library would accept any compatible branch."""
+    candidates = [branch for branch in branches if branch.type == writer.type]
+    if writer.type in NAMED_TYPES:
+        candidates = [branch for branch in candidates if compatibility.schema_name_equals(branch, writer)]
+        candidates.sort(key=lambda branch: branch.fullname != writer.fullname)
+    elif not candidates:
+        checker = compatibility.ReaderWriterCompatibilityChecker()  # type: ignore[no-untyped-call]
+        candidates = [branch for branch in branches if not checker.get_compatibility(branch, writer).incompatibilities]
+    return candidates[0] if candidates else None
+
+
+def _describe(schema: Any) -> str:
+    kind = f"fixed({schema.size})" if schema.type == "fixed" else schema.type
+    return f"{kind} {get_type_name(schema)}" if schema.type in NAMED_TYPES else kind

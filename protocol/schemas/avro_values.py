@@ -1,0 +1,295 @@
+"""Converts between Avro data and the JSON values that docs/reference/schema-formats.md describes.
+
+This module drives fastavro's binary decoder and encoder. Its `schemaless_reader` does not report the branch of every
+union, accepts negative indexes, and overflows the C stack on deeply nested data.
+"""
+
+import json
+import math
+import reprlib
+import struct
+from contextlib import suppress
+from datetime import UTC, date, datetime, time, timedelta
+from decimal import Context, Decimal, Inexact, InvalidOperation
+from io import BytesIO
+from typing import Any
+
+from avro.schema import Field, Schema
+from fastavro.io.binary_decoder import BinaryDecoder
+from fastavro.io.binary_encoder import BinaryEncoder
+
+from odradek.protocol.schemas.model import InvalidValue
+
+# Nulls and records occupy no bytes, so a short payload can declare any number of them.
+_MAX_VALUES_PER_BYTE, _MAX_EXTRA_VALUES = 16, 10_000
+_DECIMALS = Context(prec=1000, traps=[Inexact, InvalidOperation])
+_EPOCH = datetime(1970, 1, 1)
+_MILLISECOND, _MICROSECOND = timedelta(milliseconds=1), timedelta(microseconds=1)
+_TIME_UNITS = {
+    ("int", "date"): timedelta(days=1),
+    ("int", "time-millis"): _MILLISECOND,
+    ("long", "time-micros"): _MICROSECOND,
+    ("long", "timestamp-millis"): _MILLISECOND,
+    ("long", "timestamp-micros"): _MICROSECOND,
+    ("long", "local-timestamp-millis"): _MILLISECOND,
+    ("long", "local-timestamp-micros"): _MICROSECOND,
+}
+
+
+def get_type_name(schema: Any) -> str:
+    """Return the name that identifies a branch of a union."""
+    return str(getattr(schema, "fullname", schema.type))
+
+
+def decode_value(schema: Schema, payload: bytes) -> Any:
+    """Convert a whole payload to a JSON value."""
+    if schema.type == "bytes":  # Confluent's serializers omit the length
+        return _format_bytes(schema, payload)
+    stream = BytesIO(payload)
+    try:
+        value = _Reader(stream, _MAX_VALUES_PER_BYTE * len(payload) + _MAX_EXTRA_VALUES).read(schema)
+    except (EOFError, TypeError, struct.error):  # fastavro raises TypeError within a varint
+        raise InvalidValue("the payload ends within a value") from None
+    if stream.tell() < len(payload):
+        raise InvalidValue(f"the payload has {len(payload) - stream.tell()} bytes after the value")
+    return value
+
+
+def encode_value(schema: Schema, value: Any) -> bytes:
+    """Reverse `decode_value`."""
+    stream = BytesIO()
+    _Writer(stream).write(schema, value, "")
+    return _parse_bytes(schema, value) if schema.type == "bytes" else stream.getvalue()
+
+
+def has_valid_default(field: Field) -> bool:
+    """Return whether a field has a default that matches its type."""
+    return bool(field.has_default) and _is_writable(field.type, field.default, is_default=True)
+
+
+def _is_writable(schema: Schema, value: Any, *, is_default: bool = False) -> bool:
+    try:
+        _Writer(BytesIO(), is_default=is_default).write(schema, value, "")
+    except InvalidValue:
+        return False
+    return True
+
+
+def _find_wrapped_branch(union: Any, value: Any) -> int | None:
+    """Return the index of the branch that a value such as `{"string": "a"}` names."""
+    if isinstance(value, dict) and len(value) == 1:
+        return next((index for index, branch in enumerate(union.schemas) if get_type_name(branch) in value), None)
+    return None
+
+
+class _Reader:
+    def __init__(self, stream: BytesIO, max_values: int) -> None:
+        self._decoder: Any = BinaryDecoder(stream)  # type: ignore[no-untyped-call]
+        self._remaining_values = max_values
+
+    def read(self, schema: Any) -> Any:
+        self._remaining_values -= 1
+        if self._remaining_values < 0:
+            raise InvalidValue("the payload has too many values for its size")
+        decoder = self._decoder
+        match schema.type:
+            case "string":
+                return decoder.read_utf8()
+            case "int" | "long":
+                if not _is_in_range(schema, number := decoder.read_long()):
+                    raise InvalidValue(f"a number is out of range for {schema.type}")
+                return _format_time(schema, number)
+            case "union":
+                return self._read_union(schema)
+            case "record":
+                return {field.name: self.read(field.type) for field in schema.fields}
+            case "boolean":
+                return decoder.read_boolean()
+            case "float" | "double":
+                number = decoder.read_double() if schema.type == "double" else _round_float(decoder.read_float())
+                return number if math.isfinite(number) else json.dumps(number)
+            case "enum":
+                return schema.symbols[self._read_index(len(schema.symbols))]
+            case "bytes":
+                return _format_bytes(schema, decoder.read_bytes())
+            case "fixed":
+                return _format_bytes(schema, decoder.read_fixed(schema.size))
+            case "array":
+                decoder.read_array_start()
+                return [self.read(schema.items) for _ in decoder.iter_array()]
+            case "map":
+                decoder.read_map_start()
+                return {decoder.read_utf8(): self.read(schema.values) for _ in decoder.iter_map()}
+        return None
+
+    def _read_index(self, count: int) -> int:
+        index: int = self._decoder.read_long()
+        if not 0 <= index < count:
+            raise InvalidValue("the index of a union branch or an enum symbol is out of range")
+        return index
+
+    def _read_union(self, union: Any) -> Any:
+        """Wrap the value only if `_Writer` could otherwise select another branch."""
+        index = self._read_index(len(union.schemas))
+        value = self.read(union.schemas[index])
+        is_ambiguous = value is not None and (
+            _find_wrapped_branch(union, value) is not None
+            or any(branch.type != "null" and _is_writable(branch, value) for branch in union.schemas[:index])
+        )
+        return {get_type_name(union.schemas[index]): value} if is_ambiguous else value
+
+
+class _Writer:
+    """Writes JSON values. With `is_default`, they have neither union wrappers nor the notation of logical types."""
+
+    def __init__(self, stream: BytesIO, *, is_default: bool = False) -> None:
+        self._stream = stream
+        self._encoder: Any = BinaryEncoder(stream)  # type: ignore[no-untyped-call]
+        self._is_default = is_default
+
+    def write(self, schema: Any, value: Any, path: str) -> None:
+        try:
+            self._write(schema, value, path)
+        except (ValueError, ArithmeticError):
+            branches = getattr(schema, "schemas", [schema])
+            expected = " or ".join(str(branch.get_prop("logicalType") or get_type_name(branch)) for branch in branches)
+            raise InvalidValue(f"{path or '/'}: {reprlib.repr(value)} is not a valid {expected}") from None
+
+    def _write(self, schema: Any, value: Any, path: str) -> None:
+        encoder = self._encoder
+        match schema.type, value:
+            case "union", _:
+                self._write_union(schema, value, path)
+            case "null", None:
+                pass
+            case "boolean", bool():
+                encoder.write_boolean(value)
+            case _, bool():
+                raise ValueError
+            case "string", str():
+                encoder.write_utf8(value)
+            case "int" | "long", int() if _is_in_range(schema, value):
+                encoder.write_long(value)
+            case "int" | "long", str() if not self._is_default:
+                encoder.write_long(_parse_time(schema, value))
+            case "float" | "double", int() | float() | "NaN" | "Infinity" | "-Infinity":
+                (encoder.write_float if schema.type == "float" else encoder.write_double)(float(value))
+            case "enum", str():
+                encoder.write_enum(schema.symbols.index(value))
+            case "bytes" | "fixed", _:
+                data = _parse_bytes(schema, value, is_default=self._is_default)
+                (encoder.write_bytes if schema.type == "bytes" else encoder.write_fixed)(data)
+            case "array", list():
+                if value:
+                    encoder.write_item_count(len(value))
+                for index, item in enumerate(value):
+                    self.write(schema.items, item, f"{path}/{index}")
+                encoder.write_array_end()
+            case "map", dict():
+                if value:
+                    encoder.write_item_count(len(value))
+                for key, item in value.items():
+                    encoder.write_utf8(key)
+                    self.write(schema.values, item, f"{path}/{key}")
+                encoder.write_map_end()
+            case "record", dict():
+                self._write_record(schema, value, path)
+            case _:
+                raise ValueError
+
+    def _write_record(self, record: Any, value: dict[str, Any], path: str) -> None:
+        if not self._is_default and (unknown := value.keys() - record.fields_dict):
+            raise InvalidValue(f"{path}/{min(unknown)}: {record.fullname} has no such field")
+        for field in record.fields:
+            if field.name in value:
+                self.write(field.type, value[field.name], f"{path}/{field.name}")
+            elif field.has_default:
+                _Writer(self._stream, is_default=True).write(field.type, field.default, f"{path}/{field.name}")
+            else:
+                raise InvalidValue(f"{path}/{field.name}: the field is missing and has no default")
+
+    def _write_union(self, union: Any, value: Any, path: str) -> None:
+        attempts = [(index, value) for index in range(len(union.schemas))]
+        if not self._is_default and (wrapped := _find_wrapped_branch(union, value)) is not None:
+            attempts.insert(0, (wrapped, next(iter(value.values()))))
+        start = self._stream.tell()
+        nested_error = None
+        for index, content in attempts:
+            self._encoder.write_long(index)
+            try:
+                with suppress(ValueError, ArithmeticError):
+                    return self._write(union.schemas[index], content, path)
+            except InvalidValue as error:
+                nested_error = nested_error or error
+            self._stream.truncate(self._stream.seek(start))
+        raise nested_error or ValueError
+
+
+def _is_in_range(schema: Any, number: int) -> bool:
+    return max(number, ~number).bit_length() < (32 if schema.type == "int" else 64)
+
+
+def _round_float(number: float) -> float:
+    """Remove the digits that a 32-bit float does not hold, so that 0.1 is not shown as 0.10000000149011612."""
+    for digits in range(6, 10):
+        if struct.pack("<f", rounded := float(f"{number:.{digits}g}")) == struct.pack("<f", number):
+            return rounded
+    return number
+
+
+def _format_time(schema: Any, number: int) -> int | str:
+    """Return ISO 8601, or the number if it is not a time or is out of range."""
+    logical_type = str(schema.get_prop("logicalType"))
+    if not (unit := _TIME_UNITS.get((schema.type, logical_type))):
+        return number
+    try:
+        text = (_EPOCH + number * unit).isoformat(timespec="milliseconds" if unit == _MILLISECOND else "microseconds")
+    except OverflowError:
+        return number
+    day, _, time_of_day = text.partition("T")
+    if logical_type == "date":
+        return day
+    if logical_type.startswith("time-"):
+        return time_of_day if day == "1970-01-01" else number
+    return text if logical_type.startswith("local-") else f"{text}Z"
+
+
+def _parse_time(schema: Any, text: str) -> int:
+    logical_type = str(schema.get_prop("logicalType"))
+    if logical_type == "date":
+        moment = datetime.combine(date.fromisoformat(text), time())
+    elif logical_type.startswith("time-"):
+        moment = datetime.combine(_EPOCH, time.fromisoformat(text))
+    else:
+        moment = datetime.fromisoformat(text)
+    if moment.tzinfo and logical_type.startswith("timestamp-"):
+        moment = moment.astimezone(UTC).replace(tzinfo=None)
+    unit = _TIME_UNITS.get((schema.type, logical_type))
+    if not unit or moment.tzinfo or (moment - _EPOCH) % unit:
+        raise ValueError
+    return (moment - _EPOCH) // unit
+
+
+def _is_decimal(schema: Any) -> bool:
+    return getattr(schema, "logical_type", None) == "decimal" and schema.scale <= _DECIMALS.prec
+
+
+def _format_bytes(schema: Any, data: bytes) -> str:
+    if not _is_decimal(schema):
+        return data.decode("latin-1")
+    unscaled = int.from_bytes(data, signed=True)
+    if abs(unscaled) >= 10 ** min(schema.precision, _DECIMALS.prec):
+        raise InvalidValue("a decimal has too many digits")
+    return f"{Decimal(unscaled).scaleb(-schema.scale, _DECIMALS):f}"
+
+
+def _parse_bytes(schema: Any, value: Any, *, is_default: bool = False) -> bytes:
+    if _is_decimal(schema) and not is_default:
+        number = _DECIMALS.quantize(Decimal(str(value)).scaleb(schema.scale, _DECIMALS), 1)
+        if number.adjusted() >= schema.precision:
+            raise ValueError
+        unscaled = int(number)
+        return unscaled.to_bytes(getattr(schema, "size", max(unscaled, ~unscaled).bit_length() // 8 + 1), signed=True)
+    if not isinstance(value, str) or (schema.type == "fixed" and len(value) != schema.size):
+        raise ValueError
+    return value.encode("latin-1")

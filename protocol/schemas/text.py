@@ -1,0 +1,57 @@
+"""JSON text and bounded error messages, for Avro and JSON Schema."""
+
+import json
+import math
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
+from typing import Any
+
+from odradek.protocol.schemas.model import SchemaError
+
+MAX_REASONS = 20
+MAX_MESSAGE_LENGTH = 400
+
+
+def _parse_finite(text: str) -> float:
+    if not math.isfinite(number := float(text)):
+        raise ValueError(f"{text} is not a finite number")
+    return number
+
+
+def load_json(text: str) -> Any:
+    """Parse JSON without Python's extensions NaN and Infinity, or raise ValueError."""
+    try:
+        return json.loads(text, parse_float=_parse_finite, parse_constant=_parse_finite)
+    except ValueError as error:
+        raise ValueError(f"invalid JSON: {error}") from None
+
+
+def dump_json(value: Any, *, sort_keys: bool = False) -> str:
+    """Return compact JSON that can be encoded as UTF-8, even if a string has a lone surrogate."""
+    text = json.dumps(value, ensure_ascii=False, allow_nan=False, separators=(",", ":"), sort_keys=sort_keys)
+    return text.encode(errors="backslashreplace").decode()
+
+
+def shorten(message: str) -> str:
+    """Remove the middle of a long message, which is where libraries quote their input."""
+    message = message.encode(errors="backslashreplace").decode()
+    half = (MAX_MESSAGE_LENGTH - 3) // 2
+    return message if len(message) <= MAX_MESSAGE_LENGTH else f"{message[:half]}...{message[-half:]}"
+
+
+def limit_reasons(reasons: Iterable[str]) -> list[str]:
+    """Return the first distinct reasons, shortened."""
+    return [shorten(reason) for reason in list(dict.fromkeys(reasons))[:MAX_REASONS]]
+
+
+@contextmanager
+def report_as(error_type: type[SchemaError]) -> Iterator[None]:
+    """Convert exceptions to `error_type`. The libraries raise arbitrary exceptions for malformed input."""
+    try:
+        yield
+    except MemoryError:
+        raise  # the schema process reports its own limits
+    except RecursionError:
+        raise error_type("the nesting is too deep") from None
+    except Exception as error:
+        raise error_type(shorten(str(error) or type(error).__name__)) from error
