@@ -178,7 +178,8 @@ def build_http_security_config(resolver: ConfigResolver) -> HttpSecurityConfig:
     return read_config(
         HttpSecurityConfig,
         resolver,
-        is_ssl_enabled=resolver.get("odradek.http.ssl.enable") and bool(resolver.get("odradek.http.listener")),
+        is_ssl_enabled=resolver.get("odradek.http.ssl.enable")
+        and bool(resolver.get("odradek.http.listener") or resolver.get("odradek.schema.registry.listener")),
         failure_delay_ms=resolver.get_for_listener("connection.failed.authentication.delay.ms", HTTP_LISTENER_NAME),
     )
 
@@ -313,6 +314,7 @@ def build_resource_limits(resolver: ConfigResolver) -> dict[str, int]:
         "odradek.max.producer.ids",
         "odradek.max.small.segments",
         "odradek.metadata.max.bytes",
+        "odradek.schema.registry.max.bytes",
         "odradek.coordinator.queued.max.bytes",
     )
     limits = {key: resolver.get(key) for key in keys}

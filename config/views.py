@@ -83,6 +83,8 @@ class LogConfig:
     message_timestamp_type: str = _log_key("message.timestamp.type")
     message_timestamp_before_max_ms: int = _log_key("message.timestamp.before.max.ms")
     message_timestamp_after_max_ms: int = _log_key("message.timestamp.after.max.ms")
+    key_schema_validation: bool = _log_key("confluent.key.schema.validation")
+    value_schema_validation: bool = _log_key("confluent.value.schema.validation")
     # Compaction.
     cleanup_policy: frozenset[str] = _log_key("cleanup.policy")
     min_compaction_lag_ms: int = _log_key("min.compaction.lag.ms")
@@ -412,6 +414,9 @@ class BrokerConfig(NamedTuple):
     http_listener: tuple[str, int] | None = key("odradek.http.listener", _parse_http_listener)
     logger_levels: tuple[tuple[str, str], ...] = key("odradek.logger.levels", _parse_logger_levels)
     """(logger name, uppercase level) pairs applied at startup."""
+    schema_registry_listener: tuple[str, int] | None = key("odradek.schema.registry.listener", _parse_http_listener)
+    schema_compatibility_level: str = key("odradek.schema.registry.compatibility.level")
+    schema_registry_election_group_id: str = key("odradek.schema.registry.election.group.id")
     is_console_enabled: bool = key("odradek.http.status.page")
     http_data_access: str = key("odradek.http.data.access")
     http_path_prefix: str = key("odradek.http.path.prefix")

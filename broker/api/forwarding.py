@@ -36,6 +36,9 @@ FORWARDED_APIS = frozenset(key for key, route in ROUTES.items() if route.is_forw
 """The APIs that an Envelope may contain."""
 CONSOLE_READ_PREFIX = b"\xff\xff"
 """In place of an API key, marks the content of an Envelope as a call of a console reader (`console.peers`)."""
+SCHEMA_REGISTRY_PREFIX = b"\xff\xfe"
+"""Likewise marks a request to the schema registry (`registry.service`)."""
+_SERVICE_NAMES = {CONSOLE_READ_PREFIX: "console", SCHEMA_REGISTRY_PREFIX: "schema registry"}
 _PRINCIPAL_WITHOUT_ACLS = "User:\0"
 
 
@@ -51,6 +54,7 @@ class RequestForwarder:
         peers: Reaches the other brokers.
         read_console: Given a call, a principal and a host, runs a console reader and returns the encoded reply.
         limits: Has the slots for the requests that this broker executes.
+        serve_registry: Like `read_console`, for the schema registry.
     """
 
     def __init__(
@@ -59,8 +63,9 @@ class RequestForwarder:
         peers: Peers,
         read_console: Callable[[bytes, str, str], Awaitable[bytes]] | None = None,
         limits: ResourceLimits | None = None,
+        serve_registry: Callable[[bytes, str, str], Awaitable[bytes]] | None = None,
     ) -> None:
-        self._read_console = read_console
+        self._services = {CONSOLE_READ_PREFIX: read_console, SCHEMA_REGISTRY_PREFIX: serve_registry}
         self._socket_server = socket_server
         self._peers = peers
         local = (limits or ResourceLimits()).forwarded_requests
@@ -114,10 +119,10 @@ class RequestForwarder:
             raise ForwardingError("the broker closed the connection without a response") from error
 
     async def _send_locally(self, frame: bytes, principal: str, host: str) -> bytes:
-        if frame.startswith(CONSOLE_READ_PREFIX):
-            if self._read_console is None:
-                raise ForwardingError("the console is disabled")
-            reply = await self._read_console(frame.removeprefix(CONSOLE_READ_PREFIX), principal, host)
+        if (prefix := frame[:2]) in self._services:
+            if (serve := self._services[prefix]) is None:
+                raise ForwardingError(f"the {_SERVICE_NAMES[prefix]} is disabled")
+            reply = await serve(frame.removeprefix(prefix), principal, host)
             if len(reply) > MAX_RESPONSE_BYTES:
                 raise ForwardingError(f"the response exceeds {MAX_RESPONSE_BYTES} bytes")
             return reply
@@ -156,7 +161,7 @@ class RequestForwarder:
         except ValueError:
             principal = host = ""
         api_key = bytes(request.request_data[:2])
-        if not principal or not (api_key == CONSOLE_READ_PREFIX or int.from_bytes(api_key) in FORWARDED_APIS):
+        if not principal or not (api_key in self._services or int.from_bytes(api_key) in FORWARDED_APIS):
             return EnvelopeResponse(response_data=None, error_code=ErrorCode.INVALID_REQUEST)
         # Without an authorizer, any client can send an Envelope and could charge another user's quota.
         if context.authorizer is None:

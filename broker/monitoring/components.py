@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
@@ -50,9 +51,11 @@ from odradek.storage.limits import ResourceLimit
 
 if TYPE_CHECKING:
     from odradek.broker.api.forwarding import RequestForwarder
+    from odradek.broker.coordinator.schema.store import SchemaStore
     from odradek.broker.monitoring.cluster import ClusterMonitor
     from odradek.broker.monitoring.remote import RemoteProblem, RemoteTierMonitor
     from odradek.broker.remote.timestamps import RemoteTimestampSearch
+    from odradek.broker.schemas.interfaces import SchemaServices
 
 HTTP_EXECUTOR = "http"
 MAX_CONSOLE_READERS = 8
@@ -99,6 +102,13 @@ class MonitoredSecurity(Protocol):
 
     def count_jwks_refresh_failures(self) -> dict[str, int]:
         """Return the number of failed JWKS refreshes of each listener that enables OAUTHBEARER."""
+
+
+class MonitoredRegistry(Protocol):
+    """The built-in schema registry, and its responses by HTTP status."""
+
+    store: SchemaStore
+    response_counts: Counter[int]
 
 
 @dataclass(kw_only=True, eq=False, repr=False)
@@ -148,6 +158,10 @@ class MonitoredComponents:
     """None if there is no object store."""
     cluster: ClusterMonitor | None = None
     """None on a single node."""
+    registry: MonitoredRegistry | None = None
+    """None unless the built-in schema registry is enabled."""
+    schemas: SchemaServices | None = None
+    """None if there is neither a built-in nor an external schema registry."""
     restart_count: int = 0
     """The number of fenced brokers that this process has run before."""
 
@@ -169,6 +183,12 @@ class MonitoredComponents:
         self.lag_monitor = LagMonitor(
             self.partitions, self.executors, self.clock, self.remote_timestamps, peers=self.peer_offsets
         )
+
+    def list_allowed_hosts(self) -> list[str]:
+        """Return the host names by which HTTP clients may address this broker, besides localhost."""
+        config, listeners = self.config, self.socket_server.bound_listeners()
+        hosts = [*config.http_allowed_hosts, *(listener.advertised_host for listener in listeners)]
+        return hosts + [each[0] for each in (config.http_listener, config.schema_registry_listener) if each]
 
     async def read_lag(self) -> LagSnapshot:
         """Compute the lag in records and seconds, regardless of ACLs."""

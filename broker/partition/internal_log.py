@@ -199,11 +199,12 @@ class InternalTopicLog:
         if offset > hosted_partition.log.log_start_offset:
             await self._partitions.hosting.advance_log_starts({hosted_partition: offset}, to_timeout_s(0))
 
-    async def scan(self, partition: int) -> AsyncIterator[bytes]:
+    async def scan(self, partition: int, offsets: range = range(LONG_MAX)) -> AsyncIterator[bytes]:
         """Yield a partition's batches. Reads run in an executor, since the page cache may be cold.
 
         Args:
             partition: Partition index.
+            offsets: The offsets of interest. The first and the last chunk may include others.
 
         Yields:
             Chunks of complete batches, from the log start offset to the high watermark.
@@ -214,10 +215,10 @@ class InternalTopicLog:
             LogClosed: The partition was closed during the scan.
         """
         hosted_partition = self._partitions.get(self._topic, partition)
-        offset = hosted_partition.log.log_start_offset
+        offset = max(offsets.start, hosted_partition.log.log_start_offset)
         try:
             await self._check_segments(hosted_partition)
-            while offset < hosted_partition.log.high_watermark:
+            while offset < min(offsets.stop, hosted_partition.log.high_watermark):
                 if hosted_partition.failure is not None:
                     raise hosted_partition.failure
                 data = await self._read(hosted_partition, offset)

@@ -31,7 +31,12 @@ async def noop() -> None:
 
 
 def log_ready(
-    config: BrokerConfig, cluster_id: str, listeners: Iterable[ListenerConfig], http_port: int | None, elapsed_s: float
+    config: BrokerConfig,
+    cluster_id: str,
+    listeners: Iterable[ListenerConfig],
+    http_port: int | None,
+    elapsed_s: float,
+    registry_port: int | None,
 ) -> None:
     """Log that startup is complete.
 
@@ -44,6 +49,7 @@ def log_ready(
         listeners: Listeners with their bound ports.
         http_port: Bound monitoring port, or None if HTTP is disabled.
         elapsed_s: Startup duration in seconds.
+        registry_port: Bound port of the schema registry, or None if it is disabled.
     """
     logger.info(
         "[BrokerLifecycleManager id=%d] Transitioning from RECOVERY to RUNNING. [KafkaServer id=%d] started.",
@@ -51,6 +57,8 @@ def log_ready(
         config.node_id,
     )
     http = "off" if http_port is None or config.http_listener is None else f"{config.http_listener[0]}:{http_port}"
+    if config.schema_registry_listener is not None:
+        http += f" schema_registry={config.schema_registry_listener[0]}:{registry_port}"
     logger.info(
         "Kafka Server started version=%s form=%s node.id=%d cluster.id=%s listeners=%s log.dirs=%s http=%s took_s=%.3f",
         VERSION,

@@ -109,6 +109,9 @@ class ResourceLimits:
         self.http_logins = fixed("http.logins", 10)
         self.http_scrapes = fixed("http.scrapes", 6)
         self.http_console_requests = fixed("http.console.requests", 16)
+        self.registry_connections = fixed("schema.registry.connections", -1)  # sized from the file descriptor limit
+        self.registry_requests = fixed("schema.registry.requests", 32)
+        self.schemas = configured("odradek.schema.registry.max.bytes")
         self.measured = (
             self.groups,
             self.members,
@@ -127,7 +130,7 @@ class ResourceLimits:
     def state_bytes(self) -> int:
         """Return the estimated memory of the coordinator state, the producer state and the small segments."""
         unit_bytes = {self.producer_ids: PRODUCER_BYTES, self.small_segments: SEGMENT_MEMORY_BYTES}
-        return sum(limit.used * unit_bytes.get(limit, 1) for limit in self.measured)
+        return self.schemas.used + sum(limit.used * unit_bytes.get(limit, 1) for limit in self.measured)
 
     def log_hits(self, now_ms: float) -> None:
         """Log the limits that took effect, each at most once per HIT_LOG_INTERVAL_MS.
@@ -175,6 +178,11 @@ def max_client_sockets(fd_limit: int) -> int:
         The limit minus the descriptors reserved for segments and other uses.
     """
     return max(MIN_SOCKETS, fd_limit - max_open_segment_files(fd_limit) - min(RESERVED_FDS, fd_limit // 2))
+
+
+def max_registry_connections(fd_limit: int) -> int:
+    """Return the schema registry's part of `max_client_sockets`. It exceeds the slots for requests and logins."""
+    return max(64, min(1024, fd_limit // 8))
 
 
 def default_page_cache_bytes() -> int:

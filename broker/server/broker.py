@@ -53,6 +53,7 @@ from odradek.storage.env.clock import monotonic_ms
 
 if TYPE_CHECKING:
     from odradek.broker.api.forwarding import RequestForwarder
+    from odradek.broker.server.schemas import RegistryComponents
 
 logger = logging.getLogger(__name__)
 
@@ -99,6 +100,7 @@ class Broker:
         self._gc_guard = gc_guard
         self._shutdown_reason: asyncio.Future[str] = asyncio.get_running_loop().create_future()
         self._exit_status = 0
+        self._is_serving = False
         self.should_restart = False
         self._wrap_routes = wrap_routes or (lambda routes, image: routes)
         self.listeners: tuple[ListenerConfig, ...] = ()  # set when their ports are bound
@@ -127,6 +129,8 @@ class Broker:
         self._coordinators: CoordinatorComponents | None = None
         self._monitoring: MonitoringServer
         self._forwarder: RequestForwarder | None = None  # created on first use
+        self._registry = self._create_registry()
+        self.schemas = None if self._registry is None else self._registry.schemas
         self.lifecycle = Lifecycle(self._lifecycle_steps())
 
     def _create_mode(self) -> BrokerMode:
@@ -137,6 +141,18 @@ class Broker:
 
         return ClusterMode(
             runtime=runtime, shutdown=self, while_disk_blocked=while_disk_blocked, is_rejoining=self._restart_count > 0
+        )
+
+    def _create_registry(self) -> RegistryComponents | None:
+        if self._runtime.config.schema_registry_listener is None:
+            return None
+        from odradek.broker.server.schemas import RegistryComponents
+
+        return RegistryComponents(
+            runtime=self._runtime,
+            mode=self._mode,
+            get_groups=lambda: self._coordinators.groups if self._coordinators and self._is_serving else None,
+            get_forwarder=self._get_forwarder,
         )
 
     def _lifecycle_steps(self) -> tuple[LifecycleStep, ...]:
@@ -156,6 +172,7 @@ class Broker:
                 LifecycleStep("topics", lambda: create_initial_topics(self._controller, runtime.initial_topics), noop),
                 # 3. Accept connections last, so that clients only see a fully initialized broker.
                 LifecycleStep("listeners", self._open_listeners, self._drain_listeners),
+                *([] if self._registry is None else [self._registry.step]),
             ),
         )
         # Start HTTP first, so that health probes can report liveness and startup progress.
@@ -168,6 +185,11 @@ class Broker:
     def http_port(self) -> int | None:
         """The monitoring port, or None if HTTP is disabled."""
         return self._monitoring.port
+
+    @property
+    def schema_registry_port(self) -> int | None:
+        """The port of the built-in schema registry, or None if it is disabled."""
+        return None if self._registry is None else self._registry.port
 
     def state_bytes(self) -> int | None:
         """Return the estimated memory of partitions, producers and coordinators, or None while they are loading."""
@@ -258,7 +280,14 @@ class Broker:
         """Log that startup is complete."""
         runtime = self._runtime
         elapsed_s = (runtime.clock.monotonic_ns() - runtime.started_ns) / 1e9
-        log_ready(runtime.config, self._storage.cluster_id, self.listeners, self.http_port, elapsed_s)
+        log_ready(
+            runtime.config,
+            self._storage.cluster_id,
+            self.listeners,
+            self.http_port,
+            elapsed_s,
+            self.schema_registry_port,
+        )
 
     # --- startup and shutdown steps ---
 
@@ -298,10 +327,14 @@ class Broker:
             describe_unavailability=self._mode.describe_unavailability,
             remote=self._mode.remote_monitor,
             cluster=self._mode.cluster_monitor,
+            registry=None if self._registry is None else self._registry.service,
+            schemas=self.schemas,
             restart_count=self._restart_count,
             remote_timestamps=None if self._remote_reader is None else self._remote_reader.timestamps,
         )
         self._monitoring = MonitoringServer(components, runtime.scheduler, self._gc_guard, gate)
+        if self._registry is not None:
+            self._registry.create_server(components, gate)
         await self._monitoring.open()
 
     def _get_forwarder(self) -> RequestForwarder:
@@ -309,8 +342,9 @@ class Broker:
             from odradek.broker.api.forwarding import RequestForwarder
 
             read_console = self._monitoring.read_for_peer if self._runtime.config.is_console_enabled else None
+            serve_registry = None if self._registry is None else self._registry.service.serve_peer
             self._forwarder = RequestForwarder(
-                self._network.socket_server, self._peers, read_console, self._runtime.limits
+                self._network.socket_server, self._peers, read_console, self._runtime.limits, serve_registry
             )
         return self._forwarder
 
@@ -344,6 +378,8 @@ class Broker:
 
     async def _close_http_and_executors(self) -> None:
         await self._monitoring.close()
+        if self.schemas is not None:
+            await self.schemas.processor.close()
         self._storage.stall_monitor.close()
         self._runtime.executors.close()
 
@@ -452,6 +488,7 @@ class Broker:
             create_dispatcher(controller_routes) if controller_names else None,
             logins,
         )
+        self._is_serving = True
         reload_interval_ms = runtime.static_resolver.get("odradek.ssl.reload.interval.ms")
         if network.tls_listeners is not None and reload_interval_ms:
             runtime.scheduler.schedule_periodic("certificates", reload_interval_ms, network.tls_listeners.reload)
@@ -467,6 +504,7 @@ class Broker:
         self._runtime.limits.log_hits(monotonic_ms(self._runtime.clock))
 
     async def _drain_listeners(self) -> None:
+        self._is_serving = False
         self._network.socket_server.stop_accepting()
         # Complete delayed requests first, or draining would wait for them.
         self._share_fetch.stop()

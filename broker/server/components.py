@@ -37,10 +37,12 @@ from odradek.broker.runtime.descriptors import DescriptorShortageHandler
 from odradek.broker.runtime.executors import Executors, RunInExecutor
 from odradek.broker.runtime.instruments import BrokerStats
 from odradek.broker.runtime.limits import (
+    MIN_SOCKETS,
     ResourceLimits,
     default_page_cache_bytes,
     max_client_sockets,
     max_open_segment_files,
+    max_registry_connections,
 )
 from odradek.broker.runtime.scheduler import Scheduler
 from odradek.broker.runtime.tasks import TaskOwner
@@ -396,13 +398,17 @@ class NetworkComponents:
         self.page_loader = ExecutorPageLoader(
             runtime.executors, runtime.tasks, read_ahead_bytes, on_read_failure, storage.fs.disk_for
         )
+        max_sockets = max_client_sockets(runtime.open_files_limit)
+        runtime.limits.registry_connections.resize(max_registry_connections(runtime.open_files_limit))
+        if runtime.config.schema_registry_listener is not None:
+            max_sockets = max(MIN_SOCKETS, max_sockets - runtime.limits.registry_connections.maximum)
         self.socket_server = SocketServer(
             config,
             runtime.scheduler,
             self.page_loader,
             rate_quotas=self.quotas.connections,
             resource_limits=runtime.limits,
-            max_sockets=max_client_sockets(runtime.open_files_limit),
+            max_sockets=max_sockets,
             tls_acceptor=tls_acceptor,
             sockets=runtime.environment.sockets,
         )

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext, suppress
 from contextvars import ContextVar
 from http import HTTPMethod
@@ -21,6 +21,7 @@ from odradek.broker.runtime.fair_semaphore import FairSemaphore
 from odradek.broker.runtime.limits import ResourceLimits
 from odradek.broker.web.health import PROBE_PATHS
 from odradek.broker.web.server import (
+    MAX_BODY_BYTES,
     READ_METHODS,
     TOO_MANY_REQUESTS,
     HttpConnection,
@@ -39,7 +40,6 @@ logger = logging.getLogger(__name__)
 MAX_HEADER_BYTES = 16 * 1024
 MAX_HEADER_LINES = 200
 MAX_HOST_LENGTH = 300
-MAX_BODY_BYTES = 1024 * 1024
 MAX_TARGET_LENGTH = 2048
 BODY_READ_BYTES = 64 * 1024
 BODY_TIMEOUT_S = 5.0
@@ -61,6 +61,7 @@ class HttpApplication(Application):
         not_found_hint: Body of the 404 response.
         gate: Provides TLS and authentication. Without it, every client may do everything.
         path_prefix: Is added to redirects. It is optional in requests, because a proxy may have removed it.
+        render_error: Builds a response from an error message and a status.
     """
 
     def __init__(
@@ -71,6 +72,7 @@ class HttpApplication(Application):
         not_found_hint: str,
         gate: HttpGate | None = None,
         path_prefix: str = "",
+        render_error: Callable[[str, str], HttpResponse] = text_response,
     ) -> None:
         start = f"(?i:https?://[^/]*+)?(?:{re.escape(path_prefix)})?"  # allows the absolute form (RFC 9112, 3.2.2)
         super().__init__(
@@ -80,6 +82,7 @@ class HttpApplication(Application):
         )
         self.not_found_hint = not_found_hint
         self.gate = gate
+        self.render_error = render_error
         self.path_prefix = path_prefix
         self.logins = FairSemaphore(limits.http_logins)
         self.bodies = limits.http_bodies
@@ -215,22 +218,26 @@ class _RouteHandler(RequestHandler):
         try:
             yield
         except HttpError as error:
-            self._respond(text_response(str(error), error.status))
+            self._respond(self.application.render_error(str(error), error.status))
         except asyncio.CancelledError:  # the task ends now; Tornado would log this as an error
             self.on_connection_close()
         except Exception:
             logger.exception("http request failed method=%s target=%r", self.request.method, self.request.uri)
-            self._respond(text_response("internal error; see the broker log", "500 Internal Server Error"))
+            self._respond(
+                self.application.render_error("internal error; see the broker log", "500 Internal Server Error")
+            )
         finally:
             self._connection.handler_task = None
 
     def write_error(self, status_code: int, **kwargs: Any) -> None:
         """Report an error that Tornado has raised, such as an unknown method."""
-        self._respond(text_response(self._reason.lower(), f"{status_code} {self._reason}"))
+        self._respond(self.application.render_error(self._reason.lower(), f"{status_code} {self._reason}"))
 
     def on_connection_close(self) -> None:
         super().on_connection_close()
-        self._respond(text_response("aborted", "503 Service Unavailable"))  # frees the body and the handler
+        self._respond(
+            self.application.render_error("aborted", "503 Service Unavailable")
+        )  # frees the body and the handler
 
     def compute_etag(self) -> None:
         """Do not hash responses, which are never cached."""

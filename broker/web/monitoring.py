@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import os
 from functools import partial
 from importlib import import_module
 
@@ -88,14 +87,7 @@ class MonitoringServer:
         if listener is None:
             return
         self._components.loop_monitor.start(asyncio.get_running_loop().call_later)
-        host, port = listener
-        try:
-            self.port = await self._server.open(host, port)
-        except OSError as error:
-            # Use strerror because the message for a port in use repeats the address.
-            code = error.errno or 0
-            reason = os.strerror(code) if code > 0 else error.strerror or str(error)
-            raise OSError(f"odradek.http.listener cannot bind {host}:{port}: {reason}") from error
+        self.port = await self._server.bind("odradek.http.listener", listener)
         if self._is_console_enabled:
             self._components.recent_logs.open()
             self._components.stats.request_errors = self._components.request_errors

@@ -35,9 +35,7 @@ def admit(request: HttpRequest, *, data_access: str, allowed_hosts: Collection[s
     Raises:
         HttpError: The Host header is unknown, another site sent the request, or a form lacks data access (403).
     """
-    host = _parse_host_name("//" + request.headers.get("Host", "localhost"))  # browsers always send it
-    if not _is_allowed_host(host, allowed_hosts):
-        raise HttpError(FORBIDDEN, "unknown host name; use an IP address or add the name to odradek.http.allowed.hosts")
+    host = check_host(request, allowed_hosts)
     if _is_embedded_by_another_site(request):
         raise HttpError(FORBIDDEN, "other sites may only link to the console")
     has_data_access = data_access == "open" or (
@@ -49,6 +47,14 @@ def admit(request: HttpRequest, *, data_access: str, allowed_hosts: Collection[s
             raise HttpError(FORBIDDEN, "the form was not submitted from a page of this console")
         require_data_access(request)
     return request
+
+
+def check_host(request: HttpRequest, allowed_hosts: Collection[str]) -> str:
+    """Return the name in the Host header, or raise HttpError (403) if DNS rebinding may have been used."""
+    host = _parse_host_name("//" + request.headers.get("Host", "localhost"))  # browsers always send it
+    if not _is_allowed_host(host, allowed_hosts):
+        raise HttpError(FORBIDDEN, "unknown host name; use an IP address or add the name to odradek.http.allowed.hosts")
+    return host
 
 
 def require_data_access(request: HttpRequest) -> None:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import errno
 import logging
+import os
 import re
 import socket
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
@@ -47,6 +48,8 @@ logger = logging.getLogger(__name__)
 MAX_ACCEPTS_PER_ITERATION = 16
 HEADER_TIMEOUT_S = 5.0
 SLOT_TIMEOUT_S = 10.0
+MAX_BODY_BYTES = 1024 * 1024
+ANY_PATH = "/**"
 READ_METHODS = ("GET", "HEAD")
 TOO_MANY_REQUESTS = "429 Too Many Requests"
 TEXT_CONTENT_TYPE = "text/plain; charset=utf-8"
@@ -163,7 +166,7 @@ class HttpRoute(NamedTuple):
     """A row of the route table. On a secured broker, every route except the probes needs a login.
 
     Attributes:
-        path: The path, in which "*" stands for one segment.
+        path: The path, in which "*" stands for one segment, or ANY_PATH.
         handler: Produces the response, or raises HttpError.
         slots: Limits the concurrent calls of the handler. None only for a handler that never waits.
         methods: The allowed methods.
@@ -179,7 +182,7 @@ class HttpRoute(NamedTuple):
     @property
     def pattern(self) -> str:
         """The path as a regular expression. The slash of the root is optional, because it can follow a prefix."""
-        return "/?" if self.path == "/" else re.escape(self.path).replace(r"\*", "[^/]*")
+        return {"/": "/?", ANY_PATH: "/.*"}.get(self.path) or re.escape(self.path).replace(r"\*", "[^/]*")
 
 
 class HttpGate(Protocol):
@@ -302,6 +305,7 @@ class HttpServer:
     Args:
         load_application: Imports the protocol's implementation. It runs in a thread when the first client connects.
         limits: Has the limit on connections.
+        connection_limit: Replaces that limit.
         response_memory: Shared with the Kafka ports.
         rate_quotas: Shared with the Kafka ports.
 
@@ -317,9 +321,10 @@ class HttpServer:
         limits: ResourceLimits,
         response_memory: ResponseMemory,
         rate_quotas: ConnectionRateQuotas,
+        connection_limit: ResourceLimit | None = None,
     ) -> None:
         self.is_loopback = False
-        self.connections: Holders[HttpConnection] = Holders(limits.http_connections)
+        self.connections: Holders[HttpConnection] = Holders(connection_limit or limits.http_connections)
         self._descriptors = limits.descriptors
         self.response_memory = response_memory
         self.turns = FairSemaphore(ResourceLimit(maximum=1))
@@ -330,6 +335,17 @@ class HttpServer:
         self._has_logged_import_error = False
         self._listeners: list[socket.socket] = []
         self._tasks = TaskOwner("http")
+
+    async def bind(self, config_key: str, address: tuple[str, int]) -> int:
+        """Like `open`, with an error message that names the config key of the address."""
+        host, port = address
+        try:
+            return await self.open(host, port)
+        except OSError as error:
+            # Use strerror because the message for a port in use repeats the address.
+            code = error.errno or 0
+            reason = os.strerror(code) if code > 0 else error.strerror or str(error)
+            raise OSError(f"{config_key} cannot bind {host}:{port}: {reason}") from error
 
     async def open(self, host: str, port: int) -> int:
         """Start listening.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from odradek.config.constants import COMPATIBILITY_LEVELS
 from odradek.config.definition import ConfigKey, ListOf, OneOf, PatternValidator, Range
 from odradek.config.keys.helpers import (
     BOOLEAN,
@@ -35,6 +36,40 @@ KEYS: tuple[ConfigKey, ...] = (
         HOST_AND_PORT,
         MEDIUM,
         "Address of the HTTP server for metrics and health checks. An empty value disables the server.",
+    ),
+    broker_key(
+        "odradek.schema.registry.listener",
+        STRING,
+        "",
+        HOST_AND_PORT,
+        MEDIUM,
+        "Address of the built-in schema registry, such as 127.0.0.1:8081. An empty value disables it. In a cluster, "
+        "set it on every broker.",
+    ),
+    broker_key(
+        "odradek.schema.registry.compatibility.level",
+        STRING,
+        "BACKWARD",
+        OneOf(COMPATIBILITY_LEVELS),
+        LOW,
+        "Compatibility level of the schema registry, unless its REST API has set one.",
+    ),
+    broker_key(
+        "odradek.schema.registry.election.group.id",
+        STRING,
+        "schema-registry",
+        None,
+        LOW,
+        "The group in which another registry on _schemas would elect its leader. While it has members, the built-in "
+        "registry rejects writes. An empty value disables this check.",
+    ),
+    broker_key(
+        "odradek.schema.registry.max.bytes",
+        LONG,
+        134_217_728,
+        Range(-1),
+        LOW,
+        "Maximum estimated memory for the schema registry. At the limit, new schemas are rejected. -1 means no limit.",
     ),
     broker_key(
         "odradek.metrics.families",

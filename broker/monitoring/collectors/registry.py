@@ -47,6 +47,10 @@ def broker_sources(broker: MonitoredComponents) -> Iterator[MetricSource]:
         yield from remote.METRICS.bind(tier)
         if broker.remote.catalog is not None:
             yield from remote.TIERING_METRICS.bind(tier)
+    if broker.registry is not None:
+        from odradek.broker.monitoring.collectors import schema_registry
+
+        yield from schema_registry.METRICS.bind(broker.registry)
     if broker.cluster is not None:
         from odradek.broker.monitoring.collectors import cluster
 
@@ -56,9 +60,10 @@ def broker_sources(broker: MonitoredComponents) -> Iterator[MetricSource]:
 
 def list_metrics() -> tuple[Metric, ...]:
     """Return all metrics, including those of optional features. The reference docs and tests are derived from them."""
-    from odradek.broker.monitoring.collectors import cluster, remote, security
+    from odradek.broker.monitoring.collectors import cluster, remote, schema_registry, security
 
-    modules = (process, network, partitions, log_dirs, coordinators, metadata, requests, lag, security, remote, cluster)
+    optional = (security, remote, schema_registry, cluster)
+    modules = (process, network, partitions, log_dirs, coordinators, metadata, requests, lag, *optional)
     return tuple(
         chain(*(value for module in modules for value in vars(module).values() if isinstance(value, MetricSet)))
     )

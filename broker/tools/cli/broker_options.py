@@ -18,6 +18,13 @@ def load_broker_config(command_name: str, description: str, arguments: Sequence[
     """Parse the arguments, load the config from file, environment and overrides, and print warnings."""
     parser = CommandParser(command_name, description, usage_error_status=EXIT_SERVER_USAGE)
     add_broker_options(parser)
+    parser.add_argument(
+        "--schema-registry",
+        dest="override",
+        action="append_const",
+        const="odradek.schema.registry.listener=127.0.0.1:8081",
+        help="enable the schema registry on 127.0.0.1:8081; odradek.schema.registry.listener sets another address",
+    )
     return resolve_broker_config(parser.parse_args(arguments))
 
 

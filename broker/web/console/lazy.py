@@ -61,17 +61,14 @@ class LazyConsolePages:
 
     def _admit(self, request: HttpRequest) -> HttpRequest:
         return policy.admit(
-            request, data_access=self._components.config.http_data_access, allowed_hosts=self._list_allowed_hosts()
+            request,
+            data_access=self._components.config.http_data_access,
+            allowed_hosts=self._components.list_allowed_hosts(),
         )
 
     async def _serve(self, request: HttpRequest) -> HttpResponse:
         with self._gc_guard():  # allocating a row per topic and group would trigger garbage collection
             return await (await self._load_pages()).serve(request)
-
-    def _list_allowed_hosts(self) -> list[str]:
-        config, listeners = self._components.config, self._components.socket_server.bound_listeners()
-        hosts = [*config.http_allowed_hosts, *(listener.advertised_host for listener in listeners)]
-        return hosts if config.http_listener is None else [*hosts, config.http_listener[0]]
 
     async def _load_pages(self) -> ConsolePages:
         if self._pages is None:

@@ -1,0 +1,309 @@
+"""The operations of the schema registry that parse schemas or change its state.
+
+A registration is checked without the store's lock, because a hostile schema can take seconds. It is written only if
+everything that the check has read is unchanged, and is otherwise checked again.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from contextlib import asynccontextmanager
+from hashlib import sha256
+from typing import Any, NamedTuple
+
+from odradek.broker.coordinator.schema.errors import RegistryError
+from odradek.broker.coordinator.schema.errors import RegistryErrorCode as Code
+from odradek.broker.coordinator.schema.state import IMPORT, READWRITE, RegistryState
+from odradek.broker.coordinator.schema.store import Change, SchemaStore
+from odradek.broker.runtime.slicing import sliced
+from odradek.broker.schemas import operations
+from odradek.broker.schemas.interfaces import SchemaProcessor
+from odradek.protocol.schemas.model import InvalidSchema, SchemaSource
+from odradek.protocol.stored.schema_registry import (
+    CONFIG,
+    MAX_ID,
+    MAX_ID_KEY,
+    MAX_VERSION,
+    MODE,
+    RecordKey,
+    SchemaDefinition,
+    SchemaVersion,
+)
+
+MAX_VERSIONS_PER_SUBJECT = 10_000
+
+
+class Candidate(NamedTuple):
+    """A schema that a client has sent for a subject. Only an import chooses the id and the version."""
+
+    subject: str
+    definition: SchemaDefinition
+    tenant: str
+    authorize_dependency: Callable[[str], None]
+    """Raises RegistryError unless the client may read a subject. An error message can quote any dependency."""
+    should_normalize: bool = False
+    id: int | None = None
+    version: int | None = None
+
+
+class _Inputs(NamedTuple):
+    """Everything that the check of a candidate reads from the state. The references have version numbers."""
+
+    definition: SchemaDefinition
+    source: SchemaSource
+    versions: list[SchemaVersion]
+    level: str
+    mode: str
+    should_normalize: bool
+
+
+class SchemaCoordinator:
+    """Registers, compares and deletes schemas. Methods raise like `SchemaStore`, and also SchemaError.
+
+    Args:
+        store: Holds the state.
+        processor: Parses and compares schemas.
+        check_no_other_registry: Raises RegistryError if another registry may write to the topic at any time.
+    """
+
+    def __init__(
+        self, store: SchemaStore, processor: SchemaProcessor, check_no_other_registry: Callable[[], Awaitable[None]]
+    ) -> None:
+        self._store = store
+        self._processor = processor
+        self._check_no_other_registry = check_no_other_registry
+
+    @asynccontextmanager
+    async def _lock(self) -> AsyncIterator[RegistryState]:
+        await self._check_no_other_registry()
+        async with self._store.lock() as state:
+            yield state
+
+    async def register(self, candidate: Candidate) -> SchemaVersion:
+        """Return the subject's version with this schema. A new version is checked, and is durable on return."""
+        while True:
+            state = await self._store.read()
+            inputs = await _read_inputs(state, candidate)
+            definition, matches = await self._find_matches(state, inputs, candidate.tenant)
+            for each in matches:
+                if (
+                    not each.is_deleted
+                    and candidate.id in (None, each.id)
+                    and candidate.version in (None, each.version)
+                ):
+                    return each
+            _check_is_writable(state, candidate.subject)
+            if (inputs.mode == IMPORT) != (candidate.id is not None):
+                expected = "read-write mode, so an id is required" if candidate.id is None else "import mode"
+                raise RegistryError(Code.OPERATION_NOT_PERMITTED, f"Subject {candidate.subject} is not in {expected}.")
+            if inputs.mode != IMPORT and (reasons := await self._compare(state, inputs, candidate.tenant)):
+                raise RegistryError(
+                    Code.INCOMPATIBLE_SCHEMA,
+                    f'Schema being registered is incompatible with an earlier schema for subject "{candidate.subject}"'
+                    f" at compatibility level {inputs.level}. " + "; ".join(reasons),
+                )
+            async with self._lock() as state:
+                if await _read_inputs(state, candidate) == inputs:
+                    added = _plan_version(state, candidate, definition, matches)
+                    replaced = [
+                        each
+                        for each in matches
+                        if each.is_deleted and each.id == added.id and each.version < added.version
+                    ]
+                    tombstones = [(each.key, None) for each in replaced if each.key not in state.referrers]
+                    await self._store.write([(added.key, added), *tombstones], candidate.tenant)
+                    return added
+
+    async def look_up(self, state: RegistryState, candidate: Candidate, *, deleted: bool) -> SchemaVersion:
+        """Return the subject's latest version with this schema. `deleted` includes soft-deleted versions."""
+        state.get_versions(candidate.subject, deleted=deleted)
+        inputs = await _read_inputs(state, candidate, deleted=True)
+        for each in (await self._find_matches(state, inputs, candidate.tenant))[1]:
+            if deleted or not each.is_deleted:
+                return each
+        raise RegistryError(Code.SCHEMA_NOT_FOUND, "Schema not found")
+
+    async def find_incompatibilities(
+        self, state: RegistryState, candidate: Candidate, versions: list[SchemaVersion]
+    ) -> list[str]:
+        """Return the reasons why a schema could not follow `versions` at its subject's compatibility level."""
+        inputs = await _read_inputs(state, candidate)
+        await self._processor.run(candidate.tenant, operations.canonicalize, inputs.source)
+        return await self._compare(state, inputs._replace(versions=versions), candidate.tenant)
+
+    async def serialize(self, state: RegistryState, definition: SchemaDefinition, tenant: str) -> SchemaDefinition:
+        """Replace the text of a Protobuf schema with its FileDescriptorProto in base64."""
+        text = await self._processor.run(tenant, operations.serialize_descriptor, state.resolve(definition))
+        return definition._replace(text=text)
+
+    async def _find_matches(
+        self, state: RegistryState, inputs: _Inputs, tenant: str
+    ) -> tuple[SchemaDefinition, list[SchemaVersion]]:
+        """Return the definition to store, and the subject's versions with the same schema, the best match first."""
+        definition, form = inputs.definition, int(inputs.should_normalize)
+        exact = [each for each in reversed(inputs.versions) if each.definition == definition and not each.is_deleted]
+        if exact:  # also finds a migrated schema that these parsers reject
+            return definition, exact
+        texts = await self._processor.run(tenant, operations.canonicalize, inputs.source)
+        arrange = (lambda references: tuple(sorted(set(references)))) if inputs.should_normalize else tuple
+        definition = definition._replace(text=texts[form], references=arrange(definition.references))
+        digest = _digest(definition.text)
+        matches = [
+            each
+            async for each in sliced(reversed(inputs.versions))
+            if each.definition.schema_type == definition.schema_type
+            and arrange(each.definition.references) == definition.references
+            and (await self._get_digests(state, each, tenant))[form] == digest
+        ]
+        return definition, sorted(matches, key=lambda each: each.is_deleted)
+
+    async def _get_digests(self, state: RegistryState, stored: SchemaVersion, tenant: str) -> tuple[bytes, ...]:
+        """Return the digest of each of a schema's SchemaTexts. Another registry may have formatted the stored text."""
+        digests = state.digests.get(stored.id)
+        if digests is None:
+            try:
+                texts = await self._processor.run(tenant, operations.canonicalize, state.resolve(stored.definition))
+            except (InvalidSchema, RegistryError):
+                return b"", b""
+            digests = tuple(map(_digest, texts))
+            if state.find_definition(stored.id) is stored.definition:
+                state.digests[stored.id] = digests
+        return digests
+
+    async def _compare(self, state: RegistryState, inputs: _Inputs, tenant: str) -> list[str]:
+        """Return the incompatibilities with the latest version that has any."""
+        direction, _, transitive = inputs.level.partition("_")
+        versions = [each for each in reversed(inputs.versions) if not each.is_deleted and direction != "NONE"]
+        reasons: list[str] = []
+        for each in versions if transitive else versions[:1]:
+            new, old = inputs.source, state.resolve(each.definition)
+            for checked, reader, writer, problem in (
+                ("BACKWARD", new, old, f"The new schema cannot read the data of version {each.version}"),
+                ("FORWARD", old, new, f"Version {each.version} cannot read the data of the new schema"),
+            ):
+                if direction in (checked, "FULL"):
+                    try:
+                        found = await self._processor.run(tenant, operations.find_incompatibilities, reader, writer)
+                    except InvalidSchema as error:
+                        found = [f"the schemas cannot be compared: {error}"]
+                    reasons += [f"{problem}: {reason}" for reason in found]
+            if reasons:
+                break
+        return reasons
+
+    async def delete_subject(self, subject: str, tenant: str, *, permanent: bool) -> list[int]:
+        """Delete all versions of a subject and return their numbers. A soft deletion must precede a permanent one."""
+        async with self._lock() as state:
+            versions, live = state.get_versions(subject, deleted=True), state.list_versions(subject)
+            if permanent and live:
+                raise RegistryError(Code.SUBJECT_NOT_SOFT_DELETED, _NOT_SOFT_DELETED.format(f"Subject '{subject}'"))
+            if not (permanent or live):
+                raise RegistryError(Code.SUBJECT_SOFT_DELETED, _SOFT_DELETED.format(f"Subject '{subject}'"))
+            await self._delete(state, live or versions, tenant, permanent=permanent)
+            return [each.version for each in live or versions]
+
+    async def delete_version(self, subject: str, number: int, tenant: str, *, permanent: bool) -> int:
+        """Like `delete_subject`, for one version, which may be LATEST."""
+        async with self._lock() as state:
+            found = state.get_version(subject, number, deleted=True)
+            name = f"Subject '{subject}' Version {found.version}"
+            if permanent and not found.is_deleted:
+                raise RegistryError(Code.VERSION_NOT_SOFT_DELETED, _NOT_SOFT_DELETED.format(name))
+            if found.is_deleted and not permanent:
+                raise RegistryError(Code.VERSION_SOFT_DELETED, _SOFT_DELETED.format(name))
+            await self._delete(state, [found], tenant, permanent=permanent)
+            return found.version
+
+    async def _delete(
+        self, state: RegistryState, versions: Sequence[SchemaVersion], tenant: str, *, permanent: bool
+    ) -> None:
+        subject, keys = versions[0].subject, {each.key for each in versions}
+        _check_is_writable(state, subject)
+        references = ((each, referrer) for each in versions for referrer in state.referrers.get(each.key, {}).values())
+        async for each, referrer in sliced(references):
+            # A soft-deleted schema still decodes records, for which it needs its references.
+            if referrer.key not in keys and (permanent or not referrer.is_deleted):
+                message = f"The schema with id {referrer.id} references version {each.version} of subject '{subject}'."
+                raise RegistryError(Code.REFERENCE_EXISTS, message)
+        changes: list[Change] = [(MAX_ID_KEY, state.max_id)] if permanent else []
+        async for each in sliced(reversed(versions)):  # a later version may reference an earlier one
+            changes.append((each.key, None if permanent else each._replace(is_deleted=True)))
+        if not permanent and len(versions) == len(state.list_versions(subject)):
+            changes += [(key, None) for kind in (CONFIG, MODE) if (key := RecordKey(kind, subject)) in state.settings]
+        await self._store.write(changes, tenant)
+
+    async def update_config(self, subject: str | None, values: dict[str, Any] | None, tenant: str) -> None:
+        """Merge values into the config of a subject or the global one. None deletes the config."""
+        async with self._lock() as state:
+            _check_is_writable(state, subject)
+            key = RecordKey(CONFIG, subject)
+            await self._store.write([(key, None if values is None else state.settings.get(key, {}) | values)], tenant)
+
+    async def set_mode(self, subject: str | None, mode: str | None, tenant: str, *, force: bool = False) -> None:
+        """Set the mode of a subject or the global one. None deletes it. `force` allows IMPORT despite schemas."""
+        async with self._lock() as state:
+            if mode == IMPORT and not force and state.get_mode(subject) != IMPORT:
+                async for name in sliced(state.subjects if subject is None else [subject]):
+                    if state.list_versions(name):
+                        message = "Cannot import, because schemas exist. Add force=true to import in addition to them."
+                        raise RegistryError(Code.OPERATION_NOT_PERMITTED, message)
+            await self._store.write([(RecordKey(MODE, subject), None if mode is None else {"mode": mode})], tenant)
+
+
+_NOT_SOFT_DELETED = "{} must be soft-deleted before it is deleted permanently."
+_SOFT_DELETED = "{} is already soft-deleted. Add permanent=true to delete it permanently."
+
+
+async def _read_inputs(state: RegistryState, candidate: Candidate, *, deleted: bool = False) -> _Inputs:
+    references = []
+    async for each in sliced(candidate.definition.references):
+        candidate.authorize_dependency(each.subject)
+        try:
+            number = state.get_version(each.subject, each.version, deleted=deleted).version
+        except RegistryError as error:
+            raise InvalidSchema(f"cannot resolve the reference '{each.name}': {error}") from None
+        references.append(each._replace(version=number))
+    definition = candidate.definition._replace(references=tuple(references))
+    config = state.get_config(candidate.subject)
+    return _Inputs(
+        definition=definition,
+        source=state.resolve(definition, candidate.authorize_dependency),
+        versions=state.list_versions(candidate.subject, deleted=True),
+        level=config["compatibilityLevel"],
+        mode=state.get_mode(candidate.subject),
+        should_normalize=candidate.should_normalize or config.get("normalize") is True,
+    )
+
+
+def _plan_version(
+    state: RegistryState, candidate: Candidate, definition: SchemaDefinition, matches: Sequence[SchemaVersion]
+) -> SchemaVersion:
+    """Choose the id and the number of a new version. `matches` are the subject's versions with the same schema."""
+    versions = state.subjects.get(candidate.subject, {})
+    next_number = max(versions, default=0) + 1
+    number = candidate.version or next_number
+    known_id = matches[0].id if matches else state.find_id(definition)
+    schema_id = next(each for each in (candidate.id, known_id, state.max_id + 1) if each is not None)
+    stored = state.find_definition(schema_id)
+    if stored not in (None, definition, candidate.definition, *(each.definition for each in matches)):
+        raise RegistryError(Code.OPERATION_NOT_PERMITTED, f"The id {schema_id} belongs to another schema.")
+    if candidate.id is None and number != next_number:
+        raise RegistryError(Code.INVALID_SCHEMA, f"The next version is {next_number}, not {number}.")
+    if number in versions and versions[number].id != schema_id:
+        raise RegistryError(Code.OPERATION_NOT_PERMITTED, f"Version {number} belongs to another schema.")
+    if schema_id > MAX_ID or number > MAX_VERSION:
+        raise RegistryError(Code.OPERATION_NOT_PERMITTED, f"Ids and versions cannot exceed {MAX_ID}.")
+    if len(versions) >= MAX_VERSIONS_PER_SUBJECT:
+        message = f"A subject may have at most {MAX_VERSIONS_PER_SUBJECT} versions. Delete some permanently."
+        raise RegistryError(Code.OPERATION_NOT_PERMITTED, message)
+    return SchemaVersion(candidate.subject, number, schema_id, stored or definition)
+
+
+def _check_is_writable(state: RegistryState, subject: str | None) -> None:
+    if state.get_mode(subject) not in (READWRITE, IMPORT):
+        name = "The registry" if subject is None else f"Subject {subject}"
+        raise RegistryError(Code.OPERATION_NOT_PERMITTED, f"{name} is in read-only mode.")
+
+
+def _digest(text: str) -> bytes:
+    return sha256(text.encode(errors="surrogatepass")).digest()

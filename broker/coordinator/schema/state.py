@@ -1,0 +1,189 @@
+"""The state of the schema registry, which changes only by replaying records."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from typing import Any, TypeVar
+
+from odradek.broker.coordinator.schema.errors import RegistryError, RegistryErrorCode
+from odradek.config.constants import COMPATIBILITY_LEVELS
+from odradek.protocol.schemas.model import SchemaSource
+from odradek.protocol.stored.schema_registry import (
+    CLEAR_SUBJECT,
+    CONFIG,
+    DELETE_SUBJECT,
+    MAX_ID_KEY,
+    MODE,
+    SCHEMA,
+    RecordKey,
+    RecordValue,
+    SchemaDefinition,
+    SchemaReference,
+    SchemaVersion,
+)
+
+K = TypeVar("K")
+L = TypeVar("L")
+
+LATEST = -1
+READWRITE, READONLY, READONLY_OVERRIDE, IMPORT = MODES = ("READWRITE", "READONLY", "READONLY_OVERRIDE", "IMPORT")
+MAX_DEPENDENCIES = 200
+MAX_SOURCE_LENGTH = 4 * 1024 * 1024
+"""In characters, for a schema and all its dependencies."""
+
+
+class RegistryState:
+    """Subjects, schemas, configs and modes. The indexes include soft-deleted versions.
+
+    Args:
+        default_level: The compatibility level if neither the subject nor the global config has one.
+
+    Attributes:
+        subjects: The versions of each subject, by number.
+        versions_by_id: The versions that have each schema id. They all have the same definition.
+        referrers: For each version, the versions that reference it.
+        settings: The stored configs and modes.
+        max_id: The highest id that was ever assigned.
+        digests: By schema id, a cache for `SchemaCoordinator`.
+    """
+
+    def __init__(self, default_level: str) -> None:
+        self._default_level = default_level
+        self.subjects: dict[str, dict[int, SchemaVersion]] = {}
+        self.versions_by_id: dict[int, dict[RecordKey, SchemaVersion]] = {}
+        self.referrers: dict[RecordKey, dict[RecordKey, SchemaVersion]] = {}
+        self.settings: dict[RecordKey, dict[str, Any]] = {}
+        self.max_id = 0
+        self.digests: dict[int, tuple[bytes, ...]] = {}
+        self._ids: dict[SchemaDefinition, dict[int, None]] = {}  # an import can give one definition several ids
+
+    def expand(self, key: RecordKey, value: RecordValue) -> Iterator[tuple[RecordKey, RecordValue]]:
+        """Yield the changes for `apply` that a record stands for. Other registries write records for whole subjects."""
+        if key.key_type not in (DELETE_SUBJECT, CLEAR_SUBJECT):
+            yield key, value
+        elif value is not None:
+            for subject in list(self.subjects) if key.subject is None else [key.subject]:
+                for each in self.list_versions(subject, deleted=True):
+                    if isinstance(value, int):
+                        yield each.key, each._replace(is_deleted=each.is_deleted or each.version <= value)
+                    else:
+                        yield each.key, None if each.is_deleted else each
+
+    def apply(self, key: RecordKey, value: RecordValue) -> None:
+        """Set or remove one version, config or mode, or raise the highest id."""
+        if key == MAX_ID_KEY and isinstance(value, int):
+            self.max_id = max(self.max_id, value)
+        elif key.key_type == SCHEMA:
+            if previous := self.subjects.get(key.subject or "", {}).get(key.version):
+                self._remove(previous)
+            if isinstance(value, SchemaVersion):
+                # An id keeps its first definition, even if two registries have assigned it.
+                self._add(value._replace(definition=self.find_definition(value.id) or value.definition))
+        elif isinstance(value, dict):
+            self.settings[key] = {name: each for name, each in value.items() if each is not None and name != "subject"}
+        else:
+            self.settings.pop(key, None)
+
+    def _add(self, added: SchemaVersion) -> None:
+        self.max_id = max(self.max_id, added.id)
+        self.subjects.setdefault(added.subject, {})[added.version] = added
+        self.versions_by_id.setdefault(added.id, {})[added.key] = added
+        self._ids.setdefault(added.definition, {})[added.id] = None
+        for key in _referenced_keys(added):
+            self.referrers.setdefault(key, {})[added.key] = added
+
+    def _remove(self, removed: SchemaVersion) -> None:
+        _remove_from_index(self.subjects, removed.subject, removed.version)
+        _remove_from_index(self.versions_by_id, removed.id, removed.key)
+        if removed.id not in self.versions_by_id:
+            _remove_from_index(self._ids, removed.definition, removed.id)
+            self.digests.pop(removed.id, None)
+        for key in _referenced_keys(removed):
+            _remove_from_index(self.referrers, key, removed.key)
+
+    def find_definition(self, schema_id: int) -> SchemaDefinition | None:
+        """Return the schema that has an id, if any."""
+        return next((each.definition for each in self.versions_by_id.get(schema_id, {}).values()), None)
+
+    def find_id(self, definition: SchemaDefinition) -> int | None:
+        """Return the id of exactly this definition in any subject, if it has one."""
+        return next(iter(self._ids.get(definition, ())), None)
+
+    def list_versions(self, subject: str, *, deleted: bool = False) -> list[SchemaVersion]:
+        """Return a subject's versions in ascending order. `deleted` includes the soft-deleted ones."""
+        versions = self.subjects.get(subject, {})
+        return [versions[number] for number in sorted(versions) if deleted or not versions[number].is_deleted]
+
+    def get_versions(self, subject: str, *, deleted: bool = False) -> list[SchemaVersion]:
+        """Like `list_versions`, but raise RegistryError if there are none."""
+        if versions := self.list_versions(subject, deleted=deleted):
+            return versions
+        raise RegistryError(RegistryErrorCode.SUBJECT_NOT_FOUND, f"Subject '{subject}' not found.")
+
+    def get_version(self, subject: str, number: int, *, deleted: bool = False) -> SchemaVersion:
+        """Return a version, which may be LATEST, or raise RegistryError."""
+        found = self.subjects.get(subject, {}).get(number)
+        if found and (deleted or not found.is_deleted):
+            return found
+        versions = self.get_versions(subject, deleted=deleted)
+        if number != LATEST:
+            raise RegistryError(RegistryErrorCode.VERSION_NOT_FOUND, f"Version {number} not found.")
+        return (self.list_versions(subject) or versions)[-1]
+
+    def get_config(self, subject: str | None) -> dict[str, Any]:
+        """Return the effective config of a subject, or the global one. It has a valid `compatibilityLevel`."""
+        config = self.settings.get(RecordKey(CONFIG), {}) | self.settings.get(RecordKey(CONFIG, subject), {})
+        if config.get("compatibilityLevel") not in COMPATIBILITY_LEVELS:
+            config["compatibilityLevel"] = self._default_level
+        return config
+
+    def get_mode(self, subject: str | None) -> str:
+        """Return the effective mode of a subject, or the global one."""
+        mode = self.settings.get(RecordKey(MODE), {}).get("mode", READWRITE)
+        if mode != READONLY_OVERRIDE:
+            mode = self.settings.get(RecordKey(MODE, subject), {}).get("mode", mode)
+        return str(mode)
+
+    def resolve(self, definition: SchemaDefinition, on_subject: Callable[[str], object] = str) -> SchemaSource:
+        """Collect a schema's dependencies. If references share a name, the first one counts, as in Confluent's clients.
+
+        Args:
+            on_subject: Called with the subject of each dependency.
+
+        Raises:
+            RegistryError: A referenced version is missing or has another type, or the result is too large.
+        """
+        names: set[str] = set()
+        dependencies: list[tuple[str, str]] = []
+
+        def visit(references: tuple[SchemaReference, ...]) -> None:
+            for name, subject, number in references:
+                if name in names:
+                    continue
+                names.add(name)
+                on_subject(subject)
+                if len(names) > MAX_DEPENDENCIES:
+                    message = f"The schema depends on more than {MAX_DEPENDENCIES} others."
+                    raise RegistryError(RegistryErrorCode.SCHEMA_TOO_LARGE, message)
+                found = self.subjects.get(subject, {}).get(number)
+                if found is None or found.definition.schema_type != definition.schema_type:
+                    message = f"Invalid schema: the reference '{name}' does not name a {definition.schema_type} schema."
+                    raise RegistryError(RegistryErrorCode.INVALID_SCHEMA, message)
+                visit(found.definition.references)
+                dependencies.append((name, found.definition.text))
+
+        visit(definition.references)
+        if len(definition.text) + sum(len(name) + len(text) for name, text in dependencies) > MAX_SOURCE_LENGTH:
+            message = f"The schema and its dependencies exceed {MAX_SOURCE_LENGTH} characters."
+            raise RegistryError(RegistryErrorCode.SCHEMA_TOO_LARGE, message)
+        return SchemaSource(definition.schema_type, definition.text, tuple(dependencies))
+
+
+def _referenced_keys(version: SchemaVersion) -> set[RecordKey]:
+    return {RecordKey(SCHEMA, each.subject, each.version) for each in version.definition.references}
+
+
+def _remove_from_index(index: dict[K, dict[L, Any]], outer: K, inner: L) -> None:
+    del index[outer][inner]
+    if not index[outer]:
+        del index[outer]

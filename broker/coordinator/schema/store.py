@@ -1,0 +1,294 @@
+"""Keeps the registry's state equal to the durable records of `_schemas`, on the leader of its only partition.
+
+Clients may write to this topic, for example to migrate it. The store therefore follows the log, unlike
+CoordinatorRuntime, which assumes that it is the only writer. The registry's own records also reach the state by being
+read back, so a write that fails or is cancelled needs no rollback. There is no background task: each request first
+replays what is new.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
+from contextlib import asynccontextmanager
+from functools import partial
+from math import ceil, inf
+from typing import NamedTuple
+
+from odradek.broker.coordinator.runtime.tenant_headers import HEADER_KEY, parse_tenants
+from odradek.broker.coordinator.schema.errors import RegistryError, RegistryErrorCode
+from odradek.broker.coordinator.schema.state import RegistryState
+from odradek.broker.partition.internal_log import InternalTopicLog
+from odradek.broker.partition.manager import PartitionManager
+from odradek.broker.runtime.executors import Executors
+from odradek.broker.runtime.slicing import TimeSlice
+from odradek.broker.runtime.timeouts import loop_time_s
+from odradek.protocol.records.batch import BatchHeader, iter_batches
+from odradek.protocol.records.builder import RecordTuple, build_batch
+from odradek.protocol.records.record import read_uncompressed_records
+from odradek.protocol.records.view import RecordView
+from odradek.protocol.stored.schema_registry import (
+    MAX_ID_KEY,
+    RecordKey,
+    RecordValue,
+    SchemaVersion,
+    decode_record,
+    encode_key,
+    encode_value,
+)
+from odradek.storage.env.clock import Clock
+from odradek.storage.env.log_rate_limiter import LogRateLimiter
+from odradek.storage.limits import ResourceLimit
+from odradek.storage.segment.names import SCHEMAS_TOPIC
+
+logger = logging.getLogger(__name__)
+
+TOPIC_CONFIGS = {
+    "cleanup.policy": "compact",
+    "compression.type": "producer",
+    "delivery.mode": "immediate",
+    "max.message.bytes": "2097152",
+    "segment.bytes": "16777216",
+}
+CLUSTER_HEADER_KEY = "odradek.cluster.id"
+"""Distinguishes this registry's records from those of other writers."""
+QUIET_PERIOD_S = 30.0
+"""For how long after a record of another writer the registry rejects writes."""
+MAX_RECORD_BYTES = 4 * 1024 * 1024
+"""Records are parsed on the event loop, because a thread would hold the GIL for just as long."""
+
+_BATCH_BYTES = 64 * 1024
+_MAX_HEADERS = 16
+_MAX_KEY_ENCODINGS = 4
+_ENTRY_BYTES = 1500
+_REFERENCE_BYTES = 500
+_SETTING_EXPANSION = 25  # the worst ratio between the sizes of parsed and encoded JSON
+
+Change = tuple[RecordKey, RecordValue]
+
+
+class _Entry(NamedTuple):
+    """What the store knows about a key that has a value.
+
+    Registries order the members of a key differently. A change is written under each encoding that the log contains,
+    or an old value would return once compaction has removed the tombstone.
+    """
+
+    encoded_keys: tuple[bytes, ...]
+    size_bytes: int
+    tenant: str
+
+
+class SchemaStore:
+    """Reads and changes the registry's state. Callers set a deadline; every method may be cancelled.
+
+    Methods raise RegistryError, or a KafkaError or RecordsError if the partition cannot be used.
+
+    Args:
+        limit: The memory of the state.
+        default_level: See `RegistryState`.
+
+    Attributes:
+        skipped_count: The malformed records that the current state lacks.
+    """
+
+    def __init__(
+        self,
+        *,
+        partitions: PartitionManager,
+        executors: Executors,
+        limit: ResourceLimit,
+        default_level: str,
+        get_cluster_id: Callable[[], str],
+        clock: Clock,
+    ) -> None:
+        self._partitions = partitions
+        self._log = InternalTopicLog(SCHEMAS_TOPIC, partitions, executors.run_io)
+        self._executors = executors
+        self._limit = limit
+        self._default_level = default_level
+        self._get_cluster_id = get_cluster_id
+        self._clock = clock
+        self.has_lease = self._log.has_lease
+        self._lock = asyncio.Lock()
+        self._skip_log = LogRateLimiter(60.0, 10)
+        self._reset()
+
+    def _reset(self) -> None:
+        self._state = RegistryState(self._default_level)
+        self._entries: dict[RecordKey, _Entry] = {}
+        self._limit.set_usage({})
+        self._is_loaded = False
+        self._next_offset = 0
+        self._replayed_s = self._foreign_write_s = -inf
+        self.skipped_count = 0
+
+    @property
+    def loaded_state(self) -> RegistryState | None:
+        """The state, if this broker is the leader and has loaded it."""
+        return self._state if self._is_loaded and self._log.is_current(0) else None
+
+    def release_if_stale(self) -> None:
+        """Free the state if this broker is no longer the leader."""
+        if self._next_offset and not self._lock.locked() and not self._log.is_current(0):
+            self._reset()
+
+    async def read(self) -> RegistryState:
+        """Return a state that has every acknowledged change. It does not wait for a write in progress."""
+        if self.loaded_state is None or not self._lock.locked():
+            async with self._lock:
+                await self._catch_up()
+        return self._state
+
+    @asynccontextmanager
+    async def lock(self) -> AsyncIterator[RegistryState]:
+        """Provide the current state, and exclude other changes. The block may call `write` once."""
+        async with self._lock:
+            await self._catch_up()
+            yield self._state
+
+    async def write(self, changes: Sequence[Change], tenant: str) -> None:
+        """Make changes durable and apply them. After a failure, any prefix of them may take effect."""
+        # 1. Reject growth beyond the limit. Deletions are always allowed.
+        added = (change for change in changes if change[0] not in self._entries and change[0] != MAX_ID_KEY)
+        growth = sum(_estimate_bytes(encode_key(key), value) for key, value in added if value is not None)
+        if growth > max(0, self._limit.available(tenant)):
+            self._limit.record_hit(tenant)
+            raise RegistryError(RegistryErrorCode.OPERATION_NOT_PERMITTED, self._limit.describe_hit(tenant))
+        # 2. Append directly after the replayed records, or an id could be assigned that another writer has just used.
+        end_offset = self._next_offset
+        for records in self._encode(changes, tenant):
+            await asyncio.sleep(0)
+            self._check_is_only_writer(end_offset)
+            end_offset = await self._log.append(0, build_batch(records, timestamp=self._clock.now_ms()))
+        # 3. Flush and read back without reopening the log. A later leader might lack these records.
+        await self._replay_until(end_offset)
+
+    def _check_is_only_writer(self, end_offset: int) -> None:
+        self._check_is_current()
+        log = self._partitions.get(SCHEMAS_TOPIC, 0).log
+        if log.log_end_offset != end_offset:
+            self._foreign_write_s = loop_time_s()
+        if (wait_s := self._foreign_write_s + QUIET_PERIOD_S - loop_time_s()) > 0:
+            raise RegistryError(
+                RegistryErrorCode.STORE_ERROR,
+                f"Another registry or client is writing to {SCHEMAS_TOPIC}. Stop it, and retry in {ceil(wait_s)} s.",
+            )
+        if log.damaged_ranges():
+            message = f"{SCHEMAS_TOPIC} has damaged records, whose ids could be assigned again. Run odradek repair."
+            raise RegistryError(RegistryErrorCode.STORE_ERROR, message)
+
+    def _check_is_current(self) -> None:
+        if not self._log.is_current(0):
+            raise RegistryError(RegistryErrorCode.UNKNOWN_LEADER, f"The leader of {SCHEMAS_TOPIC} has changed.")
+
+    def _encode(self, changes: Iterable[Change], tenant: str) -> Iterator[list[RecordTuple]]:
+        """Yield the records of each batch."""
+        records: list[RecordTuple] = []
+        batch_bytes = 0
+        for key, value in changes:
+            entry = self._entries.get(key) or _Entry((encode_key(key),), 0, tenant)
+            owner = entry.tenant.encode(errors="surrogatepass")
+            headers = [(CLUSTER_HEADER_KEY, self._get_cluster_id().encode()), (HEADER_KEY, owner)]
+            value_bytes = encode_value(value)
+            for key_bytes in entry.encoded_keys:
+                size_bytes = len(key_bytes) + len(value_bytes or b"") + len(owner)
+                if records and batch_bytes + size_bytes > _BATCH_BYTES:
+                    yield records
+                    records, batch_bytes = [], 0
+                records.append((key_bytes, value_bytes, headers))
+                batch_bytes += size_bytes
+        if records:
+            yield records
+
+    async def _catch_up(self) -> None:
+        if not self._log.is_current(0):
+            self._reset()
+            await self._log.open(0, lambda: False)
+        log = self._partitions.get(SCHEMAS_TOPIC, 0).log
+        if not log.config.is_compact or log.config.is_delete:
+            message = f"Set cleanup.policy=compact on {SCHEMAS_TOPIC}. Its current policy deletes old schemas."
+            raise RegistryError(RegistryErrorCode.STORE_ERROR, message)
+        if self._next_offset < log.log_end_offset and loop_time_s() - self._replayed_s > QUIET_PERIOD_S:
+            self._reset()  # compaction may have removed tombstones that were never replayed
+        await self._replay_until(log.log_end_offset)
+        if not self._is_loaded:
+            self._is_loaded = True
+            state = self._state
+            logger.info("schema registry loaded subjects=%d schemas=%d", len(state.subjects), len(state.versions_by_id))
+
+    async def _replay_until(self, end_offset: int) -> None:
+        if self._next_offset < end_offset:
+            # A client must never see an id that a power failure could free for another schema.
+            await self._log.flush(0)
+            await self._partitions.get(SCHEMAS_TOPIC, 0).durability.wait_until_durable(end_offset)
+            if self._partitions.get(SCHEMAS_TOPIC, 0).log.high_watermark < end_offset:
+                raise RegistryError(RegistryErrorCode.STORE_ERROR, f"{SCHEMAS_TOPIC} has uncommitted records.")
+            time_slice = TimeSlice.for_scan(self._clock.monotonic_ns)
+            async for data in self._log.scan(0, range(self._next_offset, end_offset)):
+                for position, header in iter_batches(data):
+                    if header.base_offset < end_offset and not header.is_control:
+                        read = partial(read_uncompressed_records, data, position, header)
+                        records = await self._executors.run_serial(read) if header.codec else read()
+                        await self._replay_batch(header, bytes(records), time_slice)
+                    await time_slice.maybe_yield()
+            self._next_offset = end_offset
+        self._check_is_current()
+        self._replayed_s = loop_time_s()
+
+    async def _replay_batch(self, header: BatchHeader, records: bytes, time_slice: TimeSlice) -> None:
+        position = 0
+        for _ in range(header.record_count):
+            record = RecordView(records, position, len(records))
+            position, offset = record.end, header.base_offset + record.offset_delta
+            if offset >= self._next_offset:
+                if self._limit.used > 2 * self._limit.maximum or record.body_size > MAX_RECORD_BYTES:
+                    raise RegistryError(
+                        RegistryErrorCode.STORE_ERROR,
+                        f"Cannot load {SCHEMAS_TOPIC} from offset {offset}: the record exceeds {MAX_RECORD_BYTES} "
+                        f"bytes, or the schemas need more than twice {self._limit.name}.",
+                    )
+                await self._replay_record(record, offset, header.max_timestamp, time_slice)
+                self._next_offset, self._replayed_s = offset + 1, loop_time_s()
+            await time_slice.maybe_yield()
+
+    async def _replay_record(self, record: RecordView, offset: int, timestamp_ms: int, time_slice: TimeSlice) -> None:
+        key_bytes, headers = record.key() or b"", record.headers(max_count=_MAX_HEADERS)
+        if (CLUSTER_HEADER_KEY, self._get_cluster_id().encode()) not in headers:
+            # A mirrored record keeps its old timestamp, so the time of arrival is used if it is known.
+            age_s = 0 if self._is_loaded else max(0, self._clock.now_ms() - timestamp_ms) / 1000
+            self._foreign_write_s = max(self._foreign_write_s, loop_time_s() - age_s)
+        try:
+            change = decode_record(key_bytes, record.value())
+        except ValueError as error:
+            self.skipped_count += 1
+            if self._skip_log.allow(loop_time_s()):
+                logger.warning("skipping malformed record topic=%s offset=%d reason=%s", SCHEMAS_TOPIC, offset, error)
+            return
+        if change is not None:
+            for key, value in self._state.expand(*change):
+                self._state.apply(key, value)
+                if key != MAX_ID_KEY and (key == change[0] or value is None):
+                    self._update_entry(key, key_bytes, value, parse_tenants(headers)[0])
+                await time_slice.maybe_yield()
+
+    def _update_entry(self, key: RecordKey, key_bytes: bytes, value: RecordValue, tenant: str) -> None:
+        encoded_keys: tuple[bytes, ...] = (key_bytes,)
+        if previous := self._entries.pop(key, None):
+            self._limit.add(-previous.size_bytes, previous.tenant)
+            encoded_keys = tuple(dict.fromkeys(encoded_keys + previous.encoded_keys))[:_MAX_KEY_ENCODINGS]
+        if value is not None:
+            size_bytes = _estimate_bytes(b"".join(encoded_keys), value) + len(tenant)
+            self._entries[key] = _Entry(encoded_keys, size_bytes, tenant)
+            self._limit.add(size_bytes, tenant)
+
+
+def _estimate_bytes(key_bytes: bytes, value: RecordValue) -> int:
+    if not isinstance(value, SchemaVersion):
+        return _ENTRY_BYTES + 2 * len(key_bytes) + _SETTING_EXPANSION * len(encode_value(value) or b"")
+    definition = value.definition
+    texts = [value.subject, definition.schema_type, definition.text, definition.contract]
+    texts += [text for each in definition.references for text in (each.name, each.subject)]
+    texts_bytes = sum(len(text) if text.isascii() else 4 * len(text) for text in texts)
+    return _ENTRY_BYTES + len(key_bytes) + texts_bytes + _REFERENCE_BYTES * len(definition.references)

@@ -1,0 +1,473 @@
+"""The resources of the REST API: their paths, permissions, parameters and responses. Runs on the registry's leader."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
+from typing import Any, NamedTuple
+from urllib.parse import parse_qsl, unquote
+
+from odradek.broker.coordinator.schema.coordinator import Candidate, SchemaCoordinator
+from odradek.broker.coordinator.schema.errors import RegistryError
+from odradek.broker.coordinator.schema.errors import RegistryErrorCode as Code
+from odradek.broker.coordinator.schema.state import (
+    LATEST,
+    MAX_DEPENDENCIES,
+    MODES,
+    RegistryState,
+)
+from odradek.broker.runtime.slicing import TimeSlice, sliced
+from odradek.broker.schemas.interfaces import RestRequest
+from odradek.broker.schemas.subjects import acl_resource_name
+from odradek.broker.security.acl import (
+    CLUSTER_ALTER_CONFIGS,
+    CLUSTER_RESOURCE_NAME,
+    TOPIC_ALTER_CONFIGS,
+    TOPIC_DELETE,
+    TOPIC_DESCRIBE,
+    TOPIC_WRITE,
+    Permission,
+)
+from odradek.broker.web.server import HttpUser
+from odradek.config.constants import COMPATIBILITY_LEVELS
+from odradek.protocol.schemas.model import PROTOBUF, SCHEMA_TYPES, InvalidSchema
+from odradek.protocol.stored.schema_registry import (
+    CONFIG,
+    CONTEXT_PREFIX,
+    MAX_VERSION,
+    MODE,
+    RecordKey,
+    SchemaVersion,
+    decode_object,
+    encode_json,
+    get_member,
+    parse_definition,
+)
+
+MAX_SUBJECT_BYTES = 512
+MAX_LIST_BYTES = 8 * 1024 * 1024
+_CONTROL_CHARACTER = re.compile("[\x00-\x1f\x7f-\x9f]")
+_INTEGER = re.compile("-?[0-9]{1,10}")
+_DEFAULT_CONTEXT, _ALL_CONTEXTS = ":.:", ":*:"
+_UNSUPPORTED_RESOURCES = ("contexts", "exporters", "dek-registry", "associations")
+
+
+class Call(NamedTuple):
+    """A request that has been routed and authorized. `arguments` has the variable segments of its path."""
+
+    arguments: dict[str, str]
+    query: dict[str, str]
+    body: bytes
+    user: HttpUser
+    state: RegistryState
+    coordinator: SchemaCoordinator
+
+    @property
+    def subject(self) -> str:
+        """The subject in the path."""
+        return self.arguments["subject"]
+
+    def has_flag(self, name: str) -> bool:
+        """Return whether a query parameter is true."""
+        return self.query.get(name, "").lower() == "true"
+
+    def may_read(self, subject: str) -> bool:
+        """Return whether a subject may appear in the response."""
+        return self.user.is_authorized(TOPIC_DESCRIBE, acl_resource_name(subject))
+
+
+Handler = Callable[[Call], Awaitable[object]]
+"""Returns a JSON value, or the response body as bytes."""
+
+
+class _Route(NamedTuple):
+    method: str
+    segments: list[str]
+    permission: Permission
+    handler: Handler
+
+
+ROUTES: list[_Route] = []
+
+
+def _route(method: str, *paths: str, permission: Permission = TOPIC_DESCRIBE) -> Callable[[Handler], Handler]:
+    """Add a handler. `permission` is needed for the subject in the path, if there is one."""
+
+    def add(handler: Handler) -> Handler:
+        ROUTES.extend(_Route(method, path.strip("/").split("/"), permission, handler) for path in paths)
+        return handler
+
+    return add
+
+
+class RoutedRequest:
+    """Finds the handler of a request and checks the permission for its path, or raises RegistryError.
+
+    Attributes:
+        may_create_state: Whether the request can add to an empty registry.
+    """
+
+    def __init__(self, request: RestRequest, user: HttpUser) -> None:
+        path, _, self._query = request.target.partition("?")
+        self._body, self._user = request.body, user
+        route, self._arguments = _find_route(request.method, path)
+        self._handler = route.handler
+        self.may_create_state = request.method == "PUT" or route.permission == TOPIC_WRITE
+        if "subject" in self._arguments:
+            subject = self._arguments["subject"] = _parse_subject(self._arguments["subject"])
+            _authorize(user, route.permission, acl_resource_name(subject))
+        elif request.method in ("PUT", "DELETE"):
+            _authorize(user, CLUSTER_ALTER_CONFIGS, CLUSTER_RESOURCE_NAME)
+
+    async def execute(self, state: RegistryState, coordinator: SchemaCoordinator) -> bytes:
+        """Return the body of the response. Raises like `SchemaCoordinator`."""
+        call = Call(self._arguments, dict(parse_qsl(self._query)), self._body, self._user, state, coordinator)
+        result = await self._handler(call)
+        return result if isinstance(result, bytes) else encode_json(result)
+
+
+def _find_route(method: str, path: str) -> tuple[_Route, dict[str, str]]:
+    try:
+        segments = [unquote(each, errors="strict") for each in path.strip("/").split("/")]
+    except UnicodeDecodeError:
+        raise RegistryError(Code.BAD_REQUEST, "The path is not valid UTF-8.") from None
+    is_path_known = False
+    for route in ROUTES:
+        if route.segments[0] == segments[0] and len(route.segments) == len(segments):
+            variables = {name: text for name, text in zip(route.segments, segments, strict=True) if "{" in name}
+            if [variables.get(name, name) for name in route.segments] == segments:
+                if route.method == method:
+                    return route, {name.strip("{}"): text for name, text in variables.items()}
+                is_path_known = True
+    if is_path_known:
+        raise RegistryError(Code.METHOD_NOT_ALLOWED, "HTTP 405 Method Not Allowed")
+    if segments[0] in _UNSUPPORTED_RESOURCES:
+        raise _unsupported(segments[0])
+    raise RegistryError(Code.NOT_FOUND, "HTTP 404 Not Found")
+
+
+def _authorize(user: HttpUser, permission: Permission, name: str) -> None:
+    if not user.is_authorized(permission, name, is_audited=True):
+        resource = f"{permission.resource_type.name.lower()} '{name}'"
+        raise RegistryError(Code.ACCESS_DENIED, f"{user.principal} needs {permission.operation.name} on {resource}.")
+
+
+def _unsupported(feature: str) -> RegistryError:
+    return RegistryError(Code.OPERATION_NOT_PERMITTED, f"This registry does not support {feature}.")
+
+
+def _remove_context(name: str) -> str:
+    name = name.removeprefix(_DEFAULT_CONTEXT)
+    if name.startswith(CONTEXT_PREFIX):
+        raise _unsupported("contexts")
+    return name
+
+
+def _parse_subject(text: str) -> str:
+    subject = _remove_context(text)
+    if not 0 < len(subject.encode(errors="replace")) <= MAX_SUBJECT_BYTES or _CONTROL_CHARACTER.search(subject):
+        message = f"A subject must have 1 to {MAX_SUBJECT_BYTES} bytes, and no control characters."
+        raise RegistryError(Code.INVALID_SUBJECT, message)
+    return subject
+
+
+def _parse_integer(text: str, code: Code, name: str) -> int:
+    if not _INTEGER.fullmatch(text):
+        raise RegistryError(code, f"The {name} '{text}' is not an integer.")
+    return int(text)
+
+
+def _parse_version(call: Call) -> int:
+    text = call.arguments["version"]
+    number = LATEST if text.lower() == "latest" else _parse_integer(text, Code.INVALID_VERSION, "version")
+    if number != LATEST and not 1 <= number <= MAX_VERSION:
+        raise RegistryError(Code.INVALID_VERSION, f"A version is 'latest' or a number from 1 to {MAX_VERSION}.")
+    return number
+
+
+def _parse_body(call: Call) -> dict[str, Any]:
+    try:
+        return decode_object(call.body)
+    except ValueError as error:
+        code = Code.BAD_REQUEST if call.body else Code.INVALID_REQUEST
+        raise RegistryError(code, f"The request body is not a JSON object: {error}") from None
+
+
+def _parse_candidate(call: Call) -> Candidate:
+    body = _parse_body(call)
+    try:
+        if len(get_member(body, "references", list, [])) > MAX_DEPENDENCIES:
+            raise ValueError(f"it has more than {MAX_DEPENDENCIES} references")
+        definition = parse_definition(body)
+        schema_id, version = get_member(body, "id", int, -1), get_member(body, "version", int, 0)
+    except ValueError as error:
+        raise InvalidSchema(str(error)) from None
+    if definition.contract or body.get("schemaTagsToAdd") or body.get("schemaTagsToRemove"):
+        raise _unsupported("data contracts (rules, metadata and tags)")
+    references = tuple(each._replace(subject=_parse_subject(each.subject)) for each in definition.references)
+    return Candidate(
+        subject=call.subject,
+        definition=definition._replace(references=references),
+        tenant=call.user.tenant,
+        authorize_dependency=lambda subject: _authorize(call.user, TOPIC_DESCRIBE, acl_resource_name(subject)),
+        should_normalize=call.has_flag("normalize"),
+        id=schema_id if schema_id > 0 else None,
+        version=version if version > 0 else None,
+    )
+
+
+def _parse_choice(value: object, choices: tuple[str, ...], code: Code, name: str) -> str:
+    if isinstance(value, str) and value.upper() in choices:
+        return value.upper()
+    raise RegistryError(code, f"Invalid {name}. Valid values are {', '.join(choices)}.")
+
+
+async def _encode_list(call: Call, items: Iterable[object] | AsyncIterator[object]) -> bytes:
+    """Encode the items that the parameters `offset` and `limit` select."""
+    offset = _parse_integer(call.query.get("offset", "0"), Code.BAD_REQUEST, "offset")
+    limit = _parse_integer(call.query.get("limit", "-1"), Code.BAD_REQUEST, "limit")
+    parts: list[bytes] = []
+    size_bytes, time_slice = 0, TimeSlice()
+    async for item in items if isinstance(items, AsyncIterator) else sliced(items):
+        offset -= 1
+        if 0 < limit <= len(parts):
+            break
+        if offset < 0:
+            parts.append(encode_json(item))
+            size_bytes += len(parts[-1])
+        if size_bytes > MAX_LIST_BYTES:
+            message = f"The list exceeds {MAX_LIST_BYTES} bytes. Select a part with the parameters offset and limit."
+            raise RegistryError(Code.INVALID_REQUEST, message)
+        await time_slice.maybe_yield()
+    return b"[%b]" % b",".join(parts)
+
+
+async def _format(call: Call, version: SchemaVersion) -> SchemaVersion:
+    """Apply the parameter `format`."""
+    requested, definition = call.query.get("format", "").lower(), version.definition
+    if requested == "resolved" and definition.references:
+        raise _unsupported("format=resolved")
+    if requested == "serialized" and definition.schema_type == PROTOBUF:
+        return version._replace(definition=await call.coordinator.serialize(call.state, definition, call.user.tenant))
+    return version
+
+
+def _iterate_subjects(call: Call) -> AsyncIterator[str]:
+    prefix = _remove_context(call.query.get("subjectPrefix", "").removeprefix(_ALL_CONTEXTS))
+    subjects = sliced(sorted(call.state.subjects))
+    return (each async for each in subjects if each.startswith(prefix) and call.may_read(each))
+
+
+# --- the registry
+
+
+@_route("GET", "/")
+@_route("POST", "/")
+async def _get_root(call: Call) -> object:
+    return {}
+
+
+@_route("GET", "/contexts")
+async def _list_contexts(call: Call) -> object:
+    return ["."]
+
+
+@_route("GET", "/schemas/types")
+async def _list_types(call: Call) -> object:
+    return SCHEMA_TYPES
+
+
+# --- schemas
+
+
+@_route("GET", "/schemas")
+async def _list_schemas(call: Call) -> object:
+    start, deleted = -1 if call.has_flag("latestOnly") else 0, call.has_flag("deleted")
+    schemas = (
+        each.to_json()
+        async for subject in _iterate_subjects(call)
+        for each in call.state.list_versions(subject, deleted=deleted)[start:]
+    )
+    return await _encode_list(call, schemas)
+
+
+async def _find_by_id(call: Call, *, first_only: bool = False) -> list[SchemaVersion]:
+    """Return the readable versions with the id in the path. A schema without any looks like a missing one."""
+    schema_id = _parse_integer(call.arguments["id"], Code.NOT_FOUND, "id")
+    _remove_context(call.query.get("subject", ""))  # the parameter only selects a context
+    found = []
+    async for each in sliced(list(call.state.versions_by_id.get(schema_id, {}).values())):
+        if call.may_read(each.subject):
+            found.append(each)
+            if first_only:
+                break
+    if not found:
+        raise RegistryError(Code.SCHEMA_NOT_FOUND, f"Schema {schema_id} not found")
+    return found
+
+
+@_route("GET", "/schemas/ids/{id}")
+async def _get_schema(call: Call) -> object:
+    version = await _format(call, *await _find_by_id(call, first_only=True))
+    return version.definition.to_json() | ({"maxId": call.state.max_id} if call.has_flag("fetchMaxId") else {})
+
+
+@_route("GET", "/schemas/ids/{id}/schema")
+async def _get_schema_text(call: Call) -> object:
+    version = await _format(call, *await _find_by_id(call, first_only=True))
+    return version.definition.text.encode(errors="backslashreplace")
+
+
+async def _list_uses(call: Call) -> list[SchemaVersion]:
+    deleted = call.has_flag("deleted")
+    return [each for each in await _find_by_id(call) if deleted or not each.is_deleted]
+
+
+@_route("GET", "/schemas/ids/{id}/subjects")
+async def _list_schema_subjects(call: Call) -> object:
+    return await _encode_list(call, dict.fromkeys(each.subject for each in await _list_uses(call)))
+
+
+@_route("GET", "/schemas/ids/{id}/versions")
+async def _list_schema_versions(call: Call) -> object:
+    uses = await _list_uses(call)
+    return await _encode_list(call, ({"subject": each.subject, "version": each.version} for each in uses))
+
+
+# --- subjects and versions
+
+
+@_route("GET", "/subjects")
+async def _list_subjects(call: Call) -> object:
+    def is_listed(subject: str) -> bool:
+        is_deleted = all(each.is_deleted for each in call.state.subjects.get(subject, {}).values())
+        return is_deleted if call.has_flag("deletedOnly") else call.has_flag("deleted") or not is_deleted
+
+    return await _encode_list(call, (each async for each in _iterate_subjects(call) if is_listed(each)))
+
+
+@_route("POST", "/subjects/{subject}")
+async def _look_up(call: Call) -> object:
+    found = await call.coordinator.look_up(call.state, _parse_candidate(call), deleted=call.has_flag("deleted"))
+    return (await _format(call, found)).to_json()
+
+
+@_route("DELETE", "/subjects/{subject}", permission=TOPIC_DELETE)
+async def _delete_subject(call: Call) -> object:
+    call.state.get_versions(call.subject, deleted=True)
+    return await call.coordinator.delete_subject(call.subject, call.user.tenant, permanent=call.has_flag("permanent"))
+
+
+@_route("GET", "/subjects/{subject}/versions")
+async def _list_versions(call: Call) -> object:
+    deleted_only = call.has_flag("deletedOnly")
+    versions = call.state.get_versions(call.subject, deleted=deleted_only or call.has_flag("deleted"))
+    return await _encode_list(call, (each.version for each in versions if each.is_deleted or not deleted_only))
+
+
+@_route("POST", "/subjects/{subject}/versions", permission=TOPIC_WRITE)
+async def _register(call: Call) -> object:
+    candidate = _parse_candidate(call)
+    if candidate.id is not None:  # all tenants share the ids, and one high id would exhaust them
+        _authorize(call.user, CLUSTER_ALTER_CONFIGS, CLUSTER_RESOURCE_NAME)
+    return {"id": (await call.coordinator.register(candidate)).id}
+
+
+def _find_version(call: Call) -> SchemaVersion:
+    return call.state.get_version(call.subject, _parse_version(call), deleted=call.has_flag("deleted"))
+
+
+@_route("GET", "/subjects/{subject}/versions/{version}")
+async def _get_version(call: Call) -> object:
+    return (await _format(call, _find_version(call))).to_json()
+
+
+@_route("GET", "/subjects/{subject}/versions/{version}/schema")
+async def _get_version_text(call: Call) -> object:
+    return (await _format(call, _find_version(call))).definition.text.encode(errors="backslashreplace")
+
+
+@_route("GET", "/subjects/{subject}/versions/{version}/referencedby")
+async def _list_referrers(call: Call) -> object:
+    key = call.state.get_version(call.subject, _parse_version(call), deleted=True).key
+    referrers = sliced(list(call.state.referrers.get(key, {}).values()))
+    ids = {each.id async for each in referrers if not each.is_deleted and call.may_read(each.subject)}
+    return await _encode_list(call, sorted(ids))
+
+
+@_route("DELETE", "/subjects/{subject}/versions/{version}", permission=TOPIC_DELETE)
+async def _delete_version(call: Call) -> object:
+    number, permanent = _parse_version(call), call.has_flag("permanent")
+    call.state.get_versions(call.subject, deleted=True)
+    return await call.coordinator.delete_version(call.subject, number, call.user.tenant, permanent=permanent)
+
+
+@_route("POST", "/compatibility/subjects/{subject}/versions", "/compatibility/subjects/{subject}/versions/{version}")
+async def _test_compatibility(call: Call) -> object:
+    versions = call.state.list_versions(call.subject)
+    if "version" in call.arguments:
+        versions = versions[-1:] if _parse_version(call) == LATEST else [_find_version(call)._replace(is_deleted=False)]
+    reasons = await call.coordinator.find_incompatibilities(call.state, _parse_candidate(call), versions)
+    return {"is_compatible": not reasons} | ({"messages": reasons} if call.has_flag("verbose") else {})
+
+
+# --- configs and modes
+
+
+def _check_has_setting(call: Call, key_type: str, code: Code) -> str | None:
+    """Return the subject in the path, if any. Raise RegistryError if it has no config or mode of its own."""
+    subject = call.arguments.get("subject")
+    if subject and RecordKey(key_type, subject) not in call.state.settings and not call.has_flag("defaultToGlobal"):
+        raise RegistryError(code, f"Subject '{subject}' has no {key_type.lower()} of its own.")
+    return subject
+
+
+@_route("GET", "/config", "/config/{subject}")
+async def _get_config(call: Call) -> object:
+    return call.state.get_config(_check_has_setting(call, CONFIG, Code.SUBJECT_COMPATIBILITY_NOT_CONFIGURED))
+
+
+@_route("PUT", "/config", "/config/{subject}", permission=TOPIC_ALTER_CONFIGS)
+async def _update_config(call: Call) -> object:
+    body = _parse_body(call)
+    level, normalize = body.pop("compatibility", None), body.pop("normalize", None)
+    body.pop("compatibilityLevel", None)  # clients send back what they have read
+    if name := next((name for name, value in body.items() if value), None):
+        raise _unsupported(f"the config '{name}'")
+    response: dict[str, object] = {"normalize": normalize} if isinstance(normalize, bool) else {}
+    stored = response.copy()
+    if level is not None or not response:
+        level = _parse_choice(level, COMPATIBILITY_LEVELS, Code.INVALID_COMPATIBILITY_LEVEL, "compatibility level")
+        response["compatibility"] = stored["compatibilityLevel"] = level
+    await call.coordinator.update_config(call.arguments.get("subject"), stored, call.user.tenant)
+    return response
+
+
+@_route("DELETE", "/config", "/config/{subject}", permission=TOPIC_ALTER_CONFIGS)
+async def _delete_config(call: Call) -> object:
+    subject = _check_has_setting(call, CONFIG, Code.SUBJECT_NOT_FOUND)
+    previous = call.state.get_config(subject)
+    if RecordKey(CONFIG, subject) in call.state.settings:
+        await call.coordinator.update_config(subject, None, call.user.tenant)
+    return previous
+
+
+@_route("GET", "/mode", "/mode/{subject}")
+async def _get_mode(call: Call) -> object:
+    return {"mode": call.state.get_mode(_check_has_setting(call, MODE, Code.SUBJECT_MODE_NOT_CONFIGURED))}
+
+
+@_route("PUT", "/mode", "/mode/{subject}", permission=TOPIC_ALTER_CONFIGS)
+async def _set_mode(call: Call) -> object:
+    mode = _parse_choice(_parse_body(call).get("mode"), MODES, Code.INVALID_MODE, "mode")
+    await call.coordinator.set_mode(call.arguments.get("subject"), mode, call.user.tenant, force=call.has_flag("force"))
+    return {"mode": mode}
+
+
+@_route("DELETE", "/mode", "/mode/{subject}", permission=TOPIC_ALTER_CONFIGS)
+async def _delete_mode(call: Call) -> object:
+    subject = _check_has_setting(call, MODE, Code.SUBJECT_NOT_FOUND)
+    previous = call.state.get_mode(subject)
+    if RecordKey(MODE, subject) in call.state.settings:
+        await call.coordinator.set_mode(subject, None, call.user.tenant)
+    return {"mode": previous}

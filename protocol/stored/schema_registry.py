@@ -1,0 +1,163 @@
+"""The records of the `_schemas` topic, whose keys and values are JSON.
+
+Confluent Schema Registry defines the format, and Karapace also uses it.
+"""
+
+import json
+from typing import Any, NamedTuple, TypeVar
+
+T = TypeVar("T")
+
+SCHEMA, CONFIG, MODE, NOOP = "SCHEMA", "CONFIG", "MODE", "NOOP"
+DELETE_SUBJECT, CLEAR_SUBJECT = "DELETE_SUBJECT", "CLEAR_SUBJECT"
+DEFAULT_SCHEMA_TYPE = "AVRO"
+MAX_ID = MAX_VERSION = 2**31 - 1
+CONTRACT_MEMBERS = ("metadata", "ruleSet")
+CONTEXT_PREFIX = ":."
+
+_MAX_ID_KEY_BYTES = b'{"keytype":"NOOP","magic":0 }'
+"""Other registries ignore this key. The space prevents compaction from replacing it with their own NOOP records."""
+
+
+class RecordKey(NamedTuple):
+    """A record's key. The subject is None for a global config or mode, and only a SCHEMA key has a version."""
+
+    key_type: str
+    subject: str | None = None
+    version: int = 0
+
+
+MAX_ID_KEY = RecordKey(NOOP)
+"""Its value is the highest id that was ever assigned, which would otherwise be lost in a permanent deletion."""
+
+
+class SchemaReference(NamedTuple):
+    """A schema's name for a version of another subject."""
+
+    name: str
+    subject: str
+    version: int
+
+
+class SchemaDefinition(NamedTuple):
+    """What a schema id stands for. `contract` is a JSON object with the CONTRACT_MEMBERS of a migrated schema."""
+
+    schema_type: str
+    text: str
+    references: tuple[SchemaReference, ...] = ()
+    contract: str = ""
+
+    def to_json(self) -> dict[str, Any]:
+        """Return the members that records and responses share. Defaults are omitted."""
+        return {
+            **({} if self.schema_type == DEFAULT_SCHEMA_TYPE else {"schemaType": self.schema_type}),
+            **({"references": [each._asdict() for each in self.references]} if self.references else {}),
+            **(json.loads(self.contract) if self.contract else {}),
+            "schema": self.text,
+        }
+
+
+class SchemaVersion(NamedTuple):
+    """One version of a subject."""
+
+    subject: str
+    version: int
+    id: int
+    definition: SchemaDefinition
+    is_deleted: bool = False
+
+    @property
+    def key(self) -> RecordKey:
+        return RecordKey(SCHEMA, self.subject, self.version)
+
+    def to_json(self) -> dict[str, Any]:
+        return {"subject": self.subject, "version": self.version, "id": self.id, **self.definition.to_json()}
+
+
+RecordValue = SchemaVersion | dict[str, Any] | int | None
+"""A schema, a config or mode, the last version of DELETE_SUBJECT or the highest id, or a tombstone."""
+
+
+def encode_json(value: object) -> bytes:
+    """Encode compact JSON. Compaction needs keys with the same bytes as those of other registries."""
+    return json.dumps(value, ensure_ascii=False, separators=(",", ":")).encode(errors="backslashreplace")
+
+
+def decode_object(data: bytes) -> dict[str, Any]:
+    """Decode a JSON object, or raise ValueError."""
+    try:
+        value = json.loads(data)
+    except RecursionError:
+        raise ValueError("the JSON is nested too deeply") from None
+    if not isinstance(value, dict):
+        raise ValueError("expected a JSON object")
+    return value
+
+
+def get_member(members: object, name: str, member_type: type[T], default: T | None = None) -> T:
+    """Return a member of a JSON object, or `default` if it is missing or null. Raises ValueError for another type."""
+    value = members.get(name) if isinstance(members, dict) else None
+    value = default if value is None else value
+    if type(value) is not member_type:
+        expected = {str: "a string", int: "an integer", bool: "a boolean", list: "an array"}[member_type]
+        raise ValueError(f"'{name}' must be {expected}")
+    return value
+
+
+def parse_definition(members: dict[str, Any]) -> SchemaDefinition:
+    """Reverse `SchemaDefinition.to_json`, or raise ValueError."""
+    contract = {name: members[name] for name in CONTRACT_MEMBERS if members.get(name)}
+    return SchemaDefinition(
+        get_member(members, "schemaType", str, "") or DEFAULT_SCHEMA_TYPE,
+        get_member(members, "schema", str),
+        tuple(
+            SchemaReference(
+                get_member(each, "name", str), get_member(each, "subject", str), get_member(each, "version", int)
+            )
+            for each in get_member(members, "references", list, [])
+        ),
+        json.dumps(contract) if contract else "",
+    )
+
+
+def encode_key(key: RecordKey) -> bytes:
+    if key == MAX_ID_KEY:
+        return _MAX_ID_KEY_BYTES
+    suffix = {"version": key.version, "magic": 1} if key.key_type == SCHEMA else {"magic": 0}
+    return encode_json({"keytype": key.key_type, "subject": key.subject, **suffix})
+
+
+def encode_value(value: RecordValue) -> bytes | None:
+    if isinstance(value, SchemaVersion):
+        return encode_json(value.to_json() | {"deleted": value.is_deleted})
+    return None if value is None else encode_json({"maxId": value} if isinstance(value, int) else value)
+
+
+def decode_record(key_bytes: bytes, value_bytes: bytes | None) -> tuple[RecordKey, RecordValue] | None:
+    """Decode a record, or return None if it has no effect or belongs to a context, which has its own ids.
+
+    Raises:
+        ValueError: The record is malformed.
+    """
+    if key_bytes == _MAX_ID_KEY_BYTES and value_bytes:
+        return MAX_ID_KEY, _get_number(decode_object(value_bytes), "maxId")
+    members = decode_object(key_bytes)
+    key_type, subject = get_member(members, "keytype", str), get_member(members, "subject", str, "")
+    if key_type not in (SCHEMA, CONFIG, MODE, DELETE_SUBJECT, CLEAR_SUBJECT) or subject.startswith(CONTEXT_PREFIX):
+        return None
+    key = RecordKey(key_type, subject or None)
+    if key_type == SCHEMA:
+        key = RecordKey(SCHEMA, subject, _get_number(members, "version"))
+    if not value_bytes:
+        return key, None
+    value = decode_object(value_bytes)
+    if key_type == SCHEMA:
+        is_deleted = get_member(value, "deleted", bool, False)
+        return key, SchemaVersion(subject, key.version, _get_number(value, "id"), parse_definition(value), is_deleted)
+    return key, _get_number(value, "version") if key_type == DELETE_SUBJECT else value
+
+
+def _get_number(members: dict[str, Any], name: str) -> int:
+    if not 0 <= (number := get_member(members, name, int)) <= MAX_ID:
+        raise ValueError(f"'{name}' is out of range")
+    return number
