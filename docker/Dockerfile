@@ -25,13 +25,14 @@ COPY protocol protocol
 COPY storage storage
 COPY src src
 # Precompile the bytecode, because the runtime user cannot write it. Use hashes, because layers do not preserve mtimes.
-# Remove the libraries' own tests, and zstandard's CFFI backend, which only PyPy uses.
+# Remove the libraries' own tests, and zstandard's CFFI backend, which only PyPy uses. Also remove the gRPC runtime,
+# which grpcio-tools requires although its protoc does not use it.
 RUN /opt/build/bin/pip wheel --no-cache-dir --quiet --no-index --no-deps --no-build-isolation . \
     && /opt/build/bin/pip --python /opt/odradek/bin/python install --no-cache-dir --quiet --no-compile --no-index \
         odradek-*.whl \
-    && rm -r /opt/odradek/lib/python3*/site-packages/Cryptodome/SelfTest \
-        /opt/odradek/lib/python3*/site-packages/tornado/test /opt/odradek/lib/python3*/site-packages/asyncpg/_testbase \
-        /opt/odradek/lib/python3*/site-packages/zstandard/*_cffi.* \
+    && cd /opt/odradek/lib/python3*/site-packages \
+    && rm -r Cryptodome/SelfTest asyncpg/_testbase avro/test jsonschema/benchmarks jsonschema/tests referencing/tests \
+        tornado/test zstandard/*_cffi.* grpc grpcio-*.dist-info \
     && find /opt/odradek \( -name '*.pyi' -o -name '*.pyx' -o -name '*.px[di]' -o -name '*.[ch]' \) -delete \
     && find /opt/odradek -name '*.so' -exec strip --strip-unneeded {} + \
     && /opt/odradek/bin/python -m compileall -q --invalidation-mode unchecked-hash /opt/odradek/lib
@@ -76,7 +77,7 @@ ENV PATH=/opt/odradek/bin:/opt/kafka/bin:/usr/local/sbin:/usr/local/bin:/usr/sbi
     LANG=C.UTF-8
 USER appuser
 VOLUME ["/etc/kafka/secrets", "/var/lib/kafka/data", "/mnt/shared/config"]
-EXPOSE 9092 9093 9404
+EXPOSE 8081 9092 9093 9404
 # Graceful shutdown takes up to odradek.shutdown.timeout.ms (20 s); allow at least that long before SIGKILL.
 STOPSIGNAL SIGTERM
 HEALTHCHECK --interval=5s --timeout=3s --start-period=30s CMD ["/etc/kafka/docker/healthcheck"]

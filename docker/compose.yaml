@@ -1,8 +1,8 @@
-# A broker on localhost:9092, with Prometheus on localhost:9090 and Grafana on localhost:3000.
+# A broker on localhost:9092, with its schema registry on port 8081, Prometheus on 9090 and Grafana on 3000.
 #
 #   docker compose --file docker/compose.yaml up --detach --wait
 #
-# Other containers in this Compose project connect to broker:19092.
+# Other containers in this Compose project connect to broker:19092 and http://broker:8081.
 name: odradek
 
 services:
@@ -12,6 +12,7 @@ services:
       dockerfile: docker/Dockerfile
     image: odradek:dev
     ports:
+      - "127.0.0.1:8081:8081"
       - "127.0.0.1:9092:9092"
       - "127.0.0.1:9404:9404"
     environment:
@@ -19,6 +20,7 @@ services:
       KAFKA_ADVERTISED_LISTENERS: HOST://localhost:9092,PLAINTEXT://broker:19092
       KAFKA_LISTENER_SECURITY_PROTOCOL_MAP: HOST:PLAINTEXT,PLAINTEXT:PLAINTEXT,CONTROLLER:PLAINTEXT
       KAFKA_INTER_BROKER_LISTENER_NAME: PLAINTEXT
+      KAFKA_ODRADEK_SCHEMA_REGISTRY_LISTENER: 0.0.0.0:8081
       # Anyone who can reach the console may read records and delete topics, as on the Kafka port.
       KAFKA_ODRADEK_HTTP_DATA_ACCESS: open
     volumes:

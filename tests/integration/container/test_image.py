@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
+from confluent_kafka.schema_registry import Schema, SchemaRegistryClient
 
 from odradek.broker.tools.cli.commands import COMMANDS
 from tests.support import container_image
@@ -36,8 +37,11 @@ pytestmark = [
 ]
 
 MIB = 1 << 20
-MAX_BYTES_ABOVE_BASE = 110 * MIB
-"""Cluster mode accounts for about 3 MiB, of which 2 MiB are asyncpg."""
+MAX_BYTES_ABOVE_BASE = 124 * MIB
+"""Cluster mode accounts for about 3 MiB, of which 2 MiB are asyncpg.
+
+Schemas account for 14 MiB: 7.8 MiB for protoc, 4.7 MiB for the other libraries and 1.5 MiB for the project's code.
+"""
 
 REMOTE_VOLUME = "/var/lib/kafka/remote"
 
@@ -119,7 +123,7 @@ def test_image_size_and_metadata(image_name: str, make_container: ContainerFacto
     assert described["Cmd"] == ["/etc/kafka/docker/run"]
     assert not described["Entrypoint"]
     assert set(described["Volumes"]) == {"/etc/kafka/secrets", "/var/lib/kafka/data", "/mnt/shared/config"}
-    assert set(described["ExposedPorts"]) == {"9092/tcp", "9093/tcp", "9404/tcp"}
+    assert set(described["ExposedPorts"]) == {"8081/tcp", "9092/tcp", "9093/tcp", "9404/tcp"}
     assert described["Healthcheck"]["Test"] == ["CMD", "/etc/kafka/docker/healthcheck"]
     assert described["StopSignal"] == "SIGTERM"
     assert described["Labels"]["org.opencontainers.image.title"] == "odradek"
@@ -151,6 +155,21 @@ def test_image_has_the_security_libraries_and_ca_certificates(make_container: Co
 def test_image_keeps_a_working_zstandard_backend(make_container: ContainerFactory) -> None:
     code = "import zstandard; print(zstandard.decompress(zstandard.compress(b'record')).decode())"
     assert make_container().run("python", "-c", code) == "record\n"
+
+
+def test_registry_accepts_all_schema_formats(make_container: ContainerFactory, config: ContainerConfig) -> None:
+    schemas = {
+        "AVRO": '{"type": "record", "name": "Order", "fields": [{"name": "id", "type": "long"}]}',
+        "JSON": '{"type": "object", "properties": {"id": {"type": "integer"}}}',
+        "PROTOBUF": 'syntax = "proto3"; import "google/protobuf/timestamp.proto"; import "google/type/money.proto";'
+        "message Order { google.protobuf.Timestamp time = 1; google.type.Money price = 2; }",
+    }
+    container, address = make_container(), f"127.0.0.1:{free_port()}"
+    container.start(environment=config.variables | {"KAFKA_ODRADEK_SCHEMA_REGISTRY_LISTENER": address})
+    container.wait_ready()
+    with SchemaRegistryClient({"url": f"http://{address}"}) as client:
+        assert [client.register_schema(name, Schema(text, name)) for name, text in schemas.items()] == [1, 2, 3]
+    assert container.stop(timeout_s=10) == 0
 
 
 def test_standard_clients_work_and_data_survives_container(

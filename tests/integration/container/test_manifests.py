@@ -145,7 +145,8 @@ def test_compose_config_matches_image(tmp_path: Path, path: str) -> None:
     ]
     assert int(service["stop_grace_period"].removesuffix("s")) * 1000 > broker.shutdown_timeout_ms
     published = {int(port.rpartition(":")[2]) for port in service["ports"]}
-    assert published == {9092, 9404}
+    registry = service["environment"].get("KAFKA_ODRADEK_SCHEMA_REGISTRY_LISTENER")
+    assert published == {9092, 9404} | ({int(registry.removeprefix("0.0.0.0:"))} if registry else set())
     assert service["healthcheck"]["test"] == ["CMD", "/etc/kafka/docker/healthcheck"]
 
 
