@@ -246,6 +246,13 @@ class MissingKeys(InvalidRecord):
     """Records without a key were produced to a compacted topic."""
 
 
+class InvalidSchemaId(InvalidRecord):
+    """A record without a registered schema id was produced to a topic that validates schemas."""
+
+    def __init__(self, batch_index: int, reason: str) -> None:
+        super().__init__(f"Record {batch_index} failed schema validation: {reason}", [RecordError(batch_index, reason)])
+
+
 class InvalidTimestamp(RecordValidationError, code=ErrorCode.INVALID_TIMESTAMP):
     """A timestamp is out of range, or the producer set the timestamp type."""
 

@@ -21,6 +21,7 @@ from odradek.storage.errors import (
     CorruptRecord,
     InvalidMagic,
     InvalidOffsets,
+    InvalidSchemaId,
     LogClosed,
     MissingKeys,
     OffsetOutOfRange,
@@ -46,6 +47,7 @@ class InvalidRecordStats:
         self.wrong_checksum = 0
         self.wrong_offsets = 0
         self.missing_key = 0
+        self.wrong_schema_id = 0
 
     def record_failure(self, failure: Exception) -> None:
         """Count a validation failure. Missing keys count once per record, and other causes once per batch."""
@@ -57,6 +59,8 @@ class InvalidRecordStats:
             self.wrong_offsets += 1
         elif isinstance(failure, MissingKeys):
             self.missing_key += len(failure.record_errors)
+        elif isinstance(failure, InvalidSchemaId):
+            self.wrong_schema_id += 1
 
 
 class BrokerTopicStats:

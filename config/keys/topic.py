@@ -362,4 +362,15 @@ KEYS: tuple[ConfigKey, ...] = (
         "Whether scheduled records must be produced in delivery time order. If true, a record that is due earlier "
         "than one already in the partition is rejected. Odradek-specific.",
     ),
+    *(
+        topic_key(
+            f"confluent.{field}.schema.validation",
+            BOOLEAN,
+            False,
+            None,
+            f"Whether each {field} that is not null must start with the id of a schema that is registered under the "
+            f"subject TOPIC-{field}. Needs a schema registry. Apache Kafka does not have this config.",
+        )
+        for field in ("key", "value")
+    ),
 )

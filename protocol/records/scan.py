@@ -25,9 +25,54 @@ _MIN_RECORD_SIZE: Final = 7
 _COPY_CHUNK_SIZE: Final = 2 * 1024 * 1024
 _COPY_THRESHOLD_BYTES_PER_RECORD: Final = 8192
 """Below this average size, copying the records to `bytes` costs less than indexing another type of buffer."""
+NO_SCHEMA_ID: Final = -1
+MAX_SCHEMA_IDS: Final = 1000
+_SCHEMA_PREFIX_SIZE: Final = 5
 
 
-def scan_records(data: Buffer, count: i64, position: i64 = 0, inline: bool = False) -> tuple[int, int, int]:
+class SchemaIds:
+    """Collects the schema ids of a batch's keys or values, which start with a zero byte and a non-negative int32.
+
+    Attributes:
+        field: "key" or "value".
+        first_indexes: The index of the first record with each id, or with NO_SCHEMA_ID. It stops growing when it has
+            more than MAX_SCHEMA_IDS entries.
+    """
+
+    def __init__(self, field: str) -> None:
+        self.field = field
+        self.first_indexes: dict[int, int] = {}
+        self._previous_id: i64 = NO_SCHEMA_ID - 1
+
+    def add(self, data: Buffer, position: i64, length: i64, index: i64) -> None:
+        """Read the id of the key or value at `position`. Raises IndexError if the data ends too early."""
+        schema_id: i64 = NO_SCHEMA_ID
+        if length >= _SCHEMA_PREFIX_SIZE:
+            if isinstance(data, bytes):
+                schema_id = _read_schema_id(data, position)
+            else:
+                schema_id = _read_schema_id(bytes(data[position : position + _SCHEMA_PREFIX_SIZE]), 0)
+        if schema_id != self._previous_id and len(self.first_indexes) <= MAX_SCHEMA_IDS:
+            self._previous_id = schema_id
+            self.first_indexes.setdefault(schema_id, index)
+
+
+def _read_schema_id(data: bytes, position: i64) -> i64:
+    prefix: i64 = 0
+    for offset in range(position, position + _SCHEMA_PREFIX_SIZE):
+        byte: i64 = data[offset]
+        prefix = prefix << 8 | byte
+    return prefix if prefix <= 0x7FFFFFFF else NO_SCHEMA_ID
+
+
+def scan_records(
+    data: Buffer,
+    count: i64,
+    position: i64 = 0,
+    inline: bool = False,
+    key_ids: SchemaIds | None = None,
+    value_ids: SchemaIds | None = None,
+) -> tuple[int, int, int]:
     """Validate that a batch's records are well-formed and have consecutive offset deltas from 0.
 
     Args:
@@ -35,6 +80,8 @@ def scan_records(data: Buffer, count: i64, position: i64 = 0, inline: bool = Fal
         count: Expected number of records, from 1 to 2^31-1.
         position: Position of the first record, not negative.
         inline: Whether the caller is the event loop.
+        key_ids: Receives the keys that are not null.
+        value_ids: Receives the values that are not null.
 
     Returns:
         The min and max timestamp deltas, and the index of the first record with a null key or -1.
@@ -49,12 +96,20 @@ def scan_records(data: Buffer, count: i64, position: i64 = 0, inline: bool = Fal
     if not isinstance(data, bytes) and size < count * _COPY_THRESHOLD_BYTES_PER_RECORD:
         data = _copy(data)
     try:
-        return _scan(data, count, position, size, inline)
+        return _scan(data, count, position, size, inline, key_ids, value_ids)
     except IndexError:
         raise InvalidBatch("record runs past the end of the batch") from None
 
 
-def _scan(data: Buffer, count: i64, position: i64, size: i64, inline: bool) -> tuple[int, int, int]:
+def _scan(
+    data: Buffer,
+    count: i64,
+    position: i64,
+    size: i64,
+    inline: bool,
+    key_ids: SchemaIds | None,
+    value_ids: SchemaIds | None,
+) -> tuple[int, int, int]:
     min_timestamp_delta: i64 = 0
     max_timestamp_delta: i64 = 0
     first_null_key_index: i64 = -1
@@ -76,6 +131,8 @@ def _scan(data: Buffer, count: i64, position: i64, size: i64, inline: bool) -> t
 
         length, position = read_varint(data, position)
         if length >= 0:
+            if key_ids is not None:
+                key_ids.add(data, position, length, index)
             position += length
         elif length != -1:
             raise InvalidBatch(f"record {index} has a key of negative length")
@@ -84,6 +141,8 @@ def _scan(data: Buffer, count: i64, position: i64, size: i64, inline: bool) -> t
 
         length, position = read_varint(data, position)
         if length >= 0:
+            if value_ids is not None:
+                value_ids.add(data, position, length, index)
             position += length
         elif length != -1:
             raise InvalidBatch(f"record {index} has a value of negative length")

@@ -10,7 +10,7 @@ The checks run in Kafka's order, which determines the error for a batch with sev
    transaction marker, whose transaction could otherwise never end.
 3. The CRC, before the fields it covers, so that a corrupt count yields the retriable CORRUPT_MESSAGE.
 4. The record count, control flag and sequence number.
-5. The records: structure, consecutive offsets, keys on compacted topics and timestamp range.
+5. The records: structure, consecutive offsets, presence of schema ids, keys on compacted topics and timestamp range.
 6. Conversion of the timestamp type, max timestamp and codec, then the size again if the batch changed.
 
 The append assigns the base offset and leader epoch, which the CRC does not cover.
@@ -45,7 +45,14 @@ from odradek.protocol.records.compression import CompressionType, compress, deco
 from odradek.protocol.records.crc import crc32c
 from odradek.protocol.records.errors import CorruptBatch, DecompressedTooLarge, InvalidBatch
 from odradek.protocol.records.errors import InlineLimitExceeded as InlineLimitExceeded
-from odradek.protocol.records.scan import MAX_INLINE_ITEMS, max_record_body_size, scan_records
+from odradek.protocol.records.scan import (
+    MAX_INLINE_ITEMS,
+    MAX_SCHEMA_IDS,
+    NO_SCHEMA_ID,
+    SchemaIds,
+    max_record_body_size,
+    scan_records,
+)
 from odradek.protocol.records.view import view_records
 from odradek.storage.errors import (
     ChecksumMismatch,
@@ -53,6 +60,7 @@ from odradek.storage.errors import (
     InvalidMagic,
     InvalidOffsets,
     InvalidRecord,
+    InvalidSchemaId,
     InvalidTimestamp,
     MissingKeys,
     RecordError,
@@ -97,14 +105,18 @@ class ValidatedBatch:
         header: The header as it will be stored, except for base offset and leader epoch.
         buffer: The re-encoded batch, or None if the caller's bytes are to be stored (perhaps patched in place).
         tenant: The sender, which is charged if the batch's producer is new.
+
+    Attributes:
+        unverified_ids: If the topic validates schemas, the ids that the caller has yet to look up in the registry.
     """
 
-    __slots__ = ("buffer", "header", "tenant")
+    __slots__ = ("buffer", "header", "tenant", "unverified_ids")
 
     def __init__(self, header: BatchHeader, buffer: bytearray | None, tenant: str = UNKNOWN_TENANT) -> None:
         self.tenant = tenant
         self.header = header
         self.buffer = buffer
+        self.unverified_ids: list[SchemaIds] | None = None
 
 
 def validate(
@@ -177,12 +189,17 @@ def validate(
     if inline and len(data) > max_inline_bytes:
         raise InlineLimitExceeded
     records_start = 0 if codec else HEADER_SIZE
+    key_ids = SchemaIds("key") if config.key_schema_validation and is_client else None
+    value_ids = SchemaIds("value") if config.value_schema_validation and is_client else None
     try:
         min_timestamp_delta, max_timestamp_delta, first_null_key_index = scan_records(
-            data, count, records_start, inline
+            data, count, records_start, inline, key_ids, value_ids
         )
     except InvalidBatch as error:
         raise InvalidRecord(f"Record batch is malformed: {error}") from error
+    schema_ids = None
+    if key_ids is not None or value_ids is not None:
+        schema_ids = [_check_schema_ids(ids) for ids in [key_ids, value_ids] if ids is not None]
     if first_null_key_index >= 0 and config.is_compact and not attributes & CONTROL_BIT:
         _reject_records(header, data, records_start, config, now_ms, inline)
     if config.message_timestamp_type == "CreateTime" or not config.is_log_append_time:  # the first test is cheaper
@@ -214,12 +231,15 @@ def validate(
 
     if target_codec != codec:
         record_bytes = memoryview(data)[records_start:]
-        return _recompress(
+        validated = _recompress(
             header, record_bytes, config, CompressionType(target_codec), stored_attributes, max_timestamp
         )
-    if max_timestamp == header.max_timestamp and stored_attributes == attributes:
-        return ValidatedBatch(header, None)
-    return _rewrite_timestamps(records, header, stored_attributes, max_timestamp)
+    elif max_timestamp == header.max_timestamp and stored_attributes == attributes:
+        validated = ValidatedBatch(header, None)
+    else:
+        validated = _rewrite_timestamps(records, header, stored_attributes, max_timestamp)
+    validated.unverified_ids = schema_ids
+    return validated
 
 
 def try_skip_validation(batch: Buffer, config: LogConfig) -> ValidatedBatch | None:
@@ -291,6 +311,15 @@ def _check_header(header: BatchHeader, is_client: bool) -> None:
         raise InvalidOffsets(
             f"Record batch of producer id {header.producer_id} has the invalid sequence number {header.base_sequence}"
         )
+
+
+def _check_schema_ids(ids: SchemaIds) -> SchemaIds:
+    indexes = ids.first_indexes
+    if NO_SCHEMA_ID in indexes:
+        raise InvalidSchemaId(indexes[NO_SCHEMA_ID], f"The {ids.field} does not start with a zero byte and a schema id")
+    if len(indexes) > MAX_SCHEMA_IDS:
+        raise InvalidSchemaId(max(indexes.values()), f"The batch has more than {MAX_SCHEMA_IDS} {ids.field} schemas")
+    return ids
 
 
 def get_target_codec(config: LogConfig, codec: int) -> int:

@@ -8,6 +8,7 @@
 - On a topic with delivery.mode=scheduled, a batch's timestamp is the time at which consumers may see it. A batch that
   violates delivery.max.delay.ms or delivery.schedule.monotonic is rejected with INVALID_TIMESTAMP.
 - A transaction's first batch on a partition waits for verification by the transaction coordinator (KIP-890).
+- On a topic that validates schemas, a batch waits for the registry unless its schema ids are cached.
 - In a cluster, `odradek.broker.api.clustered` wraps this handler.
 - Each partition succeeds or fails independently, except that a transactional batch without WRITE on the transactional
   id fails the whole request.
@@ -40,6 +41,7 @@ from odradek.broker.api.errors import to_error_code
 from odradek.broker.api.leader_hints import LeaderHints
 from odradek.broker.api.produce.delayed import DelayedProduce, PendingAppends, expedite_writes
 from odradek.broker.api.produce.internal_topics import check_coordinator_records
+from odradek.broker.api.produce.schema_validation import MAX_WAIT_S, SchemaIdVerifier, are_ids_cached, verify_ids
 from odradek.broker.api.produce.transactions import (
     get_transaction_supported_operation,
     is_transactional,
@@ -51,6 +53,7 @@ from odradek.broker.network.route import TIME_SLICE_NS, RequestContext
 from odradek.broker.network.run_queue import get_run_queue
 from odradek.broker.partition.durability import wait_for_disk
 from odradek.broker.partition.errors import (
+    NotEnoughReplicas,
     NotLeader,
     PartitionError,
     UnknownPartition,
@@ -63,6 +66,7 @@ from odradek.broker.partition.transactions import TransactionalProducer, Transac
 from odradek.broker.runtime.executors import Executors
 from odradek.broker.runtime.fair_semaphore import FairSemaphore
 from odradek.broker.runtime.slicing import TimeSlice
+from odradek.broker.runtime.timeouts import loop_time_s
 from odradek.broker.security.acl import TOPIC_WRITE, TRANSACTIONAL_ID_WRITE
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.fast.produce import (
@@ -77,6 +81,7 @@ from odradek.protocol.messages.produce import (
 )
 from odradek.protocol.records.batch import ATTRIBUTES_LOW_BYTE_OFFSET, CODEC_MASK, HEADER, MAGIC_V2, header_from_fields
 from odradek.protocol.records.errors import PoolLimitExceeded
+from odradek.protocol.records.scan import SchemaIds
 from odradek.storage.env.clock import Clock
 from odradek.storage.errors import (
     InvalidRecord,
@@ -121,7 +126,7 @@ class _Append:
         self.is_for_coordinator = False
         self.config = partition.log.config
         self.guard: VerificationGuard | None = None
-        self.validation: ValidatedBatch | StorageError | None = None
+        self.validation: ValidatedBatch | StorageError | NotEnoughReplicas | None = None
 
 
 class _Progress:
@@ -140,6 +145,7 @@ class _Progress:
         "has_slot",
         "pending",
         "position",
+        "registry_deadline_s",
         "size_bytes",
         "wait",
     )
@@ -152,6 +158,7 @@ class _Progress:
         self.admitted_position = -1
         self.has_slot = False  # for recompression
         self.size_bytes = 0  # computed when the request first waits for a disk
+        self.registry_deadline_s = 0.0  # set when the request first waits for the schema registry
         self.wait: Callable[[], Awaitable[None]] | None = None
         self.pending: dict[Partition, PendingAppends] = {}
 
@@ -176,6 +183,7 @@ class ProduceApi:
         clock: Time source for timestamp validation and time slices.
         on_rejected: Called with the context, a rejected batch, its records and the reason. Returns the error to report.
         recompression_slots: Limits the requests that hold batches which recompression has enlarged.
+        schema_verifier: None if the broker has no schema registry.
     """
 
     def __init__(
@@ -189,6 +197,7 @@ class ProduceApi:
         clock: Clock,
         on_rejected: Callable[[RequestContext, ProduceBatch, memoryview | None, Exception], Exception] | None = None,
         recompression_slots: FairSemaphore | None = None,
+        schema_verifier: SchemaIdVerifier | None = None,
     ) -> None:
         self._partitions = partitions
         self._image = image
@@ -202,6 +211,7 @@ class ProduceApi:
         self._purgatory = Purgatory(asyncio.get_running_loop())
         self._on_rejected = on_rejected or _keep_error
         self._recompression_slots = recompression_slots or FairSemaphore(ResourceLimit())
+        self._schema_verifier = schema_verifier
 
     def produce(self, call: ProduceCall, context: RequestContext) -> ProduceResult | Awaitable[ProduceResult]:
         """Append every batch of the request.
@@ -252,6 +262,12 @@ class ProduceApi:
             if append.validation is None and (must_yield or not self._validate_inline(progress, now_ms)):
                 progress.wait = partial(self._validate_in_executor, progress)
                 break
+            validated = append.validation
+            if isinstance(validated, ValidatedBatch) and (ids := validated.unverified_ids) is not None:
+                validated.unverified_ids = None
+                if not are_ids_cached(self._schema_verifier, append.batch.topic_name, ids, context):
+                    progress.wait = partial(self._verify_schema_ids, progress, validated, ids)
+                    break
             durability = append.partition.durability
             if not durability.has_append_capacity and progress.admitted_position != progress.position:
                 progress.admitted_position = progress.position
@@ -429,6 +445,17 @@ class ProduceApi:
                 append.guard = result
         progress.appends = [append for append in appends if append.batch.error is None]
 
+    async def _verify_schema_ids(self, progress: _Progress, validated: ValidatedBatch, ids: list[SchemaIds]) -> None:
+        """Look up the next batch's schema ids, and replace its validation result if it must be rejected."""
+        append, context = progress.appends[progress.position], progress.context
+        deadline_s = progress.registry_deadline_s = progress.registry_deadline_s or loop_time_s() + MAX_WAIT_S
+        failure = await verify_ids(self._schema_verifier, append.batch.topic_name, ids, context, deadline_s)
+        if failure is not None:
+            append.validation = failure
+        if isinstance(failure, NotEnoughReplicas) and append.partition.failure is None:
+            validated.tenant = context.tenant
+            append.partition.log.on_append_failed(validated)
+
     async def _validate_in_executor(self, progress: _Progress) -> None:
         """Validate at least the next batch, or acquire the slot that it needs."""
         appends = progress.appends[progress.position :]
@@ -486,7 +513,7 @@ class ProduceApi:
                 if not partition.is_deleted:  # it was released and has been opened again
                     raise NotLeader(partition.leader_id, partition.leader_epoch)
                 raise UnknownPartition(f"Topic {batch.topic_name} was deleted.")
-            if isinstance(validation, StorageError):
+            if validation is not None and not isinstance(validation, ValidatedBatch):
                 partition.ensure_leader()
                 self._reject_batch(call, context, batch, self._on_rejected(context, batch, append.records, validation))
                 return False

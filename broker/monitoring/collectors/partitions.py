@@ -112,6 +112,11 @@ invalid_records.counter(
     "Records without a key rejected by a compacted topic",
     lambda counts: counts.missing_key,
 )
+invalid_records.counter(
+    "odradek_schema_validation_rejected_batches",
+    "Batches rejected because a record has no registered schema id",
+    lambda counts: counts.wrong_schema_id,
+)
 invalid_records.counter("kafka_server_brokertopicmetrics_producemessageconversions", _NO_CONVERSIONS_HELP, lambda _: 0)
 invalid_records.counter("kafka_server_brokertopicmetrics_fetchmessageconversions", _NO_CONVERSIONS_HELP, lambda _: 0)
 

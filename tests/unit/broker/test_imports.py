@@ -34,6 +34,9 @@ LAZY_MODULES = (
     # Loaded once `__share_group_state` exists.
     "odradek.broker.coordinator.share.shard",
     "odradek.protocol.stored.share_state",
+    # Loaded only with a schema registry.
+    "odradek.broker.api.produce.schema_id_cache",
+    "odradek.broker.schemas.process",
     # Only the C extension is loaded, without its package.
     "crc32c",
     "importlib.metadata",

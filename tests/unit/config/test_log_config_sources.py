@@ -173,6 +173,8 @@ FIELD_CASES = (
     FieldCase("delivery_mode", "delivery.mode", (), "immediate", ("scheduled",) * 4, ("later", "")),
     numeric_field("delivery_max_delay_ms", "delivery.max.delay.ms", (), 7 * DAY_MS, -2),
     boolean_field("delivery_schedule_monotonic", "delivery.schedule.monotonic"),
+    boolean_field("key_schema_validation", "confluent.key.schema.validation"),
+    boolean_field("value_schema_validation", "confluent.value.schema.validation"),
     # Static broker configs.
     FieldCase(
         "delivery_clock_uncertainty_ms", None, (("odradek.log.delivery.clock.uncertainty.ms", 1),), 250, ("1",) * 4

@@ -15,6 +15,8 @@ BACKGROUND = "paces the broker's background work; no request waits for it"
 THREADS = "serves the tenants in turn on the threads of one pool; rejects nothing, and is normally full under load"
 HISTORY = "evicts from the heaviest tenant, and is full in normal operation"
 OUTSIDE_THE_TABLE = {
+    "api/produce/schema_id_cache.py:_eviction": HISTORY,
+    "api/produce/schema_id_cache.py:_lookup_limit": "fills while the registry is silent; see test_schema_validation.py",
     "api/telemetry/store.py:_eviction": HISTORY,
     "coordinator/runtime/rebalance_log.py:_eviction": HISTORY,
     "metadata/usage.py:planned": "a copy of odradek.metadata.max.bytes for one plan",

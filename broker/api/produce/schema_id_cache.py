@@ -1,0 +1,128 @@
+"""A cache of the schema ids that are registered under each subject.
+
+Only registered ids are cached, so a new id is accepted immediately. An id that is in use is refreshed in the
+background. A cached id stays valid for as long as the registry is unavailable.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import logging
+import math
+from http import HTTPStatus
+from typing import NamedTuple
+
+from odradek.broker.api.produce.schema_validation import MAX_WAIT_S
+from odradek.broker.network.route import RequestContext
+from odradek.broker.runtime.tasks import TaskOwner
+from odradek.broker.runtime.timeouts import timeout
+from odradek.broker.schemas.interfaces import RestRequest, SchemaRegistry
+from odradek.storage.fair_eviction import FairEvictionPolicy
+from odradek.storage.limits import ResourceLimit, TenantShares
+
+logger = logging.getLogger(__name__)
+
+REFRESH_AFTER_S = 15
+MAX_AGE_S = 30
+LOOKUP_TIMEOUT_S = 10
+LOG_INTERVAL_S = 10
+MAX_CACHED_IDS = 20_000
+MAX_LOOKUPS = 256
+SCHEMA_NOT_FOUND = 40403
+
+_Key = tuple[str, int]
+"""A subject and a schema id."""
+
+
+class _Lookup(NamedTuple):
+    task: asyncio.Task[bool | None]
+    deadline_s: float
+    """No request waits past this time, so retries do not block their connection again while the registry is silent."""
+
+
+class SchemaIdCache:
+    """The schema ids that are known to be registered. Implements `SchemaIdVerifier`.
+
+    Args:
+        tasks: Owns the lookups.
+        shares: Divides the cache and the concurrent lookups among tenants.
+    """
+
+    def __init__(self, registry: SchemaRegistry, tasks: TaskOwner, shares: TenantShares) -> None:
+        self._registry = registry
+        self._tasks = tasks
+        self._loop = asyncio.get_running_loop()
+        self._checked_s: dict[_Key, float] = {}
+        self._eviction = FairEvictionPolicy[_Key](ResourceLimit("", MAX_CACHED_IDS, shares))
+        self._lookups: dict[tuple[_Key, str], _Lookup] = {}  # per tenant, because the response depends on ACLs
+        self._lookup_limit = ResourceLimit("", MAX_LOOKUPS, shares)
+        self._next_log_s = -math.inf
+
+    def is_cached(self, subject: str, schema_id: int, context: RequestContext) -> bool:
+        """See `SchemaIdVerifier`."""
+        key = subject, schema_id
+        age_s = self._loop.time() - self._checked_s.get(key, -math.inf)
+        if REFRESH_AFTER_S <= age_s < MAX_AGE_S:
+            self._get_or_start_lookup(key, context)
+        return age_s < MAX_AGE_S
+
+    async def is_registered(
+        self, subject: str, schema_id: int, context: RequestContext, deadline_s: float
+    ) -> bool | None:
+        """See `SchemaIdVerifier`."""
+        key = subject, schema_id
+        was_running = (key, context.tenant) in self._lookups
+        result = await self._wait_for_lookup(key, context, deadline_s)
+        if result is False and was_running:  # that lookup may be older than the registration
+            result = await self._wait_for_lookup(key, context, deadline_s)
+        return True if result is None and key in self._checked_s else result
+
+    async def _wait_for_lookup(self, key: _Key, context: RequestContext, deadline_s: float) -> bool | None:
+        lookup = self._get_or_start_lookup(key, context)
+        if lookup is None:
+            return None
+        await asyncio.wait([lookup.task], timeout=max(0, min(deadline_s, lookup.deadline_s) - self._loop.time()))
+        return lookup.task.result() if lookup.task.done() and not lookup.task.cancelled() else None
+
+    def _get_or_start_lookup(self, key: _Key, context: RequestContext) -> _Lookup | None:
+        tenant = context.tenant
+        if (key, tenant) not in self._lookups and self._lookup_limit.try_acquire(1, tenant):
+            refresh = self._refresh(key, tenant, context.principal, context.client_host)
+            self._lookups[key, tenant] = _Lookup(
+                self._tasks.spawn("schema id", refresh), self._loop.time() + MAX_WAIT_S
+            )
+        return self._lookups.get((key, tenant))
+
+    async def _refresh(self, key: _Key, tenant: str, principal: str, host: str) -> bool | None:
+        (subject, schema_id), start_s = key, self._loop.time()
+        try:
+            is_registered = subject in await self._fetch_subjects(schema_id, principal, host)
+        except Exception as error:  # the top level of a task
+            if self._loop.time() >= self._next_log_s:
+                self._next_log_s = self._loop.time() + LOG_INTERVAL_S
+                logger.warning("schema id lookup failed subject=%s id=%d reason=%.200r", subject, schema_id, error)
+            if key in self._checked_s:
+                self._checked_s[key] = start_s
+            return None
+        finally:
+            del self._lookups[key, tenant]
+            self._lookup_limit.add(-1, tenant)
+        if self._checked_s.pop(key, None) is not None:
+            self._eviction.remove(key)
+        if is_registered:
+            self._checked_s[key] = start_s
+            for evicted, _ in self._eviction.add(key, tenant):
+                del self._checked_s[evicted]
+        return is_registered
+
+    async def _fetch_subjects(self, schema_id: int, principal: str, host: str) -> list[str]:
+        request = RestRequest("GET", f"/schemas/ids/{schema_id}/subjects")
+        async with timeout(LOOKUP_TIMEOUT_S):
+            response = await self._registry.request(request, principal=principal, host=host)
+        match response.status, json.loads(response.body):
+            case HTTPStatus.OK, list(subjects):
+                return subjects
+            case HTTPStatus.NOT_FOUND, {"error_code": code} if code == SCHEMA_NOT_FOUND:  # a proxy can also send 404
+                return []
+        raise ValueError(f"unexpected response with status {response.status}")
