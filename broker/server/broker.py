@@ -458,7 +458,12 @@ class Broker:
         runtime, network = self._runtime, self._network
         assert self._coordinators is not None
         routes, self._fetch_api, self._share_fetch = build_routes(
-            runtime=runtime, mode=self._mode, network=network, coordinators=self._coordinators, peers=self._peers
+            runtime=runtime,
+            mode=self._mode,
+            network=network,
+            coordinators=self._coordinators,
+            peers=self._peers,
+            schemas=self.schemas,
         )
         create_dispatcher = partial(
             RequestDispatcher,

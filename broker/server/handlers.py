@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from functools import partial
+from typing import TYPE_CHECKING
 
 from odradek.broker.api.admin.cluster import ClusterAdminApi
 from odradek.broker.api.admin.configs import AlterConfigsApi, DescribeConfigsApi
@@ -25,6 +26,7 @@ from odradek.broker.api.groups.streams_routes import StreamsGroupRoutes
 from odradek.broker.api.leader_hints import LeaderHints
 from odradek.broker.api.metadata import MetadataApi
 from odradek.broker.api.produce.handler import ProduceApi
+from odradek.broker.api.produce.schema_validation import SchemaIdVerifier
 from odradek.broker.api.routes import build_handler_table
 from odradek.broker.api.share_fetch.routes import ShareFetchHandler, ShareFetchRoutes
 from odradek.broker.api.telemetry.handler import TelemetryApi
@@ -49,6 +51,9 @@ from odradek.protocol.uuids import random_uuid
 from odradek.storage.env.clock import monotonic_ms
 from odradek.storage.fair_eviction import FairEvictionPolicy
 
+if TYPE_CHECKING:
+    from odradek.broker.schemas.interfaces import SchemaServices
+
 
 def build_routes(
     *,
@@ -57,6 +62,7 @@ def build_routes(
     network: NetworkComponents,
     coordinators: CoordinatorComponents,
     peers: Peers,
+    schemas: SchemaServices | None,
 ) -> tuple[dict[ApiKey, Route], FetchApi, ShareFetchRoutes]:
     """Create all API handlers.
 
@@ -104,6 +110,7 @@ def build_routes(
         internal_topics,
         runtime.clock,
         recompression_slots=runtime.limits.recompression_slots,
+        schema_verifier=None if schemas is None else _create_schema_verifier(runtime, schemas),
     )
     handlers = (
         *mode.create_write_handlers(create_produce_api, coordinators.marker_appender, internal_topics),
@@ -141,6 +148,12 @@ def build_routes(
     )
     routes: dict[ApiKey, Route] = build_handler_table(handlers)
     return routes, fetch, share_fetch
+
+
+def _create_schema_verifier(runtime: RuntimeComponents, schemas: SchemaServices) -> SchemaIdVerifier:
+    from odradek.broker.api.produce.schema_id_cache import SchemaIdCache
+
+    return SchemaIdCache(schemas.registry, runtime.tasks, runtime.limits.shares)
 
 
 def _create_share_fetch_api(
