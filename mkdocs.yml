@@ -77,6 +77,7 @@ nav:
       - reference/metrics.md
       - reference/metric-semantics.md
       - reference/scheduled-delivery.md
+      - reference/schema-registry.md
       - reference/lifecycle.md
       - reference/benchmarks.md
       - reference/glossary.md

@@ -1,0 +1,294 @@
+"""The schema registry's REST API, storage format and ACLs on one node."""
+
+from __future__ import annotations
+
+import http.client
+import json
+import ssl
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from typing import Any
+from urllib.parse import quote, urlsplit
+
+import pytest
+
+from odradek.broker.web.registry.api import ROUTES
+from odradek.testing import ClientSettings, EmbeddedBroker, Record, Topic
+from tests.support.http_client import basic
+
+SCHEMAS = Topic("_schemas", 1, config={"cleanup.policy": "compact"})
+
+
+class Client:
+    """Returns the JSON body of a success, or the string "error N"."""
+
+    def __init__(self, broker: EmbeddedBroker, user: ClientSettings | None = None) -> None:
+        self.url = urlsplit(broker.schema_registry_url)
+        self.headers = {} if user is None else {"Authorization": basic(user.username, user.password)}
+        self.tls = ssl.create_default_context(cafile=broker.admin.ca_file) if self.url.scheme == "https" else None
+        self.message = ""
+
+    def __call__(self, request: str, body: object = None, **headers: str) -> Any:
+        connection = (
+            http.client.HTTPSConnection(self.url.netloc, timeout=60, context=self.tls)
+            if self.tls
+            else http.client.HTTPConnection(self.url.netloc, timeout=60)
+        )
+        with closing(connection):
+            data = body if body is None or isinstance(body, bytes) else json.dumps(body)
+            connection.request(*request.split(), data, self.headers | headers)
+            response = connection.getresponse()
+            result = json.loads(response.read())
+        if response.status == 200:
+            return result
+        assert str(result["error_code"]).startswith(str(response.status))
+        self.message = result["message"]
+        return f"error {result['error_code']}"
+
+    def register(self, subject: str, body: dict[str, Any], **members: object) -> Any:
+        result = self(f"POST /subjects/{quote(subject, safe='')}/versions", body | members)
+        return result if isinstance(result, str) else result["id"]
+
+
+def record(name: str, *fields: str, field_type: str = "int") -> dict[str, Any]:
+    """Return a request body with an Avro record. A field whose name ends with "?" has a default."""
+    declared = [{"name": f.rstrip("?"), "type": field_type} | ({"default": 0} if "?" in f else {}) for f in fields]
+    return {"schema": json.dumps({"type": "record", "name": name, "fields": declared})}
+
+
+def referrer(name: str, target: str, version: int = 1) -> dict[str, Any]:
+    reference = {"name": target, "subject": target, "version": version}
+    return record(name, "a", field_type=target) | {"references": [reference]}
+
+
+def foreign(key: dict[str, Any], value: object) -> Record:
+    encoded_key = json.dumps(key, separators=(",", ":"))
+    return Record(None if value is None else json.dumps(value), key=encoded_key, timestamp_ms=1)
+
+
+def foreign_schema(subject: str, version: int, schema_id: int, body: dict[str, Any]) -> Record:
+    name = {"subject": subject, "version": version}
+    return foreign(name | {"magic": 0, "keytype": "SCHEMA"}, name | {"id": schema_id, "deleted": False} | body)
+
+
+def compact(broker: EmbeddedBroker) -> list[Record]:
+    """Return the records that remain once compaction has also removed the tombstones."""
+    latest = sorted({each.key: each for each in broker.read("_schemas")}.values(), key=lambda each: each.offset)
+    return [Record(each.value, key=each.key, timestamp_ms=1) for each in latest if each.value is not None]
+
+
+@pytest.fixture(scope="module")
+def client() -> Iterator[Client]:
+    with EmbeddedBroker(schema_registry=True) as broker:
+        yield Client(broker)
+
+
+def test_equal_schemas_share_an_id_and_a_version(client: Client) -> None:
+    body, subject = record("Equal", "a"), "dir/\xe9 + %2F"
+    schema_id = client.register(subject, body)
+    spaced = {"schema": json.dumps(json.loads(body["schema"]), indent=4)}
+    assert client.register(subject, spaced) == client.register("equal", spaced) == schema_id
+    uses = client(f"GET /schemas/ids/{schema_id}/versions")
+    assert uses == [{"subject": subject, "version": 1}, {"subject": "equal", "version": 1}]
+    assert client("POST /subjects/equal", body) == client("GET /subjects/equal/versions/latest")
+    assert client(f"GET /schemas/ids/{schema_id}/schema") == json.loads(body["schema"])
+    assert client("POST /subjects/equal", record("Equal", "b")) == "error 40403"
+
+
+def test_normalization_ignores_the_order_of_members(client: Client) -> None:
+    first = {"schemaType": "JSON", "schema": '{"type":"string","title":"t"}'}
+    second = first | {"schema": '{"title":"t","type":"string"}'}
+    schema_id = client.register("normal", first)
+    assert client("POST /subjects/normal", second) == "error 40403"
+    assert client("POST /subjects/normal?normalize=true", second)["id"] == schema_id
+    client("PUT /config/normal", {"normalize": True})
+    assert client.register("normal", second) == schema_id
+
+
+@pytest.mark.parametrize(
+    ("level", "accepted"),
+    [
+        ("NONE", "ABCDE"),
+        ("BACKWARD", "ABCE"),
+        ("BACKWARD_TRANSITIVE", "ACE"),
+        ("FORWARD", "ABCD"),
+        ("FORWARD_TRANSITIVE", "ABD"),
+        ("FULL", "ABC"),
+        ("FULL_TRANSITIVE", "A"),
+    ],
+)
+def test_compatibility_levels(client: Client, level: str, accepted: str) -> None:
+    candidates = {"A": "k a? c?", "B": "k a? b", "C": "k b?", "D": "k a? new", "E": "a?"}
+    for name, fields in candidates.items():
+        subject, body = level + name, record("R", *fields.split())
+        client(f"PUT /config/{subject}", {"compatibility": level})
+        client.register(subject, record("R", "k", "a"))
+        client.register(subject, record("R", "k", "a?", "b?"))
+        verdict = client(f"POST /compatibility/subjects/{subject}/versions?verbose=true", body)
+        assert verdict["is_compatible"] == (name in accepted) == (not verdict["messages"])
+        client.register(subject, body)
+        assert len(client(f"GET /subjects/{subject}/versions")) == 2 + (name in accepted)
+        assert all(reason in client.message for reason in verdict["messages"])
+
+
+def test_only_one_of_concurrent_incompatible_schemas_is_accepted(client: Client) -> None:
+    with ThreadPoolExecutor(8) as pool:
+        results = list(pool.map(lambda index: client.register("race", record("Race", f"f{index}")), range(8)))
+    assert results.count("error 409") == 7
+    assert client("GET /subjects/race/versions") == [1]
+
+
+def test_soft_deletion_precedes_permanent_deletion(client: Client) -> None:
+    first, second = client.register("gone", record("Gone")), client.register("gone", record("Gone", "a?"))
+    client("PUT /config/gone", {"compatibility": "FULL"})
+    for request, expected in (
+        ("DELETE /subjects/gone/versions/2?permanent=true", "error 40407"),
+        ("DELETE /subjects/gone/versions/latest", 2),
+        ("DELETE /subjects/gone/versions/2", "error 40406"),
+        ("GET /subjects/gone/versions/2", "error 40402"),
+        ("GET /subjects/gone/versions?deleted=true", [1, 2]),
+        ("GET /subjects/gone/versions?deleted=true&offset=1&limit=1", [2]),
+        ("DELETE /subjects/gone?permanent=true", "error 40405"),
+        ("DELETE /subjects/gone", [1]),
+        ("DELETE /subjects/gone", "error 40404"),
+        ("GET /config/gone", "error 40408"),
+        ("GET /subjects?subjectPrefix=gone", []),
+        ("GET /subjects?subjectPrefix=gone&deleted=true", ["gone"]),
+        (f"GET /schemas/ids/{second}/subjects", []),
+    ):
+        assert client(request) == expected, request
+    assert client.register("gone", record("Gone")) == first
+    assert client("DELETE /subjects/gone") == [3]
+    assert client("DELETE /subjects/gone?permanent=true") == [2, 3]
+    assert client(f"GET /schemas/ids/{first}") == "error 40403"
+
+
+def test_referenced_version_outlives_its_referrers(client: Client) -> None:
+    assert client.register("Outer", referrer("Outer", "Inner")) == "error 42201"
+    client.register("Inner", record("Inner"))
+    outer = client.register("Outer", referrer("Outer", "Inner", -1))
+    assert client(f"GET /schemas/ids/{outer}")["references"][0]["version"] == 1
+    assert client("GET /subjects/Inner/versions/1/referencedby") == [outer]
+    for suffix in ("", "?permanent=true"):
+        assert client(f"DELETE /subjects/Inner{suffix}") == "error 42206"
+        assert client(f"DELETE /subjects/Outer{suffix}") == client(f"DELETE /subjects/Inner{suffix}") == [1]
+
+
+def test_modes(client: Client) -> None:
+    known = client.register("modes", record("Modes"))
+    assert client.register("modes", record("Imported"), id=9000) == "error 42205"
+    assert client("PUT /mode/modes", {"mode": "IMPORT"}) == "error 42205"
+    client("PUT /mode/modes?force=true", {"mode": "IMPORT"})
+    for rejected in ({}, {"id": known}, {"id": 9000, "version": 1}, {"id": 2**31}):
+        assert client.register("modes", record("Imported"), **rejected) == "error 42205"
+    assert [client.register("modes", record("Imported"), id=9000, version=7) for _ in range(2)] == [9000, 9000]
+    client("PUT /mode/modes", {"mode": "READONLY"})
+    assert client.register("modes", record("Modes")) == known
+    assert client.register("modes", record("Imported", "a?")) == client("DELETE /subjects/modes") == "error 42205"
+    assert client("DELETE /mode/modes") == {"mode": "READONLY"}
+    assert client.register("modes", record("Imported", "a?")) == 9001
+    assert client("GET /subjects/modes/versions") == [1, 7, 8]
+
+
+def test_invalid_requests_get_json_errors(client: Client) -> None:
+    register = "POST /subjects/invalid/versions"
+    for request, body, code in (
+        (register, b"{", 400),
+        (register, b"[" * 100_000, 400),
+        (register, {"schema": 1}, 42201),
+        (register, {"schema": "{"}, 42201),
+        (register, {"schema": "\ud800"}, 42201),
+        (register, record("R") | {"schemaType": "XML"}, 42201),
+        (register, record("R") | {"references": [1]}, 42201),
+        (register, record("R") | {"ruleSet": {"domainRules": [{}]}}, 42205),
+        (register, {"schema": "x" * 2**20}, 413),
+        ("POST /subjects/:.context:s/versions", record("R"), 42205),
+        ("POST /subjects/a%00/versions", record("R"), 42208),
+        ("GET /subjects/%ff/versions", None, 400),
+        ("GET /subjects/invalid/versions/0", None, 42202),
+        ("GET /subjects/invalid/versions", None, 40401),
+        ("PUT /config", {"compatibility": "SIDEWAYS"}, 42203),
+        ("PUT /config/invalid", {"alias": "other"}, 42205),
+        ("PUT /mode", {"mode": []}, 42204),
+        ("GET /exporters", None, 42205),
+        ("PUT /subjects", {}, 405),
+        ("GET /metrics", None, 404),
+    ):
+        assert client(request, body) == f"error {code}", request
+
+
+def test_web_pages_cannot_use_the_registry(client: Client) -> None:
+    assert client("POST /subjects/csrf/versions", record("R"), Origin="https://example.org") == "error 403"
+    assert client("GET /subjects", Host="rebound.example.org") == "error 403"
+
+
+def test_topic_of_another_registry_keeps_its_ids_and_its_deletions_survive_compaction() -> None:
+    rules = {"ruleSet": {"domainRules": [{"name": "encrypt"}]}}
+    with EmbeddedBroker(schema_registry=True, topics=[SCHEMAS]) as broker:
+        client = Client(broker)
+        broker.produce(
+            "_schemas",
+            foreign({"keytype": "NOOP", "magic": 0}, None),
+            foreign({"keytype": "CONFIG", "subject": None, "magic": 0}, {"compatibilityLevel": "FULL"}),
+            foreign_schema(":.context:kept", 1, 5, record("InContext")),
+            foreign_schema("kept", 3, 5, record("Kept") | rules),
+            Record("not JSON", key="{", timestamp_ms=1),
+            foreign_schema("old", 1, 41, record("Old")),
+            foreign({"keytype": "DELETE_SUBJECT", "subject": "old", "magic": 0}, {"subject": "old", "version": 1}),
+        )
+        assert client("GET /subjects") == ["kept"]
+        assert client("GET /config") == {"compatibilityLevel": "FULL"}
+        assert client("GET /schemas/ids/5") == record("Kept") | rules
+        assert client.register("kept", {"schema": record("Kept")["schema"] + "\n"}) == 5
+        assert client("DELETE /subjects/old?permanent=true") == [1]
+        remaining = compact(broker)
+    with EmbeddedBroker(schema_registry=True, topics=[SCHEMAS]) as broker:
+        client = Client(broker)
+        broker.produce("_schemas", *remaining)
+        assert client("GET /subjects?deleted=true") == ["kept"]
+        assert client.register("new", {"schema": '"int"'}) == 42
+        written = broker.read("_schemas")[-1]
+        assert written.key == b'{"keytype":"SCHEMA","subject":"new","version":1,"magic":1}'
+        assert written.json() == {"subject": "new", "version": 1, "id": 42, "schema": '"int"', "deleted": False}
+        broker.kill()
+        broker.start()
+        assert client.register("newer", record("Newer")) == 43
+
+        live = foreign_schema("other", 1, 44, record("Other"))
+        broker.produce("_schemas", Record(live.value, key=live.key))
+        assert client.register("refused", record("Refused")) == "error 50001"
+        assert client.register("other", record("Other")) == 44
+
+
+@pytest.mark.parametrize("topic", [Topic("_schemas", 1), Topic("_schemas", 2, config=SCHEMAS.config)])
+def test_unsafe_topic_is_not_written(topic: Topic) -> None:
+    with EmbeddedBroker(schema_registry=True, topics=[topic]) as broker:
+        assert Client(broker).register("s", record("R")) == "error 50001"
+        assert broker.read("_schemas") == []
+
+
+def test_subjects_use_the_acls_of_their_topics() -> None:
+    with EmbeddedBroker(schema_registry=True, secure=True) as broker:
+        admin, alice = Client(broker, broker.admin), Client(broker, broker.add_user("alice"))
+        secret = admin.register("Secret", record("Secret"))
+        admin.register("Shared", referrer("Shared", "Secret"))
+        broker.allow("alice", topic="orders")
+        broker.allow("alice", "Read", topic="Shared")
+        for route in ROUTES:
+            template = f"{route.method} /{'/'.join(route.segments)}"
+            request = template.format(subject="Secret", version=1, id=secret)
+            assert Client(broker)(request) == "error 401"
+            if "{subject}" in template or route.method in ("PUT", "DELETE"):
+                assert alice(request) == "error 40301", request
+            elif "{id}" in template:
+                assert alice(request) == "error 40403", request
+            if route.method in ("PUT", "DELETE"):
+                assert alice(template.format(subject="Shared", version=1)) == "error 40301", request
+        assert alice.register("Shared", record("Shared")) == "error 40301"
+        for target in ("Secret", "Shared"):
+            assert alice.register("orders-value", referrer("Order", target)) == "error 40301"
+        assert alice.register("orders-value", record("Order")) == 3
+        assert alice("GET /subjects") == [s["subject"] for s in alice("GET /schemas")] == ["Shared", "orders-value"]
+        assert alice("PUT /mode/orders-key", {"mode": "IMPORT"}) == {"mode": "IMPORT"}
+        assert alice.register("orders-key", record("Key"), id=2**31 - 1) == "error 40301"
