@@ -26,6 +26,7 @@ nav:
           - how-to/testing.md
           - how-to/inject-faults.md
           - how-to/schema-registry.md
+          - how-to/schema-records.md
           - how-to/enforce-schemas.md
           - how-to/schedule-records.md
           - how-to/retry-with-backoff.md

@@ -134,6 +134,8 @@ def check_consistency(resolver: ConfigResolver) -> None:
             0,
             "must be at least 1, or -1 for unlimited (also applies to log.retention.minutes and log.retention.hours)",
         )
+    if get("odradek.schema.registry.url") and get("odradek.schema.registry.listener"):
+        raise InvalidConfig("odradek.schema.registry.url and odradek.schema.registry.listener are mutually exclusive")
     _check_topic_defaults(resolver)
     if get("remote.log.storage.system.enable"):
         _check_default_local_retention(resolver)

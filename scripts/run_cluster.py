@@ -124,6 +124,8 @@ def start_broker(node_id: int, options: argparse.Namespace, password: str, argum
         "odradek.cluster.postgres.url": f"postgresql://odradek@{HOST}:{options.postgres_port}/postgres",
         "odradek.object.store.url": (options.directory / "store").as_uri(),
     }
+    if options.schema_registry:
+        properties["odradek.schema.registry.listener"] = f"{HOST}:{options.schema_registry_ports[node_id - 1]}"
     overrides = [word for name, value in properties.items() for word in ("--override", f"{name}={value}")]
     command = [sys.executable, "-m", "odradek", "serve", *overrides, *arguments]
     return Server(f"broker-{node_id}", command, "Kafka Server started", env={**os.environ, "PGPASSWORD": password})
@@ -155,6 +157,9 @@ def run(options: argparse.Namespace, arguments: list[str]) -> None:
             for broker, port in zip(brokers, options.http_ports, strict=True):
                 log("cluster", f"{broker.name}: pid {broker.process.pid}, console http://{HOST}:{port}/")
             log("cluster", "bootstrap servers: " + ",".join(f"{HOST}:{port}" for port in options.ports))
+            if options.schema_registry:
+                urls = ",".join(f"http://{HOST}:{port}" for port in options.schema_registry_ports)
+                log("cluster", f"schema registry: {urls}")
             log("cluster", "press Ctrl-C to stop")
         while not signals:
             if postgres.process.poll() is not None:
@@ -177,6 +182,8 @@ def main() -> int:
     parser.add_argument("--directory", type=lambda text: Path(text).resolve(), default="data-cluster")
     parser.add_argument("--ports", type=int, nargs=3, default=[9092, 9093, 9094])
     parser.add_argument("--http-ports", type=int, nargs=3, default=[9404, 9405, 9406])
+    parser.add_argument("--schema-registry", action="store_true", help="serve the schema registry on every broker")
+    parser.add_argument("--schema-registry-ports", type=int, nargs=3, default=[8081, 8082, 8083])
     parser.add_argument("--postgres-port", type=int, default=9432)
     try:
         run(*parser.parse_known_args())

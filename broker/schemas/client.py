@@ -23,9 +23,10 @@ MAX_MESSAGE_CHARS = 4000
 class RegistryError(SchemaError):
     """A request failed. `status` is the HTTP status, which is 5xx if the registry is unavailable."""
 
-    def __init__(self, message: str, status: int = 502) -> None:
+    def __init__(self, message: str, status: int = 502, error_code: object = None) -> None:
         super().__init__(message)
         self.status = status
+        self.error_code = error_code
 
 
 class Reference(NamedTuple):
@@ -135,9 +136,9 @@ def parse_response(response: RestResponse) -> Any:
     except (ValueError, RecursionError):
         document = None
     if response.status != 200:
-        message = document.get("message") if isinstance(document, dict) else None
-        message = message or f"the schema registry returned HTTP status {response.status}"
-        raise RegistryError(str(message)[:MAX_MESSAGE_CHARS], response.status)
+        error = document if isinstance(document, dict) else {}
+        message = error.get("message") or f"the schema registry returned HTTP status {response.status}"
+        raise RegistryError(str(message)[:MAX_MESSAGE_CHARS], response.status, error.get("error_code"))
     if document is None:
         raise RegistryError("the response of the schema registry is not JSON")
     return document

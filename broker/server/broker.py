@@ -53,6 +53,7 @@ from odradek.storage.env.clock import monotonic_ms
 
 if TYPE_CHECKING:
     from odradek.broker.api.forwarding import RequestForwarder
+    from odradek.broker.schemas.interfaces import SchemaServices
     from odradek.broker.server.schemas import RegistryComponents
 
 logger = logging.getLogger(__name__)
@@ -130,7 +131,7 @@ class Broker:
         self._monitoring: MonitoringServer
         self._forwarder: RequestForwarder | None = None  # created on first use
         self._registry = self._create_registry()
-        self.schemas = None if self._registry is None else self._registry.schemas
+        self.schemas = self._create_external_schemas() if self._registry is None else self._registry.schemas
         self.lifecycle = Lifecycle(self._lifecycle_steps())
 
     def _create_mode(self) -> BrokerMode:
@@ -154,6 +155,13 @@ class Broker:
             get_groups=lambda: self._coordinators.groups if self._coordinators and self._is_serving else None,
             get_forwarder=self._get_forwarder,
         )
+
+    def _create_external_schemas(self) -> SchemaServices | None:
+        if not self._runtime.static_resolver.get("odradek.schema.registry.url"):
+            return None
+        from odradek.broker.server.schemas import create_external_services
+
+        return create_external_services(self._runtime)
 
     def _lifecycle_steps(self) -> tuple[LifecycleStep, ...]:
         runtime = self._runtime

@@ -15,8 +15,31 @@ from odradek.broker.server.mode import BrokerMode
 from odradek.broker.web.registry.server import RegistryServer
 from odradek.broker.web.registry.service import RegistryService
 from odradek.broker.web.server import HttpGate
+from odradek.config.errors import InvalidConfig
+from odradek.protocol.schemas.model import SchemaError
+from odradek.storage.limits import ResourceLimit
 
 RELEASE_INTERVAL_MS = 5_000
+
+
+def create_external_services(runtime: RuntimeComponents) -> SchemaServices:
+    """Create the client of odradek.schema.registry.url without connecting, or raise InvalidConfig."""
+    from odradek.broker.schemas.external import MAX_THREADS, TIMEOUT_S, ExternalRegistry
+    from odradek.broker.schemas.transport import HttpTransport
+
+    get, limits = runtime.static_resolver.get, runtime.limits
+    try:
+        transport = HttpTransport(
+            get("odradek.schema.registry.url"),
+            user_info=get("odradek.schema.registry.basic.auth.user.info") or "",
+            ca_file=get("odradek.schema.registry.ssl.ca.location"),
+            timeout_s=TIMEOUT_S,
+        )
+    except SchemaError as error:
+        raise InvalidConfig(f"odradek.schema.registry.url cannot be used: {error}") from None
+    threads = ResourceLimit("", MAX_THREADS, limits.shares)
+    registry = ExternalRegistry(transport.send, authorizer=runtime.authorizer, limit=threads)
+    return SchemaServices(registry, runtime.environment.create_schema_processor(runtime.executors, limits))
 
 
 class RegistryComponents:

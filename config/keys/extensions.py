@@ -72,6 +72,31 @@ KEYS: tuple[ConfigKey, ...] = (
         "Maximum estimated memory for the schema registry. At the limit, new schemas are rejected. -1 means no limit.",
     ),
     broker_key(
+        "odradek.schema.registry.url",
+        PASSWORD,
+        None,
+        None,
+        MEDIUM,
+        "The http or https URL of an external schema registry, which the console and schema enforcement read. It is "
+        "hidden because it may contain credentials. Cannot be combined with odradek.schema.registry.listener.",
+    ),
+    broker_key(
+        "odradek.schema.registry.basic.auth.user.info",
+        PASSWORD,
+        None,
+        None,
+        LOW,
+        "The broker's user:password at the external schema registry. It needs only read access.",
+    ),
+    broker_key(
+        "odradek.schema.registry.ssl.ca.location",
+        STRING,
+        "",
+        None,
+        LOW,
+        "A PEM file with the certificate authorities of the external schema registry. Empty selects the system's.",
+    ),
+    broker_key(
         "odradek.metrics.families",
         LIST,
         METRIC_FAMILIES,

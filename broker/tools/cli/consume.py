@@ -15,7 +15,7 @@ import time
 import uuid
 from argparse import Namespace
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from odradek.broker.client.client import ClusterClient
 from odradek.broker.client.cluster import TopicPartition
@@ -41,9 +41,14 @@ from odradek.broker.tools.cli.client_options import (
 from odradek.broker.tools.cli.errors import CommandError
 from odradek.broker.tools.cli.options import CommandParser, parse_key_values, parse_non_negative_int
 from odradek.broker.tools.cli.output import write_stdout_bytes
+from odradek.broker.tools.cli.schema_options import add_registry_option, format_reason, open_codec
 from odradek.config.regex import InvalidRegularExpression, compile_pattern
 from odradek.protocol.messages.list_offsets import EARLIEST, LATEST
 from odradek.protocol.records.batch import TimestampType
+from odradek.protocol.schemas.framing import read_schema_id
+
+if TYPE_CHECKING:
+    from odradek.broker.schemas.blocking import SchemaCodec
 
 Deserializer = Callable[[bytes], bytes]
 
@@ -136,6 +141,12 @@ class DefaultMessageFormatter:
         literals = {name: properties.get(name, text).encode() for name, text in FORMATTER_DEFAULTS.items()}
         self._field_separator, self._line_separator = literals["key.separator"], literals["line.separator"]
         self._header_separator, self._null_literal = literals["headers.separator"], literals["null.literal"]
+        self.raw_fields = [
+            name
+            for name in ("key", "value")
+            if getattr(self, f"_format_{name}") in self._field_formatters and f"{name}.deserializer" not in properties
+        ]
+        """The fields that are printed without a deserializer."""
         self._deserializers = {
             name: get_deserializer(properties[name]) for name in DESERIALIZER_PROPERTIES if name in properties
         }
@@ -187,7 +198,7 @@ class DefaultMessageFormatter:
         return self._deserializers.get(deserializer_property, _identity)(data)
 
 
-def format_json(message: ConsumerRecord) -> bytes:
+def format_json(message: ConsumerRecord, **overrides: object) -> bytes:
     """Format a record as a line of JSON, using Base64 for bytes that are not valid UTF-8."""
     record = message.record
     fields = {
@@ -200,8 +211,9 @@ def format_json(message: ConsumerRecord) -> bytes:
         "key": _bytes_to_json(record.key),
         "value": _bytes_to_json(record.value),
         "headers": [[name, _bytes_to_json(value)] for name, value in record.headers],
+        **overrides,
     }
-    return json.dumps(fields, ensure_ascii=False, separators=(",", ":")).encode() + b"\n"
+    return json.dumps(fields, ensure_ascii=False, separators=(",", ":")).encode(errors="backslashreplace") + b"\n"
 
 
 def format_no_op(message: ConsumerRecord) -> bytes:
@@ -226,6 +238,39 @@ def _bytes_to_json(data: bytes | None) -> Any:
         return data.decode()
     except UnicodeDecodeError:
         return {"base64": base64.b64encode(data).decode()}
+
+
+class SchemaMessageFormatter:
+    """Decodes the keys and values of one poll together, and passes them to another formatter as JSON.
+
+    Raises:
+        SchemaError: See `SchemaCodec.decode`.
+    """
+
+    def __init__(
+        self, formatter: Callable[[ConsumerRecord], bytes], codec: SchemaCodec, messages: Sequence[ConsumerRecord]
+    ) -> None:
+        self._formatter = formatter
+        self._fields = formatter.raw_fields if isinstance(formatter, DefaultMessageFormatter) else ["key", "value"]
+        items = [getattr(message.record, field) for message in messages for field in self._fields]
+        self._results = dict(zip(items, codec.decode(items), strict=True))
+
+    def __call__(self, message: ConsumerRecord) -> bytes:
+        """Return the output line for one of the records. An undecodable field is left as it is."""
+        record = message.record
+        decoded: dict[str, Any] = {}
+        details: dict[str, object] = {}
+        for field in self._fields:
+            data = getattr(record, field)
+            if isinstance(result := self._results[data], bytes):
+                decoded[field], details[f"{field}SchemaId"] = result, read_schema_id(data)
+            elif result is not None:
+                reason = details[f"{field}Error"] = format_reason(result)
+                location = f"{message.partition} at offset {record.offset}"
+                print(f"odradek: cannot decode the {field} in {location}: {reason}", file=sys.stderr)
+        if self._formatter is format_json:
+            return format_json(message, **{field: json.loads(text) for field, text in decoded.items()}, **details)
+        return self._formatter(message._replace(record=record._replace(**decoded)))
 
 
 class ConsoleConsumerConfig(NamedTuple):
@@ -290,6 +335,7 @@ def build_parser() -> CommandParser:
         action="store_true",
         help="skip records that cannot be deserialized instead of exiting",
     )
+    add_registry_option(parser, "print keys and values that have a schema id of this registry as JSON")
     return parser
 
 
@@ -392,10 +438,11 @@ def run(arguments: Sequence[str]) -> int:
     with (
         ShutdownSignalHandler() as shutdown,
         open_client(options, ClientConfig(client_id="console-consumer"), config.properties) as client,
+        open_codec(options.schema_registry, config.properties) as codec,
     ):
         counter = MessageCounter()
         try:
-            _consume(_create_consumer(client, options, config), options, config, counter, shutdown)
+            _consume(_create_consumer(client, options, config), options, config, counter, shutdown, codec)
         finally:
             print(f"Processed a total of {counter.processed_count} messages", file=sys.stderr)
         return shutdown.exit_status
@@ -441,6 +488,7 @@ def _consume(
     config: ConsoleConsumerConfig,
     counter: MessageCounter,
     shutdown: ShutdownSignalHandler,
+    codec: SchemaCodec | None,
 ) -> None:
     idle_since_s = time.monotonic()
     timeout_s = None if options.timeout_ms is None else options.timeout_ms / 1000
@@ -451,7 +499,9 @@ def _consume(
             records = consumer.poll(POLL_TIMEOUT_S if timeout_s is None else min(POLL_TIMEOUT_S, timeout_s))
             if records:
                 remaining = None if options.max_messages is None else options.max_messages - counter.processed_count
-                _write_records(records[:remaining], config.formatter, options.skip_message_on_error, consumer, counter)
+                records = records[:remaining]
+                formatter = SchemaMessageFormatter(config.formatter, codec, records) if codec else config.formatter
+                _write_records(records, formatter, options.skip_message_on_error, consumer, counter)
                 idle_since_s = time.monotonic()
             elif timeout_s is not None and time.monotonic() - idle_since_s >= timeout_s:
                 return

@@ -32,7 +32,9 @@ from odradek.broker.tools.cli.errors import CommandError
 from odradek.broker.tools.cli.options import CommandParser, check_required, parse_key_values, parse_non_negative_int
 from odradek.broker.tools.cli.output import print_json
 from odradek.broker.tools.cli.progress import ProgressBar
+from odradek.broker.tools.cli.schema_options import add_encoding_options, create_encoders, format_reason, open_codec
 from odradek.protocol.records.compression import CompressionType
+from odradek.protocol.schemas.model import SchemaError
 
 MAX_TIMESTAMP_MS = (1 << 63) - 1
 DELIVERY_MODE_CONFIG = "delivery.mode"
@@ -175,6 +177,28 @@ class LineMessageReader:
                     raise CommandError(f"{name} and {other} may not be equal")
 
 
+class SchemaMessageReader(LineMessageReader):
+    """Also converts keys and values from JSON with the result of `create_encoders`. Nulls are not encoded."""
+
+    def __init__(self, properties: Mapping[str, str], encoders: Mapping[str, Callable[[bytes], bytes]]) -> None:
+        super().__init__(properties)
+        self._encoders = encoders
+        self.is_value_only = False
+        if "key" in encoders and not self._has_key:
+            raise CommandError("--key-schema requires --reader-property parse.key=true")
+
+    def _parse_line(self, line: bytes) -> ProducerRecord:
+        key, value, headers = super()._parse_line(line)
+        return self._encode("key", key), self._encode("value", value), headers
+
+    def _encode(self, field: str, text: bytes | None) -> bytes | None:
+        try:
+            return text if text is None or field not in self._encoders else self._encoders[field](text)
+        except SchemaError as error:
+            reason = format_reason(error)
+            raise CommandError(f"Cannot encode the {field} on line number {self._line_number}: {reason}") from None
+
+
 def read_lines(read_chunk: Callable[[], bytes]) -> Iterator[list[bytes]]:
     """Read until end of input, and yield a list of the complete lines after each chunk.
 
@@ -214,9 +238,12 @@ def run(arguments: Sequence[str]) -> int:
         raise CommandError(f"--line-reader {options.line_reader} is not supported: only LineMessageReader is available")
     properties = _producer_properties(options)
     config = _build_producer_config(options, properties)
-    reader = LineMessageReader(_reader_properties(options))
+    reader_properties = _reader_properties(options)
+    reader = LineMessageReader(reader_properties)
     defaults = ClientConfig(client_id="console-producer")
-    with open_client(options, defaults, properties) as client:
+    with open_client(options, defaults, properties) as client, open_codec(options.schema_registry, properties) as codec:
+        if encoders := create_encoders(parser, options, codec):
+            reader = SchemaMessageReader(reader_properties, encoders)
         producer = TopicProducer(client, options.topic, config)
         _produce_from_stdin(producer, reader, options)
         if options.delay_ms is not None:
@@ -285,6 +312,7 @@ def _build_parser() -> CommandParser:
     add(
         "--max-block-ms", metavar="MS", help="maximum time to wait for topic metadata, in milliseconds (default: 10000)"
     )
+    add_encoding_options(parser)
     add("--line-reader", help=SUPPRESS)
     for name in IGNORED_OPTIONS:
         add(f"--{name}", help=SUPPRESS)

@@ -33,6 +33,7 @@ class StartupInfo(NamedTuple):
     bootstrap_servers: str
     http_port: int | None
     warnings: list[str]
+    schema_registry_port: int | None = None
 
 
 class StartupFailure(NamedTuple):

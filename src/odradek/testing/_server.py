@@ -45,7 +45,7 @@ def build_startup_info(broker: Broker, warnings: tuple[str, ...]) -> StartupInfo
     listener = broker.listeners[0]
     host = WILDCARD_TO_LOOPBACK.get(listener.host, listener.host)
     address = f"[{host}]" if ":" in host else host
-    return StartupInfo(f"{address}:{listener.port}", broker.http_port, list(warnings))
+    return StartupInfo(f"{address}:{listener.port}", broker.http_port, list(warnings), broker.schema_registry_port)
 
 
 class ParentChannel:

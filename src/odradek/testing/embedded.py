@@ -49,6 +49,7 @@ LOG_DIR_KEYS = ("log.dirs", "log.dir")
 LISTENER_KEYS = ("listeners", "advertised.listeners")
 HTTP_LISTENER_KEY = "odradek.http.listener"
 REGISTRY_LISTENER_KEY = "odradek.schema.registry.listener"
+REGISTRY_URL_KEY = "odradek.schema.registry.url"
 EMBEDDED_DEFAULTS = {"group.initial.rebalance.delay.ms": "100"}
 """Defaults that differ from those of `odradek serve`: a short delay lets consumers share their first rebalance."""
 CREATE_TOPICS_KEY = "odradek.create.topics"
@@ -93,7 +94,7 @@ class EmbeddedBroker:
             `admin` or `add_user`. If `config` sets listeners, the first one must be named SASL_SSL.
         tiered: Enable tiered storage on a temporary `file://` store, with retention checks every 100 ms. To keep the
             data after `close`, also set odradek.object.store.url in `config`.
-        schema_registry: Start the built-in schema registry at `schema_registry_url`.
+        schema_registry: True starts the built-in registry at `schema_registry_url`. A URL selects an external one.
         in_process: Run in a thread of this process instead of a child process.
         start_timeout_s: Maximum time to wait for startup, in seconds.
 
@@ -114,7 +115,7 @@ class EmbeddedBroker:
         port: int = 0,
         secure: bool = False,
         tiered: bool = False,
-        schema_registry: bool = False,
+        schema_registry: bool | str = False,
         in_process: bool = False,
         start_timeout_s: float = START_TIMEOUT_S,
     ) -> None:
@@ -142,6 +143,7 @@ class EmbeddedBroker:
         self._reserved_ports: list[ReservedPort] = []
         self._properties: dict[str, str] = {}
         self._credentials: BrokerCredentials | None = None
+        self._schema_helper: Any = None
         self._runner: _Runner
         self._startup_info_or_none: StartupInfo | None = None  # None before start and after stop
 
@@ -168,9 +170,15 @@ class EmbeddedBroker:
 
     @property
     def schema_registry_url(self) -> str:
-        """The base URL of the schema registry, or "" if there is none. It stays the same across restarts."""
-        listener = self._properties.get(REGISTRY_LISTENER_KEY)
-        return f"http://{listener}" if listener else ""
+        """The base URL of the built-in or external schema registry, or "" if there is none.
+
+        Raises:
+            BrokerFailed: The broker has not been started, or has been stopped.
+        """
+        if (port := self._startup_info.schema_registry_port) is None:
+            return self._properties.get(REGISTRY_URL_KEY, "")
+        uses_tls = self._properties.get("odradek.http.ssl.enable", "").lower() == "true"
+        return f"{'https' if uses_tls else 'http'}://{HOST}:{port}"
 
     @property
     def data_dir(self) -> Path:
@@ -275,6 +283,58 @@ class EmbeddedBroker:
         with self._connect() as client:
             client.wait_for_group(group, (topic, *more_topics), timeout_s)
 
+    # --- schemas ---
+
+    def register_schema(
+        self,
+        subject: str,
+        schema: str | dict[str, Any],
+        schema_type: str = "AVRO",
+        *,
+        references: Mapping[str, str] | None = None,
+    ) -> int:
+        """Add a schema to a subject, and return the schema id.
+
+        Args:
+            subject: Usually the topic name followed by "-value" or "-key".
+            schema: The text of the schema, or its parsed JSON.
+            schema_type: "AVRO", "PROTOBUF" or "JSON".
+            references: For each referenced type name or file, the subject whose latest version defines it.
+
+        Raises:
+            BrokerFailed: There is no registry, or the schema is invalid or incompatible.
+        """
+        schema_id: int = self._get_schema_helper().register(subject, schema, schema_type, references or {})
+        return schema_id
+
+    def encode(self, schema: str | int, value: object, *, message: str = "") -> bytes | None:
+        """Convert a JSON value to a key or value in Confluent's wire format. None stays None.
+
+        Args:
+            schema: A schema id, or a subject for its latest version.
+            value: Anything that `json.dumps` accepts.
+            message: The name of a Protobuf message type other than the first.
+
+        Raises:
+            BrokerFailed: The schema does not exist, or the value does not match it.
+        """
+        data: bytes | None = self._get_schema_helper().encode(schema, [value], message)[0]
+        return data
+
+    def decode(self, data: bytes | None) -> Any:
+        """Reverse `encode`, or raise BrokerFailed."""
+        return self._get_schema_helper().decode([data])[0]
+
+    def produce_values(self, topic: str, *values: object) -> list[Record]:
+        """Encode values with the latest version of the subject TOPIC-value, and `produce` them."""
+        return self.produce(topic, *self._get_schema_helper().encode(f"{topic}-value", values))
+
+    def read_values(self, topic: str, *, at_least: int = 0, timeout_s: float = WAIT_TIMEOUT_S) -> list[Any]:
+        """Return the decoded values of the records that `read` returns."""
+        records = self.read(topic, at_least=at_least, timeout_s=timeout_s)
+        values: list[Any] = self._get_schema_helper().decode([record.value for record in records])
+        return values
+
     # --- users and ACLs ---
 
     @property
@@ -367,6 +427,7 @@ class EmbeddedBroker:
         if self._startup_info_or_none is None:
             return
         self.faults.clear()
+        self._close_schema_helper()
         self._startup_info_or_none = None
         try:
             self._runner.stop()
@@ -382,6 +443,7 @@ class EmbeddedBroker:
         if self._startup_info_or_none is not None:
             self.faults.clear()
             self._runner.kill()
+            self._close_schema_helper()
             self._startup_info_or_none = None
 
     def restart(self) -> None:
@@ -483,6 +545,8 @@ class EmbeddedBroker:
             properties[HTTP_LISTENER_KEY] = f"{HOST}:{self._reserve_port()}"
         if self._schema_registry is True:
             properties[REGISTRY_LISTENER_KEY] = f"{HOST}:{self._reserve_port()}"
+        elif self._schema_registry:
+            properties[REGISTRY_URL_KEY] = self._schema_registry
         if not _platform.CAN_REBIND_PORT:  # a reservation would make the broker's own bind fail
             for port in self._reserved_ports:
                 port.close()
@@ -502,6 +566,23 @@ class EmbeddedBroker:
             self.bootstrap_servers, security
         )
         return client
+
+    def _get_schema_helper(self) -> Any:
+        """Return the `SchemaHelper`, which is kept while the broker runs because it has a child process."""
+        if not (url := self.schema_registry_url):
+            raise BrokerFailed("schemas need EmbeddedBroker(schema_registry=True)")
+        if self._schema_helper is None:
+            user_info = self._properties.get("odradek.schema.registry.basic.auth.user.info", "")
+            ca_file = self._properties.get("odradek.schema.registry.ssl.ca.location", "")
+            if self._is_secure and not self._properties.get(REGISTRY_URL_KEY):
+                user_info, ca_file = f"{ADMIN}:{self.admin.password}", str(self.admin.ca_file)
+            self._schema_helper = import_module("odradek.testing._schemas").SchemaHelper(url, user_info, ca_file)
+        return self._schema_helper
+
+    def _close_schema_helper(self) -> None:
+        if self._schema_helper is not None:
+            self._schema_helper.close()
+            self._schema_helper = None
 
     def _execute_fault_command(self, command: FaultCommand) -> FaultStatus:
         if self._startup_info_or_none is None:

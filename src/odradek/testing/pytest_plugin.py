@@ -6,6 +6,7 @@
 - `secure_kafka_broker`: shared like `kafka_broker`, but requires TLS and SASL and enforces ACLs.
 - `kafka_broker_config`: the config of all these brokers. Override it in `conftest.py` with scope="session".
 - `kafka_broker_topics`: the topics that all these brokers create at startup. Override it likewise.
+- `kafka_broker_schema_registry`: whether all these brokers have a schema registry. Override it likewise.
 
 The broker log is attached to the report of a failed test, and the faults that a test injects end with the test.
 """
@@ -15,6 +16,7 @@ from __future__ import annotations
 import re
 import uuid
 from collections.abc import Iterator, Mapping, Sequence
+from typing import Any
 
 import pytest
 
@@ -38,29 +40,53 @@ def kafka_broker_topics() -> Sequence[str | testing.Topic]:
 
 
 @pytest.fixture(scope="session")
+def kafka_broker_schema_registry() -> bool | str:
+    """Return True to give the broker fixtures a schema registry, or the URL of an external one. False by default."""
+    return False
+
+
+@pytest.fixture(scope="session")
 def kafka_broker(
-    kafka_broker_config: Mapping[str, str | int | float | bool], kafka_broker_topics: Sequence[str | testing.Topic]
+    kafka_broker_config: Mapping[str, str | int | float | bool],
+    kafka_broker_topics: Sequence[str | testing.Topic],
+    kafka_broker_schema_registry: bool | str,
 ) -> Iterator[testing.EmbeddedBroker]:
     """Provide a broker shared by all tests in the session."""
-    with testing.EmbeddedBroker(kafka_broker_config, topics=kafka_broker_topics) as broker:
+    with testing.EmbeddedBroker(
+        kafka_broker_config, topics=kafka_broker_topics, schema_registry=kafka_broker_schema_registry
+    ) as broker:
         yield broker
 
 
 @pytest.fixture(scope="session")
 def secure_kafka_broker(
-    kafka_broker_config: Mapping[str, str | int | float | bool], kafka_broker_topics: Sequence[str | testing.Topic]
+    kafka_broker_config: Mapping[str, str | int | float | bool],
+    kafka_broker_topics: Sequence[str | testing.Topic],
+    kafka_broker_schema_registry: bool | str,
 ) -> Iterator[testing.EmbeddedBroker]:
     """Provide a broker with TLS, SASL and ACLs, shared by all tests in the session."""
-    with testing.EmbeddedBroker(kafka_broker_config, topics=kafka_broker_topics, secure=True) as broker:
+    with testing.EmbeddedBroker(
+        kafka_broker_config, topics=kafka_broker_topics, schema_registry=kafka_broker_schema_registry, secure=True
+    ) as broker:
         yield broker
 
 
 @pytest.fixture
 def fresh_kafka_broker(
-    kafka_broker_config: Mapping[str, str | int | float | bool], kafka_broker_topics: Sequence[str | testing.Topic]
+    request: pytest.FixtureRequest,
+    kafka_broker_config: Mapping[str, str | int | float | bool],
+    kafka_broker_topics: Sequence[str | testing.Topic],
+    kafka_broker_schema_registry: bool | str,
 ) -> Iterator[testing.EmbeddedBroker]:
-    """Provide a broker that is private to one test."""
-    with testing.EmbeddedBroker(kafka_broker_config, topics=kafka_broker_topics) as broker:
+    """Provide a broker that is private to one test. The marker of the same name overrides its arguments."""
+    arguments: dict[str, Any] = {
+        "config": kafka_broker_config,
+        "topics": kafka_broker_topics,
+        "schema_registry": kafka_broker_schema_registry,
+    }
+    if marker := request.node.get_closest_marker("fresh_kafka_broker"):
+        arguments.update(marker.kwargs)
+    with testing.EmbeddedBroker(**arguments) as broker:
         yield broker
 
 
@@ -69,6 +95,11 @@ def kafka_topic(request: pytest.FixtureRequest) -> str:
     """Return a topic name that is unique to the test."""
     test = re.sub(r"[^A-Za-z0-9._-]+", "-", request.node.name)[:MAX_TEST_NAME_LENGTH]
     return f"{test.strip('-')}-{uuid.uuid4().hex[:8]}"
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    """Declare the marker."""
+    config.addinivalue_line("markers", "fresh_kafka_broker(**arguments): EmbeddedBroker arguments for that fixture")
 
 
 def pytest_runtest_setup() -> None:

@@ -29,6 +29,7 @@ def run_cluster(directory: Path, ports: list[str]) -> Iterator[str]:
     """Yield the bootstrap address, and then check that SIGINT stops everything cleanly."""
     output = directory / "output"
     arguments = ["--ports", *ports[:3], "--http-ports", *ports[3:6], "--postgres-port", ports[6]]
+    arguments += ["--schema-registry", "--schema-registry-ports", *ports[7:]]
     with output.open("w") as file:
         process = subprocess.Popen([sys.executable, SCRIPT, *arguments], cwd=directory, stdout=file, stderr=file)
     try:
@@ -57,11 +58,13 @@ def run_cluster(directory: Path, ports: list[str]) -> Iterator[str]:
 @pytest.mark.timeout(400)
 def test_records_survive_a_rerun(tmp_path: Path) -> None:
     find_program("initdb")
-    ports = [str(free_port()) for _ in range(7)]
+    ports = [str(free_port()) for _ in range(10)]
     with run_cluster(tmp_path, ports) as bootstrap:
         cli.run("topics", "--create", "--topic", "t", "--replication-factor", "3", bootstrap=bootstrap)
         produce = [sys.executable, "-m", "odradek", "produce", "--topic", "t", "--bootstrap-server", bootstrap]
         subprocess.run(produce, input=b"kept\n", check=True, timeout=120)
+        for port in ports[7:]:
+            assert cli.run("schemas", "--list", f"--schema-registry=http://127.0.0.1:{port}") == ""
     with run_cluster(tmp_path, ports) as bootstrap:
         arguments = ("--topic", "t", "--partition", "0", "--offset", "earliest", "--max-messages", "1")
         assert cli.run("consume", *arguments, bootstrap=bootstrap) == "kept\n"

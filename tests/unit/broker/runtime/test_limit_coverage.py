@@ -22,6 +22,7 @@ OUTSIDE_THE_TABLE = {
     "metadata/usage.py:planned": "a copy of odradek.metadata.max.bytes for one plan",
     "monitoring/components.py:reader_limit": "serves the holders of http.console.requests in turn",
     "runtime/request_errors.py:_eviction": HISTORY,
+    "server/schemas.py:threads": "fills while an external registry is silent; see test_registry_client.py",
     "security/audit.py:_eviction": HISTORY,
     "security/audit.py:limit": "divides the log lines of one second among tenants, and has its own metric",
     "web/console/records/pages.py:_decode_lock": "serves the holders of console.scans in turn",

@@ -1,0 +1,91 @@
+"""Converts keys and values to and from JSON for the command-line tools and the test fixture."""
+
+from __future__ import annotations
+
+from collections.abc import Coroutine, Sequence
+from functools import lru_cache
+from typing import Any, cast
+
+from odradek.broker.schemas import operations
+from odradek.broker.schemas.client import RegistryClient, RegistryError
+from odradek.broker.schemas.interfaces import (
+    RestRequest,
+    RestResponse,
+    SchemaLimitExceeded,
+    SchemaProcessUnavailable,
+    T,
+)
+from odradek.broker.schemas.process import SchemaProcess
+from odradek.broker.schemas.transport import HttpTransport
+from odradek.protocol.schemas.framing import HEADER_BYTES, add_header, read_schema_id
+from odradek.protocol.schemas.model import SchemaError, SchemaSource
+
+MAX_CACHED_SCHEMAS = 64
+_SCHEMA_STATUSES = (403, 404, 422)
+"""The HTTP errors that concern one schema, and not the whole registry."""
+
+
+def run_blocking(call: Coroutine[Any, Any, T]) -> T:
+    """Complete a call of `SchemaCodec.client`. It never suspends, so it works with or without a running event loop."""
+    try:
+        call.send(None)
+    except StopIteration as stop:
+        return cast(T, stop.value)
+    raise AssertionError("a blocking call has suspended")
+
+
+class SchemaCodec:
+    """A registry client, a cache of its schemas, and a schema process that starts on first use."""
+
+    def __init__(self, transport: HttpTransport) -> None:
+        async def send(request: RestRequest) -> RestResponse:
+            return transport.send(request)
+
+        self.client = RegistryClient(send)
+        self._process = SchemaProcess()
+        self._get_source = lru_cache(MAX_CACHED_SCHEMAS)(self._load_source)
+
+    def close(self) -> None:
+        """End the schema process."""
+        self._process.close()
+
+    def encode(self, schema_id: int, json_text: bytes, message_name: str = "") -> bytes:
+        """Return a key or value in the wire format, or raise SchemaError. See `ParsedSchema.encode`."""
+        source = self._get_source(schema_id)
+        return add_header(schema_id, self._process.run(operations.encode, source, json_text, message_name))
+
+    def decode(self, items: Sequence[bytes | None]) -> list[bytes | SchemaError | None]:
+        """Return for each key or value its JSON text, the reason why it is undecodable, or None if it has no schema id.
+
+        Raises:
+            SchemaError: The registry or the schema process is unavailable, so the data may well be valid.
+        """
+        payloads_by_id: dict[int, dict[int, bytes]] = {}
+        for index, data in enumerate(items):
+            if data and (schema_id := read_schema_id(data)) is not None:
+                payloads_by_id.setdefault(schema_id, {})[index] = data[HEADER_BYTES:]
+        results: dict[int, bytes | SchemaError] = {}
+        for schema_id, payloads in payloads_by_id.items():
+            try:
+                decoded = self._decode_payloads(self._get_source(schema_id), list(payloads.values()))
+            except SchemaProcessUnavailable:
+                raise
+            except SchemaError as error:
+                if isinstance(error, RegistryError) and error.status not in _SCHEMA_STATUSES:
+                    raise
+                decoded = [error] * len(payloads)
+            results.update(zip(payloads, decoded, strict=True))
+        return [results.get(index) for index in range(len(items))]
+
+    def _load_source(self, schema_id: int) -> SchemaSource:
+        source = run_blocking(self.client.resolve_id(schema_id))
+        self._process.run(operations.decode, source, [])  # a schema that exceeds a limit is not retried per record
+        return source
+
+    def _decode_payloads(self, source: SchemaSource, payloads: list[bytes]) -> Sequence[bytes | SchemaError]:
+        try:
+            return self._process.run(operations.decode, source, payloads)
+        except SchemaLimitExceeded as error:
+            if len(payloads) == 1:
+                return [error]
+        return [self._decode_payloads(source, [payload])[0] for payload in payloads]

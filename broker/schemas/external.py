@@ -1,0 +1,153 @@
+"""Read access to the registry at odradek.schema.registry.url.
+
+Requests carry the broker's credentials, so this module applies the user's ACLs. It forwards only the resources and
+parameters whose permissions it knows.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import logging
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import Any
+from urllib.parse import parse_qsl, quote, unquote
+
+from odradek.broker.runtime.fair_semaphore import FairSemaphore
+from odradek.broker.runtime.slicing import sliced
+from odradek.broker.runtime.threads import run_in_daemon_thread
+from odradek.broker.runtime.timeouts import loop_time_s, timeout
+from odradek.broker.schemas.client import RegistryError, expect, get_member, parse_response
+from odradek.broker.schemas.interfaces import RestRequest, RestResponse
+from odradek.broker.schemas.subjects import acl_resource_name
+from odradek.broker.security.acl import TOPIC_DESCRIBE, get_tenant
+from odradek.broker.security.authorizer import StandardAuthorizer
+from odradek.storage.env.log_rate_limiter import LogRateLimiter
+from odradek.storage.limits import ResourceLimit
+
+logger = logging.getLogger(__name__)
+
+TIMEOUT_S = 5.0
+MAX_THREADS = 8
+ACCESS_DENIED, SCHEMA_NOT_FOUND = 40301, 40403
+_FORWARDED_FLAGS = ("deleted", "defaultToGlobal")
+
+
+class ExternalRegistry:
+    """A SchemaRegistry whose requests run in threads of their own, so that a silent registry delays nothing else.
+
+    Args:
+        send: See `HttpTransport.send`.
+        limit: The number of threads. The callers bound the waiting requests.
+        timeout_s: Includes the wait for a thread.
+    """
+
+    def __init__(
+        self,
+        send: Callable[[RestRequest], RestResponse],
+        *,
+        authorizer: StandardAuthorizer | None,
+        limit: ResourceLimit,
+        timeout_s: float = TIMEOUT_S,
+    ) -> None:
+        self._send = send
+        self._authorizer = authorizer
+        self._slots = FairSemaphore(limit)
+        self._timeout_s = timeout_s
+        self._failure_log = LogRateLimiter(30.0)
+
+    async def request(self, request: RestRequest, *, principal: str, host: str) -> RestResponse:
+        """See `SchemaRegistry`."""
+        if request.method != "GET":
+            return _error_response(405, "The broker only reads from an external schema registry.")
+        try:
+            async with timeout(self._timeout_s):
+                return await self._execute(request.target, principal, host)
+        except RegistryError as error:
+            reason = str(error)
+        except TimeoutError:
+            reason = f"the schema registry did not respond within {self._timeout_s:g} s"
+        if self._failure_log.allow(loop_time_s(), "request"):
+            logger.warning("external schema registry request failed reason=%.300r", reason)
+        return _error_response(503, reason)
+
+    async def _execute(self, target: str, principal: str, host: str) -> RestResponse:
+        path, _, query = target.partition("?")
+        segments = [unquote(segment) for segment in path.strip("/").split("/")]
+        flags = [name for name, value in parse_qsl(query) if name in _FORWARDED_FLAGS and value == "true"]
+        get, may_read = partial(self._get, get_tenant(principal, host)), partial(self._may_read, principal, host)
+        match segments:
+            case ["subjects"]:
+                subjects = sliced(expect(parse_response(await get(segments, flags)), list))
+                return _json_response([subject async for subject in subjects if may_read(expect(subject, str))])
+            case ["schemas", "ids", schema_id] if schema_id.isdecimal():
+                if self._authorizer is None or await _list_versions(get, may_read, schema_id, ["deleted"]):
+                    return await get(segments, [])
+                return _error_response(SCHEMA_NOT_FOUND, f"Schema {schema_id} not found")
+            case ["schemas", "ids", schema_id, "subjects" | "versions" as resource] if schema_id.isdecimal():
+                if versions := await _list_versions(get, may_read, schema_id, flags):
+                    names = list(dict.fromkeys(version["subject"] for version in versions))
+                    return _json_response(names if resource == "subjects" else versions)
+                return _error_response(SCHEMA_NOT_FOUND, f"Schema {schema_id} not found")
+            case ["config", name] | ["subjects", name, "versions"] | ["subjects", name, "versions", _]:
+                if not may_read(name, is_audited=True):
+                    return _error_response(ACCESS_DENIED, f"{principal} may not read the subject '{name}'.")
+                if all(version.isalnum() for version in segments[3:]):
+                    return await get(segments, flags)
+        return _error_response(404, "The broker does not read this resource from an external schema registry.")
+
+    def _may_read(self, principal: str, host: str, subject: str, *, is_audited: bool = False) -> bool:
+        # The registry or its proxy could take a context prefix or a relative path for the name of another subject.
+        if subject.startswith(":") or subject != subject.strip() or {"", ".", ".."} & set(subject.split("/")):
+            return False
+        return self._authorizer is None or self._authorizer.authorize(
+            principal, host, TOPIC_DESCRIBE, acl_resource_name(subject), -1 if is_audited else None
+        )
+
+    async def _get(self, tenant: str, segments: list[str], flags: list[str]) -> RestResponse:
+        path = "".join(f"/{quote(segment, safe='')}" for segment in segments)
+        query = "&".join(f"{name}=true" for name in flags)
+        request = RestRequest("GET", f"{path}?{query}" if query else path)
+
+        def release(finished: asyncio.Future[RestResponse]) -> None:
+            self._slots.release(tenant)
+            finished.exception()  # a caller that has timed out does not retrieve it
+
+        await self._slots.acquire(tenant)
+        try:
+            result = run_in_daemon_thread("schema-registry", partial(self._send, request))
+        except RuntimeError as error:
+            self._slots.release(tenant)
+            raise RegistryError(f"cannot start a thread: {error}") from None
+        # Name resolution cannot be interrupted, so the slot is held until the thread ends, even after a cancellation.
+        result.add_done_callback(release)
+        await asyncio.wait([result])
+        response = result.result()
+        if response.status not in (200, 404, 422):  # for example, 401 is about the broker's login, not the user's
+            raise RegistryError(f"the schema registry returned HTTP status {response.status} to the broker")
+        return response
+
+
+async def _list_versions(
+    get: Callable[[list[str], list[str]], Awaitable[RestResponse]],
+    may_read: Callable[[str], bool],
+    schema_id: str,
+    flags: list[str],
+) -> list[dict[str, Any]]:
+    """Return the readable subject versions that have a schema."""
+    try:
+        versions = expect(parse_response(await get(["schemas", "ids", schema_id, "versions"], flags)), list)
+    except RegistryError as error:
+        if error.error_code == SCHEMA_NOT_FOUND:  # a proxy can also send the status 404
+            return []
+        raise
+    return [version async for version in sliced(versions) if may_read(get_member(version, "subject", str))]
+
+
+def _json_response(document: object, status: int = 200) -> RestResponse:
+    return RestResponse(status, json.dumps(document).encode())
+
+
+def _error_response(code: int, message: str) -> RestResponse:
+    return _json_response({"error_code": code, "message": message}, code if code < 1000 else code // 100)

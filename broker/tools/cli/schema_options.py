@@ -1,0 +1,116 @@
+"""The schema registry options of `consume`, `produce` and `schemas`. The client is imported only if they are used."""
+
+from __future__ import annotations
+
+import re
+from argparse import Namespace
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import closing, contextmanager
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from odradek.broker.tools.cli.errors import CommandError
+from odradek.broker.tools.cli.options import CommandParser, check_required, parse_key_values, parse_non_negative_int
+from odradek.protocol.schemas.model import AVRO, JSON, PROTOBUF, SchemaError
+
+if TYPE_CHECKING:
+    from odradek.broker.schemas.blocking import SchemaCodec
+    from odradek.broker.schemas.client import Schema
+
+DEFAULT_URL = "http://127.0.0.1:8081"
+TYPES_BY_SUFFIX = {".avsc": AVRO, ".proto": PROTOBUF, ".json": JSON}
+DEFAULT_SCHEMAS = {"key": "none", "value": "latest"}
+
+
+def add_registry_option(parser: CommandParser, purpose: str, default: str | None = None) -> None:
+    """Add --schema-registry to a command's options."""
+    help_text = f"{purpose} ({DEFAULT_URL} if URL is omitted)"
+    parser.add_argument(
+        "--schema-registry", nargs="?", const=DEFAULT_URL, default=default, metavar="URL", help=help_text
+    )
+
+
+@contextmanager
+def open_codec(url: str | None, properties: Mapping[str, str]) -> Iterator[SchemaCodec | None]:
+    """Yield a codec unless `url` is None, and report a SchemaError of the block as CommandError."""
+    if url is None:
+        yield None
+        return
+    from odradek.broker.schemas.blocking import SchemaCodec
+    from odradek.broker.schemas.transport import HttpTransport
+
+    ca_key = "schema.registry.ssl.ca.location"
+    if any(key.startswith("schema.registry.ssl.") and key != ca_key for key in properties):
+        raise CommandError(f"{ca_key} is the only supported schema.registry.ssl.* property")
+    user_info = properties.get("schema.registry.basic.auth.user.info", properties.get("basic.auth.user.info", ""))
+    try:
+        with closing(SchemaCodec(HttpTransport(url, user_info=user_info, ca_file=properties.get(ca_key, "")))) as codec:
+            yield codec
+    except SchemaError as error:
+        raise CommandError(format_reason(error)) from None
+
+
+def format_reason(reason: object) -> str:
+    """Return an error message as one line. It may quote a schema or a record, so control characters are removed."""
+    return re.sub(r"[\x00-\x20\x7f-\x9f\ud800-\udfff]+", " ", str(reason)).strip()
+
+
+def read_schema(path: str, schema_type: str | None = None, references: Sequence[str] = ()) -> Schema:
+    """Read a schema file, or raise CommandError. A reference has the form NAME=SUBJECT:VERSION."""
+    from odradek.broker.schemas.client import Reference, Schema
+
+    if (schema_type := schema_type or TYPES_BY_SUFFIX.get(Path(path).suffix)) is None:
+        raise CommandError(f"{path}: the name of a schema file must end with one of {', '.join(TYPES_BY_SUFFIX)}")
+    parsed = []
+    for name, target in parse_key_values("--reference", references).items():
+        subject, _, version_text = target.rpartition(":")
+        if not subject or (version := parse_non_negative_int(version_text)) is None:
+            raise CommandError(f"Invalid value {target[:80]!r} for option --reference: expected NAME=SUBJECT:VERSION")
+        parsed.append(Reference(name, subject, version))
+    try:
+        return Schema(schema_type, Path(path).read_text("utf-8-sig"), tuple(parsed))
+    except OSError as error:
+        raise CommandError(f"{path}: {error.strerror}") from None
+    except UnicodeDecodeError:
+        raise CommandError(f"{path}: the file is not valid UTF-8") from None
+
+
+def add_encoding_options(parser: CommandParser) -> None:
+    """Add the options that `create_encoders` reads."""
+    add_registry_option(parser, "encode JSON input with the schemas of this registry")
+    for field, default in DEFAULT_SCHEMAS.items():
+        parser.add_argument(
+            f"--{field}-schema",
+            metavar="SCHEMA",
+            help=f"'latest' version of the subject TOPIC-{field}, a schema id, an .avsc, .proto or .json file to "
+            f"register under that subject, or 'none' (default: {default})",
+        )
+        parser.add_argument(
+            f"--{field}-message", metavar="NAME", help=f"Protobuf message type of the {field}s (default: the first)"
+        )
+
+
+def create_encoders(
+    parser: CommandParser, options: Namespace, codec: SchemaCodec | None
+) -> dict[str, Callable[[bytes], bytes]]:
+    """Look up or register the schemas, and return the encoders of "key" and "value" if they have a schema."""
+    if codec is None:
+        if options.key_schema or options.value_schema or options.key_message or options.value_message:
+            check_required(parser, options, "schema-registry")
+        return {}
+    from odradek.broker.schemas.blocking import run_blocking
+
+    encoders: dict[str, Callable[[bytes], bytes]] = {}
+    for field, default in DEFAULT_SCHEMAS.items():
+        subject, choice = f"{options.topic}-{field}", getattr(options, f"{field}_schema") or default
+        if choice == "none":
+            continue
+        if choice == "latest":
+            schema_id = run_blocking(codec.client.get_version(subject)).schema_id
+        elif (number := parse_non_negative_int(choice)) is not None:
+            schema_id = number
+        else:
+            schema_id = run_blocking(codec.client.register(subject, read_schema(choice)))
+        encoders[field] = partial(codec.encode, schema_id, message_name=getattr(options, f"{field}_message") or "")
+    return encoders

@@ -1,0 +1,64 @@
+"""The schema helpers of `EmbeddedBroker`. Imported on first use."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from typing import Any
+
+from odradek.broker.schemas.blocking import SchemaCodec, run_blocking
+from odradek.broker.schemas.client import Reference, Schema
+from odradek.broker.schemas.transport import HttpTransport
+from odradek.protocol.schemas.model import SchemaError
+from odradek.testing._messages import BrokerFailed
+
+
+@contextmanager
+def _report_errors() -> Iterator[None]:
+    try:
+        yield
+    except SchemaError as error:
+        raise BrokerFailed(str(error)) from None
+
+
+class SchemaHelper:
+    """See the corresponding methods of `EmbeddedBroker`."""
+
+    def __init__(self, url: str, user_info: str, ca_file: str) -> None:
+        with _report_errors():
+            self._codec = SchemaCodec(HttpTransport(url, user_info=user_info, ca_file=ca_file))
+
+    def close(self) -> None:
+        self._codec.close()
+
+    @_report_errors()
+    def register(self, subject: str, schema: object, schema_type: str, references: Mapping[str, str]) -> int:
+        client = self._codec.client
+        resolved = tuple(
+            Reference(name, target, run_blocking(client.get_version(target)).version)
+            for name, target in references.items()
+        )
+        text = schema if isinstance(schema, str) else json.dumps(schema)
+        return run_blocking(client.register(subject, Schema(schema_type, text, resolved)))
+
+    @_report_errors()
+    def encode(self, schema: str | int, values: Sequence[object], message_name: str = "") -> list[bytes | None]:
+        if isinstance(schema, str):
+            schema = run_blocking(self._codec.client.get_version(schema)).schema_id
+        return [
+            None if value is None else self._codec.encode(schema, json.dumps(value).encode(), message_name)
+            for value in values
+        ]
+
+    @_report_errors()
+    def decode(self, items: Sequence[bytes | None]) -> list[Any]:
+        values: list[Any] = []
+        for data, result in zip(items, self._codec.decode(items), strict=True):
+            if data is None:
+                values.append(None)
+            elif isinstance(result, bytes):
+                values.append(json.loads(result))
+            else:
+                raise BrokerFailed(f"cannot decode {data[:100]!r}: {result or 'it has no schema id'}")
+        return values
