@@ -22,7 +22,10 @@ from tests.support import cli
 from tests.support.secure_broker import MUTUAL_TLS, PASSWORD_MECHANISMS, SASL_MECHANISMS, SPECIAL_USERS, SecureBroker
 from tests.support.tool_host import CommandResult
 
-[CLIENT_COMMANDS] = [[row.name for row in rows] for title, rows in HELP_SECTIONS if title.startswith("Client")]
+[CLIENT_COMMANDS] = [
+    [row.name for row in rows if row.name != "schemas"] for title, rows in HELP_SECTIONS if title.startswith("Client")
+]
+"""The commands that use the Kafka protocol."""
 DENIED = "no permission|authorization failed|not authorized"
 # Arguments, part of the output for a super user, and a pattern of the error for a user without ACLs.
 # An error of None means that the command needs no permission.
