@@ -79,6 +79,7 @@ nav:
       - reference/metric-semantics.md
       - reference/scheduled-delivery.md
       - reference/schema-registry.md
+      - reference/schema-formats.md
       - reference/lifecycle.md
       - reference/benchmarks.md
       - reference/glossary.md

@@ -105,6 +105,8 @@ class _Comparison:
         if reader.keys() == {"allOf"}:
             return
         if union := next(filter(_get_branches, writers), None):
+            if len(reader.get("oneOf", ())) > 1 and len(union.get("anyOf", ())) > 1:
+                yield f"{path}: the reader has a oneOf, but a value may match several branches of the writer's anyOf"
             others = [writer for writer in writers if writer is not union]
             for branch in _get_branches(union):
                 yield from self.compare(reader, others + _flatten([branch]), path)
@@ -220,14 +222,14 @@ def _collect(mappings: Iterable[dict[str, Any]], key: str) -> list[Any]:
 
 
 def _flatten(nodes: Iterable[Node]) -> list[Node]:
-    """Return the non-empty nodes and, recursively, the members of their allOf."""
+    """Return the nodes and, recursively, the members of their allOf, if they have constraints of their own."""
     found: dict[int, Node] = {}
     pending = list(nodes)
     while pending:
-        if (node := pending.pop()) and id(node) not in found:
+        if id(node := pending.pop()) not in found:
             found[id(node)] = node
             pending += node.get("allOf", ())
-    return list(found.values())
+    return [node for node in found.values() if node.keys() - {"allOf"}]
 
 
 def _is_equal(first: Any, second: Any) -> bool:

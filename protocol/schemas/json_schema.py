@@ -79,7 +79,8 @@ class JsonSchema:
 
 
 def _describe(error: Any) -> str:
-    return f"/{'/'.join(map(str, error.absolute_path))}: {error.message}"
+    message = "the schema does not allow this property or item" if error.schema is NOTHING else error.message
+    return f"/{'/'.join(map(str, error.absolute_path))}: {message}"
 
 
 def _get_draft(schema: Any, default: Any) -> Any:
@@ -120,9 +121,11 @@ def _upgrade(schema: dict[str, Any], draft: Any) -> dict[str, Any]:
     for inclusive, exclusive in (("minimum", "exclusiveMinimum"), ("maximum", "exclusiveMaximum")):
         if schema.get(exclusive) is True:
             node[exclusive] = node.pop(inclusive)
-    additional_items = node.pop("additionalItems", True)
+    additional_items = node.pop("additionalItems", None)
     if isinstance(node.get("items"), list):
-        node.update(prefixItems=node["items"], items=additional_items)
+        node["prefixItems"] = node.pop("items")
+        if additional_items is not None:
+            node["items"] = additional_items
     for name, dependency in node.pop("dependencies", {}).items():
         keyword = "dependentRequired" if isinstance(dependency, list) else "dependentSchemas"
         node.setdefault(keyword, {})[name] = dependency

@@ -16,6 +16,7 @@ from odradek._properties import MalformedEscape, parse_properties
 from odradek.broker.api.telemetry.otlp import MalformedMetricsError, decode_data_points
 from odradek.broker.coordinator.group import consumer_protocol
 from odradek.broker.coordinator.group import records as group_records
+from odradek.broker.coordinator.schema.state import RegistryState
 from odradek.broker.coordinator.transaction import records as transaction_records
 from odradek.broker.tools.offline.dump.decoders import (
     group_record_types,
@@ -37,7 +38,7 @@ from odradek.protocol.records.crc import crc32c
 from odradek.protocol.records.errors import RecordsError
 from odradek.protocol.records.legacy import decode_legacy_messages
 from odradek.protocol.records.record import iter_records
-from odradek.protocol.stored import framing
+from odradek.protocol.stored import framing, schema_registry
 from odradek.protocol.stored.cluster import RECORDS
 from odradek.storage.checkpoints import checkpoint_file, metadata_files
 from odradek.storage.compaction.batches import rebuild_batch
@@ -50,6 +51,7 @@ from odradek.storage.segment.log_file import BatchView
 from tests.fuzz.generator import METRICS, MessageGenerator
 from tests.fuzz.remote import fuzz_remote, remote_seeds
 from tests.fuzz.sasl import fuzz_sasl, sasl_seeds
+from tests.fuzz.schemas import fuzz_schema, schema_seeds
 from tests.support import batches
 from tests.support.sim import compaction, logs
 from tests.support.sim.logs import NOW, offset_for_timestamp, offset_of_max_timestamp
@@ -126,6 +128,27 @@ def _from_file(read: Callable[[Any, str], object]) -> Callable[[bytes], object]:
     )
 
 
+_SCHEMA_RECORDS = (
+    b'{"keytype":"SCHEMA","subject":"s","version":1}\t{"id":1,"schema":"1","schemaType":"JSON","deleted":true,'
+    b'"metadata":{"a":1},"references":[{"name":"n","subject":"s","version":1}]}',
+    b'{"keytype":"SCHEMA","subject":"s","version":1}',
+    b'{"keytype":"CONFIG","subject":null}\t{"compatibilityLevel":"FULL"}',
+    b'{"keytype":"DELETE_SUBJECT","subject":"s"}\t{"version":1}',
+    b'{"keytype":"CLEAR_SUBJECT","subject":"s"}\t{}',
+    schema_registry.encode_key(schema_registry.MAX_ID_KEY) + b'\t{"maxId":1}',
+)
+
+
+def _replay_schema_records(data: bytes) -> None:
+    """Decode and apply records of `_schemas`. Each line has a key, a tab and a value."""
+    state = RegistryState("NONE")
+    for line in data.split(b"\n"):
+        key, _, value = line.partition(b"\t")
+        if record := schema_registry.decode_record(key, value):
+            for change in state.expand(*record):
+                state.apply(*change)
+
+
 @cache
 def _file_decoders() -> list[tuple[Callable[[bytes], object], type[Exception], list[bytes]]]:
     """Return each decoder with its documented exception and valid inputs."""
@@ -163,6 +186,7 @@ def _file_decoders() -> list[tuple[Callable[[bytes], object], type[Exception], l
         (transaction_records.parse_value, ProtocolError, values(transaction[0])),
         (consumer_protocol.parse_subscription, ProtocolError, [b"\0\3" + bytes(20)]),
         (consumer_protocol.parse_assignment, ProtocolError, [bytes(10)]),
+        (_replay_schema_records, ValueError, [b"\n".join((_SCHEMA_RECORDS[0], each)) for each in _SCHEMA_RECORDS]),
         (decode_data_points, MalformedMetricsError, [METRICS]),
         (decode_legacy_messages, RecordsError, legacy),
         (lambda data: list(iter_records(_seal(data))), RecordsError, [marker]),
@@ -265,7 +289,8 @@ TARGETS = {  # name: (function, seed inputs, inputs per thousand)
     "request": (fuzz_request, request_seeds, 500),
     "sasl": (fuzz_sasl, sasl_seeds, 50),
     "batch": (fuzz_batch, batch_seeds, 150),
-    "file": (fuzz_file, file_seeds, 249),
+    "file": (fuzz_file, file_seeds, 239),
     "remote": (fuzz_remote, remote_seeds, 50),
+    "schema": (fuzz_schema, schema_seeds, 10),
     "partition": (fuzz_partition, partition_seeds, 1),
 }

@@ -1,0 +1,177 @@
+"""JSON Schema's drafts, references, compatibility and values."""
+
+import json
+
+import pytest
+
+from odradek.protocol.schemas.json_schema import JsonSchema
+from odradek.protocol.schemas.model import JSON, InvalidSchema, InvalidValue, SchemaSource
+from odradek.protocol.schemas.text import MAX_MESSAGE_LENGTH, MAX_REASONS
+
+STRING, INTEGER, NUMBER, NULL = ({"type": name} for name in ("string", "integer", "number", "null"))
+DRAFT_4 = {"$schema": "http://json-schema.org/draft-04/schema#"}
+DRAFT_2020 = {"$schema": "https://json-schema.org/draft/2020-12/schema"}
+REQUIRED = {"required": ["a"]}
+
+
+def parse(schema, dependencies=None):
+    named = tuple((name, json.dumps(item)) for name, item in (dependencies or {}).items())
+    return JsonSchema(SchemaSource(JSON, json.dumps(schema), named))
+
+
+def opened(**properties):
+    return {"type": "object", "properties": properties}
+
+
+def closed(**properties):
+    return opened(**properties) | {"additionalProperties": False}
+
+
+def ref(target):
+    return {"$ref": target}
+
+
+def test_canonical_text_keeps_order_and_normalized_text_does_not():
+    schema = parse({"title": "é\ud800", "$ref": "a"}, {"a": STRING})
+    assert schema.canonical_text == r'{"title":"é\ud800","$ref":"a"}'
+    assert schema.normalized_text == r'{"$ref":"a","title":"é\ud800"}'
+
+
+@pytest.mark.parametrize(
+    "schema",
+    [
+        1,
+        [],
+        {"type": "record"},
+        {"required": "a"},
+        {"minimum": float("inf")},
+        opened(a=ref("#/missing")),
+        ref("#"),
+        {"anyOf": [ref("#")]},
+        ref("#/x") | {"x": {"type": 1}},
+        DRAFT_2020 | {"items": [STRING]},
+    ],
+)
+def test_invalid_schema(schema):
+    with pytest.raises(InvalidSchema):
+        parse(schema)
+
+
+@pytest.mark.parametrize("keyword", ["$ref", "$dynamicRef"])
+def test_urls_are_not_retrieved(tmp_path, keyword):
+    (path := tmp_path / "schema.json").write_text("{}")
+    with pytest.raises(InvalidSchema):
+        parse(DRAFT_2020 | {keyword: path.as_uri()})
+
+
+@pytest.mark.parametrize("base", [{}, {"$id": "https://example.com/x/root.json"}, {"$id": "urn:example:root"}])
+@pytest.mark.parametrize("name", ["b.json", "./b.json", "common/b.json", "https://example.org/b.json"])
+def test_indirect_references(base, name):
+    middle = {"definitions": {"x": ref("#/definitions/y"), "y": ref("leaf")}}
+    root = base | opened(a=ref(f"{name}#/definitions/x"))
+    old, new = (parse(root, {"leaf": leaf, name: middle}) for leaf in (INTEGER, NUMBER))
+    assert old.find_incompatibilities(new) and not new.find_incompatibilities(old)
+    assert new.encode({"a": 0.5}) == b'{"a":0.5}'
+    with pytest.raises(InvalidValue, match=r"^/a"):
+        old.encode({"a": 0.5})
+
+
+def test_dependency_keeps_its_draft():
+    positive = DRAFT_4 | {"definitions": {"x": {"minimum": 0, "exclusiveMinimum": True}}}
+    schema = parse(DRAFT_2020 | ref("p#/definitions/x"), {"p": positive})
+    assert schema.encode(1) == b"1"
+    with pytest.raises(InvalidValue):
+        schema.encode(0)
+
+
+@pytest.mark.parametrize(
+    ("narrow", "wide"),
+    [
+        (False, True),
+        (INTEGER, NUMBER),
+        (STRING, {"type": ["null", "string"]}),
+        (STRING, {"oneOf": [NULL, STRING]}),
+        (closed(), closed(a=STRING)),
+        (closed(), opened()),
+        (opened(a=STRING), opened()),
+        (opened(a=STRING) | REQUIRED, opened(a=STRING)),
+        (closed(a=STRING), {"additionalProperties": STRING}),
+        (closed(ab=STRING), closed() | {"patternProperties": {"^a": STRING}}),
+        ({"patternProperties": {"^a": INTEGER}}, {"patternProperties": {"^a": NUMBER}}),
+        ({"propertyNames": {"maxLength": 1}}, {"propertyNames": {"maxLength": 2}}),
+        ({"dependencies": {"a": ["b", "c"]}}, {"dependencies": {"a": ["b"]}}),
+        ({"dependencies": {"b": REQUIRED}}, {}),
+        ({"enum": ["a"]}, {"enum": ["b", "a"]}),
+        ({"const": "a"}, STRING),
+        ({"minLength": 2}, {"minLength": 1}),
+        ({"pattern": r"\p{L}"}, {}),
+        ({"maximum": 1}, {"maximum": 2}),
+        ({"exclusiveMinimum": 1}, {"minimum": 1}),
+        ({"multipleOf": 0.1}, {"multipleOf": 0.01}),
+        ({"items": INTEGER}, {"items": NUMBER}),
+        ({"items": [STRING, STRING]}, {"items": [STRING]}),
+        ({"items": [STRING], "additionalItems": False}, {"items": [STRING, NULL], "additionalItems": False}),
+        ({"uniqueItems": True}, {"uniqueItems": False}),
+        ({"contains": STRING}, {}),
+        ({"if": STRING, "then": {"minLength": 1}}, {}),
+        ({"not": NUMBER}, {"not": INTEGER}),
+        ({"allOf": [opened(a=STRING), REQUIRED]}, {"allOf": [REQUIRED]}),
+        ({"oneOf": [opened(a=STRING)]}, {"oneOf": [opened(b=STRING), opened(a=STRING)]}),
+        ({"oneOf": [INTEGER, NUMBER]}, {"anyOf": [INTEGER, NUMBER]}),
+        (closed(a=ref("#"), b=INTEGER), closed(a=ref("#"), b=NUMBER)),
+        (DRAFT_2020 | {"unevaluatedProperties": False}, DRAFT_2020 | {"unevaluatedProperties": STRING}),
+        (DRAFT_2020 | {"unevaluatedItems": False}, {}),
+    ],
+)
+def test_compatible_in_one_direction(narrow, wide):
+    assert not parse(wide).find_incompatibilities(parse(narrow))
+    assert parse(narrow).find_incompatibilities(parse(wide))
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "is_compatible"),
+    [
+        (STRING, STRING | {"title": "t", "format": "email", "connect.index": 1}, True),
+        (opened(), opened(a={"description": "d"}), True),
+        (opened(a=STRING), opened(a=STRING | {"default": ""}) | REQUIRED, True),
+        ({"type": ["null", "string"]}, {"anyOf": [STRING, NULL]}, True),
+        (STRING, ref("#/$defs/s") | {"$defs": {"s": STRING}, "maxLength": 1}, True),
+        ({"items": [STRING]}, DRAFT_2020 | {"prefixItems": [STRING]}, True),
+        ({"const": 1}, {"const": True}, False),
+        ({"pattern": "a"}, {"pattern": "b"}, False),
+        (closed(), closed(a=STRING) | REQUIRED, False),
+        ({"contains": ref("#/x"), "x": STRING}, {"contains": ref("#/x"), "x": NULL}, False),
+        (DRAFT_2020 | {"$dynamicAnchor": "a", "items": {"$dynamicRef": "#a"}}, {}, False),
+    ],
+)
+def test_same_verdict_in_both_directions(first, second, is_compatible):
+    assert (not parse(first).find_incompatibilities(parse(second))) == is_compatible
+    assert (not parse(second).find_incompatibilities(parse(first))) == is_compatible
+
+
+def test_assumption_of_a_failed_recursive_comparison_is_not_reused():
+    def create(leaf, first):
+        types = {"x": closed(a=ref("#/y"), b=leaf), "y": closed(a=ref("#/x"))}
+        return parse(closed(a=first, b=ref("#/y")) | types)
+
+    assert create(INTEGER, {"anyOf": [ref("#/x"), opened()]}).find_incompatibilities(create(NUMBER, ref("#/x")))
+
+
+def test_reasons_have_paths_and_are_bounded():
+    added = {f"f{index}" + "x" * 999: STRING for index in range(50)}
+    reasons = parse(opened(a=opened(**added))).find_incompatibilities(parse(opened(a=opened())))
+    assert reasons[0].startswith("#/properties/a/properties/f0")
+    assert len(reasons) == MAX_REASONS and max(map(len, reasons)) <= MAX_MESSAGE_LENGTH
+
+
+def test_decoding_requires_only_json():
+    assert parse(STRING).decode(b"[1]") == [1]
+    for payload in (b"", b"NaN", b"1e999", b'"\xff"', b"[" * 100_000):
+        with pytest.raises(InvalidValue):
+            parse(STRING).decode(payload)
+
+
+def test_items_after_a_tuple_are_unevaluated():
+    draft = {"$schema": "https://json-schema.org/draft/2019-09/schema"}
+    with pytest.raises(InvalidValue):
+        parse(draft | {"items": [NULL], "unevaluatedItems": False}).encode([None, None])
