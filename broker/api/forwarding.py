@@ -39,6 +39,7 @@ CONSOLE_READ_PREFIX = b"\xff\xff"
 SCHEMA_REGISTRY_PREFIX = b"\xff\xfe"
 """Likewise marks a request to the schema registry (`registry.service`)."""
 _SERVICE_NAMES = {CONSOLE_READ_PREFIX: "console", SCHEMA_REGISTRY_PREFIX: "schema registry"}
+_MAX_UNVERIFIED_PRINCIPAL_LENGTH = 1024
 _PRINCIPAL_WITHOUT_ACLS = "User:\0"
 
 
@@ -164,7 +165,9 @@ class RequestForwarder:
         if not principal or not (api_key in self._services or int.from_bytes(api_key) in FORWARDED_APIS):
             return EnvelopeResponse(response_data=None, error_code=ErrorCode.INVALID_REQUEST)
         # Without an authorizer, any client can send an Envelope and could charge another user's quota.
-        if context.authorizer is None:
+        # The registry then uses the identity only for its limits. Without it, all forwarded requests have one tenant.
+        keeps_tenant = api_key == SCHEMA_REGISTRY_PREFIX and len(principal) <= _MAX_UNVERIFIED_PRINCIPAL_LENGTH
+        if context.authorizer is None and not keeps_tenant:
             principal, host = context.principal, context.client_host
         frame = bytes(request.request_data)
         try:

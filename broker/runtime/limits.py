@@ -107,6 +107,7 @@ class ResourceLimits:
         self.http_bodies = fixed("http.body.bytes", 16 * 1024 * 1024)
         # A connection that holds one of these slots cannot be evicted, so their sum must be below http.connections.
         self.http_logins = fixed("http.logins", 10)
+        self.http_login_slots = FairSemaphore(self.http_logins)  # for the monitoring port and the schema registry
         self.http_scrapes = fixed("http.scrapes", 6)
         self.http_console_requests = fixed("http.console.requests", 16)
         self.registry_connections = fixed("schema.registry.connections", -1)  # sized from the file descriptor limit

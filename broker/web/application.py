@@ -17,7 +17,6 @@ from tornado.log import gen_log
 from tornado.web import Application, RequestHandler, stream_request_body
 
 from odradek.broker.network.transport import PlaintextTransport, Transport
-from odradek.broker.runtime.fair_semaphore import FairSemaphore
 from odradek.broker.runtime.limits import ResourceLimits
 from odradek.broker.web.health import PROBE_PATHS
 from odradek.broker.web.server import (
@@ -84,7 +83,7 @@ class HttpApplication(Application):
         self.gate = gate
         self.render_error = render_error
         self.path_prefix = path_prefix
-        self.logins = FairSemaphore(limits.http_logins)
+        self.logins = limits.http_login_slots
         self.bodies = limits.http_bodies
 
     async def serve(self, connection: HttpConnection) -> None:

@@ -74,9 +74,9 @@ class SchemaCoordinator:
         self._check_no_other_registry = check_no_other_registry
 
     @asynccontextmanager
-    async def _lock(self) -> AsyncIterator[RegistryState]:
+    async def _lock(self, tenant: str) -> AsyncIterator[RegistryState]:
         await self._check_no_other_registry()
-        async with self._store.lock() as state:
+        async with self._store.lock(tenant) as state:
             yield state
 
     async def register(self, candidate: Candidate) -> SchemaVersion:
@@ -102,7 +102,7 @@ class SchemaCoordinator:
                     f'Schema being registered is incompatible with an earlier schema for subject "{candidate.subject}"'
                     f" at compatibility level {inputs.level}. " + "; ".join(reasons),
                 )
-            async with self._lock() as state:
+            async with self._lock(candidate.tenant) as state:
                 if await _read_inputs(state, candidate) == inputs:
                     added = _plan_version(state, candidate, definition, matches)
                     replaced = [
@@ -193,7 +193,7 @@ class SchemaCoordinator:
 
     async def delete_subject(self, subject: str, tenant: str, *, permanent: bool) -> list[int]:
         """Delete all versions of a subject and return their numbers. A soft deletion must precede a permanent one."""
-        async with self._lock() as state:
+        async with self._lock(tenant) as state:
             versions, live = state.get_versions(subject, deleted=True), state.list_versions(subject)
             if permanent and live:
                 raise RegistryError(Code.SUBJECT_NOT_SOFT_DELETED, _NOT_SOFT_DELETED.format(f"Subject '{subject}'"))
@@ -204,7 +204,7 @@ class SchemaCoordinator:
 
     async def delete_version(self, subject: str, number: int, tenant: str, *, permanent: bool) -> int:
         """Like `delete_subject`, for one version, which may be LATEST."""
-        async with self._lock() as state:
+        async with self._lock(tenant) as state:
             found = state.get_version(subject, number, deleted=True)
             name = f"Subject '{subject}' Version {found.version}"
             if permanent and not found.is_deleted:
@@ -234,14 +234,14 @@ class SchemaCoordinator:
 
     async def update_config(self, subject: str | None, values: dict[str, Any] | None, tenant: str) -> None:
         """Merge values into the config of a subject or the global one. None deletes the config."""
-        async with self._lock() as state:
+        async with self._lock(tenant) as state:
             _check_is_writable(state, subject)
             key = RecordKey(CONFIG, subject)
             await self._store.write([(key, None if values is None else state.settings.get(key, {}) | values)], tenant)
 
     async def set_mode(self, subject: str | None, mode: str | None, tenant: str, *, force: bool = False) -> None:
         """Set the mode of a subject or the global one. None deletes it. `force` allows IMPORT despite schemas."""
-        async with self._lock() as state:
+        async with self._lock(tenant) as state:
             if mode == IMPORT and not force and state.get_mode(subject) != IMPORT:
                 async for name in sliced(state.subjects if subject is None else [subject]):
                     if state.list_versions(name):

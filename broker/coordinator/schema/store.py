@@ -22,6 +22,7 @@ from odradek.broker.coordinator.schema.state import RegistryState
 from odradek.broker.partition.internal_log import InternalTopicLog
 from odradek.broker.partition.manager import PartitionManager
 from odradek.broker.runtime.executors import Executors
+from odradek.broker.runtime.fair_semaphore import FairSemaphore
 from odradek.broker.runtime.slicing import TimeSlice
 from odradek.broker.runtime.timeouts import loop_time_s
 from odradek.protocol.records.batch import BatchHeader, iter_batches
@@ -39,7 +40,7 @@ from odradek.protocol.stored.schema_registry import (
 )
 from odradek.storage.env.clock import Clock
 from odradek.storage.env.log_rate_limiter import LogRateLimiter
-from odradek.storage.limits import ResourceLimit
+from odradek.storage.limits import UNKNOWN_TENANT, ResourceLimit
 from odradek.storage.segment.names import SCHEMAS_TOPIC
 
 logger = logging.getLogger(__name__)
@@ -111,7 +112,7 @@ class SchemaStore:
         self._get_cluster_id = get_cluster_id
         self._clock = clock
         self.has_lease = self._log.has_lease
-        self._lock = asyncio.Lock()
+        self._lock = FairSemaphore(ResourceLimit(maximum=1))
         self._skip_log = LogRateLimiter(60.0, 10)
         self._reset()
 
@@ -131,20 +132,20 @@ class SchemaStore:
 
     def release_if_stale(self) -> None:
         """Free the state if this broker is no longer the leader."""
-        if self._next_offset and not self._lock.locked() and not self._log.is_current(0):
+        if self._next_offset and not self._lock.is_locked(UNKNOWN_TENANT) and not self._log.is_current(0):
             self._reset()
 
     async def read(self) -> RegistryState:
         """Return a state that has every acknowledged change. It does not wait for a write in progress."""
-        if self.loaded_state is None or not self._lock.locked():
-            async with self._lock:
+        if self.loaded_state is None or not self._lock.is_locked(UNKNOWN_TENANT):
+            async with self._lock.hold(UNKNOWN_TENANT):
                 await self._catch_up()
         return self._state
 
     @asynccontextmanager
-    async def lock(self) -> AsyncIterator[RegistryState]:
-        """Provide the current state, and exclude other changes. The block may call `write` once."""
-        async with self._lock:
+    async def lock(self, tenant: str) -> AsyncIterator[RegistryState]:
+        """Provide the current state in a tenant's turn, and exclude other changes. The block may call `write` once."""
+        async with self._lock.hold(tenant):
             await self._catch_up()
             yield self._state
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import http.client
 import itertools
+import json
 import re
 import socket
 import ssl
@@ -11,6 +12,7 @@ import threading
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import ExitStack, closing, suppress
+from functools import partial
 from typing import NamedTuple
 
 from odradek.protocol.errors import ErrorCode
@@ -77,7 +79,7 @@ class Deployment:
         self._monitor = self.create_tenant(is_stranger=True)
 
     def start(self) -> None:
-        """Start the nodes, create TOPIC if necessary, and wait for its leader and the coordinators."""
+        """Start the nodes, create TOPIC if necessary, and wait for its leader, the coordinators and the registry."""
         for node in self.nodes:
             node.launch()
         for node in self.nodes:
@@ -88,6 +90,13 @@ class Deployment:
             topic = {"name": TOPIC, "num_partitions": PARTITION_COUNT, "replication_factor": 1}
             clients[1].request("create_topics", 7, topics=[topic], timeout_ms=30_000)
             eventually(lambda: self._find_roles(clients), timeout_s=60)
+            for node in filter(get_registry_port, self.nodes):
+                eventually(partial(self._load_registry, admin, node), timeout_s=60)
+
+    @staticmethod
+    def _load_registry(admin: Tenant, node: BrokerProcess) -> bool:
+        """The first registration creates `_schemas`, and the first request after a restart loads it."""
+        return admin.call_registry(f"/subjects/{TOPIC}-key/versions", '"string"', node).status == 200
 
     def _find_roles(self, clients: Mapping[int, RawClient]) -> bool:
         for key_type in (GROUP_KEY, TRANSACTION_KEY):
@@ -184,20 +193,31 @@ class Tenant(ExitStack):
         return name
 
     def http(
-        self, path: str, form: str | None = None, headers: Mapping[str, str] = {}, node: BrokerProcess | None = None
+        self,
+        path: str,
+        form: str | None = None,
+        headers: Mapping[str, str] = {},
+        node: BrokerProcess | None = None,
+        port: int | None = None,
     ) -> HttpResult:
         """Send a GET request, or POST a form, on a new connection."""
         node = node or self.deployment.leader
+        port = port or node.http_port
         defaults = {"Sec-Fetch-Site": "same-origin", "Content-Type": "application/x-www-form-urlencoded"}
         if self.user:
             defaults["Authorization"] = basic(self.user, PASSWORD)
-        with closing(http.client.HTTPConnection(node.host, node.http_port, DEFAULT_TIMEOUT_S, (self.host, 0))) as web:
+        with closing(http.client.HTTPConnection(node.host, port, DEFAULT_TIMEOUT_S, (self.host, 0))) as web:
             if node.properties.get("odradek.http.ssl.enable") == "true":
                 web.connect()
                 web.sock = create_tls_context().wrap_socket(web.sock)
             web.request("GET" if form is None else "POST", path, form, {**defaults, **headers})
             response = web.getresponse()
             return HttpResult(response.status, response.read().decode(errors="replace"), None)
+
+    def call_registry(self, path: str, schema: str | None, node: BrokerProcess) -> HttpResult:
+        """Send a GET request, or POST a schema, to a node's schema registry."""
+        body = None if schema is None else json.dumps({"schema": schema})
+        return self.http(path, body, {"Content-Type": "application/json"}, node, get_registry_port(node))
 
     def repeat(self, step: Callable[[], object], thread_count: int = 1, *, pause_s: float = 0) -> None:
         """Call `step` in a loop in each of several threads until exit. Disconnects are ignored."""
@@ -246,6 +266,12 @@ class Tenant(ExitStack):
         """Raise the exception of a thread that has failed."""
         for thread in filter(Future.done, self._threads):
             thread.result()
+
+
+def get_registry_port(node: BrokerProcess) -> int | None:
+    """Return the port of the built-in schema registry, if it is enabled."""
+    listener = node.properties.get("odradek.schema.registry.listener")
+    return int(listener.rpartition(":")[2]) if listener else None
 
 
 def create_tls_context() -> ssl.SSLContext:

@@ -1,14 +1,16 @@
 """The work that a new tenant must be able to do during any attack."""
 
+import json
 import time
 
 from tests.support import batches
+from tests.support.broker import BrokerProcess
 from tests.support.consumer_groups import RawConsumerMember
 from tests.support.groups import RawClassicMember
 from tests.support.raw_client import RawClient, eventually, fetch_row, fetch_values
 from tests.support.share_queue import join_share_group
 from tests.support.streams_groups import RawStreamsMember, subtopology, topology
-from tests.support.tenant_attacks.deployment import PARTITION_COUNT, TOPIC, Deployment, Tenant
+from tests.support.tenant_attacks.deployment import PARTITION_COUNT, TOPIC, Deployment, Tenant, get_registry_port
 from tests.support.transactional_producer import RawProducer
 
 RECORD_BYTES = 150_000
@@ -17,6 +19,11 @@ RECORD_BYTES = 150_000
 
 def build_batch(value: bytes = b"v", **options: object) -> bytes:
     return batches.from_values(value, timestamp=int(time.time() * 1000), **options)
+
+
+def build_schema(doc: str, field_count: int = 1) -> str:
+    fields = [{"name": f"f{index}", "type": "int", "default": 0} for index in range(field_count)]
+    return json.dumps({"type": "record", "name": "R", "doc": doc, "fields": fields})
 
 
 def work_as_neighbour(deployment: Deployment) -> None:
@@ -33,6 +40,21 @@ def work_as_neighbour(deployment: Deployment) -> None:
         for path in ("/readyz", "/", f"/groups/{group}", f"/topics/{TOPIC}/records?partition=1"):
             result = tenant.http(path)
             assert result.status == 200, (path, result)
+        for node in filter(get_registry_port, deployment.nodes):
+            _register_and_look_up(tenant, node)
+
+
+def _register_and_look_up(tenant: Tenant, node: BrokerProcess) -> None:
+    def call(path: str, schema: str | None = None) -> dict:
+        result = tenant.call_registry(path, schema, node)
+        assert result.status == 200, (path, result)
+        return json.loads(result.text)
+
+    subject = tenant.new_id()
+    for schema in (build_schema(subject), build_schema(subject, 2)):  # the second one needs a compatibility check
+        schema_id = call(f"/subjects/{subject}/versions", schema)["id"]
+        assert call(f"/subjects/{subject}", schema)["id"] == schema_id
+        assert json.loads(call(f"/schemas/ids/{schema_id}")["schema"]) == json.loads(schema)
 
 
 def _create_topic(tenant: Tenant, client: RawClient) -> None:

@@ -104,6 +104,25 @@ async def test_identity_is_ignored_without_an_authorizer(server: FakeSocketServe
 
 
 @pytest.mark.parametrize(
+    ("enclosed", "expected"),
+    [(b"User:alice", b"User:alice"), (b"x" * 2000, b"User:broker")],
+    ids=["normal", "too long"],
+)
+async def test_registry_request_keeps_its_tenant_without_an_authorizer(
+    server: FakeSocketServer, enclosed: bytes, expected: bytes
+) -> None:
+    async def serve(call: bytes, principal: str, host: str) -> bytes:
+        return principal.encode()
+
+    request = EnvelopeRequest(
+        request_data=forwarding.SCHEMA_REGISTRY_PREFIX, request_principal=enclosed, client_host_address=bytes(4)
+    )
+    forwarder = RequestForwarder(cast(Any, server), NoPeers(), serve_registry=serve)
+    response = await forwarder.envelope(request, RequestContext(1, INTERNAL, "10.0.0.2", principal="User:broker"))
+    assert response.response_data == expected
+
+
+@pytest.mark.parametrize(
     "fields",
     [
         {"request_data": ApiKey.ENVELOPE.to_bytes(2)},

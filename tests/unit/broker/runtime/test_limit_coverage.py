@@ -19,6 +19,7 @@ OUTSIDE_THE_TABLE = {
     "api/produce/schema_id_cache.py:_lookup_limit": "fills while the registry is silent; see test_schema_validation.py",
     "api/telemetry/store.py:_eviction": HISTORY,
     "coordinator/runtime/rebalance_log.py:_eviction": HISTORY,
+    "coordinator/schema/store.py:_lock": "a fair lock among the holders of schema.registry.requests",
     "metadata/usage.py:planned": "a copy of odradek.metadata.max.bytes for one plan",
     "monitoring/components.py:reader_limit": "serves the holders of http.console.requests in turn",
     "runtime/request_errors.py:_eviction": HISTORY,

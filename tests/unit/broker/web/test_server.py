@@ -359,6 +359,17 @@ async def test_wait_for_a_slot_times_out(harness: HttpHarness, monkeypatch: pyte
     assert [(await harness.get(path))[0].split()[1] for path in ("/", "/metrics")] == [b"429", b"200"]
 
 
+async def test_login_slot_passes_to_a_client_of_another_port() -> None:
+    limits = ResourceLimits()
+    limits.http_logins.resize(1)
+    console, registry = (HttpApplication([], limits=limits, not_found_hint="") for _ in range(2))
+    async with console.logins.hold("eve"):
+        waiting = asyncio.create_task(registry.logins.acquire("ann"))
+        await asyncio.sleep(0)
+    assert limits.http_logins.used_by_tenant == {"ann": 1}
+    await waiting
+
+
 async def test_request_bodies_are_limited_per_principal(harness: HttpHarness) -> None:
     harness.limits.http_bodies.resize(100)
     head = b"POST /form HTTP/1.0\r\nAuthorization: %s\r\nContent-Length: %d\r\n\r\n"
