@@ -85,6 +85,8 @@ def _add_requests(builder: _SampleBuilder, components: MonitoredComponents) -> N
     builder.add_slow("late_deliveries", stats.deliveries.lateness)
     if (coordinators := components.get_coordinators()) is not None:
         builder.add("waiting_markers", coordinators.transactions.retrying_marker_count)
+    if components.registry is not None:
+        builder.add("registry_failures", components.registry.response_counts[500])
 
 
 def _add_storage(builder: _SampleBuilder, components: MonitoredComponents) -> None:

@@ -309,6 +309,14 @@ groups:
           summary: "{{ $labels.request }} requests to {{ $labels.instance }} are failing"
           description: "An internal error is causing the broker to close connections."
           runbook: docs/how-to/alerts.md#odradekrequestsfail
+      - alert: OdradekSchemaRegistryFails
+        expr: rate(odradek_schema_registry_responses_total{job="odradek", status="500"}[2m]) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Schema registry requests to {{ $labels.instance }} are failing"
+          description: "Clients may be unable to register schemas, or to read those that they have not cached."
+          runbook: docs/how-to/alerts.md#odradekschemaregistryfails
       - alert: OdradekServerErrors
         expr: |
           sum by (instance, request, error) (rate(odradek_network_errors_total{

@@ -13,6 +13,7 @@ from odradek.broker.api.telemetry.store import ClientMetricsStore
 from odradek.broker.background.durability import FsyncMetrics
 from odradek.broker.background.recovery import LogRecoveryManager
 from odradek.broker.coordinator.runtime.metrics import CoordinatorRuntimeMetrics, GroupCoordinatorMetrics
+from odradek.broker.coordinator.schema.state import RegistryState
 from odradek.broker.monitoring.collectors import cluster
 from odradek.broker.monitoring.collectors.registry import broker_sources
 from odradek.broker.monitoring.components import MonitoredComponents
@@ -27,6 +28,7 @@ from odradek.config.views import BrokerConfig, ConnectionLimits, LogConfig, Metr
 from odradek.protocol.api_keys import ApiKey
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.records.builder import build_batch
+from odradek.protocol.stored.schema_registry import SchemaDefinition, SchemaVersion
 from odradek.storage.env.fs import DiskSpace
 from odradek.storage.types import TopicPartition
 from tests.support.clocks import NOW_MS
@@ -134,6 +136,7 @@ class MetricsHarness:
             get_coordinators=lambda: self.coordinators,
             security=self.security,
             remote=self.remote,
+            registry=fake_schema_registry(),
         )
         components.lag_monitor.latest = _lag_snapshot()
         components.loop_monitor = EventLoopMonitor(lambda: 0, lambda: 0)
@@ -169,6 +172,16 @@ class MetricsHarness:
     def value(self, name: str, **labels: str) -> float | None:
         """Return the value of a series, or None if it is absent."""
         return self.registry.get_sample_value(name, labels)
+
+
+def fake_schema_registry() -> Any:
+    """Return a registry with two subjects that share a schema."""
+    state = RegistryState("NONE")
+    for subject in "ab":
+        version = SchemaVersion(subject, 1, 1, SchemaDefinition("AVRO", '"int"'))
+        state.apply(version.key, version)
+    store = SimpleNamespace(loaded_state=state, skipped_count=3)
+    return SimpleNamespace(store=store, response_counts=Counter({200: 9, 404: 5, 500: 4}))
 
 
 def _lag_snapshot() -> LagSnapshot:

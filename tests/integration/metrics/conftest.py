@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 import threading
 import time
+import urllib.request
 from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
@@ -54,8 +55,10 @@ def strip_for_clauses(rules: Path, directory: Path) -> Path:
     return copy
 
 
-def prepare(broker: BrokerProcess) -> None:
-    """Create the topics, a share group and a quota that is never exceeded."""
+def prepare(broker: BrokerProcess, registry_url: str) -> None:
+    """Create the topics, a share group, the schema registry's state and a quota that is never exceeded."""
+    url = f"{registry_url}/config"
+    urllib.request.urlopen(urllib.request.Request(url, b'{"compatibility": "FULL"}', method="PUT"), timeout=30).close()
     with RawClient((broker.host, broker.port)) as client:
         client.create_topic(TOPIC, PARTITIONS, **{"flush.messages": "10"})
         client.create_topic(COMPACTED, 1, **{"cleanup.policy": "compact", "min.cleanable.dirty.ratio": "0.01"})
@@ -135,6 +138,7 @@ def monitored_broker(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Monit
     require_tool("prometheus")
     directory = tmp_path_factory.mktemp("observed")
     broker = BrokerProcess(directory / "broker", PROPERTIES)
+    registry_url = broker.enable_schema_registry()
     prometheus = Prometheus(
         directory / "prometheus",
         [strip_for_clauses(RULES, directory), KAFKA_NAMES],
@@ -142,7 +146,7 @@ def monitored_broker(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Monit
     )
     broker.start()
     try:
-        prepare(broker)
+        prepare(broker, registry_url)
         traffic = Traffic(broker)
         try:
             prometheus.start()

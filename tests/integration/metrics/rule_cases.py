@@ -64,6 +64,7 @@ FAILED_LOGINS = series("odradek_security_logins_total", 'listener="L", mechanism
 SUCCESSFUL_LOGINS = series("odradek_security_logins_total", 'listener="L", mechanism="PLAIN", result="success"')
 DENIALS = series("odradek_security_denials_total", 'operation="READ", resource_type="TOPIC"')
 JWKS_FAILURES = series("odradek_security_jwks_refresh_failures_total", 'listener="L"')
+REGISTRY_FAILURES = series("odradek_schema_registry_responses_total", 'status="500"')
 PEER_LOG_START = series("odradek_cluster_peer_log_start_offset", 'topic="t", partition="0"')
 OPENING = series("odradek_cluster_partitions", 'state="opening"')
 MERGE_FAILURES = series("odradek_cluster_store_failures_total", 'operation="merge"')
@@ -94,6 +95,8 @@ HEALTHY: Mapping[str, str] = {
     FAILED_LOGINS: growing(1),
     DENIALS: growing(1),
     JWKS_FAILURES: constant(0),
+    REGISTRY_FAILURES: step_change(5, 0, 50),  # a failover
+    series("odradek_schema_registry_responses_total", 'status="404"'): growing(60),
     SHARE_START: growing(10),
     SHARE_LAG: constant(5),
     BLOCKED_DEAD_LETTERS: "0x20 1x2 0x130",  # a leader change must not trigger an alert
@@ -278,6 +281,7 @@ CASES = (
             )
         },
     ),
+    Case("OdradekSchemaRegistryFails", 15, {REGISTRY_FAILURES: growing_from(10, 6)}),
     Case("OdradekEventLoopLags", 20, buckets(LOOP, "", growing_from(10, 300), growing_from(10, 600))),
     Case("OdradekMemoryNearLimit", 20, {series("process_resident_memory_bytes"): step_change(10, 1e8, 9.5e8)}),
     Case(

@@ -232,6 +232,12 @@ class Problem(Enum):
         "A request was malformed or exceeded a limit, or an internal error has occurred. Its connection was closed.",
         "See the recent request errors. If the broker log has a traceback after “request failed”, report a bug.",
     )
+    SCHEMA_REGISTRY_FAILS = ProblemType(
+        _WARNING,
+        "SchemaRegistryFails",
+        "The topic _schemas is unavailable, another registry is using it, or requests time out.",
+        "Search the logs of this broker and of the leader of _schemas for “schema registry request failed”.",
+    )
     SERVER_ERRORS = ProblemType(
         _WARNING,
         "ServerErrors",

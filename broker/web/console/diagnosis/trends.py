@@ -107,6 +107,13 @@ RULES = (
     ),
     Rule(_P.DELIVERY_LATE, "late_deliveries", _is_p99_slow, 9, "Scheduled records are over a second late", _EVERYTHING),
     Rule(_P.REQUESTS_FAIL, "failed_requests", _is_rising, 4, "Requests of the API {label} keep failing"),
+    Rule(
+        _P.SCHEMA_REGISTRY_FAILS,
+        "registry_failures",
+        lambda w: w.rate(2) > 0,
+        4,
+        "Schema registry requests keep failing",
+    ),
     Rule(_P.SERVER_ERRORS, "server_errors", _is_rising, 0, "Clients have received {label} in the last 5 minutes"),
     Rule(_P.MANY_ERRORS, "errors", Exceeds(Window.ratio, 0.2), 5, "Over 20% of {label} requests have errors"),
     Rule(_P.SLOW_PRODUCE, "produce_timeouts", _is_rising, 0, "Produce requests have timed out in the last 5 minutes"),

@@ -146,6 +146,26 @@ BOARD = Dashboard(
                 ),
             ),
         ),
+        Row(
+            "Schema registry",
+            (
+                time_series(
+                    "Registry responses",
+                    "Responses of the built-in schema registry by HTTP status. Empty unless it is enabled.",
+                    (f"sum by (status) ({per_second('odradek_schema_registry_responses_total')})", "{{status}}"),
+                    unit="reqps",
+                    width=12,
+                ),
+                time_series(
+                    "Subjects and schemas",
+                    "Reported by the leader of _schemas. Skipped records are malformed records in that topic.",
+                    (f"max({series('odradek_schema_registry_subjects')})", "subjects"),
+                    (f"max({series('odradek_schema_registry_schemas')})", "schemas"),
+                    (f"max({series('odradek_schema_registry_skipped_records')})", "skipped records"),
+                    width=12,
+                ),
+            ),
+        ),
     ),
     (REQUEST,),
 )

@@ -145,6 +145,12 @@ def test_coordinator_metrics(exported: MetricsHarness) -> None:
     assert exported.value("odradek_transaction_verification_failures_total") == 4
 
 
+def test_schema_registry_metrics(exported: MetricsHarness) -> None:
+    assert exported.value("odradek_schema_registry_responses_total", status="500") == 4
+    for name, expected in {"subjects": 2, "schemas": 1, "skipped_records": 3}.items():
+        assert exported.value(f"odradek_schema_registry_{name}") == expected
+
+
 def test_log_dir_move_progress(exported: MetricsHarness) -> None:
     labels = {"topic": "t", "partition": "0", "from": "/a", "to": "/b"}
     values = {"done_bytes": 300, "left_bytes": 100, "lag": 7, "bytes_per_second": 50, "left_seconds": 2}
