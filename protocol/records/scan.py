@@ -62,7 +62,9 @@ def _read_schema_id(data: bytes, position: i64) -> i64:
     for offset in range(position, position + _SCHEMA_PREFIX_SIZE):
         byte: i64 = data[offset]
         prefix = prefix << 8 | byte
-    return prefix if prefix <= 0x7FFFFFFF else NO_SCHEMA_ID
+    if prefix > 0x7FFFFFFF:  # mypyc would box a conditional expression
+        return NO_SCHEMA_ID
+    return prefix
 
 
 def scan_records(
