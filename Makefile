@@ -16,6 +16,7 @@ CLASSPATH := build/jvm-classpath.txt
 # The jars of the previous Kafka release, which must be able to run on directories at its feature levels.
 PREVIOUS_KAFKA_VERSION := 4.3.1
 PREVIOUS_CLASSPATH := build/jvm-classpath-previous.txt
+REGISTRY_CLASSPATH := build/jvm-classpath-registry.txt
 JVM_CLASSES := build/jvm-classes.jsa
 SEAWEEDFS_VERSION := 4.18
 SEAWEEDFS_STAMP := build/seaweedfs/.installed-$(SEAWEEDFS_VERSION)
@@ -42,6 +43,7 @@ CLUSTER_SAMPLE := $(foreach name,aiokafka confluent_kafka java_tools java_transa
 	'tests/conformance/test_secure_clients.py::test_round_trip[franz-go-SCRAM-SHA-256]'
 # The default selection of `make test-lowest`, which uses every runtime dependency.
 LOWEST_SAMPLE := $(addprefix tests/unit/protocol/,codec/test_schema.py records/test_compression.py records/test_crc.py) \
+	tests/unit/protocol/schemas \
 	$(addprefix tests/unit/broker/,api/telemetry/test_otlp.py api/telemetry/test_subscriptions.py \
 		coordinator/group/consumer/test_metadata_hash.py monitoring/metrics/test_exposition.py \
 		security/test_oauth.py security/test_principal.py security/test_tls.py tools/cli/test_progress.py) \
@@ -251,6 +253,8 @@ coverage: dev
 	ODRADEK_PURE=1 $(PYTEST) $(PARALLEL) -m "not (jvm or image or external)" --cov --cov-report=term --cov-report=html $(T)
 
 $(CLASSPATH): tests/support/jvm/pom.xml
+$(REGISTRY_CLASSPATH): tests/support/jvm/registry/pom.xml
+$(CLASSPATH) $(REGISTRY_CLASSPATH):
 	@mkdir -p $(@D)
 	@mvn --batch-mode --quiet --file $< dependency:build-classpath -Dmdep.outputFile=$(CURDIR)/$@
 
@@ -271,7 +275,7 @@ compare-kafka: $(if $(KAFKA),build/kafka-$(KAFKA)-classpath.txt,$(CLASSPATH)) de
 $(JVM_CLASSES): $(CLASSPATH) $(DEV_STAMP)
 	@$(BIN)/python -m tests.support.java_archive >/dev/null 2>&1 || true
 
-jvm: $(CLASSPATH) $(PREVIOUS_CLASSPATH) $(JVM_CLASSES)
+jvm: $(CLASSPATH) $(PREVIOUS_CLASSPATH) $(REGISTRY_CLASSPATH) $(JVM_CLASSES)
 
 $(SEAWEEDFS_STAMP):
 	@conda=$$(command -v micromamba || command -v mamba || command -v conda) || { \
