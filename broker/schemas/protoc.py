@@ -9,13 +9,14 @@ descriptor set and never from a directory, so a name that a client chose is neve
 from __future__ import annotations
 
 import os
+import re
 from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from functools import cache
 from pathlib import Path
 
 from google.protobuf.descriptor_pb2 import FileDescriptorProto, FileDescriptorSet
-from google.type import date_pb2
+from google.type import date_pb2  # type: ignore[import-untyped]
 from grpc_tools import protoc
 
 from odradek._platform import memory_file
@@ -23,6 +24,7 @@ from odradek.protocol.schemas.model import InvalidSchema
 
 _STDERR = 2
 _MAX_ERRORS = 3
+_IRRELEVANT_LINE = re.compile(r": warning: |^WARNING|^W0000|^default_*\.importer")
 
 _CONFLUENT_FILES = {
     "confluent/meta.proto": """
@@ -86,19 +88,22 @@ def _compile(
 ) -> list[FileDescriptorProto]:
     """Compile with one descriptor set per library, because a set cannot define a symbol twice, even if it is unused."""
     name = "default"
-    while any(name in library for library in libraries):
+    while any(name in library or f"{name}.importer" in library for library in libraries):
         name += "_"
     if not isinstance(source, str):
         source.name = name
         libraries = ({name: source}, *libraries)
+    # protoc aborts on a malformed option value in a file on its command line, but not in an import.
+    importer = FileDescriptorProto(name=f"{name}.importer", dependency=[name])
+    libraries = ({importer.name: importer}, *libraries)
     with ExitStack() as stack:
         sets = (FileDescriptorSet(file=library.values()).SerializeToString() for library in libraries)
         imports = "--descriptor_set_in=" + ":".join(stack.enter_context(memory_file(each)) for each in sets)
         if not isinstance(source, str):
-            return _run(imports, name)
+            return _run(imports, importer.name)[:-1]
         path = stack.enter_context(memory_file(source.encode()))
         try:
-            return _run(imports, f"--proto_path={name}={path}", path)
+            return _run(imports, f"--proto_path={name}={path}", importer.name)[:-1]
         except InvalidSchema as error:
             raise InvalidSchema(str(error).replace(f"{path}: ", "").replace(f"{path}:", "line ")) from None
 
@@ -109,7 +114,7 @@ def _run(*arguments: str) -> list[FileDescriptorProto]:
             status = protoc.main(["protoc", "--include_imports", "--retain_options", f"-o{output}", *arguments])
         if status != 0:
             lines = Path(log).read_bytes().decode(errors="replace").splitlines()
-            errors = [line for line in lines if ": warning: " not in line and not line.startswith(("WARNING", "W0000"))]
+            errors = [line for line in lines if not _IRRELEVANT_LINE.search(line)]
             raise InvalidSchema(" ".join(errors[:_MAX_ERRORS]))
         return list(FileDescriptorSet.FromString(Path(output).read_bytes()).file)
 

@@ -29,12 +29,7 @@ RunProtoc = Callable[[str | FileDescriptorProto, Mapping[str, FileDescriptorProt
 _DESCRIPTOR_FILE = "google/protobuf/descriptor.proto"
 _BASE64 = re.compile(r"(?!//)[A-Za-z0-9+/\r\n]+={0,2}")
 
-# Confluent's Java client and registry write a map as an entry message with this option, which protoc accepts only in
-# a descriptor. A marker takes its place during parsing. The other alternatives skip strings and comments.
-_MAP_ENTRY_OPTION = re.compile(
-    r"""(\boption\s+map_entry\s*=\s*true\s*;)|"(?:[^"\\]|\\.)*+"?|'(?:[^'\\]|\\.)*+'?|//[^\n]*|/\*.*?(?:\*/|\Z)""",
-    re.DOTALL,
-)
+_STRING_OR_COMMENT = r""""(?:[^"\\]|\\.)*+"?|'(?:[^'\\]|\\.)*+'?|//[^\n]*|/\*.*?(?:\*/|\Z)"""
 _MAP_ENTRY_MARKER = "OdradekMapEntryMarker"
 
 
@@ -119,6 +114,8 @@ class ProtobufSchema:
             with _report_as(InvalidSchema, "it is neither a .proto file nor a descriptor in base64"):
                 file = FileDescriptorProto.FromString(base64.b64decode(text))
             return self._run_protoc(file, references)
+        # Confluent prints its options without a leading dot, even in a package such as io.confluent that hides them.
+        text = _replace_code(r"\((?=confluent\.(?:file|message|field|enum|enum_value)_meta\))", "(.", text)
         marked = _mark_map_entries(text)
         files = self._run_protoc(marked, references)
         if marked == text:
@@ -184,8 +181,14 @@ def _iter_indexed_messages(messages: Sequence[Descriptor], path: list[int]) -> I
             yield from _iter_indexed_messages(message.nested_types, [*path, index])
 
 
+def _replace_code(pattern: str, replacement: str, text: str) -> str:
+    """Replace a pattern outside of strings and comments."""
+    return re.sub(f"(?s)({pattern})|{_STRING_OR_COMMENT}", lambda match: replacement if match[1] else match[0], text)
+
+
 def _mark_map_entries(text: str) -> str:
-    return _MAP_ENTRY_OPTION.sub(lambda match: f"message {_MAP_ENTRY_MARKER} {{}}" if match[1] else match[0], text)
+    """Replace the option with which Confluent prints map entries, because protoc accepts it only in a descriptor."""
+    return _replace_code(r"\boption\s+map_entry\s*=\s*true\s*;", f"message {_MAP_ENTRY_MARKER} {{}}", text)
 
 
 def _clear_empty_options(declaration: Message) -> None:
