@@ -120,6 +120,11 @@ class BrokerProcess:
         """Return a client that reaches every partition and coordinator."""
         return RawClient((self.host, self.port))
 
+    def enable_schema_registry(self) -> str:
+        """Serve the schema registry on a new port from the next startup, and return its URL."""
+        listener = self.properties["odradek.schema.registry.listener"] = f"{self.host}:{free_port()}"
+        return f"http://{listener}"
+
     def stored_batches(self, topic: str) -> list[batches.Batch]:
         """Return the batches in the segment files of a topic's first partition."""
         return segment_files.stored_batches(self.data_directory, topic)

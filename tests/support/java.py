@@ -13,6 +13,7 @@ from typing import Any
 
 CLASSPATH_FILE = Path(__file__).resolve().parents[2] / "build" / "jvm-classpath.txt"
 PREVIOUS_CLASSPATH_FILE = CLASSPATH_FILE.with_name("jvm-classpath-previous.txt")
+REGISTRY_CLASSPATH_FILE = CLASSPATH_FILE.with_name("jvm-classpath-registry.txt")
 # Class data sharing (CDS) archive of Kafka's classes, created by `make jvm`. See java_archive.py.
 ARCHIVE_FILE = CLASSPATH_FILE.with_name("jvm-classes.jsa")
 TIMEOUT_S = 120.0
@@ -78,13 +79,17 @@ def command_line(
     return ["java", *jvm_options, "-cp", class_path, main_class, *arguments]
 
 
-def program_command(source: Path, *arguments: str, jvm_options: tuple[str, ...] = TOOL_OPTIONS) -> list[str]:
+def program_command(
+    source: Path, *arguments: str, jvm_options: tuple[str, ...] = TOOL_OPTIONS, classpath_file: Path = CLASSPATH_FILE
+) -> list[str]:
     """Return the command that runs one of the programs in tests/support/jvm."""
-    *prefix, class_path, main_class = command_line(source.stem, jvm_options=(*jvm_options, *QUIET))
-    return [*prefix, f"{class_path}:{_compile(source)}", main_class, *arguments]
+    *prefix, class_path, main_class = command_line(
+        source.stem, jvm_options=(*jvm_options, *QUIET), classpath_file=classpath_file
+    )
+    return [*prefix, f"{class_path}:{_compile(source, class_path)}", main_class, *arguments]
 
 
-def _compile(source: Path) -> Path:
+def _compile(source: Path, class_path: str) -> Path:
     """Compile a program once and return its class directory. Source launch would cost 2 s per run."""
     directory = CLASSPATH_FILE.with_name("jvm-programs") / hashlib.sha256(source.read_bytes()).hexdigest()[:16]
     if not directory.exists():
@@ -101,7 +106,7 @@ def _compile(source: Path) -> Path:
                     str(classes_dir),
                     str(source),
                 ],
-                env={**os.environ, "CLASSPATH": CLASSPATH_FILE.read_text(encoding="utf-8").strip()},
+                env={**os.environ, "CLASSPATH": class_path},
                 capture_output=True,
                 text=True,
                 check=False,
