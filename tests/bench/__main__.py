@@ -42,6 +42,7 @@ SUITES = {
     "micro": Suite("micro.suite", "single features, such as recovery and rebalances", rounds=5, is_pinned=True),
     "scheduled": Suite("scheduled.suite", "scheduled delivery", rounds=5, is_pinned=True),
     "console": Suite("console", "record searches and page times (3 minutes)", rounds=3, is_pinned=True),
+    "schemas": Suite("schemas", "the schema registry and schema validation (2 minutes)", rounds=7, is_pinned=True),
     "isolation": Suite("isolation.suite", "the effect of hostile loads on another client", is_scalable=False),
     "disks": Suite("disks", "the cost of disk isolation", "loadgen rdkafka-produce", rounds=7),
     "kafka": Suite("kafka.suite", "against Apache Kafka (1 hour)", "jvm loadgen rdkafka-produce matplotlib", rounds=5),

@@ -2,7 +2,7 @@
 
 import contextlib
 import os
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import NamedTuple
 
@@ -69,10 +69,11 @@ def prepare_produce(
     per_send: int = 1,
     partitions: int = 1,
     topic: str = "",
+    configs: Mapping[str, str] = {},
 ) -> Workload:
     """Create a topic, and prepare `count` requests that each have one batch for every partition."""
     topic, data, count = topic or f"load-{len(client.topic_names()):02}", batch(), bench.scaled(count)
-    client.create_topic(topic, partitions)
+    client.create_topic(topic, partitions, **configs)
     request = requests.produce(client, topic, dict.fromkeys(range(partitions), data))
     positions = [request.frame.index(data)]
     while len(positions) < partitions:
