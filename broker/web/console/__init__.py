@@ -22,6 +22,8 @@ class PagePath(StrEnum):
     RECORD = "/topics/*/record"
     GROUPS = "/groups"
     GROUP = "/groups/*"
+    SCHEMAS = "/schemas"
+    SCHEMA = "/schema"
 
 
 class FormPath(StrEnum):

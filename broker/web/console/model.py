@@ -82,6 +82,7 @@ class BrokerInfo(NamedTuple):
     uptime_seconds: float | None
     now_ms: int
     is_clustered: bool = False
+    has_schema_registry: bool = False
 
 
 class BrokerHealth(NamedTuple):

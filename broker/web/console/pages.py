@@ -32,6 +32,7 @@ from odradek.broker.web.console.readers.resources import read_object_store
 from odradek.broker.web.console.readers.security import read_security
 from odradek.broker.web.console.records.pages import RecordBrowser
 from odradek.broker.web.console.rendering import CONTENT_SECURITY_POLICY, ENVIRONMENT, add_path_prefix, render
+from odradek.broker.web.console.schemas.pages import show_schema, show_subjects
 from odradek.broker.web.console.serialization import encode_json, truncate_overview
 from odradek.broker.web.server import HttpError, HttpRequest, HttpResponse
 
@@ -73,6 +74,8 @@ class ConsolePages:
             PagePath.GROUP: resources.show_group,
             PagePath.RECORDS: records.read_list,
             PagePath.RECORD: records.read_record,
+            PagePath.SCHEMAS: show_subjects,
+            PagePath.SCHEMA: show_schema,
             FormPath.NEW_TOPIC: create_topic,
             FormPath.DELETE_TOPIC: delete_topic,
             FormPath.PRODUCE: produce_record,
@@ -130,7 +133,9 @@ class ConsolePages:
         if wants_json and (json_value := page.json_value) is not None:
             body = await self._run_in_executor(lambda: encode_json(json_value()))
             return HttpResponse(page.status, JSON_CONTENT_TYPE, body)
-        body = await self._run_in_executor(lambda: add_path_prefix(page.html(), request.path_prefix).encode())
+        body = await self._run_in_executor(
+            lambda: add_path_prefix(page.html(), request.path_prefix).encode(errors="backslashreplace")
+        )
         return HttpResponse(page.status, HTML_CONTENT_TYPE, body, CONTENT_SECURITY_POLICY)
 
     async def _read_overview_page(self, page: PageContext) -> PageRenderers:

@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import random  # noqa: TID251 - HTTP is not simulated
+from collections.abc import Mapping
+from contextlib import suppress
 from functools import partial
 
 from odradek.broker.client.requests import build_produce, parse_produce
 from odradek.broker.metadata.image import TopicImage
 from odradek.broker.metadata.topic_names import INTERNAL_TOPICS
+from odradek.broker.schemas import operations
 from odradek.broker.security.acl import TOPIC_READ, TOPIC_WRITE
 from odradek.broker.web.console.actions.forms import (
     REQUEST_TIMEOUT_MS,
@@ -22,21 +25,35 @@ from odradek.broker.web.console.actions.forms import (
 )
 from odradek.broker.web.console.actions.topics import INTERNAL_TOPIC_REASON
 from odradek.broker.web.console.context import PageContext, PageRenderers
-from odradek.broker.web.server import HttpResponse
+from odradek.broker.web.console.records.content import format_error
+from odradek.broker.web.console.schemas.access import SchemaAccess, open_schemas
+from odradek.broker.web.server import MAX_BODY_BYTES, HttpResponse
 from odradek.protocol.records.builder import build_batch
 from odradek.protocol.records.partitioner import partition_for_key
+from odradek.protocol.schemas.framing import add_header
+from odradek.protocol.schemas.model import SchemaError
 
 MAX_HEADERS = 1000
+MAX_ERROR_BYTES = 1000
 
 
 async def produce_record(page: PageContext) -> PageRenderers | HttpResponse:
     """Handle /topics/NAME/produce."""
     topic, form = require_topic(page), await read_form(page)
+    denial = INTERNAL_TOPIC_REASON if topic.name in INTERNAL_TOPICS else find_denial(page, TOPIC_WRITE, topic.name)
+    access, subjects = open_schemas(page), {}
+    for field in ("key", "value"):
+        if access and not denial and page.request.method != "POST":
+            with suppress(SchemaError):
+                await access.registry.list_versions(subject := f"{topic.name}-{field}")
+                subjects[field] = subject
+                form.setdefault(f"{field}_format", "schema")
 
     async def submit() -> HttpResponse:
         now_ms = page.components.clock.now_ms()
-        partition, batch = await page.run_in_executor(partial(build_record, form, topic, now_ms))
         may_write = page.user.is_authorized(TOPIC_WRITE, topic.name)
+        encoded = await _encode_with_schemas(access, form, topic.name) if may_write else {}
+        partition, batch = await page.run_in_executor(partial(build_record, form, topic, now_ms, encoded))
         response = await send_action(
             page,
             "produce",
@@ -55,16 +72,40 @@ async def produce_record(page: PageContext) -> PageRenderers | HttpResponse:
         "produce.html",
         partition_count=len(topic.partitions),
         may_read=page.user.is_authorized(TOPIC_READ, topic.name),
-        denial=INTERNAL_TOPIC_REASON if topic.name in INTERNAL_TOPICS else find_denial(page, TOPIC_WRITE, topic.name),
+        subjects=subjects,
+        denial=denial,
     )
 
 
-def build_record(form: Form, topic: TopicImage, now_ms: int) -> tuple[int, bytes]:
-    """Return the partition and the batch of a form's record, or raise FormError. Call this in an executor."""
-    key = _decode_field(form, "key") if form["key"] else None
+async def _encode_with_schemas(access: SchemaAccess | None, form: Form, topic: str) -> dict[str, bytes]:
+    """Encode the fields whose format is "schema" with the latest version of their subjects, or raise FormError."""
+    encoded = {}
+    for field, is_null in (("key", not form["key"]), ("value", bool(form["tombstone"]))):
+        if is_null or form[f"{field}_format"] != "schema":
+            continue
+        if access is None:
+            raise FormError("This broker has no schema registry.", field)
+        try:
+            latest = await access.registry.get_version(f"{topic}-{field}")
+            source = await access.registry.resolve(latest.schema)
+            payload = await access.run(operations.encode, source, form[field].encode())
+        except SchemaError as error:
+            raise FormError(f"The {field} cannot be encoded: {format_error(error, MAX_ERROR_BYTES)}.", field) from None
+        if len(payload) > MAX_BODY_BYTES:  # the defaults of a schema can expand a short text
+            raise FormError(f"The encoded {field} is larger than {MAX_BODY_BYTES >> 20} MiB.", field)
+        encoded[field] = add_header(latest.schema_id, payload)
+    return encoded
+
+
+def build_record(form: Form, topic: TopicImage, now_ms: int, encoded: Mapping[str, bytes] = {}) -> tuple[int, bytes]:
+    """Return the partition and the batch of a form's record, or raise FormError. Call this in an executor.
+
+    `encoded` replaces the fields that have been encoded with a schema.
+    """
+    key = (encoded.get("key") or _decode_field(form, "key")) if form["key"] else None
     if form["tombstone"] and form["value"]:
         raise FormError("A tombstone has no value. Clear the value or the Tombstone box.", "value")
-    value = None if form["tombstone"] else _decode_field(form, "value")
+    value = None if form["tombstone"] else encoded.get("value") or _decode_field(form, "value")
     headers: list[tuple[str, bytes | None]] = []
     for line in filter(str.strip, form["headers"].split("\n")):
         name, separator, text = line.partition(":")

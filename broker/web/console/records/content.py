@@ -7,14 +7,13 @@ import json
 import re
 from typing import NamedTuple
 
+from odradek.protocol.schemas.framing import HEADER_BYTES, read_schema_id
+
 MAX_PREVIEW_BYTES = 240
 MAX_TEXT_BYTES = 256 * 1024
 MAX_HEX_BYTES = 16 * 1024
 MAX_JSON_TOKENS = 40_000
 MAX_JSON_DEPTH = 32
-SCHEMA_PREFIX_SIZE = 5
-"""Confluent's serializers start with a zero byte and a 32-bit schema id."""
-FORMATS = ("json", "text", "hex")
 
 _INVISIBLE = re.compile(
     "[\x00-\x08\x0b-\x1f\x7f-\x9f\xad\u061c\u180e\u200b\u200e\u200f\u2028-\u202e\u2060-\u206f\ufeff\ufff9-\ufffb"
@@ -23,6 +22,9 @@ _INVISIBLE = re.compile(
 """Control characters other than tab and newline, and the characters that hide or reorder text."""
 _BINARY = re.compile(rb"[\x00-\x08\x0e-\x1a]")
 _JSON_TOKEN = re.compile(r'"(?:[^"\\]++|\\.)*+"|\{\s*+\}|\[\s*+\]|[{}\[\],:]|[^\s{}\[\],:"]++')
+_ENVELOPE_START = re.compile(rb'\s*+\{\s*+"schema"\s*+:\s*+(?=[{n])')
+_ENVELOPE_PAYLOAD = re.compile(r'\s*+,\s*+"payload"\s*+:\s*+')
+_JSON_DECODER = json.JSONDecoder(parse_int=str)
 _HEX_LINE_BYTES = 16
 _PRINTABLE_ASCII = bytes(byte if 0x20 <= byte < 0x7F else ord(".") for byte in range(256))
 
@@ -32,10 +34,15 @@ class Preview(NamedTuple):
 
     text: str
     size_bytes: int
+    schema_id: int | None = None
+    is_payload: bool = False
+    """Whether the text is the payload of a Connect envelope."""
+    error: str = ""
+    """Why the data could not be decoded with its schema."""
 
 
 class Content(NamedTuple):
-    """A key or value in one of FORMATS."""
+    """A key or value in one of the formats payload, json, text and hex."""
 
     format: str
     formats: tuple[str, ...]
@@ -44,7 +51,7 @@ class Content(NamedTuple):
     """(CSS class, text) pairs. Only JSON has more than one."""
     size_bytes: int
     shown_bytes: int
-    schema_id: int | None
+    is_truncated: bool
 
 
 def to_text(data: bytes, max_bytes: int) -> str:
@@ -54,48 +61,85 @@ def to_text(data: bytes, max_bytes: int) -> str:
     return _escape_invisible(text) + ("" if is_complete else "\u2026")
 
 
+def format_error(error: Exception, max_bytes: int = MAX_PREVIEW_BYTES) -> str:
+    """Return an error message that may quote a record or a schema, without its final period."""
+    return to_text(str(error).removesuffix(".").encode(errors="backslashreplace"), max_bytes)
+
+
 def _escape_invisible(text: str) -> str:
     """Escape characters as UTF-8 bytes, which is the form that the filters accept."""
     return _INVISIBLE.sub(lambda match: "".join(f"\\x{byte:02x}" for byte in match[0].encode()), text)
 
 
-def preview(data: bytes | None, start: int = 0, max_bytes: int = MAX_PREVIEW_BYTES) -> Preview | None:
-    """Return up to `max_bytes` of a key or value from position `start`, or None if it is null."""
-    return None if data is None else Preview(to_text(data[start : start + max_bytes + 1], max_bytes), len(data))
+def preview(data: bytes | None, max_bytes: int = MAX_PREVIEW_BYTES) -> Preview | None:
+    """Return the first `max_bytes` of the data, or None if it is null."""
+    return None if data is None else Preview(to_text(data, max_bytes), len(data))
 
 
-def find_schema_id(data: bytes | None) -> int | None:
-    """Return the schema id if the data looks like the Confluent wire format.
+def preview_content(data: bytes) -> Preview:
+    """Return the beginning of a key or value, or of its payload if it is a Connect envelope."""
+    payload = find_connect_payload(data)
+    return Preview(to_text(payload or data, MAX_PREVIEW_BYTES), len(data), is_payload=bool(payload))
+
+
+def find_connect_payload(data: bytes) -> bytes:
+    """Return the unchanged payload of `{"schema": ..., "payload": ...}` from Connect's JsonConverter, or else b""."""
+    if len(data) > MAX_TEXT_BYTES or not (start := _ENVELOPE_START.match(data)):
+        return b""
+    try:
+        text = data.decode()
+        _, end = _JSON_DECODER.raw_decode(text, start.end())
+        if not (name := _ENVELOPE_PAYLOAD.match(text, end)):
+            return b""
+        _, end = _JSON_DECODER.raw_decode(text, name.end())
+    except (ValueError, RecursionError):
+        return b""
+    return text[name.end() : end].encode() if text[end:].strip() == "}" else b""
+
+
+def guess_schema_id(data: bytes) -> int | None:
+    """Return the schema id if it is plausible even though no registry has confirmed it.
 
     Eight bytes are more likely a big-endian long, and registries do not assign ids as high as 2^24.
     """
-    if data is None or len(data) <= SCHEMA_PREFIX_SIZE or len(data) == 8 or not data.startswith(b"\0\0"):
-        return None
-    return int.from_bytes(data[1:SCHEMA_PREFIX_SIZE]) or None
+    schema_id = read_schema_id(data)
+    return schema_id if schema_id and schema_id < 2**24 and len(data) not in (HEADER_BYTES, 8) else None
 
 
-def format_content(data: bytes | None, requested_format: str) -> Content | None:
+def remove_schema_id(data: bytes) -> bytes:
+    """Remove a plausible schema id. With JSON Schema, the rest is readable without a registry."""
+    return data[HEADER_BYTES:] if guess_schema_id(data) else data
+
+
+def format_content(data: bytes | None, requested_format: str, decoded: bytes = b"") -> Content | None:
     """Format a key or value. Call this in an executor.
 
     Args:
         data: The key or value.
-        requested_format: One of FORMATS. If it is empty or does not apply, the most readable format is used.
+        requested_format: If it is empty or does not apply, the most readable format is used.
+        decoded: The data as JSON, if it has been decoded with its schema.
 
     Returns:
         The content, or None if the data is null.
     """
     if data is None:
         return None
-    schema_id = find_schema_id(data)
-    tokens = _indent_json(data if schema_id is None else data[SCHEMA_PREFIX_SIZE:])
-    formats = FORMATS if tokens else FORMATS[1:]
-    chosen = requested_format if requested_format in formats else "json" if tokens else _guess_format(data)
-    shown_bytes = len(data)
-    if chosen == "text":
-        tokens, shown_bytes = [("", to_text(data, MAX_TEXT_BYTES))], min(len(data), MAX_TEXT_BYTES)
-    elif chosen == "hex":
-        tokens, shown_bytes = [("", _hex_dump(data[:MAX_HEX_BYTES]))], min(len(data), MAX_HEX_BYTES)
-    return Content(chosen, formats, tokens, len(data), shown_bytes, schema_id)
+    document = decoded or remove_schema_id(data)
+    tokens, payload = indent_json(document), find_connect_payload(document)
+    sources = {"payload": payload} if payload else {}
+    if tokens or decoded:
+        sources["json"] = document
+    default = next(iter(sources), None) or _guess_format(data)
+    sources |= {"text": data, "hex": data}
+    chosen = requested_format if requested_format in sources else default
+    source, max_bytes = sources[chosen], MAX_HEX_BYTES if chosen == "hex" else MAX_TEXT_BYTES
+    if chosen == "payload":
+        tokens = indent_json(payload)
+    if chosen == "hex":
+        tokens = [("", _hex_dump(source[:max_bytes]))]
+    elif chosen == "text" or not tokens:
+        tokens = [("", to_text(source, max_bytes))]
+    return Content(chosen, tuple(sources), tokens, len(data), min(len(source), max_bytes), len(source) > max_bytes)
 
 
 def _guess_format(data: bytes) -> str:
@@ -114,7 +158,7 @@ def _hex_dump(data: bytes) -> str:
     )
 
 
-def _indent_json(data: bytes) -> list[tuple[str, str]]:
+def indent_json(data: bytes) -> list[tuple[str, str]]:
     """Return the tokens of a JSON object or array, or nothing if it is invalid, too large or too deep.
 
     Only the white space changes. Serializing the parsed value would round numbers and drop duplicate names.

@@ -19,7 +19,8 @@ from odradek.broker.security.acl import TOPIC_ALTER_CONFIGS, TOPIC_DESCRIBE, TOP
 from odradek.broker.web.console.context import PageContext, PageRenderers
 from odradek.broker.web.console.pagination import parse_params
 from odradek.broker.web.console.records.client import TopicClient
-from odradek.broker.web.console.records.content import Content, Preview, format_content, preview, to_text
+from odradek.broker.web.console.records.content import Content, Preview, format_content, format_error, preview, to_text
+from odradek.broker.web.console.records.decoding import RecordDecoder
 from odradek.broker.web.console.records.query import (
     MAX_HEADERS,
     RecordFilter,
@@ -30,6 +31,7 @@ from odradek.broker.web.console.records.query import (
     read_headers,
 )
 from odradek.broker.web.console.records.scan import PAGE_SIZE, OffsetRange, RecordRow, RecordScanner, ScanState
+from odradek.broker.web.console.schemas.access import open_schemas
 from odradek.broker.web.policy import require_data_access
 from odradek.broker.web.server import HttpError, HttpResponse
 from odradek.config.validation import is_scheduled
@@ -39,6 +41,7 @@ from odradek.protocol.records.batch import BatchHeader, TimestampType
 from odradek.protocol.records.compression import CompressionType
 from odradek.protocol.records.errors import InvalidBatch
 from odradek.protocol.records.view import RecordView
+from odradek.protocol.schemas.model import SchemaError
 from odradek.storage.fair_eviction import FairEvictionPolicy
 from odradek.storage.limits import ResourceLimit
 
@@ -71,6 +74,8 @@ class RecordList(NamedTuple):
     error_count: int = 0
     has_restarted: bool = False
     """Whether the cursor had expired."""
+    unsearched_reason: str = ""
+    """Why the search may have missed records whose contents it could not decode."""
 
 
 class DeadLetterSource(NamedTuple):
@@ -128,6 +133,7 @@ class _Topic(NamedTuple):
     is_scheduled: bool
     may_read_pending: bool
     client: TopicClient
+    decoder: RecordDecoder | None
 
     def parse_partition(self, text: str) -> int:
         partition = parse_number(text, "partition")
@@ -188,6 +194,7 @@ class RecordBrowser:
             errors=sorted(state.errors.items())[:MAX_SHOWN_ERRORS],
             error_count=len(state.errors),
             has_restarted=bool(cursor) and previous is None,
+            unsearched_reason=state.unsearched_reason,
         )
 
     async def _scan(
@@ -206,6 +213,7 @@ class RecordBrowser:
                 includes_markers=bool(query.markers),
                 run_in_executor=page.run_in_executor,
                 decode_lock=lambda: self._decode_lock.hold(page.user.tenant),
+                decoder=topic.decoder,
                 on_record=on_record,
             ).run()
 
@@ -214,6 +222,8 @@ class RecordBrowser:
         topic, params = _open_topic(page), parse_params(page.request.query)
         query = RecordQuery(partition=params.get("partition", ""), offset=params.get("offset", ""), markers="1")
         partition, offset = topic.parse_partition(query.partition), parse_number(query.offset, "offset")
+        if part := params.get("download"):
+            topic = topic._replace(decoder=None)
         state = await _start_scan(topic, query, None)
         if remaining := state.ranges.get(partition):
             state.ranges[partition] = remaining._replace(end=min(remaining.end, offset + 1))
@@ -230,11 +240,14 @@ class RecordBrowser:
         if rows[0].error:
             raise HttpError("422 Unprocessable Content", rows[0].error)
         header, record = found[0]
-        if part := params.get("download"):
+        if part:
             data = record.key() if part == "key" else record.value()
             return HttpResponse("200 OK", "application/octet-stream", data or b"")
         formats = {name: params.get(name, "") for name in ("key_format", "value_format")}
-        detail = await page.run_in_executor(lambda: _describe_record(rows[0], header, record, **formats))
+        key_preview, key = await _read_content(page, topic, record.key(), rows[0].key, formats["key_format"])
+        value_preview, value = await _read_content(page, topic, record.value(), rows[0].value, formats["value_format"])
+        row = rows[0]._replace(key=key_preview, value=value_preview)
+        detail = await page.run_in_executor(lambda: _describe_record(row, header, record, key=key, value=value))
         html = page.page("record.html", name=page.name, formats=formats, **detail._asdict()).html
         return PageRenderers(html, lambda: detail)
 
@@ -254,6 +267,7 @@ def _open_topic(page: PageContext) -> _Topic:
         is_scheduled=is_scheduled(image.topic_config(name)),
         may_read_pending=user.is_authorized(TOPIC_ALTER_CONFIGS, name),
         client=TopicClient(page.client, name),
+        decoder=RecordDecoder(access) if (access := open_schemas(page)) else None,
     )
 
 
@@ -299,8 +313,21 @@ def _explain_absence(state: ScanState, partition: int, offset: int) -> str:
     return f"Partition {partition} has not reached offset {offset:,} yet."
 
 
+async def _read_content(
+    page: PageContext, topic: _Topic, data: bytes | None, summary: Preview | None, requested_format: str
+) -> tuple[Preview | None, Content | None]:
+    """Decode and format a key or value. Also return its preview, to which a failure is added."""
+    decoded = b""
+    if topic.decoder and data and summary and summary.schema_id and not summary.error:
+        try:
+            decoded = await topic.decoder.decode_for_display(summary.schema_id, data)
+        except SchemaError as error:
+            summary = summary._replace(error=format_error(error))
+    return summary, await page.run_in_executor(lambda: format_content(data, requested_format, decoded))
+
+
 def _describe_record(
-    row: RecordRow, batch: BatchHeader, record: RecordView, *, key_format: str, value_format: str
+    row: RecordRow, batch: BatchHeader, record: RecordView, *, key: Content | None, value: Content | None
 ) -> RecordDetail:
     try:
         headers = read_headers(record, MAX_HEADERS + 1)
@@ -313,11 +340,10 @@ def _describe_record(
         batch=batch,
         is_append_time=batch.timestamp_type is TimestampType.LOG_APPEND_TIME,
         compression=CompressionType(batch.codec).name.lower(),
-        key=format_content(record.key(), key_format),
-        value=format_content(record.value(), value_format),
+        key=key,
+        value=value,
         headers=[
-            (to_text(name, MAX_HEADER_BYTES), preview(value, 0, MAX_HEADER_BYTES))
-            for name, value in headers[:MAX_HEADERS]
+            (to_text(name, MAX_HEADER_BYTES), preview(value, MAX_HEADER_BYTES)) for name, value in headers[:MAX_HEADERS]
         ],
         has_more_headers=len(headers) > MAX_HEADERS,
         dead_letter_source=_find_dead_letter_source(dict(headers)),

@@ -7,6 +7,8 @@ from typing import NamedTuple
 from urllib.parse import urlencode
 
 from odradek.broker.web.console.pagination import BAD_REQUEST, parse_params
+from odradek.broker.web.console.records.content import MAX_TEXT_BYTES
+from odradek.broker.web.console.records.matching import NOT_DECODED, ContentFilter, Decoded
 from odradek.broker.web.server import HttpError
 from odradek.config.durations import parse_iso_datetime_ms
 from odradek.protocol.records.varint import encode_varint
@@ -29,6 +31,8 @@ class RecordQuery(NamedTuple):
     """A header name, optionally followed by "=" and a part of its value."""
     text: str = ""
     """Searched for in the key, the value and the headers."""
+    field: str = ""
+    """A path in the value, such as "customer.id", optionally followed by "=" and the field's whole value."""
     partition: str = ""
     start: str = ""
     """"oldest", "live", or empty for the newest records. An offset or time takes precedence over "oldest"."""
@@ -47,7 +51,7 @@ class RecordQuery(NamedTuple):
     @property
     def is_search(self) -> bool:
         """Whether records are filtered by their contents."""
-        return bool(self.key or self.header or self.text)
+        return bool(self.key or self.header or self.text or self.field)
 
     @property
     def is_seek(self) -> bool:
@@ -90,37 +94,59 @@ def parse_time_ms(text: str) -> int:
 
 
 class RecordFilter:
-    """Matches the records that meet all conditions of a query. Comparisons are on bytes, so case matters."""
+    """Matches the records that meet all conditions of a query. Comparisons are on bytes, so case matters.
+
+    Attributes:
+        has_skipped_values: Whether a value was too large for the condition on a field.
+    """
 
     def __init__(self, query: RecordQuery) -> None:
         name, _, value = query.header.partition("=")
-        self._key, self._text = _to_bytes(query.key), _to_bytes(query.text)
-        self._is_whole_key = query.key_match != "contains"
+        self.content = ContentFilter(
+            key=_to_bytes(query.key),
+            is_whole_key=query.key_match != "contains",
+            text=_to_bytes(query.text),
+            field=query.field,
+        )
         self.is_search = query.is_search
+        self.has_skipped_values = False
         self._has_header = bool(query.header)
         self._header_name, self._header_value = _to_bytes(name), _to_bytes(value)
-        key = _with_length(self._key) if self._key and self._is_whole_key else self._key
-        header_name = _with_length(self._header_name) if self._header_name else b""
-        self.needle = key or max(self._text, self._header_value, header_name, key=len)
-        """Bytes that the encoding of every matching record contains. Batches without them need no decoding."""
 
-    def matches(self, record: RecordView) -> bool:
-        """Return whether a record meets the conditions, or raise InvalidBatch if its headers are malformed."""
-        if self._key:
-            key = record.key() or b""
-            if key != self._key if self._is_whole_key else self._key not in key:
-                return False
+    def list_needles(self, *, decodes_schemas: bool) -> tuple[bytes, ...]:
+        """Return byte strings of which every matching record contains one. Other batches need no decoding."""
+        content = self.content
+        header = max(self._header_value, _with_length(self._header_name) if self._header_name else b"", key=len)
+        if decodes_schemas:
+            return (header,)
+        if content.key:
+            return (_with_length(content.key) if content.is_whole_key else content.key,)
+        return (content.text, content.escape_prefix) if len(content.text) > len(header) else (header,)
+
+    def matches(self, record: RecordView, key: Decoded = NOT_DECODED, value: Decoded = NOT_DECODED) -> bool:
+        """Return whether a record meets each condition, as bytes or decoded. Malformed headers raise InvalidBatch."""
+        content, text = self.content, self.content.text
+        if content.key and not (key.has_key or content.has_key(record.key() or b"")):
+            return False
         if self._has_header and not any(
-            self._header_name in (name, b"") and self._header_value in value
-            for name, value in _list_searched_headers(record)
+            self._header_name in (name, b"") and self._header_value in data
+            for name, data in _list_searched_headers(record)
         ):
             return False
+        if content.field and not value.has_field and (value.preview or not self._has_field(record.value() or b"")):
+            return False
         return (
-            not self._text
-            or self._text in (record.value() or b"")
-            or self._text in (record.key() or b"")
-            or any(self._text in name or self._text in value for name, value in _list_searched_headers(record))
+            not text
+            or key.has_text
+            or value.has_text
+            or content.has_text(record.value() or b"")
+            or content.has_text(record.key() or b"")
+            or any(text in name or text in data for name, data in _list_searched_headers(record))
         )
+
+    def _has_field(self, data: bytes) -> bool:
+        self.has_skipped_values |= len(data) > MAX_TEXT_BYTES
+        return len(data) <= MAX_TEXT_BYTES and self.content.has_field(data)
 
 
 def _to_bytes(text: str) -> bytes:

@@ -7,6 +7,9 @@ read backwards in windows whose size adapts to the record size.
 Batches are searched on the event loop in very short time slices. A thread would compete for the GIL, which costs the
 loop a switch interval after each of its system calls. Only large batches are decompressed in a thread, which releases
 the GIL.
+
+Records with a schema id need the registry and a schema process. They are copied out of their batches and decoded
+together after the decode lock is released, so that a slow schema or registry does not delay other scans.
 """
 
 from __future__ import annotations
@@ -14,7 +17,7 @@ from __future__ import annotations
 import asyncio
 from bisect import insort
 from collections import deque
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, suppress
 from dataclasses import dataclass, field, replace
 from heapq import heapify, heappop, heappush, nsmallest
@@ -26,7 +29,16 @@ from odradek.broker.runtime.slicing import collect
 from odradek.broker.runtime.threads import current_threads
 from odradek.broker.web.console.client import QuotaExceeded
 from odradek.broker.web.console.records.client import PartitionUnavailable, TopicClient
-from odradek.broker.web.console.records.content import SCHEMA_PREFIX_SIZE, Preview, find_schema_id, preview
+from odradek.broker.web.console.records.content import (
+    MAX_PREVIEW_BYTES,
+    MAX_TEXT_BYTES,
+    Preview,
+    guess_schema_id,
+    preview_content,
+    to_text,
+)
+from odradek.broker.web.console.records.decoding import RecordDecoder
+from odradek.broker.web.console.records.matching import ASSUMED_MATCH, NOT_DECODED, Decoded
 from odradek.broker.web.console.records.query import RecordFilter
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.messages.fetch import PartitionData
@@ -36,6 +48,7 @@ from odradek.protocol.records.compression import decompress
 from odradek.protocol.records.control import AbortedBatchTracker, ControlRecordType, parse_control_type
 from odradek.protocol.records.errors import CorruptBatch, InlineLimitExceeded, RecordsError
 from odradek.protocol.records.view import RecordView, view_records
+from odradek.protocol.schemas.framing import HEADER_BYTES, read_schema_id
 
 PAGE_SIZE = 50
 REQUEST_TIME_S = 1.0
@@ -57,6 +70,9 @@ FIND_CHUNK_BYTES = 64 << 10
 MAX_INLINE_INPUT_BYTES, MAX_INLINE_OUTPUT_BYTES = 16 << 10, 128 << 10
 MAX_DECOMPRESSED_BYTES = 15 << 20
 """As large as a stored batch may be. It also bounds a download, which is copied on the event loop."""
+MAX_CANDIDATE_WEIGHT = 2 << 20
+"""A step ends with the record that exceeds this. A record weighs its size, but at least one of the following."""
+MATCH_WEIGHT, POSSIBLE_MATCH_WEIGHT = MAX_CANDIDATE_WEIGHT // PAGE_SIZE, 400
 MAX_EMPTY_FETCHES = 3
 EMPTY_FETCH_BACKOFF_S = 0.02
 _BEFORE_ALL_TIMES = -(2**65)
@@ -75,7 +91,6 @@ class RecordRow(NamedTuple):
     timestamp: int | None = None
     key: Preview | None = None
     value: Preview | None = None
-    schema_id: int | None = None
     producer_id: int = -1
     marks: tuple[str, ...] = ()
     """Any of tombstone, aborted, open, unstable, pending, commit, abort and control. See record_macros.html."""
@@ -124,6 +139,10 @@ class ScanState:
     is_page_complete: bool = False
     earlier_rows: tuple[RecordRow, ...] = ()
     """The rows that previous polls of a live search found."""
+    unsearched_reason: str = ""
+    """Why the search may have missed records whose contents it could not decode."""
+    registry_error: str = ""
+    """Why the registry is unavailable. The remaining requests for this page do not wait for it again."""
 
     def list_rows(self) -> tuple[RecordRow, ...]:
         """Return the rows of the page."""
@@ -141,7 +160,8 @@ class ScanState:
         """Return a copy that continues this page, or begins the next one if this one is complete."""
         matches = [] if self.is_page_complete else list(self.matches)
         ranges, errors = dict(self.ranges), dict(self.errors)
-        return replace(self, ranges=ranges, errors=errors, matches=matches, is_page_complete=False)
+        state = replace(self, ranges=ranges, errors=errors, matches=matches, is_page_complete=False)
+        return replace(state, unsearched_reason="", registry_error="") if self.is_page_complete else state
 
 
 class _Batch(NamedTuple):
@@ -150,6 +170,18 @@ class _Batch(NamedTuple):
     header: BatchHeader
     is_aborted: bool
     is_stable: bool
+
+
+class _Candidates(NamedTuple):
+    """The records of a batch that match, or that may match once they are decoded, in reading order."""
+
+    batch: _Batch
+    records: Sequence[RecordView] = ()
+    weight: int = 0
+    needs_decoding: bool = False
+    is_partial: bool = False
+    """Whether the rest of the batch, after the last of the records, remains to be read."""
+    error: str = ""
 
 
 class RecordScanner:
@@ -162,6 +194,7 @@ class RecordScanner:
         includes_markers: Whether to list control records.
         run_in_executor: Runs the decompression of large batches.
         decode_lock: Shared by all scans, so that neither their time slices nor their decompressed batches add up.
+        decoder: None if the broker has no schema registry.
         on_record: Called with each record that becomes a candidate for the page.
     """
 
@@ -174,6 +207,7 @@ class RecordScanner:
         includes_markers: bool,
         run_in_executor: RunInExecutor,
         decode_lock: Callable[[], AbstractAsyncContextManager[None]],
+        decoder: RecordDecoder | None = None,
         on_record: Callable[[BatchHeader, RecordView], None] | None = None,
     ) -> None:
         self._state = state
@@ -183,6 +217,8 @@ class RecordScanner:
         self._includes_markers = includes_markers
         self._run_in_executor = run_in_executor
         self._decode_lock = decode_lock
+        self._decoder = decoder
+        self._needles = record_filter.list_needles(decodes_schemas=decoder is not None)
         self._on_record = on_record
         self._now_s = current_threads.get().monotonic_s
         self._min_time_slice_s = MIN_TIME_SLICE_S if record_filter.is_search else MAX_TIME_SLICE_S
@@ -222,9 +258,13 @@ class RecordScanner:
             if self._is_exhausted():
                 break
         state.is_page_complete = not (queue and self._fits_page(queue[0]))
+        if self._filter.has_skipped_values:
+            state.unsearched_reason = f"a value without a schema is larger than {MAX_TEXT_BYTES >> 10} KiB"
         await self._mark_open_transactions()
 
     def _is_exhausted(self) -> bool:
+        if self._decoder is not None and self._decoder.is_exhausted:
+            return True
         return self._now_s() >= self._deadline_s or self._bytes_read >= REQUEST_BYTES
 
     async def _yield(self) -> None:
@@ -303,7 +343,9 @@ class RecordScanner:
         elif result.records:
             self._update(partition, fetch_bytes=min(4 * remaining.fetch_bytes, MAX_FETCH_BYTES), empty_fetches=0)
             async with self._decode_lock():
-                await self._read_batches(partition, offset, result)
+                deferred = await self._read_batches(partition, offset, result)
+            if deferred:
+                await self._decode_and_add(partition, deferred)
         else:
             await self._handle_empty_fetch(partition, offset)
 
@@ -318,7 +360,8 @@ class RecordScanner:
             self._update(partition, empty_fetches=0, window=4 * remaining.window)
             self._skip_unreadable(partition, offset, remaining.end, "the log is damaged or its disk is not responding")
 
-    async def _read_batches(self, partition: int, offset: int, result: PartitionData) -> None:
+    async def _read_batches(self, partition: int, offset: int, result: PartitionData) -> list[_Candidates]:
+        """Search the fetched batches. Return the candidates from the first batch that needs decoding onwards."""
         if self._now_s() >= self._time_slice_end_s:
             await self._yield()
         remaining, is_backward = self._ranges[partition], self._state.is_backward
@@ -328,15 +371,50 @@ class RecordScanner:
         if is_backward and end < remaining.end:  # the window was too large, or it spans two segments
             missed = remaining.end - end
             self._update(partition, window=min(missed, max(missed // 2, (end - offset) * 3 // 4, 1)))
-            return
+            return []
         start = min(offset, batches[0].header.base_offset) if batches else offset
         used_bytes = batches[-1].position + batches[-1].header.size_bytes if batches else 1
         self._update(partition, window=1 + int((end - start) * min(4, 0.8 * remaining.fetch_bytes / used_bytes)))
+        deferred: list[_Candidates] = []
+        weight = 0
         for batch in reversed(batches) if is_backward else batches:
-            await self._read_batch(partition, batch)
-            if not self._is_needed(partition) or self._is_exhausted():
-                return
-        self._advance(partition, start, end, self._ranges[partition].time_rank)
+            header = batch.header
+            if is_backward and not deferred:
+                time_rank = max(self._ranges[partition].time_rank, -header.max_timestamp)
+                if not self._fits_page((time_rank, partition, -header.last_offset)):
+                    self._advance(partition, header.next_offset, header.next_offset, time_rank)
+                    return []
+            try:
+                found = await self._find_candidates(batch, self._ranges[partition])
+            except RecordsError as error:
+                found = _Candidates(batch, error=str(error))
+            if deferred or found.needs_decoding:
+                found = found._replace(records=await collect(map(_copy_record, found.records)))
+                deferred.append(found)
+                weight += found.weight
+            else:
+                await self._add_matches(partition, found, {})
+            is_full = found.is_partial or weight > MAX_CANDIDATE_WEIGHT
+            del found  # frees the decompressed batch before the next one is read
+            if is_full or not self._is_needed(partition) or self._is_exhausted():
+                return deferred
+        if not deferred:
+            self._advance(partition, start, end, self._ranges[partition].time_rank)
+        return deferred
+
+    async def _decode_and_add(self, partition: int, deferred: Sequence[_Candidates]) -> None:
+        assert self._decoder is not None
+        items = (data for found in deferred for record in found.records for data in (record.key(), record.value()))
+        self._decoder.registry_error = self._state.registry_error
+        decoded = await self._decoder.decode(items, self._filter.content)
+        self._state.registry_error = self._decoder.registry_error
+        async with self._decode_lock():
+            for found in deferred:
+                if self._now_s() >= self._time_slice_end_s:
+                    await self._yield()
+                await self._add_matches(partition, found, decoded)
+                if not self._is_needed(partition):
+                    return
 
     async def _list_batches(self, result: PartitionData, end_offset: int) -> tuple[list[_Batch], int]:
         """Return the fetched batches that begin below `end_offset`, and the offset up to which they are complete."""
@@ -359,59 +437,95 @@ class RecordScanner:
 
     # --- searching one batch
 
-    async def _read_batch(self, partition: int, batch: _Batch) -> None:
-        header, time_rank = batch.header, self._ranges[partition].time_rank
+    async def _add_matches(self, partition: int, found: _Candidates, decoded: Mapping[bytes | None, Decoded]) -> None:
+        """Add the candidates that match to the page, and mark their part of the batch as read."""
+        header, time_rank = found.batch.header, self._ranges[partition].time_rank
         if self._state.is_backward:
             time_rank = max(time_rank, -header.max_timestamp)
-            if not self._fits_page((time_rank, partition, -header.last_offset)):
-                self._advance(partition, header.next_offset, header.next_offset, time_rank)
-                return
-        matches = []
+        matches: list[Match] = []
+        error, key, value = found.error, NOT_DECODED, NOT_DECODED
         try:
-            for record in await self._find_records(batch, self._ranges[partition]):
-                row = self._build_row(partition, batch, record)
-                time_rank = max(time_rank, self._sign * (row.timestamp or 0))
-                matches.append(Match((time_rank, partition, self._sign * row.offset), row, row.offset + 1))
-                if not self._fits_page(matches[-1].rank):
-                    break
-                if self._on_record is not None:
-                    self._on_record(header, record)
+            for record in found.records:
                 if self._now_s() >= self._time_slice_end_s:
                     await self._yield()
-        except RecordsError as error:
-            self._skip_unreadable(partition, header.base_offset, header.next_offset, str(error))
+                if found.needs_decoding:
+                    key, value = decoded.get(record.key(), NOT_DECODED), decoded.get(record.value(), NOT_DECODED)
+                    if not self._filter.matches(record, key, value):
+                        self._report_unsearched(record, key, value)
+                        continue
+                row = self._build_row(partition, found.batch, record, key, value)
+                time_rank = max(time_rank, self._sign * (row.timestamp or 0))
+                matches.append(Match((time_rank, partition, self._sign * row.offset), row, row.offset + 1))
+                if len(matches) > PAGE_SIZE or not self._fits_page(matches[-1].rank):
+                    break  # this match drops off the page, which shows where the next page begins
+                if self._on_record is not None:
+                    self._on_record(header, record)
+        except RecordsError as failure:
+            error = str(failure)
+        if error:
+            self._skip_unreadable(partition, header.base_offset, header.next_offset, error)
+        elif found.is_partial:
+            offset = header.base_offset + found.records[-1].offset_delta
+            self._advance(partition, offset, offset + 1, time_rank, matches)
         else:
             time_rank = max(time_rank, self._sign * header.max_timestamp)
             self._advance(partition, header.base_offset, header.next_offset, time_rank, matches)
 
-    async def _find_records(self, batch: _Batch, remaining: OffsetRange) -> Iterable[RecordView]:
-        """Return a batch's first matches in reading order. One more than a page shows where the next page begins."""
+    def _report_unsearched(self, record: RecordView, key: Decoded, value: Decoded) -> None:
+        """Keep the first decoding error without which a record might have matched."""
+        if self._state.unsearched_reason or not (key.error or value.error):
+            return
+        if self._filter.matches(record, ASSUMED_MATCH if key.error else key, ASSUMED_MATCH if value.error else value):
+            self._state.unsearched_reason = value.error or key.error
+
+    async def _find_candidates(self, batch: _Batch, remaining: OffsetRange) -> _Candidates:
+        """Return a batch's first candidates in reading order, or raise RecordsError."""
         data, position, header, _, _ = batch
         if self._now_s() >= self._time_slice_end_s:
             await self._yield()
         if not has_valid_crc(data, position, header):
             raise CorruptBatch("the batch has a wrong CRC")
         if header.record_count <= 0 or (header.is_control and not self._includes_markers):
-            return ()
+            return _Candidates(batch)
         start, end = position + HEADER_SIZE, position + header.size_bytes
         if header.codec:
             data = await self._decompress(header.codec, memoryview(data)[start:end])
             start, end = 0, len(data)
         if not await self._contains_needle(data, start, end):
-            return ()
-        found: deque[RecordView] = deque(maxlen=PAGE_SIZE + 1)
+            return _Candidates(batch)
+        found: deque[RecordView] = deque()
+        weights: deque[int] = deque()
+        weight, needs_decoding, is_partial = 0, False, False
+        key = value = NOT_DECODED
         deadline_s = self._now_s() + BATCH_TIME_S
         for record in view_records(data, header.record_count, start, end):
             offset = header.base_offset + record.offset_delta
-            if offset >= remaining.end or (len(found) > PAGE_SIZE and not self._state.is_backward):
+            if offset >= remaining.end:
                 break
-            if offset >= remaining.start and self._filter.matches(record):
+            if weight > MAX_CANDIDATE_WEIGHT and not self._state.is_backward:
+                is_partial = True
+                break
+            if self._decoder is not None and offset >= remaining.start and not header.is_control:
+                key = ASSUMED_MATCH if read_schema_id(record.key()) else NOT_DECODED
+                value = ASSUMED_MATCH if read_schema_id(record.value()) else NOT_DECODED
+            if offset >= remaining.start and self._filter.matches(record, key, value):
+                has_schema = key is ASSUMED_MATCH or value is ASSUMED_MATCH
+                needs_decoding |= has_schema
+                min_weight = POSSIBLE_MATCH_WEIGHT if has_schema and self._filter.is_search else MATCH_WEIGHT
                 found.append(record)
+                weights.append(max(record.body_size, min_weight))
+                weight += weights[-1]
+                while self._state.is_backward and weight - weights[0] > MAX_CANDIDATE_WEIGHT:
+                    found.popleft()
+                    weight -= weights.popleft()
+                    is_partial = True
             if self._now_s() >= self._time_slice_end_s:
                 if self._now_s() >= deadline_s:
                     raise RecordsError(f"the batch of {header.record_count:,} records takes too long to decode")
                 await self._yield()
-        return reversed(found) if self._state.is_backward else found
+        if self._state.is_backward:
+            found.reverse()
+        return _Candidates(batch, found, weight, needs_decoding=needs_decoding, is_partial=is_partial)
 
     async def _decompress(self, codec: int, payload: memoryview) -> bytes:
         data = None
@@ -424,15 +538,17 @@ class RecordScanner:
         return data
 
     async def _contains_needle(self, data: bytes, start: int, end: int) -> bool:
-        needle = self._filter.needle
         for position in range(start, end, FIND_CHUNK_BYTES):
             if self._now_s() >= self._time_slice_end_s:
                 await self._yield()
-            if data.find(needle, position, min(position + FIND_CHUNK_BYTES + len(needle), end)) >= 0:
-                return True
+            for needle in self._needles:
+                if data.find(needle, position, min(position + FIND_CHUNK_BYTES + len(needle), end)) >= 0:
+                    return True
         return False
 
-    def _build_row(self, partition: int, batch: _Batch, record: RecordView) -> RecordRow:
+    def _build_row(
+        self, partition: int, batch: _Batch, record: RecordView, decoded_key: Decoded, decoded_value: Decoded
+    ) -> RecordRow:
         header, key, value = batch.header, record.key(), record.value()
         offset = header.base_offset + record.offset_delta
         is_append_time = header.timestamp_type is TimestampType.LOG_APPEND_TIME
@@ -446,14 +562,12 @@ class RecordScanner:
             "unstable": not (batch.is_stable or batch.is_aborted),
             "pending": offset >= self._state.delivery_watermarks.get(partition, offset + 1),
         }
-        schema_id = find_schema_id(value)
         return RecordRow(
             partition=partition,
             offset=offset,
             timestamp=timestamp,
-            key=preview(key),
-            value=preview(value, 0 if schema_id is None else SCHEMA_PREFIX_SIZE),
-            schema_id=schema_id,
+            key=_build_preview(key, decoded_key, hides_schema_id=False),  # the text must work as a filter
+            value=_build_preview(value, decoded_value, hides_schema_id=True),
             producer_id=header.producer_id,
             marks=tuple(mark for mark, is_set in conditions.items() if is_set),
         )
@@ -468,3 +582,20 @@ class RecordScanner:
                     if row.partition == partition and row.offset >= first_offsets.get(row.producer_id, next_offset):
                         marks = tuple("open" if mark == "unstable" else mark for mark in row.marks)
                         matches[index] = Match(rank, row._replace(marks=marks), next_offset)
+
+
+def _copy_record(record: RecordView) -> RecordView:
+    """Return a view that does not keep the decompressed batch in memory."""
+    data = record.data[record.start : record.end]
+    return RecordView(data, 0, len(data))
+
+
+def _build_preview(data: bytes | None, decoded: Decoded, *, hides_schema_id: bool) -> Preview | None:
+    if data is None or decoded.preview:
+        return decoded.preview
+    schema_id = read_schema_id(data) if decoded.error else guess_schema_id(data)
+    if schema_id is None:
+        return preview_content(data)
+    start = HEADER_BYTES if hides_schema_id and not decoded.error else 0
+    text = to_text(data[start : start + MAX_PREVIEW_BYTES + 1], MAX_PREVIEW_BYTES)
+    return Preview(text, len(data), schema_id, error=decoded.error)

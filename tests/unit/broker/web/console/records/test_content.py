@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from odradek.broker.web.console.formatting import format_record_timestamp
-from odradek.broker.web.console.records.content import MAX_TEXT_BYTES, find_schema_id, format_content, to_text
+from odradek.broker.web.console.records.content import MAX_TEXT_BYTES, format_content, guess_schema_id, to_text
 from odradek.broker.web.console.records.query import parse_number, parse_time_ms
 from odradek.broker.web.server import HttpError
 
@@ -49,13 +49,21 @@ def test_invalid_and_invisible_characters_are_escaped() -> None:
     assert "\u202e" not in show('{"\u202e":"\u202e"}'.encode())[1]
 
 
+def test_connect_payload_is_unchanged_and_hides_no_other_member() -> None:
+    envelope = b'{"schema": {"payload": 1}, "payload": {"a":1.10}}'
+    assert show(envelope) == ("payload", '{\n  "a": 1.10\n}')
+    assert '"schema"' in show(envelope, "json")[1]
+    assert show(envelope[:-1] + b', "other": 1}')[0] == "json"
+    assert show(envelope[:-1])[0] == "text"
+
+
 def test_hex_dump() -> None:
     assert show(b"abcdefgh\0<", "hex")[1] == f"0000  61 62 63 64 65 66 67 68  {'00 3c':23}  abcdefgh.<"
 
 
 def test_schema_id_is_not_confused_with_a_number() -> None:
-    assert find_schema_id(b"\0\0\0\1\0data") == 256
-    assert find_schema_id((1_700_000_000_000).to_bytes(8)) is None
+    assert guess_schema_id(b"\0\0\0\1\0data") == 256
+    assert guess_schema_id((1_700_000_000_000).to_bytes(8)) is None
 
 
 @pytest.mark.parametrize(("time_ms", "text"), [(1001, "1970-01-01 00:00:01.001"), (-1, "none"), (2**62, str(2**62))])

@@ -10,13 +10,17 @@ from unittest import mock
 
 import pytest
 
+from odradek.broker.schemas.interfaces import RestRequest, RestResponse
 from odradek.broker.web.console.client import QuotaExceeded
-from odradek.broker.web.console.records import pages, scan
+from odradek.broker.web.console.records import decoding, pages, scan
 from odradek.broker.web.console.records.query import RecordFilter, RecordQuery
 from odradek.broker.web.console.records.scan import PAGE_SIZE, OffsetRange, RecordRow, RecordScanner, ScanState
+from odradek.broker.web.console.schemas import access
+from odradek.broker.web.server import HttpUser
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.messages.fetch import PartitionData
 from odradek.protocol.messages.list_offsets import EARLIEST
+from odradek.protocol.schemas.framing import add_header
 from tests.support import batches
 from tests.support.batches import Record
 from tests.support.bombs import build_bomb
@@ -32,6 +36,8 @@ class FakeTopic:
         self.segment_batches = segment_batches
         self.log_start = self.local_start = self.download_fetches = self.fetch_count = 0
         self.errors: dict[int, ErrorCode] = {}
+        self.lock = asyncio.Lock()
+        self.schemas: Any = None
 
     async def fetch(self, partition: int, offset: int, max_bytes: int) -> PartitionData:
         self.fetch_count += 1
@@ -60,7 +66,9 @@ class FakeTopic:
         while self.state.count_remaining_offsets(includes_failed=False):
             self.state = self.state.resume()
             client: Any = self
-            options: Any = {"includes_markers": False, "run_in_executor": run_inline, "decode_lock": asyncio.Lock}
+            options: Any = {"includes_markers": False, "run_in_executor": run_inline, "decode_lock": lambda: self.lock}
+            if self.schemas:
+                options["decoder"] = decoding.RecordDecoder(access.SchemaAccess(self.schemas, HttpUser()))
             await RecordScanner(self.state, client, RecordFilter(query), **options).run()
             if self.state.is_page_complete:
                 result.append(list(self.state.list_rows()))
@@ -68,6 +76,31 @@ class FakeTopic:
 
     async def read(self, **parameters: str) -> list[RecordRow]:
         return [row for page in await self.read_pages(**parameters) for row in page]
+
+
+class FakeSchemas:
+    """A registry in which every id is Avro's string, and a processor. Neither may be called under the decode lock."""
+
+    def __init__(self, lock: asyncio.Lock, *, is_silent: bool = False) -> None:
+        self.registry = self.processor = self
+        self.lock, self.is_silent = lock, is_silent
+        self.request_count = self.run_count = 0
+
+    async def request(self, request: RestRequest, **user: str) -> RestResponse:
+        assert not self.lock.locked()
+        self.request_count += 1
+        if self.is_silent:
+            await asyncio.Event().wait()
+        return RestResponse(200, rb'{"schema": "\"string\""}')
+
+    async def run(self, tenant: str, operation: Callable[..., Any], *args: Any) -> Any:
+        assert not self.lock.locked()
+        self.run_count += 1
+        return operation(*args)
+
+
+def avro_string(text: bytes, schema_id: int = 1) -> bytes:
+    return add_header(schema_id, bytes([2 * len(text)]) + text)
 
 
 async def run_inline(call: Callable[[], Any]) -> Any:
@@ -83,6 +116,9 @@ def single(offset: int, **options: Any) -> bytes:
     return batches.build([Record(b"v", b"k")], base_offset=offset, **options)
 
 
+KEYS = [b"a", b"ab", None, avro_string(b"a"), avro_string(b"abcd")]
+
+
 def random_log(rng: random.Random, is_time_ordered: bool) -> list[bytes]:
     """Return batches of all codecs and of many sizes, with gaps between them."""
     log, offset, time = [], 0, 0
@@ -91,24 +127,29 @@ def random_log(rng: random.Random, is_time_ordered: bool) -> list[bytes]:
         records = []
         for _ in range(rng.choice([1, 3, 20, 70])):
             time = time + rng.randint(0, 9) if is_time_ordered else rng.randint(0, 1000)
-            records.append(Record(rng.randbytes(rng.choice([0, 900])), rng.choice([b"a", b"ab", None]), (), time))
+            records.append(Record(rng.randbytes(rng.choice([0, 900])), rng.choice(KEYS), (), time))
         log.append(batches.build(records, base_offset=offset, codec=rng.randrange(5)))
         offset += len(records)
     return log
 
 
 @pytest.mark.parametrize("start", ["", "oldest"])
-@pytest.mark.parametrize("seed", range(16))
+@pytest.mark.parametrize("seed", range(32))
 async def test_pages_hold_each_match_once_in_order(seed: int, start: str, monkeypatch: pytest.MonkeyPatch) -> None:
     rng, is_time_ordered, key = random.Random(seed), bool(seed & 1), "a" if seed & 2 else ""
     if seed & 4:
         monkeypatch.setattr(scan, "REQUEST_BYTES", 0)
     topic = FakeTopic(*(random_log(rng, is_time_ordered) for _ in range(3)), segment_batches=rng.choice([2, 100]))
+    if seed & 8:  # batches are read in parts
+        monkeypatch.setattr(scan, "MATCH_WEIGHT", 400)
+        monkeypatch.setattr(scan, "MAX_CANDIDATE_WEIGHT", 8000)
+    topic.schemas = FakeSchemas(topic.lock) if seed & 16 else None
+    keys = [b"a", avro_string(b"a")] if topic.schemas else [b"a"]
     found = await topic.read_pages(start=start, key=key)
     assert all(len(page) == PAGE_SIZE for page in found[:-1])
     rows = [row for page in found for row in page][:: 1 if start else -1]
     for partition, log in enumerate(topic.encoded):
-        expected = [each.offset for each in batches.parse_records(b"".join(log)) if not key or each.key == b"a"]
+        expected = [each.offset for each in batches.parse_records(b"".join(log)) if not key or each.key in keys]
         assert [row.offset for row in rows if row.partition == partition] == expected
     if is_time_ordered:
         assert [row.timestamp for row in rows] == sorted(row.timestamp or 0 for row in rows)
@@ -221,3 +262,62 @@ async def test_oversized_headers_are_not_searched() -> None:
     records = [Record(large, headers=[(b"name", None)]), Record(headers=[(b"name" + large, None)])]
     topic = FakeTopic([batches.build([record], base_offset=offset) for offset, record in enumerate(records)])
     assert [row.offset for row in await topic.read(text="name")] == [0]
+
+
+@pytest.mark.parametrize(
+    ("parameters", "offsets"),
+    [
+        ({"text": "Zoë 😀"}, [0, 1]),
+        ({"text": 'a/"b"'}, [2]),
+        ({"field": "user.name=Zoë 😀"}, [0, 1]),
+        ({"field": "user.name=Zoë"}, []),
+        ({"field": "items.id = 42"}, [0, 3]),
+        ({"field": "payload.items.id=42"}, [3]),
+        ({"field": "id=42"}, [2]),
+        ({"field": "paid=true"}, [1]),
+        ({"field": 'paid="true"'}, []),
+        ({"field": "paid=null"}, [0]),
+        ({"field": "paid"}, [1, 2]),
+        ({"field": "paid", "text": "Zoë"}, [1]),
+    ],
+)
+async def test_json_filters(parameters: dict[str, str], offsets: list[int]) -> None:
+    values = [
+        rb'{"user": {"name": "Zo\u00EB \ud83d\ude00"}, "items": [{"id": 1}, {"id": 42}], "paid": null}',
+        '{"user.name": "Zoë 😀", "paid": true}'.encode(),
+        rb'{"path": "a\/\"b\"", "paid": 1, "id": [7, 42]}',
+        b'{"schema": null, "payload": {"items": {"id": "42"}}}',
+        b"[" * 100_000 + rb"\u",
+        b"\xff\\u",
+    ]
+    topic = FakeTopic([batches.from_values(value, base_offset=offset) for offset, value in enumerate(values)])
+    assert [row.offset for row in await topic.read(start="oldest", **parameters)] == offsets
+
+
+async def test_value_too_large_for_a_field_filter_is_reported() -> None:
+    topic = FakeTopic([batches.from_values(b'{"a": 1}'.ljust(1 << 20))])
+    assert not await topic.read(field="a=1") and topic.state.unsearched_reason
+
+
+async def test_small_batches_are_decoded_together(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(scan, "REQUEST_TIME_S", 1000)
+    topic = FakeTopic([batches.from_values(avro_string(b"%d" % n), base_offset=n) for n in range(200)])
+    topic.schemas = FakeSchemas(topic.lock)
+    assert [row.offset for row in await topic.read(start="oldest", text='"17"')] == [17]
+    assert (topic.schemas.request_count, topic.schemas.run_count) == (1, 1)
+
+
+async def test_schema_lookups_are_bounded() -> None:
+    topic = FakeTopic([batches.from_values(*(avro_string(b"a", n) for n in range(1, 500)))])
+    topic.schemas = FakeSchemas(topic.lock)
+    assert not await topic.read(text="missing") and topic.state.unsearched_reason
+    assert topic.schemas.request_count == decoding.MAX_LOOKUPS
+
+
+async def test_page_waits_once_for_a_silent_registry(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(access, "REGISTRY_TIME_S", 0.02)
+    monkeypatch.setattr(scan, "REQUEST_BYTES", 0)
+    topic = FakeTopic(*([batches.from_values(avro_string(b"a", n))] for n in range(1, 4)))
+    topic.schemas = FakeSchemas(topic.lock, is_silent=True)
+    assert [bool(row.value and row.value.error) for row in await topic.read()] == [True] * 3
+    assert topic.schemas.request_count <= 1

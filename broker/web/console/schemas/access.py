@@ -1,0 +1,56 @@
+"""Uses the schema registry and the schema processes as the user of an HTTP request."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+
+from odradek.broker.runtime.timeouts import loop_time_s, timeout
+from odradek.broker.schemas.client import RegistryClient, RegistryError
+from odradek.broker.schemas.interfaces import P, RestRequest, RestResponse, SchemaLimitExceeded, SchemaServices, T
+from odradek.broker.web.console.context import PageContext
+from odradek.broker.web.server import HttpUser
+
+REGISTRY_TIME_S = 5.0
+"""For all registry requests of one page together."""
+PROCESS_TIMEOUT_S = 15.0
+"""Includes the wait for a free process and its startup."""
+
+
+class SchemaAccess:
+    """The registry and the schema processes for one HTTP request. Failures and timeouts raise SchemaError."""
+
+    def __init__(self, services: SchemaServices, user: HttpUser) -> None:
+        self._services = services
+        self._user = user
+        self._remaining_s = REGISTRY_TIME_S
+
+    @property
+    def registry(self) -> RegistryClient:
+        """A client to which the user's ACLs apply."""
+        return RegistryClient(self._send)
+
+    async def run(self, operation: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
+        """Call a function in a schema process."""
+        try:
+            async with timeout(PROCESS_TIMEOUT_S):
+                return await self._services.processor.run(self._user.tenant, operation, *args, **kwargs)
+        except TimeoutError:
+            raise SchemaLimitExceeded("the schema processes are busy") from None
+
+    async def _send(self, request: RestRequest) -> RestResponse:
+        user, start_s = self._user, loop_time_s()
+        try:
+            async with timeout(self._remaining_s):
+                await asyncio.sleep(0)  # the built-in registry can respond without yielding
+                return await self._services.registry.request(request, principal=user.principal, host=user.host)
+        except TimeoutError:
+            raise RegistryError("the schema registry did not respond in time", 504) from None
+        finally:
+            self._remaining_s -= loop_time_s() - start_s
+
+
+def open_schemas(page: PageContext) -> SchemaAccess | None:
+    """Return the access for a page's user, or None if the broker has no registry."""
+    services = page.components.schemas
+    return None if services is None else SchemaAccess(services, page.user)

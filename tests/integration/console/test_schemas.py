@@ -1,0 +1,247 @@
+"""Decoded records, the produce form and the schema pages, with the built-in registry and an external one."""
+
+from __future__ import annotations
+
+import html
+import json
+import re
+from collections.abc import Iterator
+from contextlib import closing
+from io import BytesIO
+from typing import Any
+from urllib.error import HTTPError
+from urllib.parse import quote, urlencode
+from urllib.request import Request, urlopen
+
+import fastavro
+import pytest
+from playwright.sync_api import Browser, expect
+
+from odradek.broker.security.acl import TOPIC_READ
+from tests.integration.console.deployments import USER, Deployment, secure
+from tests.integration.console.dom_queries import OVERFLOWING
+from tests.integration.console.test_browser import PHONE, check_text_contrast_in_light_and_dark_mode
+from tests.support import batches
+from tests.support.batches import Record
+from tests.support.broker import BrokerProcess, is_reference_run
+
+MARKUP = "</code><script>document.title='hacked'</script>"
+CUSTOMER = {"type": "record", "name": "Customer", "fields": [{"name": "name", "type": "string"}]}
+REFERENCE = {"name": "Customer", "subject": "orders.Customer", "version": 1}
+ODD_SUBJECT = f"{MARKUP}?&#" + "é" * 200
+
+
+def order_schema(customer: object = "Customer", id_type: str = "long") -> dict[str, Any]:
+    fields = [{"name": "id", "type": id_type}, {"name": "customer", "type": customer}]
+    return {"type": "record", "name": "Order", "fields": fields}
+
+
+def order(number: int) -> dict[str, Any]:
+    return {"id": number, "customer": {"name": {7: 'Zoë "Z"', 8: MARKUP}.get(number, "Ann")}}
+
+
+def serialize(schema_id: int, schema: Any, value: object) -> bytes:
+    payload = BytesIO()
+    fastavro.schemaless_writer(payload, schema, value)
+    return schema_id.to_bytes(5) + payload.getvalue()
+
+
+class Site(Deployment):
+    """A broker whose registry has the schemas in `ids`. Alice may read the topics that start with "orders"."""
+
+    registry_url: str
+    ids: dict[str, int]
+
+    def send(self, url: str, body: bytes | None = None, user: str = "admin", **headers: str) -> bytes:
+        with urlopen(Request(url, body, self.login_headers(user) | headers), timeout=60) as response:
+            return bytes(response.read())
+
+    def register(self, subject: str, schema: object, **members: object) -> int:
+        body = json.dumps({"schema": schema if isinstance(schema, str) else json.dumps(schema), **members}).encode()
+        url = f"{self.registry_url}/subjects/{quote(subject, safe='')}/versions"
+        self.ids[subject] = json.loads(self.send(url, body, **{"Content-Type": "application/json"}))["id"]
+        return self.ids[subject]
+
+    def get(self, path: str, user: str = "admin", **params: object) -> str:
+        text = self.send(f"{self.url}{path}?{urlencode(params)}", user=user).decode()
+        assert MARKUP not in text
+        return html.unescape(text)
+
+    def search(self, topic: str, user: str = USER, **params: str) -> Any:
+        page = {"is_complete": False, "next_url": "?" + urlencode({"start": "oldest", **params})}
+        while not page["is_complete"]:
+            url = f"{self.url}/topics/{topic}/records{page['next_url']}"
+            page = json.loads(self.send(url, user=user, Accept="application/json"))
+        return page
+
+    def produce(self, topic: str, **fields: str) -> None:
+        body = urlencode({"key_format": "schema", "value_format": "schema", **fields}).encode()
+        self.send(f"{self.url}/topics/{topic}/produce", body, Origin=self.url)
+
+    def add_records(self) -> None:
+        values = [serialize(self.ids["orders-value"], order_schema(CUSTOMER), order(n)) for n in range(60)]
+        keys = [serialize(self.ids["orders-key"], "string", f"order-{n}") for n in range(60)]
+        mixed = [
+            Record(values[1], (1_700_000_000_000).to_bytes(8)),
+            Record(values[1][:-1]),
+            Record(b"\0\0\0\x03\xe7unknown"),
+            Record(self.ids["private-value"].to_bytes(5) + b"\0"),
+            Record(b'{"schema":{"type":"struct"},"payload":{"id":1}}', b'{"schema":null,"payload":"k"}'),
+        ]
+        with self.connect() as client:
+            for topic, records in (("orders", list(map(Record, values, keys))), ("orders.mixed", mixed)):
+                client.create_topic(topic)
+                client.append(topic, batches.build(records, codec=batches.LZ4))
+        self.allow("orders", TOPIC_READ)
+
+
+@pytest.fixture(scope="module")
+def built_in(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
+    if is_reference_run():
+        pytest.skip("Apache Kafka has no console")
+    with closing(BrokerProcess(tmp_path_factory.mktemp("built-in"))) as broker:
+        registry_url = broker.enable_schema_registry()
+        secure(broker)
+        broker.start()
+        site = Site([broker], is_secured=True)
+        site.registry_url, site.ids = registry_url, {}
+        site.register("orders.Customer", CUSTOMER)
+        site.register("orders-key", '"string"')
+        for id_type in ("int", "long"):
+            site.register("orders-value", order_schema(id_type=id_type), references=[REFERENCE])
+        site.register("private-value", {"type": "enum", "name": "Level", "symbols": ["CLASSIFIED"]})
+        site.register(ODD_SUBJECT, CUSTOMER | {"doc": MARKUP})
+        site.add_records()
+        yield site
+    assert not broker.logged_errors()
+
+
+@pytest.fixture(scope="module")
+def external(built_in: Site, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
+    properties = {"odradek.schema.registry.url": built_in.registry_url.replace("//", "//admin:secret@")}
+    with closing(BrokerProcess(tmp_path_factory.mktemp("external"), properties)) as broker:
+        secure(broker)
+        broker.start()
+        site = Site([broker], is_secured=True)
+        site.registry_url, site.ids = built_in.registry_url, built_in.ids
+        site.add_records()
+        yield site
+    assert not broker.logged_errors()
+
+
+@pytest.fixture(params=["built_in", "external"])
+def site(request: pytest.FixtureRequest) -> Site:
+    return request.getfixturevalue(request.param)
+
+
+def test_records_are_decoded_and_searched(site: Site) -> None:
+    rows = site.search("orders")["rows"]
+    assert [json.loads(row["value"]["text"]) for row in rows] == [order(n) for n in range(50)]
+    for params, offsets in (
+        ({"key": "order-5"}, [5]),
+        ({"key": rows[5]["key"]["text"]}, [5]),
+        ({"text": '"id":57'}, [57]),
+        ({"field": 'customer.name=Zoë "Z"'}, [7]),
+        ({"field": "id=5", "key": "order-6"}, []),
+    ):
+        page = site.search("orders", **params)
+        assert ([row["offset"] for row in page["rows"]], page["unsearched_reason"]) == (offsets, ""), params
+    assert MARKUP in site.get("/topics/orders/record", partition=0, offset=8)
+
+
+def test_undecodable_records_are_bytes_with_a_reason(site: Site) -> None:
+    rows = site.search("orders.mixed", "admin")["rows"]
+    assert [row["offset"] for row in rows if row["value"]["error"]] == [1, 2]
+    assert rows[2]["value"]["text"] == r"\x00\x00\x00\x03\xe7unknown" and not rows[0]["key"]["error"]
+    assert rows[1]["value"]["error"] in site.get("/topics/orders.mixed/record", partition=0, offset=1)
+    page = site.search("orders.mixed", field="id=1")
+    assert [row["offset"] for row in page["rows"]] == [0, 4] and page["unsearched_reason"]
+    assert page["rows"][1]["value"]["text"] == '{"id":1}'
+
+
+def test_schema_stays_private_after_another_user_has_used_it(site: Site) -> None:
+    for user, is_visible in (("admin", True), (USER, False)):
+        assert bool(site.search("orders.mixed", user, text="CLASSIFIED")["rows"]) == is_visible
+        assert ("CLASSIFIED" in site.get("/topics/orders.mixed/record", user, partition=0, offset=3)) == is_visible
+        assert ("private-value" in site.get("/schemas", user)) == is_visible
+    for params, status in (({"id": site.ids["private-value"]}, "404"), ({"subject": "private-value"}, "403")):
+        assert "CLASSIFIED" in site.get("/schema", **params)
+        with pytest.raises(HTTPError, match=status):
+            site.get("/schema", USER, **params)
+
+
+def test_version_page(site: Site) -> None:
+    page = site.get("/schema", USER, id=site.ids["orders-value"])
+    assert "BACKWARD" in page and "/schema?subject=orders.Customer&version=1" in page
+    assert re.findall(r'diff-(added|removed)">. *(.*)', page) == [
+        ("removed", '"type": "int"'),
+        ("added", '"type": "long"'),
+    ]
+    assert ODD_SUBJECT in site.get("/schemas", q="script") and ODD_SUBJECT in site.get("/schema", subject=ODD_SUBJECT)
+
+
+def test_record_links_to_a_deleted_schema(built_in: Site) -> None:
+    schema_id = built_in.register("retired", {"type": "fixed", "name": "Retired", "size": 1})
+    url = f"{built_in.registry_url}/subjects/retired"
+    urlopen(Request(url, headers=built_in.login_headers("admin"), method="DELETE"), timeout=60).close()
+    assert re.search("deleted.*Retired", built_in.get("/schema", id=schema_id), re.DOTALL)
+
+
+def test_schemas_need_data_access(broker: BrokerProcess) -> None:
+    broker.properties |= {"odradek.schema.registry.listener": "127.0.0.1:0", "odradek.http.data.access": "disabled"}
+    broker.start()
+    for path in ("/schemas", "/schema"):
+        with pytest.raises(HTTPError, match="403"):
+            Site([broker], is_secured=False).get(path, id=1)
+
+
+@pytest.mark.parametrize(
+    ("schema_type", "schema", "payload"),
+    [
+        ("AVRO", CUSTOMER, b"\x06Ann"),
+        ("PROTOBUF", 'syntax = "proto3"; message Customer { string name = 1; }', b"\0\x0a\x03Ann"),
+        ("JSON", {"properties": {"name": {"type": "string"}}}, b'{"name":"Ann"}'),
+    ],
+    ids=["avro", "protobuf", "json"],
+)
+def test_produce_form_encodes_json(built_in: Site, schema_type: str, schema: object, payload: bytes) -> None:
+    site, topic = built_in, schema_type.lower()
+    schema_id = site.register(f"{topic}-value", schema, schemaType=schema_type)
+    with site.connect() as client:
+        client.create_topic(topic)
+    for fields in ({"value": '{"name": 1}'}, {"value": "{"}, {"key": '"no subject"', "tombstone": "on"}):
+        with pytest.raises(HTTPError, match="422"):
+            site.produce(topic, **fields)
+    site.produce(topic, value='{"name": "Ann"}')
+    site.produce(topic, tombstone="on")
+    stored = site.send(f"{site.url}/topics/{topic}/record?partition=0&offset=0&download=value")
+    assert stored == schema_id.to_bytes(5) + payload
+    first, second = site.search(topic, "admin")["rows"]
+    assert (first["value"]["text"], second["value"]) == ('{"name":"Ann"}', None)
+
+
+def test_produce_search_and_follow_the_schema(built_in: Site, browser: Browser) -> None:
+    with browser.new_context(base_url=built_in.url, extra_http_headers=built_in.login_headers("admin")) as context:
+        page = context.new_page()
+        page.goto("/topics/orders/produce")
+        page.fill("#key", '"new"')
+        page.fill("#value", json.dumps(order(900)))
+        page.get_by_role("button", name="Produce record").click()
+        page.get_by_role("link", name="View the record").click()
+        expect(page.locator("#value pre")).to_contain_text('"id": 900')
+        page.get_by_role("link", name="Records with this key").click()
+        expect(page.locator(".record-offset")).to_have_text(["60"])
+        page.fill("#key", "")
+        page.get_by_label("Field of the value").fill("id=8")
+        page.get_by_role("button", name="Search").click()
+        expect(page.locator(".record-value")).to_contain_text(MARKUP)
+        page.locator(".record-value").get_by_role("link", name="schema").click()
+        expect(page.locator(".diff-added")).to_contain_text("long")
+        page.locator("#references").get_by_role("link").click()
+        expect(page.locator("h1")).to_have_text("orders.Customer")
+
+        page.set_viewport_size(PHONE)
+        for path in ("/topics", "/schemas", "/schema?subject=orders-value", "/topics/orders.mixed/records"):
+            page.goto(path)
+            assert page.evaluate(OVERFLOWING) == [], path
+            check_text_contrast_in_light_and_dark_mode(page)
