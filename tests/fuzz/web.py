@@ -1,6 +1,7 @@
 """Sends generated and mutated requests for every HTTP route to a secured broker, with and without a login."""
 
 import contextlib
+import json
 import re
 import shutil
 import socket
@@ -10,12 +11,17 @@ from collections import Counter
 from html import unescape
 from pathlib import Path
 from random import Random
+from typing import Any
 from urllib.parse import parse_qsl, quote, urlencode
+from urllib.request import Request, urlopen
 
 from tqdm import tqdm
 
+from odradek.broker.security.acl import TOPIC_WRITE
 from odradek.broker.web.console import FormPath
 from odradek.broker.web.console.records.query import RecordQuery
+from odradek.broker.web.registry.api import ROUTES as REGISTRY_ROUTES
+from odradek.protocol.schemas.framing import add_header
 from odradek.testing.certificates import CertificateAuthority
 from tests.fuzz.generator import mutate
 from tests.fuzz.live import HANG_TIMEOUT_S
@@ -26,12 +32,12 @@ from tests.support.offsets import commit
 from tests.support.ports import free_port
 from tests.support.raw_client import eventually
 from tests.support.sasl import plain_jaas_config
-from tests.support.tenant_attacks.deployment import create_tls_context
+from tests.support.tenant_attacks.deployment import create_tls_context, get_registry_port
 from tests.support.tls import store_properties
 from tests.support.tokens import TokenIssuer
 
 NAME = "fuzzed"
-"""Of the topic and the group."""
+"""Of the topic, the group and the subject."""
 _MARKUP = "<fuzz>"
 _VALUES = (
     *("", "0", "1", "-1", "2", str(2**31), str(2**63 - 1), str(2**63), str(-(2**63) - 1), "9" * 400, "9" * 5000),
@@ -51,6 +57,11 @@ _HEADERS = {
     "Transfer-Encoding": ("chunked", "gzip"),
     "X-Forwarded-Host": ("",),
 }
+_JSON_VALUES = (*_VALUES, None, True, 0, -1, 2**31, 10**400, 0.5, [], [None], {}, {"a": []})
+_REGISTRY_SEGMENTS = {"{subject}": (NAME, f"{NAME}-key"), "{version}": ("1", "2", "latest"), "{id}": ("1", "2")}
+_REGISTRY_FLAGS = ("deleted", "deletedOnly", "latestOnly", "permanent", "normalize", "verbose", "force", "fetchMaxId")
+_REGISTRY_PARAMETERS = {"format": "serialized", "offset": "1", "limit": "1", "subject": NAME, "subjectPrefix": "f"}
+_SCHEMAS = (("AVRO", '"int"'), ("AVRO", '"long"'), ("JSON", "{}"), ("PROTOBUF", 'syntax = "proto3"; message M {}'))
 _PROBE_BODIES = (b"", b"ok\n", b"ready\n")
 
 
@@ -74,6 +85,7 @@ def run(directory: Path, request_count: int, seed: int) -> Counter[str]:
 
 
 def _start(broker: BrokerProcess) -> None:
+    registry_url = broker.enable_schema_registry().replace("http:", "https:")
     broker.directory.mkdir(parents=True, exist_ok=True)
     broker.properties |= store_properties(broker.directory, CertificateAuthority())
     broker.properties["odradek.http.ssl.enable"] = "true"
@@ -88,9 +100,17 @@ def _start(broker: BrokerProcess) -> None:
         "offsets.topic.num.partitions": "1",
     }
     broker.start()
+    for schema in ({"type": "string"}, {"type": "string", "title": _MARKUP}):
+        registration = Request(
+            f"{registry_url}/subjects/{NAME}-value/versions",
+            json.dumps({"schemaType": "JSON", "schema": json.dumps(schema)}).encode(),
+            {"Authorization": basic("admin", "secret"), "Content-Type": "application/json"},
+        )
+        urlopen(registration, timeout=HANG_TIMEOUT_S, context=create_tls_context()).close()
     with broker.connect() as client:
         client.create_topic(NAME, 2)
-        client.append(NAME, batches.from_values("value", _MARKUP))
+        encoded = [add_header(1, json.dumps(value).encode()) for value in (_MARKUP, [_MARKUP])]
+        client.append(NAME, batches.from_values("value", _MARKUP, *encoded))
         commit(client, NAME, NAME, 0)
 
 
@@ -99,31 +119,37 @@ class _Sender:
 
     def __init__(self, broker: BrokerProcess, rng: Random) -> None:
         self._address = (broker.host, broker.http_port)
+        self._registry_address = (broker.host, get_registry_port(broker))
         self._rng = rng
         self._tls = create_tls_context()
         self._routes = [*HTTP_ROUTES, *(route for route in HTTP_ROUTES if "*" in route)]
         self._fields: dict[str, dict[str, list[str]]] = {route: {} for route in HTTP_ROUTES}
         self._fields["/topics/*/records"] = {name: [""] for name in (*RecordQuery._fields, "cursor")}
-        self._fields["/topics/*/record"] = {"partition": ["0"], "offset": ["0", "1"]}
+        self._fields["/topics/*/record"] = {"partition": ["0"], "offset": ["0", "1", "2", "3"]}
+        self._fields["/schema"] = {name: ["", "1", "2"] for name in ("id", "version", "compare")}
+        self._fields["/schema"]["subject"] = [f"{NAME}-value"]
         self._wrong_logins = ("", basic("admin", "wrong"), "Basic ", f"Bearer {TokenIssuer().sign('admin')}")
 
     def read_usage(self) -> dict[bytes, bytes]:
-        """Return the usage of the HTTP limits that are in use."""
+        """Return the usage of the HTTP and schema limits that are in use."""
         metrics = self._exchange(f"GET /metrics HTTP/1.0\r\nAuthorization: {basic('admin', 'secret')}\r\n\r\n".encode())
-        return dict(re.findall(rb'\nodradek_limit_used{limit="http\.(.*)"} (-?[1-9]\d*)', metrics))
+        return dict(re.findall(rb'\nodradek_limit_used{limit="(?:http\.|(?=schema\.))(.*)"} (-?[1-9]\d*)', metrics))
 
     def send_next(self) -> str:
         """Send a request and return its outcome."""
         rng = self._rng
         route, user = rng.choice(self._routes), rng.choices(["admin", "ann", None], [6, 1, 3])[0]
         authorization = basic(user, "secret") if user else rng.choice(self._wrong_logins)
-        request = self._build_request(route, authorization)
+        is_registry = rng.random() < 0.25
+        request = (
+            self._build_registry_request(authorization) if is_registry else self._build_request(route, authorization)
+        )
         while rng.random() < (0.1 if user else 0.5):
             request = mutate(rng, request) if rng.random() < 0.9 else request[: rng.randrange(len(request) + 1)]
         uses_tls = rng.random() < 0.9
         if not uses_tls and rng.random() < 0.3:
             request = mutate(rng, b"\x16\x03\x01\x00\x20\x01\x00\x00\x1c") + request  # resembles a ClientHello
-        response = self._exchange(request, uses_tls=uses_tls, is_reset=rng.random() < 0.05)
+        response = self._exchange(request, uses_tls=uses_tls, is_reset=rng.random() < 0.05, is_registry=is_registry)
         head, _, body = response.removeprefix(b"HTTP/1.1 100 (Continue)\r\n\r\n").partition(b"\r\n\r\n")
         if not head.startswith(b"HTTP/1.1 "):
             return "disconnected"
@@ -160,6 +186,43 @@ class _Sender:
             "Origin": "https://localhost",
             "Content-Type": "application/x-www-form-urlencoded",
         }
+        return self._encode(method, target, headers, body)
+
+    def _build_registry_request(self, authorization: str) -> bytes:
+        rng = self._rng
+        # Most routes need a registered schema.
+        [route] = rng.choices(REGISTRY_ROUTES, [8 if each.permission == TOPIC_WRITE else 1 for each in REGISTRY_ROUTES])
+        rate = rng.choice([0, 0.1, 0.3])
+
+        def choose(*valid: object, invalid: tuple = _JSON_VALUES) -> Any:
+            return rng.choice(invalid if rng.random() < rate else valid)
+
+        segments = [
+            choose(*_REGISTRY_SEGMENTS[each], invalid=_VALUES) if "{" in each else each for each in route.segments
+        ]
+        parameters = _REGISTRY_PARAMETERS | dict.fromkeys(_REGISTRY_FLAGS, "true")
+        query = {name: choose(value) for name, value in parameters.items() if rng.random() < 0.3}
+        path = quote("/".join(segments), errors="surrogateescape")
+        schema_type, text = rng.choice(_SCHEMAS)
+        reference = {"name": choose("a.proto"), "subject": choose(NAME), "version": choose(1, -1)}
+        members = {
+            "config": {"compatibility": choose("NONE", "FULL_TRANSITIVE"), "normalize": choose(True, False)},
+            "mode": {"mode": choose("READWRITE", "READWRITE", "READONLY", "IMPORT")},
+        }.get(segments[0]) or {
+            "schemaType": choose(schema_type),
+            "schema": choose(text),
+            "references": choose([], [], [reference]),
+            **{name: choose(None, None, None, 2) for name in ("id", "version")},
+        }
+        return self._encode(
+            route.method,
+            f"/{path}?{urlencode(query, errors='surrogateescape')}",
+            {"Host": "localhost", "Authorization": authorization, "Content-Type": "application/json"},
+            json.dumps(choose(members)) if route.method in ("POST", "PUT") else "",
+        )
+
+    def _encode(self, method: str, target: str, headers: dict[str, str], body: str) -> bytes:
+        rng = self._rng
         if body and rng.random() < 0.2:
             headers["Transfer-Encoding"], body = "chunked", f"{len(body):x}\r\n{body}\r\n0\r\n\r\n"
         else:
@@ -182,10 +245,12 @@ class _Sender:
             if name and value not in fields.setdefault(name, []) and not (fields[name] and value in _VALUES):
                 fields[name].append(value)
 
-    def _exchange(self, request: bytes, *, uses_tls: bool = True, is_reset: bool = False) -> bytes:
+    def _exchange(
+        self, request: bytes, *, uses_tls: bool = True, is_reset: bool = False, is_registry: bool = False
+    ) -> bytes:
         response = b""
         with (
-            socket.create_connection(self._address, HANG_TIMEOUT_S) as raw,
+            socket.create_connection(self._registry_address if is_registry else self._address, HANG_TIMEOUT_S) as raw,
             self._tls.wrap_socket(raw) if uses_tls else raw as sock,
             contextlib.suppress(ConnectionError, ssl.SSLError),
         ):
