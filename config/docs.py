@@ -136,7 +136,7 @@ def find_implemented_keys() -> set[tuple[str, str]]:
         for name in (
             *AUTHORIZER_KEYS,
             *SASL_KEYS,
-            *(name for name in BROKER_KEYS if name.startswith(("ssl.", "odradek.ssl."))),
+            *(name for name in BROKER_KEYS if name.startswith(("ssl.", "odradek.ssl.", "odradek.schema.registry."))),
             "auto.leader.rebalance.enable",
             "broker.id",
             "config.providers",
