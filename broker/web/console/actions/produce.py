@@ -26,7 +26,7 @@ from odradek.broker.web.console.actions.forms import (
 from odradek.broker.web.console.actions.topics import INTERNAL_TOPIC_REASON
 from odradek.broker.web.console.context import PageContext, PageRenderers
 from odradek.broker.web.console.records.content import format_error
-from odradek.broker.web.console.schemas.access import SchemaAccess, open_schemas
+from odradek.broker.web.console.schema_access import SchemaAccess, open_schemas
 from odradek.broker.web.server import MAX_BODY_BYTES, HttpResponse
 from odradek.protocol.records.builder import build_batch
 from odradek.protocol.records.partitioner import partition_for_key

@@ -13,6 +13,7 @@ MAX_PREVIEW_BYTES = 240
 MAX_TEXT_BYTES = 256 * 1024
 MAX_HEX_BYTES = 16 * 1024
 MAX_JSON_TOKENS = 40_000
+MAX_INLINE_JSON_ELEMENTS = 5_000
 MAX_JSON_DEPTH = 32
 
 _INVISIBLE = re.compile(
@@ -82,9 +83,16 @@ def preview_content(data: bytes) -> Preview:
     return Preview(to_text(payload or data, MAX_PREVIEW_BYTES), len(data), is_payload=bool(payload))
 
 
+def is_cheap_to_parse(data: bytes) -> bool:
+    """Return whether the data is small enough to be parsed and searched as JSON on the event loop."""
+    return len(data) <= MAX_INLINE_JSON_ELEMENTS or (
+        len(data) <= MAX_TEXT_BYTES and sum(map(data.count, b",[{")) <= MAX_INLINE_JSON_ELEMENTS
+    )
+
+
 def find_connect_payload(data: bytes) -> bytes:
     """Return the unchanged payload of `{"schema": ..., "payload": ...}` from Connect's JsonConverter, or else b""."""
-    if len(data) > MAX_TEXT_BYTES or not (start := _ENVELOPE_START.match(data)):
+    if not (start := _ENVELOPE_START.match(data, 0, MAX_PREVIEW_BYTES)) or not is_cheap_to_parse(data):
         return b""
     try:
         text = data.decode()

@@ -16,7 +16,7 @@ from odradek.broker.web.console.records.matching import (
     decode_and_match,
     decode_for_display,
 )
-from odradek.broker.web.console.schemas.access import SchemaAccess
+from odradek.broker.web.console.schema_access import SchemaAccess
 from odradek.protocol.schemas.framing import read_schema_id
 from odradek.protocol.schemas.model import SchemaError, SchemaSource
 

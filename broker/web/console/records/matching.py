@@ -12,6 +12,7 @@ from odradek.broker.web.console.records.content import (
     MAX_TEXT_BYTES,
     Preview,
     format_error,
+    is_cheap_to_parse,
     preview_content,
     remove_schema_id,
 )
@@ -46,11 +47,11 @@ class ContentFilter:
             return self.key in data
         return data == self.key or (is_decoded and data == self._quoted_key)
 
-    def has_text(self, data: bytes, max_json_bytes: int = MAX_TEXT_BYTES) -> bool:
+    def has_text(self, data: bytes, *, is_decoded: bool = False) -> bool:
         """Return whether the data contains the text, either literally or with JSON escapes."""
         if self.text in data:
             return True
-        if len(data) > max_json_bytes or self.escape_prefix not in data:
+        if self.escape_prefix not in data or not (is_decoded or is_cheap_to_parse(data)):
             return False
         try:
             return self._escaped_text in json.dumps(_parse(data), ensure_ascii=False, separators=(",", ":"))
@@ -108,7 +109,7 @@ def decode_and_match(source: SchemaSource, items: Sequence[bytes], conditions: C
         decoded = Decoded(
             preview=preview_content(text)._replace(size_bytes=len(data), schema_id=read_schema_id(data)),
             has_key=conditions.has_key(text, is_decoded=True),
-            has_text=conditions.has_text(text, len(text)),
+            has_text=conditions.has_text(text, is_decoded=True),
             has_field=bool(conditions.field) and conditions.has_field(text),
         )
         results.append(decoded)

@@ -31,7 +31,7 @@ from odradek.broker.web.console.records.query import (
     read_headers,
 )
 from odradek.broker.web.console.records.scan import PAGE_SIZE, OffsetRange, RecordRow, RecordScanner, ScanState
-from odradek.broker.web.console.schemas.access import open_schemas
+from odradek.broker.web.console.schema_access import open_schemas
 from odradek.broker.web.policy import require_data_access
 from odradek.broker.web.server import HttpError, HttpResponse
 from odradek.config.validation import is_scheduled

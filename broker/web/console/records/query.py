@@ -7,7 +7,7 @@ from typing import NamedTuple
 from urllib.parse import urlencode
 
 from odradek.broker.web.console.pagination import BAD_REQUEST, parse_params
-from odradek.broker.web.console.records.content import MAX_TEXT_BYTES
+from odradek.broker.web.console.records.content import is_cheap_to_parse
 from odradek.broker.web.console.records.matching import NOT_DECODED, ContentFilter, Decoded
 from odradek.broker.web.server import HttpError
 from odradek.config.durations import parse_iso_datetime_ms
@@ -145,8 +145,10 @@ class RecordFilter:
         )
 
     def _has_field(self, data: bytes) -> bool:
-        self.has_skipped_values |= len(data) > MAX_TEXT_BYTES
-        return len(data) <= MAX_TEXT_BYTES and self.content.has_field(data)
+        if is_cheap_to_parse(data):
+            return self.content.has_field(data)
+        self.has_skipped_values = True
+        return False
 
 
 def _to_bytes(text: str) -> bytes:

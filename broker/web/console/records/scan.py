@@ -31,7 +31,6 @@ from odradek.broker.web.console.client import QuotaExceeded
 from odradek.broker.web.console.records.client import PartitionUnavailable, TopicClient
 from odradek.broker.web.console.records.content import (
     MAX_PREVIEW_BYTES,
-    MAX_TEXT_BYTES,
     Preview,
     guess_schema_id,
     preview_content,
@@ -259,7 +258,7 @@ class RecordScanner:
                 break
         state.is_page_complete = not (queue and self._fits_page(queue[0]))
         if self._filter.has_skipped_values:
-            state.unsearched_reason = f"a value without a schema is larger than {MAX_TEXT_BYTES >> 10} KiB"
+            state.unsearched_reason = "a value is too large to search by field"
         await self._mark_open_transactions()
 
     def _is_exhausted(self) -> bool:

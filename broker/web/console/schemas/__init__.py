@@ -1,1 +1,1 @@
-"""The pages of the schema registry, and the console's access to it."""
+"""The pages of the schema registry."""

@@ -14,7 +14,7 @@ from odradek.broker.web.console.client import UNAVAILABLE
 from odradek.broker.web.console.context import PageContext, PageRenderers
 from odradek.broker.web.console.pagination import BAD_REQUEST, KEEP_ORDER, paginate, parse_list_query, parse_params
 from odradek.broker.web.console.records.query import parse_number
-from odradek.broker.web.console.schemas.access import open_schemas
+from odradek.broker.web.console.schema_access import open_schemas
 from odradek.broker.web.console.schemas.listing import compare_schemas, format_schema
 from odradek.broker.web.policy import require_data_access
 from odradek.broker.web.server import HttpError

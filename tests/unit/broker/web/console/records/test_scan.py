@@ -11,11 +11,11 @@ from unittest import mock
 import pytest
 
 from odradek.broker.schemas.interfaces import RestRequest, RestResponse
+from odradek.broker.web.console import schema_access
 from odradek.broker.web.console.client import QuotaExceeded
 from odradek.broker.web.console.records import decoding, pages, scan
 from odradek.broker.web.console.records.query import RecordFilter, RecordQuery
 from odradek.broker.web.console.records.scan import PAGE_SIZE, OffsetRange, RecordRow, RecordScanner, ScanState
-from odradek.broker.web.console.schemas import access
 from odradek.broker.web.server import HttpUser
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.messages.fetch import PartitionData
@@ -68,7 +68,7 @@ class FakeTopic:
             client: Any = self
             options: Any = {"includes_markers": False, "run_in_executor": run_inline, "decode_lock": lambda: self.lock}
             if self.schemas:
-                options["decoder"] = decoding.RecordDecoder(access.SchemaAccess(self.schemas, HttpUser()))
+                options["decoder"] = decoding.RecordDecoder(schema_access.SchemaAccess(self.schemas, HttpUser()))
             await RecordScanner(self.state, client, RecordFilter(query), **options).run()
             if self.state.is_page_complete:
                 result.append(list(self.state.list_rows()))
@@ -287,15 +287,16 @@ async def test_json_filters(parameters: dict[str, str], offsets: list[int]) -> N
         '{"user.name": "Zoë 😀", "paid": true}'.encode(),
         rb'{"path": "a\/\"b\"", "paid": 1, "id": [7, 42]}',
         b'{"schema": null, "payload": {"items": {"id": "42"}}}',
-        b"[" * 100_000 + rb"\u",
+        b"[" * 4000 + rb"\u",
         b"\xff\\u",
     ]
     topic = FakeTopic([batches.from_values(value, base_offset=offset) for offset, value in enumerate(values)])
     assert [row.offset for row in await topic.read(start="oldest", **parameters)] == offsets
 
 
-async def test_value_too_large_for_a_field_filter_is_reported() -> None:
-    topic = FakeTopic([batches.from_values(b'{"a": 1}'.ljust(1 << 20))])
+@pytest.mark.parametrize("padding", [b" " * (1 << 20), b',"b":0' * 6000], ids=["bytes", "elements"])
+async def test_value_too_large_for_a_field_filter_is_reported(padding: bytes) -> None:
+    topic = FakeTopic([batches.from_values(b'{"a": 1%b}' % padding)])
     assert not await topic.read(field="a=1") and topic.state.unsearched_reason
 
 
@@ -315,7 +316,7 @@ async def test_schema_lookups_are_bounded() -> None:
 
 
 async def test_page_waits_once_for_a_silent_registry(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(access, "REGISTRY_TIME_S", 0.02)
+    monkeypatch.setattr(schema_access, "REGISTRY_TIME_S", 0.02)
     monkeypatch.setattr(scan, "REQUEST_BYTES", 0)
     topic = FakeTopic(*([batches.from_values(avro_string(b"a", n))] for n in range(1, 4)))
     topic.schemas = FakeSchemas(topic.lock, is_silent=True)
