@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextvars
 import logging
 import math
 import random
@@ -9,7 +10,8 @@ from collections.abc import Mapping
 from functools import partial
 from typing import TYPE_CHECKING
 
-from odradek.broker.runtime.executors import RunInExecutor
+from odradek.broker.runtime.executors import Executors, RunInExecutor
+from odradek.broker.runtime.limits import ResourceLimits
 from odradek.broker.server.broker import Broker
 from odradek.broker.server.environment import Environment
 from odradek.broker.server.main import STARTUP_ERRORS, run_with_restarts
@@ -19,6 +21,7 @@ from tests.simulation.runtime.disk import Disk, SimulatedFileSystem
 from tests.simulation.runtime.kernel import Process, Violation
 from tests.simulation.runtime.loop import SimulatedEventLoop
 from tests.simulation.runtime.network import SimulatedSockets
+from tests.simulation.runtime.schemas import SimulatedSchemaProcessor
 from tests.simulation.runtime.store import StoreBackend
 from tests.simulation.runtime.threads import SimulatedThreads
 from tests.support.sim.rng import SeededRng
@@ -43,6 +46,7 @@ class Node:
         has_lost_power: Whether the disks have ever lost their unsynced writes.
         cleaner: The latest cleaner process, which may be dead.
         broker: The latest broker, which may be dead.
+        context: The context variables of that broker, for callbacks that are scheduled on its `loop`.
         started_ms: The true time at which the latest process was started.
         changed_s: When a process last started or ended.
         is_started: Whether that broker has completed its startup, and has neither begun its shutdown nor died.
@@ -140,6 +144,7 @@ class Node:
 
         async def serve(broker: Broker) -> int:
             broker.log_started()
+            self.context = contextvars.copy_context()
             self.is_started = True
             await broker.wait_for_shutdown_request()
             self.is_started = False
@@ -172,6 +177,9 @@ class SimulatedEnvironment(Environment):
     async def start_cleaner(self, run_in_executor: RunInExecutor) -> SimulatedCleaner:
         self._node.cleaner = SimulatedCleaner(self._process, partial(SimulatedFileSystem, self._node.disks), self.clock)
         return self._node.cleaner
+
+    def create_schema_processor(self, executors: Executors, limits: ResourceLimits) -> SimulatedSchemaProcessor:
+        return SimulatedSchemaProcessor(self._process.kernel.rng)
 
     def open_store_backend(self, url: str) -> StoreBackend:
         return StoreBackend(self._node.simulation.store, self._node.host)

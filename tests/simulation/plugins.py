@@ -61,9 +61,11 @@ class Workload(Plugin):
 
     Attributes:
         kept_constants: The entries of `settings.CONSTANTS` that must keep their real values.
+        needs_flush_on_append: Whether a single node needs that setting to keep the guarantees in a power failure.
     """
 
     kept_constants: Collection[str] = ()
+    needs_flush_on_append: bool = True
 
     async def set_up(self) -> None:
         """Create topics. There are no faults yet."""

@@ -7,7 +7,9 @@ import gc
 import logging
 import random
 from collections.abc import Awaitable, Callable, Mapping
+from unittest import mock
 
+from odradek.broker.web.server import HttpServer
 from tests.simulation.node import Node
 from tests.simulation.runtime.database import Database
 from tests.simulation.runtime.disk import replace_page_cache_calls
@@ -112,6 +114,7 @@ class Simulation:
         root = logging.getLogger()
         root.handlers, root.level = [self.timeline], logging.INFO
         replace_page_cache_calls()
+        HttpServer.open = mock.AsyncMock(return_value=0)  # it would bind a real port
         gc.disable()  # finalizers must run at reproducible times
         gc.freeze()
         self.kernel.call_later(GC_INTERVAL_S, self._collect_garbage)

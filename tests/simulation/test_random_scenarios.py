@@ -45,6 +45,14 @@ def test_a_greedy_tenant_does_not_disturb_the_others() -> None:
 
 
 @pytest.mark.external
+@pytest.mark.parametrize(("cluster_size", "fault"), [(0, "power-failure-after-response"), (2, "failover")])
+def test_schema_registry(cluster_size: int, fault: str) -> None:
+    find_program("initdb")
+    options = (f"--cluster-size={cluster_size}", f"--fault={fault}")
+    run_simulator("--workload=schema-registry", "--seed=2", "--duration=40", *options)
+
+
+@pytest.mark.external
 @pytest.mark.parametrize("cluster_size", [0, 3])
 def test_a_seed_has_the_same_trace_in_another_process(cluster_size: int) -> None:
     find_program("initdb")

@@ -13,7 +13,9 @@ from tests.simulation.runtime.kernel import Violation
 from tests.simulation.runtime.network import Socket
 
 MAX_SILENCE_S = 10.0
-"""Twice the timeout of a request. The console's requests have a longer one, but are not simulated."""
+"""Twice the timeout of a request."""
+MAX_ENVELOPE_SILENCE_S = 20.0
+"""Applies instead if brokers forward requests to the schema registry, which have a timeout of 15 s."""
 
 
 class PeerTimeouts(Check):
@@ -23,6 +25,8 @@ class PeerTimeouts(Check):
         return self.scenario.topology.cluster_size > 1
 
     async def run(self) -> None:
+        has_registry = "odradek.schema.registry.listener" in self.scenario.properties
+        max_silence_s = MAX_ENVELOPE_SILENCE_S if has_registry else MAX_SILENCE_S
         silent_since_s: dict[Socket, float] = {}
         while not self.scenario.is_ending or silent_since_s:
             await (asyncio.sleep(1) if silent_since_s else self.think(1))
@@ -31,7 +35,7 @@ class PeerTimeouts(Check):
             for sock, since_s in silent_since_s.items():
                 if since_s == now_s:
                     self.count("peer-timeouts: silent connection")
-                if now_s - since_s > MAX_SILENCE_S:
+                if now_s - since_s > max_silence_s:
                     raise Violation(f"{sock.address[0]} has waited for {sock.peer.address[0]} since {since_s:.0f} s")
 
     def _find_silent_sockets(self) -> list[Socket]:

@@ -122,7 +122,8 @@ class KillAtStoreWrite(NodeFault):
 class _LosesUnsyncedWrites(Fault):
     def draw_properties(self) -> dict[str, object]:
         """Return the setting with which docs/how-to/durability.md promises that a single node loses nothing."""
-        return {} if self.scenario.topology.cluster_size else {"odradek.log.flush.on.append": "true"}
+        is_needed = any(workload.needs_flush_on_append for workload in self.scenario.workloads)
+        return {} if self.scenario.topology.cluster_size or not is_needed else {"odradek.log.flush.on.append": "true"}
 
 
 class PowerFailure(_Crash, _LosesUnsyncedWrites):
