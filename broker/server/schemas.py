@@ -19,7 +19,7 @@ from odradek.config.errors import InvalidConfig
 from odradek.protocol.schemas.model import SchemaError
 from odradek.storage.limits import ResourceLimit
 
-RELEASE_INTERVAL_MS = 5_000
+LOG_CHECK_INTERVAL_MS = 5_000
 
 
 def create_external_services(runtime: RuntimeComponents) -> SchemaServices:
@@ -89,7 +89,7 @@ class RegistryComponents:
         runtime = self._runtime
         assert runtime.config.schema_registry_listener is not None
         self.port = await self._server.bind("odradek.schema.registry.listener", runtime.config.schema_registry_listener)
-        runtime.scheduler.schedule_periodic("schemas", RELEASE_INTERVAL_MS, self.service.store.release_if_stale)
+        runtime.scheduler.schedule_periodic("schemas", LOG_CHECK_INTERVAL_MS, self.service.store.check_log)
 
     async def _close(self) -> None:
         await self._server.close()

@@ -15,6 +15,7 @@ import pytest
 
 from odradek.broker.web.registry.api import ROUTES
 from odradek.testing import ClientSettings, EmbeddedBroker, Record, Topic
+from tests.support import cli
 from tests.support.http_client import basic
 
 SCHEMAS = Topic("_schemas", 1, config={"cleanup.policy": "compact"})
@@ -255,10 +256,12 @@ def test_topic_of_another_registry_keeps_its_ids_and_its_deletions_survive_compa
         broker.start()
         assert client.register("newer", record("Newer")) == 43
 
-        live = foreign_schema("other", 1, 44, record("Other"))
-        broker.produce("_schemas", Record(live.value, key=live.key))
+        with ThreadPoolExecutor(8) as pool:
+            for schema_id in range(44, 49):
+                broker.produce("_schemas", foreign_schema("other", schema_id, schema_id, record("Other")))
+                assert list(pool.map(client, [f"GET /schemas/ids/{schema_id}"] * 8)) == [record("Other")] * 8
         assert client.register("refused", record("Refused")) == "error 50001"
-        assert client.register("other", record("Other")) == 44
+        assert client.register("other", record("Other")) == 48
 
 
 @pytest.mark.parametrize("topic", [Topic("_schemas", 1), Topic("_schemas", 2, config=SCHEMAS.config)])
@@ -288,7 +291,30 @@ def test_subjects_use_the_acls_of_their_topics() -> None:
         assert alice.register("Shared", record("Shared")) == "error 40301"
         for target in ("Secret", "Shared"):
             assert alice.register("orders-value", referrer("Order", target)) == "error 40301"
+        assert alice("POST /compatibility/subjects/Shared/versions", record("Shared")) == "error 40301"
         assert alice.register("orders-value", record("Order")) == 3
         assert alice("GET /subjects") == [s["subject"] for s in alice("GET /schemas")] == ["Shared", "orders-value"]
         assert alice("PUT /mode/orders-key", {"mode": "IMPORT"}) == {"mode": "IMPORT"}
         assert alice.register("orders-key", record("Key"), id=2**31 - 1) == "error 40301"
+
+
+def test_id_of_a_record_that_repair_removed_is_not_assigned_again() -> None:
+    with EmbeddedBroker(schema_registry=True) as broker:
+        client = Client(broker)
+        assert [client.register(name, record(name)) for name in ("Kept", "Lost")] == [1, 2]
+        broker.stop()
+        segment = broker.data_dir / "_schemas-0" / f"{0:020}.log"
+        segment.write_bytes(segment.read_bytes().replace(b"Lost", b"LOST"))
+        cli.run("repair", "--execute", str(broker.data_dir))
+        broker.start()
+        assert client("GET /subjects") == ["Kept"]
+        assert client.register("New", record("New")) == 3
+
+
+def test_record_that_could_not_be_replayed_is_not_written() -> None:
+    topic = Topic("_schemas", 1, config={**SCHEMAS.config, "max.message.bytes": 10_000_000})
+    text = 'syntax = "proto2"; message M { optional bytes b = 1 [default = "' + "\x7f" * 900_000 + '"]; }'
+    body = json.dumps({"schemaType": "PROTOBUF", "schema": text}, ensure_ascii=False).encode()
+    with EmbeddedBroker(schema_registry=True, topics=[topic]) as broker:
+        assert Client(broker)("POST /subjects/large/versions", body) == "error 42209"
+        assert Client(broker)("GET /subjects") == []

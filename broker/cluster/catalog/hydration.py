@@ -42,7 +42,7 @@ from odradek.storage.remote.chunks import PackedSegment, SegmentIndex, verify_ch
 from odradek.storage.remote.layout import data_range, find_packed_range, read_index_range
 from odradek.storage.remote.metadata import RemoteSegment
 from odradek.storage.remote.read_index import CHUNK_BYTES
-from odradek.storage.segment.names import COORDINATOR_TOPICS
+from odradek.storage.segment.names import COORDINATOR_TOPICS, SCHEMAS_TOPIC
 
 logger: Final = logging.getLogger(__name__)
 
@@ -146,6 +146,8 @@ class LogHydrator:
                 log = owned.partition.log
                 if owned not in self._in_progress and needs_hydration(log):
                     slots = self._scheduled_slots if log.config.is_scheduled else self._background_slots
+                    if log.tp.topic == SCHEMAS_TOPIC:  # the schema registry must not wait for large topics
+                        slots = self._internal_slots
                     self._in_progress.add(owned)
                     self._context.tasks.spawn(f"hydrate {owned.id}", self._hydrate(owned, slots, is_opening=False))
 

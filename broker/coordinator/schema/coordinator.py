@@ -96,7 +96,7 @@ class SchemaCoordinator:
             if (inputs.mode == IMPORT) != (candidate.id is not None):
                 expected = "read-write mode, so an id is required" if candidate.id is None else "import mode"
                 raise RegistryError(Code.OPERATION_NOT_PERMITTED, f"Subject {candidate.subject} is not in {expected}.")
-            if inputs.mode != IMPORT and (reasons := await self._compare(state, inputs, candidate.tenant)):
+            if inputs.mode != IMPORT and (reasons := await self._compare(state, inputs, candidate)):
                 raise RegistryError(
                     Code.INCOMPATIBLE_SCHEMA,
                     f'Schema being registered is incompatible with an earlier schema for subject "{candidate.subject}"'
@@ -129,7 +129,7 @@ class SchemaCoordinator:
         """Return the reasons why a schema could not follow `versions` at its subject's compatibility level."""
         inputs = await _read_inputs(state, candidate)
         await self._processor.run(candidate.tenant, operations.canonicalize, inputs.source)
-        return await self._compare(state, inputs._replace(versions=versions), candidate.tenant)
+        return await self._compare(state, inputs._replace(versions=versions), candidate)
 
     async def serialize(self, state: RegistryState, definition: SchemaDefinition, tenant: str) -> SchemaDefinition:
         """Replace the text of a Protobuf schema with its FileDescriptorProto in base64."""
@@ -159,31 +159,33 @@ class SchemaCoordinator:
 
     async def _get_digests(self, state: RegistryState, stored: SchemaVersion, tenant: str) -> tuple[bytes, ...]:
         """Return the digest of each of a schema's SchemaTexts. Another registry may have formatted the stored text."""
-        digests = state.digests.get(stored.id)
+        digests = state.digests.get(stored.definition)
         if digests is None:
             try:
                 texts = await self._processor.run(tenant, operations.canonicalize, state.resolve(stored.definition))
             except (InvalidSchema, RegistryError):
                 return b"", b""
             digests = tuple(map(_digest, texts))
-            if state.find_definition(stored.id) is stored.definition:
-                state.digests[stored.id] = digests
+            if stored.definition in state.ids_by_definition:
+                state.digests[stored.definition] = digests
         return digests
 
-    async def _compare(self, state: RegistryState, inputs: _Inputs, tenant: str) -> list[str]:
+    async def _compare(self, state: RegistryState, inputs: _Inputs, candidate: Candidate) -> list[str]:
         """Return the incompatibilities with the latest version that has any."""
         direction, _, transitive = inputs.level.partition("_")
         versions = [each for each in reversed(inputs.versions) if not each.is_deleted and direction != "NONE"]
         reasons: list[str] = []
         for each in versions if transitive else versions[:1]:
-            new, old = inputs.source, state.resolve(each.definition)
+            new, old = inputs.source, state.resolve(each.definition, candidate.authorize_dependency)
             for checked, reader, writer, problem in (
                 ("BACKWARD", new, old, f"The new schema cannot read the data of version {each.version}"),
                 ("FORWARD", old, new, f"Version {each.version} cannot read the data of the new schema"),
             ):
                 if direction in (checked, "FULL"):
                     try:
-                        found = await self._processor.run(tenant, operations.find_incompatibilities, reader, writer)
+                        found = await self._processor.run(
+                            candidate.tenant, operations.find_incompatibilities, reader, writer
+                        )
                     except InvalidSchema as error:
                         found = [f"the schemas cannot be compared: {error}"]
                     reasons += [f"{problem}: {reason}" for reason in found]
@@ -225,7 +227,7 @@ class SchemaCoordinator:
             if referrer.key not in keys and (permanent or not referrer.is_deleted):
                 message = f"The schema with id {referrer.id} references version {each.version} of subject '{subject}'."
                 raise RegistryError(Code.REFERENCE_EXISTS, message)
-        changes: list[Change] = [(MAX_ID_KEY, state.max_id)] if permanent else []
+        changes: list[Change] = [(MAX_ID_KEY, state.next_id - 1)] if permanent else []
         async for each in sliced(reversed(versions)):  # a later version may reference an earlier one
             changes.append((each.key, None if permanent else each._replace(is_deleted=True)))
         if not permanent and len(versions) == len(state.list_versions(subject)):
@@ -283,7 +285,7 @@ def _plan_version(
     next_number = max(versions, default=0) + 1
     number = candidate.version or next_number
     known_id = matches[0].id if matches else state.find_id(definition)
-    schema_id = next(each for each in (candidate.id, known_id, state.max_id + 1) if each is not None)
+    schema_id = next(each for each in (candidate.id, known_id, state.next_id) if each is not None)
     stored = state.find_definition(schema_id)
     if stored not in (None, definition, candidate.definition, *(each.definition for each in matches)):
         raise RegistryError(Code.OPERATION_NOT_PERMITTED, f"The id {schema_id} belongs to another schema.")

@@ -40,11 +40,14 @@ class RegistryState:
 
     Attributes:
         subjects: The versions of each subject, by number.
-        versions_by_id: The versions that have each schema id. They all have the same definition.
+        versions_by_id: The versions that have each schema id. The first one defines it. The others differ only if
+            another registry has assigned the id twice.
         referrers: For each version, the versions that reference it.
         settings: The stored configs and modes.
         max_id: The highest id that was ever assigned.
-        digests: By schema id, a cache for `SchemaCoordinator`.
+        missing_count: The records that are missing or malformed since `max_id` was last known to be right. Each may
+            have assigned an id, because the gap that a repair leaves looks like one from compaction.
+        digests: By definition, a cache for `SchemaCoordinator`.
     """
 
     def __init__(self, default_level: str) -> None:
@@ -54,8 +57,14 @@ class RegistryState:
         self.referrers: dict[RecordKey, dict[RecordKey, SchemaVersion]] = {}
         self.settings: dict[RecordKey, dict[str, Any]] = {}
         self.max_id = 0
-        self.digests: dict[int, tuple[bytes, ...]] = {}
-        self._ids: dict[SchemaDefinition, dict[int, None]] = {}  # an import can give one definition several ids
+        self.missing_count = 0
+        self.digests: dict[SchemaDefinition, tuple[bytes, ...]] = {}
+        self.ids_by_definition: dict[SchemaDefinition, dict[RecordKey, int]] = {}
+
+    @property
+    def next_id(self) -> int:
+        """The id for a new schema."""
+        return self.max_id + self.missing_count + 1
 
     def expand(self, key: RecordKey, value: RecordValue) -> Iterator[tuple[RecordKey, RecordValue]]:
         """Yield the changes for `apply` that a record stands for. Other registries write records for whole subjects."""
@@ -72,32 +81,31 @@ class RegistryState:
     def apply(self, key: RecordKey, value: RecordValue) -> None:
         """Set or remove one version, config or mode, or raise the highest id."""
         if key == MAX_ID_KEY and isinstance(value, int):
-            self.max_id = max(self.max_id, value)
+            self.max_id, self.missing_count = max(self.max_id, value), 0
         elif key.key_type == SCHEMA:
             if previous := self.subjects.get(key.subject or "", {}).get(key.version):
                 self._remove(previous)
             if isinstance(value, SchemaVersion):
-                # An id keeps its first definition, even if two registries have assigned it.
-                self._add(value._replace(definition=self.find_definition(value.id) or value.definition))
+                self._add(value)
         elif isinstance(value, dict):
             self.settings[key] = {name: each for name, each in value.items() if each is not None and name != "subject"}
         else:
             self.settings.pop(key, None)
 
     def _add(self, added: SchemaVersion) -> None:
-        self.max_id = max(self.max_id, added.id)
+        if added.id > self.max_id:
+            self.apply(MAX_ID_KEY, added.id)
         self.subjects.setdefault(added.subject, {})[added.version] = added
         self.versions_by_id.setdefault(added.id, {})[added.key] = added
-        self._ids.setdefault(added.definition, {})[added.id] = None
+        self.ids_by_definition.setdefault(added.definition, {})[added.key] = added.id
         for key in _referenced_keys(added):
             self.referrers.setdefault(key, {})[added.key] = added
 
     def _remove(self, removed: SchemaVersion) -> None:
         _remove_from_index(self.subjects, removed.subject, removed.version)
         _remove_from_index(self.versions_by_id, removed.id, removed.key)
-        if removed.id not in self.versions_by_id:
-            _remove_from_index(self._ids, removed.definition, removed.id)
-            self.digests.pop(removed.id, None)
+        _remove_from_index(self.ids_by_definition, removed.definition, removed.key)
+        self.digests.pop(removed.definition, None)
         for key in _referenced_keys(removed):
             _remove_from_index(self.referrers, key, removed.key)
 
@@ -107,7 +115,8 @@ class RegistryState:
 
     def find_id(self, definition: SchemaDefinition) -> int | None:
         """Return the id of exactly this definition in any subject, if it has one."""
-        return next(iter(self._ids.get(definition, ())), None)
+        ids = self.ids_by_definition.get(definition, {}).values()
+        return next((each for each in ids if self.find_definition(each) == definition), None)
 
     def list_versions(self, subject: str, *, deleted: bool = False) -> list[SchemaVersion]:
         """Return a subject's versions in ascending order. `deleted` includes the soft-deleted ones."""

@@ -2,8 +2,7 @@
 
 Clients may write to this topic, for example to migrate it. The store therefore follows the log, unlike
 CoordinatorRuntime, which assumes that it is the only writer. The registry's own records also reach the state by being
-read back, so a write that fails or is cancelled needs no rollback. There is no background task: each request first
-replays what is new.
+read back, so a write that fails or is cancelled needs no rollback. Each request first replays what is new.
 """
 
 from __future__ import annotations
@@ -21,6 +20,7 @@ from odradek.broker.coordinator.schema.errors import RegistryError, RegistryErro
 from odradek.broker.coordinator.schema.state import RegistryState
 from odradek.broker.partition.internal_log import InternalTopicLog
 from odradek.broker.partition.manager import PartitionManager
+from odradek.broker.partition.partition import Partition
 from odradek.broker.runtime.executors import Executors
 from odradek.broker.runtime.fair_semaphore import FairSemaphore
 from odradek.broker.runtime.slicing import TimeSlice
@@ -30,6 +30,7 @@ from odradek.protocol.records.builder import RecordTuple, build_batch
 from odradek.protocol.records.record import read_uncompressed_records
 from odradek.protocol.records.view import RecordView
 from odradek.protocol.stored.schema_registry import (
+    MAX_ID,
     MAX_ID_KEY,
     RecordKey,
     RecordValue,
@@ -41,6 +42,7 @@ from odradek.protocol.stored.schema_registry import (
 from odradek.storage.env.clock import Clock
 from odradek.storage.env.log_rate_limiter import LogRateLimiter
 from odradek.storage.limits import UNKNOWN_TENANT, ResourceLimit
+from odradek.storage.log.hydration import needs_hydration
 from odradek.storage.segment.names import SCHEMAS_TOPIC
 
 logger = logging.getLogger(__name__)
@@ -54,12 +56,16 @@ TOPIC_CONFIGS = {
 }
 CLUSTER_HEADER_KEY = "odradek.cluster.id"
 """Distinguishes this registry's records from those of other writers."""
+MAX_ID_HEADER_KEY = "odradek.max.id"
+"""The highest id before the record, in four bytes. It shows that earlier gaps in the log hide no higher one."""
 QUIET_PERIOD_S = 30.0
 """For how long after a record of another writer the registry rejects writes."""
 MAX_RECORD_BYTES = 4 * 1024 * 1024
 """Records are parsed on the event loop, because a thread would hold the GIL for just as long."""
 
 _BATCH_BYTES = 64 * 1024
+_RECORD_OVERHEAD_BYTES = 256
+_HYDRATION_POLL_S = 0.1
 _MAX_HEADERS = 16
 _MAX_KEY_ENCODINGS = 4
 _ENTRY_BYTES = 1500
@@ -113,7 +119,8 @@ class SchemaStore:
         self._clock = clock
         self.has_lease = self._log.has_lease
         self._lock = FairSemaphore(ResourceLimit(maximum=1))
-        self._skip_log = LogRateLimiter(60.0, 10)
+        self._record_log = LogRateLimiter(60.0, 10)
+        self._foreign_write_s = -inf
         self._reset()
 
     def _reset(self) -> None:
@@ -122,7 +129,9 @@ class SchemaStore:
         self._limit.set_usage({})
         self._is_loaded = False
         self._next_offset = 0
-        self._replayed_s = self._foreign_write_s = -inf
+        self._own_end_offset = 0  # of this registry's latest write
+        self._seen_end_offset = 0
+        self._replayed_s = -inf
         self.skipped_count = 0
 
     @property
@@ -130,14 +139,31 @@ class SchemaStore:
         """The state, if this broker is the leader and has loaded it."""
         return self._state if self._is_loaded and self._log.is_current(0) else None
 
-    def release_if_stale(self) -> None:
-        """Free the state if this broker is no longer the leader."""
-        if self._next_offset and not self._lock.is_locked(UNKNOWN_TENANT) and not self._log.is_current(0):
+    @property
+    def _partition(self) -> Partition:
+        return self._partitions.get(SCHEMAS_TOPIC, 0)
+
+    def check_log(self) -> None:
+        """Notice the records of other writers, or free the state if this broker is no longer the leader."""
+        if self.loaded_state is not None:
+            self._check_for_foreign_records()
+        elif self._next_offset and not self._lock.is_locked(UNKNOWN_TENANT) and not self._log.is_current(0):
             self._reset()
 
+    def _check_for_foreign_records(self) -> bool:
+        """Return whether records of another writer have yet to be replayed, and record the time of their arrival.
+
+        Their timestamps are not enough, because a mirrored record keeps its old one.
+        """
+        end_offset = self._partition.log.log_end_offset
+        has_records = end_offset > max(self._next_offset, self._own_end_offset)
+        if has_records and end_offset > self._seen_end_offset:
+            self._seen_end_offset, self._foreign_write_s = end_offset, loop_time_s()
+        return has_records
+
     async def read(self) -> RegistryState:
-        """Return a state that has every acknowledged change. It does not wait for a write in progress."""
-        if self.loaded_state is None or not self._lock.is_locked(UNKNOWN_TENANT):
+        """Return a state that has every acknowledged change. It does not wait for this registry's write in progress."""
+        if self.loaded_state is None or not self._lock.is_locked(UNKNOWN_TENANT) or self._check_for_foreign_records():
             async with self._lock.hold(UNKNOWN_TENANT):
                 await self._catch_up()
         return self._state
@@ -162,13 +188,17 @@ class SchemaStore:
         for records in self._encode(changes, tenant):
             await asyncio.sleep(0)
             self._check_is_only_writer(end_offset)
-            end_offset = await self._log.append(0, build_batch(records, timestamp=self._clock.now_ms()))
+            partition, self._own_end_offset = self._partition, end_offset + len(records)
+            try:
+                end_offset = await self._log.append(0, build_batch(records, timestamp=self._clock.now_ms()))
+            finally:
+                self._own_end_offset = min(self._own_end_offset, partition.log.log_end_offset)
         # 3. Flush and read back without reopening the log. A later leader might lack these records.
         await self._replay_until(end_offset)
 
     def _check_is_only_writer(self, end_offset: int) -> None:
         self._check_is_current()
-        log = self._partitions.get(SCHEMAS_TOPIC, 0).log
+        log = self._partition.log
         if log.log_end_offset != end_offset:
             self._foreign_write_s = loop_time_s()
         if (wait_s := self._foreign_write_s + QUIET_PERIOD_S - loop_time_s()) > 0:
@@ -177,7 +207,7 @@ class SchemaStore:
                 f"Another registry or client is writing to {SCHEMAS_TOPIC}. Stop it, and retry in {ceil(wait_s)} s.",
             )
         if log.damaged_ranges():
-            message = f"{SCHEMAS_TOPIC} has damaged records, whose ids could be assigned again. Run odradek repair."
+            message = f"{SCHEMAS_TOPIC} has damaged records, so some schemas may be missing. Run odradek repair."
             raise RegistryError(RegistryErrorCode.STORE_ERROR, message)
 
     def _check_is_current(self) -> None:
@@ -192,9 +222,13 @@ class SchemaStore:
             entry = self._entries.get(key) or _Entry((encode_key(key),), 0, tenant)
             owner = entry.tenant.encode(errors="surrogatepass")
             headers = [(CLUSTER_HEADER_KEY, self._get_cluster_id().encode()), (HEADER_KEY, owner)]
+            headers.append((MAX_ID_HEADER_KEY, min(MAX_ID, self._state.next_id - 1).to_bytes(4)))
             value_bytes = encode_value(value)
             for key_bytes in entry.encoded_keys:
-                size_bytes = len(key_bytes) + len(value_bytes or b"") + len(owner)
+                size_bytes = len(key_bytes) + len(value_bytes or b"") + len(owner) + _RECORD_OVERHEAD_BYTES
+                if size_bytes > MAX_RECORD_BYTES:  # it could not be replayed
+                    message = f"The stored form of the schema exceeds {MAX_RECORD_BYTES} bytes."
+                    raise RegistryError(RegistryErrorCode.SCHEMA_TOO_LARGE, message)
                 if records and batch_bytes + size_bytes > _BATCH_BYTES:
                     yield records
                     records, batch_bytes = [], 0
@@ -207,7 +241,10 @@ class SchemaStore:
         if not self._log.is_current(0):
             self._reset()
             await self._log.open(0, lambda: False)
-        log = self._partitions.get(SCHEMAS_TOPIC, 0).log
+        while needs_hydration(self._partition.log):
+            await asyncio.sleep(_HYDRATION_POLL_S)
+        self.check_log()
+        log = self._partition.log
         if not log.config.is_compact or log.config.is_delete:
             message = f"Set cleanup.policy=compact on {SCHEMAS_TOPIC}. Its current policy deletes old schemas."
             raise RegistryError(RegistryErrorCode.STORE_ERROR, message)
@@ -223,8 +260,8 @@ class SchemaStore:
         if self._next_offset < end_offset:
             # A client must never see an id that a power failure could free for another schema.
             await self._log.flush(0)
-            await self._partitions.get(SCHEMAS_TOPIC, 0).durability.wait_until_durable(end_offset)
-            if self._partitions.get(SCHEMAS_TOPIC, 0).log.high_watermark < end_offset:
+            await self._partition.durability.wait_until_durable(end_offset)
+            if self._partition.log.high_watermark < end_offset:
                 raise RegistryError(RegistryErrorCode.STORE_ERROR, f"{SCHEMAS_TOPIC} has uncommitted records.")
             time_slice = TimeSlice.for_scan(self._clock.monotonic_ns)
             async for data in self._log.scan(0, range(self._next_offset, end_offset)):
@@ -234,6 +271,7 @@ class SchemaStore:
                         records = await self._executors.run_serial(read) if header.codec else read()
                         await self._replay_batch(header, bytes(records), time_slice)
                     await time_slice.maybe_yield()
+            self._state.missing_count += max(0, end_offset - self._next_offset)
             self._next_offset = end_offset
         self._check_is_current()
         self._replayed_s = loop_time_s()
@@ -250,6 +288,7 @@ class SchemaStore:
                         f"Cannot load {SCHEMAS_TOPIC} from offset {offset}: the record exceeds {MAX_RECORD_BYTES} "
                         f"bytes, or the schemas need more than twice {self._limit.name}.",
                     )
+                self._state.missing_count += offset - self._next_offset
                 await self._replay_record(record, offset, header.max_timestamp, time_slice)
                 self._next_offset, self._replayed_s = offset + 1, loop_time_s()
             await time_slice.maybe_yield()
@@ -257,17 +296,23 @@ class SchemaStore:
     async def _replay_record(self, record: RecordView, offset: int, timestamp_ms: int, time_slice: TimeSlice) -> None:
         key_bytes, headers = record.key() or b"", record.headers(max_count=_MAX_HEADERS)
         if (CLUSTER_HEADER_KEY, self._get_cluster_id().encode()) not in headers:
-            # A mirrored record keeps its old timestamp, so the time of arrival is used if it is known.
-            age_s = 0 if self._is_loaded else max(0, self._clock.now_ms() - timestamp_ms) / 1000
+            age_s = max(0, self._clock.now_ms() - timestamp_ms) / 1000
             self._foreign_write_s = max(self._foreign_write_s, loop_time_s() - age_s)
+        if max_id := dict(headers).get(MAX_ID_HEADER_KEY):
+            self._state.apply(MAX_ID_KEY, int.from_bytes(max_id[:4]))
         try:
             change = decode_record(key_bytes, record.value())
         except ValueError as error:
             self.skipped_count += 1
-            if self._skip_log.allow(loop_time_s()):
+            self._state.missing_count += 1
+            if self._record_log.allow(loop_time_s()):
                 logger.warning("skipping malformed record topic=%s offset=%d reason=%s", SCHEMAS_TOPIC, offset, error)
             return
         if change is not None:
+            if isinstance(added := change[1], SchemaVersion):
+                has_conflict = self._state.find_definition(added.id) not in (None, added.definition)
+                if has_conflict and self._record_log.allow(loop_time_s()):
+                    logger.warning("schema id has several definitions id=%d offset=%d", added.id, offset)
             for key, value in self._state.expand(*change):
                 self._state.apply(key, value)
                 if key != MAX_ID_KEY and (key == change[0] or value is None):

@@ -49,7 +49,7 @@ MAX_LIST_BYTES = 8 * 1024 * 1024
 _CONTROL_CHARACTER = re.compile("[\x00-\x1f\x7f-\x9f]")
 _INTEGER = re.compile("-?[0-9]{1,10}")
 _DEFAULT_CONTEXT, _ALL_CONTEXTS = ":.:", ":*:"
-_UNSUPPORTED_RESOURCES = ("contexts", "exporters", "dek-registry", "associations")
+_UNSUPPORTED_RESOURCES = ("contexts", "exporters", "dek-registry")  # serializers probe /associations, and need a 404
 
 
 class Call(NamedTuple):
