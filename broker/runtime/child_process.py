@@ -38,11 +38,11 @@ def spawn_child(
         return subprocess.Popen([*command, str(os.getpid())], stdin=fd, stdout=fd, env=environment)  # noqa: TID251
 
 
-def configure_child(parent_pid: int) -> None:
+def configure_child(parent_pid: int, niceness: int = NICENESS) -> None:
     """Make this process exit with its parent, lower its CPU priority and raise its OOM score."""
     for signal_number in (signal.SIGINT, signal.SIGTERM):
         signal.signal(signal_number, signal.SIG_IGN)
     _platform.set_parent_death_signal(signal.SIGKILL)
     if os.getppid() != parent_pid:  # the parent exited before the signal was set
         os._exit(0)
-    _platform.lower_priority(niceness=NICENESS, time_slice_ns=TIME_SLICE_NS, oom_score=OOM_SCORE_ADJ)
+    _platform.lower_priority(niceness=niceness, time_slice_ns=TIME_SLICE_NS, oom_score=OOM_SCORE_ADJ)

@@ -7,7 +7,7 @@ from functools import lru_cache
 from typing import Any, cast
 
 from odradek.broker.schemas import operations
-from odradek.broker.schemas.client import RegistryClient, RegistryError
+from odradek.broker.schemas.client import RegistryClient, RegistryRequestError
 from odradek.broker.schemas.interfaces import (
     RestRequest,
     RestResponse,
@@ -71,7 +71,7 @@ class SchemaCodec:
             except SchemaProcessUnavailable:
                 raise
             except SchemaError as error:
-                if isinstance(error, RegistryError) and error.status not in _SCHEMA_STATUSES:
+                if isinstance(error, RegistryRequestError) and error.status not in _SCHEMA_STATUSES:
                     raise
                 decoded = [error] * len(payloads)
             results.update(zip(payloads, decoded, strict=True))

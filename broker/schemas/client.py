@@ -8,19 +8,18 @@ from __future__ import annotations
 
 import json
 from collections.abc import Awaitable, Callable
-from typing import Any, NamedTuple
+from typing import Any
 from urllib.parse import quote
 
 from odradek.broker.schemas.interfaces import RestRequest, RestResponse, T
 from odradek.protocol.schemas.framing import MAX_SCHEMA_ID
-from odradek.protocol.schemas.model import AVRO, InvalidSchema, SchemaError, SchemaSource
+from odradek.protocol.schemas.model import MAX_DEPENDENCIES, MAX_SOURCE_LENGTH, InvalidSchema, SchemaError, SchemaSource
+from odradek.protocol.stored.schema_registry import SchemaDefinition, SchemaVersion, parse_definition
 
-MAX_DEPENDENCIES = 256
-MAX_SOURCE_CHARS = 16 << 20
 MAX_MESSAGE_CHARS = 4000
 
 
-class RegistryError(SchemaError):
+class RegistryRequestError(SchemaError):
     """A request failed. `status` is the HTTP status, which is 5xx if the registry is unavailable."""
 
     def __init__(self, message: str, status: int = 502, error_code: object = None) -> None:
@@ -29,38 +28,8 @@ class RegistryError(SchemaError):
         self.error_code = error_code
 
 
-class Reference(NamedTuple):
-    """The subject version that defines a type name or an imported file."""
-
-    name: str
-    subject: str
-    version: int
-
-
-class Schema(NamedTuple):
-    """A schema as a registry holds it, with unresolved references."""
-
-    schema_type: str
-    text: str
-    references: tuple[Reference, ...] = ()
-
-    def to_json(self) -> dict[str, Any]:
-        """Return the body of a registration."""
-        references = [reference._asdict() for reference in self.references]
-        return {"schemaType": self.schema_type, "schema": self.text, "references": references}
-
-
-class SubjectVersion(NamedTuple):
-    """One version of a subject."""
-
-    subject: str
-    version: int
-    schema_id: int
-    schema: Schema
-
-
 class RegistryClient:
-    """Sends requests through a function. Every method raises RegistryError if a request fails."""
+    """Sends requests through a function. Every method raises RegistryRequestError if a request fails."""
 
     def __init__(self, send: Callable[[RestRequest], Awaitable[RestResponse]]) -> None:
         self._send = send
@@ -68,7 +37,7 @@ class RegistryClient:
     async def call(self, method: str, *path: str | int, query: str = "", body: object = None) -> Any:
         """Return the JSON response to any request. `path` has the segments, without percent-encoding."""
         if any(segment in ("", ".", "..") for segment in path):  # a server would resolve them to another resource
-            raise RegistryError("a subject or version cannot be empty, '.' or '..'", 422)
+            raise RegistryRequestError("a subject or version cannot be empty, '.' or '..'", 422)
         target = "".join(f"/{quote(str(segment), safe='', errors='surrogatepass')}" for segment in path)
         data = b"" if body is None else json.dumps(body).encode()
         return parse_response(await self._send(RestRequest(method, f"{target}?{query}" if query else target, data)))
@@ -82,19 +51,17 @@ class RegistryClient:
         versions = await self.call("GET", "subjects", subject, "versions")
         return sorted(expect(version, int) for version in expect(versions, list))
 
-    async def get_version(
-        self, subject: str, version: int | str = "latest", *, deleted: bool = False
-    ) -> SubjectVersion:
+    async def get_version(self, subject: str, version: int | str = "latest", *, deleted: bool = False) -> SchemaVersion:
         """Return a version of a subject. With `deleted`, it may be soft-deleted."""
         found = await self.call("GET", "subjects", subject, "versions", version, query="deleted=true" * deleted)
-        return SubjectVersion(subject, get_member(found, "version", int), _parse_id(found), _parse_schema(found))
+        return SchemaVersion(subject, get_member(found, "version", int), _parse_id(found), _parse_schema(found))
 
     async def get_compatibility(self, subject: str) -> str:
         """Return the compatibility level that applies to a subject."""
         config = await self.call("GET", "config", subject, query="defaultToGlobal=true")
         return get_member(config, "compatibilityLevel", str)
 
-    async def register(self, subject: str, schema: Schema) -> int:
+    async def register(self, subject: str, schema: SchemaDefinition) -> int:
         """Add a schema to a subject unless the subject has it already, and return the schema id."""
         return _parse_id(await self.call("POST", "subjects", subject, "versions", body=schema.to_json()))
 
@@ -102,7 +69,7 @@ class RegistryClient:
         """Fetch a schema and its dependencies. See `resolve`."""
         return await self.resolve(_parse_schema(await self.call("GET", "schemas", "ids", schema_id)))
 
-    async def resolve(self, schema: Schema) -> SchemaSource:
+    async def resolve(self, schema: SchemaDefinition) -> SchemaSource:
         """Fetch the direct and indirect references of a schema. The first reference with a name defines that name.
 
         Raises:
@@ -112,16 +79,16 @@ class RegistryClient:
         dependencies: list[tuple[str, str]] = []
         size = 0
 
-        async def visit(referrer: Schema) -> None:
+        async def visit(referrer: SchemaDefinition) -> None:
             nonlocal size
             size += len(referrer.text) + sum(len(each.name) + len(each.subject) for each in referrer.references)
-            if size > MAX_SOURCE_CHARS or len(names) > MAX_DEPENDENCIES:
+            if size > MAX_SOURCE_LENGTH or len(names) > MAX_DEPENDENCIES:
                 raise InvalidSchema("the references of the schema are too many or too large")
             for name, subject, version in referrer.references:
                 if name not in names:
                     names.add(name)
                     # Records outlive the deletion of their schema and its references.
-                    referenced = (await self.get_version(subject, version, deleted=True)).schema
+                    referenced = (await self.get_version(subject, version, deleted=True)).definition
                     await visit(referenced)
                     dependencies.append((name, referenced.text))
 
@@ -130,7 +97,7 @@ class RegistryClient:
 
 
 def parse_response(response: RestResponse) -> Any:
-    """Return the JSON body of a successful response, or raise RegistryError."""
+    """Return the JSON body of a successful response, or raise RegistryRequestError."""
     try:
         document = json.loads(response.body)
     except (ValueError, RecursionError):
@@ -138,37 +105,36 @@ def parse_response(response: RestResponse) -> Any:
     if response.status != 200:
         error = document if isinstance(document, dict) else {}
         message = error.get("message") or f"the schema registry returned HTTP status {response.status}"
-        raise RegistryError(str(message)[:MAX_MESSAGE_CHARS], response.status, error.get("error_code"))
+        raise RegistryRequestError(str(message)[:MAX_MESSAGE_CHARS], response.status, error.get("error_code"))
     if document is None:
-        raise RegistryError("the response of the schema registry is not JSON")
+        raise RegistryRequestError("the response of the schema registry is not JSON")
     return document
 
 
 def expect(value: object, expected_type: type[T]) -> T:
-    """Return a part of a response, or raise RegistryError if it has another type."""
+    """Return a part of a response, or raise RegistryRequestError if it has another type."""
     if not isinstance(value, expected_type):
-        raise RegistryError("the response of the schema registry is malformed")
+        raise RegistryRequestError("the response of the schema registry is malformed")
     return value
 
 
 def get_member(document: object, name: str, expected_type: type[T], default: T | None = None) -> T:
-    """Return a member of a JSON object, or raise RegistryError. `default` replaces a missing member or a null."""
+    """Return a member of a JSON object, or raise RegistryRequestError. `default` replaces a missing member or a null."""
     value = expect(document, dict).get(name)
     return expect(default if value is None else value, expected_type)
 
 
 def _parse_id(document: object) -> int:
     if not 0 <= (schema_id := get_member(document, "id", int)) <= MAX_SCHEMA_ID:
-        raise RegistryError("the schema registry returned an invalid schema id")
+        raise RegistryRequestError("the schema registry returned an invalid schema id")
     return schema_id
 
 
-def _parse_schema(document: object) -> Schema:
+def _parse_schema(document: object) -> SchemaDefinition:
     entries = get_member(document, "references", list, [])
     if len(entries) > MAX_DEPENDENCIES:
-        raise RegistryError(f"the schema has more than {MAX_DEPENDENCIES} references", 422)
-    references = tuple(
-        Reference(get_member(entry, "name", str), get_member(entry, "subject", str), get_member(entry, "version", int))
-        for entry in entries
-    )
-    return Schema(get_member(document, "schemaType", str, AVRO), get_member(document, "schema", str), references)
+        raise RegistryRequestError(f"the schema has more than {MAX_DEPENDENCIES} references", 422)
+    try:
+        return parse_definition(expect(document, dict))._replace(contract="")
+    except ValueError as error:
+        raise RegistryRequestError(f"the response of the schema registry is malformed: {error}") from None

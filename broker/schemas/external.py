@@ -18,7 +18,7 @@ from odradek.broker.runtime.fair_semaphore import FairSemaphore
 from odradek.broker.runtime.slicing import sliced
 from odradek.broker.runtime.threads import run_in_daemon_thread
 from odradek.broker.runtime.timeouts import loop_time_s, timeout
-from odradek.broker.schemas.client import RegistryError, expect, get_member, parse_response
+from odradek.broker.schemas.client import RegistryRequestError, expect, get_member, parse_response
 from odradek.broker.schemas.interfaces import RestRequest, RestResponse
 from odradek.broker.schemas.subjects import acl_resource_name
 from odradek.broker.security.acl import TOPIC_DESCRIBE, get_tenant
@@ -64,7 +64,7 @@ class ExternalRegistry:
         try:
             async with timeout(self._timeout_s):
                 return await self._execute(request.target, principal, host)
-        except RegistryError as error:
+        except RegistryRequestError as error:
             reason = str(error)
         except TimeoutError:
             reason = f"the schema registry did not respond within {self._timeout_s:g} s"
@@ -119,13 +119,13 @@ class ExternalRegistry:
             result = run_in_daemon_thread("schema-registry", partial(self._send, request))
         except RuntimeError as error:
             self._slots.release(tenant)
-            raise RegistryError(f"cannot start a thread: {error}") from None
+            raise RegistryRequestError(f"cannot start a thread: {error}") from None
         # Name resolution cannot be interrupted, so the slot is held until the thread ends, even after a cancellation.
         result.add_done_callback(release)
         await asyncio.wait([result])
         response = result.result()
         if response.status not in (200, 404, 422):  # for example, 401 is about the broker's login, not the user's
-            raise RegistryError(f"the schema registry returned HTTP status {response.status} to the broker")
+            raise RegistryRequestError(f"the schema registry returned HTTP status {response.status} to the broker")
         return response
 
 
@@ -138,7 +138,7 @@ async def _list_versions(
     """Return the readable subject versions that have a schema."""
     try:
         versions = expect(parse_response(await get(["schemas", "ids", schema_id, "versions"], flags)), list)
-    except RegistryError as error:
+    except RegistryRequestError as error:
         if error.error_code == SCHEMA_NOT_FOUND:  # a proxy can also send the status 404
             return []
         raise

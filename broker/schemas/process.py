@@ -29,6 +29,8 @@ from odradek.protocol.schemas.model import SchemaError
 COMMAND = (sys.executable, "-P", "-c", f"from {__name__} import main; main()")
 INHERITED_VARIABLES = ("LD_LIBRARY_PATH", "PYTHONDONTWRITEBYTECODE", "PYTHONHOME", "PYTHONPYCACHEPREFIX", "TMPDIR")
 """Other environment variables may hold the broker's secrets."""
+NICENESS = 2
+"""Less than the cleaner's, because requests wait for this process and would time out on a busy machine."""
 START_TIMEOUT_S = 60
 LENGTH_PREFIX_BYTES = 4
 
@@ -198,7 +200,7 @@ def _execute(call: Callable[[], object]) -> _Response:
 
 def main() -> None:
     """Run the parent's requests until it closes the socket."""
-    configure_child(int(sys.argv[-1]))
+    configure_child(int(sys.argv[-1]), NICENESS)
     signal.signal(signal.SIGPROF, signal.SIG_DFL)  # ends the process, even inside native code
     connection = socket.socket(fileno=os.dup(0))
     connection.setblocking(True)

@@ -11,7 +11,7 @@ from functools import partial
 from http.client import HTTPConnection, HTTPException, HTTPSConnection
 from urllib.parse import unquote, urlsplit
 
-from odradek.broker.schemas.client import RegistryError
+from odradek.broker.schemas.client import RegistryRequestError
 from odradek.broker.schemas.interfaces import CONTENT_TYPE, RestRequest, RestResponse
 from odradek.broker.security.errors import describe_error
 
@@ -29,7 +29,7 @@ class HttpTransport:
         timeout_s: The limit for connecting to one address, for the TLS handshake, and for the rest of a request.
 
     Raises:
-        RegistryError: The URL or the CA file is invalid.
+        RegistryRequestError: The URL or the CA file is invalid.
     """
 
     def __init__(self, url: str, *, user_info: str = "", ca_file: str = "", timeout_s: float = TIMEOUT_S) -> None:
@@ -41,7 +41,7 @@ class HttpTransport:
         except ValueError:
             is_valid = False
         if not is_valid or not parts.hostname:
-            raise RegistryError("the URL of the schema registry must have the form http[s]://HOST[:PORT][/PATH]")
+            raise RegistryRequestError("the URL of the schema registry must have the form http[s]://HOST[:PORT][/PATH]")
         url_user_info, _, self._address = parts.netloc.rpartition("@")
         self._base_path = parts.path.rstrip("/")
         self._timeout_s = timeout_s
@@ -53,11 +53,11 @@ class HttpTransport:
             try:
                 context = ssl.create_default_context(cafile=ca_file or None)
             except OSError as error:
-                raise RegistryError(f"cannot load the CA file {ca_file}: {describe_error(error)}") from None
+                raise RegistryRequestError(f"cannot load the CA file {ca_file}: {describe_error(error)}") from None
             self._create_connection = partial(HTTPSConnection, parts.hostname, port, context=context)
 
     def send(self, request: RestRequest) -> RestResponse:
-        """Return the response, whatever its status, or raise RegistryError if there is none. Thread-safe."""
+        """Return the response, whatever its status, or raise RegistryRequestError if there is none. Thread-safe."""
         try:
             with closing(self._create_connection(timeout=self._timeout_s)) as connection:
                 connection.connect()
@@ -66,7 +66,7 @@ class HttpTransport:
             reason = describe_error(error)
         except (HTTPException, ValueError) as error:  # the message may quote the peer
             reason = f"invalid HTTP ({type(error).__name__})"
-        raise RegistryError(f"the schema registry at {self._address} is unavailable: {reason}", 503)
+        raise RegistryRequestError(f"the schema registry at {self._address} is unavailable: {reason}", 503)
 
     def _exchange(self, connection: HTTPConnection, request: RestRequest) -> RestResponse:
         sock, is_expired = connection.sock, False
@@ -89,5 +89,5 @@ class HttpTransport:
             if is_expired:
                 raise TimeoutError
         if len(body) > MAX_RESPONSE_BYTES:
-            raise RegistryError(f"the response of the schema registry exceeds {MAX_RESPONSE_BYTES} bytes")
+            raise RegistryRequestError(f"the response of the schema registry exceeds {MAX_RESPONSE_BYTES} bytes")
         return RestResponse(response.status, body)

@@ -3,6 +3,9 @@
 from typing import Any, NamedTuple, Protocol, Self
 
 AVRO, PROTOBUF, JSON = SCHEMA_TYPES = ("AVRO", "PROTOBUF", "JSON")
+MAX_DEPENDENCIES = 200
+MAX_SOURCE_LENGTH = 4 * 1024 * 1024
+"""In characters, for a schema and all its dependencies."""
 
 
 class SchemaError(Exception):

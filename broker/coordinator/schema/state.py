@@ -7,7 +7,7 @@ from typing import Any, TypeVar
 
 from odradek.broker.coordinator.schema.errors import RegistryError, RegistryErrorCode
 from odradek.config.constants import COMPATIBILITY_LEVELS
-from odradek.protocol.schemas.model import SchemaSource
+from odradek.protocol.schemas.model import MAX_DEPENDENCIES, MAX_SOURCE_LENGTH, SchemaSource
 from odradek.protocol.stored.schema_registry import (
     CLEAR_SUBJECT,
     CONFIG,
@@ -27,9 +27,6 @@ L = TypeVar("L")
 
 LATEST = -1
 READWRITE, READONLY, READONLY_OVERRIDE, IMPORT = MODES = ("READWRITE", "READONLY", "READONLY_OVERRIDE", "IMPORT")
-MAX_DEPENDENCIES = 200
-MAX_SOURCE_LENGTH = 4 * 1024 * 1024
-"""In characters, for a schema and all its dependencies."""
 
 
 class RegistryState:

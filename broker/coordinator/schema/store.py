@@ -241,7 +241,7 @@ class SchemaStore:
         if not self._log.is_current(0):
             self._reset()
             await self._log.open(0, lambda: False)
-        while needs_hydration(self._partition.log):
+        while needs_hydration(self._partition.log):  # noqa: ASYNC110 - the hydrator also polls
             await asyncio.sleep(_HYDRATION_POLL_S)
         self.check_log()
         log = self._partition.log

@@ -16,7 +16,7 @@ from odradek.protocol.schemas.model import AVRO, JSON, PROTOBUF, SchemaError
 
 if TYPE_CHECKING:
     from odradek.broker.schemas.blocking import SchemaCodec
-    from odradek.broker.schemas.client import Schema
+    from odradek.protocol.stored.schema_registry import SchemaDefinition
 
 DEFAULT_URL = "http://127.0.0.1:8081"
 TYPES_BY_SUFFIX = {".avsc": AVRO, ".proto": PROTOBUF, ".json": JSON}
@@ -56,9 +56,9 @@ def format_reason(reason: object) -> str:
     return re.sub(r"[\x00-\x20\x7f-\x9f\ud800-\udfff]+", " ", str(reason)).strip()
 
 
-def read_schema(path: str, schema_type: str | None = None, references: Sequence[str] = ()) -> Schema:
+def read_schema(path: str, schema_type: str | None = None, references: Sequence[str] = ()) -> SchemaDefinition:
     """Read a schema file, or raise CommandError. A reference has the form NAME=SUBJECT:VERSION."""
-    from odradek.broker.schemas.client import Reference, Schema
+    from odradek.protocol.stored.schema_registry import SchemaDefinition, SchemaReference
 
     if (schema_type := schema_type or TYPES_BY_SUFFIX.get(Path(path).suffix)) is None:
         raise CommandError(f"{path}: the name of a schema file must end with one of {', '.join(TYPES_BY_SUFFIX)}")
@@ -67,9 +67,9 @@ def read_schema(path: str, schema_type: str | None = None, references: Sequence[
         subject, _, version_text = target.rpartition(":")
         if not subject or (version := parse_non_negative_int(version_text)) is None:
             raise CommandError(f"Invalid value {target[:80]!r} for option --reference: expected NAME=SUBJECT:VERSION")
-        parsed.append(Reference(name, subject, version))
+        parsed.append(SchemaReference(name, subject, version))
     try:
-        return Schema(schema_type, Path(path).read_text("utf-8-sig"), tuple(parsed))
+        return SchemaDefinition(schema_type, Path(path).read_text("utf-8-sig"), tuple(parsed))
     except OSError as error:
         raise CommandError(f"{path}: {error.strerror}") from None
     except UnicodeDecodeError:
@@ -107,7 +107,7 @@ def create_encoders(
         if choice == "none":
             continue
         if choice == "latest":
-            schema_id = run_blocking(codec.client.get_version(subject)).schema_id
+            schema_id = run_blocking(codec.client.get_version(subject)).id
         elif (number := parse_non_negative_int(choice)) is not None:
             schema_id = number
         else:

@@ -82,7 +82,9 @@ async def _list(client: RegistryClient, options: Namespace) -> _Result:
 
 
 async def _describe(client: RegistryClient, options: Namespace) -> _Result:
-    subject, version, schema_id, schema = await client.get_version(options.subject, options.schema_version or "latest")
+    subject, version, schema_id, schema, _ = await client.get_version(
+        options.subject, options.schema_version or "latest"
+    )
     versions, level = await client.list_versions(subject), await client.get_compatibility(subject)
     document = {"subject": subject, "versions": versions, "compatibility": level, "version": version, "id": schema_id}
     lines = [
@@ -91,7 +93,7 @@ async def _describe(client: RegistryClient, options: Namespace) -> _Result:
         *(f"Reference: {each.name}={each.subject}:{each.version}" for each in schema.references),
         schema.text.rstrip(),
     ]
-    return _Result(document | schema.to_json(), lines)
+    return _Result(document | {"schemaType": schema.schema_type, "references": []} | schema.to_json(), lines)
 
 
 async def _register(client: RegistryClient, options: Namespace) -> _Result:

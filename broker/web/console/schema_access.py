@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Callable
 
 from odradek.broker.runtime.timeouts import loop_time_s, timeout
-from odradek.broker.schemas.client import RegistryClient, RegistryError
+from odradek.broker.schemas.client import RegistryClient, RegistryRequestError
 from odradek.broker.schemas.interfaces import P, RestRequest, RestResponse, SchemaLimitExceeded, SchemaServices, T
 from odradek.broker.web.console.context import PageContext
 from odradek.broker.web.server import HttpUser
@@ -45,7 +45,7 @@ class SchemaAccess:
                 await asyncio.sleep(0)  # the built-in registry can respond without yielding
                 return await self._services.registry.request(request, principal=user.principal, host=user.host)
         except TimeoutError:
-            raise RegistryError("the schema registry did not respond in time", 504) from None
+            raise RegistryRequestError("the schema registry did not respond in time", 504) from None
         finally:
             self._remaining_s -= loop_time_s() - start_s
 

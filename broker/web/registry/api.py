@@ -12,7 +12,6 @@ from odradek.broker.coordinator.schema.errors import RegistryError
 from odradek.broker.coordinator.schema.errors import RegistryErrorCode as Code
 from odradek.broker.coordinator.schema.state import (
     LATEST,
-    MAX_DEPENDENCIES,
     MODES,
     RegistryState,
 )
@@ -30,7 +29,7 @@ from odradek.broker.security.acl import (
 )
 from odradek.broker.web.server import HttpUser
 from odradek.config.constants import COMPATIBILITY_LEVELS
-from odradek.protocol.schemas.model import PROTOBUF, SCHEMA_TYPES, InvalidSchema
+from odradek.protocol.schemas.model import MAX_DEPENDENCIES, PROTOBUF, SCHEMA_TYPES, InvalidSchema
 from odradek.protocol.stored.schema_registry import (
     CONFIG,
     CONTEXT_PREFIX,

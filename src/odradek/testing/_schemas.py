@@ -8,9 +8,9 @@ from contextlib import contextmanager
 from typing import Any
 
 from odradek.broker.schemas.blocking import SchemaCodec, run_blocking
-from odradek.broker.schemas.client import Reference, Schema
 from odradek.broker.schemas.transport import HttpTransport
 from odradek.protocol.schemas.model import SchemaError
+from odradek.protocol.stored.schema_registry import SchemaDefinition, SchemaReference
 from odradek.testing._messages import BrokerFailed
 
 
@@ -36,16 +36,16 @@ class SchemaHelper:
     def register(self, subject: str, schema: object, schema_type: str, references: Mapping[str, str]) -> int:
         client = self._codec.client
         resolved = tuple(
-            Reference(name, target, run_blocking(client.get_version(target)).version)
+            SchemaReference(name, target, run_blocking(client.get_version(target)).version)
             for name, target in references.items()
         )
         text = schema if isinstance(schema, str) else json.dumps(schema)
-        return run_blocking(client.register(subject, Schema(schema_type, text, resolved)))
+        return run_blocking(client.register(subject, SchemaDefinition(schema_type, text, resolved)))
 
     @_report_errors()
     def encode(self, schema: str | int, values: Sequence[object], message_name: str = "") -> list[bytes | None]:
         if isinstance(schema, str):
-            schema = run_blocking(self._codec.client.get_version(schema)).schema_id
+            schema = run_blocking(self._codec.client.get_version(schema)).id
         return [
             None if value is None else self._codec.encode(schema, json.dumps(value).encode(), message_name)
             for value in values

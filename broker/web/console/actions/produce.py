@@ -87,13 +87,13 @@ async def _encode_with_schemas(access: SchemaAccess | None, form: Form, topic: s
             raise FormError("This broker has no schema registry.", field)
         try:
             latest = await access.registry.get_version(f"{topic}-{field}")
-            source = await access.registry.resolve(latest.schema)
+            source = await access.registry.resolve(latest.definition)
             payload = await access.run(operations.encode, source, form[field].encode())
         except SchemaError as error:
             raise FormError(f"The {field} cannot be encoded: {format_error(error, MAX_ERROR_BYTES)}.", field) from None
         if len(payload) > MAX_BODY_BYTES:  # the defaults of a schema can expand a short text
             raise FormError(f"The encoded {field} is larger than {MAX_BODY_BYTES >> 20} MiB.", field)
-        encoded[field] = add_header(latest.schema_id, payload)
+        encoded[field] = add_header(latest.id, payload)
     return encoded
 
 

@@ -7,7 +7,7 @@ from collections.abc import Iterable
 
 from odradek.broker.runtime.slicing import sliced
 from odradek.broker.runtime.timeouts import loop_time_s
-from odradek.broker.schemas.client import RegistryError
+from odradek.broker.schemas.client import RegistryRequestError
 from odradek.broker.web.console.records.content import format_error, guess_schema_id
 from odradek.broker.web.console.records.matching import (
     NOT_DECODED,
@@ -92,9 +92,9 @@ class RecordDecoder:
             source = await self._access.registry.resolve_id(schema_id)
         except SchemaError as error:
             reason = self._errors[schema_id] = format_error(error)
-            if isinstance(error, RegistryError) and error.status >= 500:
+            if isinstance(error, RegistryRequestError) and error.status >= 500:
                 self.registry_error = reason
-            elif isinstance(error, RegistryError) and error.status == 404:
+            elif isinstance(error, RegistryRequestError) and error.status == 404:
                 self._unknown_ids.add(schema_id)
             raise
         size = len(source.text) + sum(len(name) + len(text) for name, text in source.dependencies)

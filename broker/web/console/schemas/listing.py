@@ -9,9 +9,9 @@ from difflib import unified_diff
 from itertools import islice
 from typing import NamedTuple
 
-from odradek.broker.schemas.client import Schema
 from odradek.broker.web.console.records.content import MAX_TEXT_BYTES, indent_json, to_text
 from odradek.protocol.schemas.model import PROTOBUF, SchemaError
+from odradek.protocol.stored.schema_registry import SchemaDefinition
 
 MAX_COMPARED_LINES = 10_000
 CONTEXT_LINES = 5
@@ -25,19 +25,19 @@ class Listing(NamedTuple):
     is_truncated: bool = False
 
 
-def format_schema(schema: Schema) -> Listing:
+def format_schema(schema: SchemaDefinition) -> Listing:
     """Return the text of a schema, indented if it is JSON."""
     tokens = indent_json(schema.text.encode(errors="backslashreplace"))
     return Listing(tokens) if tokens else _truncate([("", schema.text)])
 
 
-def compare_schemas(old: Schema, new: Schema) -> Listing:
+def compare_schemas(old: SchemaDefinition, new: SchemaDefinition) -> Listing:
     """Return the lines of a unified diff of the types, references and texts, or raise SchemaError."""
     lines = islice(unified_diff(_split(old), _split(new), n=CONTEXT_LINES, lineterm=""), 2, None)  # without file names
     return _truncate((_CLASS_BY_PREFIX[line[0]], line + "\n") for line in lines)
 
 
-def _split(schema: Schema) -> list[str]:
+def _split(schema: SchemaDefinition) -> list[str]:
     text = schema.text
     if schema.schema_type != PROTOBUF:
         with suppress(ValueError):

@@ -7,7 +7,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 
 from odradek.broker.runtime.slicing import sliced
-from odradek.broker.schemas.client import RegistryClient, RegistryError, SubjectVersion, expect, get_member
+from odradek.broker.schemas.client import RegistryClient, RegistryRequestError, expect, get_member
 from odradek.broker.schemas.subjects import acl_resource_name
 from odradek.broker.security.acl import TOPIC_DESCRIBE
 from odradek.broker.web.console.client import UNAVAILABLE
@@ -19,6 +19,7 @@ from odradek.broker.web.console.schemas.listing import compare_schemas, format_s
 from odradek.broker.web.policy import require_data_access
 from odradek.broker.web.server import HttpError
 from odradek.protocol.schemas.model import SchemaError
+from odradek.protocol.stored.schema_registry import SchemaVersion
 
 NEARBY_VERSIONS = 10
 """A page links to this many versions on each side of its own, and to the first and the latest."""
@@ -50,7 +51,7 @@ async def show_schema(page: PageContext) -> PageRenderers:
         with _ignore_not_found():  # the subject is soft-deleted
             versions = await registry.list_versions(shown.subject)
             compatibility = await registry.get_compatibility(shown.subject)
-        listing = await access.run(format_schema, shown.schema)
+        listing = await access.run(format_schema, shown.definition)
     index = bisect_left(versions, shown.version)
     compared = versions[index - 1] if index else None
     if params.get("compare"):
@@ -59,7 +60,7 @@ async def show_schema(page: PageContext) -> PageRenderers:
     if compared is not None:
         try:
             other = await registry.get_version(shown.subject, compared, deleted=True)
-            difference = await access.run(compare_schemas, other.schema, shown.schema)
+            difference = await access.run(compare_schemas, other.definition, shown.definition)
         except SchemaError as error:
             difference_error = str(error)
     nearby = versions[max(index - NEARBY_VERSIONS, 0) : index + NEARBY_VERSIONS + 1]
@@ -76,7 +77,7 @@ async def show_schema(page: PageContext) -> PageRenderers:
     )
 
 
-async def _find_version(registry: RegistryClient, params: Mapping[str, str]) -> SubjectVersion:
+async def _find_version(registry: RegistryClient, params: Mapping[str, str]) -> SchemaVersion:
     """With an id, `subject` only chooses among the subjects that have the schema."""
     subject = params.get("subject", "")
     if params.get("id"):
@@ -84,7 +85,7 @@ async def _find_version(registry: RegistryClient, params: Mapping[str, str]) -> 
         uses = expect(await registry.call("GET", "schemas", "ids", schema_id, "versions", query="deleted=true"), list)
         versions = {get_member(use, "subject", str): get_member(use, "version", int) async for use in sliced(uses)}
         if not versions:
-            raise RegistryError(f"schema {schema_id} not found", 404)
+            raise RegistryRequestError(f"schema {schema_id} not found", 404)
         subject = subject if subject in versions else next(iter(versions))
         return await registry.get_version(subject, versions[subject], deleted=True)
     if params.get("version"):
@@ -102,7 +103,7 @@ def _find_topic(page: PageContext, subject: str) -> str:
 def _ignore_not_found() -> Iterator[None]:
     try:
         yield
-    except RegistryError as error:
+    except RegistryRequestError as error:
         if error.status != 404:
             raise
 
@@ -111,7 +112,7 @@ def _ignore_not_found() -> Iterator[None]:
 def _convert_errors() -> Iterator[None]:
     try:
         yield
-    except RegistryError as error:
+    except RegistryRequestError as error:
         raise HttpError(_STATUS_BY_REGISTRY_STATUS.get(error.status, UNAVAILABLE), str(error)) from None
     except SchemaError as error:
         raise HttpError(UNAVAILABLE, str(error)) from None

@@ -15,7 +15,7 @@ from types import SimpleNamespace
 import pytest
 
 from odradek.broker.schemas.blocking import SchemaCodec
-from odradek.broker.schemas.client import RegistryClient, RegistryError
+from odradek.broker.schemas.client import RegistryClient, RegistryRequestError
 from odradek.broker.schemas.external import ExternalRegistry
 from odradek.broker.schemas.interfaces import RestRequest, RestResponse, SchemaLimitExceeded
 from odradek.broker.schemas.process import SchemaProcess
@@ -53,7 +53,7 @@ async def test_dependencies_are_bounded():
 
 @pytest.mark.parametrize("body", [b"<html>", b"[]", b'{"schema":1}', b'{"schema":"","references":[1]}'])
 async def test_malformed_response_is_a_registry_error(body: bytes):
-    with pytest.raises(RegistryError):
+    with pytest.raises(RegistryRequestError):
         await RegistryClient(lambda _: asyncio.sleep(0, RestResponse(200, body))).resolve_id(1)
 
 
@@ -98,7 +98,7 @@ def trickle() -> Iterator[bytes]:
     ],
 )
 def test_responses_are_bounded(get_chunks: Callable[[], Iterable[bytes]], timeout_s: float, reason: str):
-    with serve(get_chunks()) as (url, _), pytest.raises(RegistryError, match=reason) as failure:
+    with serve(get_chunks()) as (url, _), pytest.raises(RegistryRequestError, match=reason) as failure:
         HttpTransport(url, timeout_s=timeout_s).send(LIST_SUBJECTS)
     assert "secret" not in str(failure.value)
 
@@ -162,7 +162,7 @@ async def test_silent_registry_holds_a_bounded_share_of_threads():
 
     def send(request: RestRequest) -> RestResponse:
         is_responding.wait(60)
-        raise RegistryError("late")
+        raise RegistryRequestError("late")
 
     registry = ExternalRegistry(send, authorizer=None, limit=limit, timeout_s=0.05)
     for principal, used in ("User:a", 3), ("User:a", 3), ("User:b", 4):
