@@ -119,7 +119,7 @@ def expect(value: object, expected_type: type[T]) -> T:
 
 
 def get_member(document: object, name: str, expected_type: type[T], default: T | None = None) -> T:
-    """Return a member of a JSON object, or raise RegistryRequestError. `default` replaces a missing member or a null."""
+    """Return a member of a JSON object, or raise RegistryRequestError. `default` replaces a missing value."""
     value = expect(document, dict).get(name)
     return expect(default if value is None else value, expected_type)
 
