@@ -7,6 +7,9 @@ Source: org.apache.kafka.common.internals.Topic.
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+from typing import NamedTuple
+
 from odradek.broker.metadata.errors import InvalidTopic
 from odradek.config.views import BrokerConfig
 from odradek.storage.segment.names import (
@@ -14,6 +17,7 @@ from odradek.storage.segment.names import (
     CONSUMER_OFFSETS_TOPIC,
     MAX_TOPIC_LENGTH,
     REMOTE_LOG_METADATA_TOPIC,
+    SCHEMAS_TOPIC,
     SHARE_GROUP_STATE_TOPIC,
     TRANSACTION_STATE_TOPIC,
     is_valid_topic_name,
@@ -45,9 +49,28 @@ INTERNAL_TOPICS = frozenset({CONSUMER_OFFSETS, TRANSACTION_STATE, SHARE_GROUP_ST
 """Topics that Metadata responses mark as internal. As in Kafka, REMOTE_LOG_METADATA is not one of them."""
 
 
+class TopicProtection(NamedTuple):
+    """The feature that depends on a topic, and the configs that it needs."""
+
+    feature: str
+    fixed_configs: Mapping[str, str]
+
+
+TOPIC_PROTECTIONS = {
+    REMOTE_LOG_METADATA: TopicProtection("tiered storage", REMOTE_LOG_METADATA_CONFIGS),
+    SCHEMAS_TOPIC: TopicProtection("the schema registry", {"cleanup.policy": "compact"}),
+}
+
+
 def protected_topics(config: BrokerConfig) -> frozenset[str]:
-    """Return the topics whose records, partitions and fixed configs only the broker may change."""
-    return frozenset({REMOTE_LOG_METADATA} if config.is_tiering_enabled else ())
+    """Return the topics that clients may not delete, and whose one partition and fixed configs they may not change."""
+    is_used = {REMOTE_LOG_METADATA: config.is_tiering_enabled, SCHEMAS_TOPIC: config.schema_registry_listener}
+    return frozenset(filter(is_used.get, TOPIC_PROTECTIONS))
+
+
+def read_only_topics(config: BrokerConfig) -> frozenset[str]:
+    """Return the topics whose records only the broker may change. A migration writes to `_schemas`."""
+    return INTERNAL_TOPICS | (protected_topics(config) - {SCHEMAS_TOPIC})
 
 
 def check_topic_name(name: str) -> None:

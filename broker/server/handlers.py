@@ -36,7 +36,7 @@ from odradek.broker.api.transactions.producer import InitProducerIdApi, Transact
 from odradek.broker.api.versions import ApiVersionsApi
 from odradek.broker.client.peers import Peers
 from odradek.broker.metadata.dynamic_config import DynamicConfigCache
-from odradek.broker.metadata.topic_names import INTERNAL_TOPICS, protected_topics
+from odradek.broker.metadata.topic_names import read_only_topics
 from odradek.broker.network.route import Handler, Route
 from odradek.broker.server.components import (
     NetworkComponents,
@@ -99,7 +99,7 @@ def build_routes(
         )
     )
     group_config = build_group_coordinator_config(runtime.static_resolver)
-    internal_topics = INTERNAL_TOPICS | protected_topics(config)
+    internal_topics = read_only_topics(config)
     create_produce_api = partial(
         ProduceApi,
         partitions,

@@ -256,7 +256,8 @@ def _list_values(writers: list[Node], types: set[str]) -> list[Any] | None:
     """Return a superset of the writer's values, or None if they cannot be enumerated."""
     if types <= {"null", "boolean"}:
         return [None, False, True]
-    return _collect(writers, "const") or next(iter(_collect(writers, "enum")), None)
+    enums = _collect(writers, "enum")
+    return _collect(writers, "const") or (enums[0] if enums else None)
 
 
 def _get_types(node: Node) -> set[str]:

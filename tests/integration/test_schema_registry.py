@@ -8,6 +8,7 @@ import ssl
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
+from pathlib import Path
 from typing import Any
 from urllib.parse import quote, urlsplit
 
@@ -206,6 +207,7 @@ def test_invalid_requests_get_json_errors(client: Client) -> None:
         (register, {"schema": "x" * 2**20}, 413),
         ("POST /subjects/:.context:s/versions", record("R"), 42205),
         ("POST /subjects/a%00/versions", record("R"), 42208),
+        ("POST /subjects/../versions", record("R"), 42208),
         ("GET /subjects/%ff/versions", None, 400),
         ("GET /subjects/invalid/versions/0", None, 42202),
         ("GET /subjects/invalid/versions", None, 40401),
@@ -265,8 +267,9 @@ def test_topic_of_another_registry_keeps_its_ids_and_its_deletions_survive_compa
 
 
 @pytest.mark.parametrize("topic", [Topic("_schemas", 1), Topic("_schemas", 2, config=SCHEMAS.config)])
-def test_unsafe_topic_is_not_written(topic: Topic) -> None:
-    with EmbeddedBroker(schema_registry=True, topics=[topic]) as broker:
+def test_unsafe_topic_is_not_written(topic: Topic, tmp_path: Path) -> None:
+    EmbeddedBroker(data_dir=tmp_path, topics=[topic]).start().close()
+    with EmbeddedBroker(schema_registry=True, data_dir=tmp_path) as broker:
         assert Client(broker).register("s", record("R")) == "error 50001"
         assert broker.read("_schemas") == []
 
@@ -318,3 +321,26 @@ def test_record_that_could_not_be_replayed_is_not_written() -> None:
     with EmbeddedBroker(schema_registry=True, topics=[topic]) as broker:
         assert Client(broker)("POST /subjects/large/versions", body) == "error 42209"
         assert Client(broker)("GET /subjects") == []
+
+
+def test_clients_cannot_make_the_topic_unsafe() -> None:
+    with EmbeddedBroker(schema_registry=True, topics=[Topic("_schemas", 3)]) as broker:
+        target = ("--topic", "_schemas", "--bootstrap-server", broker.bootstrap_servers)
+        assert Client(broker).register("s", record("R")) == 1
+        for command in (
+            "topics --delete",
+            "topics --alter --partitions 2",
+            "configs --alter --add-config cleanup.policy=delete",
+        ):
+            assert cli.run_unchecked(*command.split(), *target).code == 1
+        cli.run("configs", "--alter", "--add-config", "segment.ms=60000", *target)
+        assert Client(broker)("GET /subjects") == ["s"]
+
+
+def test_schema_whose_id_another_registry_assigned_twice_gets_a_new_one() -> None:
+    with EmbeddedBroker(schema_registry=True) as broker:
+        client = Client(broker)
+        broker.produce("_schemas", *(foreign_schema(name, 1, 7, record(name)) for name in ("First", "Second")))
+        assert client("DELETE /subjects/First") == [1]
+        assert client("GET /schemas/ids/7") == record("First")
+        assert [client.register("Second", record("Second")) for _ in range(2)] == [8, 8]

@@ -85,6 +85,7 @@ class SchemaCoordinator:
             state = await self._store.read()
             inputs = await _read_inputs(state, candidate)
             definition, matches = await self._find_matches(state, inputs, candidate.tenant)
+            matches = [each for each in matches if state.find_definition(each.id) == each.definition]
             for each in matches:
                 if (
                     not each.is_deleted
@@ -142,8 +143,8 @@ class SchemaCoordinator:
         """Return the definition to store, and the subject's versions with the same schema, the best match first."""
         definition, form = inputs.definition, int(inputs.should_normalize)
         exact = [each for each in reversed(inputs.versions) if each.definition == definition and not each.is_deleted]
-        if exact:  # also finds a migrated schema that these parsers reject
-            return definition, exact
+        if exact and state.find_definition(exact[0].id) == definition:
+            return definition, exact  # also finds a migrated schema that these parsers reject
         texts = await self._processor.run(tenant, operations.canonicalize, inputs.source)
         arrange = (lambda references: tuple(sorted(set(references)))) if inputs.should_normalize else tuple
         definition = definition._replace(text=texts[form], references=arrange(definition.references))

@@ -80,7 +80,9 @@ class RegistryState:
         if key == MAX_ID_KEY and isinstance(value, int):
             self.max_id, self.missing_count = max(self.max_id, value), 0
         elif key.key_type == SCHEMA:
-            if previous := self.subjects.get(key.subject or "", {}).get(key.version):
+            previous = self.subjects.get(key.subject or "", {}).get(key.version)
+            # A soft deletion keeps the version's position among those that have its id.
+            if previous and previous._replace(is_deleted=True) != value:
                 self._remove(previous)
             if isinstance(value, SchemaVersion):
                 self._add(value)
@@ -90,8 +92,9 @@ class RegistryState:
             self.settings.pop(key, None)
 
     def _add(self, added: SchemaVersion) -> None:
-        if added.id > self.max_id:
-            self.apply(MAX_ID_KEY, added.id)
+        if added.id > self.max_id and not added.is_deleted:  # a deletion may follow the registration of higher ids
+            self.missing_count = 0
+        self.max_id = max(self.max_id, added.id)
         self.subjects.setdefault(added.subject, {})[added.version] = added
         self.versions_by_id.setdefault(added.id, {})[added.key] = added
         self.ids_by_definition.setdefault(added.definition, {})[added.key] = added.id

@@ -29,7 +29,7 @@ from odradek.broker.metadata.image import (
     MetadataImage,
 )
 from odradek.broker.metadata.snapshot import config_records
-from odradek.broker.metadata.topic_names import REMOTE_LOG_METADATA_CONFIGS, check_topic_name
+from odradek.broker.metadata.topic_names import TOPIC_PROTECTIONS, check_topic_name
 from odradek.broker.metadata.usage import UNLIMITED_BUDGET, MetadataBudget, measure_configs
 from odradek.config.definition import AlterConfigOpType, ConfigKey, ConfigType, apply_list_operation
 from odradek.config.errors import InvalidConfig
@@ -150,7 +150,7 @@ def plan_alter_configs(
 
 
 def _check_keeps_fixed_configs(resource_change: ResourceChange) -> None:
-    fixed = REMOTE_LOG_METADATA_CONFIGS
+    fixed = TOPIC_PROTECTIONS[resource_change.resource[1]].fixed_configs
     values = _apply_changes(resource_change, fixed, TOPIC_KEYS.get, _NOT_A_LIST_TEMPLATE)
     if changed := [key for key in fixed if values.get(key) != fixed[key]]:
         raise PolicyViolation(f"The configs {', '.join(changed)} of topic {resource_change.resource[1]} are fixed.")

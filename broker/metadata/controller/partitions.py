@@ -30,6 +30,7 @@ from odradek.broker.metadata.errors import (
 )
 from odradek.broker.metadata.image import BrokerImage, MetadataImage, PartitionImage
 from odradek.broker.metadata.snapshot import partition_record
+from odradek.broker.metadata.topic_names import TOPIC_PROTECTIONS
 from odradek.broker.metadata.usage import UNLIMITED_BUDGET, MetadataBudget, measure_topic
 from odradek.protocol.uuids import ZERO_UUID
 
@@ -178,7 +179,8 @@ def plan_create_partitions(
             if counts[name] > 1:
                 raise InvalidRequest("Duplicate topic name.")
             if name in protected:
-                raise PolicyViolation(f"Topic {name} cannot be given partitions while tiered storage is enabled.")
+                feature = TOPIC_PROTECTIONS[name].feature
+                raise PolicyViolation(f"Topic {name} cannot be given partitions while {feature} is enabled.")
             if requested_count > MAX_RECORDS_PER_OPERATION:
                 raise PolicyViolation("Excessively large number of additional partitions per request.")
             added = _build_added_partitions(image, request, place, cordoned_brokers)

@@ -48,6 +48,7 @@ from odradek.broker.metadata.topic_names import (
     REMOTE_LOG_METADATA,
     REMOTE_LOG_METADATA_CONFIGS,
     SHARE_GROUP_STATE,
+    TOPIC_PROTECTIONS,
     TRANSACTION_STATE,
     check_topic_name,
     collision_key,
@@ -175,7 +176,8 @@ def plan_create_topics(
     counts = Counter(topic.name for topic in topics)
     distinct = {topic.name: topic for topic in topics}
     for name in protected_topics(policy.broker_config).intersection(distinct):
-        distinct[name] = internal_topic(name, policy) or distinct[name]
+        configs = {**dict(distinct[name].configs), **TOPIC_PROTECTIONS[name].fixed_configs}
+        distinct[name] = internal_topic(name, policy) or NewTopic(name, 1, configs=tuple(configs.items()))
     exceeds_limit = _count_requested_partitions(distinct.values(), policy) > MAX_RECORDS_PER_OPERATION
     names_by_collision_key = _build_collision_index(image, topics)
     resolver = policy.resolver(image)
@@ -226,7 +228,8 @@ def plan_delete_topics(
         try:
             topic = _resolve_topic_to_delete(image, entry, name_counts, id_counts, access)
             if topic.name in protected:
-                raise PolicyViolation(f"Topic {topic.name} cannot be deleted while tiered storage is enabled.")
+                feature = TOPIC_PROTECTIONS[topic.name].feature
+                raise PolicyViolation(f"Topic {topic.name} cannot be deleted while {feature} is enabled.")
             if not charge_quota(len(topic.partitions)):
                 raise ThrottlingQuotaExceeded
         except MetadataError as error:

@@ -167,6 +167,8 @@ def _parse_subject(text: str) -> str:
     if not 0 < len(subject.encode(errors="replace")) <= MAX_SUBJECT_BYTES or _CONTROL_CHARACTER.search(subject):
         message = f"A subject must have 1 to {MAX_SUBJECT_BYTES} bytes, and no control characters."
         raise RegistryError(Code.INVALID_SUBJECT, message)
+    if subject in (".", ".."):  # clients remove these from a URL's path
+        raise RegistryError(Code.INVALID_SUBJECT, "A subject cannot be '.' or '..'.")
     return subject
 
 

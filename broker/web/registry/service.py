@@ -155,7 +155,8 @@ class RegistryService:
         if topic is None:
             return None if controller.is_available and self.store.has_lease() and not should_create else NO_LEADER
         if len(topic.partitions) != 1:
-            raise RegistryError(Code.STORE_ERROR, f"{SCHEMAS_TOPIC} must have exactly one partition.")
+            message = f"{SCHEMAS_TOPIC} must have exactly one partition. Disable the registry to replace the topic."
+            raise RegistryError(Code.STORE_ERROR, message)
         return topic.partitions[0].leader
 
     async def _forward(self, node_id: int, request: RestRequest, principal: str, host: str) -> RestResponse:

@@ -61,7 +61,8 @@ class RecordDecoder:
                 else:
                     results[data] = Decoded(error=f"it is larger than {MAX_ENCODED_BYTES >> 20} MiB")
         deadline_s = loop_time_s() + DECODE_TIME_S
-        async for schema_id, remaining in sliced(items_by_id.items()):
+        # Low ids come first, because binary keys look like many high ids and can use up the lookups.
+        async for schema_id, remaining in sliced(sorted(items_by_id.items())):
             while chunk := _pop_chunk(remaining):
                 try:
                     if loop_time_s() >= deadline_s:
