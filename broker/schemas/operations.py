@@ -14,10 +14,11 @@ if TYPE_CHECKING:
 
 
 class SchemaTexts(NamedTuple):
-    """See `ParsedSchema.canonical_text` and `ParsedSchema.normalized_text`."""
+    """See `ParsedSchema.canonical_text`, `normalized_text` and `lookup_text`."""
 
     canonical: str
     normalized: str
+    lookup: str
 
 
 @lru_cache(maxsize=64)
@@ -41,7 +42,7 @@ def _parse(source: SchemaSource) -> ParsedSchema:
 def canonicalize(source: SchemaSource) -> SchemaTexts:
     """Validate a schema and return its standard forms."""
     schema = _parse(source)
-    return SchemaTexts(schema.canonical_text, schema.normalized_text)
+    return SchemaTexts(schema.canonical_text, schema.normalized_text, schema.lookup_text)
 
 
 def serialize_descriptor(source: SchemaSource) -> str:

@@ -25,13 +25,16 @@ class AvroSchema:
     def __init__(self, source: SchemaSource) -> None:
         with report_as(InvalidSchema), warnings.catch_warnings(action="ignore"):  # unknown logical types are valid
             imported: dict[str, NamedSchema] = {}
+            definitions: dict[str, Any] = {}
             for _, text in source.dependencies:
-                _parse(load_json(text), imported)
+                _parse(load_json(text), imported, definitions)
             document = load_json(source.text)
             sorted_document = load_json(dump_json(document, sort_keys=True))
             self.canonical_text = dump_json(_Formatter(imported).format(document))
             self.normalized_text = dump_json(_Formatter(imported).format(sorted_document))
-            self._schema = _parse(document, imported)
+            qualified = _Formatter(imported, is_for_parser=True).format(document)
+            self._schema = _parse(document, imported, definitions)
+            self.lookup_text = dump_json(_flatten(qualified, definitions), sort_keys=True)
 
     def find_incompatibilities(self, writer: Self) -> list[str]:
         """See `ParsedSchema.find_incompatibilities`."""
@@ -61,14 +64,40 @@ class _FullNames(Names):
         return super().add_name(name_attr, space_attr, new_schema)
 
 
-def _parse(document: Any, types: dict[str, NamedSchema]) -> Schema:
-    """Parse a schema that may refer to `types`, and add its own named types to them."""
-    document = _Formatter(types, is_for_parser=True).format(document)
+def _parse(document: Any, types: dict[str, NamedSchema], definitions: dict[str, Any]) -> Schema:
+    """Parse a schema that may refer to `types`, and add its own named types to them and their JSON to `definitions`."""
+    formatter = _Formatter(types, is_for_parser=True)
+    document = formatter.format(document)
+    definitions.update(formatter.definitions)
     if isinstance(document, str) and document in types:
         return types[document]
     names = _FullNames(validate_names=False)
     names.names = types
     return make_avsc_object(document, names, validate_names=False)
+
+
+def _flatten(document: Any, definitions: dict[str, Any]) -> list[Any]:
+    """List a schema and each named type that it uses. The result is the same for inline and referenced definitions."""
+    nodes: list[dict[str, Any]] = []
+    unused = dict(definitions)
+
+    def to_name(node: Any) -> Any:
+        if isinstance(node, list):
+            return [to_name(branch) for branch in node]
+        if isinstance(node, dict) and node["type"] not in NAMED_TYPES:
+            return replace_children(node)
+        name = node if isinstance(node, str) else node["name"]
+        if name in unused:
+            nodes.append(_order(unused.pop(name), ()))
+        return name
+
+    def replace_children(node: dict[str, Any]) -> dict[str, Any]:
+        if node["type"] == "record":
+            return node | {"fields": [field | {"type": to_name(field["type"])} for field in node["fields"]]}
+        key = {"array": "items", "map": "values"}.get(node["type"])
+        return node | {key: to_name(node[key])} if key else node
+
+    return [to_name(document), *map(replace_children, nodes)]  # the list grows during the iteration
 
 
 def _qualify(name: str, namespace: str) -> str:
@@ -100,7 +129,7 @@ class _Formatter:
 
     def __init__(self, imported: Iterable[str], *, is_for_parser: bool = False) -> None:
         self._known = set(imported)
-        self._defined: set[str] = set()
+        self.definitions: dict[str, Any] = {}  # by full name
         self._is_for_parser = is_for_parser
 
     def format(self, node: Any, namespace: str = "") -> Any:
@@ -141,9 +170,9 @@ class _Formatter:
         namespace, _, name = full_name.rpartition(".")
         if not name.isidentifier() or full_name.startswith("."):  # existing namespaces often contain hyphens
             raise InvalidSchema(f"{full_name!r} is not a valid type name")
-        if full_name in self._defined:
+        if full_name in self.definitions:
             raise InvalidSchema(f"the type {full_name} is defined twice")
-        self._defined.add(full_name)
+        self.definitions[full_name] = node
         self._known.add(full_name)
         if self._is_for_parser:
             node.update(name=full_name, type="record" if node["type"] == "error" else node["type"])

@@ -37,7 +37,7 @@ class JsonSchema:
     def __init__(self, source: SchemaSource) -> None:
         with report_as(InvalidSchema):
             document = load_json(source.text)
-            self.canonical_text = dump_json(document)
+            self.canonical_text = self.lookup_text = dump_json(document)
             self.normalized_text = dump_json(document, sort_keys=True)
             self._dependencies = dict(source.dependencies)
             draft = _get_draft(document, jsonschema.Draft7Validator)

@@ -46,6 +46,10 @@ class ParsedSchema(Protocol):
     def normalized_text(self) -> str:
         """Like `canonical_text`, and also independent of any order or spelling that has no meaning."""
 
+    @property
+    def lookup_text(self) -> str:
+        """Equal for the schemas that Confluent treats as the same version of a subject. It is never stored."""
+
     def find_incompatibilities(self, writer: Self) -> list[str]:
         """Return the reasons why this schema cannot read all data that was written with `writer`."""
 

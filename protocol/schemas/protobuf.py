@@ -20,7 +20,7 @@ from google.protobuf.message_factory import GetMessageClass
 from odradek.protocol.records.varint import encode_varint, read_varint
 from odradek.protocol.schemas.model import InvalidSchema, InvalidValue, SchemaError, SchemaSource
 from odradek.protocol.schemas.protobuf_compatibility import iter_incompatibilities
-from odradek.protocol.schemas.protobuf_printer import ProtoPrinter, iter_messages
+from odradek.protocol.schemas.protobuf_printer import ProtoPrinter, is_in_oneof, iter_messages
 from odradek.protocol.schemas.text import limit_reasons, shorten
 
 RunProtoc = Callable[[str | FileDescriptorProto, Mapping[str, FileDescriptorProto]], list[FileDescriptorProto]]
@@ -71,6 +71,18 @@ class ProtobufSchema:
         with _report_as(InvalidSchema, "cannot normalize the schema"):
             file = self._parse_options(self._file)
             return ProtoPrinter(file, self._imports, is_normalized=True, has_explicit_maps=False).print_file()
+
+    @cached_property
+    def lookup_text(self) -> str:
+        """Like `canonical_text`, with the oneofs after the other fields, where other registries store them."""
+        with _report_as(InvalidSchema, "cannot convert the schema to a .proto file"):
+            file = self._parse_options(self._file)
+            for message in iter_messages(file.message_type):
+                if all(field.type != field.TYPE_GROUP for field in message.field):  # a group's position is its index
+                    message.field.sort(key=is_in_oneof)
+            return ProtoPrinter(
+                file, self._imports, is_normalized=False, has_explicit_maps=self._needs_explicit_maps()
+            ).print_file()
 
     @property
     def serialized_text(self) -> str:

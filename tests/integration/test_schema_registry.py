@@ -53,7 +53,7 @@ class Client:
         return result if isinstance(result, str) else result["id"]
 
 
-def record(name: str, *fields: str, field_type: str = "int") -> dict[str, Any]:
+def record(name: str, *fields: str, field_type: object = "int") -> dict[str, Any]:
     """Return a request body with an Avro record. A field whose name ends with "?" has a default."""
     declared = [{"name": f.rstrip("?"), "type": field_type} | ({"default": 0} if "?" in f else {}) for f in fields]
     return {"schema": json.dumps({"type": "record", "name": name, "fields": declared})}
@@ -96,6 +96,33 @@ def test_equal_schemas_share_an_id_and_a_version(client: Client) -> None:
     assert client("POST /subjects/equal", body) == client("GET /subjects/equal/versions/latest")
     assert client(f"GET /schemas/ids/{schema_id}/schema") == json.loads(body["schema"])
     assert client("POST /subjects/equal", record("Equal", "b")) == "error 40403"
+
+
+def test_avro_schema_is_found_with_its_references_inlined(client: Client) -> None:
+    def inlined(field: str) -> dict[str, Any]:
+        return record("Whole", "a", field_type=json.loads(record("Part", field)["schema"]))
+
+    client.register("Part", record("Part", "a"))
+    schema_id = client.register("whole", referrer("Whole", "Part"))
+    assert client("POST /subjects/whole", inlined("a"))["id"] == client.register("whole", inlined("a")) == schema_id
+    assert client("POST /subjects/whole", inlined("a?")) == "error 40403"
+
+
+def test_protobuf_schema_is_found_although_another_registry_has_moved_its_oneof(client: Client) -> None:
+    def message(*fields: str) -> dict[str, str]:
+        return {"schemaType": "PROTOBUF", "schema": f'syntax = "proto3"; message M {{ {" ".join(fields)} }}'}
+
+    oneof, first, second = "oneof o { bool a = 1; }", "bool b = 2;", "bool c = 3;"
+    schema_id = client.register("moved", message(first, second, oneof))
+    assert client("POST /subjects/moved", message(oneof, first, second))["id"] == schema_id
+    assert client("POST /subjects/moved", message(second, first, oneof)) == "error 40403"
+
+
+def test_compatibility_check_reports_a_missing_version_or_an_invalid_schema(client: Client) -> None:
+    request, invalid = "POST /compatibility/subjects/absent/versions", {"schema": "{"}
+    assert client(f"{request}/1", record("Absent")) == "error 40402"
+    assert client(f"{request}/latest", invalid) == "error 42201"
+    assert client(f"{request}/latest?verbose=true", invalid)["is_compatible"] is False
 
 
 def test_normalization_ignores_the_order_of_members(client: Client) -> None:

@@ -18,7 +18,7 @@ from odradek.broker.coordinator.schema.store import Change, SchemaStore
 from odradek.broker.runtime.slicing import sliced
 from odradek.broker.schemas import operations
 from odradek.broker.schemas.interfaces import SchemaProcessor
-from odradek.protocol.schemas.model import InvalidSchema, SchemaSource
+from odradek.protocol.schemas.model import AVRO, InvalidSchema, SchemaSource
 from odradek.protocol.stored.schema_registry import (
     CONFIG,
     MAX_ID,
@@ -141,32 +141,37 @@ class SchemaCoordinator:
         self, state: RegistryState, inputs: _Inputs, tenant: str
     ) -> tuple[SchemaDefinition, list[SchemaVersion]]:
         """Return the definition to store, and the subject's versions with the same schema, the best match first."""
-        definition, form = inputs.definition, int(inputs.should_normalize)
+        definition = inputs.definition
         exact = [each for each in reversed(inputs.versions) if each.definition == definition and not each.is_deleted]
         if exact and state.find_definition(exact[0].id) == definition:
             return definition, exact  # also finds a migrated schema that these parsers reject
         texts = await self._processor.run(tenant, operations.canonicalize, inputs.source)
         arrange = (lambda references: tuple(sorted(set(references)))) if inputs.should_normalize else tuple
-        definition = definition._replace(text=texts[form], references=arrange(definition.references))
-        digest = _digest(definition.text)
-        matches = [
-            each
-            async for each in sliced(reversed(inputs.versions))
-            if each.definition.schema_type == definition.schema_type
-            and arrange(each.definition.references) == definition.references
-            and (await self._get_digests(state, each, tenant))[form] == digest
-        ]
+        text = texts.normalized if inputs.should_normalize else texts.canonical
+        definition = definition._replace(text=text, references=arrange(definition.references))
+        lookup_digest = _digest(texts.lookup)
+        normalized_digest = _digest(texts.normalized) if inputs.should_normalize else None
+        # Java's Avro serializer sends no references, but includes their types in the schema.
+        may_be_inlined = definition.schema_type == AVRO and not definition.references
+        matches = []
+        async for each in sliced(reversed(inputs.versions)):
+            if each.definition.schema_type == definition.schema_type and (
+                arrange(each.definition.references) == definition.references or (may_be_inlined and not each.is_deleted)
+            ):
+                lookup, normalized = await self._get_digests(state, each, tenant)
+                if lookup == lookup_digest or normalized == normalized_digest:
+                    matches.append(each)
         return definition, sorted(matches, key=lambda each: each.is_deleted)
 
     async def _get_digests(self, state: RegistryState, stored: SchemaVersion, tenant: str) -> tuple[bytes, ...]:
-        """Return the digest of each of a schema's SchemaTexts. Another registry may have formatted the stored text."""
+        """Return the digests of the lookup text and the normalized text, whichever registry formatted the schema."""
         digests = state.digests.get(stored.definition)
         if digests is None:
             try:
                 texts = await self._processor.run(tenant, operations.canonicalize, state.resolve(stored.definition))
             except (InvalidSchema, RegistryError):
                 return b"", b""
-            digests = tuple(map(_digest, texts))
+            digests = _digest(texts.lookup), _digest(texts.normalized)
             if stored.definition in state.ids_by_definition:
                 state.digests[stored.definition] = digests
         return digests

@@ -407,8 +407,16 @@ async def _delete_version(call: Call) -> object:
 async def _test_compatibility(call: Call) -> object:
     versions = call.state.list_versions(call.subject)
     if "version" in call.arguments:
-        versions = versions[-1:] if _parse_version(call) == LATEST else [_find_version(call)._replace(is_deleted=False)]
-    reasons = await call.coordinator.find_incompatibilities(call.state, _parse_candidate(call), versions)
+        number = _parse_version(call)
+        versions = versions[-1:] if number == LATEST else [each for each in versions if each.version == number]
+        if number != LATEST and not versions:
+            raise RegistryError(Code.VERSION_NOT_FOUND, f"Version {number} not found.")
+    try:
+        reasons = await call.coordinator.find_incompatibilities(call.state, _parse_candidate(call), versions)
+    except InvalidSchema as error:
+        if not call.has_flag("verbose"):
+            raise
+        reasons = [f"Invalid schema: {error}"]
     return {"is_compatible": not reasons} | ({"messages": reasons} if call.has_flag("verbose") else {})
 
 

@@ -1,6 +1,7 @@
 import java.util.List;
 import java.util.concurrent.Callable;
 import org.apache.flink.avro.registry.confluent.shaded.io.confluent.kafka.schemaregistry.ParsedSchema;
+import org.apache.flink.avro.registry.confluent.shaded.io.confluent.kafka.schemaregistry.avro.AvroSchema;
 import org.apache.flink.avro.registry.confluent.shaded.io.confluent.kafka.schemaregistry.client.CachedSchemaRegistryClient;
 import org.apache.flink.avro.registry.confluent.shaded.io.confluent.kafka.schemaregistry.client.rest.entities.SchemaReference;
 import org.apache.flink.avro.registry.confluent.shaded.io.confluent.kafka.schemaregistry.client.rest.exceptions.RestClientException;
@@ -28,6 +29,7 @@ public class RegistryClient {
         expect(next().getSchemaBySubjectAndId(subject, firstId), first);
         expect(next().getSchemaMetadata(subject, 1).getSchema(), first.canonicalString());
         expect(next().getId(subject, first, true), firstId);
+        expect(next().getId(subject, new AvroSchema(first.rawSchema().toString())), firstId); // as the serializer does
         expect(next().getAllSubjectsById(firstId), List.of(subject));
         expectError(() -> next().deleteSubject(dependency), 42206);
 
