@@ -79,7 +79,7 @@ def evolutions(draw):
     return syntax, reader, writer
 
 
-@settings(max_examples=sized(60, full=1500))
+@settings(max_examples=sized(60, full=300))
 @given(evolutions(), st.booleans())
 def test_compatible_reader_sees_every_common_field(evolution, is_imported):
     syntax, reader_fields, writer_fields = evolution

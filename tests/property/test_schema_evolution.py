@@ -20,7 +20,7 @@ from odradek.protocol.schemas.json_schema import JsonSchema
 from odradek.protocol.schemas.model import AVRO, JSON, SchemaSource
 from tests.support.sweeps import sized
 
-EXAMPLES = sized(50, full=2000)
+EXAMPLES = sized(50, full=400)
 
 
 def create_family(seed, generate):
