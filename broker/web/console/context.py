@@ -60,7 +60,11 @@ class PageContext(NamedTuple):
     def page(self, template: str, /, **variables: object) -> PageRenderers:
         """Return an HTML page. The template also receives `broker`, which base.html needs."""
         broker = read_broker_summary(self.components, self.user)
-        return PageRenderers(lambda: render(template, broker=broker, **variables))
+        return PageRenderers(lambda: self.render(template, broker=broker, **variables))
+
+    def render(self, template: str, /, **variables: object) -> str:
+        """Render a template with this broker's features. They are not in the model, which other releases must read."""
+        return render(template, has_schema_registry=self.components.schemas is not None, **variables)
 
 
 def _count_rows(view: object) -> int:

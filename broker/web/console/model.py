@@ -82,7 +82,6 @@ class BrokerInfo(NamedTuple):
     uptime_seconds: float | None
     now_ms: int
     is_clustered: bool = False
-    has_schema_registry: bool = False
 
 
 class BrokerHealth(NamedTuple):

@@ -31,7 +31,7 @@ from odradek.broker.web.console.readers.health import read_broker_summary
 from odradek.broker.web.console.readers.resources import read_object_store
 from odradek.broker.web.console.readers.security import read_security
 from odradek.broker.web.console.records.pages import RecordBrowser
-from odradek.broker.web.console.rendering import CONTENT_SECURITY_POLICY, ENVIRONMENT, add_path_prefix, render
+from odradek.broker.web.console.rendering import CONTENT_SECURITY_POLICY, ENVIRONMENT, add_path_prefix
 from odradek.broker.web.console.schemas.pages import show_schema, show_subjects
 from odradek.broker.web.console.serialization import encode_json, truncate_overview
 from odradek.broker.web.server import HttpError, HttpRequest, HttpResponse
@@ -162,7 +162,9 @@ class ConsolePages:
                 tenant_usage=read_tenant_usage(components),
                 recent_logs=components.recent_logs.newest_first(),
             )
-        return PageRenderers(lambda: render("overview.html", **overview._asdict()), lambda: truncate_overview(overview))
+        return PageRenderers(
+            lambda: page.render("overview.html", **overview._asdict()), lambda: truncate_overview(overview)
+        )
 
 
 def _is_allowed(page: PageContext) -> bool:

@@ -72,5 +72,6 @@ ENVIRONMENT.globals.update(
     SPARKLINE_HEIGHT=SPARKLINE_HEIGHT,
     SPARKLINE_WIDTH=SPARKLINE_WIDTH,
     charts=charts,
+    has_schema_registry=False,
     pagination=pagination,
 )

@@ -61,7 +61,6 @@ from odradek.broker.web.console.readers.resources import (
 )
 from odradek.broker.web.console.readers.retention import read_retention
 from odradek.broker.web.console.readers.streams_groups import read_streams_group
-from odradek.broker.web.console.rendering import render
 from odradek.broker.web.console.serialization import select_page
 from odradek.broker.web.server import HttpError
 
@@ -120,7 +119,7 @@ async def show_topics(page: PageContext) -> PageRenderers:
         return result._replace(total=len(rows), query=query._replace(page=result.query.page))
 
     return PageRenderers(
-        lambda: render(
+        lambda: page.render(
             "topics.html",
             broker=broker,
             page=result_page(),
@@ -158,7 +157,9 @@ async def show_groups(page: PageContext) -> PageRenderers:
         return paginate(rows, query, GROUP_SORT_KEYS, lambda row: row.group_id)
 
     return PageRenderers(
-        lambda: render("groups.html", broker=broker, page=result_page(), error=error, missing_brokers=missing_brokers),
+        lambda: page.render(
+            "groups.html", broker=broker, page=result_page(), error=error, missing_brokers=missing_brokers
+        ),
         result_page,
     )
 
@@ -199,7 +200,7 @@ async def show_topic(page: PageContext) -> PageRenderers:
 
     def render_html() -> str:
         detail = build_detail()
-        return render("topic.html", page=paginate_partitions(detail), **detail._asdict())
+        return page.render("topic.html", page=paginate_partitions(detail), **detail._asdict())
 
     def build_json() -> dict[str, object]:
         detail = build_detail()
@@ -280,7 +281,7 @@ async def show_group(page: PageContext) -> PageRenderers:
     offsets = await _add_lag_seconds(page, detail, query)
     shown = detail._replace(offsets=offsets, broker=read_broker_summary(page.components, page.user))
     return PageRenderers(
-        lambda: render(
+        lambda: page.render(
             "group.html",
             page=_paginate_offsets(offsets, query),
             has_actions=page.user.has_data_access,

@@ -53,7 +53,6 @@ def read_broker_summary(components: MonitoredComponents, user: HttpUser) -> Brok
         uptime_seconds=components.uptime_seconds,
         now_ms=components.clock.now_ms(),
         is_clustered=components.is_clustered,
-        has_schema_registry=components.schemas is not None,
     )
     visibility = get_visibility(user)
     if visibility is Visibility.RESOURCES:
