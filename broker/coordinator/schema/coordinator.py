@@ -85,7 +85,6 @@ class SchemaCoordinator:
             state = await self._store.read()
             inputs = await _read_inputs(state, candidate)
             definition, matches = await self._find_matches(state, inputs, candidate.tenant)
-            matches = [each for each in matches if state.find_definition(each.id) == each.definition]
             for each in matches:
                 if (
                     not each.is_deleted
