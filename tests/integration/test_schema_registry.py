@@ -370,4 +370,5 @@ def test_schema_whose_id_another_registry_assigned_twice_gets_a_new_one() -> Non
         broker.produce("_schemas", *(foreign_schema(name, 1, 7, record(name)) for name in ("First", "Second")))
         assert client("DELETE /subjects/First") == [1]
         assert client("GET /schemas/ids/7") == record("First")
+        assert client("POST /subjects/Second", record("Second")) == "error 40403"
         assert [client.register("Second", record("Second")) for _ in range(2)] == [8, 8]

@@ -154,6 +154,8 @@ class SchemaCoordinator:
         may_be_inlined = definition.schema_type == AVRO and not definition.references
         matches = []
         async for each in sliced(reversed(inputs.versions)):
+            if state.find_definition(each.id) != each.definition:  # another registry has assigned the id twice
+                continue
             if each.definition.schema_type == definition.schema_type and (
                 arrange(each.definition.references) == definition.references or (may_be_inlined and not each.is_deleted)
             ):
