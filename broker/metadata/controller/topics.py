@@ -176,8 +176,8 @@ def plan_create_topics(
     counts = Counter(topic.name for topic in topics)
     distinct = {topic.name: topic for topic in topics}
     for name in protected_topics(policy.broker_config).intersection(distinct):
-        configs = {**dict(distinct[name].configs), **TOPIC_PROTECTIONS[name].fixed_configs}
-        distinct[name] = internal_topic(name, policy) or NewTopic(name, 1, configs=tuple(configs.items()))
+        overrides = {**dict(distinct[name].configs), **TOPIC_PROTECTIONS[name].fixed_configs}
+        distinct[name] = internal_topic(name, policy) or NewTopic(name, 1, configs=tuple(overrides.items()))
     exceeds_limit = _count_requested_partitions(distinct.values(), policy) > MAX_RECORDS_PER_OPERATION
     names_by_collision_key = _build_collision_index(image, topics)
     resolver = policy.resolver(image)
