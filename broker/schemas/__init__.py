@@ -1,1 +1,1 @@
-"""What all users of schemas share: the child process that handles them, and the clients of a registry."""
+"""Schema registry clients, and the child processes that parse schemas and decode records."""

@@ -19,6 +19,8 @@ from odradek.broker.runtime.slicing import sliced
 from odradek.broker.runtime.threads import run_in_daemon_thread
 from odradek.broker.runtime.timeouts import loop_time_s, timeout
 from odradek.broker.schemas.client import RegistryRequestError, expect, get_member, parse_response
+from odradek.broker.schemas.errors import RegistryErrorCode as Code
+from odradek.broker.schemas.errors import error_response
 from odradek.broker.schemas.interfaces import RestRequest, RestResponse
 from odradek.broker.schemas.subjects import acl_resource_name
 from odradek.broker.security.acl import TOPIC_DESCRIBE, get_tenant
@@ -30,7 +32,6 @@ logger = logging.getLogger(__name__)
 
 TIMEOUT_S = 5.0
 MAX_THREADS = 8
-ACCESS_DENIED, SCHEMA_NOT_FOUND = 40301, 40403
 _FORWARDED_FLAGS = ("deleted", "defaultToGlobal")
 
 
@@ -60,7 +61,7 @@ class ExternalRegistry:
     async def request(self, request: RestRequest, *, principal: str, host: str) -> RestResponse:
         """See `SchemaRegistry`."""
         if request.method != "GET":
-            return _error_response(405, "The broker only reads from an external schema registry.")
+            return error_response(405, "The broker only reads from an external schema registry.")
         try:
             async with timeout(self._timeout_s):
                 return await self._execute(request.target, principal, host)
@@ -70,7 +71,7 @@ class ExternalRegistry:
             reason = f"the schema registry did not respond within {self._timeout_s:g} s"
         if self._failure_log.allow(loop_time_s(), "request"):
             logger.warning("external schema registry request failed reason=%.300r", reason)
-        return _error_response(503, reason)
+        return error_response(503, reason)
 
     async def _execute(self, target: str, principal: str, host: str) -> RestResponse:
         path, _, query = target.partition("?")
@@ -84,18 +85,18 @@ class ExternalRegistry:
             case ["schemas", "ids", schema_id] if schema_id.isdecimal():
                 if self._authorizer is None or await _list_versions(get, may_read, schema_id, ["deleted"]):
                     return await get(segments, [])
-                return _error_response(SCHEMA_NOT_FOUND, f"Schema {schema_id} not found")
+                return error_response(Code.SCHEMA_NOT_FOUND, f"Schema {schema_id} not found")
             case ["schemas", "ids", schema_id, "subjects" | "versions" as resource] if schema_id.isdecimal():
                 if versions := await _list_versions(get, may_read, schema_id, flags):
                     names = list(dict.fromkeys(version["subject"] for version in versions))
                     return _json_response(names if resource == "subjects" else versions)
-                return _error_response(SCHEMA_NOT_FOUND, f"Schema {schema_id} not found")
+                return error_response(Code.SCHEMA_NOT_FOUND, f"Schema {schema_id} not found")
             case ["config", name] | ["subjects", name, "versions"] | ["subjects", name, "versions", _]:
                 if not may_read(name, is_audited=True):
-                    return _error_response(ACCESS_DENIED, f"{principal} may not read the subject '{name}'.")
+                    return error_response(Code.ACCESS_DENIED, f"{principal} may not read the subject '{name}'.")
                 if all(version.isalnum() for version in segments[3:]):
                     return await get(segments, flags)
-        return _error_response(404, "The broker does not read this resource from an external schema registry.")
+        return error_response(404, "The broker does not read this resource from an external schema registry.")
 
     def _may_read(self, principal: str, host: str, subject: str, *, is_audited: bool = False) -> bool:
         # The registry or its proxy could take a context prefix or a relative path for the name of another subject.
@@ -139,15 +140,11 @@ async def _list_versions(
     try:
         versions = expect(parse_response(await get(["schemas", "ids", schema_id, "versions"], flags)), list)
     except RegistryRequestError as error:
-        if error.error_code == SCHEMA_NOT_FOUND:  # a proxy can also send the status 404
+        if error.error_code == Code.SCHEMA_NOT_FOUND:  # a proxy can also send the status 404
             return []
         raise
     return [version async for version in sliced(versions) if may_read(get_member(version, "subject", str))]
 
 
-def _json_response(document: object, status: int = 200) -> RestResponse:
-    return RestResponse(status, json.dumps(document).encode())
-
-
-def _error_response(code: int, message: str) -> RestResponse:
-    return _json_response({"error_code": code, "message": message}, code if code < 1000 else code // 100)
+def _json_response(document: object) -> RestResponse:
+    return RestResponse(200, json.dumps(document).encode())

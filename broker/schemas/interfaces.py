@@ -52,7 +52,7 @@ class SchemaProcessor(Protocol):
 
 
 class SchemaServices(NamedTuple):
-    """What a broker has if a built-in or an external registry is configured."""
+    """A broker's built-in or external registry, and the process pool that parses its schemas."""
 
     registry: SchemaRegistry
     processor: SchemaProcessor

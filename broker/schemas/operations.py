@@ -8,6 +8,7 @@ from functools import lru_cache
 from typing import TYPE_CHECKING, NamedTuple, cast
 
 from odradek.protocol.schemas.model import AVRO, JSON, PROTOBUF, InvalidSchema, InvalidValue, ParsedSchema, SchemaSource
+from odradek.protocol.stored.schema_registry import encode_json
 
 if TYPE_CHECKING:
     from odradek.protocol.schemas.protobuf import ProtobufSchema
@@ -63,8 +64,7 @@ def decode(source: SchemaSource, payloads: Sequence[bytes]) -> list[bytes | Inva
     results: list[bytes | InvalidValue] = []
     for payload in payloads:
         try:
-            text = json.dumps(schema.decode(payload), ensure_ascii=False, separators=(",", ":"))
-            results.append(text.encode(errors="backslashreplace"))
+            results.append(encode_json(schema.decode(payload)))
         except InvalidValue as error:
             results.append(error)
     return results

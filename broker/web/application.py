@@ -234,9 +234,8 @@ class _RouteHandler(RequestHandler):
 
     def on_connection_close(self) -> None:
         super().on_connection_close()
-        self._respond(
-            self.application.render_error("aborted", "503 Service Unavailable")
-        )  # frees the body and the handler
+        # Responding frees the body and the handler.
+        self._respond(self.application.render_error("aborted", "503 Service Unavailable"))
 
     def compute_etag(self) -> None:
         """Do not hash responses, which are never cached."""

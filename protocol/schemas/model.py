@@ -34,6 +34,11 @@ class SchemaSource(NamedTuple):
     text: str
     dependencies: tuple[tuple[str, str], ...] = ()
 
+    @property
+    def length(self) -> int:
+        """The number of characters in the schema, its dependencies and their names."""
+        return len(self.text) + sum(len(name) + len(text) for name, text in self.dependencies)
+
 
 class ParsedSchema(Protocol):
     """A valid schema. Its time and memory are unbounded, so use it only in a schema process."""

@@ -40,7 +40,10 @@ class SchemaReference(NamedTuple):
 
 
 class SchemaDefinition(NamedTuple):
-    """What a schema id stands for. `contract` is a JSON object with the CONTRACT_MEMBERS of a migrated schema."""
+    """A schema's type, text and references, which all versions with the same id share.
+
+    `contract` is a JSON object with the metadata and rules of a migrated schema, or empty.
+    """
 
     schema_type: str
     text: str

@@ -17,7 +17,9 @@ from odradek.broker.api.produce.schema_validation import MAX_WAIT_S
 from odradek.broker.network.route import RequestContext
 from odradek.broker.runtime.tasks import TaskOwner
 from odradek.broker.runtime.timeouts import timeout
+from odradek.broker.schemas.errors import RegistryErrorCode
 from odradek.broker.schemas.interfaces import RestRequest, SchemaRegistry
+from odradek.storage.env.log_rate_limiter import LogRateLimiter
 from odradek.storage.fair_eviction import FairEvictionPolicy
 from odradek.storage.limits import ResourceLimit, TenantShares
 
@@ -29,7 +31,6 @@ LOOKUP_TIMEOUT_S = 10
 LOG_INTERVAL_S = 10
 MAX_CACHED_IDS = 20_000
 MAX_LOOKUPS = 256
-SCHEMA_NOT_FOUND = 40403
 
 _Key = tuple[str, int]
 """A subject and a schema id."""
@@ -57,7 +58,7 @@ class SchemaIdCache:
         self._eviction = FairEvictionPolicy[_Key](ResourceLimit("", MAX_CACHED_IDS, shares))
         self._lookups: dict[tuple[_Key, str], _Lookup] = {}  # per tenant, because the response depends on ACLs
         self._lookup_limit = ResourceLimit("", MAX_LOOKUPS, shares)
-        self._next_log_s = -math.inf
+        self._failure_log = LogRateLimiter(LOG_INTERVAL_S)
 
     def is_cached(self, subject: str, schema_id: int, context: RequestContext) -> bool:
         """See `SchemaIdVerifier`."""
@@ -99,8 +100,7 @@ class SchemaIdCache:
         try:
             is_registered = subject in await self._fetch_subjects(schema_id, principal, host)
         except Exception as error:  # the top level of a task
-            if self._loop.time() >= self._next_log_s:
-                self._next_log_s = self._loop.time() + LOG_INTERVAL_S
+            if self._failure_log.allow(self._loop.time()):
                 logger.warning("schema id lookup failed subject=%s id=%d reason=%.200r", subject, schema_id, error)
             if key in self._checked_s:
                 self._checked_s[key] = start_s
@@ -123,6 +123,6 @@ class SchemaIdCache:
         match response.status, json.loads(response.body):
             case HTTPStatus.OK, list(subjects):
                 return subjects
-            case HTTPStatus.NOT_FOUND, {"error_code": code} if code == SCHEMA_NOT_FOUND:  # a proxy can also send 404
+            case HTTPStatus.NOT_FOUND, {"error_code": RegistryErrorCode.SCHEMA_NOT_FOUND}:  # a proxy can also send 404
                 return []
         raise ValueError(f"unexpected response with status {response.status}")

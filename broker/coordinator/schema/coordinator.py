@@ -11,12 +11,12 @@ from contextlib import asynccontextmanager
 from hashlib import sha256
 from typing import Any, NamedTuple
 
-from odradek.broker.coordinator.schema.errors import RegistryError
-from odradek.broker.coordinator.schema.errors import RegistryErrorCode as Code
 from odradek.broker.coordinator.schema.state import IMPORT, READWRITE, RegistryState
 from odradek.broker.coordinator.schema.store import Change, SchemaStore
 from odradek.broker.runtime.slicing import sliced
 from odradek.broker.schemas import operations
+from odradek.broker.schemas.errors import RegistryError
+from odradek.broker.schemas.errors import RegistryErrorCode as Code
 from odradek.broker.schemas.interfaces import SchemaProcessor
 from odradek.protocol.schemas.model import AVRO, InvalidSchema, SchemaSource
 from odradek.protocol.stored.schema_registry import (

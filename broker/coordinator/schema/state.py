@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from typing import Any, TypeVar
 
-from odradek.broker.coordinator.schema.errors import RegistryError, RegistryErrorCode
+from odradek.broker.schemas.errors import RegistryError, RegistryErrorCode
 from odradek.config.constants import COMPATIBILITY_LEVELS
 from odradek.protocol.schemas.model import MAX_DEPENDENCIES, MAX_SOURCE_LENGTH, SchemaSource
 from odradek.protocol.stored.schema_registry import (
@@ -182,10 +182,11 @@ class RegistryState:
                 dependencies.append((name, found.definition.text))
 
         visit(definition.references)
-        if len(definition.text) + sum(len(name) + len(text) for name, text in dependencies) > MAX_SOURCE_LENGTH:
+        source = SchemaSource(definition.schema_type, definition.text, tuple(dependencies))
+        if source.length > MAX_SOURCE_LENGTH:
             message = f"The schema and its dependencies exceed {MAX_SOURCE_LENGTH} characters."
             raise RegistryError(RegistryErrorCode.SCHEMA_TOO_LARGE, message)
-        return SchemaSource(definition.schema_type, definition.text, tuple(dependencies))
+        return source
 
 
 def _referenced_keys(version: SchemaVersion) -> set[RecordKey]:

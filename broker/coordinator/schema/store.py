@@ -16,7 +16,6 @@ from math import ceil, inf
 from typing import NamedTuple
 
 from odradek.broker.coordinator.runtime.tenant_headers import HEADER_KEY, parse_tenants
-from odradek.broker.coordinator.schema.errors import RegistryError, RegistryErrorCode
 from odradek.broker.coordinator.schema.state import RegistryState
 from odradek.broker.partition.internal_log import InternalTopicLog
 from odradek.broker.partition.manager import PartitionManager
@@ -25,10 +24,11 @@ from odradek.broker.runtime.executors import Executors
 from odradek.broker.runtime.fair_semaphore import FairSemaphore
 from odradek.broker.runtime.slicing import TimeSlice
 from odradek.broker.runtime.timeouts import loop_time_s
+from odradek.broker.schemas.errors import RegistryError, RegistryErrorCode
 from odradek.protocol.records.batch import BatchHeader, iter_batches
 from odradek.protocol.records.builder import RecordTuple, build_batch
 from odradek.protocol.records.record import read_uncompressed_records
-from odradek.protocol.records.view import RecordView
+from odradek.protocol.records.view import RecordView, view_records
 from odradek.protocol.stored.schema_registry import (
     MAX_ID,
     MAX_ID_KEY,
@@ -59,7 +59,7 @@ CLUSTER_HEADER_KEY = "odradek.cluster.id"
 MAX_ID_HEADER_KEY = "odradek.max.id"
 """The highest id before the record, in four bytes. It shows that earlier gaps in the log hide no higher one."""
 QUIET_PERIOD_S = 30.0
-"""For how long after a record of another writer the registry rejects writes."""
+"""The registry rejects writes for this long after another writer has appended a record."""
 MAX_RECORD_BYTES = 4 * 1024 * 1024
 """Records are parsed on the event loop, because a thread would hold the GIL for just as long."""
 
@@ -76,7 +76,7 @@ Change = tuple[RecordKey, RecordValue]
 
 
 class _Entry(NamedTuple):
-    """What the store knows about a key that has a value.
+    """The key encodings, estimated memory and tenant of one stored version, config or mode.
 
     Registries order the members of a key differently. A change is written under each encoding that the log contains,
     or an old value would return once compaction has removed the tombstone.
@@ -277,10 +277,8 @@ class SchemaStore:
         self._replayed_s = loop_time_s()
 
     async def _replay_batch(self, header: BatchHeader, records: bytes, time_slice: TimeSlice) -> None:
-        position = 0
-        for _ in range(header.record_count):
-            record = RecordView(records, position, len(records))
-            position, offset = record.end, header.base_offset + record.offset_delta
+        for record in view_records(records, header.record_count, 0, len(records)):
+            offset = header.base_offset + record.offset_delta
             if offset >= self._next_offset:
                 if self._limit.used > 2 * self._limit.maximum or record.body_size > MAX_RECORD_BYTES:
                     raise RegistryError(

@@ -8,14 +8,14 @@ from typing import Any, NamedTuple
 from urllib.parse import parse_qsl, unquote
 
 from odradek.broker.coordinator.schema.coordinator import Candidate, SchemaCoordinator
-from odradek.broker.coordinator.schema.errors import RegistryError
-from odradek.broker.coordinator.schema.errors import RegistryErrorCode as Code
 from odradek.broker.coordinator.schema.state import (
     LATEST,
     MODES,
     RegistryState,
 )
 from odradek.broker.runtime.slicing import TimeSlice, sliced
+from odradek.broker.schemas.errors import RegistryError
+from odradek.broker.schemas.errors import RegistryErrorCode as Code
 from odradek.broker.schemas.interfaces import RestRequest
 from odradek.broker.schemas.subjects import acl_resource_name
 from odradek.broker.security.acl import (

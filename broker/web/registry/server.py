@@ -6,9 +6,9 @@ from http import HTTPStatus
 
 from odradek.broker.monitoring.components import MonitoredComponents
 from odradek.broker.runtime.fair_semaphore import FairSemaphore
+from odradek.broker.schemas.errors import error_response
 from odradek.broker.schemas.interfaces import CONTENT_TYPE, RestRequest, SchemaRegistry
 from odradek.broker.web import policy
-from odradek.broker.web.registry.service import error_response
 from odradek.broker.web.server import (
     ANY_PATH,
     HttpError,
@@ -83,4 +83,4 @@ class RegistryServer:
 
 def _render_error(message: str, status: str) -> HttpResponse:
     code = int(status.partition(" ")[0])
-    return HttpResponse(status, CONTENT_TYPE, error_response(code, code, message).body)
+    return HttpResponse(status, CONTENT_TYPE, error_response(code, message).body)

@@ -15,8 +15,6 @@ from odradek.broker.coordinator.errors import GroupIdNotFound
 from odradek.broker.coordinator.group.classic.group import ClassicGroup
 from odradek.broker.coordinator.group.coordinator import GroupCoordinator
 from odradek.broker.coordinator.schema.coordinator import SchemaCoordinator
-from odradek.broker.coordinator.schema.errors import RegistryError
-from odradek.broker.coordinator.schema.errors import RegistryErrorCode as Code
 from odradek.broker.coordinator.schema.state import RegistryState
 from odradek.broker.coordinator.schema.store import TOPIC_CONFIGS, SchemaStore
 from odradek.broker.metadata.controller.base import Controller
@@ -24,6 +22,8 @@ from odradek.broker.metadata.controller.topics import NewTopic
 from odradek.broker.metadata.errors import TopicAlreadyExists
 from odradek.broker.metadata.image import NO_LEADER
 from odradek.broker.runtime.timeouts import loop_time_s, timeout
+from odradek.broker.schemas.errors import RegistryError, error_response
+from odradek.broker.schemas.errors import RegistryErrorCode as Code
 from odradek.broker.schemas.interfaces import RestRequest, RestResponse, SchemaProcessor, SchemaProcessUnavailable
 from odradek.broker.security.acl import ANONYMOUS_PRINCIPAL
 from odradek.broker.security.authorizer import StandardAuthorizer
@@ -42,16 +42,10 @@ logger = logging.getLogger(__name__)
 
 TIMEOUT_S = 14.0
 """Shorter than the timeout of an Envelope, so that the leader's own error reaches the client."""
-MAX_MESSAGE_LENGTH = 8000
 MAX_TARGET_BYTES = 8192
 _ELECTION_PROTOCOL = "sr"
 _ELECTION_QUERY = RestRequest("ELECTION", "/")
 """Asks a group coordinator whether other registries are running. It cannot be sent over HTTP."""
-
-
-def error_response(code: int, status: int, message: str) -> RestResponse:
-    """Build an error in Confluent's format."""
-    return RestResponse(status, encode_json({"error_code": code, "message": message[:MAX_MESSAGE_LENGTH]}))
 
 
 class RegistryService:
@@ -98,7 +92,7 @@ class RegistryService:
         method, _, target = head[:MAX_TARGET_BYTES].decode(errors="replace").partition(" ")
         request = RestRequest(method, target, body)
         if len(head) > MAX_TARGET_BYTES or len(body) > MAX_BODY_BYTES:  # without ACLs, any client can send an Envelope
-            response = error_response(413, 413, "The request is too large.")
+            response = error_response(413, "The request is too large.")
         elif request == _ELECTION_QUERY:
             response = await self._respond(self._query_election())
         else:
@@ -121,9 +115,10 @@ class RegistryService:
             code, message = Code.FORWARDING_FAILED, f"Forwarding the request failed: {error}"
         except TimeoutError:
             code, message = Code.OPERATION_TIMEOUT, "The operation timed out."
-        if code.status >= 500 and self._failure_log.allow(loop_time_s(), code):
+        response = error_response(code, message)
+        if response.status >= 500 and self._failure_log.allow(loop_time_s(), code):
             logger.warning("schema registry request failed error=%s reason=%s", code.name, message)
-        return error_response(code, code.status, message)
+        return response
 
     def _require_running(self) -> GroupCoordinator:
         if (groups := self._get_groups()) is None:

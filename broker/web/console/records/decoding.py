@@ -98,7 +98,7 @@ class RecordDecoder:
             elif isinstance(error, RegistryRequestError) and error.status == 404:
                 self._unknown_ids.add(schema_id)
             raise
-        size = len(source.text) + sum(len(name) + len(text) for name, text in source.dependencies)
+        size = source.length
         if self._cached_chars + size > MAX_CACHED_CHARS:
             self._sources, self._cached_chars = {}, 0
         self._sources[schema_id] = source

@@ -1,6 +1,11 @@
-"""The error codes of Confluent Schema Registry's REST API."""
+"""The error codes and error responses of Confluent Schema Registry's REST API."""
 
 from enum import IntEnum
+
+from odradek.broker.schemas.interfaces import RestResponse
+from odradek.protocol.stored.schema_registry import encode_json
+
+MAX_MESSAGE_LENGTH = 8000
 
 
 class RegistryErrorCode(IntEnum):
@@ -34,11 +39,6 @@ class RegistryErrorCode(IntEnum):
     FORWARDING_FAILED = 50003
     UNKNOWN_LEADER = 50004
 
-    @property
-    def status(self) -> int:
-        """The HTTP status."""
-        return self // 100 if self >= 1000 else int(self)
-
 
 class RegistryError(Exception):
     """A request failed. A write that fails with a status of 500 may still take effect."""
@@ -46,3 +46,9 @@ class RegistryError(Exception):
     def __init__(self, code: RegistryErrorCode, message: str) -> None:
         super().__init__(message)
         self.code = code
+
+
+def error_response(code: int, message: str) -> RestResponse:
+    """Build the response for a RegistryErrorCode or a plain HTTP status."""
+    status = code // 100 if code >= 1000 else int(code)
+    return RestResponse(status, encode_json({"error_code": code, "message": message[:MAX_MESSAGE_LENGTH]}))
