@@ -461,6 +461,45 @@ async def test_the_sweep_deletes_each_orphan_once_and_its_manifest_first(tmp_pat
     await run_broker(tmp_path, use)
 
 
+async def test_a_failed_sweep_is_retried_before_its_next_interval(tmp_path: Path, monkeypatch):
+    attempts = []
+
+    async def fail_twice(self: OrphanSweep) -> None:
+        attempts.append(self)
+        if len(attempts) <= 2:
+            raise RemoteStorageError("outage")
+
+    monkeypatch.setattr(OrphanSweep, "run", fail_twice)
+    await run_broker(tmp_path, lambda session: session.wait_until(lambda: len(attempts) >= 3))
+    assert len(attempts) == 3
+
+
+async def test_deleting_a_topic_while_an_upload_opens_its_segment_logs_no_error(tmp_path: Path, monkeypatch, caplog):
+    is_opening, is_deleted, run_io = threading.Event(), threading.Event(), Executors.run_io
+
+    def run_after_deletion(call: Callable[[], T]) -> T:
+        is_opening.set()
+        assert is_deleted.wait(60)
+        return call()
+
+    async def delay_uploads(self: Executors, log_dir: str, call: Callable[[], T]) -> T:
+        is_upload = log_dir.startswith("uploads:")
+        return await run_io(self, log_dir, partial(run_after_deletion, call) if is_upload else call)
+
+    def use(session: Session) -> None:
+        create_tiered_topic(session.client, TOPIC, segment_ms="1")
+        session.append(2)
+        session.wait_until(is_opening.is_set)
+        session.client.delete_topic(TOPIC)
+        session.wait_until(lambda: not (tmp_path / "data" / f"{TOPIC}-0").exists())
+        is_deleted.set()
+        session.wait_until_store_is_empty()
+
+    monkeypatch.setattr(Executors, "run_io", delay_uploads)
+    await run_broker(tmp_path, use)
+    assert not [record.getMessage() for record in caplog.records if record.levelname == "ERROR"]
+
+
 async def run_io_inline(self: Executors, log_dir: str, call: Callable[[], T]) -> T:
     """Keep all file operations on one thread, which CrashFS requires."""
     await asyncio.sleep(0)

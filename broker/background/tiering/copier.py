@@ -201,13 +201,11 @@ class SegmentCopier:
         upload = SegmentUpload(partition.log, offsets)
         runner = _UploadRunner(upload, partition.log, self._run_io)
         try:
-            try:
-                await runner.run(upload.open)
-            except StorageError:
-                if upload.is_valid():
-                    raise
+            failure = await runner.run(partial(_try_open, upload))
             if not upload.is_valid():
                 return None
+            if failure is not None:
+                raise failure
             segment = upload.describe(key, context.catalog.next_segment_id())
             context.stats.topic(key.topic).copy_requests += 1
             await context.catalog.start_copy(segment)
@@ -270,6 +268,15 @@ class _UploadRunner:
         self._is_closed = True
         if not self._is_running:
             self.upload.close()
+
+
+def _try_open(upload: SegmentUpload) -> StorageError | None:
+    """Return the error, if any. Deleting a topic removes its files and cancels its copy, which is no I/O failure."""
+    try:
+        upload.open()
+    except StorageError as failure:
+        return failure
+    return None
 
 
 def _identify(partition: Partition) -> TopicIdPartition:

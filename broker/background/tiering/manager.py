@@ -334,12 +334,21 @@ class RemoteLogManager:
             await self._remove([(log.remote, offsets[log]) for log in logs if log.remote])
 
     async def sweep(self) -> None:
-        """Delete orphaned objects."""
-        if self._is_loaded and self._context.catalog.failure is None:
-            try:
-                await OrphanSweep(self._context, self._descriptors).run()
-            except RemoteStorageError as failure:
-                logger.warning("cannot sweep the remote tier reason=%s", failure)
+        """Delete orphaned objects, and retry with exponential backoff until that succeeds.
+
+        After a crash, only the sweep deletes the `topic.json` of a deleted topic that has no segments.
+        """
+        config = self._context.config()
+        backoff_ms = min(config.task_interval_ms, config.orphan_sweep_interval_ms)
+        while True:
+            if self._is_loaded and self._context.catalog.failure is None:
+                try:
+                    await OrphanSweep(self._context, self._descriptors).run()
+                    return
+                except RemoteStorageError as failure:
+                    logger.warning("cannot sweep the remote tier reason=%s", failure)
+            await asyncio.sleep(backoff_ms / 1000)
+            backoff_ms = min(2 * backoff_ms, config.orphan_sweep_interval_ms)
 
 
 def _reconfigured_topics(delta: MetadataDelta, image: MetadataImage) -> list[TopicImage]:
