@@ -19,7 +19,8 @@ from tests.support.raw_client import eventually
 START_TIMEOUT_S = 30.0
 STOP_TIMEOUT_S = 20.0
 POLL_INTERVAL_S = 0.1
-SCRAPE_INTERVAL_MS = 500
+SCRAPE_INTERVAL_MS = 1000
+"""Also the scrape timeout. On a busy machine a scrape can fail, which hides all series until the next one succeeds."""
 
 
 class Series(NamedTuple):

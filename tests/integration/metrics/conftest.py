@@ -36,7 +36,7 @@ PROPERTIES = {"odradek.log.writeback.window.bytes": "65536", "log.cleaner.backof
 ROUND_S = 0.02
 DELAY_MS = 1_000
 # Scrapes needed under traffic before rates and quantiles are available.
-SCRAPES = 8
+SCRAPES = 5
 
 
 class MonitoredBroker(NamedTuple):

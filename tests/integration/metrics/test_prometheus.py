@@ -16,7 +16,7 @@ from tests.support.broker import BrokerProcess, is_reference_run
 from tests.support.grafana import PanelQuery
 from tests.support.log_dirs import create_in, log_dirs, new_directories
 from tests.support.prometheus_server import Prometheus, promtool
-from tests.support.raw_client import RawClient
+from tests.support.raw_client import RawClient, eventually
 from tests.support.tiered import create_tiered_topic, tiered_properties
 
 pytestmark = [
@@ -24,7 +24,7 @@ pytestmark = [
     pytest.mark.skipif(is_reference_run(), reason="requires Odradek's metrics endpoint"),
 ]
 
-RATE_S = 5
+RATE_S = 10
 VALUES = {"__rate_interval": f"{RATE_S}s", "instance": ".+", "topic": ".+", "group": ".+", "request": ".+"}
 # Panels that may be empty for a healthy broker, with the reason.
 EMPTY_WHEN_HEALTHY = {
@@ -53,12 +53,7 @@ HOST_DEPENDENT_ALERTS = {
     "uid", sorted(grafana.dashboards().keys() - {SECURITY_DASHBOARD, TIERED_DASHBOARD, CLUSTER_DASHBOARD})
 )
 def test_every_panel_has_data(monitored_broker: MonitoredBroker, uid: str) -> None:
-    empty: list[PanelQuery] = []
-    for panel_query in grafana.panel_queries():
-        if panel_query.dashboard == uid and not has_data(monitored_broker.prometheus, panel_query):
-            empty.append(panel_query)
-    unexpected = [entry for entry in empty if (entry.dashboard, entry.panel) not in EMPTY_WHEN_HEALTHY]
-    assert not unexpected, "\n".join(entry.expression for entry in unexpected)
+    wait_for_panels(monitored_broker.prometheus, uid)
 
 
 def test_every_tiered_storage_panel_has_data(tmp_path: Path) -> None:
@@ -69,14 +64,19 @@ def test_every_tiered_storage_panel_has_data(tmp_path: Path) -> None:
         with RawClient((broker.host, broker.port)) as client:
             create_tiered_topic(client, "t")
         prometheus.start()
-        for panel_query in grafana.panel_queries():
-            if panel_query.dashboard == TIERED_DASHBOARD:
-                prometheus.wait_until(partial(has_data, prometheus, panel_query), what=panel_query.expression)
+        wait_for_panels(prometheus, TIERED_DASHBOARD)
         output = promtool("check", "metrics", stdin=broker.http_get("/metrics"), expected=(0, 3))
         assert not [line for line in output.splitlines() if line.startswith("odradek_")]
     finally:
         prometheus.stop()
         broker.close()
+
+
+def wait_for_panels(prometheus: Prometheus, uid: str) -> None:
+    """Wait until each query of a dashboard has produced a number."""
+    for panel_query in grafana.panel_queries():
+        if panel_query.dashboard == uid and (uid, panel_query.panel) not in EMPTY_WHEN_HEALTHY:
+            prometheus.wait_until(partial(has_data, prometheus, panel_query), what=panel_query.expression)
 
 
 def has_data(prometheus: Prometheus, panel_query: PanelQuery) -> bool:
@@ -92,7 +92,8 @@ def has_data(prometheus: Prometheus, panel_query: PanelQuery) -> bool:
 def test_every_variable_has_values(monitored_broker: MonitoredBroker) -> None:
     for uid, name, query in grafana.variables():
         metric, _, label = query.removeprefix("label_values(").removesuffix(")").rpartition(", ")
-        results = monitored_broker.prometheus.query(grafana.substitute_variables(metric, VALUES))
+        expression = grafana.substitute_variables(metric, VALUES)
+        results = eventually(partial(monitored_broker.prometheus.query, expression), interval_s=0.1, what=expression)
         assert {entry.labels.get(label) for entry in results} - {None}, (uid, name)
         if name == "group":
             assert GROUP in {entry.labels[label] for entry in results}
@@ -101,7 +102,12 @@ def test_every_variable_has_values(monitored_broker: MonitoredBroker) -> None:
 def test_every_rule_is_evaluated_and_none_fires_on_a_healthy_broker(monitored_broker: MonitoredBroker) -> None:
     prometheus = monitored_broker.prometheus
     prometheus.wait_until(lambda: "unknown" not in prometheus.alerts().values(), what="all rules to be evaluated")
-    states = prometheus.alerts()
+
+    def get_states_if_scraped() -> dict[str, str]:
+        states = prometheus.alerts()
+        return states if states["OdradekDown"] == "inactive" else {}
+
+    states = eventually(get_states_if_scraped, interval_s=0.1, what="OdradekDown to be inactive")
     assert {name for name, state in states.items() if state != "inactive"} <= HOST_DEPENDENT_ALERTS
     assert states.keys() >= HOST_DEPENDENT_ALERTS
 
