@@ -83,7 +83,7 @@ def package_files(wheel: Path) -> set[str]:
         return {name for name in archive.namelist() if ".dist-info/" not in name}
 
 
-@pytest.mark.timeout(900)
+@pytest.mark.timeout(1800)  # compiling takes 15 minutes while other tests use both cores
 @pytest.mark.slow
 @pytest.mark.parametrize("form", sized(["pure"], full=["pure", "compiled"]))  # the image has a compiled wheel too
 def test_installed_wheel_works_in_project_with_same_module_names(checkout: Path, tmp_path: Path, form: str) -> None:
