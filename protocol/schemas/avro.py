@@ -2,6 +2,8 @@
 
 import warnings
 from collections.abc import Iterable
+from contextlib import suppress
+from functools import cached_property
 from typing import Any, Self
 
 from avro import compatibility
@@ -12,7 +14,7 @@ from avro.schema import NamedSchema, RecordSchema, Schema, make_avsc_object
 
 from odradek.protocol.schemas.avro_values import decode_value, encode_value, get_type_name, has_valid_default
 from odradek.protocol.schemas.model import InvalidSchema, InvalidValue, SchemaSource
-from odradek.protocol.schemas.text import dump_json, limit_reasons, load_json, report_as
+from odradek.protocol.schemas.text import dump_json, limit_reasons, load_json, parse_finite, report_as
 
 # Java prints these attributes first, then custom properties, then the aliases of a type.
 _TYPE_ATTRIBUTES = ("type", "name", "namespace", "doc", "fields", "symbols", "items", "values", "size", "default")
@@ -20,21 +22,40 @@ _FIELD_ATTRIBUTES = ("name", "type", "doc", "default", "order", "aliases")
 
 
 class AvroSchema:
-    """A `ParsedSchema` for Avro. The constructor raises InvalidSchema."""
+    """A `ParsedSchema` for Avro. The constructor and the texts raise InvalidSchema.
+
+    Only the texts to store require valid names, so that a schema from a more lenient registry remains usable.
+    """
 
     def __init__(self, source: SchemaSource) -> None:
         with report_as(InvalidSchema), warnings.catch_warnings(action="ignore"):  # unknown logical types are valid
-            imported: dict[str, NamedSchema] = {}
-            definitions: dict[str, Any] = {}
+            types: dict[str, NamedSchema] = {}
+            self._definitions: dict[str, Any] = {}
             for _, text in source.dependencies:
-                _parse(load_json(text), imported, definitions)
-            document = load_json(source.text)
-            sorted_document = load_json(dump_json(document, sort_keys=True))
-            self.canonical_text = dump_json(_Formatter(imported).format(document))
-            self.normalized_text = dump_json(_Formatter(imported).format(sorted_document))
-            qualified = _Formatter(imported, is_for_parser=True).format(document)
-            self._schema = _parse(document, imported, definitions)
-            self.lookup_text = dump_json(_flatten(qualified, definitions), sort_keys=True)
+                _parse(load_json(text), types, self._definitions)
+            self._imported = list(types)
+            self._text = source.text
+            self._schema = _parse(load_json(source.text), types, self._definitions)
+
+    @cached_property
+    def canonical_text(self) -> str:
+        """See `ParsedSchema.canonical_text`."""
+        with report_as(InvalidSchema):
+            return dump_json(_Formatter(self._imported).format(load_json(self._text)))
+
+    @cached_property
+    def normalized_text(self) -> str:
+        """See `ParsedSchema.normalized_text`."""
+        with report_as(InvalidSchema):
+            sorted_text = dump_json(load_json(self._text), sort_keys=True)
+            return dump_json(_Formatter(self._imported).format(load_json(sorted_text)))
+
+    @cached_property
+    def lookup_text(self) -> str:
+        """See `ParsedSchema.lookup_text`."""
+        with report_as(InvalidSchema):
+            qualified = _Formatter(self._imported, is_for_parser=True).format(load_json(self._text))
+            return dump_json(_flatten(qualified, self._definitions), sort_keys=True)
 
     def find_incompatibilities(self, writer: Self) -> list[str]:
         """See `ParsedSchema.find_incompatibilities`."""
@@ -73,7 +94,12 @@ def _parse(document: Any, types: dict[str, NamedSchema], definitions: dict[str, 
         return types[document]
     names = _FullNames(validate_names=False)
     names.names = types
-    return make_avsc_object(document, names, validate_names=False)
+    schema = make_avsc_object(document, names, validate_names=False)
+    for name, node in formatter.definitions.items():
+        if node["type"] == "enum":
+            types[name].set_prop("symbols", node["symbols"])
+            types[name].set_prop("default", node.get("default"))
+    return schema
 
 
 def _flatten(document: Any, definitions: dict[str, Any]) -> list[Any]:
@@ -124,7 +150,7 @@ class _Formatter:
 
     Args:
         imported: The full names of the types in the dependencies.
-        is_for_parser: Write only full names, and write errors as records, which the checker requires.
+        is_for_parser: Accept any name, write only full names, and write errors as records, which the checker requires.
     """
 
     def __init__(self, imported: Iterable[str], *, is_for_parser: bool = False) -> None:
@@ -145,6 +171,9 @@ class _Formatter:
             raise InvalidSchema(f"expected a type, but found {dump_json(kind)}")
         if kind in NAMED_TYPES and len(node) > 1:
             self._format_definition(node, namespace)
+            if kind == "enum" and self._is_for_parser:
+                # The library rejects some symbols that Java accepts, so `_parse` sets them afterwards.
+                return {"type": kind, "name": node["name"], "symbols": [], "aliases": node.get("aliases", [])}
         elif kind in ("array", "map"):
             key = "items" if kind == "array" else "values"
             node[key] = self.format(node.get(key), namespace)
@@ -154,6 +183,9 @@ class _Formatter:
                 raise InvalidSchema(f"the type {kind} is not defined in the schema or its references")
             return name if name == kind and "." not in name else self._abbreviate(name, namespace)
         return kind if len(node) == 1 else _order(node, _TYPE_ATTRIBUTES)
+
+    def _is_valid_name(self, name: Any) -> bool:
+        return isinstance(name, str) and (self._is_for_parser or name.isidentifier())
 
     def _abbreviate(self, full_name: str, enclosing: str) -> str:
         if self._is_for_parser:
@@ -168,7 +200,7 @@ class _Formatter:
             raise InvalidSchema(f"the name and the namespace of each {node['type']} must be strings")
         full_name = _qualify(name, enclosing if namespace is None else namespace)
         namespace, _, name = full_name.rpartition(".")
-        if not name.isidentifier() or full_name.startswith("."):  # existing namespaces often contain hyphens
+        if not self._is_valid_name(name) or full_name.startswith("."):  # existing namespaces often contain hyphens
             raise InvalidSchema(f"{full_name!r} is not a valid type name")
         if full_name in self.definitions:
             raise InvalidSchema(f"the type {full_name} is defined twice")
@@ -183,14 +215,21 @@ class _Formatter:
             del node["aliases"]
             node["aliases"] = [self._abbreviate(alias, namespace) for alias in sorted(aliases)]
         if node["type"] == "enum":
-            _get_list(node, "symbols", str)
+            symbols = _get_list(node, "symbols", str)
+            if len(set(filter(self._is_valid_name, symbols))) < len(symbols):
+                raise InvalidSchema(f"the symbols of {full_name} must be distinct, valid names")
+            if node.get("default") not in (None, *symbols):
+                raise InvalidSchema(f"the default of {full_name} is not one of its symbols")
         elif node["type"] != "fixed":
             node["fields"] = [self._format_field(field, namespace) for field in _get_list(node, "fields", dict)]
 
     def _format_field(self, field: dict[str, Any], namespace: str) -> dict[str, Any]:
-        if not isinstance(name := field.get("name"), str) or not name.isidentifier():
+        if not self._is_valid_name(name := field.get("name")):
             raise InvalidSchema(f"{dump_json(name)} is not a valid field name")
         field = field | {"type": self.format(field.get("type"), namespace)}
+        if field["type"] in ("float", "double") and isinstance(field.get("default"), str):
+            with suppress(ValueError):
+                field["default"] = parse_finite(field["default"])
         if "aliases" in field:
             field["aliases"] = sorted(_get_list(field, "aliases", str))
         if (order := str(field.pop("order", "ascending")).lower()) != "ascending":

@@ -10,7 +10,7 @@ from fractions import Fraction
 from itertools import islice, product
 from typing import Any
 
-from jsonschema import Draft202012Validator
+from jsonschema import Draft202012Validator, ValidationError, validators
 
 from odradek.protocol.schemas.text import MAX_REASONS, dump_json, limit_reasons
 
@@ -50,6 +50,19 @@ SCHEMA_MAP_KEYWORDS = {"properties", "patternProperties", "dependentSchemas"}
 _MAX_STEPS = 100_000
 _TYPES = {name: Node(type=name) for name in ("null", "boolean", "integer", "number", "string", "array", "object")}
 _SIZE_SUFFIXES = {"string": "Length", "array": "Items", "object": "Properties"}
+
+
+def _is_multiple(number: float, divisor: float) -> bool:
+    """Divide in decimal, because 19.99 is not a multiple of 0.01 in binary floating point."""
+    return not Fraction(str(number)) % Fraction(str(divisor))
+
+
+def _check_multiple(validator: Any, divisor: float, value: Any, schema: Node) -> Iterator[ValidationError]:
+    if validator.is_type(value, "number") and not _is_multiple(value, divisor):
+        yield ValidationError(f"{value} is not a multiple of {divisor}")
+
+
+NodeValidator = validators.extend(Draft202012Validator, {"multipleOf": _check_multiple})
 
 
 class _TooComplex(Exception):
@@ -211,10 +224,9 @@ def _find_stricter_keywords(reader: Node, writers: list[Node], types: set[str]) 
         for rank, keyword in enumerate(keywords):  # of two equal bounds, the exclusive one is stricter
             if keyword in reader and all(bound < (sign * reader[keyword], rank) for bound in bounds):
                 yield keyword
-    if "multipleOf" in reader:
-        divisor = Fraction(str(reader["multipleOf"]))
-        if all(Fraction(str(step)) % divisor for step in _collect(writers, "multipleOf")):
-            yield "multipleOf"
+    divisor = reader.get("multipleOf")
+    if divisor and not any(_is_multiple(step, divisor) for step in _collect(writers, "multipleOf")):
+        yield "multipleOf"
 
 
 def _collect(mappings: Iterable[dict[str, Any]], key: str) -> list[Any]:
@@ -249,7 +261,7 @@ def _is_equal(first: Any, second: Any) -> bool:
 
 
 def _accepts(node: Node, value: Any) -> bool:
-    return bool(Draft202012Validator(node).is_valid(value))
+    return bool(NodeValidator(node).is_valid(value))
 
 
 def _list_values(writers: list[Node], types: set[str]) -> list[Any] | None:

@@ -1,6 +1,7 @@
 """JSON Schema, drafts 4 to 2020-12. References resolve only within the schema and its dependencies."""
 
 from graphlib import CycleError, TopologicalSorter
+from itertools import groupby
 from typing import Any, Self
 from urllib.parse import urljoin
 
@@ -17,6 +18,7 @@ from odradek.protocol.schemas.json_compatibility import (
     SCHEMA_LIST_KEYWORDS,
     SCHEMA_MAP_KEYWORDS,
     Node,
+    NodeValidator,
     find_incompatibilities,
 )
 from odradek.protocol.schemas.model import InvalidSchema, InvalidValue, SchemaSource
@@ -53,7 +55,7 @@ class JsonSchema:
             self._validator = (
                 draft(document, registry=registry)
                 if self._has_dynamic_references
-                else jsonschema.Draft202012Validator(self._root, registry=Registry())
+                else NodeValidator(self._root, registry=Registry())
             )
 
     def find_incompatibilities(self, writer: Self) -> list[str]:
@@ -90,10 +92,20 @@ def _get_draft(schema: Any, default: Any) -> Any:
 
 
 def _check_schema(schema: Any, draft: Any) -> None:
-    try:
-        draft.check_schema(schema, format_checker=None)  # a valid pattern may use syntax that Python lacks
-    except jsonschema.SchemaError as error:
-        raise InvalidSchema(_describe(error)) from None
+    for error in draft(draft.META_SCHEMA, registry=Registry()).iter_errors(schema):
+        if not _is_harmless(error):
+            raise InvalidSchema(_describe(error))
+
+
+def _is_harmless(error: Any) -> bool:
+    """Return whether a violation of the metaschema leaves the meaning clear. Generated schemas often have these."""
+    if error.context:
+        branches = groupby(error.context, key=lambda cause: cause.schema_path[0])
+        return any(all(map(_is_harmless, causes)) for _, causes in branches)
+    match list(error.schema_path):
+        case [*_, "uniqueItems"] | [*_, "required", "minItems"] | [*_, "title" | "description" | "examples", "type"]:
+            return True
+    return False
 
 
 def _create_resource(schema: Any, default_draft: Any) -> Resource[Any]:
@@ -106,6 +118,7 @@ def _create_registry(root: Resource[Any], dependencies: dict[str, str], draft: A
     ids = [resource.id() or "" for resource in (*named.values(), root)]
     bases = dict.fromkeys(urljoin(base, "_") for base in (*named, *ids, *(urljoin(ids[-1], name) for name in named)))
     resolved = {urljoin(base, name): resource for base in bases for name, resource in named.items()}
+    resolved |= {urljoin(ids[-1], name): resource for name, resource in named.items()}  # the root takes precedence
     return Registry().with_resources((resolved | named).items())
 
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import base64
 import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
 from functools import cached_property
 from itertools import pairwise
 from typing import Any, Self
@@ -18,15 +17,16 @@ from google.protobuf.message import Message
 from google.protobuf.message_factory import GetMessageClass
 
 from odradek.protocol.records.varint import encode_varint, read_varint
-from odradek.protocol.schemas.model import InvalidSchema, InvalidValue, SchemaError, SchemaSource
+from odradek.protocol.schemas.model import InvalidSchema, InvalidValue, SchemaSource
 from odradek.protocol.schemas.protobuf_compatibility import iter_incompatibilities
 from odradek.protocol.schemas.protobuf_printer import ProtoPrinter, is_in_oneof, iter_messages
-from odradek.protocol.schemas.text import limit_reasons, shorten
+from odradek.protocol.schemas.text import limit_reasons, report_as
 
 RunProtoc = Callable[[str | FileDescriptorProto, Mapping[str, FileDescriptorProto]], list[FileDescriptorProto]]
 """See `odradek.broker.schemas.protoc.run_protoc`."""
 
 _DESCRIPTOR_FILE = "google/protobuf/descriptor.proto"
+_META_FILE = "confluent/meta.proto"
 _BASE64 = re.compile(r"(?!//)[A-Za-z0-9+/\r\n]+={0,2}")
 
 _STRING_OR_COMMENT = r""""(?:[^"\\]|\\.)*+"?|'(?:[^'\\]|\\.)*+'?|//[^\n]*|/\*.*?(?:\*/|\Z)"""
@@ -42,20 +42,22 @@ class ProtobufSchema:
         references: dict[str, FileDescriptorProto] = {}
         for name, text in source.dependencies:
             if name != _DESCRIPTOR_FILE:  # protoc and the printer rely on the built-in definition
-                with _report_as(InvalidSchema, f"invalid Protobuf reference {name[:100]!r}"):
+                with report_as(InvalidSchema, f"invalid Protobuf reference {name[:100]!r}"):
                     references[name] = self._compile(text, references)[-1]
                     references[name].name = name
-        with _report_as(InvalidSchema, "invalid Protobuf schema"):
+        with report_as(InvalidSchema, "invalid Protobuf schema"):
             *self._imports, self._file = self._compile(source.text, references)
             self._pool = DescriptorPool()
             for file in self._imports:
                 self._pool.Add(file)
             self._descriptor = self._pool.AddSerializedFile(self._file.SerializeToString())
+            if not self._file.message_type and len(self._file.dependency) == len(self._file.public_dependency) == 1:
+                self._descriptor = self._descriptor.dependencies[0]  # records use the messages of the imported file
 
     @cached_property
     def canonical_text(self) -> str:
         """The schema as a .proto file without comments. Raises InvalidSchema if no such file has the same meaning."""
-        with _report_as(InvalidSchema, "cannot convert the schema to a .proto file"):
+        with report_as(InvalidSchema, "cannot convert the schema to a .proto file"):
             file = self._parse_options(self._file)
             text = ProtoPrinter(
                 file, self._imports, is_normalized=False, has_explicit_maps=self._needs_explicit_maps()
@@ -67,15 +69,18 @@ class ProtobufSchema:
 
     @cached_property
     def normalized_text(self) -> str:
-        """Like `canonical_text`, with everything sorted except the messages."""
-        with _report_as(InvalidSchema, "cannot normalize the schema"):
+        """Like `canonical_text`, with everything sorted except the messages.
+
+        Map entries are never explicit, because Java serializers omit them from the indexes when they normalize.
+        """
+        with report_as(InvalidSchema, "cannot normalize the schema"):
             file = self._parse_options(self._file)
             return ProtoPrinter(file, self._imports, is_normalized=True, has_explicit_maps=False).print_file()
 
     @cached_property
     def lookup_text(self) -> str:
         """Like `canonical_text`, with the oneofs after the other fields, where other registries store them."""
-        with _report_as(InvalidSchema, "cannot convert the schema to a .proto file"):
+        with report_as(InvalidSchema, "cannot convert the schema to a .proto file"):
             file = self._parse_options(self._file)
             for message in iter_messages(file.message_type):
                 if all(field.type != field.TYPE_GROUP for field in message.field):  # a group's position is its index
@@ -91,12 +96,12 @@ class ProtobufSchema:
 
     def find_incompatibilities(self, writer: Self) -> list[str]:
         """Return the first reasons why this schema cannot read all data that was written with `writer`."""
-        with _report_as(InvalidSchema, "cannot compare the schemas"):
+        with report_as(InvalidSchema, "cannot compare the schemas"):
             return limit_reasons(iter_incompatibilities(self._descriptor, writer._descriptor))
 
     def decode(self, payload: bytes) -> Any:
         """Convert message indexes and a message to a JSON value, or raise InvalidValue."""
-        with _report_as(InvalidValue, "invalid Protobuf record"):
+        with report_as(InvalidValue, "invalid Protobuf record"):
             descriptor, position = self._read_message_indexes(payload)
             message = GetMessageClass(descriptor).FromString(payload[position:])
             if not message.IsInitialized():
@@ -110,10 +115,10 @@ class ProtobufSchema:
 
     def encode(self, value: Any, message_name: str = "") -> bytes:
         """Reverse `decode`, or raise InvalidValue. `message_name` may omit the package."""
-        with _report_as(InvalidValue, "invalid Protobuf value"):
+        with report_as(InvalidValue, "invalid Protobuf value"):
             descriptor, indexes = self._find_message(message_name)
             # Only well-known types have other JSON forms, but json_format takes "" and [] for an empty message.
-            if not isinstance(value, dict) and self._file.package != "google.protobuf":
+            if not isinstance(value, dict) and self._descriptor.package != "google.protobuf":
                 raise InvalidValue(f"{descriptor.full_name} needs a JSON object")
             message = json_format.ParseDict(value, GetMessageClass(descriptor)(), descriptor_pool=self._pool)
             header = [0] if indexes == [0] else [len(indexes), *indexes]
@@ -123,13 +128,19 @@ class ProtobufSchema:
         if not text.strip():
             raise InvalidSchema("it is empty")
         if _BASE64.fullmatch(text.strip()):
-            with _report_as(InvalidSchema, "it is neither a .proto file nor a descriptor in base64"):
+            with report_as(InvalidSchema, "it is neither a .proto file nor a descriptor in base64"):
                 file = FileDescriptorProto.FromString(base64.b64decode(text))
             return self._run_protoc(file, references)
         # Confluent prints its options without a leading dot, even in a package such as io.confluent that hides them.
         text = _replace_code(r"\((?=confluent\.(?:file|message|field|enum|enum_value)_meta\))", "(.", text)
         marked = _mark_map_entries(text)
-        files = self._run_protoc(marked, references)
+        try:
+            files = self._run_protoc(marked, references)
+        except InvalidSchema as error:
+            if 'Option "(.confluent.' not in str(error) or _META_FILE in text:
+                raise
+            # Confluent's converter for Kafka Connect uses these options without an import.
+            files = self._run_protoc(f'{marked}\nimport "{_META_FILE}";', references)
         if marked == text:
             return files
         for message in iter_messages(files[-1].message_type):
@@ -162,11 +173,12 @@ class ProtobufSchema:
 
     @cached_property
     def _messages(self) -> Sequence[Descriptor]:
-        return [self._descriptor.message_types_by_name[message.name] for message in self._file.message_type]
+        file = FileDescriptorProto.FromString(self._descriptor.serialized_pb)
+        return [self._descriptor.message_types_by_name[message.name] for message in file.message_type]
 
     def _read_message_indexes(self, payload: bytes) -> tuple[Descriptor, int]:
         """Return the record's message type and the position of its data. An empty list of indexes means [0]."""
-        with _report_as(InvalidValue, "invalid message indexes"):
+        with report_as(InvalidValue, "invalid message indexes"):
             count, position = read_varint(payload, 0)
             if count < 0:
                 raise InvalidValue("their number is negative")
@@ -181,7 +193,7 @@ class ProtobufSchema:
 
     def _find_message(self, name: str) -> tuple[Descriptor, list[int]]:
         for descriptor, indexes in _iter_indexed_messages(self._messages, []):
-            if not name or descriptor.full_name in (name.removeprefix("."), f"{self._file.package}.{name}"):
+            if not name or descriptor.full_name in (name.removeprefix("."), f"{self._descriptor.package}.{name}"):
                 return descriptor, indexes
         raise InvalidValue(f"the schema has no message {name}".rstrip())
 
@@ -210,14 +222,3 @@ def _clear_empty_options(declaration: Message) -> None:
         elif field.message_type and field.is_repeated:
             for child in value:
                 _clear_empty_options(child)
-
-
-@contextmanager
-def _report_as(error_class: type[SchemaError], context: str) -> Iterator[None]:
-    """Convert the many exceptions that the libraries raise for bad input to one with a bounded message."""
-    try:
-        yield
-    except MemoryError:
-        raise  # the schema process reports it and is replaced
-    except Exception as error:
-        raise error_class(shorten(f"{context}: {error}")) from None

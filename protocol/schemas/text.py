@@ -1,4 +1,4 @@
-"""JSON text and bounded error messages, for Avro and JSON Schema."""
+"""JSON text and bounded error messages."""
 
 import json
 import math
@@ -12,7 +12,8 @@ MAX_REASONS = 20
 MAX_MESSAGE_LENGTH = 400
 
 
-def _parse_finite(text: str) -> float:
+def parse_finite(text: str) -> float:
+    """Parse a number that JSON can represent, or raise ValueError."""
     if not math.isfinite(number := float(text)):
         raise ValueError(f"{text} is not a finite number")
     return number
@@ -21,7 +22,7 @@ def _parse_finite(text: str) -> float:
 def load_json(text: str) -> Any:
     """Parse JSON without Python's extensions NaN and Infinity, or raise ValueError."""
     try:
-        return json.loads(text, parse_float=_parse_finite, parse_constant=_parse_finite)
+        return json.loads(text, parse_float=parse_finite, parse_constant=parse_finite)
     except ValueError as error:
         raise ValueError(f"invalid JSON: {error}") from None
 
@@ -45,13 +46,12 @@ def limit_reasons(reasons: Iterable[str]) -> list[str]:
 
 
 @contextmanager
-def report_as(error_type: type[SchemaError]) -> Iterator[None]:
+def report_as(error_type: type[SchemaError], context: str = "") -> Iterator[None]:
     """Convert exceptions to `error_type`. The libraries raise arbitrary exceptions for malformed input."""
     try:
         yield
     except MemoryError:
         raise  # the schema process reports its own limits
-    except RecursionError:
-        raise error_type("the nesting is too deep") from None
     except Exception as error:
-        raise error_type(shorten(str(error) or type(error).__name__)) from error
+        message = "the nesting is too deep" if isinstance(error, RecursionError) else str(error) or type(error).__name__
+        raise error_type(shorten(f"{context}: {message}" if context else message)) from None

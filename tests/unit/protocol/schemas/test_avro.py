@@ -59,6 +59,9 @@ NULL_NAMESPACE = record(field(record(name="S", namespace="")), field("S", "b"), 
     [
         ({"type": "string"}, "string"),
         (ANNOTATED, ANNOTATED),
+        (enum("ÅÖ"), enum("ÅÖ")),
+        (record(field("double", default="1")), record(field("double", default=1.0))),
+        (record(field("double", default="NaN")), record(field("double", default="NaN"))),
         (NULL_NAMESPACE, NULL_NAMESPACE),
         ({"fields": [], "doc": None, "name": "my-db.R", "type": "error"}, record(namespace="my-db", type="error")),
         (
@@ -100,7 +103,6 @@ def test_references_are_resolved_but_not_inlined(schema):
         [record(), "R"],
         record(field(record())),
         record(field("int"), field("int")),
-        record(field("int", "a-b")),
         record(name="1" * 9999),
         record(aliases="S"),
         record(x=float("nan")),
@@ -112,8 +114,28 @@ def test_references_are_resolved_but_not_inlined(schema):
 )
 def test_invalid_schema(schema):
     with pytest.raises(InvalidSchema) as raised:
-        parse(schema)
+        _ = parse(schema).canonical_text
     assert len(str(raised.value)) <= MAX_MESSAGE_LENGTH
+
+
+@pytest.mark.parametrize(
+    ("schema", "value"),
+    [
+        (record(field("int", "a-b")), {"a-b": 0}),
+        (record(field("int"), name="my-db.my-table"), {"a": 0}),
+        (record(field(enum(["n/a"], default="n/a"))), {"a": "n/a"}),
+    ],
+)
+def test_migrated_schema_with_an_invalid_name_is_usable_but_cannot_be_registered(schema, value):
+    migrated = parse(schema)
+    assert migrated.decode(migrated.encode(value)) == value
+    assert not parse(record(aliases=[schema["name"]])).find_incompatibilities(migrated)
+    with pytest.raises(InvalidSchema):
+        _ = migrated.canonical_text
+
+
+def test_lookup_text_includes_enum_symbols_and_defaults():
+    assert len({parse(each).lookup_text for each in (enum("A"), enum("B"), enum("A", default="A"))}) == 3
 
 
 @pytest.mark.parametrize(
@@ -128,6 +150,7 @@ def test_invalid_schema(schema):
         (enum("A", default="A"), enum("AB"), True, True),
         (record(), record(field("int")), False, True),
         (record(), record(field("int", default=0)), True, True),
+        (record(), record(field("float", default="0.0")), True, True),
         (record(), record(field(DECIMAL, default="\0")), True, True),
         (record(), record(field(enum("A", default="A"))), False, True),
         (record(field("int")), record(field("int", "b", aliases=["a"])), True, False),

@@ -44,6 +44,9 @@ def test_canonical_text_keeps_order_and_normalized_text_does_not():
         [],
         {"type": "record"},
         {"required": "a"},
+        {"items": {"examples": 1, "required": "a"}},
+        opened(title={"anyOf": []}),
+        opened(title=1),
         {"minimum": float("inf")},
         opened(a=ref("#/missing")),
         ref("#"),
@@ -74,6 +77,26 @@ def test_indirect_references(base, name):
     assert new.encode({"a": 0.5}) == b'{"a":0.5}'
     with pytest.raises(InvalidValue, match=r"^/a"):
         old.encode({"a": 0.5})
+
+
+@pytest.mark.parametrize("base", [{}, {"$id": "https://example.com/root.json"}])
+def test_references_with_the_same_file_name(base):
+    schema = parse(base | opened(a=ref("c.json"), b=ref("v2/c.json")), {"c.json": STRING, "v2/c.json": INTEGER})
+    assert schema.encode({"a": "", "b": 1})
+
+
+@pytest.mark.parametrize("draft", [DRAFT_4, {}, DRAFT_2020])
+def test_harmless_violations_of_the_metaschema_are_accepted(draft):
+    item = {"required": [], "enum": [1, 1], "examples": 1, "description": None}
+    assert parse(draft | {"items": item, "required": ["a", "a"]}).encode([1])
+
+
+def test_multiples_are_decimal():
+    price = parse(opened(a={"multipleOf": 0.01}))
+    assert price.encode({"a": 19.99}) and price.encode({"a": "free"})
+    assert not price.find_incompatibilities(parse(opened(a={"const": 19.99})))
+    with pytest.raises(InvalidValue):
+        price.encode({"a": 19.991})
 
 
 def test_dependency_keeps_its_draft():

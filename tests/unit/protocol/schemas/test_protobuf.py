@@ -152,6 +152,21 @@ def test_explicit_map_entries_are_kept_only_where_they_affect_an_index():
     assert kept.index("message PEntry") < kept.index("message N")
     assert parse(kept).canonical_text == kept
     assert parse(kept).decode(b"\0\x0a\x05\x0a\x01k\x10\x07") == {"p": {"k": 7}}
+    assert "PEntry" not in parse(kept).normalized_text  # a normalizing Java serializer does not count the entry
+
+
+def test_confluent_options_need_no_import():
+    body = 'message M { int32 a = 1 [(confluent.field_meta) = { params: [{key: "connect.type", value: "int8"}] }]; } //'
+    assert check_round_trip(P3 + body).lookup_text == parse(f'{P3} import "confluent/meta.proto"; {body}').lookup_text
+
+
+def test_file_with_only_a_public_import_has_the_imported_messages():
+    old, new = (
+        check_round_trip(P3 + 'import public "d";', ("d", f"{P3} package p; message D {{ {kind} a = 1; }}"))
+        for kind in ("int32", "string")
+    )
+    assert old.decode(old.encode({"a": 1}, "D")) == {"a": 1}
+    assert new.find_incompatibilities(old)
 
 
 @pytest.mark.parametrize(
