@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import heapq
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Coroutine, Generator, Iterable, Iterator
 from itertools import repeat, starmap
@@ -20,6 +21,7 @@ SCAN_SLICE_NS = 1_000_000
 """The same for periodic scans and monitoring, which should disturb requests less."""
 MIN_STEPS: Final = 8
 MAX_SUSPENDED_CALLS = 1_024
+SORT_RUN_LENGTH = 256
 
 
 class TimeSlice:
@@ -129,6 +131,14 @@ async def collect(items: Iterable[T]) -> list[T]:
         if time_slice.step():
             await asyncio.sleep(0)
     return collected
+
+
+async def sort_sliced(names: list[str]) -> Iterator[str]:
+    """Sort short runs of `names` in time slices. The result merges them, so pass it to `sliced` or `collect`."""
+    runs = [names[start : start + SORT_RUN_LENGTH] for start in range(0, len(names), SORT_RUN_LENGTH)]
+    async for run in sliced(runs):
+        run.sort()
+    return iter(heapq.merge(*runs))
 
 
 async def gather_sliced(calls: Iterable[Coroutine[Any, Any, T]]) -> list[T]:

@@ -43,8 +43,8 @@ class RegistryClient:
         return parse_response(await self._send(RestRequest(method, f"{target}?{query}" if query else target, data)))
 
     async def list_subjects(self) -> list[str]:
-        """Return the subjects in alphabetical order."""
-        return sorted(expect(subject, str) for subject in expect(await self.call("GET", "subjects"), list))
+        """Return the subjects. A `SchemaRegistry` sorts them, but another server may not."""
+        return [expect(subject, str) for subject in expect(await self.call("GET", "subjects"), list)]
 
     async def list_versions(self, subject: str) -> list[int]:
         """Return the version numbers of a subject in ascending order."""

@@ -7,7 +7,6 @@ parameters whose permissions it knows.
 from __future__ import annotations
 
 import asyncio
-import json
 import logging
 from collections.abc import Awaitable, Callable
 from functools import partial
@@ -15,7 +14,7 @@ from typing import Any
 from urllib.parse import parse_qsl, quote, unquote
 
 from odradek.broker.runtime.fair_semaphore import FairSemaphore
-from odradek.broker.runtime.slicing import sliced
+from odradek.broker.runtime.slicing import collect, sliced, sort_sliced
 from odradek.broker.runtime.threads import run_in_daemon_thread
 from odradek.broker.runtime.timeouts import loop_time_s, timeout
 from odradek.broker.schemas.client import RegistryRequestError, expect, get_member, parse_response
@@ -25,6 +24,7 @@ from odradek.broker.schemas.interfaces import RestRequest, RestResponse
 from odradek.broker.schemas.subjects import acl_resource_name
 from odradek.broker.security.acl import TOPIC_DESCRIBE, get_tenant
 from odradek.broker.security.authorizer import StandardAuthorizer
+from odradek.protocol.stored.schema_registry import encode_json, has_too_many_values
 from odradek.storage.env.log_rate_limiter import LogRateLimiter
 from odradek.storage.limits import ResourceLimit
 
@@ -32,6 +32,8 @@ logger = logging.getLogger(__name__)
 
 TIMEOUT_S = 5.0
 MAX_THREADS = 8
+MAX_RESPONSE_BYTES = 2 * 1024 * 1024
+MAX_SUBJECT_LENGTH = 1024
 _FORWARDED_FLAGS = ("deleted", "defaultToGlobal")
 
 
@@ -81,7 +83,8 @@ class ExternalRegistry:
         match segments:
             case ["subjects"]:
                 subjects = sliced(expect(parse_response(await get(segments, flags)), list))
-                return _json_response([subject async for subject in subjects if may_read(expect(subject, str))])
+                names = [subject async for subject in subjects if may_read(expect(subject, str))]
+                return await _json_response(await collect(await sort_sliced(names)))
             case ["schemas", "ids", schema_id] if schema_id.isdecimal():
                 if self._authorizer is None or await _list_versions(get, may_read, schema_id, ["deleted"]):
                     return await get(segments, [])
@@ -89,7 +92,7 @@ class ExternalRegistry:
             case ["schemas", "ids", schema_id, "subjects" | "versions" as resource] if schema_id.isdecimal():
                 if versions := await _list_versions(get, may_read, schema_id, flags):
                     names = list(dict.fromkeys(version["subject"] for version in versions))
-                    return _json_response(names if resource == "subjects" else versions)
+                    return await _json_response(names if resource == "subjects" else versions)
                 return error_response(Code.SCHEMA_NOT_FOUND, f"Schema {schema_id} not found")
             case ["config", name] | ["subjects", name, "versions"] | ["subjects", name, "versions", _]:
                 if not may_read(name, is_audited=True):
@@ -99,6 +102,8 @@ class ExternalRegistry:
         return error_response(404, "The broker does not read this resource from an external schema registry.")
 
     def _may_read(self, principal: str, host: str, subject: str, *, is_audited: bool = False) -> bool:
+        if len(subject) > MAX_SUBJECT_LENGTH:
+            return False
         # The registry or its proxy could take a context prefix or a relative path for the name of another subject.
         if subject.startswith(":") or subject != subject.strip() or {"", ".", ".."} & set(subject.split("/")):
             return False
@@ -117,14 +122,20 @@ class ExternalRegistry:
 
         await self._slots.acquire(tenant)
         try:
-            result = run_in_daemon_thread("schema-registry", partial(self._send, request))
+            result = run_in_daemon_thread("schema-registry", partial(self._send_and_check, request))
         except RuntimeError as error:
             self._slots.release(tenant)
             raise RegistryRequestError(f"cannot start a thread: {error}") from None
         # Name resolution cannot be interrupted, so the slot is held until the thread ends, even after a cancellation.
         result.add_done_callback(release)
         await asyncio.wait([result])
-        response = result.result()
+        return result.result()
+
+    def _send_and_check(self, request: RestRequest) -> RestResponse:
+        """Runs in a thread. The event loop parses the response, so its cost must be bounded."""
+        response = self._send(request)
+        if len(response.body) > MAX_RESPONSE_BYTES or has_too_many_values(response.body):
+            raise RegistryRequestError("the response of the schema registry is too large")
         if response.status not in (200, 404, 422):  # for example, 401 is about the broker's login, not the user's
             raise RegistryRequestError(f"the schema registry returned HTTP status {response.status} to the broker")
         return response
@@ -146,5 +157,7 @@ async def _list_versions(
     return [version async for version in sliced(versions) if may_read(get_member(version, "subject", str))]
 
 
-def _json_response(document: object) -> RestResponse:
-    return RestResponse(200, json.dumps(document).encode())
+async def _json_response(document: object) -> RestResponse:
+    body = encode_json(document)
+    await asyncio.sleep(0)  # the caller parses the body, which takes as long again
+    return RestResponse(200, body)

@@ -14,6 +14,7 @@ DEFAULT_SCHEMA_TYPE = "AVRO"
 MAX_ID = MAX_VERSION = 2**31 - 1
 CONTRACT_MEMBERS = ("metadata", "ruleSet")
 CONTEXT_PREFIX = ":."
+MAX_STRUCTURE_BYTES = 128 * 1024
 
 _MAX_ID_KEY_BYTES = b'{"keytype":"NOOP","magic":0 }'
 """Other registries ignore this key. The space prevents compaction from replacing it with their own NOOP records."""
@@ -86,8 +87,23 @@ def encode_json(value: object) -> bytes:
     return json.dumps(value, ensure_ascii=False, separators=(",", ":")).encode(errors="backslashreplace")
 
 
+def has_too_many_values(data: bytes) -> bool:
+    """Return whether JSON has more than MAX_STRUCTURE_BYTES outside its strings, not counting whitespace.
+
+    Parsing holds the GIL, and arrays, objects and numbers take ten times longer per byte than any string.
+    """
+    if len(data) <= MAX_STRUCTURE_BYTES:
+        return False
+    if b"\0" in data:  # json.loads accepts UTF-16, in which this function cannot find the strings
+        return True
+    parts = data.replace(b"\\\\", b"__").replace(b'\\"', b"__").split(b'"', 2 * MAX_STRUCTURE_BYTES)
+    return len(b"".join(parts[::2]).translate(None, b" \t\r\n")) > MAX_STRUCTURE_BYTES
+
+
 def decode_object(data: bytes) -> dict[str, Any]:
     """Decode a JSON object, or raise ValueError."""
+    if has_too_many_values(data):
+        raise ValueError("the JSON has too many values")
     try:
         value = json.loads(data)
     except RecursionError:

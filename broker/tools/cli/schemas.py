@@ -77,7 +77,7 @@ def _build_parser() -> CommandParser:
 
 
 async def _list(client: RegistryClient, options: Namespace) -> _Result:
-    subjects = await client.list_subjects()
+    subjects = sorted(await client.list_subjects())
     return _Result({"subjects": subjects}, subjects)
 
 

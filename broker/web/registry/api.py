@@ -13,7 +13,7 @@ from odradek.broker.coordinator.schema.state import (
     MODES,
     RegistryState,
 )
-from odradek.broker.runtime.slicing import TimeSlice, sliced
+from odradek.broker.runtime.slicing import TimeSlice, sliced, sort_sliced
 from odradek.broker.schemas.errors import RegistryError
 from odradek.broker.schemas.errors import RegistryErrorCode as Code
 from odradek.broker.schemas.interfaces import RestRequest
@@ -253,9 +253,9 @@ async def _format(call: Call, version: SchemaVersion) -> SchemaVersion:
     return version
 
 
-def _iterate_subjects(call: Call) -> AsyncIterator[str]:
+async def _iterate_subjects(call: Call) -> AsyncIterator[str]:
     prefix = _remove_context(call.query.get("subjectPrefix", "").removeprefix(_ALL_CONTEXTS))
-    subjects = sliced(sorted(call.state.subjects))
+    subjects = sliced(await sort_sliced(list(call.state.subjects)))
     return (each async for each in subjects if each.startswith(prefix) and call.may_read(each))
 
 
@@ -286,7 +286,7 @@ async def _list_schemas(call: Call) -> object:
     start, deleted = -1 if call.has_flag("latestOnly") else 0, call.has_flag("deleted")
     schemas = (
         each.to_json()
-        async for subject in _iterate_subjects(call)
+        async for subject in await _iterate_subjects(call)
         for each in call.state.list_versions(subject, deleted=deleted)[start:]
     )
     return await _encode_list(call, schemas)
@@ -344,7 +344,7 @@ async def _list_subjects(call: Call) -> object:
         is_deleted = all(each.is_deleted for each in call.state.subjects.get(subject, {}).values())
         return is_deleted if call.has_flag("deletedOnly") else call.has_flag("deleted") or not is_deleted
 
-    return await _encode_list(call, (each async for each in _iterate_subjects(call) if is_listed(each)))
+    return await _encode_list(call, (each async for each in await _iterate_subjects(call) if is_listed(each)))
 
 
 @_route("POST", "/subjects/{subject}")

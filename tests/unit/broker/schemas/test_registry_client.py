@@ -22,6 +22,7 @@ from odradek.broker.schemas.process import SchemaProcess
 from odradek.broker.schemas.transport import HttpTransport
 from odradek.broker.security.acl import TOPIC_DESCRIBE
 from odradek.protocol.schemas.model import InvalidSchema
+from odradek.protocol.stored.schema_registry import decode_object
 from odradek.storage.limits import ResourceLimit
 from tests.support.waiting import wait_until
 
@@ -171,3 +172,30 @@ async def test_silent_registry_holds_a_bounded_share_of_threads():
         assert limit.used == used
     is_responding.set()
     await wait_until(lambda: limit.used == 0)
+
+
+async def get_external(target: str, body: bytes) -> RestResponse:
+    registry = ExternalRegistry(lambda _: RestResponse(200, body), authorizer=None, limit=ResourceLimit(), timeout_s=60)
+    return await registry.request(RestRequest("GET", target), principal="User:a", host="")
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-16"])
+@pytest.mark.parametrize("name", ["\\", '"', "\u2200"])
+@pytest.mark.parametrize("values", [[[]] * 50_000, [""] * 140_000, [10**1000] * 140])
+async def test_json_with_too_many_values_is_not_parsed(values: list[object], name: str, encoding: str):
+    body = json.dumps({name: values}, ensure_ascii=False).encode(encoding)
+    assert (await get_external("/schemas/ids/1", body)).status == 503
+    with pytest.raises(ValueError, match="too many"):
+        decode_object(body)
+
+
+@pytest.mark.parametrize(("count", "status"), [(100_000, 200), (200_000, 503)])
+async def test_schema_text_is_limited_only_by_its_size(count: int, status: int):
+    body = json.dumps({"schema": '["\\\\",1],' * count}).encode()
+    assert (await get_external("/schemas/ids/1", body)).status == status
+
+
+async def test_external_subjects_are_sorted_and_their_length_is_limited():
+    names = [str(number) for number in range(1000)]
+    response = await get_external("/subjects", json.dumps([*names, "x" * 2000]).encode())
+    assert json.loads(response.body) == sorted(names)
