@@ -10,13 +10,15 @@ controllers, and the principal is plain UTF-8. See KIP-590 and docs/design/adr/0
 from __future__ import annotations
 
 import asyncio
+import re
 import socket
 from collections import defaultdict
 from collections.abc import Awaitable, Callable
+from functools import partial
 from ipaddress import ip_address
 
 from odradek.broker.api.routes import ROUTES
-from odradek.broker.client.peers import MAX_ENVELOPE_CONNECTIONS, Peers, PeerUnavailable
+from odradek.broker.client.peers import MAX_ENVELOPE_CONNECTIONS, MAX_SCHEMA_LOOKUP_CONNECTIONS, Peers, PeerUnavailable
 from odradek.broker.network.route import RequestContext, Route
 from odradek.broker.network.socket_server import SocketServer
 from odradek.broker.runtime.fair_semaphore import FairSemaphore
@@ -38,6 +40,8 @@ CONSOLE_READ_PREFIX = b"\xff\xff"
 """In place of an API key, marks the content of an Envelope as a call of a console reader (`console.peers`)."""
 SCHEMA_REGISTRY_PREFIX = b"\xff\xfe"
 """Likewise marks a request to the schema registry (`registry.service`)."""
+_SCHEMA_LOOKUP = re.compile(SCHEMA_REGISTRY_PREFIX + rb"GET /schemas/ids/\d{1,10}/subjects\n")
+"""The request of `SchemaIdCache`, which never waits for a schema process."""
 _SERVICE_NAMES = {CONSOLE_READ_PREFIX: "console", SCHEMA_REGISTRY_PREFIX: "schema registry"}
 _MAX_UNVERIFIED_PRINCIPAL_LENGTH = 1024
 _PRINCIPAL_WITHOUT_ACLS = "User:\0"
@@ -72,8 +76,10 @@ class RequestForwarder:
         local = (limits or ResourceLimits()).forwarded_requests
         # Per destination, so that two brokers cannot deadlock and a frozen one does not delay requests for the others.
         self._slots: dict[int | None, FairSemaphore] = defaultdict(
-            lambda: FairSemaphore(ResourceLimit(local.name, MAX_ENVELOPE_CONNECTIONS, local.shares)),
-            {None: FairSemaphore(local)},
+            partial(_create_slots, local, MAX_ENVELOPE_CONNECTIONS), {None: FairSemaphore(local)}
+        )
+        self._schema_lookup_slots: dict[int | None, FairSemaphore] = defaultdict(
+            partial(_create_slots, local, MAX_SCHEMA_LOOKUP_CONNECTIONS)
         )
 
     def routes(self) -> dict[ApiKey, Route]:
@@ -109,8 +115,9 @@ class RequestForwarder:
             ForwardingError: The broker is unavailable, rejected the request or sent too large a response.
         """
         tenant = get_tenant(principal, host)
+        slots = self._schema_lookup_slots if _SCHEMA_LOOKUP.fullmatch(frame) else self._slots
         try:
-            async with timeout(TIMEOUT_S), self._slots[node_id].hold(tenant):
+            async with timeout(TIMEOUT_S), slots[node_id].hold(tenant):
                 if node_id is None:
                     return await self._send_locally(frame, principal, host)
                 return await self._send_to_peer(frame, principal, host, node_id)
@@ -166,6 +173,7 @@ class RequestForwarder:
             return EnvelopeResponse(response_data=None, error_code=ErrorCode.INVALID_REQUEST)
         # Without an authorizer, any client can send an Envelope and could charge another user's quota.
         # The registry then uses the identity only for its limits. Without it, all forwarded requests have one tenant.
+        # A forged tenant gains nothing that writing to _schemas or altering the shares does not (ADR 31).
         keeps_tenant = api_key == SCHEMA_REGISTRY_PREFIX and len(principal) <= _MAX_UNVERIFIED_PRINCIPAL_LENGTH
         if context.authorizer is None and not keeps_tenant:
             principal, host = context.principal, context.client_host
@@ -175,6 +183,11 @@ class RequestForwarder:
         except ForwardingError:
             return EnvelopeResponse(response_data=None, error_code=ErrorCode.UNKNOWN_SERVER_ERROR)
         return EnvelopeResponse(response_data=response)
+
+
+def _create_slots(model: ResourceLimit, count: int) -> FairSemaphore:
+    limit = ResourceLimit(model.name, count, model.shares)
+    return FairSemaphore(limit)
 
 
 async def _receive(sock: socket.socket, size: int) -> bytes:

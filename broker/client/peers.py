@@ -8,8 +8,10 @@ from odradek.protocol.api_keys import ApiKey
 
 MAX_ENVELOPE_CONNECTIONS = 5
 """Per peer. Console users have their own connections, because they must not delay transaction markers."""
+MAX_SCHEMA_LOOKUP_CONNECTIONS = 3
+"""Per peer, for further Envelopes. Produce requests wait for these lookups, so registrations must not delay them."""
 MAX_PRODUCE_CONNECTIONS = 3
-"""Per peer. Dead letters have their own connections for the same reason."""
+"""Per peer. Dead letters have their own connections so that they do not delay transaction markers."""
 
 
 class PeerUnavailable(Exception):

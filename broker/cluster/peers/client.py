@@ -17,7 +17,12 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 from odradek.broker.client.async_connection import AsyncConnection
 from odradek.broker.client.config import ClientConfig
 from odradek.broker.client.errors import AuthenticationError, BrokerConnectionError, ClientError
-from odradek.broker.client.peers import MAX_ENVELOPE_CONNECTIONS, MAX_PRODUCE_CONNECTIONS, PeerUnavailable
+from odradek.broker.client.peers import (
+    MAX_ENVELOPE_CONNECTIONS,
+    MAX_PRODUCE_CONNECTIONS,
+    MAX_SCHEMA_LOOKUP_CONNECTIONS,
+    PeerUnavailable,
+)
 from odradek.broker.cluster.addresses import connect_to_any, resolve
 from odradek.broker.metadata.image import EndpointImage, MetadataImage
 from odradek.broker.runtime.backoff import Backoff
@@ -37,7 +42,10 @@ T = TypeVar("T")
 
 REQUEST_TIMEOUT_S = 5.0
 MAX_CONNECTIONS = 4
-RESERVED_CONNECTIONS = {ApiKey.ENVELOPE: MAX_ENVELOPE_CONNECTIONS, ApiKey.PRODUCE: MAX_PRODUCE_CONNECTIONS}
+RESERVED_CONNECTIONS = {
+    ApiKey.ENVELOPE: MAX_ENVELOPE_CONNECTIONS + MAX_SCHEMA_LOOKUP_CONNECTIONS,
+    ApiKey.PRODUCE: MAX_PRODUCE_CONNECTIONS,
+}
 MAX_PENDING_REQUESTS = 256
 """Per peer, including the requests in flight. Those with a reserved pool do not count: their senders limit them."""
 MAX_RESPONSE_BYTES = 16 * 1024 * 1024

@@ -179,3 +179,28 @@ async def test_a_tenant_cannot_take_all_slots(node_id: int | None) -> None:
     for task in tasks:
         task.cancel()
     await asyncio.wait(tasks)
+
+
+@pytest.mark.parametrize("node_id", [None, 2])
+async def test_schema_lookup_does_not_wait_for_registrations(node_id: int | None) -> None:
+    async def serve(call: bytes, *_: str) -> bytes:
+        if b"POST" in call:
+            await asyncio.Event().wait()
+        return b"ok"
+
+    async def request(node_id: int, envelope: EnvelopeRequest, *_: object, **__: object) -> EnvelopeResponse:
+        return EnvelopeResponse(response_data=await serve(bytes(envelope.request_data)))
+
+    send = RequestForwarder(cast(Any, None), cast(Any, SimpleNamespace(request=request)), serve_registry=serve).send
+    calls = [b"POST /subjects/a/versions\n"] * 20 + [b"GET /schemas/ids/1/subjects\n"]
+    *registrations, lookup = (
+        asyncio.create_task(
+            send(forwarding.SCHEMA_REGISTRY_PREFIX + call, principal=f"User:{index}", host="::1", node_id=node_id)
+        )
+        for index, call in enumerate(calls)
+    )
+    await asyncio.sleep(0)
+    for task in registrations:
+        task.cancel()
+    assert lookup.result() == b"ok"
+    await asyncio.wait(registrations)

@@ -45,7 +45,7 @@ OUTSIDE_THE_TABLE = {
     "cluster/catalog/hydration.py:_internal_slots": "only a leadership change loads an internal log",
     "cluster/catalog/hydration.py:_scheduled_slots": "only a leadership change loads a scheduled log",
     "cluster/catalog/release_check.py:_slots": BACKGROUND,
-    "api/forwarding.py:lambda": "divided among tenants like forwarded.requests, but per destination",
+    "api/forwarding.py:limit": "divided like forwarded.requests, but per destination, and again for schema lookups",
     "api/share_fetch/dead_letters.py:lambda": "per destination; serves the tenants in turn, and no request waits",
     "cluster/peers/batcher.py:limit": "per destination, and divided among transactions and groups, which retry",
     "cluster/peers/client.py:slots": "the batchers and the lag monitor send few requests; other senders divide theirs",
