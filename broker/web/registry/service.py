@@ -82,7 +82,11 @@ class RegistryService:
 
     async def request(self, request: RestRequest, *, principal: str, host: str) -> RestResponse:
         """See `SchemaRegistry`."""
-        response = await self._respond(self._execute(request, principal, host, may_forward=True))
+        try:
+            response = await self._respond(self._execute(request, principal, host, may_forward=True))
+        except Exception:  # the caller logs it
+            self.response_counts[500] += 1
+            raise
         self.response_counts[response.status] += 1
         return response
 
