@@ -146,9 +146,10 @@ class ProducerBatch:
 
 
 def _error_message(result: PartitionProduceResponse) -> str:
-    """Join the batch error message and the first record error message, if present."""
-    messages = [result.error_message, *(error.batch_index_error_message for error in result.record_errors[:1])]
-    return ": ".join(text for text in messages if text)
+    """Join the batch error message and the first record error message, unless the former includes the latter."""
+    message = result.error_message or ""
+    detail = (result.record_errors[0].batch_index_error_message or "") if result.record_errors else ""
+    return message if detail in message else ": ".join(filter(None, (message, detail)))
 
 
 def _increment_sequence(sequence: int, count: int) -> int:

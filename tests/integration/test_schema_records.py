@@ -203,3 +203,20 @@ def test_documented_pytest_examples(tmp_path: Path):
     (tmp_path / "test_shared.py").write_text(f"{shared}def test(kafka_broker): assert kafka_broker.schema_registry_url")
     result = run_pytest(tmp_path, "--strict-markers")
     assert result.returncode == 0 and "2 passed" in result.stdout, result.stdout
+
+
+def test_produce_prints_the_reason_for_a_rejection_once(broker: EmbeddedBroker, unique: str):
+    options = ("--create", f"--topic={unique}", "--config=confluent.value.schema.validation=true")
+    cli.run_unchecked("topics", *options, bootstrap=broker.bootstrap_servers)
+    command = [
+        sys.executable,
+        "-m",
+        "odradek",
+        "produce",
+        "--topic",
+        unique,
+        "--bootstrap-server",
+        broker.bootstrap_servers,
+    ]
+    result = subprocess.run(command, input=b"text", capture_output=True, timeout=60, check=False)
+    assert result.stderr.count(b"zero byte") == 1
