@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 
+from odradek.protocol.api_keys import ApiKey
 from tests.simulation.faults.services import Route, find_sockets
 from tests.simulation.plugins import Check, Service
 from tests.simulation.runtime.kernel import Violation
@@ -15,7 +16,12 @@ from tests.simulation.runtime.network import Socket
 MAX_SILENCE_S = 10.0
 """Twice the timeout of a request."""
 MAX_ENVELOPE_SILENCE_S = 20.0
-"""Applies instead if brokers forward requests to the schema registry, which have a timeout of 15 s."""
+"""For requests that are forwarded to the schema registry. Their timeout of 15 s includes the handshake."""
+
+
+def _may_carry_envelopes(sock: Socket) -> bool:
+    """Envelopes have their own connections, so the first request after the handshake decides."""
+    return all(int.from_bytes(packet[4:6]) in (ApiKey.API_VERSIONS, ApiKey.ENVELOPE) for packet in sock.first_packets)
 
 
 class PeerTimeouts(Check):
@@ -26,7 +32,6 @@ class PeerTimeouts(Check):
 
     async def run(self) -> None:
         has_registry = "odradek.schema.registry.listener" in self.scenario.properties
-        max_silence_s = MAX_ENVELOPE_SILENCE_S if has_registry else MAX_SILENCE_S
         silent_since_s: dict[Socket, float] = {}
         while not self.scenario.is_ending or silent_since_s:
             await (asyncio.sleep(1) if silent_since_s else self.think(1))
@@ -35,6 +40,7 @@ class PeerTimeouts(Check):
             for sock, since_s in silent_since_s.items():
                 if since_s == now_s:
                     self.count("peer-timeouts: silent connection")
+                max_silence_s = MAX_ENVELOPE_SILENCE_S if has_registry and _may_carry_envelopes(sock) else MAX_SILENCE_S
                 if now_s - since_s > max_silence_s:
                     raise Violation(f"{sock.address[0]} has waited for {sock.peer.address[0]} since {since_s:.0f} s")
 

@@ -115,6 +115,7 @@ class Socket:
         on_first_loss: Called when a packet of an open socket is dropped that is not a retransmission.
         is_accepted: Whether this is the server's end.
         last_used_s: When the owner last read data or tried to send any.
+        first_packets: The beginnings of the first two packets sent, which show the purpose of the connection.
     """
 
     family, type, proto = socket.AF_INET, socket.SOCK_STREAM, 0
@@ -132,6 +133,7 @@ class Socket:
         self.is_accepted = False
         self.is_closed = False
         self.last_used_s = 0.0
+        self.first_packets: list[bytes] = []
         self._backlog: deque[Socket] | None = None  # set while listening
         self._input = bytearray()
         self._has_eof = False
@@ -253,6 +255,8 @@ class Socket:
         if (free_bytes := self._get_free_bytes()) <= 0:
             raise BlockingIOError
         if packet := bytes(data[:free_bytes]):
+            if len(self.first_packets) < 2:
+                self.first_packets.append(packet[:8])
             self._transmit(packet)
         return len(packet)
 
