@@ -237,6 +237,7 @@ soak: setup dev
 		echo "round $$round of $(ROUNDS): FULL=1 SEED=$$seed"; \
 		export SEED=$$seed; FULL=1 $(PYTEST) $(PARALLEL) -m "randomised and not jvm" $(T) || exit; \
 		$(if $(filter tests,$(T)),$(BIN)/python -m tests.simulation --seed $$seed --count 100 --jobs 2 --require-rare-paths || exit;) \
+		$(if $(filter tests,$(T)),$(BIN)/python -m tests.simulation --seed $$seed --count 10 --jobs 2 --workload schema-registry || exit;) \
 	done
 
 simulate: setup dev
