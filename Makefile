@@ -222,7 +222,7 @@ record-migrations:
 
 test-extended: setup dev jvm
 	ODRADEK_TEST_BROKER=cluster $(PYTEST) $(PARALLEL) $(CLUSTER_SAMPLE)
-	$(PYTEST) $(PARALLEL) -m "$(EXTENDED)" tests
+	$(PYTEST) $(PARALLEL) --durations=40 -m "$(EXTENDED)" tests
 
 test-all:
 	$(MAKE) FULL=1 test test-extended
