@@ -40,7 +40,7 @@ CONSOLE_READ_PREFIX = b"\xff\xff"
 """In place of an API key, marks the content of an Envelope as a call of a console reader (`console.peers`)."""
 SCHEMA_REGISTRY_PREFIX = b"\xff\xfe"
 """Likewise marks a request to the schema registry (`registry.service`)."""
-_SCHEMA_LOOKUP = re.compile(SCHEMA_REGISTRY_PREFIX + rb"GET /schemas/ids/\d{1,10}/subjects\n")
+_SCHEMA_LOOKUP = re.compile(SCHEMA_REGISTRY_PREFIX + rb"GET /schemas/ids/\d{1,10}/subjects\?onlySubject=[\w.-]+\n")
 """The request of `SchemaIdCache`, which never waits for a schema process."""
 _SERVICE_NAMES = {CONSOLE_READ_PREFIX: "console", SCHEMA_REGISTRY_PREFIX: "schema registry"}
 _MAX_UNVERIFIED_PRINCIPAL_LENGTH = 1024

@@ -17,6 +17,7 @@ from odradek.broker.security.errors import describe_error
 
 TIMEOUT_S = 30.0
 MAX_RESPONSE_BYTES = 8 << 20
+READ_BYTES = 64 << 10
 
 
 class HttpTransport:
@@ -83,11 +84,14 @@ class HttpTransport:
         try:
             connection.request(request.method, self._base_path + request.target, request.body or None, self._headers)
             with connection.getresponse() as response:
-                body = response.read(MAX_RESPONSE_BYTES + 1)
+                body = bytearray()
+                # `read` ignores its size argument if a chunk has a negative size.
+                while len(body) <= MAX_RESPONSE_BYTES and (data := response.read1(READ_BYTES)):
+                    body += data
         finally:
             timer.cancel()
             if is_expired:
                 raise TimeoutError
         if len(body) > MAX_RESPONSE_BYTES:
             raise RegistryRequestError(f"the response of the schema registry exceeds {MAX_RESPONSE_BYTES} bytes")
-        return RestResponse(response.status, body)
+        return RestResponse(response.status, bytes(body))

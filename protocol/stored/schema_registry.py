@@ -15,6 +15,8 @@ MAX_ID = MAX_VERSION = 2**31 - 1
 CONTRACT_MEMBERS = ("metadata", "ruleSet")
 CONTEXT_PREFIX = ":."
 MAX_STRUCTURE_BYTES = 128 * 1024
+MAX_DEPTH = 32
+"""Far below the recursion limit, so that a decoded value can always be encoded again."""
 
 _MAX_ID_KEY_BYTES = b'{"keytype":"NOOP","magic":0 }'
 """Other registries ignore this key. The space prevents compaction from replacing it with their own NOOP records."""
@@ -87,22 +89,22 @@ def encode_json(value: object) -> bytes:
     return json.dumps(value, ensure_ascii=False, separators=(",", ":")).encode(errors="backslashreplace")
 
 
-def has_too_many_values(data: bytes) -> bool:
-    """Return whether JSON has more than MAX_STRUCTURE_BYTES outside its strings, not counting whitespace.
+def has_too_many_values(data: bytes, max_structure_bytes: int = MAX_STRUCTURE_BYTES) -> bool:
+    """Return whether JSON has more than `max_structure_bytes` outside its strings, not counting whitespace.
 
     Parsing holds the GIL, and arrays, objects and numbers take ten times longer per byte than any string.
     """
-    if len(data) <= MAX_STRUCTURE_BYTES:
+    if len(data) <= max_structure_bytes:
         return False
     if b"\0" in data:  # json.loads accepts UTF-16, in which this function cannot find the strings
         return True
-    parts = data.replace(b"\\\\", b"__").replace(b'\\"', b"__").split(b'"', 2 * MAX_STRUCTURE_BYTES)
-    return len(b"".join(parts[::2]).translate(None, b" \t\r\n")) > MAX_STRUCTURE_BYTES
+    parts = data.replace(b"\\\\", b"__").replace(b'\\"', b"__").split(b'"', 2 * max_structure_bytes)
+    return len(b"".join(parts[::2]).translate(None, b" \t\r\n")) > max_structure_bytes
 
 
-def decode_object(data: bytes) -> dict[str, Any]:
+def decode_object(data: bytes, max_structure_bytes: int = MAX_STRUCTURE_BYTES) -> dict[str, Any]:
     """Decode a JSON object, or raise ValueError."""
-    if has_too_many_values(data):
+    if has_too_many_values(data, max_structure_bytes):
         raise ValueError("the JSON has too many values")
     try:
         value = json.loads(data)
@@ -110,7 +112,13 @@ def decode_object(data: bytes) -> dict[str, Any]:
         raise ValueError("the JSON is nested too deeply") from None
     if not isinstance(value, dict):
         raise ValueError("expected a JSON object")
-    return value
+    containers: list[Any] = [value]
+    for _ in range(MAX_DEPTH):
+        children = (child for each in containers for child in (each.values() if isinstance(each, dict) else each))
+        containers = [child for child in children if isinstance(child, (dict, list))]
+        if not containers:
+            return value
+    raise ValueError("the JSON is nested too deeply")
 
 
 def get_member(members: object, name: str, member_type: type[T], default: T | None = None) -> T:

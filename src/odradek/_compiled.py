@@ -49,6 +49,7 @@ MODULES = (
     "odradek.broker.api.fetch.sessions",
     "odradek.broker.api.produce.delayed",
     "odradek.broker.api.produce.handler",
+    "odradek.broker.api.produce.schema_id_cache",
     "odradek.broker.api.produce.schema_validation",
     "odradek.broker.api.produce.transactions",
     "odradek.broker.coordinator.group.consumer.limits",

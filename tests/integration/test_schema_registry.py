@@ -16,8 +16,9 @@ import pytest
 
 from odradek.broker.web.registry.api import ROUTES
 from odradek.testing import ClientSettings, EmbeddedBroker, Record, Topic
-from tests.support import cli
+from tests.support import batches, cli
 from tests.support.http_client import basic
+from tests.support.raw_client import RawClient
 
 SCHEMAS = Topic("_schemas", 1, config={"cleanup.policy": "compact"})
 
@@ -372,3 +373,28 @@ def test_schema_whose_id_another_registry_assigned_twice_gets_a_new_one() -> Non
         assert client("GET /schemas/ids/7") == record("First")
         assert client("POST /subjects/Second", record("Second")) == "error 40403"
         assert [client.register("Second", record("Second")) for _ in range(2)] == [8, 8]
+
+
+def test_only_subject_selects_the_versions_of_one_subject() -> None:
+    with EmbeddedBroker(schema_registry=True) as broker:
+        call = Client(broker)
+        assert [call.register(subject, record(subject[0])) for subject in ("a", "ab", "c")] == [1, 1, 2]
+        assert call("GET /schemas/ids/1/subjects?onlySubject=a") == ["a"]
+        assert call("GET /schemas/ids/1/subjects?onlySubject=c") == "error 40403"
+        assert call("POST /subjects/a", record("a") | {"padding": [[]] * 5000}) == "error 400"
+
+
+def test_oversized_and_deeply_nested_records_are_skipped() -> None:
+    values = [b'{"x":%b}' % (b"[" * depth + b"]" * depth) for depth in range(900, 1000)]
+    values.append(b'{"x":"%b"}' % (b" " * (5 << 20)))
+    batch = batches.build(
+        [batches.Record(value, b'{"keytype":"CONFIG"}', (), 1) for value in values], codec=batches.GZIP
+    )
+    with EmbeddedBroker(schema_registry=True) as broker:
+        call = Client(broker)
+        assert call.register("a", record("a")) == 1
+        host, _, port = broker.bootstrap_servers.rpartition(":")
+        with RawClient((host, int(port))) as client:
+            client.append("_schemas", batch)
+        assert call("GET /subjects") == ["a"]
+        assert call("GET /config") == {"compatibilityLevel": "BACKWARD"}

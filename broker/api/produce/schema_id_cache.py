@@ -1,7 +1,8 @@
 """A cache of the schema ids that are registered under each subject.
 
 Only registered ids are cached, so a new id is accepted immediately. An id that is in use is refreshed in the
-background. A cached id stays valid for as long as the registry is unavailable.
+background. A cached id stays valid for as long as the registry responds to no lookup at all. A producer that delays
+only its own lookups therefore cannot keep using a deleted id.
 """
 
 from __future__ import annotations
@@ -11,7 +12,8 @@ import json
 import logging
 import math
 from http import HTTPStatus
-from typing import NamedTuple
+from typing import Final, NamedTuple
+from urllib.parse import quote
 
 from odradek.broker.api.produce.schema_validation import MAX_WAIT_S
 from odradek.broker.network.route import RequestContext
@@ -25,12 +27,13 @@ from odradek.storage.limits import ResourceLimit, TenantShares
 
 logger = logging.getLogger(__name__)
 
-REFRESH_AFTER_S = 15
-MAX_AGE_S = 30
-LOOKUP_TIMEOUT_S = 10
-LOG_INTERVAL_S = 10
+REFRESH_AFTER_S: Final = 15
+MAX_AGE_S: Final = 30
+UNAVAILABLE_AFTER_S: Final = 1
+LOOKUP_TIMEOUT_S: Final = 10
+LOG_INTERVAL_S: Final = 10
 MAX_CACHED_IDS = 20_000
-MAX_LOOKUPS = 256
+MAX_LOOKUPS: Final = 256
 
 _Key = tuple[str, int]
 """A subject and a schema id."""
@@ -58,6 +61,7 @@ class SchemaIdCache:
         self._eviction = FairEvictionPolicy[_Key](ResourceLimit("", MAX_CACHED_IDS, shares))
         self._lookups: dict[tuple[_Key, str], _Lookup] = {}  # per tenant, because the response depends on ACLs
         self._lookup_limit = ResourceLimit("", MAX_LOOKUPS, shares)
+        self._silent_since_s = math.inf  # since this time, lookups have only been waiting or failing
         self._failure_log = LogRateLimiter(LOG_INTERVAL_S)
 
     def is_cached(self, subject: str, schema_id: int, context: RequestContext) -> bool:
@@ -77,7 +81,11 @@ class SchemaIdCache:
         result = await self._wait_for_lookup(key, context, deadline_s)
         if result is False and was_running:  # that lookup may be older than the registration
             result = await self._wait_for_lookup(key, context, deadline_s)
-        return True if result is None and key in self._checked_s else result
+        if result is None and key in self._checked_s:
+            is_unavailable = self._loop.time() - self._silent_since_s >= UNAVAILABLE_AFTER_S
+            if is_unavailable or self.is_cached(subject, schema_id, context):
+                return True
+        return result
 
     async def _wait_for_lookup(self, key: _Key, context: RequestContext, deadline_s: float) -> bool | None:
         lookup = self._get_or_start_lookup(key, context)
@@ -97,17 +105,19 @@ class SchemaIdCache:
 
     async def _refresh(self, key: _Key, tenant: str, principal: str, host: str) -> bool | None:
         (subject, schema_id), start_s = key, self._loop.time()
+        self._silent_since_s = min(self._silent_since_s, start_s)
         try:
-            is_registered = subject in await self._fetch_subjects(schema_id, principal, host)
+            is_registered = subject in await self._fetch_subjects(subject, schema_id, principal, host)
         except Exception as error:  # the top level of a task
             if self._failure_log.allow(self._loop.time()):
                 logger.warning("schema id lookup failed subject=%s id=%d reason=%.200r", subject, schema_id, error)
-            if key in self._checked_s:
+            if key in self._checked_s and self._silent_since_s <= start_s:
                 self._checked_s[key] = start_s
             return None
         finally:
             del self._lookups[key, tenant]
             self._lookup_limit.add(-1, tenant)
+        self._silent_since_s = self._loop.time() if self._lookups else math.inf
         if self._checked_s.pop(key, None) is not None:
             self._eviction.remove(key)
         if is_registered:
@@ -116,8 +126,8 @@ class SchemaIdCache:
                 del self._checked_s[evicted]
         return is_registered
 
-    async def _fetch_subjects(self, schema_id: int, principal: str, host: str) -> list[str]:
-        request = RestRequest("GET", f"/schemas/ids/{schema_id}/subjects")
+    async def _fetch_subjects(self, subject: str, schema_id: int, principal: str, host: str) -> list[str]:
+        request = RestRequest("GET", f"/schemas/ids/{schema_id}/subjects?onlySubject={quote(subject)}")
         async with timeout(LOOKUP_TIMEOUT_S):
             response = await self._registry.request(request, principal=principal, host=host)
         match response.status, json.loads(response.body):

@@ -280,11 +280,11 @@ class SchemaStore:
         for record in view_records(records, header.record_count, 0, len(records)):
             offset = header.base_offset + record.offset_delta
             if offset >= self._next_offset:
-                if self._limit.used > 2 * self._limit.maximum or record.body_size > MAX_RECORD_BYTES:
+                if self._limit.used > 2 * self._limit.maximum:
                     raise RegistryError(
                         RegistryErrorCode.STORE_ERROR,
-                        f"Cannot load {SCHEMAS_TOPIC} from offset {offset}: the record exceeds {MAX_RECORD_BYTES} "
-                        f"bytes, or the schemas need more than twice {self._limit.name}.",
+                        f"Cannot load {SCHEMAS_TOPIC} from offset {offset}: "
+                        f"the schemas need more than twice {self._limit.name}.",
                     )
                 self._state.missing_count += offset - self._next_offset
                 await self._replay_record(record, offset, header.max_timestamp, time_slice)
@@ -292,6 +292,9 @@ class SchemaStore:
             await time_slice.maybe_yield()
 
     async def _replay_record(self, record: RecordView, offset: int, timestamp_ms: int, time_slice: TimeSlice) -> None:
+        if record.body_size > MAX_RECORD_BYTES:
+            self._skip_record(offset, f"it exceeds {MAX_RECORD_BYTES} bytes")
+            return
         key_bytes, headers = record.key() or b"", record.headers(max_count=_MAX_HEADERS)
         if (CLUSTER_HEADER_KEY, self._get_cluster_id().encode()) not in headers:
             age_s = max(0, self._clock.now_ms() - timestamp_ms) / 1000
@@ -301,10 +304,7 @@ class SchemaStore:
         try:
             change = decode_record(key_bytes, record.value())
         except ValueError as error:
-            self.skipped_count += 1
-            self._state.missing_count += 1
-            if self._record_log.allow(loop_time_s()):
-                logger.warning("skipping malformed record topic=%s offset=%d reason=%s", SCHEMAS_TOPIC, offset, error)
+            self._skip_record(offset, str(error))
             return
         if change is not None:
             if isinstance(added := change[1], SchemaVersion):
@@ -316,6 +316,12 @@ class SchemaStore:
                 if key != MAX_ID_KEY and (key == change[0] or value is None):
                     self._update_entry(key, key_bytes, value, parse_tenants(headers)[0])
                 await time_slice.maybe_yield()
+
+    def _skip_record(self, offset: int, reason: str) -> None:
+        self.skipped_count += 1
+        self._state.missing_count += 1
+        if self._record_log.allow(loop_time_s()):
+            logger.warning("skipping malformed record topic=%s offset=%d reason=%s", SCHEMAS_TOPIC, offset, reason)
 
     def _update_entry(self, key: RecordKey, key_bytes: bytes, value: RecordValue, tenant: str) -> None:
         encoded_keys: tuple[bytes, ...] = (key_bytes,)

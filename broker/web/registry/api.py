@@ -44,6 +44,7 @@ from odradek.protocol.stored.schema_registry import (
 )
 
 MAX_SUBJECT_BYTES = 512
+MAX_BODY_STRUCTURE_BYTES = 8 * 1024
 MAX_LIST_BYTES = 8 * 1024 * 1024
 _CONTROL_CHARACTER = re.compile("[\x00-\x1f\x7f-\x9f]")
 _INTEGER = re.compile("-?[0-9]{1,10}")
@@ -188,7 +189,7 @@ def _parse_version(call: Call) -> int:
 
 def _parse_body(call: Call) -> dict[str, Any]:
     try:
-        return decode_object(call.body)
+        return decode_object(call.body, MAX_BODY_STRUCTURE_BYTES)
     except ValueError as error:
         code = Code.BAD_REQUEST if call.body else Code.INVALID_REQUEST
         raise RegistryError(code, f"The request body is not a JSON object: {error}") from None
@@ -296,9 +297,12 @@ async def _find_by_id(call: Call, *, first_only: bool = False) -> list[SchemaVer
     """Return the readable versions with the id in the path. A schema without any looks like a missing one."""
     schema_id = _parse_integer(call.arguments["id"], Code.NOT_FOUND, "id")
     _remove_context(call.query.get("subject", ""))  # the parameter only selects a context
+    versions: Iterable[SchemaVersion] = call.state.versions_by_id.get(schema_id, {}).values()
+    if subject := call.query.get("onlySubject"):  # other tenants may have any number of versions with this id
+        versions = call.state.subjects.get(subject, {}).values()
     found = []
-    async for each in sliced(list(call.state.versions_by_id.get(schema_id, {}).values())):
-        if call.may_read(each.subject):
+    async for each in sliced(list(versions)):
+        if each.id == schema_id and call.may_read(each.subject):
             found.append(each)
             if first_only:
                 break

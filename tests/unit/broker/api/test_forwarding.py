@@ -192,7 +192,7 @@ async def test_schema_lookup_does_not_wait_for_registrations(node_id: int | None
         return EnvelopeResponse(response_data=await serve(bytes(envelope.request_data)))
 
     send = RequestForwarder(cast(Any, None), cast(Any, SimpleNamespace(request=request)), serve_registry=serve).send
-    calls = [b"POST /subjects/a/versions\n"] * 20 + [b"GET /schemas/ids/1/subjects\n"]
+    calls = [b"POST /subjects/a/versions\n"] * 20 + [b"GET /schemas/ids/1/subjects?onlySubject=a.b_c-value\n"]
     *registrations, lookup = (
         asyncio.create_task(
             send(forwarding.SCHEMA_REGISTRY_PREFIX + call, principal=f"User:{index}", host="::1", node_id=node_id)

@@ -27,6 +27,7 @@ from odradek.storage.limits import ResourceLimit
 from tests.support.waiting import wait_until
 
 LIST_SUBJECTS = RestRequest("GET", "/subjects")
+NEGATIVE_CHUNK = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n-1\r\n"
 
 
 def create_client(get_references: Callable[[str], Iterable[str]], padding: str = "") -> RegistryClient:
@@ -95,6 +96,7 @@ def trickle() -> Iterator[bytes]:
         (list, 0.1, "timed out"),
         (trickle, 0.1, "timed out"),
         (lambda: chain([b"HTTP/1.1 200 OK\r\n\r\n"], repeat(bytes(1 << 20), 64)), 30, "exceeds"),
+        (lambda: chain([NEGATIVE_CHUNK], repeat(bytes(1 << 20), 64)), 30, "exceeds|invalid"),
         (lambda: [b"secret\r\n"], 30, "invalid"),
     ],
 )

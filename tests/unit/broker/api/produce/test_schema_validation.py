@@ -59,7 +59,7 @@ class Harness:
 
     async def request(self, request: RestRequest, *, principal: str, host: str) -> RestResponse:
         self.callers.append(principal)
-        schema_id = int(request.target.removeprefix("/schemas/ids/").removesuffix("/subjects"))
+        schema_id = int(request.target.split("/")[3])
         subjects = self.subjects.get(schema_id)
         if schema_id in self.silenced:
             await self.silenced[schema_id].wait()
@@ -167,6 +167,24 @@ async def test_silent_lookups_share_one_deadline_and_leave_slots_for_other_tenan
     assert {result.error_code for result in flood.result()} == {RETRY}
     assert len(broker.tasks) < MAX_LOOKUPS
     assert await broker.send(1, user="User:b") == 0
+    await broker.tasks.close()
+
+
+@pytest.mark.parametrize(("is_responsive", "expected"), [(True, RETRY), (False, 0)])
+async def test_expired_id_is_accepted_only_if_all_lookups_are_silent(
+    hosted: PartitionHost, is_responsive: bool, expected: int
+) -> None:
+    broker = Harness(hosted)
+    await broker.send(1)
+    advance_loop_time(MAX_AGE_S)
+    broker.silenced[1] = asyncio.Event()
+    delayed = asyncio.create_task(broker.send(1))
+    await wait_until(lambda: len(broker.callers) == 2)
+    advance_loop_time(MAX_WAIT_S)
+    await delayed
+    if is_responsive:
+        assert await broker.send(LARGEST_ID, user="User:b") == 0
+    assert await broker.send(1) == expected
     await broker.tasks.close()
 
 
