@@ -14,12 +14,18 @@ DEFAULT_SCHEMA_TYPE = "AVRO"
 MAX_ID = MAX_VERSION = 2**31 - 1
 CONTRACT_MEMBERS = ("metadata", "ruleSet")
 CONTEXT_PREFIX = ":."
+MAX_RECORD_BYTES = 4 * 1024 * 1024
+"""Records are parsed on the event loop, because a thread would hold the GIL for just as long."""
 MAX_STRUCTURE_BYTES = 128 * 1024
 MAX_DEPTH = 32
 """Far below the recursion limit, so that a decoded value can always be encoded again."""
 
 _MAX_ID_KEY_BYTES = b'{"keytype":"NOOP","magic":0 }'
 """Other registries ignore this key. The space prevents compaction from replacing it with their own NOOP records."""
+
+
+class JsonLimitExceeded(ValueError):
+    """The JSON is too expensive to decode. It may be valid for another registry."""
 
 
 class RecordKey(NamedTuple):
@@ -104,12 +110,14 @@ def has_too_many_values(data: bytes, max_structure_bytes: int = MAX_STRUCTURE_BY
 
 def decode_object(data: bytes, max_structure_bytes: int = MAX_STRUCTURE_BYTES) -> dict[str, Any]:
     """Decode a JSON object, or raise ValueError."""
+    if len(data) > MAX_RECORD_BYTES:
+        raise JsonLimitExceeded(f"the JSON exceeds {MAX_RECORD_BYTES} bytes")
     if has_too_many_values(data, max_structure_bytes):
-        raise ValueError("the JSON has too many values")
+        raise JsonLimitExceeded("the JSON has too many values")
     try:
         value = json.loads(data)
     except RecursionError:
-        raise ValueError("the JSON is nested too deeply") from None
+        raise JsonLimitExceeded("the JSON is nested too deeply") from None
     if not isinstance(value, dict):
         raise ValueError("expected a JSON object")
     containers: list[Any] = [value]
@@ -118,7 +126,7 @@ def decode_object(data: bytes, max_structure_bytes: int = MAX_STRUCTURE_BYTES) -
         containers = [child for child in children if isinstance(child, (dict, list))]
         if not containers:
             return value
-    raise ValueError("the JSON is nested too deeply")
+    raise JsonLimitExceeded("the JSON is nested too deeply")
 
 
 def get_member(members: object, name: str, member_type: type[T], default: T | None = None) -> T:
@@ -164,7 +172,7 @@ def decode_record(key_bytes: bytes, value_bytes: bytes | None) -> tuple[RecordKe
     """Decode a record, or return None if it has no effect or belongs to a context, which has its own ids.
 
     Raises:
-        ValueError: The record is malformed.
+        ValueError: The record is malformed, or exceeds a limit (JsonLimitExceeded).
     """
     if key_bytes == _MAX_ID_KEY_BYTES and value_bytes:
         return MAX_ID_KEY, _get_number(decode_object(value_bytes), "maxId")

@@ -17,6 +17,7 @@ from urllib.parse import quote
 
 from odradek.broker.api.produce.schema_validation import MAX_WAIT_S
 from odradek.broker.network.route import RequestContext
+from odradek.broker.runtime.fair_semaphore import FairSemaphore
 from odradek.broker.runtime.tasks import TaskOwner
 from odradek.broker.runtime.timeouts import timeout
 from odradek.broker.schemas.errors import RegistryErrorCode
@@ -34,6 +35,8 @@ LOOKUP_TIMEOUT_S: Final = 10
 LOG_INTERVAL_S: Final = 10
 MAX_CACHED_IDS = 20_000
 MAX_LOOKUPS: Final = 256
+MAX_LOOKUPS_IN_FLIGHT: Final = 8
+"""The others wait before their timeout starts. Otherwise a flood could make all lookups time out, like an outage."""
 
 _Key = tuple[str, int]
 """A subject and a schema id."""
@@ -61,6 +64,7 @@ class SchemaIdCache:
         self._eviction = FairEvictionPolicy[_Key](ResourceLimit("", MAX_CACHED_IDS, shares))
         self._lookups: dict[tuple[_Key, str], _Lookup] = {}  # per tenant, because the response depends on ACLs
         self._lookup_limit = ResourceLimit("", MAX_LOOKUPS, shares)
+        self._slots = FairSemaphore(ResourceLimit("", MAX_LOOKUPS_IN_FLIGHT, shares))
         self._silent_since_s = math.inf  # since this time, lookups have only been waiting or failing
         self._failure_log = LogRateLimiter(LOG_INTERVAL_S)
 
@@ -104,6 +108,7 @@ class SchemaIdCache:
         return self._lookups.get((key, tenant))
 
     async def _refresh(self, key: _Key, tenant: str, principal: str, host: str) -> bool | None:
+        await self._slots.acquire(tenant)
         (subject, schema_id), start_s = key, self._loop.time()
         self._silent_since_s = min(self._silent_since_s, start_s)
         try:
@@ -115,6 +120,7 @@ class SchemaIdCache:
                 self._checked_s[key] = start_s
             return None
         finally:
+            self._slots.release(tenant)
             del self._lookups[key, tenant]
             self._lookup_limit.add(-1, tenant)
         self._silent_since_s = self._loop.time() if self._lookups else math.inf

@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from functools import partial
 from math import ceil, inf
 from typing import NamedTuple
@@ -32,6 +32,9 @@ from odradek.protocol.records.view import RecordView, view_records
 from odradek.protocol.stored.schema_registry import (
     MAX_ID,
     MAX_ID_KEY,
+    MAX_RECORD_BYTES,
+    SCHEMA,
+    JsonLimitExceeded,
     RecordKey,
     RecordValue,
     SchemaVersion,
@@ -60,8 +63,6 @@ MAX_ID_HEADER_KEY = "odradek.max.id"
 """The highest id before the record, in four bytes. It shows that earlier gaps in the log hide no higher one."""
 QUIET_PERIOD_S = 30.0
 """The registry rejects writes for this long after another writer has appended a record."""
-MAX_RECORD_BYTES = 4 * 1024 * 1024
-"""Records are parsed on the event loop, because a thread would hold the GIL for just as long."""
 
 _BATCH_BYTES = 64 * 1024
 _RECORD_OVERHEAD_BYTES = 256
@@ -126,6 +127,8 @@ class SchemaStore:
     def _reset(self) -> None:
         self._state = RegistryState(self._default_level)
         self._entries: dict[RecordKey, _Entry] = {}
+        # Schemas that exceed the decoder's limits. A registration could reuse the version or the id of one.
+        self._unreadable_offsets: dict[RecordKey, int] = {}
         self._limit.set_usage({})
         self._is_loaded = False
         self._next_offset = 0
@@ -209,6 +212,12 @@ class SchemaStore:
         if log.damaged_ranges():
             message = f"{SCHEMAS_TOPIC} has damaged records, so some schemas may be missing. Run odradek repair."
             raise RegistryError(RegistryErrorCode.STORE_ERROR, message)
+        if self._unreadable_offsets:
+            raise RegistryError(
+                RegistryErrorCode.STORE_ERROR,
+                f"The schema at offset {next(iter(self._unreadable_offsets.values()))} of {SCHEMAS_TOPIC} is too large "
+                "to load. Produce a smaller record or a tombstone with its key.",
+            )
 
     def _check_is_current(self) -> None:
         if not self._log.is_current(0):
@@ -292,9 +301,6 @@ class SchemaStore:
             await time_slice.maybe_yield()
 
     async def _replay_record(self, record: RecordView, offset: int, timestamp_ms: int, time_slice: TimeSlice) -> None:
-        if record.body_size > MAX_RECORD_BYTES:
-            self._skip_record(offset, f"it exceeds {MAX_RECORD_BYTES} bytes")
-            return
         key_bytes, headers = record.key() or b"", record.headers(max_count=_MAX_HEADERS)
         if (CLUSTER_HEADER_KEY, self._get_cluster_id().encode()) not in headers:
             age_s = max(0, self._clock.now_ms() - timestamp_ms) / 1000
@@ -304,9 +310,10 @@ class SchemaStore:
         try:
             change = decode_record(key_bytes, record.value())
         except ValueError as error:
-            self._skip_record(offset, str(error))
+            self._skip_record(offset, key_bytes, error)
             return
         if change is not None:
+            self._unreadable_offsets.pop(change[0], None)
             if isinstance(added := change[1], SchemaVersion):
                 has_conflict = self._state.find_definition(added.id) not in (None, added.definition)
                 if has_conflict and self._record_log.allow(loop_time_s()):
@@ -317,11 +324,16 @@ class SchemaStore:
                     self._update_entry(key, key_bytes, value, parse_tenants(headers)[0])
                 await time_slice.maybe_yield()
 
-    def _skip_record(self, offset: int, reason: str) -> None:
+    def _skip_record(self, offset: int, key_bytes: bytes, error: ValueError) -> None:
         self.skipped_count += 1
         self._state.missing_count += 1
         if self._record_log.allow(loop_time_s()):
-            logger.warning("skipping malformed record topic=%s offset=%d reason=%s", SCHEMAS_TOPIC, offset, reason)
+            logger.warning("skipping malformed record topic=%s offset=%d reason=%s", SCHEMAS_TOPIC, offset, error)
+        if isinstance(error, JsonLimitExceeded):
+            with suppress(ValueError):  # a record without a readable key is not a schema
+                if (tombstone := decode_record(key_bytes, None)) and tombstone[0].key_type == SCHEMA:
+                    self._unreadable_offsets[tombstone[0]] = offset
+                    self._limit.add(_estimate_bytes(key_bytes, None), UNKNOWN_TENANT)  # until the next load
 
     def _update_entry(self, key: RecordKey, key_bytes: bytes, value: RecordValue, tenant: str) -> None:
         encoded_keys: tuple[bytes, ...] = (key_bytes,)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable
 from typing import Any, NamedTuple
 from urllib.parse import parse_qsl, unquote
 
@@ -297,8 +297,8 @@ async def _find_by_id(call: Call, *, first_only: bool = False) -> list[SchemaVer
     """Return the readable versions with the id in the path. A schema without any looks like a missing one."""
     schema_id = _parse_integer(call.arguments["id"], Code.NOT_FOUND, "id")
     _remove_context(call.query.get("subject", ""))  # the parameter only selects a context
-    versions: Iterable[SchemaVersion] = call.state.versions_by_id.get(schema_id, {}).values()
-    if subject := call.query.get("onlySubject"):  # other tenants may have any number of versions with this id
+    versions: Collection[SchemaVersion] = call.state.versions_by_id.get(schema_id, {}).values()
+    if versions and (subject := call.query.get("onlySubject")):  # other tenants may have many versions with this id
         versions = call.state.subjects.get(subject, {}).values()
     found = []
     async for each in sliced(list(versions)):

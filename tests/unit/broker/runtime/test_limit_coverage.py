@@ -16,6 +16,7 @@ THREADS = "serves the tenants in turn on the threads of one pool; rejects nothin
 HISTORY = "evicts from the heaviest tenant, and is full in normal operation"
 OUTSIDE_THE_TABLE = {
     "api/produce/schema_id_cache.py:_eviction": HISTORY,
+    "api/produce/schema_id_cache.py:_slots": "divided among the holders of _lookup_limit",
     "api/produce/schema_id_cache.py:_lookup_limit": "fills while the registry is silent; see test_schema_validation.py",
     "api/telemetry/store.py:_eviction": HISTORY,
     "coordinator/runtime/rebalance_log.py:_eviction": HISTORY,

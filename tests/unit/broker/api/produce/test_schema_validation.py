@@ -165,7 +165,7 @@ async def test_silent_lookups_share_one_deadline_and_leave_slots_for_other_tenan
     advance_loop_time(MAX_WAIT_S)
     await wait_until(flood.done)
     assert {result.error_code for result in flood.result()} == {RETRY}
-    assert len(broker.tasks) < MAX_LOOKUPS
+    assert len(broker.callers) <= schema_id_cache.MAX_LOOKUPS_IN_FLIGHT < len(broker.tasks) < MAX_LOOKUPS
     assert await broker.send(1, user="User:b") == 0
     await broker.tasks.close()
 
