@@ -400,12 +400,12 @@ def test_oversized_and_deeply_nested_records_are_skipped() -> None:
         assert call("GET /config") == {"compatibilityLevel": "BACKWARD"}
 
 
-@pytest.mark.parametrize("is_deleted", [False, True])
-def test_schema_that_is_too_large_to_load_is_never_overwritten(is_deleted: bool) -> None:
+@pytest.mark.parametrize("is_replaced", [False, True])
+def test_schema_that_is_too_large_to_load_is_never_overwritten(is_replaced: bool) -> None:
     large = foreign_schema("a", 2, 3, record("a", "x?") | {"metadata": [[]] * 50_000})
-    tombstones = [Record(None, key=large.key, timestamp_ms=1)] * is_deleted
+    replacements = [foreign_schema("a", 2, 3, record("a", "x?"))] * is_replaced
     with EmbeddedBroker(schema_registry=True, topics=[SCHEMAS]) as broker:
-        broker.produce("_schemas", foreign_schema("a", 1, 1, record("a")), large, *tombstones)
+        broker.produce("_schemas", foreign_schema("a", 1, 1, record("a")), large, *replacements)
         call = Client(broker)
-        assert call("GET /subjects/a/versions") == [1]
-        assert call.register("a", record("a", "y?")) == (3 if is_deleted else "error 50001")
+        assert call("GET /subjects/a/versions") == ([1, 2] if is_replaced else [1])
+        assert call.register("a", record("a", "y?")) == (4 if is_replaced else "error 50001")

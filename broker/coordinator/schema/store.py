@@ -41,6 +41,7 @@ from odradek.protocol.stored.schema_registry import (
     decode_record,
     encode_key,
     encode_value,
+    has_too_many_values,
 )
 from odradek.storage.env.clock import Clock
 from odradek.storage.env.log_rate_limiter import LogRateLimiter
@@ -216,7 +217,7 @@ class SchemaStore:
             raise RegistryError(
                 RegistryErrorCode.STORE_ERROR,
                 f"The schema at offset {next(iter(self._unreadable_offsets.values()))} of {SCHEMAS_TOPIC} is too large "
-                "to load. Produce a smaller record or a tombstone with its key.",
+                "to load. Produce a smaller record with the same key and schema id.",
             )
 
     def _check_is_current(self) -> None:
@@ -235,8 +236,8 @@ class SchemaStore:
             value_bytes = encode_value(value)
             for key_bytes in entry.encoded_keys:
                 size_bytes = len(key_bytes) + len(value_bytes or b"") + len(owner) + _RECORD_OVERHEAD_BYTES
-                if size_bytes > MAX_RECORD_BYTES:  # it could not be replayed
-                    message = f"The stored form of the schema exceeds {MAX_RECORD_BYTES} bytes."
+                if size_bytes > MAX_RECORD_BYTES or has_too_many_values(value_bytes or b""):
+                    message = "The stored form of the schema would be too large to load."
                     raise RegistryError(RegistryErrorCode.SCHEMA_TOO_LARGE, message)
                 if records and batch_bytes + size_bytes > _BATCH_BYTES:
                     yield records
@@ -301,19 +302,22 @@ class SchemaStore:
             await time_slice.maybe_yield()
 
     async def _replay_record(self, record: RecordView, offset: int, timestamp_ms: int, time_slice: TimeSlice) -> None:
-        key_bytes, headers = record.key() or b"", record.headers(max_count=_MAX_HEADERS)
+        is_oversized = record.body_size > MAX_RECORD_BYTES
+        key_bytes, headers = record.key() or b"", () if is_oversized else record.headers(max_count=_MAX_HEADERS)
         if (CLUSTER_HEADER_KEY, self._get_cluster_id().encode()) not in headers:
             age_s = max(0, self._clock.now_ms() - timestamp_ms) / 1000
             self._foreign_write_s = max(self._foreign_write_s, loop_time_s() - age_s)
         if max_id := dict(headers).get(MAX_ID_HEADER_KEY):
             self._state.apply(MAX_ID_KEY, int.from_bytes(max_id[:4]))
         try:
+            if is_oversized:
+                raise JsonLimitExceeded(f"the record exceeds {MAX_RECORD_BYTES} bytes")
             change = decode_record(key_bytes, record.value())
         except ValueError as error:
             self._skip_record(offset, key_bytes, error)
             return
         if change is not None:
-            self._unreadable_offsets.pop(change[0], None)
+            self._forget_unreadable(change[0])
             if isinstance(added := change[1], SchemaVersion):
                 has_conflict = self._state.find_definition(added.id) not in (None, added.definition)
                 if has_conflict and self._record_log.allow(loop_time_s()):
@@ -332,8 +336,14 @@ class SchemaStore:
         if isinstance(error, JsonLimitExceeded):
             with suppress(ValueError):  # a record without a readable key is not a schema
                 if (tombstone := decode_record(key_bytes, None)) and tombstone[0].key_type == SCHEMA:
-                    self._unreadable_offsets[tombstone[0]] = offset
-                    self._limit.add(_estimate_bytes(key_bytes, None), UNKNOWN_TENANT)  # until the next load
+                    key = tombstone[0]
+                    self._forget_unreadable(key)
+                    self._unreadable_offsets[key] = offset
+                    self._limit.add(_estimate_bytes(encode_key(key), None), UNKNOWN_TENANT)
+
+    def _forget_unreadable(self, key: RecordKey) -> None:
+        if self._unreadable_offsets.pop(key, None) is not None:
+            self._limit.add(-_estimate_bytes(encode_key(key), None), UNKNOWN_TENANT)
 
     def _update_entry(self, key: RecordKey, key_bytes: bytes, value: RecordValue, tenant: str) -> None:
         encoded_keys: tuple[bytes, ...] = (key_bytes,)
