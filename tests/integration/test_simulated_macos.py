@@ -13,6 +13,7 @@ from kafka import KafkaConsumer, KafkaProducer
 
 from tests.support.broker import BrokerProcess
 from tests.support.disk import active_base_offset, wait_until_cleaned
+from tests.support.ports import free_port
 from tests.support.raw_client import RawClient
 from tests.support.simulated_macos import SimulatedMacOS
 
@@ -45,6 +46,14 @@ def test_child_process(kafka_broker):
 def test_in_process():
     with EmbeddedBroker(in_process=True) as broker:
         check(broker, True)
+"""
+
+# On macOS the fixture cannot keep its ports reserved, so the other tests of this run must not compete for them.
+PRIVATE_PORTS = """
+import socket
+
+ports, bind = iter({ports}), socket.socket.bind
+socket.socket.bind = lambda self, address: bind(self, (address[0], address[1] or next(ports)))
 """
 
 
@@ -123,6 +132,7 @@ def test_metrics_console_and_verify(broker_factory, macos: SimulatedMacOS):
 @pytest.mark.slow
 def test_embedded_broker_in_both_modes(macos: SimulatedMacOS, tmp_path: Path):
     (tmp_path / "pytest.ini").touch()
+    (tmp_path / "conftest.py").write_text(PRIVATE_PORTS.format(ports=[free_port() for _ in range(16)]))
     (tmp_path / "test_application.py").write_text(FIXTURE_TESTS)
     result = run_module(macos, "pytest", tmp_path / "test_application.py")
     assert "2 passed" in result.stdout, result.stdout + result.stderr
