@@ -42,9 +42,16 @@ class RegistryClient:
         data = b"" if body is None else json.dumps(body).encode()
         return parse_response(await self._send(RestRequest(method, f"{target}?{query}" if query else target, data)))
 
-    async def list_subjects(self) -> list[str]:
-        """Return the subjects. A `SchemaRegistry` sorts them, but another server may not."""
-        return [expect(subject, str) for subject in expect(await self.call("GET", "subjects"), list)]
+    async def list_subjects(self, max_bytes: int | None = None) -> list[str]:
+        """Return the subjects. A `SchemaRegistry` sorts them, but another server may not.
+
+        Args:
+            max_bytes: A larger response is an error. Parsing it would block the caller's event loop.
+        """
+        response = await self._send(RestRequest("GET", "/subjects"))
+        if max_bytes is not None and len(response.body) > max_bytes:
+            raise RegistryRequestError(f"the list of subjects exceeds {max_bytes} bytes; use `odradek schemas --list`")
+        return [expect(subject, str) for subject in expect(parse_response(response), list)]
 
     async def list_versions(self, subject: str) -> list[int]:
         """Return the version numbers of a subject in ascending order."""

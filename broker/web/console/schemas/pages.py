@@ -25,6 +25,8 @@ NEARBY_VERSIONS = 10
 """A page links to this many versions on each side of its own, and to the first and the latest."""
 _STATUS_BY_REGISTRY_STATUS = {400: BAD_REQUEST, 403: "403 Forbidden", 404: "404 Not Found", 422: BAD_REQUEST}
 
+MAX_SUBJECT_LIST_BYTES = 2 * 1024 * 1024
+
 
 async def show_subjects(page: PageContext) -> PageRenderers:
     """Serve /schemas."""
@@ -33,7 +35,7 @@ async def show_subjects(page: PageContext) -> PageRenderers:
     require_data_access(page.request)
     query = parse_list_query(page.request.query, KEEP_ORDER)
     with _convert_errors():
-        subjects = await access.registry.list_subjects()
+        subjects = await access.registry.list_subjects(MAX_SUBJECT_LIST_BYTES)
     page.reserve_memory(subjects)
     result = await page.run_in_executor(lambda: paginate(subjects, query, KEEP_ORDER, str))
     return page.page("schemas.html", page=result, topics=[_find_topic(page, subject) for subject in result.rows])

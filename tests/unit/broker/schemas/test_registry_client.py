@@ -59,6 +59,13 @@ async def test_malformed_response_is_a_registry_error(body: bytes):
         await RegistryClient(lambda _: asyncio.sleep(0, RestResponse(200, body))).resolve_id(1)
 
 
+async def test_list_of_subjects_is_bounded():
+    client = RegistryClient(lambda _: asyncio.sleep(0, RestResponse(200, b'["a"]')))
+    assert await client.list_subjects(max_bytes=5) == ["a"]
+    with pytest.raises(RegistryRequestError):
+        await client.list_subjects(max_bytes=4)
+
+
 @contextmanager
 def serve(chunks: Iterable[bytes]) -> Iterator[tuple[str, list[bytes]]]:
     """Respond to one request and keep the connection open. Yield a URL with credentials, and the requests."""
