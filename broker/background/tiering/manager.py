@@ -22,6 +22,7 @@ from odradek.broker.background.tiering.deletion import GarbageCollector, OrphanS
 from odradek.broker.background.tiering.descriptors import TopicDescriptorUploader
 from odradek.broker.metadata.image import TOPIC_RESOURCE, MetadataDelta, MetadataImage, TopicImage
 from odradek.broker.partition.partition import Partition
+from odradek.broker.runtime.backoff import Backoff
 from odradek.broker.runtime.batching import CoalescingJob
 from odradek.broker.runtime.executors import RunIo
 from odradek.broker.runtime.scheduler import Scheduler
@@ -339,7 +340,8 @@ class RemoteLogManager:
         After a crash, only the sweep deletes the `topic.json` of a deleted topic that has no segments.
         """
         config = self._context.config()
-        backoff_ms = min(config.task_interval_ms, config.orphan_sweep_interval_ms)
+        interval_s = config.orphan_sweep_interval_ms / 1000
+        backoff = Backoff(min(config.task_interval_ms / 1000, interval_s), interval_s)
         while True:
             if self._is_loaded and self._context.catalog.failure is None:
                 try:
@@ -347,8 +349,7 @@ class RemoteLogManager:
                     return
                 except RemoteStorageError as failure:
                     logger.warning("cannot sweep the remote tier reason=%s", failure)
-            await asyncio.sleep(backoff_ms / 1000)
-            backoff_ms = min(2 * backoff_ms, config.orphan_sweep_interval_ms)
+            await backoff.sleep()
 
 
 def _reconfigured_topics(delta: MetadataDelta, image: MetadataImage) -> list[TopicImage]:
