@@ -75,7 +75,11 @@ def test_every_tiered_storage_panel_has_data(tmp_path: Path) -> None:
 def wait_for_panels(prometheus: Prometheus, uid: str) -> None:
     """Wait until each query of a dashboard has produced a number."""
     for panel_query in grafana.panel_queries():
-        if panel_query.dashboard == uid and (uid, panel_query.panel) not in EMPTY_WHEN_HEALTHY:
+        if panel_query.dashboard != uid:
+            continue
+        if (uid, panel_query.panel) in EMPTY_WHEN_HEALTHY:
+            has_data(prometheus, panel_query)  # fails if Prometheus rejects the query
+        else:
             prometheus.wait_until(partial(has_data, prometheus, panel_query), what=panel_query.expression)
 
 
