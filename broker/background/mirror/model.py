@@ -1,0 +1,150 @@
+"""Mirrors and their topics, and how they are stored as config resources in the metadata.
+
+Config records need no new record type, so older releases and Kafka can still replay the metadata log.
+"""
+
+from collections.abc import Mapping
+from enum import StrEnum
+from typing import NamedTuple
+
+from odradek.broker.metadata.image import MIRROR_RESOURCE, MIRROR_TOPIC_RESOURCE, MetadataImage, TopicImage
+
+_STATE = "mirror.state"
+_SOURCE_CLUSTER_ID = "mirror.source.cluster.id"
+_FAILURE_PREFIX = "failure."
+_NUMBERS_PER_VALUE = 1_000  # a config value has at most 32,767 bytes
+
+
+class MirrorState(StrEnum):
+    """The state of a mirror, of a mirror topic or of a partition. All but DRAINING are from KIP-1279."""
+
+    MIRRORING = "MIRRORING"
+    PAUSED = "PAUSED"
+    DRAINING = "DRAINING"
+    """A planned promotion is waiting for the source to become quiet. Copying continues."""
+    STOPPING = "STOPPING"
+    """Copying has ended for good, and the partitions are being prepared for producers."""
+    STOPPED = "STOPPED"
+    """Promoted."""
+    FAILED = "FAILED"
+    """Only of a partition: it has diverged from the source, and waits for an operator."""
+
+    @property
+    def is_copying(self) -> bool:
+        """Whether the source is being followed."""
+        return self in (MirrorState.MIRRORING, MirrorState.DRAINING)
+
+
+class FailureKind(StrEnum):
+    """How a partition has diverged from the source."""
+
+    TRUNCATED = "truncated"
+    TOPIC_DELETED = "topic_deleted"
+    TOPIC_RECREATED = "topic_recreated"
+    RECORDS_DELETED = "records_deleted"
+    INVALID_DATA = "invalid_data"
+
+
+class PartitionFailure(NamedTuple):
+    """Why a partition has stopped. The message is a sentence for the operator."""
+
+    kind: FailureKind
+    message: str
+
+
+class MirrorDefinition(NamedTuple):
+    """A mirror. Its state decides whether new topics are added; each topic has its own state.
+
+    Attributes:
+        configs: The `mirror.*` settings and the client properties of the source, including secrets.
+    """
+
+    name: str
+    state: MirrorState
+    source_cluster_id: str
+    configs: Mapping[str, str]
+
+    def __repr__(self) -> str:
+        return f"MirrorDefinition({self.name}, {self.state})"
+
+    def encode(self) -> dict[str, str]:
+        """Return the stored form."""
+        return {**self.configs, _STATE: self.state.value, _SOURCE_CLUSTER_ID: self.source_cluster_id}
+
+
+class MirrorTopic(NamedTuple):
+    """A topic of a mirror. The entry outlives its topic, so that a promoted and deleted topic is not copied again.
+
+    Attributes:
+        topic_id: The id at the destination, which differs from the source's.
+        start_offsets: By partition. Records below these offsets need not be copied.
+        failures: The partitions that wait for an operator.
+        final_lags: By partition, once STOPPED: the last known number of offsets that were not copied, or -1.
+    """
+
+    name: str
+    mirror: str
+    state: MirrorState
+    topic_id: bytes
+    source_topic_id: bytes
+    start_offsets: tuple[int, ...]
+    failures: Mapping[int, PartitionFailure] = {}
+    final_lags: tuple[int, ...] = ()
+
+    def find_image(self, image: MetadataImage) -> TopicImage | None:
+        """Return the destination topic, or None if it has been deleted."""
+        return image.topics_by_id.get(self.topic_id)
+
+    def encode(self) -> dict[str, str]:
+        """Return the stored form."""
+        return {
+            "mirror": self.mirror,
+            "state": self.state.value,
+            "topic.id": self.topic_id.hex(),
+            "source.topic.id": self.source_topic_id.hex(),
+            **_encode_numbers("start.offsets", self.start_offsets),
+            **_encode_numbers("final.lags", self.final_lags),
+            **{f"{_FAILURE_PREFIX}{index}": " ".join(failure) for index, failure in self.failures.items()},
+        }
+
+
+def find_mirror(image: MetadataImage, name: str) -> MirrorDefinition | None:
+    """Return a mirror, or None if it does not exist."""
+    if not (values := dict(image.configs.get((MIRROR_RESOURCE, name), {}))):
+        return None
+    return MirrorDefinition(name, MirrorState(values.pop(_STATE)), values.pop(_SOURCE_CLUSTER_ID), values)
+
+
+def find_mirror_topic(image: MetadataImage, name: str) -> MirrorTopic | None:
+    """Return the entry for a topic name, or None if no mirror has one."""
+    if (values := image.configs.get((MIRROR_TOPIC_RESOURCE, name))) is None:
+        return None
+    failures = {}
+    for key, text in values.items():
+        if key.startswith(_FAILURE_PREFIX):
+            kind, _, message = text.partition(" ")
+            failures[int(key.removeprefix(_FAILURE_PREFIX))] = PartitionFailure(FailureKind(kind), message)
+    return MirrorTopic(
+        name=name,
+        mirror=values["mirror"],
+        state=MirrorState(values["state"]),
+        topic_id=bytes.fromhex(values["topic.id"]),
+        source_topic_id=bytes.fromhex(values["source.topic.id"]),
+        start_offsets=_decode_numbers("start.offsets", values),
+        failures=failures,
+        final_lags=_decode_numbers("final.lags", values),
+    )
+
+
+def _encode_numbers(prefix: str, numbers: tuple[int, ...]) -> dict[str, str]:
+    return {
+        f"{prefix}.{start}": ",".join(map(str, numbers[start : start + _NUMBERS_PER_VALUE]))
+        for start in range(0, len(numbers), _NUMBERS_PER_VALUE)
+    }
+
+
+def _decode_numbers(prefix: str, values: Mapping[str, str]) -> tuple[int, ...]:
+    numbers: list[int] = []
+    while text := values.get(f"{prefix}.{len(numbers)}"):
+        numbers += map(int, text.split(","))
+    return tuple(numbers)

@@ -1,0 +1,68 @@
+"""AlterMirror (key 30000), version 0, flexible. Specific to Odradek, and never advertised (ADR 37)."""
+
+from enum import IntEnum
+from typing import ClassVar
+
+from odradek.protocol.api_keys import ApiKey
+from odradek.protocol.codec.primitives import BOOL, INT8, INT16, INT32, STRING, array
+from odradek.protocol.codec.schema import field, message
+
+
+class MirrorOperation(IntEnum):
+    """The value of AlterMirrorRequest.operation."""
+
+    CREATE = 0
+    ALTER = 1
+    """Changes the listed `mirror.*` settings. If any client property is listed, all of them are replaced."""
+    PAUSE = 2
+    RESUME = 3
+    """Also cancels a planned promotion that is still draining, and retries failed partitions."""
+    SKIP_MISSING = 4
+    """Like RESUME. Partitions that failed because the source has deleted records continue after those records."""
+    PROMOTE = 5
+    FORCE_PROMOTE = 6
+    DELETE = 7
+
+
+@message
+class MirrorConfigEntry:
+    """A `mirror.*` setting, or a client property for the source. Null is a hidden or deleted value."""
+
+    name: str = field(STRING)
+    value: str | None = field(STRING, nullable=True)
+
+
+@message
+class AlterMirrorRequest:
+    """The AlterMirror request. `topics` is a regular expression that selects mirror topics, or null for the mirror."""
+
+    API_KEY: ClassVar[ApiKey] = ApiKey.ALTER_MIRROR
+    MIN_VERSION: ClassVar[int] = 0
+    MAX_VERSION: ClassVar[int] = 0
+    FLEXIBLE_SINCE: ClassVar[int] = 0
+
+    name: str = field(STRING)
+    operation: int = field(INT8)
+    topics: str | None = field(STRING, nullable=True, default=None)
+    configs: list[MirrorConfigEntry] = field(array(MirrorConfigEntry))
+    validate_only: bool = field(BOOL)
+
+
+@message
+class AlterMirrorResponse:
+    """The AlterMirror response, with the affected topics and the findings of the preflight check.
+
+    A promotion continues in the background until its topics are STOPPED.
+    """
+
+    API_KEY: ClassVar[ApiKey] = ApiKey.ALTER_MIRROR
+    MIN_VERSION: ClassVar[int] = 0
+    MAX_VERSION: ClassVar[int] = 0
+    FLEXIBLE_SINCE: ClassVar[int] = 0
+
+    throttle_time_ms: int = field(INT32)
+    error_code: int = field(INT16)
+    error_message: str | None = field(STRING, nullable=True, default=None)
+    topics: list[str] = field(array(STRING))
+    errors: list[str] = field(array(STRING))
+    warnings: list[str] = field(array(STRING))

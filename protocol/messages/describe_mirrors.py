@@ -1,0 +1,78 @@
+"""DescribeMirrors (key 30001), version 0, flexible. Specific to Odradek, and never advertised (ADR 37)."""
+
+from typing import ClassVar
+
+from odradek.protocol.api_keys import ApiKey
+from odradek.protocol.codec.primitives import INT16, INT32, INT64, STRING, array
+from odradek.protocol.codec.schema import field, message
+from odradek.protocol.messages.alter_mirror import MirrorConfigEntry
+
+
+@message
+class MirrorPartitionStatus:
+    """The progress of one partition. A value of -1 is unknown.
+
+    Attributes:
+        state: A `MirrorState`.
+        end_offset: The high watermark at the destination.
+        source_end_offset: The last known high watermark at the source.
+        lag_records: The number of offsets that remain to be copied.
+        lag_ms: The age of the latest source high watermark that the copy has reached. It grows while the source is
+            unreachable.
+        error: Why the partition has failed, or why its latest fetch did.
+    """
+
+    topic: str = field(STRING)
+    partition: int = field(INT32)
+    state: str = field(STRING)
+    end_offset: int = field(INT64, default=-1)
+    source_end_offset: int = field(INT64, default=-1)
+    lag_records: int = field(INT64, default=-1)
+    lag_ms: int = field(INT64, default=-1)
+    error: str = field(STRING)
+
+
+@message
+class MirrorDescription:
+    """An element of DescribeMirrorsResponse.mirrors.
+
+    Attributes:
+        state: A `MirrorState`.
+        errors: Why topics, configs, group offsets or ACLs are not being synchronised.
+        notes: What a promotion is waiting for, and which groups are left unchanged.
+    """
+
+    name: str = field(STRING)
+    state: str = field(STRING)
+    source_cluster_id: str = field(STRING)
+    configs: list[MirrorConfigEntry] = field(array(MirrorConfigEntry))
+    partitions: list[MirrorPartitionStatus] = field(array(MirrorPartitionStatus))
+    errors: list[str] = field(array(STRING))
+    notes: list[str] = field(array(STRING))
+
+
+@message
+class DescribeMirrorsRequest:
+    """The DescribeMirrors request. A null name selects all mirrors."""
+
+    API_KEY: ClassVar[ApiKey] = ApiKey.DESCRIBE_MIRRORS
+    MIN_VERSION: ClassVar[int] = 0
+    MAX_VERSION: ClassVar[int] = 0
+    FLEXIBLE_SINCE: ClassVar[int] = 0
+
+    name: str | None = field(STRING, nullable=True, default=None)
+
+
+@message
+class DescribeMirrorsResponse:
+    """The DescribeMirrors response, which covers all brokers."""
+
+    API_KEY: ClassVar[ApiKey] = ApiKey.DESCRIBE_MIRRORS
+    MIN_VERSION: ClassVar[int] = 0
+    MAX_VERSION: ClassVar[int] = 0
+    FLEXIBLE_SINCE: ClassVar[int] = 0
+
+    throttle_time_ms: int = field(INT32)
+    error_code: int = field(INT16)
+    error_message: str | None = field(STRING, nullable=True, default=None)
+    mirrors: list[MirrorDescription] = field(array(MirrorDescription))
