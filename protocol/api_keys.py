@@ -101,6 +101,9 @@ class ApiKey(IntEnum):
     DELETE_SHARE_GROUP_OFFSETS = 92
     STREAMS_GROUP_TOPOLOGY_DESCRIPTION_UPDATE = 93
     UNREGISTER_CONTROLLER = 94
+    ALTER_MIRROR = 30000
+    DESCRIBE_MIRRORS = 30001
+    RUN_MIRROR_STEP = 30002
 
 
 CONTROLLER_ONLY_APIS = frozenset(
@@ -120,6 +123,12 @@ CONTROLLER_ONLY_APIS = frozenset(
     }
 )
 """APIs that broker listeners do not advertise. Requesting one closes the connection, except Envelope in a cluster."""
+
+EXTENSION_APIS = frozenset({ApiKey.ALTER_MIRROR, ApiKey.DESCRIBE_MIRRORS, ApiKey.RUN_MIRROR_STEP})
+"""APIs that Kafka does not have."""
+
+UNADVERTISED_APIS = EXTENSION_APIS | {ApiKey.ENVELOPE}
+"""APIs that are served but omitted from ApiVersions, which equals Kafka's. Clients send version 0."""
 
 
 class SchemaVersions(NamedTuple):
@@ -214,5 +223,8 @@ VERSIONS: dict[ApiKey, SchemaVersions] = {
     ApiKey.WRITE_SHARE_GROUP_STATE: SchemaVersions(0, 1, 0),
     ApiKey.DELETE_SHARE_GROUP_STATE: SchemaVersions(0, 0, 0),
     ApiKey.READ_SHARE_GROUP_STATE_SUMMARY: SchemaVersions(0, 1, 0),
+    ApiKey.ALTER_MIRROR: SchemaVersions(0, 0, 0),
+    ApiKey.DESCRIBE_MIRRORS: SchemaVersions(0, 0, 0),
+    ApiKey.RUN_MIRROR_STEP: SchemaVersions(0, 0, 0),
 }
 """The versions that the schemas define. The broker's request handlers may support only some of them."""
