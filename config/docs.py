@@ -35,6 +35,7 @@ from odradek.config.builders import (
 from odradek.config.definition import HIDDEN, ConfigKey
 from odradek.config.keys import BROKER_KEYS, CLIENT_METRICS_KEYS, GROUP_KEYS, TOPIC_KEYS, find_broker_key
 from odradek.config.keys.security import AUTHORIZER_KEYS, SASL_KEYS
+from odradek.config.mirror import ALLOWED_URLS_KEY, MIRROR_KEYS
 from odradek.config.resolver import ConfigResolver, ConfigSource
 from odradek.config.share_groups import (
     DEAD_LETTER_ENABLE_KEY,
@@ -136,6 +137,7 @@ def find_implemented_keys() -> set[tuple[str, str]]:
         for name in (
             *AUTHORIZER_KEYS,
             *SASL_KEYS,
+            ALLOWED_URLS_KEY,
             *(name for name in BROKER_KEYS if name.startswith(("ssl.", "odradek.ssl.", "odradek.schema.registry."))),
             "auto.leader.rebalance.enable",
             "broker.id",
@@ -148,7 +150,7 @@ def find_implemented_keys() -> set[tuple[str, str]]:
             "remote.log.storage.system.enable",
         )
     }
-    recorder.accessed_keys |= {(config_key.scope, name) for name, config_key in CLIENT_METRICS_KEYS.items()}
+    recorder.accessed_keys |= {(key.scope, name) for name, key in (CLIENT_METRICS_KEYS | MIRROR_KEYS).items()}
     unimplemented = {(scope, name) for scope, names in UNIMPLEMENTED_KEYS.items() for name in names}
     for config_keys, names in ((TOPIC_KEYS, UNIMPLEMENTED_KEYS["topic"]), (BROKER_KEYS, UNIMPLEMENTED_KEYS["broker"])):
         unimplemented.update(("broker", synonym.name) for name in names for synonym in config_keys[name].synonyms)
@@ -164,6 +166,7 @@ def render_reference(*, implemented: bool = True) -> str:
         "Topic keys": TOPIC_KEYS,
         "Group keys": GROUP_KEYS,
         "Client metrics subscription keys": CLIENT_METRICS_KEYS,
+        "Mirror keys": MIRROR_KEYS,
     }
     blocks = [_INTRODUCTION if implemented else _NO_EFFECT_INTRODUCTION]
     for title, keys in sections.items():

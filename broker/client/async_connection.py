@@ -1,4 +1,4 @@
-"""An asyncio connection to one broker. This is the only module of the client that imports asyncio."""
+"""An asyncio connection to one broker. In this package, only this module and `addresses` import asyncio."""
 
 from __future__ import annotations
 
@@ -9,13 +9,18 @@ from contextlib import suppress
 from functools import partial
 from typing import Any
 
+from odradek.broker.client.addresses import connect_to_any, resolve
 from odradek.broker.client.config import ClientConfig
 from odradek.broker.client.connection_state import ConnectionState, Exchange
-from odradek.broker.client.errors import ConnectionClosedError
+from odradek.broker.client.errors import ClientError, ConnectionClosedError
 from odradek.protocol.api_keys import ApiKey
 from odradek.protocol.headers import SIZE_PREFIX_BYTES
 
 _RunInExecutor = Callable[[Callable[[], Any]], Awaitable[Any]]
+
+MAX_INLINE_DECODE_BYTES = 32 * 1024
+READ_BUFFER_BYTES = 4 * 1024 * 1024
+"""Beyond twice this size, a stream pauses and resumes its socket for every chunk of a response."""
 
 
 class AsyncConnection:
@@ -25,36 +30,59 @@ class AsyncConnection:
     methods raise OSError for socket and TLS errors, and ClientError for all other failures.
     """
 
-    def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, config: ClientConfig) -> None:
+    def __init__(
+        self,
+        reader: asyncio.StreamReader,
+        writer: asyncio.StreamWriter,
+        config: ClientConfig,
+        name: str,
+        decode_in_executor: _RunInExecutor | None,
+    ) -> None:
         self._reader = reader
         self._writer = writer
         self._now_s = config.now_s
-        self._state = ConnectionState("the peer", config)
+        self._state = ConnectionState(name, config)
+        self._decode_in_executor = decode_in_executor
         self._expires_s = math.inf
 
     @classmethod
     async def open(
-        cls, host: str, port: int, config: ClientConfig, run_in_executor: _RunInExecutor, *, address: str = ""
+        cls,
+        host: str,
+        port: int,
+        config: ClientConfig,
+        run_in_executor: _RunInExecutor,
+        *,
+        name: str = "the peer",
+        decode_in_executor: _RunInExecutor | None = None,
     ) -> AsyncConnection:
-        """Connect, negotiate API versions and log in.
+        """Connect to any address of a host, negotiate API versions and log in.
 
         Args:
             host: Broker host name or IP address.
             port: Broker port.
             config: Client id, size limit and security settings.
             run_in_executor: Runs the steps of the SASL login.
-            address: The IP address to use instead of resolving `host`.
+            name: What error messages call the broker.
+            decode_in_executor: Decodes large responses. None decodes all responses on the event loop.
         """
-        name = None if config.ssl_context is None else host
-        streams = await asyncio.open_connection(address or host, port, ssl=config.ssl_context, server_hostname=name)
-        connection = cls(*streams, config)
-        try:
-            await connection._negotiate_versions()
-            if config.sasl is not None:
-                await connection._authenticate(connection._state.authenticate(config.sasl), run_in_executor)
-        except BaseException:
-            connection.close()
-            raise
+        tls_name = None if config.ssl_context is None else host
+
+        async def connect(address: str) -> AsyncConnection:
+            streams = await asyncio.open_connection(
+                address, port, limit=READ_BUFFER_BYTES, ssl=config.ssl_context, server_hostname=tls_name
+            )
+            connection = cls(*streams, config, name, decode_in_executor)
+            try:
+                await connection._negotiate_versions()
+                if config.sasl is not None:
+                    await connection._authenticate(connection._state.authenticate(config.sasl), run_in_executor)
+            except BaseException:
+                connection.close()
+                raise
+            return connection
+
+        connection, _ = await connect_to_any(await resolve(host, port), connect, cls.close, rank_error=is_rejection)
         return connection
 
     @property
@@ -66,7 +94,7 @@ class AsyncConnection:
         """Close the socket immediately."""
         self._writer.transport.abort()
 
-    def latest_usable_version(self, api_key: ApiKey, max_version: int) -> int:
+    def latest_usable_version(self, api_key: ApiKey, max_version: int | None = None) -> int:
         """Return the latest version up to `max_version` that both sides support, or raise UnsupportedApiError."""
         return self._state.latest_usable_version(api_key, max_version)
 
@@ -76,9 +104,12 @@ class AsyncConnection:
         self._writer.write(frame)
         try:
             size = self._state.decode_size(await self._reader.readexactly(SIZE_PREFIX_BYTES))
-            return self._state.decode_frame(await self._reader.readexactly(size), in_flight)
+            decode = partial(self._state.decode_frame, await self._reader.readexactly(size), in_flight)
         except asyncio.IncompleteReadError as error:
             raise ConnectionClosedError("connection closed") from error
+        if self._decode_in_executor is None or size <= MAX_INLINE_DECODE_BYTES:
+            return decode()
+        return await self._decode_in_executor(decode)
 
     async def _negotiate_versions(self) -> None:
         exchange, response = self._state.negotiate_versions(), None
@@ -91,6 +122,33 @@ class AsyncConnection:
         while isinstance(step := await run_in_executor(partial(_resume, exchange, response)), tuple):
             response = await self.request(*step)
         self._expires_s = started_s + step
+
+
+class ConnectionPool:
+    """Connections to one broker. A user holds one of the `slots`, and returns its connection to `idle`."""
+
+    def __init__(self, size: int) -> None:
+        self.slots = asyncio.Semaphore(size)
+        self.idle: list[AsyncConnection] = []
+
+    def take_idle(self) -> AsyncConnection | None:
+        """Remove and return a usable connection, if there is one."""
+        while self.idle:
+            connection = self.idle.pop()
+            if connection.is_usable:
+                return connection
+            connection.close()
+        return None
+
+    def close_idle(self) -> None:
+        """Close the connections that are not in use."""
+        while self.idle:
+            self.idle.pop().close()
+
+
+def is_rejection(error: Exception) -> bool:
+    """Return whether a failed connection attempt has reached a broker, so that its error is the one to report."""
+    return isinstance(error, ClientError) or hasattr(error, "verify_message")
 
 
 def _resume(exchange: Exchange[float], response: Any) -> tuple[Any, int] | float:

@@ -34,6 +34,8 @@ class ClientConfig(NamedTuple):
     connect_timeout_s: float = 10.0
     """Timeout for connecting to one address (`socket.connection.setup.timeout.ms`)."""
     max_response_bytes: int = MAX_RESPONSE_BYTES
+    max_response_elements: int | None = None
+    """Limit on the array elements and tagged fields of a response."""
     ssl_context: SSLContext | None = None
     """None connects without TLS."""
     sasl: SaslLogin | None = None

@@ -21,8 +21,9 @@ from odradek.broker.client.errors import (
     raise_for_error,
 )
 from odradek.broker.security.errors import LoginFailed
-from odradek.protocol.api_keys import VERSIONS, ApiKey
+from odradek.protocol.api_keys import UNADVERTISED_APIS, VERSIONS, ApiKey
 from odradek.protocol.codec.compiler import read_tags
+from odradek.protocol.codec.primitives import UNLIMITED_ELEMENTS
 from odradek.protocol.codec.serde import decode, encode
 from odradek.protocol.errors import ErrorCode, ProtocolError
 from odradek.protocol.headers import SIZE_PREFIX_BYTES, encode_request_header, pack_size_into, unpack_size
@@ -38,6 +39,7 @@ Exchange = Generator[tuple[Any, int], Any, T]
 
 CORRELATION_ID_BYTES = 4
 MAX_CORRELATION_ID = (1 << 31) - 1
+MAX_API_KEYS = 1_000
 CLIENT_SOFTWARE_NAME = "odradek"
 SESSION_USE_FRACTION = 0.85
 """The fraction of a SASL session's lifetime after which the session must be renewed or abandoned (KIP-368)."""
@@ -60,7 +62,7 @@ def encode_request(message: Any, version: int, correlation_id: int, client_id: s
     return data
 
 
-def decode_response(api_key: ApiKey, version: int, frame: bytes | bytearray) -> Any:
+def decode_response(api_key: ApiKey, version: int, frame: bytes | bytearray, max_elements: int | None = None) -> Any:
     """Decode a response that has no size prefix, ignoring its header. Raises ProtocolError if it is malformed."""
     position = CORRELATION_ID_BYTES
     if api_key == ApiKey.API_VERSIONS:
@@ -69,7 +71,7 @@ def decode_response(api_key: ApiKey, version: int, frame: bytes | bytearray) -> 
         version = 0 if code == ErrorCode.UNSUPPORTED_VERSION else version
     elif version >= VERSIONS[api_key].flexible_since:
         position = read_tags(frame, position, len(frame))[1]
-    return decode(RESPONSES[api_key], version, frame, position)
+    return decode(RESPONSES[api_key], version, frame, position, max_elements or UNLIMITED_ELEMENTS)
 
 
 def find_latest_version(api_key: int, min_version: int, max_version: int) -> int | None:
@@ -124,7 +126,7 @@ class ConnectionState:
         if int.from_bytes(frame[:CORRELATION_ID_BYTES]) != request.correlation_id:
             raise BrokerConnectionError(f"{self._name} sent a response with an unexpected correlation id")
         try:
-            return decode_response(request.api_key, request.version, frame)
+            return decode_response(request.api_key, request.version, frame, self._config.max_response_elements)
         except (ProtocolError, IndexError) as error:
             raise BrokerConnectionError(f"{self._name} sent a malformed response: {error}") from error
 
@@ -135,6 +137,8 @@ class ConnectionState:
             api_key: The API. Without negotiation, the broker is assumed to support the same versions as this client.
             max_version: Highest version to use. None means no limit.
         """
+        if api_key in UNADVERTISED_APIS:
+            return 0
         lowest, highest = (
             (0, VERSIONS[api_key].max_version) if self.api_versions is None else self.api_versions.get(api_key, (0, -1))
         )
@@ -153,7 +157,9 @@ class ConnectionState:
             supported = next((api.max_version for api in response.api_keys if api.api_key == ApiKey.API_VERSIONS), 0)
             response = yield request, min(request.MAX_VERSION, supported)
         raise_for_error(response.error_code)
-        self.api_versions = {api.api_key: (api.min_version, api.max_version) for api in response.api_keys}
+        self.api_versions = {
+            api.api_key: (api.min_version, api.max_version) for api in response.api_keys[:MAX_API_KEYS]
+        }
 
     def authenticate(self, login: SaslLogin, *, is_renewal: bool = False) -> Exchange[float]:
         """Log in or renew the session. No other request may be in flight.

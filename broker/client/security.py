@@ -12,7 +12,7 @@ from base64 import b64encode
 from collections.abc import Callable, Mapping
 from functools import partial
 from http.client import HTTPException
-from pathlib import Path  # noqa: TID251 - only the tools use this
+from pathlib import Path  # noqa: TID251 - SASL is not simulated
 from typing import Any
 from urllib.error import HTTPError, URLError
 from urllib.parse import quote_plus, urlencode, urlsplit
@@ -22,7 +22,7 @@ from odradek.broker.client.errors import AuthenticationError, ClientError
 from odradek.broker.security import jaas
 from odradek.broker.security.errors import describe_error
 from odradek.broker.security.jaas import LOGIN_MODULES
-from odradek.broker.security.keystores import InvalidSslConfig
+from odradek.broker.security.keystores import InvalidSslConfig, load_keystore, load_truststore
 from odradek.broker.security.sasl_client import SaslExchange, SaslLogin, password_login
 from odradek.broker.security.tls import TlsContext, create_client_context
 
@@ -65,6 +65,37 @@ def with_security(config: ClientConfig, properties: Mapping[str, str]) -> Client
         ssl_context=_create_context(properties) if protocol.endswith("SSL") else None,
         sasl=_parse_login(properties, config.request_timeout_s) if protocol.startswith("SASL") else None,
     )
+
+
+def inline_key_stores(properties: Mapping[str, str]) -> dict[str, str]:
+    """Return client properties with the keystore and truststore as PEM text, for use on another machine.
+
+    Raises:
+        ClientError: A store cannot be loaded, or the keystore has several keys.
+    """
+    from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
+
+    def encode(certificates: list[Any]) -> str:
+        return "".join(certificate.public_bytes(Encoding.PEM).decode() for certificate in certificates)
+
+    properties = {name: value.strip() for name, value in properties.items()}
+    replaced = ("ssl.keystore.", "ssl.truststore.", "ssl.key.password")
+    inlined = {name: value for name, value in properties.items() if not name.startswith(replaced)}
+    try:
+        keys, trusted = load_keystore(properties), load_truststore(properties)
+    except InvalidSslConfig as error:
+        raise ClientError(str(error)) from error
+    if len(keys) > 1:
+        raise ClientError(f"The keystore must contain one private key, not {len(keys)}")
+    if keys:
+        inlined |= {
+            "ssl.keystore.type": "PEM",
+            "ssl.keystore.key": keys[0].key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()).decode(),
+            "ssl.keystore.certificate.chain": encode(keys[0].chain),
+        }
+    if trusted:
+        inlined |= {"ssl.truststore.type": "PEM", "ssl.truststore.certificates": encode(trusted)}
+    return inlined
 
 
 def _create_context(settings: Mapping[str, str]) -> TlsContext:
@@ -137,7 +168,7 @@ def _parse_token_source(
     scope = properties.get("sasl.oauthbearer.scope") or options.get("scope")
     form = urlencode({"grant_type": "client_credentials", **({"scope": scope} if scope else {})}).encode()
     # As in Java, the endpoint's ssl.* settings are JAAS options, not the client properties of the same names.
-    opener = urllib.request.build_opener(_NoRedirects, urllib.request.HTTPSHandler(context=_create_context(options)))  # noqa: TID251 - only the tools use this
+    opener = urllib.request.build_opener(_NoRedirects, urllib.request.HTTPSHandler(context=_create_context(options)))  # noqa: TID251 - SASL is not simulated
     return lambda: _request_token(opener, urllib.request.Request(url, form, headers), timeout_s)
 
 

@@ -10,7 +10,7 @@ from typing import Any, Final
 
 import asyncpg
 
-from odradek.broker.cluster.addresses import connect_to_any, resolve
+from odradek.broker.client.addresses import connect_to_any, resolve
 from odradek.broker.cluster.postgres_url import (
     ConnectionSettings,
     DriverSettings,

@@ -670,6 +670,15 @@ KEYS: tuple[ConfigKey, ...] = (
         "than records may take 128 bytes per allowed element. A larger request closes the connection.",
     ),
     broker_key(
+        "odradek.mirror.allowed.urls",
+        LIST,
+        (),
+        None,
+        LOW,
+        "The exact URLs that a mirror may use as its sasl.oauthbearer.token.endpoint.url. The creator of a mirror "
+        "can have the token from such a URL sent to any address.",
+    ),
+    broker_key(
         "odradek.response.max.bytes",
         INT,
         104_857_600,

@@ -9,21 +9,20 @@ Mirrors Kafka's InterBrokerSendThread.
 
 from __future__ import annotations
 
-import asyncio
 import logging
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
-from odradek.broker.client.async_connection import AsyncConnection
+from odradek.broker.client.async_connection import AsyncConnection, ConnectionPool
 from odradek.broker.client.config import ClientConfig
 from odradek.broker.client.errors import AuthenticationError, BrokerConnectionError, ClientError
 from odradek.broker.client.peers import (
     MAX_ENVELOPE_CONNECTIONS,
+    MAX_MIRROR_STEP_CONNECTIONS,
     MAX_PRODUCE_CONNECTIONS,
     MAX_SCHEMA_LOOKUP_CONNECTIONS,
     PeerUnavailable,
 )
-from odradek.broker.cluster.addresses import connect_to_any, resolve
 from odradek.broker.metadata.image import EndpointImage, MetadataImage
 from odradek.broker.runtime.backoff import Backoff
 from odradek.broker.runtime.executors import RunInExecutor
@@ -45,6 +44,7 @@ MAX_CONNECTIONS = 4
 RESERVED_CONNECTIONS = {
     ApiKey.ENVELOPE: MAX_ENVELOPE_CONNECTIONS + MAX_SCHEMA_LOOKUP_CONNECTIONS,
     ApiKey.PRODUCE: MAX_PRODUCE_CONNECTIONS,
+    ApiKey.RUN_MIRROR_STEP: MAX_MIRROR_STEP_CONNECTIONS,
 }
 MAX_PENDING_REQUESTS = 256
 """Per peer, including the requests in flight. Those with a reserved pool do not count: their senders limit them."""
@@ -65,30 +65,15 @@ class PeerSecurity(NamedTuple):
     login: SaslLogin | None = None
 
 
-class _Pool:
-    """The connections for one kind of request. Pools share none, because a quota mutes a connection after its use."""
-
-    def __init__(self, size: int) -> None:
-        self.slots = asyncio.Semaphore(size)
-        self.idle: list[AsyncConnection] = []
-
-    def take_idle(self) -> AsyncConnection | None:
-        while self.idle:
-            connection = self.idle.pop()
-            if connection.is_usable:
-                return connection
-            connection.close()
-        return None
-
-
 class _Peer:
     """The connections to one registration of a broker."""
 
     def __init__(self, broker_epoch: int, endpoint: EndpointImage) -> None:
         self.broker_epoch = broker_epoch
         self.endpoint = endpoint
-        self.pool = _Pool(MAX_CONNECTIONS)
-        self.reserved_pools = {key: _Pool(size) for key, size in RESERVED_CONNECTIONS.items()}
+        self.pool = ConnectionPool(MAX_CONNECTIONS)
+        # Pools share no connection, because a quota mutes a connection after its use.
+        self.reserved_pools = {key: ConnectionPool(size) for key, size in RESERVED_CONNECTIONS.items()}
         self.pending_count = 0
         self.backoff = Backoff(MIN_BACKOFF_S, MAX_BACKOFF_S)
         self.next_connect_s = 0.0
@@ -100,8 +85,7 @@ class _Peer:
 
     def close_idle(self) -> None:
         for pool in (self.pool, *self.reserved_pools.values()):
-            while pool.idle:
-                pool.idle.pop().close()
+            pool.close_idle()
 
 
 class PeerClient:
@@ -156,11 +140,9 @@ class PeerClient:
             PeerUnavailable: The broker is fenced, unreachable or too busy, has rejected this broker's credentials, or
                 supports no such version.
         """
-        is_envelope = message.API_KEY == ApiKey.ENVELOPE  # it has one version, and is not advertised
 
         async def send(connection: AsyncConnection) -> Any:
-            version = max_version if is_envelope else connection.latest_usable_version(message.API_KEY, max_version)
-            return await connection.request(message, version)
+            return await connection.request(message, connection.latest_usable_version(message.API_KEY, max_version))
 
         return await self._run(node_id, send, api_key=message.API_KEY, timeout_s=timeout_s)
 
@@ -255,14 +237,7 @@ class PeerClient:
         try:
             context = None if self._get_tls_context is None else self._get_tls_context()
             config = self._config._replace(ssl_context=context)
-            host, port = peer.endpoint.host, peer.endpoint.port
-            connection, _ = await connect_to_any(
-                await resolve(host, port),
-                lambda address: AsyncConnection.open(host, port, config, self._run_in_executor, address=address),
-                AsyncConnection.close,
-                rank_error=lambda error: isinstance(error, ClientError) or hasattr(error, "verify_message"),
-            )
-            return connection
+            return await AsyncConnection.open(peer.endpoint.host, peer.endpoint.port, config, self._run_in_executor)
         except BaseException:
             peer.next_connect_s = loop_time_s() + peer.backoff.next_delay_s()
             raise

@@ -11,7 +11,7 @@ from typing import Any
 import asyncpg
 import pytest
 
-from odradek.broker.cluster import addresses
+from odradek.broker.client import addresses
 from odradek.broker.cluster import connection as connection_module
 from odradek.broker.cluster.connection import DatabaseConnection, transaction
 from odradek.broker.cluster.connector import Connector
