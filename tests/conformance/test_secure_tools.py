@@ -56,6 +56,7 @@ USES: dict[str, list[tuple[str, str, str | None]]] = {
         ("--topic {topic} --partition 0 --offset 0 --max-messages 1", "hello", DENIED),
         ("--topic {topic} --partition 0 --offset earliest --max-messages 1", "hello", DENIED),
     ],
+    "mirrors": [("--list --json", "[]", DENIED)],
     "get-offsets": [("--topic {topic}", "{topic}:0:1", "could not match")],
     "delete-records": [("--offset-json-file {plan}", "low_watermark: 1", DENIED)],
     "reassign-partitions": [("--list", "No partition reassignments", DENIED)],

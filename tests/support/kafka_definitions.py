@@ -23,7 +23,7 @@ from odradek.broker.api.routes import ROUTES
 from odradek.broker.metadata.features import SUPPORTED_FEATURES
 from odradek.config.keys import BROKER_KEYS, CLIENT_METRICS_KEYS, GROUP_KEYS, TOPIC_KEYS
 from odradek.protocol import messages, stored
-from odradek.protocol.api_keys import CONTROLLER_ONLY_APIS, NEVER_FLEXIBLE
+from odradek.protocol.api_keys import CONTROLLER_ONLY_APIS, EXTENSION_APIS, NEVER_FLEXIBLE
 from odradek.protocol.codec.primitives import ArrayType, WireType
 from odradek.protocol.codec.schema import field_specs
 from odradek.protocol.errors import ErrorCode
@@ -152,10 +152,11 @@ def read_odradek_definitions() -> Definitions:
 
 
 def _find_message_classes() -> Iterator[Any]:
+    skipped_apis = CONTROLLER_ONLY_APIS | EXTENSION_APIS
     for package in (messages, stored):
         for module in pkgutil.iter_modules(package.__path__, f"{package.__name__}."):
             for value in vars(import_module(module.name)).values():
-                if hasattr(value, "MAX_VERSION") and getattr(value, "API_KEY", None) not in CONTROLLER_ONLY_APIS:
+                if hasattr(value, "MAX_VERSION") and getattr(value, "API_KEY", None) not in skipped_apis:
                     yield value
 
 

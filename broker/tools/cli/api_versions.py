@@ -11,7 +11,7 @@ from odradek.broker.client.errors import BrokerConnectionError
 from odradek.broker.tools.cli.client_options import add_connection_options, open_client
 from odradek.broker.tools.cli.options import CommandParser
 from odradek.broker.tools.cli.output import print_json, print_lines
-from odradek.protocol.api_keys import CONTROLLER_ONLY_APIS, ApiKey
+from odradek.protocol.api_keys import CONTROLLER_ONLY_APIS, EXTENSION_APIS, ApiKey
 
 ApiVersionRanges = dict[int, tuple[int, int]]
 
@@ -56,7 +56,7 @@ def _api_name(key: int) -> str:
 
 
 def _as_text(broker: BrokerNode, api_versions: ApiVersionRanges) -> Iterator[str]:
-    keys = sorted({*api_versions, *(int(key) for key in ApiKey if key not in CONTROLLER_ONLY_APIS)})
+    keys = sorted({*api_versions, *(int(key) for key in ApiKey if key not in CONTROLLER_ONLY_APIS | EXTENSION_APIS)})
     yield f"{_format_node(broker)} -> ("
     for key in keys:
         comma = "" if key == keys[-1] else ","

@@ -49,6 +49,7 @@ HELP_SECTIONS: tuple[tuple[str, tuple[Command, ...]], ...] = (
             Command("produce", "produce records from standard input", "kafka-console-producer.sh"),
             Command("consume", "consume records to standard output", "kafka-console-consumer.sh"),
             Command("schemas", "list, describe, register, check and delete schemas"),
+            Command("mirrors", "copy topics from another cluster with identical offsets, and promote them"),
             Command("get-offsets", "print partition offsets", "kafka-get-offsets.sh"),
             Command("delete-records", "delete records before an offset", "kafka-delete-records.sh"),
             Command("reassign-partitions", "move partitions between log directories", "kafka-reassign-partitions.sh"),

@@ -27,7 +27,7 @@ class ProgressBar:
     """
 
     def __init__(self, label: str, total: int | None = None, *, stream: TextIO | None = None) -> None:
-        stream = stream or sys.stderr
+        self._stream = stream = stream or sys.stderr
         self._bar = None
         if stream.isatty():
             from tqdm import tqdm
@@ -57,6 +57,18 @@ class ProgressBar:
         """Add `count` completed units."""
         if self._bar is not None:
             self._bar.update(count)
+
+    def set_remaining(self, count: int) -> None:
+        """Report a backlog that may also grow. The estimate is based on the rate at which it shrinks."""
+        if (bar := self._bar) is not None:
+            bar.total = max(bar.total or 0, count)
+            bar.update(bar.total - count - bar.n)
+
+    def print(self, text: str) -> None:
+        """Print a line in place of the bar, which the next update draws again. Also prints without a terminal."""
+        if self._bar is not None:
+            self._bar.clear()
+        print(text, file=self._stream)
 
 
 def format_si(count: float) -> str:

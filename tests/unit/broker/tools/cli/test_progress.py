@@ -55,6 +55,16 @@ def test_unknown_total_shows_count(clock):
         assert terminal.getvalue() == "\rsending: 1.23M [00:01, 1.23M/s]"
 
 
+def test_estimate_follows_a_backlog_that_also_grows(clock):
+    terminal = Terminal()
+    with ProgressBar("copying", stream=terminal) as progress:
+        progress.set_remaining(1000)
+        progress.set_remaining(4000)
+        clock.return_value = 2.0
+        progress.set_remaining(3000)
+        assert "1.00k/4.00k [00:02<00:06" in terminal.getvalue()
+
+
 def test_bar_starts_no_thread():
     with ProgressBar("checking", stream=Terminal()):
         assert not [thread for thread in threading.enumerate() if type(thread).__module__.startswith("tqdm")]

@@ -1,0 +1,217 @@
+"""Shows the progress of a mirror, and waits until it has caught up or has been promoted."""
+
+from __future__ import annotations
+
+import math
+import signal
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from itertools import groupby
+from operator import attrgetter
+from typing import Any
+
+from odradek.broker.background.mirror.model import MirrorState
+from odradek.broker.client.client import ClusterClient
+from odradek.broker.client.errors import BrokerConnectionError, ResponseError, is_retriable
+from odradek.broker.client.mirrors import describe_mirror
+from odradek.broker.tools.cli.errors import CommandError
+from odradek.broker.tools.cli.output import Column, format_table
+from odradek.broker.tools.cli.progress import ProgressBar
+from odradek.protocol.messages.describe_mirrors import MirrorDescription, MirrorPartitionStatus
+
+POLL_INTERVAL_S = 0.25
+NOTE_INTERVAL_S = 5.0
+MAX_CAUGHT_UP_LAG_MS = 5_000
+"""Under load, the partitions never all have a lag of zero at the same time."""
+_CHOICES = """
+A failed partition keeps its records. Choose how to continue:
+  Retry:                    odradek mirrors --mirror {name} --topics TOPIC --resume
+  Skip deleted records:     odradek mirrors --mirror {name} --topics TOPIC --resume --skip-missing
+  Keep the copy as it is:   odradek mirrors --mirror {name} --topics TOPIC --promote --force
+  Discard and copy again:   odradek topics --delete --topic TOPIC (at the destination)"""
+
+
+def escape(text: str) -> str:
+    """Replace control characters, because the source and its clients choose parts of errors and notes."""
+    return "".join(character if character.isprintable() else ascii(character)[1:-1] for character in text)
+
+
+def to_json(mirror: MirrorDescription) -> dict[str, Any]:
+    """Return the `--json` form, in which unknown numbers and hidden settings are null."""
+    return {
+        "mirror": mirror.name,
+        "state": mirror.state,
+        "sourceClusterId": mirror.source_cluster_id,
+        "configs": {entry.name: entry.value for entry in mirror.configs},
+        "errors": mirror.errors,
+        "notes": mirror.notes,
+        "partitions": [
+            {
+                "topic": status.topic,
+                "partition": status.partition,
+                "state": status.state,
+                "endOffset": _if_known(status.end_offset),
+                "sourceEndOffset": _if_known(status.source_end_offset),
+                "lagRecords": _if_known(status.lag_records),
+                "lagMs": _if_known(status.lag_ms),
+                "error": status.error or None,
+            }
+            for status in _sort(mirror.partitions)
+        ],
+    }
+
+
+def format_mirror(mirror: MirrorDescription, *, is_verbose: bool) -> Iterator[str]:
+    """Yield the lines of `--describe`."""
+    yield f"Mirror: {mirror.name}  State: {mirror.state}  SourceClusterId: {escape(mirror.source_cluster_id)}"
+    if is_verbose:
+        for entry in sorted(mirror.configs, key=attrgetter("name")):
+            yield escape(f"  {entry.name}={'[hidden]' if entry.value is None else entry.value}")
+    yield from (_format_partitions if is_verbose else _format_topics)(_sort(mirror.partitions))
+    yield from _format_problems(mirror)
+    if any(status.state == MirrorState.FAILED for status in mirror.partitions):
+        yield _CHOICES.format(name=mirror.name)
+
+
+def format_final_lags(mirror: MirrorDescription) -> Iterator[str]:
+    """Yield the report of a forced promotion."""
+    lagging = [status for status in _sort(mirror.partitions) if status.lag_records]
+    unknown_count = sum(status.lag_records < 0 for status in lagging)
+    unknown = f", and unknown for {unknown_count} of {len(mirror.partitions)} partitions" if unknown_count else ""
+    yield f"Last known lag: {_sum_known_lags(lagging)} records{unknown}. The source may have received more since then."
+    for status in lagging:
+        yield f"  {status.topic}-{status.partition}: {'unknown' if status.lag_records < 0 else status.lag_records}"
+
+
+def wait_until_caught_up(client: ClusterClient, name: str, timeout_ms: int | None) -> MirrorDescription:
+    """Wait until each partition has reached the first source end offset that it reported, and has little lag."""
+    targets: dict[tuple[str, int], int] = {}
+
+    def is_caught_up(status: MirrorPartitionStatus) -> bool:
+        if status.state in (MirrorState.FAILED, MirrorState.PAUSED):
+            raise CommandError(f"The mirror cannot catch up. {_explain_state(status)}")
+        if status.state == MirrorState.STOPPED:
+            return True
+        if status.lag_records < 0 or status.error:
+            return False
+        target = targets.setdefault((status.topic, status.partition), status.source_end_offset)
+        return (status.lag_records == 0 or status.end_offset >= target) and 0 <= status.lag_ms <= MAX_CAUGHT_UP_LAG_MS
+
+    return _wait(client, name, None, is_caught_up, timeout_ms=timeout_ms, advice="Copying continues.")
+
+
+def wait_until_promoted(
+    client: ClusterClient, name: str, topics: Sequence[str], timeout_ms: int | None, *, is_forced: bool
+) -> MirrorDescription:
+    """Wait until the topics are writable, and return the mirror with only their partitions."""
+    advice = "The promotion continues." if is_forced else "The promotion continues; --resume cancels it."
+
+    def is_promoted(status: MirrorPartitionStatus) -> bool:
+        if status.state == MirrorState.FAILED and not is_forced:
+            raise CommandError(f"The promotion cannot finish. {_explain_state(status)}")
+        if status.state in (MirrorState.MIRRORING, MirrorState.PAUSED):
+            raise CommandError(f"The promotion of topic {status.topic} was cancelled.")
+        return status.state == MirrorState.STOPPED
+
+    return _wait(client, name, frozenset(topics), is_promoted, timeout_ms=timeout_ms, advice=advice)
+
+
+def _wait(
+    client: ClusterClient,
+    name: str,
+    topics: frozenset[str] | None,
+    is_done: Callable[[MirrorPartitionStatus], bool],
+    *,
+    timeout_ms: int | None,
+    advice: str,
+) -> MirrorDescription:
+    """Poll until all partitions of the topics are done. None selects all topics."""
+    now_s = client.config.now_s
+    deadline_s = math.inf if timeout_ms is None else now_s() + timeout_ms / 1000
+    next_note_s = 0.0
+    printed_notes: list[str] = []
+    try:
+        with ProgressBar("copying") as progress:
+            while True:
+                try:
+                    mirror = describe_mirror(client, name)
+                except (BrokerConnectionError, ResponseError) as error:
+                    if isinstance(error, ResponseError) and not is_retriable(error.code):
+                        raise
+                    client.close()
+                    notes = [f"Waiting for the broker: {error.message}"]
+                else:
+                    mirror.partitions = [each for each in mirror.partitions if topics is None or each.topic in topics]
+                    if topics and (missing := topics - {status.topic for status in mirror.partitions}):
+                        raise CommandError(f"Topic {min(missing)} was deleted, or you may not describe it. {advice}")
+                    if not (pending := [status for status in mirror.partitions if not is_done(status)]):
+                        return mirror
+                    progress.set_remaining(_sum_known_lags(pending))
+                    notes = list(_format_problems(mirror))
+                is_expired = now_s() >= deadline_s
+                if notes and notes != printed_notes and (is_expired or now_s() >= next_note_s):
+                    progress.print("\n".join(notes))
+                    printed_notes, next_note_s = notes, now_s() + NOTE_INTERVAL_S
+                if is_expired:
+                    raise CommandError(f"Timed out. {advice}")
+                client.config.sleep(POLL_INTERVAL_S)
+    except KeyboardInterrupt:
+        raise CommandError(f"Interrupted. {advice}", status=128 + signal.SIGINT) from None
+
+
+def _explain_state(status: MirrorPartitionStatus) -> str:
+    reason = f": {escape(status.error).rstrip('.')}" if status.error else ""
+    return f"Partition {status.topic}-{status.partition} is {status.state}{reason}. See --describe."
+
+
+def _format_topics(partitions: Iterable[MirrorPartitionStatus]) -> list[str]:
+    rows = []
+    for topic, group in groupby(partitions, attrgetter("topic")):
+        statuses = list(group)
+        states = ",".join(sorted({status.state for status in statuses}))
+        rows.append((topic, len(statuses), states, *_summarize_lags(statuses)))
+    return _format_table("TOPIC PARTITIONS STATE LAG LAG-SECONDS", rows)
+
+
+def _format_partitions(partitions: Iterable[MirrorPartitionStatus]) -> list[str]:
+    rows = []
+    for status in partitions:
+        offsets = _if_known(status.end_offset), _if_known(status.source_end_offset)
+        rows.append((status.topic, status.partition, status.state, *offsets, *_summarize_lags([status])))
+    return _format_table("TOPIC PARTITION STATE END-OFFSET SOURCE-END-OFFSET LAG LAG-SECONDS", rows)
+
+
+def _format_table(headers: str, rows: Iterable[Sequence[object]]) -> list[str]:
+    columns = [Column(header, len(header) + 1) for header in headers.split()]
+    return [line.rstrip() for line in format_table(columns, rows)]
+
+
+def _format_problems(mirror: MirrorDescription) -> Iterator[str]:
+    """Yield each failed partition. Other errors usually affect all partitions, and are shown once."""
+    names_by_error: dict[str, list[str]] = {}
+    for status in _sort(mirror.partitions):
+        if status.state == MirrorState.FAILED:
+            yield f"Failed: {status.topic}-{status.partition}: {escape(status.error)}"
+        elif status.error:
+            names_by_error.setdefault(status.error, []).append(f"{status.topic}-{status.partition}")
+    for error, (first, *others) in names_by_error.items():
+        yield f"Retrying: {first}{f' and {len(others)} more' if others else ''}: {escape(error)}"
+    yield from (f"Error: {escape(error)}" for error in mirror.errors)
+    yield from (f"Note: {escape(note)}" for note in mirror.notes)
+
+
+def _summarize_lags(statuses: Sequence[MirrorPartitionStatus]) -> tuple[int | None, str | None]:
+    """Return the total lag in records and the highest lag in seconds, each None if it is unknown for a partition."""
+    lags, lags_ms = [status.lag_records for status in statuses], [status.lag_ms for status in statuses]
+    return None if min(lags) < 0 else sum(lags), None if min(lags_ms) < 0 else f"{max(lags_ms) / 1000:.1f}"
+
+
+def _sum_known_lags(statuses: Iterable[MirrorPartitionStatus]) -> int:
+    return sum(max(status.lag_records, 0) for status in statuses)
+
+
+def _sort(statuses: Iterable[MirrorPartitionStatus]) -> list[MirrorPartitionStatus]:
+    return sorted(statuses, key=attrgetter("topic", "partition"))
+
+
+def _if_known(value: int) -> int | None:
+    return None if value < 0 else value
