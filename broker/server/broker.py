@@ -14,6 +14,7 @@ from contextlib import nullcontext
 from functools import partial
 from typing import TYPE_CHECKING
 
+from odradek.broker.api.admin.mirrors import MirrorsApi
 from odradek.broker.api.authentication import SaslGate
 from odradek.broker.api.controller_listener import build_controller_handler_table
 from odradek.broker.api.dispatcher import RequestDispatcher
@@ -40,6 +41,7 @@ from odradek.broker.server.components import (
 from odradek.broker.server.coordinators import CoordinatorComponents
 from odradek.broker.server.environment import Environment
 from odradek.broker.server.handlers import build_routes
+from odradek.broker.server.mirrors import MirrorComponents
 from odradek.broker.server.mode import BrokerMode, SharedSteps
 from odradek.broker.server.publishers import DynamicConfigPublisher
 from odradek.broker.server.single_node import SingleNodeMode
@@ -130,6 +132,7 @@ class Broker:
         self._coordinators: CoordinatorComponents | None = None
         self._monitoring: MonitoringServer
         self._forwarder: RequestForwarder | None = None  # created on first use
+        self.mirrors = MirrorComponents(runtime, self._mode)
         self._registry = self._create_registry()
         self.schemas = self._create_external_schemas() if self._registry is None else self._registry.schemas
         self.lifecycle = Lifecycle(self._lifecycle_steps())
@@ -178,6 +181,7 @@ class Broker:
                 # 2. Background work must stop before the logs close: I/O on a closed file looks like a disk failure.
                 LifecycleStep("background work", self._start_background, self._stop_background),
                 LifecycleStep("topics", lambda: create_initial_topics(self._controller, runtime.initial_topics), noop),
+                LifecycleStep("mirrors", self._start_mirrors, self.mirrors.close),
                 # 3. Accept connections last, so that clients only see a fully initialized broker.
                 LifecycleStep("listeners", self._open_listeners, self._drain_listeners),
                 *([] if self._registry is None else [self._registry.step]),
@@ -423,6 +427,7 @@ class Broker:
         controller.subscribe(self._maintenance.log_dir_moves.on_metadata_update)
         subscribe_mode()
         controller.subscribe(self._publish_to_coordinators)
+        controller.subscribe(self.mirrors.on_metadata_update)
         controller.subscribe(MetadataChangeLogger(controller.image).on_metadata_update)
 
     def _build_registration(self, incarnation_id: bytes) -> BrokerRegistration:
@@ -462,6 +467,10 @@ class Broker:
         await self._runtime.scheduler.close()
         await self._storage.background_io.close()
 
+    async def _start_mirrors(self) -> None:
+        assert self._coordinators is not None
+        await self.mirrors.start(self._coordinators, self._peers)
+
     async def _open_listeners(self) -> None:
         runtime, network = self._runtime, self._network
         assert self._coordinators is not None
@@ -496,6 +505,8 @@ class Broker:
                 logger.warning("no client can log in until a SCRAM user exists listener=%s", name)
         network.sasl.start(runtime.tasks)
         unadvertised_routes = self._get_forwarder().routes() if self._mode.serves_peers else {}
+        peer_listener = network.socket_server.inter_broker_listener.name if self._mode.serves_peers else None
+        unadvertised_routes |= MirrorsApi(self.mirrors.load, peer_listener).routes()
         network.socket_server.open(
             create_dispatcher(self._wrap_routes(routes, self._controller.get_image) | unadvertised_routes),
             create_dispatcher(controller_routes) if controller_names else None,

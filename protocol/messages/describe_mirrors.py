@@ -3,7 +3,7 @@
 from typing import ClassVar
 
 from odradek.protocol.api_keys import ApiKey
-from odradek.protocol.codec.primitives import INT16, INT32, INT64, STRING, array
+from odradek.protocol.codec.primitives import BOOL, INT16, INT32, INT64, STRING, array
 from odradek.protocol.codec.schema import field, message
 from odradek.protocol.messages.alter_mirror import MirrorConfigEntry
 
@@ -19,6 +19,7 @@ class MirrorPartitionStatus:
         lag_records: The number of offsets that remain to be copied.
         lag_ms: The age of the latest source high watermark that the copy has reached. It grows while the source is
             unreachable.
+        has_open_transaction: Whether the copy lacks the marker of a transaction. Set only by MirrorStep.FLUSH.
         error: Why the partition has failed, or why its latest fetch did.
     """
 
@@ -29,6 +30,7 @@ class MirrorPartitionStatus:
     source_end_offset: int = field(INT64, default=-1)
     lag_records: int = field(INT64, default=-1)
     lag_ms: int = field(INT64, default=-1)
+    has_open_transaction: bool = field(BOOL)
     error: str = field(STRING)
 
 

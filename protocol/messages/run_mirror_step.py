@@ -21,6 +21,8 @@ class MirrorStep(IntEnum):
     """Copy the offsets of the source's groups."""
     SEAL_GROUPS = 4
     """Cap the copied offsets at the end offsets and make them durable, without contacting the source."""
+    DESCRIBE_PARTITIONS = 5
+    """Like DESCRIBE, without the errors and notes of the coordinator."""
 
 
 @message

@@ -28,6 +28,7 @@ class ProducerIdManager:
         # Unused ids of the current block: [_next_id, _block_end).
         self._next_id = 0
         self._block_end = 0
+        self._discard_count = 0
         # Not None while a block is being allocated. Concurrent callers wait on it.
         self._allocation_done: asyncio.Event | None = None
 
@@ -46,11 +47,18 @@ class ProducerIdManager:
         self._next_id += 1
         return producer_id
 
+    def discard_block(self) -> None:
+        """Skip the unused ids of the current block, and those of a block that is being allocated."""
+        self._block_end = 0
+        self._discard_count += 1
+
     async def _fetch_block(self) -> None:
         allocation_done = self._allocation_done = asyncio.Event()
         try:
+            discard_count = self._discard_count
             block = await self._allocate_block()
-            self._next_id, self._block_end = block.first, block.first + block.size
+            if discard_count == self._discard_count:
+                self._next_id, self._block_end = block.first, block.first + block.size
         except ControllerClosed:
             raise CoordinatorNotAvailable from None
         finally:

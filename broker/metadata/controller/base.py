@@ -425,9 +425,11 @@ class Controller(ABC):
         Returns:
             The planner's result.
         """
-        return await self._execute_in_turn(
-            UNKNOWN_TENANT, lambda image, _: planner(image), validate_only=validate_only, size=size
-        )
+        return await self.execute_with_policy(lambda image, _: planner(image), validate_only=validate_only, size=size)
+
+    async def execute_with_policy(self, planner: Planner[R], *, validate_only: bool, size: int) -> R:
+        """Like `execute`, for a planner that also takes the defaults and constraints for topics."""
+        return await self._execute_in_turn(UNKNOWN_TENANT, planner, validate_only=validate_only, size=size)
 
     async def _execute_growth(
         self, tenant: str, planner: Planner[list[G]], *, validate_only: bool, size: int

@@ -24,9 +24,9 @@ class ProducerIdBlock(NamedTuple):
     size: int
 
 
-def plan_allocate_block(image: MetadataImage, broker_id: int) -> ControllerResult[ProducerIdBlock]:
-    """Return the next block of producer ids and the record that allocates it to `broker_id`."""
-    first = max(0, image.next_producer_id)
+def plan_allocate_block(image: MetadataImage, broker_id: int, min_id: int = 0) -> ControllerResult[ProducerIdBlock]:
+    """Return the next block of producer ids from `min_id` on, and the record that allocates it to `broker_id`."""
+    first = max(min_id, image.next_producer_id)
     broker = image.brokers.get(broker_id)
     record = ProducerIdsRecord(
         broker_id=broker_id,

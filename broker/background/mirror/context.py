@@ -1,0 +1,54 @@
+"""The broker components that mirroring uses, and a collector of messages for the operator."""
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+from odradek.broker.background.mirror.groups import GroupSynchronizer
+from odradek.broker.background.mirror.log import MirrorLogs
+from odradek.broker.background.mirror.source import SourceCluster
+from odradek.broker.client.peers import Peers
+from odradek.broker.metadata.controller.base import Controller
+from odradek.broker.partition.manager import PartitionManager
+from odradek.config.resolver import ConfigResolver
+from odradek.storage.env.clock import Clock, Rng
+from odradek.storage.limits import ResourceLimit
+
+MAX_MESSAGES = 50
+MAX_MESSAGE_LENGTH = 1_000
+
+
+class MirrorContext(NamedTuple):
+    """The components of one broker.
+
+    Attributes:
+        get_resolver: Returns the config that topics currently inherit.
+        create_source: Takes the configs of a mirror, and the source's cluster id unless it is still unknown.
+    """
+
+    node_id: int
+    controller: Controller
+    partitions: PartitionManager
+    logs: MirrorLogs
+    groups: GroupSynchronizer
+    peers: Peers
+    clock: Clock
+    rng: Rng
+    metadata_limit: ResourceLimit
+    get_resolver: Callable[[], ConfigResolver]
+    create_source: Callable[[Mapping[str, str], str | None], SourceCluster]
+
+
+@dataclass(slots=True)
+class Findings:
+    """Sentences for the operator. Errors prevent the creation of a mirror and a planned promotion."""
+
+    errors: list[str] = field(default_factory=list)
+    notes: list[str] = field(default_factory=list)
+
+
+def limit_messages(messages: list[str]) -> list[str]:
+    """Remove duplicates and limit the number and length of messages, whose content the source can influence."""
+    distinct = list(dict.fromkeys(messages))
+    kept = ["".join(filter(str.isprintable, message[:MAX_MESSAGE_LENGTH])) for message in distinct[:MAX_MESSAGES]]
+    return kept if len(kept) == len(distinct) else [*kept, f"{len(distinct) - len(kept)} more messages are omitted."]

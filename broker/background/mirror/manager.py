@@ -1,0 +1,283 @@
+"""Runs the mirrors that the metadata defines, and executes the requests of the mirror APIs."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import closing
+from functools import partial
+
+from odradek.broker.background.mirror.context import Findings, MirrorContext, limit_messages
+from odradek.broker.background.mirror.coordinator import MirrorCoordinator
+from odradek.broker.background.mirror.mirror import Mirror
+from odradek.broker.background.mirror.model import (
+    FailureKind,
+    MirrorDefinition,
+    MirrorState,
+    MirrorTopic,
+    find_mirror,
+    find_mirror_topic,
+)
+from odradek.broker.background.mirror.preflight import run_preflight
+from odradek.broker.background.mirror.records import (
+    PartitionId,
+    get_mirror,
+    iter_topics,
+    plan_definition,
+    plan_deletion,
+    plan_transition,
+)
+from odradek.broker.client.errors import ClientError
+from odradek.broker.coordinator.runtime.regex import compile_regex
+from odradek.broker.metadata.errors import InvalidConfiguration, InvalidRequest
+from odradek.broker.metadata.image import (
+    MIRROR_RESOURCE,
+    MIRROR_TOPIC_RESOURCE,
+    ConfigResource,
+    MetadataDelta,
+    MetadataImage,
+)
+from odradek.broker.metadata.usage import MetadataBudget
+from odradek.broker.runtime.slicing import collect, gather_sliced, sliced
+from odradek.broker.runtime.tasks import TaskOwner
+from odradek.broker.runtime.timeouts import timeout
+from odradek.config.errors import InvalidConfig
+from odradek.config.mirror import parse_mirror_config, redact_mirror_configs
+from odradek.protocol.errors import ErrorCode, KafkaError
+from odradek.protocol.messages.alter_mirror import (
+    AlterMirrorRequest,
+    AlterMirrorResponse,
+    MirrorConfigEntry,
+    MirrorOperation,
+)
+from odradek.protocol.messages.describe_mirrors import DescribeMirrorsResponse, MirrorDescription, MirrorPartitionStatus
+from odradek.protocol.messages.list_offsets import EARLIEST
+from odradek.protocol.messages.run_mirror_step import MirrorStep, RunMirrorStepRequest, RunMirrorStepResponse
+from odradek.storage.segment.names import is_valid_topic_name
+from odradek.storage.types import TopicPartition
+
+logger = logging.getLogger(__name__)
+
+ALTER_TIMEOUT_S = 25.0
+"""Below the default request timeout of clients."""
+_SETTING_PREFIX = "mirror."
+_TARGET_STATES: Mapping[int, MirrorState] = {
+    MirrorOperation.PAUSE: MirrorState.PAUSED,
+    MirrorOperation.RESUME: MirrorState.MIRRORING,
+    MirrorOperation.SKIP_MISSING: MirrorState.MIRRORING,
+    MirrorOperation.PROMOTE: MirrorState.DRAINING,
+    MirrorOperation.FORCE_PROMOTE: MirrorState.STOPPING,
+}
+
+
+class MirrorManager:
+    """The mirrors on one broker. They start when the manager is created.
+
+    Attributes:
+        mirrors: By name.
+    """
+
+    def __init__(self, context: MirrorContext) -> None:
+        self._context = context
+        self._tasks = TaskOwner("mirrors")
+        self._coordinators: dict[str, MirrorCoordinator] = {}
+        self._preflight_lock = asyncio.Lock()  # each check holds the source's metadata in memory
+        self.mirrors: dict[str, Mirror] = {}
+        self._apply(context.controller.image.configs, context.controller.image)
+
+    async def close(self) -> None:
+        """Stop all mirrors."""
+        for name in list(self.mirrors):
+            self._remove(name)
+        await self._tasks.join("close")
+        await self._tasks.close()
+
+    def on_metadata_update(self, delta: MetadataDelta, image: MetadataImage) -> None:
+        """Start, change and stop mirrors. When this returns, nothing is appended to a topic that is not copying."""
+        is_changed = self._apply(delta.changed_configs, image)
+        for name, mirror in self.mirrors.items():
+            if is_changed or delta.brokers_changed or any(t.name in mirror.topics for t in delta.deleted_topics):
+                self._coordinators[name].wake()
+
+    def _apply(self, resources: Iterable[ConfigResource], image: MetadataImage) -> bool:
+        changed = sorted(r for r in resources if r[0] in (MIRROR_RESOURCE, MIRROR_TOPIC_RESOURCE))  # mirrors first
+        for kind, name in changed:
+            if kind == MIRROR_TOPIC_RESOURCE:
+                topic = find_mirror_topic(image, name)
+                for mirror_name, mirror in self.mirrors.items():
+                    if topic is not None and topic.mirror == mirror_name:
+                        mirror.topics[name] = topic
+                    else:
+                        mirror.topics.pop(name, None)
+            elif (definition := find_mirror(image, name)) is None:
+                self._remove(name)
+            else:
+                self._start_or_redefine(definition, image)
+        for mirror in self.mirrors.values():
+            mirror.fetcher.update(mirror.topics)
+        return bool(changed)
+
+    def _start_or_redefine(self, definition: MirrorDefinition, image: MetadataImage) -> None:
+        name = definition.name
+        try:
+            if name in self.mirrors:
+                self.mirrors[name].redefine(definition)
+            else:
+                mirror = self.mirrors[name] = Mirror(self._context, definition, self._tasks)
+                mirror.topics.update((topic.name, topic) for topic in iter_topics(image, name))
+                self._coordinators[name] = MirrorCoordinator(self._context, mirror, self._tasks)
+        except InvalidConfig as error:  # stored by a later release; an exception would stop the controller
+            logger.error("cannot run mirror mirror=%s reason=%s", name, error)
+            self._remove(name)
+
+    def _remove(self, name: str) -> None:
+        if (mirror := self.mirrors.pop(name, None)) is not None:
+            mirror.topics.clear()
+            mirror.fetcher.update(mirror.topics)
+            self._tasks.spawn("close", self._coordinators.pop(name).close())
+            self._tasks.spawn("close", mirror.close())
+
+    async def run_step(self, request: RunMirrorStepRequest) -> RunMirrorStepResponse:
+        """Run a step for another broker. Nothing is reported as complete if this broker's metadata is behind."""
+        if request.topics:
+            await self._context.controller.refresh()
+        mirror = self.mirrors.get(request.name)
+        return RunMirrorStepResponse() if mirror is None else await mirror.run_step(request)
+
+    # --- DescribeMirrors ---
+
+    async def describe(self, name: str | None) -> DescribeMirrorsResponse:
+        """Describe one mirror, or all if `name` is None. The caller applies the ACLs."""
+        await self._context.controller.refresh()
+        if name is not None and name not in self.mirrors:
+            message = f"Mirror '{name[:249]}' does not exist."
+            return DescribeMirrorsResponse(error_code=ErrorCode.RESOURCE_NOT_FOUND, error_message=message)
+        mirrors = [self.mirrors[key] for key in sorted(self.mirrors) if name in (None, key)]
+        return DescribeMirrorsResponse(mirrors=await gather_sliced(map(_describe_mirror, mirrors)))
+
+    # --- AlterMirror ---
+
+    async def alter(self, request: AlterMirrorRequest, tenant: str) -> AlterMirrorResponse:
+        """Execute an operator's request, which the caller has authorised.
+
+        Args:
+            request: The request.
+            tenant: The operator's tenant, towards whose share of the metadata a new mirror and its topics count.
+        """
+        response, findings = AlterMirrorResponse(), Findings()
+        try:
+            async with timeout(ALTER_TIMEOUT_S):
+                await self._context.controller.refresh()
+                if request.operation in (MirrorOperation.CREATE, MirrorOperation.ALTER):
+                    async with self._preflight_lock:
+                        response.topics = await self._define(request, tenant, findings)
+                else:
+                    response.topics = await self._change_state(request)
+            if not request.validate_only:
+                operation = MirrorOperation(request.operation).name
+                logger.info("mirror changed mirror=%s operation=%s tenant=%r", request.name, operation, tenant)
+        except KafkaError as error:
+            response.error_code, response.error_message = error.error_code, limit_messages([str(error)])[0]
+        except (InvalidConfig, ClientError) as error:
+            response.error_code, response.error_message = ErrorCode.INVALID_CONFIG, limit_messages([str(error)])[0]
+        except TimeoutError:
+            response.error_code = ErrorCode.REQUEST_TIMED_OUT
+            response.error_message = "The source or the controller did not respond in time."
+        response.errors, response.warnings = limit_messages(findings.errors), limit_messages(findings.notes)
+        return response
+
+    async def _define(self, request: AlterMirrorRequest, tenant: str, findings: Findings) -> list[str]:
+        context, controller = self._context, self._context.controller
+        if not is_valid_topic_name(request.name):
+            raise InvalidRequest("A mirror name has 1 to 249 ASCII letters, digits, '.', '_' and '-'.")
+        previous = get_mirror(controller.image, request.name) if request.operation == MirrorOperation.ALTER else None
+        mirror = previous or MirrorDefinition(request.name, MirrorState.MIRRORING, "", {})
+        changes = {entry.name: entry.value async for entry in sliced(request.configs)}
+        # Stored credentials are never combined with a new address, which would reveal them.
+        keeps_source = all(key.startswith(_SETTING_PREFIX) for key in changes)
+        kept = {key: value for key, value in mirror.configs.items() if keeps_source or key.startswith(_SETTING_PREFIX)}
+        mirror = mirror._replace(configs={k: value for k, value in {**kept, **changes}.items() if value is not None})
+        config = parse_mirror_config(mirror.configs)
+
+        async def store(*, validate_only: bool) -> None:
+            await controller.execute(
+                lambda image: plan_definition(
+                    image, mirror, previous, MetadataBudget(image, context.metadata_limit, tenant)
+                ),
+                validate_only=validate_only,
+            )
+
+        await store(validate_only=True)
+        with closing(context.create_source(mirror.configs, mirror.source_cluster_id or None)) as source:
+            topics = await run_preflight(context, mirror, config, source, tenant, findings)
+            mirror = mirror._replace(source_cluster_id=source.cluster_id or "")
+        if findings.errors:
+            raise InvalidConfiguration("The preflight check failed.")
+        await store(validate_only=request.validate_only)
+        return topics
+
+    async def _change_state(self, request: AlterMirrorRequest) -> list[str]:
+        controller = self._context.controller
+        if request.operation == MirrorOperation.DELETE and request.topics is None:
+            plan = partial(plan_deletion, name=request.name)
+        elif (state := _TARGET_STATES.get(request.operation)) is None:
+            raise InvalidRequest("The operation is unknown, or does not apply to single topics.")
+        else:
+            is_selected = None if request.topics is None else compile_regex(request.topics, "topics").fullmatch
+            skips = request.operation == MirrorOperation.SKIP_MISSING and request.name in self.mirrors
+            start_offsets = await _find_new_start_offsets(self.mirrors[request.name]) if skips else {}
+            plan = partial(
+                plan_transition, name=request.name, state=state, is_selected=is_selected, start_offsets=start_offsets
+            )
+        return await controller.execute(plan, validate_only=request.validate_only, size=len(controller.image.configs))
+
+
+async def _find_new_start_offsets(mirror: Mirror) -> dict[PartitionId, int]:
+    """Return the source's log start offset of each partition that has failed because records are missing."""
+    failed = {name: topic for name, topic in mirror.topics.items() if topic.failures}
+    if not failed:
+        return {}
+    described = (await mirror.source.metadata(list(failed))).topics
+    same = [t for t in described if t.name in failed and t.topic_id == failed[t.name].source_topic_id]
+    offsets = await mirror.source.list_offsets(same, EARLIEST)
+    return {
+        (topic.topic_id, index): offsets.get(TopicPartition(name, index), 0)
+        async for name, topic in sliced(failed.items())
+        for index, failure in topic.failures.items()
+        if failure.kind is FailureKind.RECORDS_DELETED
+    }
+
+
+async def _describe_mirror(mirror: Mirror) -> MirrorDescription:
+    request = RunMirrorStepRequest(name=mirror.definition.name, step=MirrorStep.DESCRIBE)
+    response = await mirror.run_step_everywhere(request)
+    reported = {(status.topic, status.partition): status async for status in sliced(response.partitions)}
+    definition, topics = mirror.definition, sorted(mirror.list_topics(*MirrorState))
+    is_stopping = definition.state is MirrorState.STOPPED and any(t.state is MirrorState.STOPPING for t in topics)
+    configs = sorted(redact_mirror_configs(definition.configs).items())
+    return MirrorDescription(
+        name=definition.name,
+        state=(MirrorState.STOPPING if is_stopping else definition.state).value,
+        source_cluster_id=definition.source_cluster_id,
+        configs=[MirrorConfigEntry(name=key, value=value) for key, value in configs],
+        partitions=await collect(status for topic in topics for status in _describe_topic(topic, reported)),
+        errors=limit_messages(response.errors),
+        notes=limit_messages(response.notes),
+    )
+
+
+def _describe_topic(
+    topic: MirrorTopic, reported: Mapping[tuple[str, int], MirrorPartitionStatus]
+) -> Iterator[MirrorPartitionStatus]:
+    """Combine the leaders' reports with this broker's metadata, which has the states even if a leader is missing."""
+    for index in range(len(topic.start_offsets)):
+        status = MirrorPartitionStatus(topic=topic.name, partition=index)
+        if topic.state is MirrorState.STOPPED:
+            status.lag_records = topic.final_lags[index]
+        else:
+            status = reported.get((topic.name, index), status)
+        status.state = topic.state.value
+        if topic.state is not MirrorState.STOPPING and (failure := topic.failures.get(index)):
+            status.state, status.error = MirrorState.FAILED.value, failure.message
+        yield status

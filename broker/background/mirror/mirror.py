@@ -1,0 +1,164 @@
+"""One mirror on one broker: its fetcher, and this broker's part of each `MirrorStep`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+
+from odradek.broker.background.mirror.context import Findings, MirrorContext, limit_messages
+from odradek.broker.background.mirror.fetcher import MirrorFetcher
+from odradek.broker.background.mirror.model import MirrorDefinition, MirrorState, MirrorTopic
+from odradek.broker.client.errors import ClientError, format_error_code
+from odradek.broker.client.peers import PeerUnavailable
+from odradek.broker.partition.partition import Partition
+from odradek.broker.runtime.slicing import collect, gather_sliced, sliced
+from odradek.broker.runtime.tasks import TaskOwner
+from odradek.broker.runtime.timeouts import timeout
+from odradek.config.mirror import parse_mirror_config
+from odradek.protocol.errors import KafkaError
+from odradek.protocol.messages.describe_mirrors import MirrorPartitionStatus
+from odradek.protocol.messages.run_mirror_step import MirrorStep, RunMirrorStepRequest, RunMirrorStepResponse
+from odradek.storage.types import TopicPartition
+
+STEP_TIMEOUT_S = 30.0
+PEER_TIMEOUT_S = 5.0
+"""The time for DESCRIBE, and in addition to STEP_TIMEOUT_S for the other steps."""
+
+
+class Mirror:
+    """A mirror as of the latest published metadata.
+
+    Attributes:
+        topics: The entries by topic name. The manager updates them in place.
+        findings: The latest result of each of the coordinator's loops. Empty on other brokers.
+    """
+
+    def __init__(self, context: MirrorContext, definition: MirrorDefinition, tasks: TaskOwner) -> None:
+        self._context = context
+        self.definition = definition
+        self.config = parse_mirror_config(definition.configs)
+        self.source = context.create_source(definition.configs, definition.source_cluster_id)
+        self.topics: dict[str, MirrorTopic] = {}
+        self.findings: dict[str, Findings] = {}
+        self.fetcher = MirrorFetcher(
+            name=definition.name,
+            source=self.source,
+            config=self.config,
+            controller=context.controller,
+            partitions=context.partitions,
+            logs=context.logs,
+            tasks=tasks,
+            clock=context.clock,
+            node_id=context.node_id,
+        )
+
+    @property
+    def errors(self) -> list[str]:
+        """Why synchronisation or promotion is failing, if this broker is the coordinator."""
+        return [error for findings in self.findings.values() for error in findings.errors]
+
+    def redefine(self, definition: MirrorDefinition) -> None:
+        """Apply a changed definition. Raises InvalidConfig."""
+        previous, self.definition = self.definition, definition
+        if previous._replace(state=definition.state) != definition:
+            self.config = parse_mirror_config(definition.configs)
+            self.source.close()
+            self.source = self._context.create_source(definition.configs, definition.source_cluster_id)
+            self.fetcher.reconfigure(self.source, self.config)
+
+    async def close(self) -> None:
+        """Stop fetching and disconnect from the source."""
+        self.source.close()
+        await self.fetcher.close()
+
+    def list_topics(self, *states: MirrorState) -> list[MirrorTopic]:
+        """Return the topics that exist and are in one of the states."""
+        image = self._context.controller.image
+        return [topic for topic in self.topics.values() if topic.state in states and topic.find_image(image)]
+
+    def iter_statuses(self) -> Iterator[MirrorPartitionStatus]:
+        """Yield the status of each unpromoted partition that this broker leads. The caller may suspend in between."""
+        topics = [topic for topic in self.topics.values() if topic.state is not MirrorState.STOPPED]
+        return (self.fetcher.status(topic, partition) for partition, topic in self._iter_led_partitions(topics))
+
+    def _iter_led_partitions(self, topics: Iterable[MirrorTopic]) -> Iterator[tuple[Partition, MirrorTopic]]:
+        for topic in topics:
+            for index in range(len(topic.start_offsets)):
+                partition = self._context.partitions.find((topic.name, index))
+                if partition is not None and partition.is_leader and partition.topic_id == topic.topic_id:
+                    yield partition, topic
+
+    async def run_step_everywhere(self, request: RunMirrorStepRequest) -> RunMirrorStepResponse:
+        """Run a step on all unfenced brokers and combine the responses. A broker that fails adds an error."""
+        context, combined = self._context, RunMirrorStepResponse()
+        for response in await gather_sliced(
+            self.run_step(request)
+            if broker.broker_id == context.node_id
+            else ask_peer(context, broker.broker_id, request)
+            for broker in context.controller.image.unfenced_brokers()
+        ):
+            combined.partitions += response.partitions
+            combined.group_shards += response.group_shards
+            combined.changed_groups += response.changed_groups
+            combined.errors += response.errors
+            combined.notes += response.notes
+        return combined
+
+    async def run_step(self, request: RunMirrorStepRequest) -> RunMirrorStepResponse:
+        """Run a step on this broker. A failure is reported in the response's `errors`."""
+        try:
+            async with timeout(STEP_TIMEOUT_S):
+                response = await self._run_step(request)
+        except (ClientError, KafkaError, TimeoutError) as error:
+            reason = str(error) or type(error).__name__
+            response = RunMirrorStepResponse(errors=[f"Broker {self._context.node_id}: {reason}"])
+        response.errors, response.notes = limit_messages(response.errors), limit_messages(response.notes)
+        return response
+
+    async def _run_step(self, request: RunMirrorStepRequest) -> RunMirrorStepResponse:
+        context, step = self._context, request.step
+        if step in (MirrorStep.DESCRIBE, MirrorStep.DESCRIBE_PARTITIONS):
+            response = RunMirrorStepResponse(partitions=await collect(self.iter_statuses()))
+            if step == MirrorStep.DESCRIBE:
+                response.errors = self.errors
+                response.notes = [note for findings in self.findings.values() for note in findings.notes]
+            return response
+        requested = {topic.topic_id: topic.end_offsets async for topic in sliced(request.topics)}
+        topics = [t for t in self.topics.values() if t.topic_id in requested and t.state is not MirrorState.STOPPED]
+        if len(topics) < len(requested):  # a group step must not be reported as complete for only some of its topics
+            return RunMirrorStepResponse()
+        if step in (MirrorStep.FLUSH, MirrorStep.SEAL):
+            if step == MirrorStep.SEAL:
+                topics = [topic for topic in topics if topic.state is MirrorState.STOPPING]
+            led = dict(await collect(self._iter_led_partitions(topics)))
+            # Before sealing, whose abort markers would count as copied records.
+            statuses = {p: self.fetcher.status(topic, p) async for p, topic in sliced(led.items())}
+            durable = await (context.logs.seal if step == MirrorStep.SEAL else context.logs.flush)(list(led))
+            for partition, end_offset in durable.items():
+                statuses[partition].end_offset = end_offset
+                statuses[partition].has_open_transaction = partition.log.last_stable_offset < end_offset
+            return RunMirrorStepResponse(partitions=[statuses[partition] for partition in durable])
+        end_offsets = {
+            TopicPartition(topic.name, index): offset
+            async for topic in sliced(topics)
+            for index, offset in enumerate(requested[topic.topic_id][: len(topic.start_offsets)])
+            if offset >= 0
+        }
+        if step == MirrorStep.SEAL_GROUPS:
+            return await context.groups.seal(end_offsets)
+        if step == MirrorStep.SYNC_GROUPS and all(topic.state.is_copying for topic in topics):
+            return await context.groups.sync(self.source, self.config, end_offsets)
+        return RunMirrorStepResponse()
+
+
+async def ask_peer(context: MirrorContext, node_id: int, request: RunMirrorStepRequest) -> RunMirrorStepResponse:
+    """Run a step on another broker. A failure is reported in the response's `errors`."""
+    is_quick = request.step in (MirrorStep.DESCRIBE, MirrorStep.DESCRIBE_PARTITIONS)
+    try:
+        response: RunMirrorStepResponse = await context.peers.request(
+            node_id, request, 0, timeout_s=PEER_TIMEOUT_S + (0 if is_quick else STEP_TIMEOUT_S)
+        )
+    except PeerUnavailable:
+        return RunMirrorStepResponse(errors=[f"Broker {node_id} is unreachable, or its release has no mirroring."])
+    if response.error_code:
+        return RunMirrorStepResponse(errors=[f"Broker {node_id}: {format_error_code(response.error_code)}"])
+    return response

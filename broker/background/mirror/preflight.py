@@ -1,0 +1,80 @@
+"""Checks a mirror's definition against the source and this cluster before it is stored."""
+
+from __future__ import annotations
+
+from odradek.broker.background.mirror.context import Findings, MirrorContext
+from odradek.broker.background.mirror.mirror import ask_peer
+from odradek.broker.background.mirror.model import MirrorDefinition
+from odradek.broker.background.mirror.source import SourceCluster
+from odradek.broker.background.mirror.topics import TopicSynchronizer
+from odradek.broker.client.errors import ClientError
+from odradek.broker.runtime.slicing import gather_sliced, sliced
+from odradek.broker.security.acl import AclOperation
+from odradek.config.mirror import MirrorConfig
+from odradek.protocol.errors import ErrorCode
+from odradek.protocol.messages.describe_cluster import DescribeClusterRequest
+from odradek.protocol.messages.find_coordinator import FindCoordinatorRequest
+from odradek.protocol.messages.list_groups import ListGroupsRequest
+from odradek.protocol.messages.run_mirror_step import MirrorStep, RunMirrorStepRequest
+
+MAX_CHECKED_GROUPS = 1_000
+"""Per source broker. The synchronisation reports the others."""
+
+
+async def run_preflight(
+    context: MirrorContext,
+    mirror: MirrorDefinition,
+    config: MirrorConfig,
+    source: SourceCluster,
+    tenant: str,
+    findings: Findings,
+) -> list[str]:
+    """Add missing permissions, name clashes and unsupported settings to `findings`, and return the topic names."""
+    # A broker of an older release would accept writes to the mirror topics.
+    probe = RunMirrorStepRequest(step=MirrorStep.DESCRIBE_PARTITIONS)
+    peer_ids = [b.broker_id for b in context.controller.image.unfenced_brokers() if b.broker_id != context.node_id]
+    for response in await gather_sliced(ask_peer(context, node_id, probe) for node_id in peer_ids):
+        findings.errors += response.errors
+    synchronizer = TopicSynchronizer(context, mirror, config, source, tenant, validate_only=True)
+    try:
+        await synchronizer.run(findings)
+        if not synchronizer.topics and mirror.state.is_copying:
+            findings.notes.append("The source has no matching topic that the mirror's user may describe.")
+        await _check_cluster_permission(config, source, findings)
+        if config.copies_acls and not context.get_resolver().get("authorizer.class.name"):
+            findings.errors.append("ACLs cannot be copied, because this broker has no authorizer.")
+        if config.groups_include:
+            await gather_sliced(_check_groups(config, source, node_id, findings) for node_id in list(source.broker_ids))
+    except ClientError as error:
+        findings.errors.append(f"The source cannot be used: {error}")
+    return sorted(synchronizer.topics)
+
+
+async def _check_cluster_permission(config: MirrorConfig, source: SourceCluster, findings: Findings) -> None:
+    cluster = await source.request(None, DescribeClusterRequest(include_cluster_authorized_operations=True))
+    if cluster.cluster_authorized_operations >> AclOperation.DESCRIBE & 1:
+        return
+    if config.copies_acls:
+        findings.errors.append("To copy ACLs, the mirror's user needs Describe on the source cluster.")
+    elif config.groups_include:
+        findings.notes.append(
+            "The mirror's user lacks Describe on the source cluster. "
+            "Groups that it may not describe are therefore skipped without an error."
+        )
+
+
+async def _check_groups(config: MirrorConfig, source: SourceCluster, node_id: int, findings: Findings) -> None:
+    try:
+        listed = (await source.request(node_id, ListGroupsRequest())).groups[:MAX_CHECKED_GROUPS]
+        groups = [group async for group in sliced(listed) if config.includes_group(group.group_id)]
+        names = [group.group_id for group in groups if group.protocol_type != "share"]
+        found = (await source.request(node_id, FindCoordinatorRequest(coordinator_keys=names))).coordinators
+    except ClientError as error:
+        findings.notes.append(f"The groups of source broker {node_id} were not checked: {error}")
+        return
+    findings.notes += (f"Share group {g.group_id} is not copied." for g in groups if g.protocol_type == "share")
+    findings.errors += (
+        f"Group {group.key}: The mirror's user needs the Describe permission at the source."
+        for group in found
+        if group.error_code == ErrorCode.GROUP_AUTHORIZATION_FAILED
+    )

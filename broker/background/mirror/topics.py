@@ -1,0 +1,318 @@
+"""Makes the destination's topics, partition counts and topic configs follow those of the source."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import replace
+from functools import partial
+from typing import NamedTuple, TypeVar
+
+from odradek.broker.background.mirror.context import Findings, MirrorContext
+from odradek.broker.background.mirror.model import (
+    MirrorDefinition,
+    MirrorTopic,
+    find_mirror,
+    find_mirror_topic,
+)
+from odradek.broker.background.mirror.records import MIRROR_NAME_CONFIG, replace_configs, store_topic
+from odradek.broker.background.mirror.source import SourceCluster
+from odradek.broker.metadata.controller.partitions import NewPartitions, plan_create_partitions
+from odradek.broker.metadata.controller.result import ControllerResult
+from odradek.broker.metadata.controller.topics import NewTopic, TopicControlContext, plan_create_topics
+from odradek.broker.metadata.errors import MetadataError
+from odradek.broker.metadata.image import TOPIC_RESOURCE, MetadataImage
+from odradek.broker.metadata.snapshot import config_records
+from odradek.broker.metadata.topic_names import TOPIC_PROTECTIONS, protected_topics
+from odradek.broker.metadata.usage import MetadataBudget
+from odradek.broker.runtime.slicing import sliced
+from odradek.broker.security.acl import AclOperation
+from odradek.config.errors import InvalidConfig
+from odradek.config.keys import TOPIC_KEYS
+from odradek.config.mirror import MirrorConfig
+from odradek.config.resolver import ConfigSource
+from odradek.config.validation import is_scheduled, normalize_topic_configs, validate_topic_configs
+from odradek.protocol.messages.describe_configs import DescribeConfigsResourceResult
+from odradek.protocol.messages.list_offsets import EARLIEST, LATEST
+from odradek.protocol.messages.metadata import MetadataResponseTopic
+from odradek.protocol.uuids import ZERO_UUID, random_uuid
+from odradek.storage.types import TopicPartition
+
+T = TypeVar("T")
+
+MAX_PARTITIONS_PER_CHANGE = 2_000
+MAX_TOPICS_PER_CHANGE = 200
+LOCAL_CONFIG_PREFIXES = (
+    "flush.",
+    "follower.replication.",
+    "leader.replication.",
+    "local.retention.",
+    "min.insync.replicas",
+    "mirror.",
+    "preallocate",
+    "remote.",
+    "unclean.leader.election.",
+)
+"""Topic configs that describe a cluster's storage instead of the topic's data. They are never copied."""
+INHERITED_CONFIGS = (
+    "cleanup.policy",
+    "delete.retention.ms",
+    "max.compaction.lag.ms",
+    "max.message.bytes",
+    "message.timestamp.type",
+    "min.compaction.lag.ms",
+    "retention.bytes",
+    "retention.ms",
+)
+"""These become overrides if the broker defaults differ. Otherwise a shorter default retention would delete records."""
+
+
+def split_by_partitions(topics: Iterable[T], count_partitions: Callable[[T], int]) -> Iterator[list[T]]:
+    """Divide topics into groups that each fit in one metadata operation."""
+    group: list[T] = []
+    total = 0
+    for topic in topics:
+        count = count_partitions(topic)
+        if group and (total + count > MAX_PARTITIONS_PER_CHANGE or len(group) == MAX_TOPICS_PER_CHANGE):
+            yield group
+            group, total = [], 0
+        group.append(topic)
+        total += count
+    if group:
+        yield group
+
+
+class _SourceTopic(NamedTuple):
+    """A topic at the source, with the overrides that it should have here. `entry` is None until it is mirrored."""
+
+    name: str
+    metadata: MetadataResponseTopic
+    entry: MirrorTopic | None
+    configs: Mapping[str, str] = {}
+    start_offsets: tuple[int, ...] = ()
+
+
+class TopicSynchronizer:
+    """One pass over the source's topics.
+
+    Args:
+        context: This broker's components.
+        mirror: The definition. Nothing is changed if it is no longer current.
+        config: Its parsed settings.
+        source: Its source.
+        tenant: The mirror's creator, towards whose share of the metadata the topics count.
+        validate_only: Only report what would fail. The mirror need not exist.
+
+    Attributes:
+        topics: The source's metadata of the topics that are mirrored or should be.
+        errors: Why a topic is not synchronised, by topic name.
+    """
+
+    def __init__(
+        self,
+        context: MirrorContext,
+        mirror: MirrorDefinition,
+        config: MirrorConfig,
+        source: SourceCluster,
+        tenant: str,
+        *,
+        validate_only: bool = False,
+    ) -> None:
+        self._context = context
+        self._mirror = mirror
+        self._config = config
+        self._source = source
+        self._tenant = tenant
+        self._validate_only = validate_only
+        self.topics: dict[str, MetadataResponseTopic] = {}
+        self.errors: dict[str, str] = {}
+        self._notes: list[str] = []
+
+    async def run(self, findings: Findings) -> None:
+        """Apply the differences. Raises ClientError, or MetadataError if the controller is unavailable."""
+        response = await self._source.metadata(None, with_operations=True)
+        selected = [topic async for metadata in sliced(response.topics) if (topic := self._select(metadata))]
+        for group in split_by_partitions(selected, lambda topic: len(topic.metadata.partitions)):
+            described = await self._source.describe_topic_configs([topic.name for topic in group])
+            topics = [t async for topic in sliced(group) if (t := self._add_configs(topic, described.get(topic.name)))]
+            await self._execute(self._plan_updates, [topic for topic in topics if self._is_outdated(topic)])
+            new_topics = [topic for topic in topics if topic.entry is None and self._is_name_free(topic.name)]
+            if new_topics and not self._validate_only:
+                new_topics = await self._add_start_offsets(new_topics)
+            await self._execute(self._plan_creations, new_topics)
+        findings.errors += (f"Topic {name}: {error}" for name, error in self.errors.items())
+        findings.notes += self._notes
+
+    def _select(self, metadata: MetadataResponseTopic) -> _SourceTopic | None:
+        name = metadata.name or ""
+        entry = find_mirror_topic(self._context.controller.image, name)
+        if entry is not None and entry.mirror == self._mirror.name:
+            if not entry.state.is_copying or entry.source_topic_id != metadata.topic_id:  # the fetcher reports that
+                return None
+        elif self._mirror.state.is_copying and not metadata.is_internal and self._config.includes_topic(name):
+            entry = None
+        else:
+            return None
+        if name in self.topics:
+            return None
+        self.topics[name] = metadata
+        return _SourceTopic(name, metadata, entry)
+
+    def _add_configs(
+        self, topic: _SourceTopic, entries: Sequence[DescribeConfigsResourceResult] | None
+    ) -> _SourceTopic | None:
+        """Return the topic with its configs, or record why it cannot be mirrored."""
+        configs = dict(self._select_configs(topic.name, entries or ()))
+        needed = {"Read": AclOperation.READ, "DescribeConfigs": AclOperation.DESCRIBE_CONFIGS}
+        if is_scheduled(configs):
+            needed["AlterConfigs (to read pending scheduled records)"] = AclOperation.ALTER_CONFIGS
+        granted = topic.metadata.topic_authorized_operations  # negative if the source does not report them
+        if missing := [label for label, operation in needed.items() if granted >= 0 and not granted >> operation & 1]:
+            self.errors[topic.name] = f"The mirror's user needs these permissions at the source: {', '.join(missing)}."
+        elif entries is None or topic.metadata.error_code or not topic.metadata.partitions:
+            self.errors[topic.name] = "The source did not describe the topic."
+        elif topic.metadata.topic_id == ZERO_UUID:
+            self.errors[topic.name] = (
+                "The source has no topic ids. It needs inter.broker.protocol.version 2.8 or later."
+            )
+        else:
+            return topic._replace(configs=configs)
+        return None
+
+    def _is_copied(self, key: str) -> bool:
+        if key == "delivery.mode":  # it decides which records must be fetched, so it cannot be excluded
+            return True
+        return not key.startswith(LOCAL_CONFIG_PREFIXES) and self._config.includes_topic_property(key)
+
+    def _select_configs(self, name: str, entries: Iterable[DescribeConfigsResourceResult]) -> Iterator[tuple[str, str]]:
+        resolver = self._context.get_resolver()
+        for entry in entries:
+            key, is_override = entry.name, entry.config_source == ConfigSource.DYNAMIC_TOPIC
+            if (is_override or key in INHERITED_CONFIGS) and self._is_copied(key):
+                try:
+                    value = normalize_topic_configs({key: entry.value})[key]
+                except InvalidConfig as error:
+                    self._notes.append(f"Topic {name}: an unsupported setting is not copied. {error}")
+                    continue
+                if is_override or TOPIC_KEYS[key].parse(value) != resolver.topic_value(key, {}):
+                    yield key, value
+
+    def _merge_configs(self, image: MetadataImage, topic: _SourceTopic) -> dict[str, str]:
+        local = {key: value for key, value in image.topic_config(topic.name).items() if not self._is_copied(key)}
+        return {**local, **topic.configs}
+
+    def _is_outdated(self, topic: _SourceTopic) -> bool:
+        image = self._context.controller.image
+        return topic.entry is not None and (
+            len(topic.metadata.partitions) > len(topic.entry.start_offsets)
+            or self._merge_configs(image, topic) != image.topic_config(topic.name)
+        )
+
+    def _is_name_free(self, name: str) -> bool:
+        if name in self._context.controller.image.topics_by_name:
+            self.errors[name] = "A topic with this name already exists here. Delete it, or exclude it from the mirror."
+        return name not in self.errors
+
+    async def _add_start_offsets(self, topics: Sequence[_SourceTopic]) -> list[_SourceTopic]:
+        """Fix where copying begins, so that any later deletion of those records at the source is noticed."""
+        config = self._config
+        list_offsets = partial(self._source.list_offsets, [topic.metadata for topic in topics])
+        wanted = earliest = await list_offsets(EARLIEST)
+        if config.start_timestamp_ms >= 0:
+            latest = await list_offsets(LATEST)  # first, or a record that is written in between is missed
+            found = await list_offsets(config.start_timestamp_ms)
+            wanted = {tp: latest[tp] if offset < 0 else offset for tp, offset in found.items() if tp in latest}
+        elif config.start_offset:
+            wanted = {tp: min(end, config.start_offset) for tp, end in (await list_offsets(LATEST)).items()}
+        resolved = []
+        async for topic in sliced(topics):
+            partitions = [TopicPartition(topic.name, index) for index in range(len(topic.metadata.partitions))]
+            if all(tp in earliest and tp in wanted for tp in partitions):
+                offsets = tuple(max(0, earliest[tp], wanted[tp]) for tp in partitions)
+                resolved.append(topic._replace(start_offsets=offsets))
+            else:
+                self.errors[topic.name] = "The source did not return the start offsets of all partitions."
+        return resolved
+
+    # --- planners, which may run in an executor and return the errors by topic name ---
+
+    async def _execute(
+        self,
+        planner: Callable[
+            [Sequence[_SourceTopic], MetadataImage, TopicControlContext, MetadataBudget],
+            ControllerResult[dict[str, str]],
+        ],
+        topics: Sequence[_SourceTopic],
+    ) -> None:
+        def plan(image: MetadataImage, policy: TopicControlContext) -> ControllerResult[dict[str, str]]:
+            if not self._validate_only and find_mirror(image, self._mirror.name) != self._mirror:
+                return ControllerResult([], {})
+            return planner(topics, image, policy, MetadataBudget(image, self._context.metadata_limit, self._tenant))
+
+        if topics:
+            size = sum(len(topic.metadata.partitions) + len(topic.configs) for topic in topics)
+            execute = self._context.controller.execute_with_policy
+            errors = await execute(plan, validate_only=self._validate_only, size=size)
+            self.errors.update(errors)
+
+    def _plan_creations(
+        self, topics: Sequence[_SourceTopic], image: MetadataImage, policy: TopicControlContext, budget: MetadataBudget
+    ) -> ControllerResult[dict[str, str]]:
+        """Create each topic together with its entry, so that it is never writable."""
+        requests = [NewTopic(t.name, len(t.metadata.partitions), configs=tuple(t.configs.items())) for t in topics]
+        new_topic_id = partial(random_uuid, self._context.rng.random_bytes)
+        records, results = plan_create_topics(image, requests, policy, new_topic_id, budget=budget)
+        for topic, result in zip(topics, results, strict=True):
+            if result.topic is not None:
+                entry = MirrorTopic(
+                    name=topic.name,
+                    mirror=self._mirror.name,
+                    state=self._mirror.state,
+                    topic_id=result.topic.topic_id,
+                    source_topic_id=topic.metadata.topic_id,
+                    start_offsets=topic.start_offsets[: len(result.topic.partitions)],  # a protected topic has one
+                )
+                marker = [(MIRROR_NAME_CONFIG, self._mirror.name)]
+                records += config_records((TOPIC_RESOURCE, topic.name), marker, self._tenant)
+                records += store_topic(image, entry, budget)
+        return ControllerResult(records, {result.name: str(result.error) for result in results if result.error})
+
+    def _plan_updates(
+        self, topics: Sequence[_SourceTopic], image: MetadataImage, policy: TopicControlContext, budget: MetadataBudget
+    ) -> ControllerResult[dict[str, str]]:
+        records: list[object] = []
+        errors = {}
+        for topic in topics:
+            entry = topic.entry
+            if entry is None or entry.find_image(image) is None or entry != find_mirror_topic(image, topic.name):
+                continue
+            try:
+                records += _plan_partitions(image, entry, len(topic.metadata.partitions), policy, budget)
+                configs = self._merge_configs(image, topic)
+                if topic.name in protected_topics(policy.broker_config):
+                    configs |= TOPIC_PROTECTIONS[topic.name].fixed_configs
+                validated = {key: value for key, value in configs.items() if key != MIRROR_NAME_CONFIG}
+                validate_topic_configs(validated, policy.resolver(image))
+                records += replace_configs(image, (TOPIC_RESOURCE, topic.name), configs, budget)
+            except (MetadataError, InvalidConfig) as error:
+                errors[topic.name] = str(error)
+        return ControllerResult(records, errors)
+
+
+def _plan_partitions(
+    image: MetadataImage, entry: MirrorTopic, count: int, policy: TopicControlContext, budget: MetadataBudget
+) -> list[object]:
+    """Add the partitions that the source has added. All their records are wanted. Raises MetadataError."""
+    if count <= len(entry.start_offsets):
+        return []
+    records, (result,) = plan_create_partitions(
+        replace(image, configs={}),  # hides mirror.name, which forbids this change to clients
+        [NewPartitions(entry.name, count)],
+        policy.cordoned_brokers(image),
+        protected=protected_topics(policy.broker_config),
+        policy=policy.replicas,
+        budget=budget,
+    )
+    if result.error is not None:
+        raise result.error
+    start_offsets = entry.start_offsets + (0,) * (count - len(entry.start_offsets))
+    return records + store_topic(image, entry._replace(start_offsets=start_offsets), budget)
