@@ -13,3 +13,8 @@ COMPATIBILITY_LEVELS = (
     "FULL_TRANSITIVE",
 )
 """The rules by which a schema registry can compare a new schema with the earlier versions of its subject."""
+
+MIRROR_NAME_CONFIG = "mirror.name"
+MIRROR_PROMOTION_EPOCH_CONFIG = "mirror.promotion.epoch"
+MIRROR_TOPIC_CONFIGS = (MIRROR_NAME_CONFIG, MIRROR_PROMOTION_EPOCH_CONFIG)
+"""The topic configs that only the broker sets."""

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Mapping
 from typing import NamedTuple
 
+from odradek.config.constants import MIRROR_PROMOTION_EPOCH_CONFIG
 from odradek.config.definition import ConfigKey
 from odradek.config.keys import BROKER_KEYS, CLIENT_METRICS_KEYS, GROUP_KEYS, TOPIC_KEYS, find_broker_key
 from odradek.config.keys.security import AUTHORIZER_KEYS
@@ -43,6 +44,8 @@ def describe_topic(
     Returns:
         One entry per key. Internal keys appear only if overridden.
     """
+    # A promoted topic must look like any other to tools that compare or copy its configs.
+    overrides = {key: text for key, text in overrides.items() if key != MIRROR_PROMOTION_EPOCH_CONFIG}
     return _describe_resource(resolver, TOPIC_KEYS, overrides, ConfigSource.DYNAMIC_TOPIC, names)
 
 

@@ -111,6 +111,9 @@ class LogConfig:
     delivery_clock_uncertainty_ms: int = _log_key("odradek.log.delivery.clock.uncertainty.ms")
     max_decompressed_batch_bytes: int = _log_key("odradek.log.max.decompressed.batch.bytes")
     max_request_bytes: int = _log_key("socket.request.max.bytes")
+    # Mirroring: the name is empty unless the topic is a read-only copy, and the epoch is 0 unless it was one.
+    mirror_name: str = _log_key("mirror.name")
+    mirror_promotion_epoch: int = _log_key("mirror.promotion.epoch")
     # File I/O tuning.
     read_buffer_cap_bytes: int = _log_key("odradek.log.read.buffer.cap.bytes")
     read_ahead_max_bytes: int = _log_key("odradek.log.read.ahead.max.bytes")
@@ -134,6 +137,11 @@ class LogConfig:
     def has_remote_tier(self) -> bool:
         """Whether records may be only in the remote tier, with tiered storage or in cluster mode."""
         return self.remote_storage_enable or self.is_cache
+
+    @property
+    def first_local_epoch(self) -> int:
+        """The leader epoch below which a mirror has written the batches, or 0 if the topic was never mirrored."""
+        return 1 << 31 if self.mirror_name else self.mirror_promotion_epoch
 
     @property
     def flushes_every_append(self) -> bool:

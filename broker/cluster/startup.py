@@ -20,6 +20,7 @@ from odradek.broker.cluster.writer import Writer
 from odradek.broker.metadata.image import EndpointImage, MetadataImage
 from odradek.broker.remote.backend import StoreRejected
 from odradek.broker.remote.store import ObjectStore
+from odradek.config.constants import MIRROR_TOPIC_CONFIGS
 from odradek.config.keys import TOPIC_KEYS
 from odradek.config.resolver import ConfigResolver
 from odradek.storage.env.log_rate_limiter import LogRateLimiter
@@ -147,7 +148,7 @@ def describe_unsafe_settings(
 
 def describe_topic_defaults(resolver: ConfigResolver) -> list[str]:
     """Return `key=value` for each setting that a topic gets from a broker's config."""
-    defaults = [f"{name}={resolver.topic_value(name, {})}" for name in TOPIC_KEYS]
+    defaults = [f"{name}={resolver.topic_value(name, {})}" for name in TOPIC_KEYS if name not in MIRROR_TOPIC_CONFIGS]
     return defaults + [f"{name}={resolver.get(name)}" for name in ("num.partitions", "auto.create.topics.enable")]
 
 

@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from odradek.broker.metadata.access import AccessImage
+from odradek.config.constants import MIRROR_NAME_CONFIG
 from odradek.protocol.uuids import RESERVED_UUID_COUNT
 from odradek.storage.limits import UNKNOWN_TENANT
 from odradek.storage.types import TopicPartition
@@ -165,6 +166,10 @@ class MetadataImage:
             name: Topic name.
         """
         return self.configs.get((TOPIC_RESOURCE, name), {})
+
+    def is_mirror_topic(self, name: str) -> bool:
+        """Return whether the topic with this `name` belongs to a mirror and has not been promoted."""
+        return MIRROR_NAME_CONFIG in self.topic_config(name)
 
     def partition(self, topic_partition: TopicPartition) -> PartitionImage | None:
         """Return a partition, or None if it does not exist.

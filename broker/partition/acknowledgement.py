@@ -75,7 +75,8 @@ class PartitionWal(Protocol[P_contra]):
         Args:
             partition: An attached partition.
             batch: The batch as it was written to the local log. The caller may reuse the buffer afterwards.
-            base_offset: Its first offset, which must be the end offset of the partition's previous batch.
+                A mirror may pass several batches, with gaps before and between them.
+            base_offset: The end offset of the partition's previous batch.
             end_offset: The offset after its last record.
         """
 

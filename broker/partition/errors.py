@@ -96,6 +96,17 @@ class DeleteRecordsPolicyViolation(PartitionError, code=ErrorCode.POLICY_VIOLATI
     """The topic's cleanup.policy does not allow DeleteRecords."""
 
 
+class ReadOnlyTopic(PartitionError, code=ErrorCode.POLICY_VIOLATION):
+    """The topic is being mirrored.
+
+    Args:
+        topic: The topic's name.
+    """
+
+    def __init__(self, topic: str) -> None:
+        super().__init__(f"Topic {topic} is a read-only mirror until it is promoted with `odradek mirrors --promote`.")
+
+
 class DeliveryWatermarkTimeout(PartitionError, code=ErrorCode.REQUEST_TIMED_OUT):
     """The request timed out while a log with scheduled delivery was being searched for due records."""
 

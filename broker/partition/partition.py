@@ -27,6 +27,7 @@ from odradek.broker.partition.errors import (
     HighWatermarkBehind,
     NotEnoughReplicas,
     NotLeader,
+    ReadOnlyTopic,
     UnknownLeaderEpoch,
 )
 from odradek.broker.partition.purgatory import PartitionWatcher
@@ -106,6 +107,7 @@ class Partition:
         "_append_advances_high_watermark",
         "_delayed_produces",
         "_delivery_scheduler",
+        "_is_mirrored",
         "_is_sole_isr_leader",
         "_node_id",
         "_now_ms",
@@ -148,6 +150,7 @@ class Partition:
         self.isr: tuple[int, ...] = ()
         self.replica_count = 1
         self._is_sole_isr_leader = False  # this broker is the leader and the only ISR member
+        self._is_mirrored = bool(log.config.mirror_name)  # cached, because every append reads it
         self.is_deleted = False
         self.acknowledged_offset = 0  # end of the latest append that was acknowledged before its local write
         self.failure: Exception | None = None  # why delayed appends will never be acknowledged
@@ -254,7 +257,10 @@ class Partition:
     def reconfigure(self, config: LogConfig) -> None:
         """Use a new config for later appends. A change of delivery.mode affects consumers immediately."""
         was_scheduled = self.log.delivery is not None
+        was_mirrored, self._is_mirrored = self._is_mirrored, bool(config.mirror_name)
         self.log.config = config
+        if was_mirrored and self.is_leader:  # the epoch of a promotion may arrive before its config
+            self.log.assign_epoch(self.leader_epoch)
         self.update_fast_path_flags()
         self.durability.schedule_timed_flush()
         self._delivery_scheduler.reschedule(self)
@@ -286,6 +292,11 @@ class Partition:
         if self.leader_id != self._node_id:
             raise NotLeader(self.leader_id, self.leader_epoch)
 
+    def ensure_writable(self) -> None:
+        """Raise ReadOnlyTopic if the topic is being mirrored."""
+        if self._is_mirrored:
+            raise ReadOnlyTopic(self.tp.topic)
+
     def append(
         self,
         records: Buffer,
@@ -307,12 +318,14 @@ class Partition:
 
         Raises:
             NotLeader: This broker is not the leader.
+            ReadOnlyTopic: The topic is being mirrored.
             NotEnoughReplicas: The ISR is too small for acks=all, or the write-ahead log is full.
             StorageError: The batch was rejected or the write failed.
         """
         if self.leader_id != self._node_id:
             raise NotLeader(self.leader_id, self.leader_epoch)
         log = self.log
+        self.ensure_writable()
         if (
             len(self.isr) < self.replica_count
             and acks == ACKS_ALL
@@ -360,6 +373,30 @@ class Partition:
             self.durability.on_duplicate(result.base_offset, result.last_offset + 1)
         return result
 
+    def append_copied(self, batches: Buffer) -> None:
+        """Append to a mirror topic, keeping the offsets and leader epochs. Blocks and raises like `append`.
+
+        Args:
+            batches: Complete batches with checked headers, whose offsets fit into one segment.
+        """
+        log, durability = self.log, self.durability
+        if not self.is_leader or self.failure is not None or durability.is_replacing_log or not self._is_mirrored:
+            raise NotLeader(self.leader_id, self.leader_epoch)
+        if log.disk.is_stalled or log.disk.is_full:
+            raise log.disk.unavailable_error()
+        rejection = durability.acknowledgement.find_rejection(True)
+        if rejection is not None:
+            raise rejection
+        start_offset = log.log_end_offset  # the append includes any gap before its first batch
+        try:
+            log.append(batches, leader_epoch=-1, origin=AppendOrigin.REPLICATION)
+        except StorageFailure as failure:
+            self._on_failure(failure)
+            raise
+        self.stats.bytes_in += len(batches)
+        self._after_append(batches, start_offset, log.log_end_offset)
+        self.release_due_records()
+
     def can_acknowledge(self, end_offset: int, acks: int) -> bool:
         """Return whether an append is as durable as the producer and the topic config require.
 
@@ -399,6 +436,7 @@ class Partition:
 
         Raises:
             NotLeader: This broker is not the leader.
+            ReadOnlyTopic: The topic is being mirrored.
             DeleteRecordsPolicyViolation: cleanup.policy does not include delete.
             OffsetOutOfRange: The offset is below -1 or above the high watermark.
             HighWatermarkBehind: See `ensure_current_high_watermark`.
@@ -409,6 +447,7 @@ class Partition:
         """Return the offset that `delete_records` would advance the log start offset to, or raise like it."""
         self.ensure_leader()
         log = self.log
+        self.ensure_writable()
         if not log.config.is_delete:
             raise DeleteRecordsPolicyViolation(f"records of {self.tp} can not be deleted due to the configured policy")
         if offset == DELETE_TO_HIGH_WATERMARK or offset > log.high_watermark:

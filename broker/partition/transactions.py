@@ -67,6 +67,8 @@ async def append_marker(partitions: PartitionManager, tp: TopicPartition, marker
         StorageError: The marker has an outdated epoch, or the write failed.
     """
     partition = await get_writable_partition(partitions, tp)
+    if partition.log.config.mirror_name:  # it has no local records, and may have copied ones with this producer id
+        return partition.log.log_end_offset
     end_offset = partition.append_marker(marker).last_offset + 1
     await partition.durability.wait_until_durable(end_offset)
     return end_offset

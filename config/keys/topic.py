@@ -362,6 +362,24 @@ KEYS: tuple[ConfigKey, ...] = (
         "Whether scheduled records must be produced in delivery time order. If true, a record that is due earlier "
         "than one already in the partition is rejected. Odradek-specific.",
     ),
+    topic_key(
+        "mirror.name",
+        STRING,
+        "",
+        None,
+        "The mirror that copies this topic, which is read-only until it is promoted. Only the broker can set it. "
+        "Odradek-specific.",
+        internal=True,
+    ),
+    topic_key(
+        "mirror.promotion.epoch",
+        INT,
+        0,
+        Range(0),
+        "The leader epoch in which a mirror topic was promoted. Only the broker can set it, and DescribeConfigs omits "
+        "it. Odradek-specific.",
+        internal=True,
+    ),
     *(
         topic_key(
             f"confluent.{field}.schema.validation",

@@ -286,10 +286,10 @@ def roll(state: LogState, new_base_offset: int, *, end_offset: int | None = None
 
 
 def _mark_unflushed(state: LogState, segment: LogSegment, end_offset: int) -> None:
-    """Create a roll marker if `segment` may hold a transaction marker, so that recovery can detect a lost tail."""
+    """Create a roll marker if `segment` is mirrored or may hold a transaction marker, so recovery sees a lost tail."""
     entries = state.producers.producers.values()
     has_transactions = any(entry.has_ongoing_transaction or entry.coordinator_epoch >= 0 for entry in entries)
-    if segment.size and (has_transactions or segment.txn_index.size):
+    if segment.size and (has_transactions or segment.txn_index.size or state.config.mirror_name):
         create_roll_marker(state.fs, state.path, end_offset)
         state.roll_markers += (end_offset,)
 
@@ -383,7 +383,8 @@ class LogAppender:
         if marker is None:
             state.producers.append_at(header, base_offset, validated.tenant)
         else:
-            self._update_producer_state(segment, header._replace(base_offset=base_offset), marker)
+            written = header._replace(base_offset=base_offset, partition_leader_epoch=leader_epoch)
+            self._update_producer_state(segment, written, marker)
         offsets.log_end_offset = last_offset + 1
         if delivery is not None:
             delivery.on_append(segment, segment_size, base_offset, last_offset, max_timestamp, now_ms)
@@ -513,7 +514,10 @@ class LogAppender:
                 or (not state.admit_roll(now_ms) and segment.try_postpone_roll())
             ):
                 return segment
-            return roll(state, max(first_offset, state.offsets.log_end_offset))
+            end_offset = state.offsets.log_end_offset
+            if config.first_local_epoch and last_offset - end_offset <= MAX_RELATIVE_OFFSET:
+                return roll(state, end_offset)  # between two segments, a mirrored gap would resemble lost batches
+            return roll(state, max(first_offset, end_offset))
         except OSError as error:
             raise StorageFailure(f"cannot roll: {error}", state.path) from error
 

@@ -318,6 +318,7 @@ class LogCopier:
         source.ensure_open()
         future_state.ensure_open()
         future_state.config = source.config
+        future_state.producers.first_local_epoch = source.config.first_local_epoch
         if (recopy_offset := future_state.recopy_from_offset) is not None:
             step = CopyStep(self, truncation_offset=None, truncate_fully=False)
             step.check = self._find_pending_check(recopy_offset, future_state.offsets.log_end_offset)

@@ -227,6 +227,7 @@ class PartitionLog:
         was_tiered = self._state.config.has_remote_tier
         if config != self._state.config:
             self._state.config = config
+            self._state.producers.first_local_epoch = config.first_local_epoch
         if was_tiered and not config.has_remote_tier:
             advance_log_start(self._state, self._state.local_log_start_offset)
         self._state.apply_delivery_mode()
@@ -553,9 +554,10 @@ class PartitionLog:
         """Start a leader epoch at the log end offset. The epoch is checkpointed when its first batch is flushed.
 
         Args:
-            epoch: The new leader epoch. Negative values are ignored.
+            epoch: The new leader epoch. Negative values are ignored. A mirror has only the epochs of its batches.
         """
-        self._state.epochs.assign(epoch, self._offsets.log_end_offset)
+        if epoch >= self._state.config.first_local_epoch:
+            self._state.epochs.assign(epoch, self._offsets.log_end_offset)
 
     def epoch_for_offset(self, offset: int) -> int:
         """Return the leader epoch of the record at `offset`.

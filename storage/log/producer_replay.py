@@ -121,6 +121,7 @@ def abort_lost_transactions(
             coordinator_epoch=entry.coordinator_epoch,
             timestamp=entry.last_timestamp,
             base_offset=end_offset - 1,
+            leader_epoch=state.epochs.epoch_for_offset(end_offset - 1),
         )
         completed = replay_batch(state.producers, parse_header(marker), marker)
         if completed is not None and not is_known:

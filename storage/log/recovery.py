@@ -141,7 +141,7 @@ class SegmentRecovery:
         if rolled_offsets and not is_short and not was_damaged:
             return
         may_have_lost_txn_marker = self._may_have_lost_txn_marker()
-        if is_short and may_have_lost_txn_marker and not is_flushed:
+        if is_short and (may_have_lost_txn_marker or state.config.mirror_name) and not is_flushed:
             # Flushes are in offset order, so the later segments are unflushed too, as they are after a torn write.
             logger.warning("truncating log after lost writes path=%s %s", segment.log.path, gap.describe())
             quarantine_segments_after(state, segment.base_offset)

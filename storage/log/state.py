@@ -124,6 +124,7 @@ class LogState(LocalLog):
         self.outdated_offsets = range(0)  # compacted here, but not yet in the remote tier; see cluster.compaction
         self.checkpointed_log_start_offset = 0  # set by loading and by the thread that writes the checkpoint
         self.producers = producers  # written by appends, recovery and truncation
+        producers.first_local_epoch = config.first_local_epoch
 
     def largest_remote_timestamp(self) -> int:
         """Return the largest timestamp of the remote segments that are not below the log start offset, or -1."""

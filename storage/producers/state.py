@@ -215,6 +215,7 @@ class ProducerStateManager:
         "_partition_limit",
         "_unreplicated_txns",
         "expiration_ms",
+        "first_local_epoch",
         "has_unsaved_tenants",
         "last_snapshot_offset",
         "limit",
@@ -229,6 +230,8 @@ class ProducerStateManager:
     ) -> None:
         self.topic_partition = topic_partition
         self.expiration_ms = expiration_ms
+        # See LogConfig. A mirrored producer is kept only during a transaction, because a local one may have its id.
+        self.first_local_epoch = 0
         self.producers: dict[int, ProducerStateEntry] = {}
         # The state reflects all batches below this offset. Kafka calls it mapEndOffset.
         self.map_end_offset = 0
@@ -462,16 +465,21 @@ class ProducerStateManager:
         """Apply a batch that has been written to the log.
 
         Args:
-            header: The batch header with its final offsets.
+            header: The batch header with its final offsets and leader epoch.
             marker: The transaction marker, or None for a data batch or a control batch emptied by compaction.
 
         Returns:
             The transaction that the marker completes, if it has records in this partition, otherwise None.
         """
         self.append_at(header, header.base_offset)
-        if marker is None or header.producer_id < 0 or not header.attributes & CONTROL_BIT:
-            return None
-        return self._end_transaction(header, marker)
+        completed = None
+        if marker is not None and header.producer_id >= 0 and header.attributes & CONTROL_BIT:
+            completed = self._end_transaction(header, marker)
+        if self.first_local_epoch and header.partition_leader_epoch < self.first_local_epoch:
+            entry = self.producers.get(header.producer_id)
+            if entry is not None and not entry.has_ongoing_transaction:
+                del self.producers[header.producer_id]
+        return completed
 
     def append_at(self, header: BatchHeader, base_offset: int, tenant: str = UNKNOWN_TENANT) -> None:
         """Apply a written batch that is not a transaction marker.

@@ -36,8 +36,9 @@ class RetentionLimits(NamedTuple):
 
 
 def get_retention_limits(config: LogConfig) -> RetentionLimits:
-    """Return a log's limits. It has none unless cleanup.policy includes `delete`."""
+    """Return a log's limits. It has none unless cleanup.policy includes `delete`. A mirror follows its source."""
+    applies = config.is_delete and not config.mirror_name
     return RetentionLimits(
-        config.retention_ms if config.is_delete and config.retention_ms >= 0 else None,
-        config.retention_bytes if config.is_delete and config.retention_bytes >= 0 else None,
+        config.retention_ms if applies and config.retention_ms >= 0 else None,
+        config.retention_bytes if applies and config.retention_bytes >= 0 else None,
     )

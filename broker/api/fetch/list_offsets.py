@@ -318,8 +318,11 @@ class ListOffsetsApi:
             partition = self._partitions.get(topic, requested.partition)
             partition.ensure_leader(requested.current_leader_epoch)
             self._partitions.ensure_lease()
-            partition_response.leader_epoch, partition_response.end_offset = partition.log.end_offset_for_epoch(
-                requested.leader_epoch
+            log, epoch = partition.log, requested.leader_epoch
+            # A copied group offset can have an epoch of the source in which nothing was written.
+            is_ahead = log.config.mirror_name and log.latest_epoch < epoch <= partition.leader_epoch
+            partition_response.leader_epoch, partition_response.end_offset = (
+                (epoch, log.log_end_offset) if is_ahead else log.end_offset_for_epoch(epoch)
             )
         except Exception as failure:
             partition_response.error_code = self._handle_error(failure, context)
@@ -370,7 +373,8 @@ def _get_special_offset(partition: Partition, timestamp: int, request: ListOffse
         offset = _get_max_offset(partition, request)
         if request.replica_id == CONSUMER_REPLICA_ID:
             offset = partition.visible_end_offset(offset)
-        return -1, offset, partition.leader_epoch
+        # A mirror's next batches have lower epochs than its leader, and a consumer's epoch must not decrease.
+        return -1, offset, log.epoch_for_offset(offset) if log.config.mirror_name else partition.leader_epoch
     if timestamp == EARLIEST:
         offset = log.log_start_offset
     elif timestamp == EARLIEST_LOCAL:

@@ -251,6 +251,7 @@ class PartitionTransactionsApi:
             partition = self._partitions.get(*tp)
             partition.ensure_leader(leader_epoch)
             if is_manual:  # the limit must not keep a coordinator from completing a transaction
+                partition.ensure_writable()
                 partition.log.admit_producer(marker.producer_id, context.tenant)
             await self._marker_appender.write_marker(
                 tp,

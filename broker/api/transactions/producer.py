@@ -157,6 +157,8 @@ class TransactionsApi:
                 errors[tp] = ErrorCode.TOPIC_AUTHORIZATION_FAILED
             elif image.partition(tp) is None:
                 errors[tp] = ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
+            elif image.is_mirror_topic(tp.topic):
+                errors[tp] = ErrorCode.POLICY_VIOLATION
         return errors
 
     async def add_offsets_to_txn(

@@ -37,12 +37,13 @@ from odradek.broker.partition.errors import NotLeader, PartitionError
 from odradek.broker.partition.partition import Partition
 from odradek.broker.runtime.instruments import Histogram
 from odradek.broker.runtime.timeouts import timeout
-from odradek.protocol.records.batch import HEADER, NO_TIMESTAMP, header_from_fields
+from odradek.protocol.records.batch import LOG_OVERHEAD, NO_TIMESTAMP, PARTIAL_HEADER
 from odradek.storage.env.fs import Buffer
 from odradek.storage.errors import RemoteStorageError, StorageFailure
 from odradek.storage.log.upload import OffsetRange, StoredChunk
 from odradek.storage.remote.metadata import TopicIdPartition
 from odradek.storage.remote.read_index import CHUNK_BYTES, ChunkLocation
+from odradek.storage.segment.indexes import MAX_RELATIVE_OFFSET
 
 logger: Final = logging.getLogger(__name__)
 
@@ -107,7 +108,7 @@ class _Entry:
         self.stream = stream
         self.base_offset = self.end_offset = base_offset
         self.batch_count = self.size = self.checksum = 0
-        self.max_timestamp = NO_TIMESTAMP  # only in an object
+        self.max_timestamp = NO_TIMESTAMP
         self.chunks: list[Buffer] = []
         self.object = wal_object
         self.position = 0  # in the object or payload
@@ -267,6 +268,7 @@ class WriteAheadLog:
             entry is None
             or entry.object is not wal_object
             or entry.size + size > (MAX_INLINE_BYTES if wal_object is None else CHUNK_BYTES)
+            or end_offset - entry.base_offset > MAX_RELATIVE_OFFSET  # an entry is replayed into one segment
             or (wal_object is not None and partition.log.state.segments.active.base_offset > entry.base_offset)
         ):
             entry = stream.open_entry = _Entry(stream, base_offset, wal_object)
@@ -280,11 +282,16 @@ class WriteAheadLog:
         entry.chunks.append(bytes(batch))
         entry.checksum = compute_checksum(batch, entry.checksum)
         entry.size += size
-        entry.batch_count += 1
+        position = batch_count = 0
+        while position < size:
+            _, length, _, _, _, _, _, max_timestamp, _ = PARTIAL_HEADER.unpack_from(batch, position)
+            entry.max_timestamp = max(entry.max_timestamp, max_timestamp)
+            position += length + LOG_OVERHEAD
+            batch_count += 1
+        entry.batch_count += batch_count
         entry.end_offset = stream.end_offset = end_offset
-        self.capacity.add_uncommitted(size, 1)
+        self.capacity.add_uncommitted(size, batch_count)
         if wal_object is not None:
-            entry.max_timestamp = max(entry.max_timestamp, header_from_fields(HEADER.unpack_from(batch)).max_timestamp)
             wal_object.size_bytes += size
             if wal_object.size_bytes >= MAX_OBJECT_BYTES:
                 self._close_object(wal_object)

@@ -17,6 +17,7 @@ from typing import NamedTuple
 
 from odradek.broker.coordinator.runtime.tenant_headers import HEADER_KEY, parse_tenants
 from odradek.broker.coordinator.schema.state import RegistryState
+from odradek.broker.partition.errors import ReadOnlyTopic
 from odradek.broker.partition.internal_log import InternalTopicLog
 from odradek.broker.partition.manager import PartitionManager
 from odradek.broker.partition.partition import Partition
@@ -203,6 +204,8 @@ class SchemaStore:
     def _check_is_only_writer(self, end_offset: int) -> None:
         self._check_is_current()
         log = self._partition.log
+        if log.config.mirror_name:
+            raise RegistryError(RegistryErrorCode.OPERATION_NOT_PERMITTED, str(ReadOnlyTopic(SCHEMAS_TOPIC)))
         if log.log_end_offset != end_offset:
             self._foreign_write_s = loop_time_s()
         if (wait_s := self._foreign_write_s + QUIET_PERIOD_S - loop_time_s()) > 0:

@@ -31,6 +31,7 @@ from odradek.broker.metadata.image import (
 from odradek.broker.metadata.snapshot import config_records
 from odradek.broker.metadata.topic_names import TOPIC_PROTECTIONS, check_topic_name
 from odradek.broker.metadata.usage import UNLIMITED_BUDGET, MetadataBudget, measure_configs
+from odradek.config.constants import MIRROR_TOPIC_CONFIGS
 from odradek.config.definition import AlterConfigOpType, ConfigKey, ConfigType, apply_list_operation
 from odradek.config.errors import InvalidConfig
 from odradek.config.keys import GROUP_KEYS, TOPIC_KEYS, find_broker_key
@@ -163,10 +164,18 @@ def preview_changes(resource_change: ResourceChange, current: Mapping[str, str])
 
 def validate_new_topic_configs(configs: Iterable[tuple[str, str | None]], resolver: ConfigResolver) -> dict[str, str]:
     """Return a new topic's overrides in their stored form, or raise InvalidConfiguration."""
+    values = dict(configs)
+    _check_keeps_mirror_configs(values, {})
     try:
-        return validate_topic_configs(dict(configs), resolver)
+        return validate_topic_configs(values, resolver)
     except InvalidConfig as error:
         raise InvalidConfiguration(str(error)) from error
+
+
+def _check_keeps_mirror_configs(values: Mapping[str, str | None], current: Mapping[str, str]) -> None:
+    for key in MIRROR_TOPIC_CONFIGS:
+        if values.get(key) != current.get(key):
+            raise InvalidConfiguration(f"Only the broker can change {key}. Use `odradek mirrors`.")
 
 
 def topic_config_records(topic: str, configs: Mapping[str, str], tenant: str = UNKNOWN_TENANT) -> list[ConfigRecord]:
@@ -258,6 +267,9 @@ def _alter_topic_configs(
     resource_change: ResourceChange, current: Mapping[str, str], resolver: ConfigResolver
 ) -> dict[str, str]:
     values = _apply_changes(resource_change, current, TOPIC_KEYS.get, _NOT_A_LIST_TEMPLATE)
+    if resource_change.replaces_all:
+        values = {key: current[key] for key in MIRROR_TOPIC_CONFIGS if key in current} | values
+    _check_keeps_mirror_configs(values, current)
     # Keys that another Kafka release stored, such as message.format.version, are kept and do not block updates.
     unknown = {key: text for key, text in current.items() if key not in TOPIC_KEYS and values.get(key) == text}
     try:

@@ -181,6 +181,8 @@ def plan_create_partitions(
             if name in protected:
                 feature = TOPIC_PROTECTIONS[name].feature
                 raise PolicyViolation(f"Topic {name} cannot be given partitions while {feature} is enabled.")
+            if image.is_mirror_topic(name):
+                raise PolicyViolation(f"Topic {name} is a mirror. Add the partitions at its source.")
             if requested_count > MAX_RECORDS_PER_OPERATION:
                 raise PolicyViolation("Excessively large number of additional partitions per request.")
             added = _build_added_partitions(image, request, place, cordoned_brokers)

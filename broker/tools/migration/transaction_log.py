@@ -69,7 +69,7 @@ class TransactionLogReader:
                 f"$BOOTSTRAP_SERVER abort --topic {key.topic} --partition {key.partition} --start-offset {offset}`",
             )
             for key, producer_id, offset in found
-            if producer_id not in outcomes.producer_ids
+            if producer_id not in outcomes.producer_ids and not self._context.image().is_mirror_topic(key.topic)
         ]
 
     async def _list_open(self, keys: Sequence[TopicIdPartition]) -> list[tuple[TopicIdPartition, int, int]]:

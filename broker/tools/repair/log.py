@@ -103,6 +103,7 @@ class LogRepair:
         self.epoch = 0
         self._edits: dict[str, list[Edit]] = {}
         self._producers = ProducerStateManager(context.tp)
+        self._producers.first_local_epoch = context.config.first_local_epoch
         self._pending_aborts: set[int] = set()  # producers for whose abort marker no lost offset was left
         self._unconfirmed_ids: set[int] = set()  # producers whose transaction is aborted unless a marker follows
         self._open_ids: set[int] = set()  # producers with transactional records that no marker follows

@@ -151,7 +151,7 @@ class LocalLogRestore:
         """Return the markers that end the open transactions, and report them."""
         markers = []
         for entry in sorted(producers, key=lambda entry: entry.current_txn_first_offset):
-            if not entry.has_ongoing_transaction:
+            if not entry.has_ongoing_transaction or self.config.mirror_name:  # a mirror copies the marker again
                 continue
             is_abort = aborted_ids is None or entry.producer_id in aborted_ids
             self._report(

@@ -18,6 +18,7 @@ from odradek.broker.tools.tiered.inventory import (
     load_manifest,
     read_descriptor,
 )
+from odradek.config.constants import MIRROR_TOPIC_CONFIGS
 from odradek.config.resolver import ConfigResolver
 from odradek.storage.env.clock import SystemClock
 from odradek.storage.remote import layout
@@ -180,7 +181,8 @@ def _describe_without_manifest(stored: StoredSegment, is_after_end: bool) -> Cha
 
 def _pin_retention(descriptor: TopicDescriptor, resolver: ConfigResolver, report: list[Change]) -> dict[str, str]:
     """Return the topic's configs, plus the former retention defaults that the restored broker does not have."""
-    configs = dict(descriptor.configs)
+    # Mirrors are not restored, so their topics could never be promoted.
+    configs = {key: value for key, value in descriptor.configs.items() if key not in MIRROR_TOPIC_CONFIGS}
     for key, value in descriptor.retention_configs.items():
         if key not in configs and resolver.topic_value(key, {key: value}) != resolver.topic_value(key, configs):
             configs[key] = value

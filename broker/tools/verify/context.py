@@ -44,7 +44,7 @@ class LogCheckContext(NamedTuple):
     """The checkpointed offsets with which startup loads the log."""
     config: LogConfig = LogConfig()
     may_have_gaps: bool = False
-    """Whether gaps between offsets are expected, because the log may have been compacted."""
+    """Whether gaps between offsets are expected, because the log may have been compacted or mirrored."""
     topic_id: bytes | None = None
     """Topic id from the cluster metadata, or None if unknown."""
     is_tiered: bool = False

@@ -39,6 +39,7 @@ class ProducerStateChecker:
         self._context = context
         self._findings = findings
         self._replayed_state = ProducerStateManager(context.tp)
+        self._replayed_state.first_local_epoch = context.config.first_local_epoch
         self._unchecked_snapshots = {offset: self._read_snapshot(offset) for offset in snapshot_offsets}
         self._first_segment_base_offset = 0
         self._log_start_offset = 0

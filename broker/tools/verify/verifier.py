@@ -467,6 +467,7 @@ class LogDirVerifier:
             parameters,
             config,
             may_have_gaps=is_compacted
+            or config.first_local_epoch > 0
             or log.tp.topic in COMPACTED_TOPICS
             or log.tp in directory.loader.cleaner_offsets,
             topic_id=self._find_topic_id(log.tp.topic) if self._is_image_complete else None,

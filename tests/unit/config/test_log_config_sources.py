@@ -175,6 +175,8 @@ FIELD_CASES = (
     boolean_field("delivery_schedule_monotonic", "delivery.schedule.monotonic"),
     boolean_field("key_schema_validation", "confluent.key.schema.validation"),
     boolean_field("value_schema_validation", "confluent.value.schema.validation"),
+    FieldCase("mirror_name", "mirror.name", (), "", ("m",) * 4),
+    numeric_field("mirror_promotion_epoch", "mirror.promotion.epoch", (), 0, -1),
     # Static broker configs.
     FieldCase(
         "delivery_clock_uncertainty_ms", None, (("odradek.log.delivery.clock.uncertainty.ms", 1),), 250, ("1",) * 4
