@@ -1,4 +1,4 @@
-"""An asyncio connection to one broker. In this package, only this module and `addresses` import asyncio."""
+"""An asyncio connection to one broker. This is the only module of the client that imports asyncio."""
 
 from __future__ import annotations
 
@@ -9,10 +9,10 @@ from contextlib import suppress
 from functools import partial
 from typing import Any
 
-from odradek.broker.client.addresses import connect_to_any, resolve
 from odradek.broker.client.config import ClientConfig
 from odradek.broker.client.connection_state import ConnectionState, Exchange
 from odradek.broker.client.errors import ClientError, ConnectionClosedError
+from odradek.broker.runtime.addresses import connect_to_any, resolve
 from odradek.protocol.api_keys import ApiKey
 from odradek.protocol.headers import SIZE_PREFIX_BYTES
 

@@ -10,7 +10,6 @@ from typing import Any, Final
 
 import asyncpg
 
-from odradek.broker.client.addresses import connect_to_any, resolve
 from odradek.broker.cluster.postgres_url import (
     ConnectionSettings,
     DriverSettings,
@@ -18,6 +17,7 @@ from odradek.broker.cluster.postgres_url import (
     InvalidParameter,
     load_settings,
 )
+from odradek.broker.runtime.addresses import connect_to_any, resolve
 from odradek.broker.runtime.threads import run_in_daemon_thread
 
 CONNECT_TIMEOUT_S: Final = 7.0

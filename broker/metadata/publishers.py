@@ -15,6 +15,8 @@ from odradek.broker.metadata.image import (
     BROKER_RESOURCE,
     CLIENT_METRICS_RESOURCE,
     GROUP_RESOURCE,
+    MIRROR_RESOURCE,
+    MIRROR_TOPIC_RESOURCE,
     TOPIC_RESOURCE,
     MetadataDelta,
     MetadataImage,
@@ -44,7 +46,11 @@ CONFIG_RESOURCE_TYPES: Mapping[int, tuple[str, Mapping[str, ConfigKey]]] = {
     BROKER_RESOURCE: ("broker", BROKER_KEYS),
     CLIENT_METRICS_RESOURCE: ("client-metrics", CLIENT_METRICS_KEYS),
     GROUP_RESOURCE: ("group", GROUP_KEYS),
+    MIRROR_RESOURCE: ("mirror", {}),
+    MIRROR_TOPIC_RESOURCE: ("mirror-topic", {}),
 }
+MIRROR_STATE_KEYS = ((MIRROR_RESOURCE, "mirror.state"), (MIRROR_TOPIC_RESOURCE, "state"))
+"""The only keys of mirrors whose values are logged."""
 
 K = TypeVar("K")
 V = TypeVar("V")
@@ -140,6 +146,8 @@ def _describe_config_changes(
     def format_entry(key: str, value: str | None) -> str:
         if value is None:
             return f"{key} (removed)"
+        if (resource_type, key) in MIRROR_STATE_KEYS:
+            return f"{key}={value}"
         definition = definitions.get(key)
         return f"{key}={HIDDEN if definition is None or definition.is_sensitive else value}"
 

@@ -1,28 +1,26 @@
 """The client with which a mirror reaches its source cluster.
 
-Neither the source nor the creator of the mirror is trusted. Responses are bounded, and the client properties cannot make
-the broker read a file or request a URL unless its static config allows that URL.
+Neither the source nor the creator of the mirror is trusted. Responses are bounded, and the client properties cannot
+make the broker read a file or request a URL unless its static config allows that URL.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from typing import Any, TypeVar
 
-from odradek.broker.client.addresses import connect_to_any
 from odradek.broker.client.async_connection import AsyncConnection, ConnectionPool, is_rejection
 from odradek.broker.client.config import ClientConfig, parse_bootstrap_servers, parse_client_config
 from odradek.broker.client.errors import AuthenticationError, BrokerConnectionError, ClientError, raise_for_error
 from odradek.broker.client.requests import (
-    READ_COMMITTED,
-    READ_UNCOMMITTED,
     TOPIC_RESOURCE,
     build_describe_configs,
     build_list_offsets,
     parse_list_offsets,
 )
+from odradek.broker.runtime.addresses import connect_to_any
 from odradek.broker.runtime.executors import RunInExecutor
 from odradek.broker.runtime.slicing import TimeSlice, collect, gather_sliced, sliced
 from odradek.broker.runtime.timeouts import loop_time_s, timeout
@@ -51,6 +49,7 @@ MAX_RESPONSE_BYTES = 128 * 1024 * 1024
 MAX_RESPONSE_ELEMENTS = 2_000_000
 """Enough for the metadata of 200,000 partitions with three replicas."""
 MAX_BROKERS = 1_000
+MAX_CONCURRENT_BROKERS = 8
 MAX_CONNECTIONS = 2
 """Per source broker, not counting those from `connect`."""
 MAX_ERROR_LENGTH = 500
@@ -107,7 +106,7 @@ class SourceCluster:
             self._pools.popitem()[1].close_idle()
 
     async def request(self, node_id: int | None, message: Any, max_version: int | None = None) -> Any:
-        """Send a request in the latest common version, and return its response. A `node_id` of None means any broker."""
+        """Send a request in the latest common version, and return its response. None selects any broker."""
         async with self._guard(node_id):
             if node_id is not None:
                 await self._find_address(node_id)
@@ -134,19 +133,21 @@ class SourceCluster:
         async with self._guard(node_id):
             return await self._connect(node_id)
 
-    async def metadata(self, topics: Sequence[str] | None, *, with_operations: bool = False) -> MetadataResponse:
+    async def metadata(
+        self, topics: Sequence[str] | None, *, with_operations: bool = False, node_id: int | None = None
+    ) -> MetadataResponse:
         """Describe some topics, or all of them, without creating any. Updates `broker_ids`."""
         request = MetadataRequest(
             topics=None if topics is None else await collect(MetadataRequestTopic(name=name) for name in tuple(topics)),
             allow_auto_topic_creation=False,
             include_topic_authorized_operations=with_operations,
         )
-        response: MetadataResponse = await self.request(None, request)
+        response: MetadataResponse = await self.request(node_id, request)
         self._check_metadata(response)
         previous, self._addresses = self._addresses, {each.node_id: (each.host, each.port) for each in response.brokers}
-        for node_id, address in previous.items():
-            if self._addresses.get(node_id) != address and node_id in self._pools:
-                self._pools.pop(node_id).close_idle()
+        for broker_id, address in previous.items():
+            if self._addresses.get(broker_id) != address and broker_id in self._pools:
+                self._pools.pop(broker_id).close_idle()
         return response
 
     async def list_offsets(
@@ -154,7 +155,6 @@ class SourceCluster:
         topics: Iterable[MetadataResponseTopic],
         timestamp: int,
         *,
-        is_read_committed: bool = False,
         includes_pending: bool = False,
     ) -> dict[TopicPartition, int]:
         """Look up one offset of each partition at its leader.
@@ -162,7 +162,6 @@ class SourceCluster:
         Args:
             topics: From `metadata`.
             timestamp: Epoch milliseconds, or a special value such as LATEST.
-            is_read_committed: Makes LATEST return the last stable offset.
             includes_pending: Includes scheduled records that are not due. Only for topics with scheduled delivery.
 
         Returns:
@@ -183,7 +182,6 @@ class SourceCluster:
                         partitions,
                         timestamp,
                         timeout_ms=int(self._parse_config().request_timeout_s * 1000),
-                        isolation_level=READ_COMMITTED if is_read_committed else READ_UNCOMMITTED,
                         replica_id=DEBUGGING_REPLICA_ID if includes_pending else CONSUMER_REPLICA_ID,
                     )
                     wanted = set(partitions)
@@ -191,7 +189,7 @@ class SourceCluster:
                         if not code and (tp := TopicPartition(*name)) in wanted:
                             offsets[tp] = offset
 
-        await gather_sliced(map(ask, by_leader))
+        await for_each_broker(list(by_leader), ask)
         return offsets
 
     async def describe_topic_configs(self, names: Iterable[str]) -> dict[str, list[DescribeConfigsResourceResult]]:
@@ -309,6 +307,17 @@ class SourceCluster:
         except (InvalidConfig, jaas.JaasError) as error:
             raise ClientError(f"Invalid sasl.jaas.config or ssl.* setting: {error}") from error
         return with_security(self._parse_config(), properties)
+
+
+async def for_each_broker(node_ids: Sequence[int], ask: Callable[[int], Awaitable[None]]) -> None:
+    """Call `ask` for several brokers at a time. The source must not decide how many responses are in memory."""
+    remaining = iter(node_ids)
+
+    async def work() -> None:
+        for node_id in remaining:
+            await ask(node_id)
+
+    await gather_sliced(work() for _ in node_ids[:MAX_CONCURRENT_BROKERS])
 
 
 def split(items: Sequence[T], size: int) -> list[Sequence[T]]:

@@ -730,6 +730,21 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
     def _remove_share_topics(self, partition: int, is_deleted: Callable[[bytes], bool]) -> None:
         self._submit_with_retries(partition, lambda shard: shard.remove_deleted_share_topics(is_deleted))
 
+    @property
+    def offset_renewal_cutoff_ms(self) -> int:
+        """The commit time of an offset that has used a tenth of its retention."""
+        return self._now_ms() - self._config.offsets_retention_minutes * 60_000 // 10
+
+    def led_partitions(self) -> list[int]:
+        """Return the partitions of the shards on this broker, including those that are not loaded."""
+        return sorted(self._runtime.partitions())
+
+    async def execute(
+        self, partition: int, operation: Callable[[GroupCoordinatorShard], CoordinatorResult[R]], *, tenant: str
+    ) -> R:
+        """Run an operation of a background job on a shard, and return its response once its records are committed."""
+        return await self._runtime.execute(partition, operation, tenant=tenant)
+
     async def expire_offsets(self) -> None:
         """Delete offsets and groups past their retention."""
         await self._submit_to_all_shards(lambda shard: shard.expire_offsets({}))

@@ -35,6 +35,8 @@ TOPIC_BYTES: Final = 450
 SHORT_METADATA_BYTES: Final = 113
 """Metadata of up to 64 ASCII characters counts as this size, so that ordinary commits continue at the limit."""
 NO_OFFSET = -1
+MIRROR_TENANT: Final = "mirrors"
+"""The sender of the offsets that mirrors have copied (ADR 37). It is neither a principal nor an IP address."""
 
 PartitionOffsets = dict[int, CommittedOffset]
 TopicOffsets = dict[str, PartitionOffsets]
@@ -347,7 +349,8 @@ def is_offset_expired(
 
     - simple groups, which only store offsets and never had members;
     - topics that a stable group does not subscribe to;
-    - KIP-848 groups, which do not record when they became empty.
+    - KIP-848 groups, which do not record when they became empty;
+    - offsets that a mirror has copied after the group became empty.
 
     All times are wall-clock times, so that they remain valid after a restart.
 
@@ -360,18 +363,21 @@ def is_offset_expired(
         retention_start_ms = (
             committed.commit_timestamp_ms if group.state_timestamp_ms is None else group.state_timestamp_ms
         )
+        if committed.sender == MIRROR_TENANT:
+            retention_start_ms = max(retention_start_ms, committed.commit_timestamp_ms)
     return now_ms - retention_start_ms >= retention_ms
 
 
 def expired_offsets(
     group: ClassicGroup | ConsumerGroup,
     offsets: OffsetMetadataManager,
+    image: MetadataImage,
     *,
     now_ms: int,
     retention_ms: int,
     tenant_retention_ms: Mapping[str, int],
 ) -> Iterator[OffsetKey]:
-    """Yield a group's expired offsets, excluding subscribed topics and pending transactional commits."""
+    """Yield a group's expired offsets, excluding subscribed topics, pending commits and those that a mirror follows."""
     if not may_expire_offsets(group):
         return
     for topic, partitions in offsets.get_group_offsets(group.group_id).items():
@@ -388,5 +394,6 @@ def expired_offsets(
             )
             if is_evicted or is_offset_expired(group, committed, now_ms=now_ms, retention_ms=retention_ms):
                 key = OffsetKey(group.group_id, topic, partition)
-                if not offsets.is_pending(key):
+                is_mirrored = committed.sender == MIRROR_TENANT and "mirror.name" in image.topic_config(topic)
+                if not is_mirrored and not offsets.is_pending(key):
                     yield key

@@ -210,6 +210,7 @@ class GroupCoordinatorShard:
         self._downgraded_group_ids: set[str] = set()  # whose latest replayed record is that of a downgrade
         self.offsets = OffsetMetadataManager()
         self._limits = context.limits
+        self._image = context.image
         self._loaded_topic_bytes: Counter[str] = Counter()  # by tenant; see `_limit_loaded_topics`
         self._stats = context.stats
         self._rebalancer = Rebalancer(
@@ -677,6 +678,7 @@ class GroupCoordinatorShard:
                 expired_offsets(
                     group,
                     self.offsets,
+                    self._image(),
                     now_ms=now_ms,
                     retention_ms=retention_ms,
                     tenant_retention_ms=tenant_retention_ms,

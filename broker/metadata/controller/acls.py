@@ -78,8 +78,7 @@ def plan_create_acls(
     results: list[MetadataError | None] = []
     for acl in acls:
         try:
-            _validate_new_acl(acl)
-            _validate_host(acl.host, image)
+            validate_acl(acl, image)
         except MetadataError as error:
             results.append(error.detached())
             continue
@@ -179,7 +178,8 @@ def _matches_name(acl_filter: AclFilter, acl: Acl) -> bool:
     return acl.resource_name == WILDCARD
 
 
-def _validate_new_acl(acl: Acl) -> None:
+def validate_acl(acl: Acl, image: MetadataImage) -> None:
+    """Raise MetadataError unless an ACL can be created."""
     if acl.resource_type == ResourceType.CLUSTER and acl.resource_name != CLUSTER_RESOURCE_NAME:
         raise InvalidRequest(f"The only valid name for the CLUSTER resource is {CLUSTER_RESOURCE_NAME}")
     if not acl.resource_name:
@@ -197,6 +197,7 @@ def _validate_new_acl(acl: Acl) -> None:
             f"Could not parse principal from `{acl.principal}` (no colon is present separating the principal type from "
             "the principal name)"
         )
+    _validate_host(acl.host, image)
 
 
 def _validate_host(host: str, image: MetadataImage) -> None:

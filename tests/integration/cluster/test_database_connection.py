@@ -11,7 +11,6 @@ from typing import Any
 import asyncpg
 import pytest
 
-from odradek.broker.client import addresses
 from odradek.broker.cluster import connection as connection_module
 from odradek.broker.cluster.connection import DatabaseConnection, transaction
 from odradek.broker.cluster.connector import Connector
@@ -19,6 +18,7 @@ from odradek.broker.cluster.database import ClusterDatabase
 from odradek.broker.cluster.errors import ClusterError, DatabaseUnavailable
 from odradek.broker.cluster.schema import ensure_schema
 from odradek.broker.cluster.writer import Writer
+from odradek.broker.runtime import addresses
 from odradek.broker.tools.migration.session import TOOL_NODE_ID, begin_import, complete_import
 from tests.support.history.nemesis import ReplicatedPostgres
 from tests.support.postgres import USER, Postgres

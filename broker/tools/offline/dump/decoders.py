@@ -15,6 +15,7 @@ from odradek.protocol.codec.serde import decode
 from odradek.protocol.errors import ProtocolError
 from odradek.protocol.records.record import Record
 from odradek.protocol.stored import remote_log
+from odradek.protocol.stored.cluster import ConfigRecord
 from odradek.protocol.stored.consumer_protocol import ConsumerProtocolAssignment, ConsumerProtocolSubscription
 from odradek.protocol.stored.coordinator import (
     decode_coordinator_record,
@@ -26,6 +27,9 @@ from odradek.protocol.stored.framing import UnknownRecord, decode_metadata_recor
 from odradek.protocol.stored.group import GroupMetadataValue
 from odradek.protocol.stored.transaction import TransactionLogValue
 from odradek.protocol.uuids import format_uuid
+
+MIRROR_RESOURCE = 100
+"""As in `broker.metadata.image`, which the offline tools do not import."""
 
 DecodedKeyValue = tuple[Any, Any]
 RecordDecoder = Callable[[Record], DecodedKeyValue]
@@ -105,6 +109,9 @@ def cluster_metadata_decoder(record: Record) -> DecodedKeyValue:
         message, version = decode_metadata_record(record.value or b"")
     except (ProtocolError, ValueError) as error:
         return None, f"Error at {record.offset}, skipping. {error}"
+    is_mirror_config = isinstance(message, ConfigRecord) and message.resource_type == MIRROR_RESOURCE
+    if is_mirror_config and message.value and not message.name.startswith("mirror."):
+        message.value = "[hidden]"  # a client property, which may be a credential for another cluster
     name = _WORD_START.sub("_", type(message).__name__).upper()
     return None, {"type": name, "version": version, "data": to_json(message, version)}
 

@@ -49,7 +49,7 @@ OUTSIDE_THE_TABLE = {
     "api/forwarding.py:limit": "divided like forwarded.requests, but per destination, and again for schema lookups",
     "api/share_fetch/dead_letters.py:lambda": "per destination; serves the tenants in turn, and no request waits",
     "cluster/peers/batcher.py:limit": "per destination, and divided among transactions and groups, which retry",
-    "cluster/peers/client.py:slots": "the batchers and the lag monitor send few requests; other senders divide theirs",
+    "client/async_connection.py:slots": "batchers, mirrors and the lag monitor send few requests; others divide theirs",
     "remote/file_backend.py:_threads": "remote.downloads divides the reads of clients before they wait here",
     "remote/store.py:_large_uploads": BACKGROUND,
     "web/access.py:_login_turns": "a fair lock among the holders of http.logins",

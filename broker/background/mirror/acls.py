@@ -1,0 +1,175 @@
+"""Copies the ACLs of a mirror's topics and groups from its source.
+
+- The source must not control access to anything else. A prefixed or wildcard ACL therefore becomes one literal ACL for
+  each mirrored resource that it matches. Group patterns are kept if the mirror includes all groups.
+- ACLs of the cluster and of transactional ids are never copied, because they also affect unrelated local clients.
+- The ACLs of a paused or promoted topic stay as they are, and so do those of groups once no topic is being copied.
+- The id of a copy is a hash of the mirror's name and the ACL. An ACL with any other id is never removed.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+from bisect import bisect_left
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from functools import partial
+from typing import NamedTuple
+
+from odradek.broker.background.mirror.model import find_mirror_topic
+from odradek.broker.background.mirror.source import SourceCluster, split, to_printable
+from odradek.broker.background.mirror.source_groups import list_groups
+from odradek.broker.client.errors import ClientError, format_error_code
+from odradek.broker.metadata.access import acl_record
+from odradek.broker.metadata.controller.acls import ANY, validate_acl
+from odradek.broker.metadata.controller.base import Controller
+from odradek.broker.metadata.controller.result import ControllerResult
+from odradek.broker.metadata.errors import MetadataError
+from odradek.broker.metadata.image import MetadataImage
+from odradek.broker.runtime.slicing import TimeSlice, collect, sliced, sort_sliced
+from odradek.broker.security.acl import WILDCARD, Acl, AclPermissionType, PatternType, ResourceType
+from odradek.config.mirror import MirrorConfig
+from odradek.protocol.messages.describe_acls import DescribeAclsRequest
+from odradek.protocol.stored.cluster import RemoveAccessControlEntryRecord
+
+MAX_COPIED_BYTES = 16 * 1024 * 1024
+"""Limits the estimated memory of one mirror's copies, to about 50,000 ACLs."""
+ACL_OVERHEAD_BYTES = 300
+CHANGES_PER_OPERATION = 2_000
+ALL_GROUPS = ".*"
+
+
+class _Change(NamedTuple):
+    acl: Acl
+    is_removal: bool
+
+
+async def sync_acls(
+    source: SourceCluster, config: MirrorConfig, topic_names: Iterable[str], controller: Controller, mirror_name: str
+) -> None:
+    """Add and remove copies until they match the source's ACLs.
+
+    Raises:
+        ClientError: The ACLs cannot be read or stored. If any of them is invalid here, nothing is changed.
+    """
+    topics = {name async for name in sliced(list(topic_names)) if _is_copying(controller.image, mirror_name, name)}
+    if not topics:
+        return
+    acls = await _describe_acls(source)
+    names: dict[int, list[str]] = {ResourceType.TOPIC: sorted(topics)}
+    if config.groups_include != ALL_GROUPS:
+        names[ResourceType.GROUP] = await _list_group_names(source, config, acls)
+    image = controller.image
+    try:
+        wanted = await _expand(acls, names, image)
+        missing, changes = dict(wanted), []
+        async for acl_id, acl in sliced(image.access.acls.items()):
+            missing.pop(acl, None)
+            is_followed = acl.resource_type == ResourceType.GROUP or acl.resource_name in topics
+            if is_followed and acl not in wanted and acl_id == _derive_id(mirror_name, acl):
+                changes.append(_Change(acl, is_removal=True))
+        changes += await collect(_Change(acl, is_removal=False) for acl in missing)
+        # A DENY is added first and removed last, so that no intermediate state allows more than the source did.
+        deny, allow = AclPermissionType.DENY, AclPermissionType.ALLOW
+        ordered = [
+            change
+            for phase in ((False, deny), (False, allow), (True, allow), (True, deny))
+            async for change in sliced(changes)
+            if (change.is_removal, change.acl.permission_type) == phase
+        ]
+        for batch in split(ordered, CHANGES_PER_OPERATION):
+            if not await controller.execute(
+                partial(_plan, mirror_name, batch), size=len(batch) + len(image.access.acls)
+            ):
+                return
+    except MetadataError as error:
+        raise ClientError(to_printable(f"Cannot store the source's ACLs: {error}")) from error
+
+
+async def _describe_acls(source: SourceCluster) -> list[Acl]:
+    request = DescribeAclsRequest(
+        resource_type_filter=ANY,
+        resource_name_filter=None,
+        pattern_type_filter=ANY,
+        principal_filter=None,
+        host_filter=None,
+        operation=ANY,
+        permission_type=ANY,
+    )
+    response = await source.request(None, request)
+    if response.error_code:
+        raise ClientError(f"Cannot read the source's ACLs: {format_error_code(response.error_code)}")
+    acls, time_slice = [], TimeSlice()
+    async for resource in sliced(response.resources, time_slice):
+        if resource.resource_type in (ResourceType.TOPIC, ResourceType.GROUP):
+            pattern = resource.resource_type, resource.resource_name, resource.pattern_type
+            async for each in sliced(resource.acls, time_slice):
+                acls.append(Acl(*pattern, each.principal, each.host, each.operation, each.permission_type))
+    return acls
+
+
+async def _list_group_names(source: SourceCluster, config: MirrorConfig, acls: list[Acl]) -> list[str]:
+    """Return the included groups that exist or have a literal ACL, in order."""
+    listing = await list_groups(source, config)
+    if listing.errors:
+        raise ClientError(to_printable(listing.errors[0]))
+    names = dict.fromkeys(listing.groups)
+    async for acl in sliced(acls):
+        is_literal_group = acl.resource_type == ResourceType.GROUP and acl.pattern_type == PatternType.LITERAL
+        if is_literal_group and config.includes_group(acl.resource_name):
+            names[acl.resource_name] = None
+    for name in (WILDCARD, ""):  # valid group ids that a literal ACL cannot refer to
+        names.pop(name, None)
+    return await collect(await sort_sliced(list(names)))
+
+
+async def _expand(acls: list[Acl], names: Mapping[int, list[str]], image: MetadataImage) -> dict[Acl, None]:
+    """Return the copies, given sorted resource names by type. A type that is not in `names` is copied unchanged."""
+    copies: dict[Acl, None] = {}
+    size, time_slice = 0, TimeSlice()
+    async for acl in sliced(acls, time_slice):
+        expanded = _to_literals(acl, names[acl.resource_type]) if acl.resource_type in names else [acl]
+        async for copy in sliced(expanded, time_slice):
+            validate_acl(copy, image)
+            copies[copy] = None
+            size += ACL_OVERHEAD_BYTES + len(f"{copy.resource_name}{copy.principal}{copy.host}".encode())
+            if size > MAX_COPIED_BYTES:
+                raise ClientError("Too many ACLs apply to the mirror. Create them by hand, without mirror.acls.enable.")
+    return copies
+
+
+def _to_literals(acl: Acl, names: list[str]) -> Iterator[Acl]:
+    if acl.pattern_type not in (PatternType.LITERAL, PatternType.PREFIXED):
+        raise ClientError(f"An ACL of the source has the unknown pattern type {acl.pattern_type}.")
+    is_literal = acl.pattern_type == PatternType.LITERAL
+    is_wildcard = is_literal and acl.resource_name == WILDCARD
+    for index in range(0 if is_wildcard else bisect_left(names, acl.resource_name), len(names)):
+        name = names[index]
+        if not is_wildcard and not (name == acl.resource_name if is_literal else name.startswith(acl.resource_name)):
+            return
+        yield acl._replace(resource_name=name, pattern_type=PatternType.LITERAL)
+
+
+def _plan(mirror_name: str, changes: Sequence[_Change], image: MetadataImage) -> ControllerResult[bool]:
+    """Return the records and True, or only False if a topic has been paused or promoted meanwhile."""
+    topics = dict.fromkeys(acl.resource_name for acl, _ in changes if acl.resource_type == ResourceType.TOPIC)
+    if not all(_is_copying(image, mirror_name, name) for name in topics):
+        return ControllerResult([], False)
+    existing = set(image.access.acls.values())
+    records: list[object] = []
+    for acl, is_removal in changes:
+        acl_id = _derive_id(mirror_name, acl)
+        if is_removal and acl_id in image.access.acls:
+            records.append(RemoveAccessControlEntryRecord(id=acl_id))
+        elif not is_removal and acl not in existing:
+            records.append(acl_record(acl_id, acl))
+    return ControllerResult(records, True)
+
+
+def _is_copying(image: MetadataImage, mirror_name: str, name: str) -> bool:
+    topic = find_mirror_topic(image, name)
+    return bool(topic and topic.mirror == mirror_name and topic.state.is_copying and topic.find_image(image))
+
+
+def _derive_id(mirror_name: str, acl: Acl) -> bytes:
+    return hashlib.sha256(json.dumps([mirror_name, *acl]).encode()).digest()[:16]
