@@ -15,9 +15,6 @@ from odradek.protocol.messages.alter_mirror import (
 )
 from odradek.protocol.messages.describe_mirrors import DescribeMirrorsRequest, MirrorDescription
 
-MIN_ALTER_TIMEOUT_S = 90.0
-"""The preflight check sends several requests to the source, and reports a timeout more precisely than this client."""
-
 
 class AlterMirrorError(ResponseError):
     """The broker rejected a change. `response` has the findings of the preflight check."""
@@ -53,7 +50,7 @@ def alter_mirror(
     request = AlterMirrorRequest(
         name=name, operation=int(operation), topics=topics, configs=entries, validate_only=validate_only
     )
-    response: AlterMirrorResponse = _request(client, request, max(client.config.request_timeout_s, MIN_ALTER_TIMEOUT_S))
+    response: AlterMirrorResponse = _request(client, request)
     if response.error_code:
         raise AlterMirrorError(response)
     return response
@@ -71,11 +68,11 @@ def describe_mirror(client: ClusterClient, name: str) -> MirrorDescription:
     return single_result(describe_mirrors(client, name))
 
 
-def _request(client: ClusterClient, request: Any, timeout_s: float | None = None) -> Any:
+def _request(client: ClusterClient, request: Any) -> Any:
     """Send a request. The APIs are not advertised, so a broker that lacks them can only close the connection."""
     client.fetch_metadata([])  # a listener that requires SASL also closes the connection, and needs another message
     try:
-        return client.request(request, timeout_s=timeout_s)
+        return client.request(request)
     except ConnectionClosedError as error:
         raise ConnectionClosedError(
             "The broker closed the connection, so it is shutting down or does not support mirrors. "

@@ -19,7 +19,7 @@ from odradek.broker.tools.cli.progress import ProgressBar
 from odradek.protocol.messages.describe_mirrors import MirrorDescription, MirrorPartitionStatus
 
 POLL_INTERVAL_S = 0.25
-NOTE_INTERVAL_S = 5.0
+CREATION_TIMEOUT_S = 15.0
 MAX_CAUGHT_UP_LAG_MS = 5_000
 """Under load, the partitions never all have a lag of zero at the same time."""
 _CHOICES = """
@@ -96,39 +96,63 @@ def wait_until_caught_up(client: ClusterClient, name: str, timeout_ms: int | Non
         target = targets.setdefault((status.topic, status.partition), status.source_end_offset)
         return (status.lag_records == 0 or status.end_offset >= target) and 0 <= status.lag_ms <= MAX_CAUGHT_UP_LAG_MS
 
-    return _wait(client, name, None, is_caught_up, timeout_ms=timeout_ms, advice="Copying continues.")
+    def is_done(mirror: MirrorDescription) -> bool:
+        if not mirror.partitions:
+            mirror.notes.append("The mirror has no topics yet, or you may not describe them.")
+        behind = [status for status in mirror.partitions if not is_caught_up(status)]
+        return bool(mirror.partitions) and not behind and not mirror.errors  # an error may be about a missing topic
+
+    return _wait(client, name, is_done, timeout_ms=timeout_ms, advice="Copying continues.")
+
+
+def wait_for_topics(client: ClusterClient, name: str, topics: Sequence[str]) -> bool:
+    """Wait briefly for a new mirror to create its topics in the background, and return whether it has."""
+    backoff = client.new_backoff(CREATION_TIMEOUT_S)
+    while missing := _find_missing(describe_mirror(client, name), topics):
+        if not backoff.can_retry():
+            break
+        backoff.sleep()
+    return not missing
 
 
 def wait_until_promoted(
-    client: ClusterClient, name: str, topics: Sequence[str], timeout_ms: int | None, *, is_forced: bool
+    client: ClusterClient, name: str, topics: Sequence[str] | None, timeout_ms: int | None, *, is_forced: bool
 ) -> MirrorDescription:
-    """Wait until the topics are writable, and return the mirror with only their partitions."""
+    """Wait until the topics are writable, and return the mirror with only their partitions.
+
+    If `topics` is None, the whole mirror is being promoted, including the topics that it finds meanwhile.
+    """
     advice = "The promotion continues." if is_forced else "The promotion continues; --resume cancels it."
+    selected = frozenset(topics or ())
 
-    def is_promoted(status: MirrorPartitionStatus) -> bool:
-        if status.state == MirrorState.FAILED and not is_forced:
-            raise CommandError(f"The promotion cannot finish. {_explain_state(status)}")
-        if status.state in (MirrorState.MIRRORING, MirrorState.PAUSED):
-            raise CommandError(f"The promotion of topic {status.topic} was cancelled.")
-        return status.state == MirrorState.STOPPED
+    def is_done(mirror: MirrorDescription) -> bool:
+        if missing := _find_missing(mirror, selected):
+            raise CommandError(f"Topic {min(missing)} was deleted, or you may not describe it. {advice}")
+        mirror.partitions = [status for status in mirror.partitions if topics is None or status.topic in selected]
+        states = {mirror.state} if topics is None else set()
+        for status in mirror.partitions:
+            if status.state == MirrorState.FAILED and not is_forced:
+                raise CommandError(f"The promotion cannot finish. {_explain_state(status)}")
+            states.add(status.state)
+        if states & {MirrorState.MIRRORING, MirrorState.PAUSED}:
+            raise CommandError("The promotion was cancelled.")
+        return states == {MirrorState.STOPPED}
 
-    return _wait(client, name, frozenset(topics), is_promoted, timeout_ms=timeout_ms, advice=advice)
+    return _wait(client, name, is_done, timeout_ms=timeout_ms, advice=advice)
 
 
 def _wait(
     client: ClusterClient,
     name: str,
-    topics: frozenset[str] | None,
-    is_done: Callable[[MirrorPartitionStatus], bool],
+    is_done: Callable[[MirrorDescription], bool],
     *,
     timeout_ms: int | None,
     advice: str,
 ) -> MirrorDescription:
-    """Poll until all partitions of the topics are done. None selects all topics."""
+    """Poll, also while the broker restarts, and print each obstacle once. `is_done` may edit what is reported."""
     now_s = client.config.now_s
     deadline_s = math.inf if timeout_ms is None else now_s() + timeout_ms / 1000
-    next_note_s = 0.0
-    printed_notes: list[str] = []
+    printed: set[str] = set()
     try:
         with ProgressBar("copying") as progress:
             while True:
@@ -138,24 +162,24 @@ def _wait(
                     if isinstance(error, ResponseError) and not is_retriable(error.code):
                         raise
                     client.close()
-                    notes = [f"Waiting for the broker: {error.message}"]
+                    lines = [f"Waiting for the broker: {error.message}"]
                 else:
-                    mirror.partitions = [each for each in mirror.partitions if topics is None or each.topic in topics]
-                    if topics and (missing := topics - {status.topic for status in mirror.partitions}):
-                        raise CommandError(f"Topic {min(missing)} was deleted, or you may not describe it. {advice}")
-                    if not (pending := [status for status in mirror.partitions if not is_done(status)]):
+                    if is_done(mirror):
                         return mirror
-                    progress.set_remaining(_sum_known_lags(pending))
-                    notes = list(_format_problems(mirror))
-                is_expired = now_s() >= deadline_s
-                if notes and notes != printed_notes and (is_expired or now_s() >= next_note_s):
-                    progress.print("\n".join(notes))
-                    printed_notes, next_note_s = notes, now_s() + NOTE_INTERVAL_S
-                if is_expired:
+                    progress.set_remaining(_sum_known_lags(mirror.partitions))
+                    lines = list(_format_problems(mirror))
+                if new_lines := [line for line in lines if line not in printed]:
+                    progress.print("\n".join(new_lines))
+                    printed.update(new_lines)
+                if now_s() >= deadline_s:
                     raise CommandError(f"Timed out. {advice}")
                 client.config.sleep(POLL_INTERVAL_S)
     except KeyboardInterrupt:
         raise CommandError(f"Interrupted. {advice}", status=128 + signal.SIGINT) from None
+
+
+def _find_missing(mirror: MirrorDescription, topics: Iterable[str]) -> set[str]:
+    return set(topics) - {status.topic for status in mirror.partitions}
 
 
 def _explain_state(status: MirrorPartitionStatus) -> str:

@@ -15,6 +15,7 @@ from odradek.broker.tools.cli.mirror_status import (
     format_final_lags,
     format_mirror,
     to_json,
+    wait_for_topics,
     wait_until_caught_up,
     wait_until_promoted,
 )
@@ -131,10 +132,12 @@ def _change(client: ClusterClient, action: str, options: Namespace) -> None:
     lines = [f"{verb} mirror {options.mirror}{'' if action in ('alter', 'delete') else f' ({count})'}."]
     if options.dry_run:
         lines += [f"  {topic}" for topic in topics]
+    elif action in _CONFIG_ACTIONS and not wait_for_topics(client, options.mirror, topics):
+        print("odradek: warning: some topics do not exist yet, or you may not describe them", file=sys.stderr)
     elif action == "promote":
-        mirror = wait_until_promoted(client, options.mirror, topics, options.timeout, is_forced=options.force)
+        selected = None if options.topics is None else topics
+        mirror = wait_until_promoted(client, options.mirror, selected, options.timeout, is_forced=options.force)
         result["partitions"] = to_json(mirror)["partitions"]
-        lines += [f"Note: {escape(note)}" for note in mirror.notes]
         if options.force:
             lines += format_final_lags(mirror)
     if options.json:

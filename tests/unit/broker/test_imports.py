@@ -37,6 +37,9 @@ LAZY_MODULES = (
     # Loaded only with a schema registry.
     "odradek.broker.api.produce.schema_id_cache",
     "odradek.broker.schemas.process",
+    # Loaded for the first mirror.
+    "odradek.broker.background.mirror",
+    "odradek.protocol.messages.alter_mirror",
     # Only the C extension is loaded, without its package.
     "crc32c",
     "importlib.metadata",

@@ -41,6 +41,7 @@ def status(state="MIRRORING", lag=0, end=100, **fields):
 
 
 def describe(*partitions, **fields):
+    fields.setdefault("state", "STOPPED")
     return DescribeMirrorsResponse(mirrors=[MirrorDescription(name="m", partitions=list(partitions), **fields)])
 
 
@@ -72,7 +73,7 @@ def describe(*partitions, **fields):
     ],
 )
 def test_options_become_the_request(broker, arguments, operation, topics, configs):
-    assert json.loads(run(broker, f"{arguments} --json").out)["topics"] == ["orders"]
+    assert json.loads(run(broker, f"{arguments} --json", describe(status())).out)["topics"] == ["orders"]
     [(_, _, request)] = broker.requests(ApiKey.ALTER_MIRROR)
     assert (request.name, request.operation, request.topics) == ("m", MirrorOperation[operation], topics)
     assert {entry.name: entry.value for entry in request.configs} == configs
@@ -84,6 +85,11 @@ def test_options_become_the_request(broker, arguments, operation, topics, config
 )
 def test_usage_error_sends_nothing(broker, arguments):
     assert run(broker, arguments).code == 1 and not broker.received
+
+
+def test_create_returns_once_the_topics_exist(broker):
+    result = run(broker, "--create --source-config source --topics .*", describe(), describe(status()))
+    assert (result.code, result.err, len(broker.requests(ApiKey.DESCRIBE_MIRRORS))) == (0, "", 2)
 
 
 def test_all_findings_are_printed_without_control_characters(broker):
@@ -128,17 +134,20 @@ def test_promotion_waits_for_its_topics_across_a_restart(broker):
 
 
 @pytest.mark.parametrize(
-    ("arguments", "partition", "message"),
+    ("arguments", "description", "message"),
     [
-        ("--promote", status("DRAINING"), "--resume"),
-        ("--promote", status("MIRRORING"), "cancelled"),
-        ("--promote", status("FAILED"), "FAILED"),
-        ("--promote", status("STOPPED", topic="other"), "orders"),
-        ("--describe --wait", status("PAUSED"), "PAUSED"),
+        ("--promote", describe(status("DRAINING")), "--resume"),
+        ("--promote", describe(state="DRAINING"), "--resume"),
+        ("--promote", describe(status("MIRRORING")), "cancelled"),
+        ("--promote", describe(status("FAILED")), "FAILED"),
+        ("--promote --topics orders", describe(status("STOPPED", topic="other")), "orders"),
+        ("--describe --wait", describe(status("PAUSED")), "PAUSED"),
+        ("--describe --wait", describe(), "no topics"),
+        ("--describe --wait", describe(status(), errors=["name clash"]), "name clash"),
     ],
 )
-def test_unfinished_wait_is_an_error(broker, arguments, partition, message):
-    result = run(broker, f"{arguments} --timeout 0", describe(partition))
+def test_unfinished_wait_is_an_error(broker, arguments, description, message):
+    result = run(broker, f"{arguments} --timeout 0", description)
     assert (result.code, result.out) == (1, "") and message in result.err
 
 

@@ -61,8 +61,8 @@ def test_estimate_follows_a_backlog_that_also_grows(clock):
         progress.set_remaining(1000)
         progress.set_remaining(4000)
         clock.return_value = 2.0
-        progress.set_remaining(3000)
-        assert "1.00k/4.00k [00:02<00:06" in terminal.getvalue()
+        progress.set_remaining(2500)
+        assert "1.50k/4.00k [00:02<00:03" in terminal.getvalue()
 
 
 def test_bar_starts_no_thread():
