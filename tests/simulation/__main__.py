@@ -122,7 +122,11 @@ def main() -> int:
             else:  # an earlier failure's timeline would be misleading
                 (TIMELINE_DIRECTORY / f"{result.seed}.log").unlink(missing_ok=True)
     print_summary(results, counts)
-    required = [f"fault: {each.name}" for each in FAULTS if arguments.require_rare_paths or each.name in options.faults]
+    required = [
+        f"fault: {each.name}"
+        for each in FAULTS
+        if (arguments.require_rare_paths and each.is_in_default_mix) or each.name in options.faults
+    ]
     required += REQUIRED_COUNTS if arguments.require_rare_paths else ()
     failed_seeds = sorted(result.seed for result in results if result.failure)
     unreached = [name for name in required if not counts[name]]

@@ -101,24 +101,32 @@ class Connection(asyncio.Protocol):
         self, api: str, version: int, /, timeout_s: float = REQUEST_TIMEOUT_S, **values: Any
     ) -> Awaitable[Struct]:
         """Send a request immediately. Awaiting the result raises Retriable if there is no response."""
-        if not self.is_open:
-            raise Retriable(f"{api}: disconnected")
         schema, correlation_id = wire.request_schema(api, version), next(self._correlation_ids)
         header = wire.encode_header(
             wire.API_KEYS[api], version, correlation_id, self._client_id, flexible=schema.__flexible__, tags={}
         )
-        payload = header + wire.encode_struct(schema, values)
+
+        def decode(frame: bytes) -> Struct:
+            response_id, body = wire.decode_response(api, version, frame)
+            assert response_id == correlation_id, (response_id, correlation_id)
+            return body
+
+        return self.exchange(api, header + wire.encode_struct(schema, values), decode, timeout_s)
+
+    def exchange(self, api: str, payload: bytes, decode: Callable[[bytes], T], timeout_s: float) -> Awaitable[T]:
+        """Like `request`, for an encoded header and body."""
+        if not self.is_open:
+            raise Retriable(f"{api}: disconnected")
         self._transport.write(struct.pack(">i", len(payload)) + payload)
         loop = asyncio.get_running_loop()
         response, timer = loop.create_future(), loop.call_later(timeout_s, self.close)
         response.add_done_callback(lambda _: timer.cancel())
         self._responses.append(response)
 
-        async def receive() -> Struct:
+        async def receive() -> T:
             if (frame := await response) is None:
                 raise Retriable(f"{api}: no response")
-            response_id, body = wire.decode_response(api, version, frame)
-            assert response_id == correlation_id, (response_id, correlation_id)
+            body = decode(frame)
             for callback in self._simulation.on_response:
                 callback(self.node_id, api)
             return body

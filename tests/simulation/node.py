@@ -56,8 +56,8 @@ class Node:
     def __init__(self, simulation: Simulation, node_id: int, dir_count: int, properties: Mapping[str, str]) -> None:
         self.simulation = simulation
         self.id = node_id
-        self.name = f"broker {node_id}"
-        self.host = f"10.0.0.{node_id}"
+        self.name = f"{simulation.node_label} {node_id}"
+        self.host = f"{simulation.subnet}.{node_id}"
         self.clock_offset_ms = self.clock_error_ms = 0
         paths = [f"{simulation.directory}/{node_id}/{index}" for index in range(dir_count)]
         rng = simulation.create_rng(f"disks of {self.name}")

@@ -101,6 +101,7 @@ class Fault(Plugin):
         extra_recovery_s: How much longer than a failover they may take to resume after it has begun or ended.
         extra_report_s: How much longer than that a broker may still report a problem.
         is_latent: Whether an idle broker does not notice the fault, so that this time may begin with any later probe.
+        is_in_default_mix: False if it needs a workload that runs only if it is selected by name.
     """
 
     weight: float = 1.0
@@ -108,6 +109,7 @@ class Fault(Plugin):
     extra_recovery_s: float = 0.0
     extra_report_s: float = 0.0
     is_latent: bool = False
+    is_in_default_mix: ClassVar[bool] = True
 
     async def inject(self) -> bool:
         """Cause the fault, wait with `hold`, and repair it. Return False if there is nothing to apply it to now."""

@@ -89,6 +89,10 @@ class Scenario:
         return self._ending.done()
 
     @property
+    def has_mirror(self) -> bool:
+        return any(workload.name.startswith("mirror-") for workload in self.workloads)
+
+    @property
     def session_timeout_s(self) -> float:
         """The time after which a cluster fences a broker that sends no heartbeats."""
         return int(self.properties.get("odradek.cluster.session.timeout.ms", DEFAULT_SESSION_TIMEOUT_MS)) / 1000
@@ -114,10 +118,16 @@ class Scenario:
         return {key: str(value) for key, value in properties.items()}
 
     async def run(self) -> None:
-        simulation, workloads = self.simulation, [*self.workloads, *self.checks]
         self._deploy()
-        await simulation.start_nodes()
-        await self._run_all("set up", (workload.set_up() for workload in workloads))
+        await self.set_up()
+        await self.run_workloads()
+
+    async def set_up(self) -> None:
+        await self.simulation.start_nodes()
+        await self._run_all("set up", (workload.set_up() for workload in (*self.workloads, *self.checks)))
+
+    async def run_workloads(self) -> None:
+        workloads = [*self.workloads, *self.checks]
         async with asyncio.TaskGroup() as tasks:
             running = {tasks.create_task(workload.run()): workload for workload in workloads}
             await self._inject_faults()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import copy
 import gc
 import logging
 import random
@@ -22,6 +23,9 @@ from tests.simulation.runtime.timeline import Timeline
 
 START_TIME_MS = 1_800_000_000_000
 CLIENTS_HOST = "10.0.9.1"
+SOURCE_SUBNET = "10.0.5"
+SOURCE_HOST = f"{SOURCE_SUBNET}.1"
+"""The single node that a mirror copies."""
 GC_INTERVAL_S = 600.0
 COMMON_PROPERTIES = {
     "odradek.http.listener": "",
@@ -54,6 +58,8 @@ class Simulation:
         self.store = Store(self.network, self.now_ms)
         self.database: Database | None = None
         self.nodes: list[Node] = []
+        self.node_label, self.subnet = "broker", "10.0.0"
+        self._sites = [self]
         self.max_work_delay_s = 0.0
         self.max_clock_offset_ms = 0
         self.on_response: list[Callable[[int, str], None]] = []
@@ -78,6 +84,20 @@ class Simulation:
     def draw_work_delay_s(self) -> float:
         """Return mostly tiny delays, and rarely one near `max_work_delay_s`."""
         return self.max_work_delay_s and self.max_work_delay_s * self.kernel.rng.random() ** 16
+
+    def create_site(self, name: str, subnet: str) -> Simulation:
+        """Return another deployment, without brokers yet, that shares the time, the network and the timeline."""
+        site = copy.copy(self)
+        site.seed, site.directory = self.create_rng(name).getrandbits(31), f"{self.directory}/{name}"
+        site.node_label, site.subnet = name, subnet
+        site.database, site.nodes, site.on_response = None, [], []
+        self._sites.append(site)
+        return site
+
+    @property
+    def other_node_names(self) -> list[str]:
+        """The brokers of the other sites."""
+        return [node.name for site in self._sites if site is not self for node in site.nodes]
 
     def create_single_node(self, properties: Mapping[str, str], *, dir_count: int = 1) -> None:
         """Create a stopped broker with tiered storage."""

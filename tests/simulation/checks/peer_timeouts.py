@@ -15,13 +15,13 @@ from tests.simulation.runtime.network import Socket
 
 MAX_SILENCE_S = 10.0
 """Twice the timeout of a request."""
-MAX_ENVELOPE_SILENCE_S = 20.0
-"""For requests that are forwarded to the schema registry. Their timeout of 15 s includes the handshake."""
+MAX_RESERVED_SILENCES_S = {ApiKey.ENVELOPE: 20.0, ApiKey.RUN_MIRROR_STEP: 40.0}
+"""For the requests of the schema registry and of mirrors. Their timeouts of 15 s and 35 s include the handshake."""
 
 
-def _may_carry_envelopes(sock: Socket) -> bool:
-    """Envelopes have their own connections, so the first request after the handshake decides."""
-    return all(int.from_bytes(packet[4:6]) in (ApiKey.API_VERSIONS, ApiKey.ENVELOPE) for packet in sock.first_packets)
+def _may_carry(sock: Socket, api_key: ApiKey) -> bool:
+    """These requests have their own connections, so the first request after the handshake decides."""
+    return all(int.from_bytes(packet[4:6]) in (ApiKey.API_VERSIONS, api_key) for packet in sock.first_packets)
 
 
 class PeerTimeouts(Check):
@@ -31,7 +31,8 @@ class PeerTimeouts(Check):
         return self.scenario.topology.cluster_size > 1
 
     async def run(self) -> None:
-        has_registry = "odradek.schema.registry.listener" in self.scenario.properties
+        used_keys = [ApiKey.ENVELOPE] if "odradek.schema.registry.listener" in self.scenario.properties else []
+        used_keys += [ApiKey.RUN_MIRROR_STEP] if self.scenario.has_mirror else []
         silent_since_s: dict[Socket, float] = {}
         while not self.scenario.is_ending or silent_since_s:
             await (asyncio.sleep(1) if silent_since_s else self.think(1))
@@ -40,8 +41,8 @@ class PeerTimeouts(Check):
             for sock, since_s in silent_since_s.items():
                 if since_s == now_s:
                     self.count("peer-timeouts: silent connection")
-                max_silence_s = MAX_ENVELOPE_SILENCE_S if has_registry and _may_carry_envelopes(sock) else MAX_SILENCE_S
-                if now_s - since_s > max_silence_s:
+                limits_s = (MAX_RESERVED_SILENCES_S[key] for key in used_keys if _may_carry(sock, key))
+                if now_s - since_s > max(limits_s, default=MAX_SILENCE_S):
                     raise Violation(f"{sock.address[0]} has waited for {sock.peer.address[0]} since {since_s:.0f} s")
 
     def _find_silent_sockets(self) -> list[Socket]:

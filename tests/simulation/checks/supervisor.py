@@ -40,6 +40,8 @@ class Supervisor(Check):
         if self.scenario.active_faults:
             self._last_fault_s = self.simulation.now_s
         for event in events[self._checked_count :]:
+            if event.source in self.simulation.other_node_names:
+                continue
             if any(marker in event.text for marker in BUG_MARKERS) and not self._is_fatal_disk_error(event):
                 raise Violation(f"{event.source} logged an unexpected failure: {event.text}")
             if event.text.startswith("process exited status=1"):

@@ -11,7 +11,7 @@ from typing import ClassVar, NamedTuple
 from tests.simulation.plugins import Fault, Service
 from tests.simulation.runtime.network import Network, Socket
 from tests.simulation.runtime.store import REQUEST_TIMEOUT_S, STORE_HOST
-from tests.simulation.simulation import CLIENTS_HOST
+from tests.simulation.simulation import CLIENTS_HOST, SOURCE_HOST
 
 WATCHDOG_S = 40.0
 """The watchdog checks every 5 s, and a broker leaves once another has used the failing service for 35 s."""
@@ -259,6 +259,21 @@ class ClientFault(ServiceFault):
 
     def list_routes(self, host: str) -> list[Route]:
         return [Route(CLIENTS_HOST, host)]
+
+
+class MirrorLinkFault(ServiceFault):
+    """The connections of a mirror to its source. The destination's other work must not depend on them."""
+
+    name = "mirror-link"
+    probability = 0.8
+    interrupts = ()
+    is_in_default_mix = False
+
+    def is_applicable(self) -> bool:
+        return self.scenario.has_mirror
+
+    def list_routes(self, host: str) -> list[Route]:
+        return [Route(host, SOURCE_HOST)]
 
 
 class DatabaseServerFault(Fault):
