@@ -7,7 +7,7 @@ import math
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
-from typing import Any
+from typing import Any, cast
 
 from odradek.broker.client.config import ClientConfig
 from odradek.broker.client.connection_state import ConnectionState, Exchange
@@ -19,8 +19,68 @@ from odradek.protocol.headers import SIZE_PREFIX_BYTES
 _RunInExecutor = Callable[[Callable[[], Any]], Awaitable[Any]]
 
 MAX_INLINE_DECODE_BYTES = 32 * 1024
-READ_BUFFER_BYTES = 4 * 1024 * 1024
-"""Beyond twice this size, a stream pauses and resumes its socket for every chunk of a response."""
+READ_AHEAD_BYTES = 16 * 1024
+
+
+class _Reader(asyncio.BufferedProtocol):
+    """Receives a large response directly into its final buffer. A StreamReader would copy it three more times."""
+
+    transport: asyncio.Transport
+
+    def __init__(self) -> None:
+        self._chunk = memoryview(bytearray(READ_AHEAD_BYTES))
+        self._read_ahead = bytearray()
+        self._unfilled: memoryview | None = None  # the rest of the buffer of the current read
+        self._is_ready = asyncio.Event()
+        self._is_paused = False
+        self.error: Exception | None = None
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self.transport = cast(asyncio.Transport, transport)
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self.error = self.error or exc or ConnectionClosedError("connection closed")
+        self._is_ready.set()
+
+    def eof_received(self) -> None:
+        self.connection_lost(None)
+
+    def get_buffer(self, sizehint: int) -> memoryview:
+        return self._unfilled or self._chunk
+
+    def buffer_updated(self, nbytes: int) -> None:
+        if self._unfilled:
+            self._unfilled = self._unfilled[nbytes:]
+        else:
+            self._read_ahead += self._chunk[:nbytes]
+            if len(self._read_ahead) >= READ_AHEAD_BYTES and not self._is_paused:
+                self._is_paused = True
+                self.transport.pause_reading()
+        if not self._unfilled:
+            self._is_ready.set()
+
+    async def read_exactly(self, size: int) -> bytearray:
+        while not self._read_ahead:  # a small response then arrives together with its size prefix
+            await self._wait()
+        data, count = bytearray(size), min(size, len(self._read_ahead))
+        data[:count] = self._read_ahead[:count]
+        del self._read_ahead[:count]
+        self._unfilled = memoryview(data)[count:]
+        try:
+            if self._is_paused and not self._read_ahead and self.error is None:
+                self._is_paused = False
+                self.transport.resume_reading()
+            while self._unfilled:
+                await self._wait()
+        finally:
+            self._unfilled = None
+        return data
+
+    async def _wait(self) -> None:
+        if self.error is not None:
+            raise self.error
+        self._is_ready.clear()
+        await self._is_ready.wait()
 
 
 class AsyncConnection:
@@ -32,14 +92,12 @@ class AsyncConnection:
 
     def __init__(
         self,
-        reader: asyncio.StreamReader,
-        writer: asyncio.StreamWriter,
+        reader: _Reader,
         config: ClientConfig,
         name: str,
         decode_in_executor: _RunInExecutor | None,
     ) -> None:
         self._reader = reader
-        self._writer = writer
         self._now_s = config.now_s
         self._state = ConnectionState(name, config)
         self._decode_in_executor = decode_in_executor
@@ -69,10 +127,10 @@ class AsyncConnection:
         tls_name = None if config.ssl_context is None else host
 
         async def connect(address: str) -> AsyncConnection:
-            streams = await asyncio.open_connection(
-                address, port, limit=READ_BUFFER_BYTES, ssl=config.ssl_context, server_hostname=tls_name
+            _, reader = await asyncio.get_running_loop().create_connection(
+                _Reader, address, port, ssl=config.ssl_context, server_hostname=tls_name
             )
-            connection = cls(*streams, config, name, decode_in_executor)
+            connection = cls(reader, config, name, decode_in_executor)
             try:
                 await connection._negotiate_versions()
                 if config.sasl is not None:
@@ -88,25 +146,31 @@ class AsyncConnection:
     @property
     def is_usable(self) -> bool:
         """Whether the connection is open and its SASL session is not about to end."""
-        return not (self._reader.at_eof() or self._writer.is_closing() or self._now_s() >= self._expires_s)
+        return not (self._reader.error or self._reader.transport.is_closing() or self._now_s() >= self._expires_s)
 
     def close(self) -> None:
         """Close the socket immediately."""
-        self._writer.transport.abort()
+        self._reader.transport.abort()
 
     def latest_usable_version(self, api_key: ApiKey, max_version: int | None = None) -> int:
         """Return the latest version up to `max_version` that both sides support, or raise UnsupportedApiError."""
         return self._state.latest_usable_version(api_key, max_version)
 
-    async def request(self, message: Any, version: int) -> Any:
-        """Send a request in the given API version and return its response."""
+    async def request(self, message: Any, version: int, reserve: Callable[[int], Awaitable[None]] | None = None) -> Any:
+        """Send a request and return its response.
+
+        Args:
+            message: The request.
+            version: Its API version.
+            reserve: Awaited with the size of the response before memory is allocated for it.
+        """
         frame, in_flight = self._state.encode_frame(message, version)
-        self._writer.write(frame)
-        try:
-            size = self._state.decode_size(await self._reader.readexactly(SIZE_PREFIX_BYTES))
-            decode = partial(self._state.decode_frame, await self._reader.readexactly(size), in_flight)
-        except asyncio.IncompleteReadError as error:
-            raise ConnectionClosedError("connection closed") from error
+        if not self._reader.transport.is_closing():  # otherwise the read reports the reason
+            self._reader.transport.write(frame)
+        size = self._state.decode_size(await self._reader.read_exactly(SIZE_PREFIX_BYTES))
+        if reserve is not None:
+            await reserve(size)
+        decode = partial(self._state.decode_frame, await self._reader.read_exactly(size), in_flight)
         if self._decode_in_executor is None or size <= MAX_INLINE_DECODE_BYTES:
             return decode()
         return await self._decode_in_executor(decode)

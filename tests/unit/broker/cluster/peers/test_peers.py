@@ -12,6 +12,7 @@ from unittest import mock
 
 import pytest
 
+from odradek.broker.client.async_connection import AsyncConnection
 from odradek.broker.client.peers import PeerUnavailable
 from odradek.broker.cluster.peers import client as peers
 from odradek.broker.cluster.peers.client import PeerClient, PeerSecurity
@@ -135,7 +136,7 @@ async def test_one_silent_connection_closes_the_idle_ones() -> None:
         with pytest.raises(PeerUnavailable):
             await client.request(2, ListGroupsRequest(), 4, timeout_s=0.1)
         proxy.heal()
-        with mock.patch("asyncio.open_connection", wraps=asyncio.open_connection) as connect:
+        with mock.patch.object(AsyncConnection, "open", wraps=AsyncConnection.open) as connect:
             await client.request(2, ListGroupsRequest(), 4, timeout_s=60)
         connect.assert_called()
 

@@ -1,0 +1,388 @@
+"""Copies the partitions that one source broker leads. Comparable to Kafka's AbstractFetcherThread."""
+
+import asyncio
+import logging
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
+from itertools import islice
+from typing import NamedTuple, Protocol
+
+from odradek.broker.background.mirror.fetch_limits import FetchLimits
+from odradek.broker.background.mirror.fetch_session import FetchSessionHandler
+from odradek.broker.background.mirror.leader_endpoint import FetchRoute, LeaderEndpoint
+from odradek.broker.background.mirror.log import MirrorLogs
+from odradek.broker.background.mirror.model import FailureKind
+from odradek.broker.background.mirror.partition import Divergence, MirrorPartition, Phase, lost_marker
+from odradek.broker.background.mirror.source import SourceCluster
+from odradek.broker.client.errors import BrokerConnectionError, ClientError, ResponseError, raise_for_error
+from odradek.broker.runtime.slicing import TimeSlice, sliced
+from odradek.broker.runtime.tasks import TaskOwner
+from odradek.broker.runtime.timeouts import loop_time_s, timeout_at
+from odradek.protocol.errors import ErrorCode
+from odradek.protocol.messages.fetch import FetchRequest, FetchResponse, PartitionData
+from odradek.protocol.messages.list_offsets import EARLIEST, LATEST
+from odradek.protocol.records.batch import BatchHeader, iter_batches
+from odradek.protocol.records.errors import CorruptBatch, RecordsError
+from odradek.storage.env.clock import Clock
+from odradek.storage.env.log_rate_limiter import LogRateLimiter
+from odradek.storage.errors import CorruptRecord, InvalidRecord
+
+logger = logging.getLogger(__name__)
+
+LOG_INTERVAL_S = 30.0
+MAX_WAIT_MS = 250
+LINGER_S = 0.025
+"""The least time between two small fetches, so that a trickle of records does not cost one request each."""
+SMALL_FETCH_BYTES = 256 * 1024
+MAX_THROTTLE_S = 60.0
+CAPACITY_WAIT_S = 0.1
+"""How long a response waits for blocked local partitions. Their records are then dropped and fetched again later."""
+STALL_CHECK_INTERVAL_S = 1.0
+MAX_STALL_CHECKS = 16
+MAX_APPEND_BYTES = 1024 * 1024
+MAX_APPEND_BATCHES = 64
+LAST_FETCH_VERSION_OF_KAFKA_3 = 17
+
+
+class FetchOwner(Protocol):
+    """The part of MirrorFetcher that its loops use."""
+
+    source: SourceCluster
+    limits: FetchLimits
+    logs: MirrorLogs
+    clock: Clock
+    tasks: TaskOwner
+
+    def append(self, partition: MirrorPartition, data: memoryview) -> int:
+        """See `MirrorLogs.append`."""
+
+    def may_copy(self, partition: MirrorPartition) -> bool:
+        """Return whether the current metadata allows an append."""
+
+    def release(self, partition: MirrorPartition, error: Exception | None = None) -> None:
+        """Take a partition from its loop, and assign it again later."""
+
+
+class _Interrupted(Exception):
+    """The response no longer applies to a partition, or cannot be appended now."""
+
+
+class _Run(NamedTuple):
+    """Consecutive batches that are appended in one step."""
+
+    data: memoryview
+    first: BatchHeader
+    last: BatchHeader
+
+
+class FetchLoop:
+    """One connection and fetch session. A partition with any error is returned to the owner."""
+
+    def __init__(self, owner: FetchOwner, route: FetchRoute) -> None:
+        self.route = route
+        self._owner = owner
+        self._session = FetchSessionHandler()
+        self._blocked: dict[MirrorPartition, asyncio.Task[None]] = {}  # outside the session until the task ends
+        self._behind: dict[MirrorPartition, float] = {}  # since when each has received nothing, oldest first
+        self._has_partitions = asyncio.Event()
+        self._response_time_s = self._capacity_deadline_s = self._next_stall_check_s = 0.0
+        self._time_slice = TimeSlice()
+        self._log_limiter = LogRateLimiter(LOG_INTERVAL_S, burst=10)
+        self.task = owner.tasks.spawn("mirror-fetch", self._run())
+
+    @property
+    def is_empty(self) -> bool:
+        """Whether no partition is assigned."""
+        return not (self._session.partitions or self._blocked)
+
+    def add(self, partition: MirrorPartition) -> None:
+        """Include a partition from the next request on."""
+        self._session.put(partition)
+        self._has_partitions.set()
+
+    def remove(self, partition: MirrorPartition) -> None:
+        """Stop copying a partition immediately."""
+        partition.measure_lag_s()
+        partition.get_response_time_s = None
+        self._behind.pop(partition, None)
+        if (wait := self._blocked.pop(partition, None)) is not None:
+            wait.cancel()
+        else:
+            self._session.remove(partition)
+
+    async def _run(self) -> None:
+        while await self._has_partitions.wait():
+            failure = None
+            try:
+                with closing(await self._owner.source.connect(self.route.leader_id)) as connection:
+                    leader = LeaderEndpoint(connection, self.route)
+                    while True:
+                        await asyncio.sleep(await self._fetch(leader))
+                        await self._has_partitions.wait()
+                        if not connection.is_usable:
+                            break
+            except Exception as error:
+                failure = error
+            # The leader may have restarted, so every partition must be verified again.
+            for partition in (*self._session.partitions.values(), *self._blocked):
+                self._owner.release(partition, failure)
+            self._session.reset()
+            self._has_partitions.clear()
+
+    async def _fetch(self, leader: LeaderEndpoint) -> float:
+        """Fetch and append once, and return the seconds to wait before the next fetch."""
+        if not self._session.partitions:
+            self._has_partitions.clear()
+            return 0.0
+        limits, started_s = self._owner.limits, loop_time_s()
+        request = FetchRequest(
+            max_wait_ms=0 if self._blocked else MAX_WAIT_MS, min_bytes=1, max_bytes=limits.fetch_bytes
+        )
+        self._session.fill(request)
+        with limits.hold_memory() as reserve:
+            response = await leader.fetch(request, reserve)
+            self._session.on_response(response)
+            if not request.session_epoch:  # otherwise a full request is tried first
+                raise_for_error(response.error_code)
+            size_bytes = await self._process(leader, response)
+            was_limited = response.throttle_time_ms or 2 * size_bytes >= limits.fetch_bytes
+            if not was_limited and loop_time_s() >= self._next_stall_check_s:
+                await self._check_stalled(leader)
+        should_linger = size_bytes < SMALL_FETCH_BYTES and not (size_bytes and self._behind)
+        return max(
+            limits.record(size_bytes, started_s),
+            min(response.throttle_time_ms / 1000, MAX_THROTTLE_S),
+            started_s + LINGER_S - loop_time_s() if should_linger else 0.0,
+        )
+
+    async def _process(self, leader: LeaderEndpoint, response: FetchResponse) -> int:
+        """Apply a response, and return the size of its records."""
+        received_s, size_bytes, out_of_range = loop_time_s(), 0, {}
+        self._capacity_deadline_s = received_s + CAPACITY_WAIT_S
+        self._time_slice = TimeSlice.for_scan(self._owner.clock.monotonic_ns)
+        for topic in response.responses:
+            for data in topic.partitions:
+                await self._time_slice.maybe_yield()
+                size_bytes += len(data.records or b"")
+                if (partition := self._session.find(topic, data.partition_index)) is None:
+                    continue
+                if data.error_code == ErrorCode.OFFSET_OUT_OF_RANGE or data.diverging_epoch.end_offset >= 0:
+                    out_of_range[partition] = data
+                    continue
+                with self._isolate(partition):
+                    await self._process_partition(leader, partition, data)
+        if out_of_range:
+            await self._handle_out_of_range(leader, out_of_range)
+        if not response.error_code and (response.responses or not response.throttle_time_ms):
+            self._response_time_s = received_s
+        return size_bytes
+
+    @contextmanager
+    def _isolate(self, partition: MirrorPartition) -> Iterator[None]:
+        """Keep an error of one partition from affecting the others."""
+        try:
+            yield
+        except BrokerConnectionError:
+            raise
+        except Exception as error:
+            if isinstance(error, CorruptRecord | InvalidRecord | RecordsError):
+                message = f"The source's records from offset {partition.next_offset} are invalid: {error}"
+                error = Divergence(FailureKind.INVALID_DATA, message)
+            if self._session.is_current(partition):
+                self._owner.release(partition, None if isinstance(error, _Interrupted) else error)
+
+    def _revalidate(self, partition: MirrorPartition) -> None:
+        if not (self._session.is_current(partition) and self._owner.may_copy(partition)):
+            raise _Interrupted
+
+    async def _process_partition(self, leader: LeaderEndpoint, partition: MirrorPartition, data: PartitionData) -> None:
+        self._revalidate(partition)
+        if data.error_code == ErrorCode.CORRUPT_MESSAGE:
+            raise CorruptBatch("the source cannot read them")
+        raise_for_error(data.error_code)
+        fetch_offset, end_offset, records = partition.fetch_offset, partition.end_offset, _get_records(data)
+        if partition.phase is Phase.PROBING_END or (
+            partition.phase is Phase.VERIFYING and not records and data.high_watermark <= fetch_offset
+        ):
+            partition.phase = Phase.PROBING_END if partition.phase is Phase.VERIFYING else Phase.VERIFYING
+            raise ClientError(f"Waiting for the source's high watermark to reach offset {partition.end_offset}.")
+        partition.record_source_end(max(data.high_watermark, partition.next_offset))
+        if records:
+            await self._copy(leader, partition, records)
+        elif partition.end_offset < fetch_offset == data.high_watermark:  # a lower start offset may be within a batch
+            await self._skip_to(partition, fetch_offset)
+        if partition.phase is Phase.COPYING:
+            partition.check_last_stable_offset(data)
+            partition.source_start_offset = data.log_start_offset
+            partition.get_response_time_s = self._get_response_time_s
+            if partition.end_offset > end_offset or partition.end_offset >= data.high_watermark:
+                partition.on_success()
+        if partition.fetch_offset != fetch_offset:
+            self._session.put(partition)
+            self._behind.pop(partition, None)
+        if partition.fetch_offset < data.high_watermark:
+            self._behind.setdefault(partition, loop_time_s())
+        else:
+            self._behind.pop(partition, None)
+
+    def _get_response_time_s(self) -> float:
+        return self._response_time_s
+
+    # --- appends
+
+    async def _copy(self, leader: LeaderEndpoint, partition: MirrorPartition, records: memoryview) -> None:
+        if partition.phase is Phase.VERIFYING and (header := _find_first_header(records)):
+            partition.verify(header)
+            if header.base_offset < partition.end_offset:
+                records = records[header.size_bytes :]
+        first_offset, has_checked_markers = partition.end_offset, False
+        for run in _split(records):
+            if run.first.base_offset < partition.end_offset:
+                raise partition.truncated(f"its batch at offset {run.first.base_offset} overlaps the copy")
+            if partition.end_offset < min(partition.start_offset, run.first.base_offset):
+                await self._abort_transactions(partition, min(partition.start_offset, run.first.base_offset))
+            if not has_checked_markers and _may_follow_lost_marker(run.first, partition.end_offset):
+                await self._check_markers(leader, partition, first_offset)
+                has_checked_markers = True
+                if partition.may_miss_tombstones() and self._log_limiter.allow(loop_time_s()):
+                    logger.warning(
+                        "mirror lag exceeds delete.retention.ms, so deleted keys may remain partition=%s", partition.tp
+                    )
+            await self._append(partition, run.data)
+            partition.last_batch = run.last
+
+    async def _append(self, partition: MirrorPartition, data: memoryview) -> None:
+        while data:
+            await self._wait_until_writable(partition)
+            data = data[self._owner.append(partition, data) :]
+
+    async def _abort_transactions(self, partition: MirrorPartition, gap_end_offset: int) -> None:
+        if markers := partition.build_abort_markers(gap_end_offset, self._owner.clock.now_ms()):
+            await self._append(partition, memoryview(markers))
+
+    async def _skip_to(self, partition: MirrorPartition, offset: int) -> None:
+        await self._abort_transactions(partition, offset)
+        await self._wait_until_writable(partition)
+        self._owner.logs.skip_to(partition.local, offset)
+
+    async def _wait_until_writable(self, partition: MirrorPartition) -> None:
+        """Return when an append may follow immediately, or raise _Interrupted."""
+        end_offset = partition.end_offset
+        await self._time_slice.maybe_yield()
+        self._revalidate(partition)
+        if not partition.local.durability.has_append_capacity:
+            try:
+                async with timeout_at(self._capacity_deadline_s):
+                    await self._owner.logs.wait_for_capacity(partition.local)
+            except TimeoutError:
+                self._revalidate(partition)
+                self.remove(partition)
+                self._blocked[partition] = self._owner.tasks.spawn("mirror-wait", self._resume_later(partition))
+            self._revalidate(partition)
+        if partition.end_offset != end_offset:
+            raise _Interrupted
+
+    async def _resume_later(self, partition: MirrorPartition) -> None:
+        try:
+            await self._owner.logs.wait_for_capacity(partition.local)
+        except Exception as error:
+            self._owner.release(partition, error)
+        else:
+            del self._blocked[partition]
+            self.add(partition)
+
+    # --- checks that need further requests
+
+    async def _check_markers(self, leader: LeaderEndpoint, partition: MirrorPartition, below_offset: int) -> None:
+        """Raise Divergence unless the source still has a batch, and hence the marker, of each doubtful transaction."""
+        for entry in partition.list_doubtful_transactions(below_offset, self._owner.clock.now_ms()):
+            offset = max(entry.last_offset, entry.current_txn_first_offset)
+            data = await leader.fetch_batch(partition, offset)
+            if data.error_code != ErrorCode.OFFSET_OUT_OF_RANGE:
+                raise_for_error(data.error_code)
+                if (header := _find_first_header(_get_records(data))) is None:
+                    raise ClientError(f"The source returns no records at offset {offset}.")
+                if header.base_offset <= offset:
+                    continue
+            raise lost_marker(entry.current_txn_first_offset)
+
+    async def _handle_out_of_range(self, leader: LeaderEndpoint, results: dict[MirrorPartition, PartitionData]) -> None:
+        """Find out at which end of the source's log each fetch has failed."""
+        starts = await leader.list_offsets(results, EARLIEST)
+        ends = await leader.list_offsets(results, LATEST)
+        async for partition, data in sliced(results.items()):
+            with self._isolate(partition):
+                self._revalidate(partition)
+                if partition.tp not in starts or partition.tp not in ends:
+                    raise ResponseError(ErrorCode.OFFSET_NOT_AVAILABLE)
+                partition.source_end_offset = end_offset = ends[partition.tp]
+                partition.check_source_start(starts[partition.tp])
+                if partition.fetch_offset < partition.source_start_offset:  # only the batch to verify is deleted
+                    raise _Interrupted
+                if (diverging := data.diverging_epoch).end_offset >= 0:
+                    raise partition.truncated(f"its epoch {diverging.epoch} ends at offset {diverging.end_offset}")
+                if end_offset < partition.next_offset:
+                    raise partition.truncated(f"it ends at offset {end_offset}")
+                if partition.build_fetch().last_fetched_epoch > partition.source_epoch:
+                    raise partition.truncated(f"its leader epoch has returned to {partition.source_epoch}")
+                raise ResponseError(data.error_code)
+
+    async def _check_stalled(self, leader: LeaderEndpoint) -> None:
+        """Find out why partitions receive no records although they are below the source's high watermark."""
+        now_s = loop_time_s()
+        self._next_stall_check_s = now_s + STALL_CHECK_INTERVAL_S
+        for partition, since_s in list(islice(self._behind.items(), MAX_STALL_CHECKS)):
+            if now_s - since_s < STALL_CHECK_INTERVAL_S or loop_time_s() - now_s > LINGER_S:
+                return
+            with self._isolate(partition):
+                offset, end_offset = partition.fetch_offset, partition.source_end_offset
+                data = await leader.fetch_batch(partition, offset)
+                self._revalidate(partition)
+                del self._behind[partition]
+                self._behind[partition] = now_s
+                if data.records and not _find_first_header(_get_records(data)):
+                    raise CorruptBatch("the first batch is incomplete")
+                if data.records or data.error_code or data.high_watermark < end_offset:
+                    self._owner.limits.record(len(data.records or b""), now_s)
+                    return  # it is only waiting for its turn
+                # Only Kafka 3 compacts the last batch away. Other empty responses do not prove a gap: the records may
+                # be in a remote tier, on a slow disk or not due.
+                if leader.fetch_version > LAST_FETCH_VERSION_OF_KAFKA_3 or not partition.local.log.config.is_compact:
+                    partition.error = f"The source returns no records for offsets {offset} to {end_offset - 1}."
+                    continue
+                if (first_offset := partition.local.log.state.producers.first_undecided_offset) is not None:
+                    raise lost_marker(first_offset)
+                await self._skip_to(partition, end_offset)
+                partition.phase = Phase.COPYING
+                self._session.put(partition)
+                await self._process_partition(leader, partition, data)
+
+
+def _get_records(data: PartitionData) -> memoryview:
+    return data.records if isinstance(data.records, memoryview) else memoryview(b"")
+
+
+def _find_first_header(records: memoryview) -> BatchHeader | None:
+    return next((header for _, header in iter_batches(records)), None)
+
+
+def _may_follow_lost_marker(header: BatchHeader, previous_end_offset: int) -> bool:
+    """Return whether a batch follows a gap, or is a marker that compaction has emptied."""
+    return header.base_offset > previous_end_offset or (not header.record_count and header.is_control)
+
+
+def _split(records: memoryview) -> Iterator[_Run]:
+    """Divide the complete batches into short runs. The first gap begins a run, so that it can be checked."""
+    start = end = 0
+    headers: list[BatchHeader] = []
+    has_gap = False
+    for position, header in iter_batches(records):
+        if headers:
+            is_first_gap = not has_gap and _may_follow_lost_marker(header, headers[-1].next_offset)
+            if is_first_gap or len(headers) == MAX_APPEND_BATCHES or position - start >= MAX_APPEND_BYTES:
+                yield _Run(records[start:position], headers[0], headers[-1])
+                start, headers, has_gap = position, [], has_gap or is_first_gap
+        headers.append(header)
+        end = position + header.size_bytes
+    if headers:
+        yield _Run(records[start:end], headers[0], headers[-1])

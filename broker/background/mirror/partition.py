@@ -1,0 +1,293 @@
+"""The progress of one mirrored partition, and the rules that decide whether it has diverged from the source.
+
+After any interruption, a partition is *verified*: its last batch is fetched again and compared. Leader epochs alone
+would miss a source that has lost unflushed records and has written others in the same epoch.
+"""
+
+from collections.abc import Callable
+from enum import Enum, auto
+
+from odradek.broker.background.mirror.model import FailureKind, MirrorTopic, PartitionFailure
+from odradek.broker.partition.errors import HighWatermarkBehind
+from odradek.broker.partition.partition import Partition
+from odradek.broker.runtime.backoff import Backoff
+from odradek.broker.runtime.timeouts import loop_time_s
+from odradek.protocol.messages.fetch import FetchPartition, PartitionData
+from odradek.protocol.records.batch import DELETE_HORIZON_BIT, HEADER_SIZE, BatchHeader, parse_header
+from odradek.protocol.records.control import build_marker
+from odradek.storage.errors import OffsetInRemoteTier
+from odradek.storage.log.partition_log import PartitionLog
+from odradek.storage.producers.state import ProducerStateEntry
+from odradek.storage.segment.region import FileRegion
+
+MAX_FETCH_BYTES = 4 * 1024 * 1024
+MIN_OBSERVATIONS = 3
+CONFIRMATION_S = 1.0
+"""A divergence is final once it has been observed MIN_OBSERVATIONS times, over at least this period."""
+MAX_LAG_SAMPLES = 32
+
+
+class Divergence(Exception):
+    """One observation that the source does not continue the local log."""
+
+    def __init__(self, kind: FailureKind, message: str) -> None:
+        super().__init__(message)
+        self.failure = PartitionFailure(kind, message)
+
+
+class Phase(Enum):
+    """The purpose of a partition's next fetch."""
+
+    VERIFYING = auto()
+    PROBING_END = auto()
+    """The source's high watermark is below the local log end. A fetch there fails only if its log is shorter too."""
+    COPYING = auto()
+
+
+class MirrorPartition:
+    """A partition of a mirror topic that this broker leads.
+
+    Attributes:
+        source_epoch: The leader epoch at the source.
+        source_start_offset: The source's last known log start offset, or -1.
+        source_end_offset: The source's last known high watermark, or -1.
+        get_response_time_s: While the partition is in a fetch session, returns when that last confirmed its offsets.
+        failure: A confirmed divergence that is not in the metadata yet.
+        error: Why the latest attempt failed.
+        retry_at_s: The event loop time before which the partition is not fetched again.
+    """
+
+    def __init__(self, topic: MirrorTopic, local: Partition) -> None:
+        self.tp = local.tp
+        self.topic = topic
+        self.local = local
+        self.phase = Phase.VERIFYING
+        self.source_epoch = self.source_start_offset = self.source_end_offset = -1
+        self.get_response_time_s: Callable[[], float] | None = None
+        self.failure: PartitionFailure | None = None
+        self.error = ""
+        self.retry_at_s = 0.0
+        self.last_batch: BatchHeader | None = None
+        self._backoff = Backoff(0.1, 1.0)
+        self._suspected_kind: FailureKind | None = None
+        self._suspected_since_s = 0.0
+        self._observation_count = 0
+        self._reached_s = loop_time_s()
+        self._lag_samples: list[tuple[int, float]] = []  # the high watermarks that are not reached, and their times
+        self._recent_offset, self._recent_since_s = self.end_offset, loop_time_s()
+
+    @property
+    def start_offset(self) -> int:
+        """The offset below which records need not be copied."""
+        offsets = self.topic.start_offsets
+        return offsets[self.tp.partition] if self.tp.partition < len(offsets) else 0
+
+    @property
+    def end_offset(self) -> int:
+        """The local log end offset."""
+        return self.local.log.log_end_offset
+
+    @property
+    def next_offset(self) -> int:
+        """The first offset that remains to be copied."""
+        return max(self.end_offset, self.start_offset)
+
+    @property
+    def fetch_offset(self) -> int:
+        """The offset of the next fetch."""
+        return self.end_offset - 1 if self.phase is Phase.VERIFYING else self.next_offset
+
+    @property
+    def is_verified(self) -> bool:
+        """Whether the partition is being fetched, and the source is known to continue its log."""
+        return self.get_response_time_s is not None
+
+    def prepare(self, source_epoch: int) -> None:
+        """Prepare for the first fetch after an interruption. Raises if the local log cannot be read yet."""
+        if source_epoch != self.source_epoch:
+            self.source_epoch, self.source_start_offset, self._suspected_kind = source_epoch, -1, None
+        if self.end_offset <= max(self.start_offset, self.source_start_offset):
+            self.phase, self.last_batch = Phase.COPYING, None
+            return
+        if self.last_batch is None or self.last_batch.next_offset != self.end_offset:
+            self.last_batch = _read_last_header(self.local.log)
+        if self.phase is Phase.COPYING:
+            self.phase = Phase.VERIFYING
+
+    def build_fetch(self) -> FetchPartition:
+        """Return this partition's element of a Fetch request."""
+        last, offset = self.last_batch, self.fetch_offset
+        return FetchPartition(
+            partition=self.tp.partition,
+            current_leader_epoch=self.source_epoch,
+            fetch_offset=offset,
+            # After a gap, the epoch of the last batch may well end below the fetch offset.
+            last_fetched_epoch=last.partition_leader_epoch if last and offset <= last.next_offset else -1,
+            partition_max_bytes=MAX_FETCH_BYTES,
+        )
+
+    # --- outcomes
+
+    def on_success(self) -> None:
+        """Forget earlier errors, because the source continues the local log."""
+        self.error, self._suspected_kind = "", None
+        self._backoff.reset()
+
+    def on_error(self, error: Exception) -> None:
+        """Delay the next attempt, and set `failure` if the error confirms a divergence."""
+        now_s = loop_time_s()
+        self.error = str(error) or type(error).__name__
+        self.retry_at_s = now_s + self._backoff.next_delay_s()
+        if isinstance(error, Divergence):
+            if error.failure.kind is not self._suspected_kind:
+                self._suspected_kind, self._suspected_since_s, self._observation_count = error.failure.kind, now_s, 0
+            self._observation_count += 1
+            if self._observation_count >= MIN_OBSERVATIONS and now_s - self._suspected_since_s >= CONFIRMATION_S:
+                self.failure, self._suspected_kind = error.failure, None
+
+    # --- lag
+
+    def record_source_end(self, offset: int) -> None:
+        """Record the source's current high watermark."""
+        self.measure_lag_s()
+        self.source_end_offset = offset
+        samples = self._lag_samples
+        if samples and samples[-1][0] >= offset:
+            samples.pop()
+        elif len(samples) == MAX_LAG_SAMPLES:  # keep them evenly spaced
+            del samples[min(range(1, len(samples) - 1), key=lambda i: samples[i + 1][1] - samples[i - 1][1])]
+        samples.append((offset, loop_time_s()))
+
+    def measure_lag_s(self) -> float:
+        """Return the age of the latest source high watermark that the copy has reached."""
+        if self.phase is Phase.COPYING:
+            samples, offset = self._lag_samples, self.next_offset
+            while samples and samples[0][0] <= offset:
+                self._reached_s = samples.pop(0)[1]
+            if not samples and self.get_response_time_s is not None:
+                self._reached_s = max(self._reached_s, self.get_response_time_s())
+        return loop_time_s() - self._reached_s
+
+    # --- divergence
+
+    def verify(self, header: BatchHeader) -> None:
+        """Compare the first batch that the source has returned with the last local one, or raise Divergence."""
+        log, end_offset = self.local.log, self.end_offset
+        if header.base_offset < end_offset:  # otherwise compaction has removed it
+            if self.last_batch is not None:
+                is_same = _is_same_batch(header, self.last_batch)
+            else:
+                epoch = -1 if log.log_start_offset == end_offset else log.epoch_for_offset(end_offset - 1)
+                is_same = header.next_offset == end_offset and epoch in (-1, header.partition_leader_epoch)
+            if not is_same:
+                raise self.truncated(f"its batch at offset {header.base_offset} differs from the copy")
+            self.last_batch = header
+        self.phase = Phase.COPYING
+
+    def truncated(self, evidence: str) -> Divergence:
+        """Return the error for a source that has lost records which were copied."""
+        message = f"The source was truncated: {evidence}. The local log ends at offset {self.end_offset}."
+        return Divergence(FailureKind.TRUNCATED, message)
+
+    def check_source_start(self, offset: int) -> None:
+        """Record the source's log start offset, and raise Divergence if it has passed the copy."""
+        self.source_start_offset = offset
+        if offset > self.next_offset:
+            message = f"The source deleted offsets {self.next_offset} to {offset - 1} before they were copied."
+            raise Divergence(FailureKind.RECORDS_DELETED, message)
+
+    def check_last_stable_offset(self, data: PartitionData) -> None:
+        """Raise Divergence if everything is copied, but a transaction that has ended at the source is still open."""
+        first_offset = self.local.log.state.producers.first_undecided_offset
+        if first_offset is not None and (
+            max(first_offset, data.log_start_offset) < data.last_stable_offset <= data.high_watermark <= self.end_offset
+        ):
+            raise lost_marker(first_offset)
+
+    def list_doubtful_transactions(self, below_offset: int, now_ms: int) -> list[ProducerStateEntry]:
+        """Return the open transactions whose marker may have been in a gap that compaction has left at the source.
+
+        A marker outlives the last batch of its transaction by delete.retention.ms. It therefore still exists if that
+        batch was written or copied more recently.
+
+        Args:
+            below_offset: The first offset of the current response.
+            now_ms: The time in epoch milliseconds.
+        """
+        retention_ms = self.local.log.config.delete_retention_ms
+        if (loop_time_s() - self._recent_since_s) * 1000 >= retention_ms:
+            self._recent_offset, self._recent_since_s = below_offset, loop_time_s()
+        return [
+            entry
+            for entry in self._list_open_transactions()
+            if entry.last_offset < self._recent_offset and not 0 <= now_ms - entry.last_timestamp < retention_ms
+        ]
+
+    def may_miss_tombstones(self) -> bool:
+        """Return whether the source may have removed the tombstone of a copied record. A gap does not reveal that."""
+        config, has_records = self.local.log.config, self.end_offset > self.start_offset
+        return config.is_compact and has_records and self.measure_lag_s() * 1000 > config.delete_retention_ms
+
+    def build_abort_markers(self, gap_end_offset: int, now_ms: int) -> bytes:
+        """Return markers that abort the open transactions within offsets that the operator has chosen to skip.
+
+        Their real markers may be among the skipped offsets, so the producer's next marker must not decide them.
+        """
+        entries = self._list_open_transactions()
+        if len(entries) > gap_end_offset - self.end_offset:
+            raise lost_marker(entries[0].current_txn_first_offset)
+        return b"".join(
+            build_marker(
+                is_abort=True,
+                producer_id=entry.producer_id,
+                producer_epoch=entry.producer_epoch,
+                coordinator_epoch=max(entry.coordinator_epoch, 0),
+                timestamp=now_ms,
+                base_offset=offset,
+                leader_epoch=self.local.log.latest_epoch,
+            )
+            for offset, entry in enumerate(entries, self.end_offset)
+        )
+
+    def _list_open_transactions(self) -> list[ProducerStateEntry]:
+        if self.local.log.state.producers.first_undecided_offset is None:
+            return []
+        return [entry for entry in self.local.log.active_producers() if entry.has_ongoing_transaction]
+
+
+def lost_marker(first_offset: int) -> Divergence:
+    """Return the error for a local transaction whose outcome the source no longer has."""
+    return Divergence(
+        FailureKind.RECORDS_DELETED,
+        f"The outcome of the transaction at offset {first_offset} is unknown, because the source removed records "
+        "before they were copied. Delete the local topic to copy it again, or force its promotion.",
+    )
+
+
+def _is_same_batch(first: BatchHeader, second: BatchHeader) -> bool:
+    """Compare the CRCs, or only the fields that compaction preserves if it has rewritten either batch."""
+    if all(h.record_count > h.last_offset_delta and not h.attributes & DELETE_HORIZON_BIT for h in (first, second)):
+        return first == second
+    return len({(h.base_offset, h.last_offset, h.partition_leader_epoch, h.producer_id) for h in (first, second)}) == 1
+
+
+def _read_last_header(log: PartitionLog) -> BatchHeader | None:
+    """Return the header of the batch that ends the log, or None if no local segment has it."""
+    end_offset = log.log_end_offset
+    if log.log_start_offset == end_offset:
+        return None
+    if log.high_watermark < end_offset:
+        raise HighWatermarkBehind("The latest records have not been written yet.")
+    try:
+        region = log.read(end_offset - 1, max_bytes=1, max_offset=end_offset, min_one_batch=True).region
+    except OffsetInRemoteTier:
+        return None
+    if region is None:
+        return None
+    try:  # locating the batch has brought its header into the page cache
+        header = parse_header(
+            region.read_at(HEADER_SIZE, region.position) if isinstance(region, FileRegion) else region.data
+        )
+    finally:
+        region.release()
+    return header if header.record_count or header.has_producer_id else None  # `skip_to` may have written it

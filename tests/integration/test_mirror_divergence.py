@@ -1,0 +1,171 @@
+"""A mirror stops exactly those partitions that have diverged from a faulty source, and keeps their records."""
+
+import time
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+import pytest
+
+from odradek.protocol.api_keys import ApiKey
+from odradek.protocol.errors import ErrorCode
+from odradek.protocol.messages.alter_mirror import MirrorOperation
+from tests.support.broker import BrokerProcess, is_reference_run
+from tests.support.fake_source import FakeSource, FakeTopic
+from tests.support.mirrors import MirrorAdmin
+from tests.support.raw_client import RawClient
+from tests.support.scripted_broker import NO_RESPONSE, RawResponse
+from tests.support.transactional_producer import stable_offset
+
+pytestmark = pytest.mark.skipif(is_reference_run(), reason="Apache Kafka has no mirrors")
+
+COMPACTED = {"cleanup.policy": "compact", "delete.retention.ms": "0"}
+END = 4
+
+
+def create_topic(**fields: Any) -> FakeTopic:
+    """Return a topic with END records."""
+    topic = FakeTopic(**fields)
+    for offset in range(END):
+        topic.append(f"value {offset}")
+    return topic
+
+
+def create_open_transaction() -> FakeTopic:
+    """Return a compacted topic whose last record is in an open transaction."""
+    topic = create_topic(configs=COMPACTED)
+    topic.truncate(END - 1)
+    topic.append_transactional("undecided")
+    return topic
+
+
+def start_mirror(broker: BrokerProcess, source: FakeSource) -> MirrorAdmin:
+    mirror = MirrorAdmin(broker.bootstrap, next(iter(source.topics)))
+    return mirror.create(source.brokers[0].address, ".*", {"mirror.groups.include": ""})
+
+
+def change(**fields: Any) -> Callable[[FakeTopic], None]:
+    return lambda topic: vars(topic).update(fields)
+
+
+def regrow(topic: FakeTopic, *, epoch: int) -> None:
+    topic.truncate(0 if epoch < topic.epoch else 2)
+    topic.epoch = epoch
+    for _ in range(2 * END):
+        topic.append("other")
+
+
+def commit_after_gap(topic: FakeTopic, *, is_removed: bool) -> None:
+    """If the open transaction's batch is removed, the gap may have held its abort marker."""
+    if is_removed:
+        del topic.log[END - 1]
+    topic.end += 2
+    topic.append_transactional("committed")
+    topic.commit()
+
+
+def compact_last_batch(topic: FakeTopic) -> None:
+    del topic.log[END - 1]
+    topic.append("next")
+
+
+DIVERGENCES = {  # the change, and part of the reason
+    "truncated": (lambda topic: topic.truncate(1), "ends at offset 1"),
+    "truncated-by-one": (lambda topic: topic.truncate(END - 1), "ends at offset 3"),
+    "regrown-in-new-epoch": (partial(regrow, epoch=2), "ends at offset 2"),
+    "regrown-in-same-epoch": (partial(regrow, epoch=1), "batch at offset 3"),
+    "regrown-in-old-epoch": (partial(regrow, epoch=0), "truncated"),
+    "deleted": (change(unknown_to=(0, 1, 2)), "deleted"),
+    "recreated": (change(topic_id=b"x" * 16), "created again"),
+    "expired": (change(start=9, end=9), "4 to 8"),
+    "corrupt": (lambda topic: topic.append("bad", crc=1), "invalid"),
+    "old-format": (lambda topic: topic.append("old", magic=1), "invalid"),
+    "txn-marker-compacted": (partial(commit_after_gap, is_removed=True), "transaction at offset 3"),
+    "txn-ended-without-marker": (change(last_stable_offset=None), "transaction at offset 3"),
+}
+HARMLESS_CHANGES = {
+    "lagging-leader": change(leader=1, epoch=2, high_watermark=1),
+    "stale-metadata": change(unknown_to=(0, 1), leader=2, epoch=2),
+    "unauthorized": change(error_code=ErrorCode.TOPIC_AUTHORIZATION_FAILED),
+    "copied-records-expired": change(start=END),
+    "last-batch-compacted": compact_last_batch,
+    "txn-spans-gap": partial(commit_after_gap, is_removed=False),
+    "large-epoch": change(epoch=1_000_000),
+}
+
+
+@pytest.mark.parametrize("restarts", [False, pytest.param(True, marks=pytest.mark.slow)])
+def test_only_diverged_partitions_fail(broker_factory: Callable[[], BrokerProcess], restarts: bool) -> None:
+    """All cases share a mirror, because a divergence takes a second to confirm."""
+    changes = {name: apply for name, (apply, _) in DIVERGENCES.items()} | HARMLESS_CHANGES
+    topics = {name: create_open_transaction() if name.startswith("txn") else create_topic() for name in changes}
+    originals = {name: b"".join(topic.log.values()) for name, topic in topics.items()}
+    broker = broker_factory()
+    with FakeSource(topics) as source:
+        mirror = start_mirror(broker, source)
+        for name in topics:
+            mirror.wait_until_copied(name, END)
+        mirror.alter(MirrorOperation.PAUSE)
+        if restarts:
+            broker.restart()
+        else:  # as when the source restarts, the connections are replaced
+            mirror.alter(MirrorOperation.ALTER, configs={"mirror.max.bytes.per.second": "1000000000"})
+        for name, apply in changes.items():
+            apply(topics[name])
+        mirror.alter(MirrorOperation.RESUME)
+        with broker.connect() as client:
+            for name, (_, reason) in DIVERGENCES.items():
+                assert reason in mirror.wait_for(name, state="FAILED").error, name
+                assert client.fetch_all(name) == originals[name], name
+        for name in HARMLESS_CHANGES:
+            change(high_watermark=None, error_code=0)(topics[name])
+            topics[name].append("later")
+        for name in HARMLESS_CHANGES:
+            mirror.wait_until_copied(name, topics[name].end)
+        assert broker.log_text().count("mirror diverged") == len(DIVERGENCES)
+
+
+@pytest.mark.slow
+def test_skipping_missing_records_aborts_open_transactions(broker: BrokerProcess, client: RawClient) -> None:
+    with FakeSource({"skipped": create_open_transaction()}) as source:
+        mirror = start_mirror(broker, source)
+        mirror.wait_until_copied("skipped", END)
+        topic = FakeTopic(topic_id=source.topics["skipped"].topic_id, configs=COMPACTED, start=9, end=9)
+        source.topics["skipped"] = topic
+        assert mirror.wait_for("skipped", state="FAILED").lag_records == 5
+        mirror.alter(MirrorOperation.SKIP_MISSING)
+        mirror.wait_until_copied("skipped", 9)
+        topic.append("plain")
+        mirror.wait_until_copied("skipped", 10)
+        assert stable_offset(client, "skipped") == 10
+
+
+@pytest.mark.slow
+def test_a_trailing_gap_is_skipped_only_if_compaction_explains_it(broker: BrokerProcess) -> None:
+    with FakeSource({"gap": create_topic(configs=COMPACTED), "withheld": create_topic()}) as source:
+        for topic in source.topics.values():
+            topic.end = 9
+        mirror = start_mirror(broker, source)
+        mirror.wait_until_copied("gap", 9)
+        mirror.wait_for("withheld", lambda status: "4 to 8" in status.error, end_offset=END, lag_records=5)
+        for name, topic in source.topics.items():
+            topic.epoch += 1
+            topic.append("next")
+            mirror.wait_until_copied(name, 10)
+
+
+def test_silent_leaders_and_a_backlog_do_not_delay_other_partitions(broker: BrokerProcess) -> None:
+    topics = {f"leader-{node_id}": create_topic(leader=node_id) for node_id in range(3)} | {"small": create_topic()}
+    for _ in range(200):
+        topics["leader-0"].append("backlog")
+    with FakeSource(topics) as source:
+        source.max_batches, source.throttle_time_ms, started_s = 1, 50, time.monotonic()
+        source.brokers[1].handlers[ApiKey.FETCH] = lambda _: NO_RESPONSE
+        source.brokers[2].handlers[ApiKey.FETCH] = lambda _: RawResponse((20_000_000).to_bytes(4) + b"unfinished")
+        mirror = start_mirror(broker, source)
+        mirror.wait_until_copied("small", END)
+        assert mirror.wait_for("leader-0").lag_records > 0
+        assert [len(each.requests(ApiKey.FETCH)) for each in source.brokers[1:]] == [1, 1]
+        fetches = source.brokers[0].requests(ApiKey.FETCH)
+        assert len(fetches) <= 1 + (time.monotonic() - started_s) / 0.05
+        assert {each.message.replica_id for each in fetches} == {-1}
