@@ -201,7 +201,7 @@ class MirrorLogs:
             raise InvalidRecord(f"more than {MAX_OPEN_TRANSACTIONS} transactions are open")
         plan = _AppendPlan(log, data)
         size = sum(map(len, plan.writes))
-        if size and (plan.leader_epoch >= partition.leader_epoch or plan.producer_id >= next_producer_id):
+        if size and (plan.leader_epoch >= partition.leader_epoch or plan.producer_id >= max(0, next_producer_id)):
             BatchSet(log.log_end_offset).parse(data[:size])  # checks the CRCs, because a reservation is permanent
             raise ReservationNeeded(plan.leader_epoch, plan.producer_id)
         for batches in plan.writes:
