@@ -33,6 +33,7 @@ nav:
           - how-to/work-queue.md
           - how-to/deadlines.md
           - how-to/kafka-streams.md
+          - how-to/local-copy.md
       - Deploy:
           - how-to/install.md
           - how-to/containers.md
@@ -40,6 +41,8 @@ nav:
           - how-to/configure.md
           - how-to/durability.md
           - how-to/migrate.md
+          - how-to/live-migration.md
+          - how-to/standby.md
       - Secure:
           - how-to/secure.md
           - how-to/tls.md
@@ -78,6 +81,7 @@ nav:
       - reference/metrics.md
       - reference/metric-semantics.md
       - reference/scheduled-delivery.md
+      - reference/mirroring.md
       - reference/schema-registry.md
       - reference/schema-formats.md
       - reference/lifecycle.md

@@ -27,7 +27,8 @@ A failed partition keeps its records. Choose how to continue:
   Retry:                    odradek mirrors --mirror {name} --topics TOPIC --resume
   Skip deleted records:     odradek mirrors --mirror {name} --topics TOPIC --resume --skip-missing
   Keep the copy as it is:   odradek mirrors --mirror {name} --topics TOPIC --promote --force
-  Discard and copy again:   odradek topics --delete --topic TOPIC (at the destination)"""
+  Discard and copy again:   odradek topics --delete --topic TOPIC (at the destination)
+Skipping also deletes the local records before the gap, as the source has."""
 
 
 def escape(text: str) -> str:
