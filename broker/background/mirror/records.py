@@ -30,9 +30,9 @@ from odradek.broker.metadata.image import (
 )
 from odradek.broker.metadata.snapshot import config_records, partition_record
 from odradek.broker.metadata.usage import UNLIMITED_BUDGET, MetadataBudget, measure_configs
+from odradek.config.constants import MIRROR_NAME_CONFIG, MIRROR_PROMOTION_EPOCH_CONFIG
 from odradek.storage.limits import UNKNOWN_TENANT
 
-MIRROR_NAME_CONFIG = "mirror.name"
 MAX_MIRRORS = 16
 MAX_FAILURE_LENGTH = 500
 RESERVED_EPOCHS = 10
@@ -199,7 +199,7 @@ def plan_sealed(image: MetadataImage, topics: Iterable[tuple[MirrorTopic, tuple[
             stopped = topic._replace(state=MirrorState.STOPPED, failures={}, final_lags=topic.final_lags or lags)
             records += store_topic(image, stopped)
             epoch = 1 + max(partition.leader_epoch for partition in local.partitions)
-            configs = [(MIRROR_NAME_CONFIG, None), ("mirror.promotion.epoch", str(epoch))]
+            configs = [(MIRROR_NAME_CONFIG, None), (MIRROR_PROMOTION_EPOCH_CONFIG, str(epoch))]
             records += config_records((TOPIC_RESOURCE, topic.name), configs, UNKNOWN_TENANT)
             records += (_set_leader_epoch(local, index, epoch) for index in range(len(local.partitions)))
     return ControllerResult(records, None)

@@ -14,7 +14,7 @@ from odradek.broker.background.mirror.model import (
     find_mirror,
     find_mirror_topic,
 )
-from odradek.broker.background.mirror.records import MIRROR_NAME_CONFIG, replace_configs, store_topic
+from odradek.broker.background.mirror.records import replace_configs, store_topic
 from odradek.broker.background.mirror.source import SourceCluster
 from odradek.broker.metadata.controller.partitions import NewPartitions, plan_create_partitions
 from odradek.broker.metadata.controller.result import ControllerResult
@@ -26,6 +26,7 @@ from odradek.broker.metadata.topic_names import TOPIC_PROTECTIONS, protected_top
 from odradek.broker.metadata.usage import MetadataBudget
 from odradek.broker.runtime.slicing import sliced
 from odradek.broker.security.acl import AclOperation
+from odradek.config.constants import MIRROR_NAME_CONFIG
 from odradek.config.errors import InvalidConfig
 from odradek.config.keys import TOPIC_KEYS
 from odradek.config.mirror import MirrorConfig
