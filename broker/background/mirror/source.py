@@ -253,7 +253,9 @@ class SourceCluster:
     async def _open(self, address: _Address) -> AsyncConnection:
         config = self._parse_config()
         if self._properties.get("security.protocol", "PLAINTEXT").upper() != "PLAINTEXT":
-            config = self._secured_config = self._secured_config or await self._run_login_step(self._load_security)
+            if self._secured_config is None:
+                self._secured_config = await self._run_login_step(self._load_security)
+            config = self._secured_config
         connection = await AsyncConnection.open(
             *address, config, self._run_login_step, name="the source", decode_in_executor=self._run_in_executor
         )
