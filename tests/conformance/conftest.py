@@ -61,11 +61,28 @@ def now() -> int:
 
 
 @pytest.fixture(scope="session")
-def pair(tmp_path_factory: pytest.TempPathFactory) -> Iterator[BrokerPair]:
-    """Odradek and Apache Kafka with identical properties, shared by all differential tests."""
-    brokers = BrokerPair(tmp_path_factory.mktemp("pair"))
-    yield brokers
-    brokers.close()
+def running_pairs() -> Iterator[list[BrokerPair]]:
+    """Keeps the brokers of `pair` between test files. The list is empty while they are not running."""
+    pairs: list[BrokerPair] = []
+    yield pairs
+    for brokers in pairs:
+        brokers.close()
+
+
+@pytest.fixture(scope="module")
+def pair(
+    running_pairs: list[BrokerPair], request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
+) -> Iterator[BrokerPair]:
+    """Odradek and Apache Kafka with identical properties, shared by all differential tests.
+
+    They stop after the last file that uses them, because their frequent log maintenance would slow down later tests.
+    """
+    if not running_pairs:
+        running_pairs.append(BrokerPair(tmp_path_factory.mktemp("pair")))
+    yield running_pairs[0]
+    paths = [item.path for item in request.session.items if "running_pairs" in item.fixturenames]
+    if request.path in paths[-1:]:
+        running_pairs.pop().close()
 
 
 @pytest.fixture(scope="session")

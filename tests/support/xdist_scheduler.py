@@ -10,9 +10,10 @@ from typing import Any
 import pytest
 from xdist.scheduler import LoadScopeScheduling
 
-# A second Kafka instance would cost its startup time and about 3% of a CPU for the rest of the run.
+# A second Kafka instance would cost its startup time and over 10% of a CPU for the rest of the run.
 SHARED_KAFKA_PREFIXES = tuple(
-    f"tests/conformance/{name}" for name in ("differential/", "test_group_tools_match_", "test_tools_match_")
+    f"tests/conformance/{name}"
+    for name in ("differential/", "test_group_tools_match_", "test_streams_group_tools", "test_tools_match_")
 )
 
 
