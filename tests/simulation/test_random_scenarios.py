@@ -15,6 +15,8 @@ pytestmark = pytest.mark.timeout(REAL_TIMEOUT_S + 120)  # the simulator's own ti
 
 CI_SEEDS = tuple(range(1, 25))
 """A seed's scenario changes with the code, so a regression test is a directed simulation and not an entry here."""
+SEEDS_PER_TEST = 8
+"""The seeds of a test share the simulator's imports, codecs and PostgreSQL server, which take seconds to set up."""
 
 
 def run_simulator(*arguments: object) -> None:
@@ -28,10 +30,11 @@ def test_single_node() -> None:
 
 
 @pytest.mark.external
-@pytest.mark.parametrize("seed", CI_SEEDS)
-def test_fixed_seed(seed: int) -> None:
+@pytest.mark.timeout(SEEDS_PER_TEST * REAL_TIMEOUT_S + 120)
+@pytest.mark.parametrize("start", range(0, len(CI_SEEDS), SEEDS_PER_TEST))
+def test_fixed_seeds(start: int) -> None:
     find_program("initdb")
-    run_simulator("--seed", seed)
+    run_simulator("--seed", *CI_SEEDS[start : start + SEEDS_PER_TEST])
 
 
 @pytest.mark.external
