@@ -71,9 +71,9 @@ class MirrorComponents:
     def _create_manager(self, coordinators: CoordinatorComponents) -> MirrorManager:
         from odradek.broker.background.mirror.context import MirrorContext
         from odradek.broker.background.mirror.groups import GroupSynchronizer
+        from odradek.broker.background.mirror.log import MirrorLogs
         from odradek.broker.background.mirror.manager import MirrorManager
         from odradek.broker.background.mirror.source import SourceCluster
-        from odradek.broker.server.mirror_logs import create_mirror_logs
 
         runtime, controller, partitions = self._runtime, self._mode.controller, self._mode.storage.partitions
 
@@ -86,7 +86,7 @@ class MirrorComponents:
                 allowed_urls=runtime.static_resolver.get("odradek.mirror.allowed.urls"),
             )
 
-        logs = create_mirror_logs(runtime, self._mode)
+        logs = MirrorLogs(partitions)
         return MirrorManager(
             MirrorContext(
                 node_id=runtime.config.node_id,
