@@ -1,8 +1,10 @@
 """A mirror stops exactly those partitions that have diverged from a faulty source, and keeps their records."""
 
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import closing
 from functools import partial
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -94,13 +96,21 @@ HARMLESS_CHANGES = {
 }
 
 
+@pytest.fixture
+def broker(tmp_path: Path) -> Iterator[BrokerProcess]:
+    """A destination that may log divergences, but no other errors."""
+    with closing(BrokerProcess(tmp_path)) as process:
+        process.start()
+        yield process
+    assert not [line for line in process.logged_errors() if "mirror diverged" not in line]
+
+
 @pytest.mark.parametrize("restarts", [False, pytest.param(True, marks=pytest.mark.slow)])
-def test_only_diverged_partitions_fail(broker_factory: Callable[[], BrokerProcess], restarts: bool) -> None:
+def test_only_diverged_partitions_fail(broker: BrokerProcess, restarts: bool) -> None:
     """All cases share a mirror, because a divergence takes a second to confirm."""
     changes = {name: apply for name, (apply, _) in DIVERGENCES.items()} | HARMLESS_CHANGES
     topics = {name: create_open_transaction() if name.startswith("txn") else create_topic() for name in changes}
     originals = {name: b"".join(topic.log.values()) for name, topic in topics.items()}
-    broker = broker_factory()
     with FakeSource(topics) as source:
         mirror = start_mirror(broker, source)
         for name in topics:

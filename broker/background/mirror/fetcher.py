@@ -182,7 +182,7 @@ class MirrorFetcher:
         return is_due
 
     def _log_error(self, error: Exception) -> None:
-        if not isinstance(error, BrokerStopping) and self._log_limiter.allow(loop_time_s(), type(error)):
+        if not isinstance(error, BrokerStopping) and self._log_limiter.allow(loop_time_s(), type(error).__name__):
             is_expected = isinstance(error, ClientError | KafkaError | Divergence | OSError)
             exc_info = None if is_expected else exc_info_if_unexpected(error)
             level = logging.WARNING if exc_info is None else logging.ERROR
