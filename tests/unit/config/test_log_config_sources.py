@@ -275,7 +275,7 @@ def test_invalid_topic_override_is_rejected(source: FieldCase) -> None:
             validate_topic_configs({source.topic_key or "": text}, resolver())
 
 
-@pytest.mark.parametrize("source", WITH_TOPIC_KEY, ids=by_field)
+@pytest.mark.parametrize("source", [each for each in WITH_TOPIC_KEY if each.invalid_values], ids=by_field)
 def test_invalid_stored_override_falls_back_to_inherited_value(source: FieldCase, caplog: Any) -> None:
     unreadable = source.invalid_values[0]
     static = {name: source.samples[3] for name, _ in source.broker_keys[:1]}

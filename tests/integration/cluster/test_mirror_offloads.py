@@ -1,0 +1,51 @@
+"""Mirrored batches in the write-ahead log and the remote tier."""
+
+from dataclasses import replace
+
+import pytest
+
+from odradek.broker.background.mirror.log import MirrorLogs
+from odradek.broker.cluster.catalog.hydration import LogHydrator
+from odradek.broker.cluster.catalog.merge import SegmentMerger
+from odradek.storage.log.hydration import needs_hydration
+from tests.integration.cluster.test_offloads import CACHE, TakeOver, take_over
+from tests.support.mirror_batches import sparse_log
+from tests.support.partition_host import NODE_ID
+from tests.support.sim.logs import read_all
+from tests.support.sweeps import sized
+
+__all__ = ["take_over"]
+
+
+@pytest.mark.parametrize("seed", range(sized(1, full=12)))
+async def test_gaps_survive_replay_offload_and_hydration(take_over: TakeOver, seed: int) -> None:
+    source = sparse_log(seed)
+    for index, part in enumerate((source[:15], source[15:30], source[30:])):
+        node = await take_over()
+        node.epoch += 5
+        owned, logs = await node.open(config=replace(CACHE, mirror_name="m")), MirrorLogs(node.host.manager)
+        partition = owned.partition
+        node.host.set_leader("t", NODE_ID, node.epoch + 1)
+        logs.append(partition, memoryview(b"".join(part)), next_producer_id=100)
+        assert await logs.flush([partition]) == {partition: partition.log.high_watermark}
+        if index == 1:
+            await node.offload_all()
+            count = len(owned.remote)
+            partition.reconfigure(replace(partition.log.config, segment_bytes=4000))
+            await SegmentMerger(node.context).run_once()
+            assert seed or len(owned.remote) < count
+    assert await node.read_all(owned) == b"".join(source)
+    assert await logs.seal([partition]) == {partition: partition.log.last_stable_offset}
+    expected = await node.read_all(owned)
+
+    promoted = replace(CACHE, mirror_promotion_epoch=10, cleanup_policy=frozenset({"compact"}))
+    for _ in range(2):
+        node = await take_over()
+        node.epoch += 10
+        owned = await node.open(config=promoted)
+        log = owned.partition.log
+        assert await node.read_all(owned) == expected and not list(log.active_producers())
+        await node.offload_all()
+    while needs_hydration(log):
+        await LogHydrator(node.context).prepend_segment(log)
+    assert read_all(log) == expected
