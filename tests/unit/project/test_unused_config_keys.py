@@ -40,6 +40,7 @@ READ_VIA_METHODS = {f"compression_{codec}_level" for codec in ("gzip", "lz4", "z
     "delivery_mode",
     "max_decompressed_batch_bytes",
     "max_request_bytes",
+    "mirror_promotion_epoch",
 }
 # These keys end with the field name of an unrelated key.
 AMBIGUOUS_KEYS = {
