@@ -51,6 +51,8 @@ from odradek.storage.limits import ResourceLimit
 
 if TYPE_CHECKING:
     from odradek.broker.api.forwarding import RequestForwarder
+    from odradek.broker.background.mirror.manager import MirrorManager
+    from odradek.broker.background.mirror.mirror import Mirror
     from odradek.broker.coordinator.schema.store import SchemaStore
     from odradek.broker.monitoring.cluster import ClusterMonitor
     from odradek.broker.monitoring.remote import RemoteProblem, RemoteTierMonitor
@@ -146,6 +148,8 @@ class MonitoredComponents:
     """Returns the sender of the console's Kafka requests. Call it only while the broker is running."""
     get_config_resolver: Callable[[], ConfigResolver] = lambda: ConfigResolver({})
     """Returns the current broker config, including dynamic values."""
+    get_mirrors: Callable[[], MirrorManager | None] = lambda: None
+    """Returns None until mirroring is first used."""
     get_metrics_config: Callable[[], MetricsConfig] = MetricsConfig
     exports_oldest_timestamps: Callable[[], bool] = lambda: False
     describe_unavailability: Callable[[], str] = str
@@ -189,6 +193,16 @@ class MonitoredComponents:
         config, listeners = self.config, self.socket_server.bound_listeners()
         hosts = [*config.http_allowed_hosts, *(listener.advertised_host for listener in listeners)]
         return hosts + [each[0] for each in (config.http_listener, config.schema_registry_listener) if each]
+
+    def list_mirrors(self) -> list[tuple[str, Mirror]]:
+        """Return the mirrors with their names."""
+        manager = self.get_mirrors()
+        return [] if manager is None else list(manager.mirrors.items())
+
+    def is_mirror_topic(self, topic: str) -> bool:
+        """Return whether `topic` belongs to a mirror and has not been promoted."""
+        coordinators = self.get_coordinators()
+        return coordinators is not None and coordinators.image.is_mirror_topic(topic)
 
     async def read_lag(self) -> LagSnapshot:
         """Compute the lag in records and seconds, regardless of ACLs."""

@@ -6,6 +6,7 @@ from collections import Counter, defaultdict
 
 from odradek.broker.monitoring.components import MonitoredComponents
 from odradek.broker.monitoring.health_history import HealthSample
+from odradek.broker.monitoring.mirrors import MirrorProgress
 from odradek.broker.runtime.instruments import Histogram
 from odradek.broker.runtime.slicing import sliced
 from odradek.protocol.errors import ErrorCode
@@ -56,6 +57,7 @@ async def sample_health(components: MonitoredComponents) -> HealthSample:
     _add_storage(builder, components)
     _add_security(builder, components)
     _add_cluster(builder, components)
+    await _add_mirrors(builder, components)
     sample = HealthSample(now_ms, dict(builder.series))
     components.health_history.update(sample, last_stable_offsets)
     return sample
@@ -111,6 +113,17 @@ def _add_security(builder: _SampleBuilder, components: MonitoredComponents) -> N
     builder.add("denials", sum(security.audit.denials.values()))
     for listener, count in security.count_jwks_refresh_failures().items():
         builder.add("jwks_failures", count, listener)
+
+
+async def _add_mirrors(builder: _SampleBuilder, components: MonitoredComponents) -> None:
+    for name, mirror in components.list_mirrors():
+        progress = MirrorProgress()
+        async for status in sliced(mirror.iter_statuses()):
+            progress.add(status)
+        builder.add("mirror_lag_seconds", progress.max_lag_seconds or 0, name)
+        builder.add("mirror_retrying", progress.retrying_count, name)
+        builder.add("mirror_promoting", progress.state_counts["DRAINING"] + progress.state_counts["STOPPING"], name)
+        builder.add("mirror_sync_errors", len(mirror.errors), name)
 
 
 def _add_cluster(builder: _SampleBuilder, components: MonitoredComponents) -> None:

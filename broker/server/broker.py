@@ -334,6 +334,7 @@ class Broker:
             get_metrics_config=lambda: self._config_publisher.metrics_config,
             exports_oldest_timestamps=lambda: OLDEST_TIMESTAMP.is_enabled(self._config_publisher.metrics_config),
             audit=runtime.audit,
+            get_mirrors=lambda: self.mirrors.manager,
             get_forwarder=self._get_forwarder,
             security=security,
             describe_unavailability=self._mode.describe_unavailability,

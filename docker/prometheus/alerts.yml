@@ -451,6 +451,48 @@ groups:
           description: "The broker still uses its previous keys, so it rejects tokens signed with newer ones."
           runbook: docs/how-to/alerts.md#odradekjwksrefreshfailing
 
+  - name: odradek-mirrors
+    rules:
+      - alert: OdradekMirrorFailed
+        expr: odradek_mirror_failed_partitions{job="odradek"} > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $value }} partitions of mirror {{ $labels.mirror }} on {{ $labels.instance }} have failed ({{ $labels.reason }})"
+          description: "They have diverged from the source, and are not copied until an operator chooses how to continue."
+          runbook: docs/how-to/alerts.md#odradekmirrorfailed
+      - alert: OdradekMirrorFetchFailing
+        expr: odradek_mirror_retrying_partitions{job="odradek"} > 0
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "Mirror {{ $labels.mirror }} on {{ $labels.instance }} cannot copy {{ $value }} partitions"
+          description: "The source is unreachable or rejects the mirror's requests, or the broker cannot write."
+          runbook: docs/how-to/alerts.md#odradekmirrorfetchfailing
+      - alert: OdradekMirrorLags
+        expr: odradek_mirror_max_lag_seconds{job="odradek"} > 60
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "Mirror {{ $labels.mirror }} on {{ $labels.instance }} is {{ $value | humanizeDuration }} behind"
+          description: "A forced promotion would lose the records of that period."
+          runbook: docs/how-to/alerts.md#odradekmirrorlags
+      - alert: OdradekMirrorSyncFailing
+        expr: odradek_mirror_sync_errors{job="odradek"} > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "Mirror {{ $labels.mirror }} on {{ $labels.instance }} keeps failing to synchronise"
+          description: "New topics and partitions, topic configs, group offsets or ACLs are not being copied."
+          runbook: docs/how-to/alerts.md#odradekmirrorsyncfailing
+      - alert: OdradekMirrorPromotionStuck
+        expr: sum without (state) (odradek_mirror_partitions{job="odradek", state=~"DRAINING|STOPPING"}) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "A promotion in mirror {{ $labels.mirror }} on {{ $labels.instance }} is not finishing"
+          description: "{{ $value }} partitions are still read-only."
+          runbook: docs/how-to/alerts.md#odradekmirrorpromotionstuck
+
   - name: odradek-tiered-storage
     rules:
       - alert: OdradekObjectStoreUnavailable

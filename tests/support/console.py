@@ -57,8 +57,9 @@ class FakeGroupCoordinator:
         shard = SimpleNamespace(
             all_groups=lambda: iter(self.groups_by_id.values()),
             offsets=SimpleNamespace(get_group_offsets=self.committed_offsets),
+            share_groups={},
         )
-        return [shard, SimpleNamespace(all_groups=lambda: iter(()))]
+        return [shard, SimpleNamespace(all_groups=lambda: iter(()), share_groups={})]
 
     def get_group(self, group_id: str) -> AnyGroup:
         if self.error is not None:

@@ -34,6 +34,7 @@ from odradek.storage.types import TopicPartition
 from tests.support.clocks import NOW_MS
 from tests.support.log_cleaner import CleanerHarness
 from tests.support.monitored_cluster import fake_cluster_monitor
+from tests.support.monitored_mirrors import fake_mirror_manager
 from tests.support.monitored_remote import fake_remote_monitor
 from tests.support.monitored_security import FakeSecurity
 from tests.support.partition_host import PartitionHost
@@ -134,6 +135,7 @@ class MetricsHarness:
             started_ns=0,
             retention=cast(Any, SimpleNamespace(last_run_duration_seconds=0.25)),
             get_coordinators=lambda: self.coordinators,
+            get_mirrors=fake_mirror_manager,
             security=self.security,
             remote=self.remote,
             registry=fake_schema_registry(),

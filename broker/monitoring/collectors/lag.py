@@ -82,7 +82,8 @@ groups.gauge(
 )
 groups.gauge(
     "odradek_consumer_group_last_commit_timestamp_seconds",
-    "Unix time of the group's most recent offset commit, ignoring expired and deleted offsets",
+    "Unix time of the group's most recent offset commit, ignoring expired and deleted offsets. For a group "
+    "without members, it also ignores the copied offsets of mirror topics",
     lambda row: row.snapshot.last_commit_seconds[row.position],
 )
 

@@ -10,6 +10,7 @@ from odradek.broker.monitoring.collectors import (
     lag,
     log_dirs,
     metadata,
+    mirrors,
     network,
     partitions,
     process,
@@ -25,6 +26,7 @@ _BROKER_METRICS = (
     log_dirs.METRICS,
     coordinators.METRICS,
     metadata.METRICS,
+    mirrors.METRICS,
 )
 
 
@@ -63,7 +65,7 @@ def list_metrics() -> tuple[Metric, ...]:
     from odradek.broker.monitoring.collectors import cluster, remote, schema_registry, security
 
     optional = (security, remote, schema_registry, cluster)
-    modules = (process, network, partitions, log_dirs, coordinators, metadata, requests, lag, *optional)
+    modules = (process, network, partitions, log_dirs, coordinators, metadata, mirrors, requests, lag, *optional)
     return tuple(
         chain(*(value for module in modules for value in vars(module).values() if isinstance(value, MetricSet)))
     )

@@ -19,7 +19,7 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping
 from typing import TYPE_CHECKING
 
 from odradek.broker.coordinator.group.classic.group import ClassicGroup
-from odradek.broker.coordinator.group.offsets import NO_OFFSET
+from odradek.broker.coordinator.group.offsets import MIRROR_TENANT, NO_OFFSET
 from odradek.broker.coordinator.group.records import CommittedOffset
 from odradek.broker.coordinator.group.shard import AnyGroup, GroupCoordinatorShard
 from odradek.broker.metadata.image import MetadataImage
@@ -213,6 +213,8 @@ class LagCollector:
             commits_by_partition = offsets.get(topic_name)
             if topic_offsets is None or not commits_by_partition:
                 continue
+            # The alerts infer from a recent commit that a group should be consuming in this cluster.
+            ignores_copies = not group.members and self._image.is_mirror_topic(topic_name)
             sum_committed = sum_lag = 0
             weight, count = weigh_series(group_id, topic_name), len(topic_offsets.end_offsets)
             row_count = min(count, self._partition_budget.available(tenant) // weight)
@@ -230,7 +232,9 @@ class LagCollector:
                     )
                     continue
                 sum_committed += commit.offset
-                if commit.commit_timestamp_ms > last_commit_ms:
+                if commit.commit_timestamp_ms > last_commit_ms and not (
+                    ignores_copies and commit.sender == MIRROR_TENANT
+                ):
                     last_commit_ms = commit.commit_timestamp_ms
                 if end_offset is None:
                     self._add_partition_row(

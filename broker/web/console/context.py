@@ -64,7 +64,13 @@ class PageContext(NamedTuple):
 
     def render(self, template: str, /, **variables: object) -> str:
         """Render a template with this broker's features. They are not in the model, which other releases must read."""
-        return render(template, has_schema_registry=self.components.schemas is not None, **variables)
+        manager = self.components.get_mirrors()
+        return render(
+            template,
+            has_mirrors=manager is not None and bool(manager.mirrors),
+            has_schema_registry=self.components.schemas is not None,
+            **variables,
+        )
 
 
 def _count_rows(view: object) -> int:

@@ -72,6 +72,7 @@ ENVIRONMENT.globals.update(
     SPARKLINE_HEIGHT=SPARKLINE_HEIGHT,
     SPARKLINE_WIDTH=SPARKLINE_WIDTH,
     charts=charts,
+    has_mirrors=False,
     has_schema_registry=False,
     pagination=pagination,
 )

@@ -180,6 +180,7 @@ async def show_topic(page: PageContext) -> PageRenderers:
     missing_brokers = [node_id for node_id in peer_ids if node_id not in results]
     parts = [own, *(ranges[0] for ranges in results.values() if ranges[0] is not None)]
     broker, settings = read_broker_summary(page.components, page.user), await _read_settings(page)
+    is_mirrored = page.components.is_mirror_topic(page.name)
 
     def build_detail() -> TopicDetail:
         ranges = filter(None, chain(*results.values()))
@@ -200,7 +201,7 @@ async def show_topic(page: PageContext) -> PageRenderers:
 
     def render_html() -> str:
         detail = build_detail()
-        return page.render("topic.html", page=paginate_partitions(detail), **detail._asdict())
+        return page.render("topic.html", page=paginate_partitions(detail), is_mirrored=is_mirrored, **detail._asdict())
 
     def build_json() -> dict[str, object]:
         detail = build_detail()
@@ -258,6 +259,7 @@ async def show_retention(page: PageContext) -> PageRenderers:
         partition_count=partition_count,
         offset=offset,
         log=detail,
+        is_mirrored=page.components.is_mirror_topic(page.name),
     )._replace(json_value=lambda: detail)
 
 

@@ -6,7 +6,7 @@ import json
 import sys
 from pathlib import Path
 
-from boards import cluster, groups, overview, process, requests, security, storage, tiered, topics
+from boards import cluster, groups, mirrors, overview, process, requests, security, storage, tiered, topics
 from shapes import render
 
 DASHBOARDS = (
@@ -19,6 +19,7 @@ DASHBOARDS = (
     security.BOARD,
     tiered.BOARD,
     cluster.BOARD,
+    mirrors.BOARD,
 )
 
 

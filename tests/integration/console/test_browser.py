@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import shlex
 import urllib.error
 from collections.abc import Callable
 from pathlib import Path
@@ -23,7 +24,9 @@ from tests.integration.console.dom_queries import (
     table,
     text,
 )
+from tests.support import cli
 from tests.support.broker import BrokerProcess, is_reference_run
+from tests.support.failed_mirror import run_mirror
 from tests.support.hanging_file import environment_hanging_on
 from tests.support.raw_client import RawClient, eventually
 from tests.support.tiered import create_tiered_topic, tiered_properties
@@ -288,3 +291,28 @@ def test_partitions_of_a_tiered_topic_fit_a_laptop_screen(page: Page, broker: Br
     page.set_viewport_size({"width": 1280, "height": 720})
     reload_until(page, base_url(broker) + "/topics/tiered", lambda: "Remote size" in text(page), "remote columns")
     assert page.locator("#partitions-table").evaluate("node => node.scrollWidth - node.clientWidth") == 0
+
+
+def test_failed_mirror_topic_is_found_and_promoted(page: Page, console: list[str], tmp_path: Path) -> None:
+    with run_mirror(tmp_path) as broker:
+        url = base_url(broker)
+        page.goto(url + "/mirrors")
+        rows = table(page, "mirror-partitions")
+        assert [rows["orders-0"][column] for column in ("Local end", "Source end", "Lag in records")] == ["3", "3", "0"]
+        check_keyboard_navigation_and_visible_focus(page)
+        check_text_contrast_in_light_and_dark_mode(page)
+        page.set_viewport_size(PHONE)
+        assert page.evaluate(OVERFLOWING) == []
+
+        page.goto(url)
+        page.locator("[data-kind=mirror_failed]").get_by_role("link", name="Mirrors").click()
+        expect(page.locator("#mirror-partitions tbody th")).to_have_text(["audit.log-0"])
+        command = page.locator("#mirror-failures code", has_text="--force").inner_text()
+        _, tool, _, _, *arguments = shlex.split(command)
+        cli.run(tool, *arguments, bootstrap=broker.bootstrap)
+        for topic, is_mirrored in ("orders", True), ("audit.log", False):
+            page.goto(f"{url}/topics/{topic}")
+            assert page.locator("#mirror-notice").is_visible() == is_mirrored
+            page.goto(f"{url}/topics/{topic}/produce")
+            assert page.locator("form").is_visible() != is_mirrored
+        assert console == []

@@ -69,6 +69,12 @@ PEER_LOG_START = series("odradek_cluster_peer_log_start_offset", 'topic="t", par
 OPENING = series("odradek_cluster_partitions", 'state="opening"')
 MERGE_FAILURES = series("odradek_cluster_store_failures_total", 'operation="merge"')
 COMMITS = "odradek_cluster_wal_commit_seconds"
+MIRROR_FAILED = series("odradek_mirror_failed_partitions", 'mirror="m", reason="truncated"')
+MIRROR_RETRYING = series("odradek_mirror_retrying_partitions", 'mirror="m"')
+MIRROR_LAG = series("odradek_mirror_max_lag_seconds", 'mirror="m"')
+MIRROR_ERRORS = series("odradek_mirror_sync_errors", 'mirror="m"')
+DRAINING = series("odradek_mirror_partitions", 'mirror="m", state="DRAINING"')
+STOPPING = series("odradek_mirror_partitions", 'mirror="m", state="STOPPING"')
 DAY_S = 86_400
 USABLE = series("odradek_log_dir_usable_bytes", DIRECTORY)
 
@@ -106,6 +112,13 @@ HEALTHY: Mapping[str, str] = {
     series("odradek_remote_damaged_segments"): constant(0),
     series("odradek_remote_copy_failing_partitions"): constant(0),
     series("odradek_remote_copy_lag_seconds"): constant(20),
+    MIRROR_FAILED: constant(0),
+    series("odradek_mirror_partitions", 'mirror="m", state="PAUSED"'): constant(4),
+    # A restart of the source and a short promotion must not trigger an alert.
+    MIRROR_RETRYING: "0x7 4x2 0x150",
+    MIRROR_LAG: "0x7 60+60x2 0x150",
+    MIRROR_ERRORS: "0x7 1x2 0x150",
+    DRAINING: "0x7 4x2 0x150",
     # A rolling restart must not trigger an alert.
     series("odradek_cluster_live_brokers"): "3x5 2x2 3x150",
     OPENING: "0x5 9x1 0x150",
@@ -316,6 +329,11 @@ CASES = (
         10,
         {series("odradek_cluster_offline_partitions", 'reason="loading"'): step_change(10, 0, 2)},
     ),
+    Case("OdradekMirrorFailed", 10, {MIRROR_FAILED: step_change(10, 0, 1)}),
+    Case("OdradekMirrorFetchFailing", 15, {MIRROR_RETRYING: step_change(10, 0, 4)}),
+    Case("OdradekMirrorLags", 12, {MIRROR_LAG: growing(60)}),
+    Case("OdradekMirrorSyncFailing", 20, {MIRROR_ERRORS: step_change(10, 0, 1)}),
+    Case("OdradekMirrorPromotionStuck", 10, {DRAINING: step_change(5, 4, 0), STOPPING: step_change(5, 0, 4)}),
     Case("OdradekClockSkew", 10, {series("odradek_cluster_clock_skewed"): step_change(10, 0, 1)}),
     Case("OdradekClusterShrank", 20, {series("odradek_cluster_live_brokers"): step_change(10, 3, 2)}),
     Case("OdradekBrokerFenced", 10, {series("odradek_cluster_restarts_total"): step_change(10, 0, 1)}),

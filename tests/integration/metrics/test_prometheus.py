@@ -13,6 +13,7 @@ from tests.integration.metrics.conftest import GROUP, RULES, MonitoredBroker, st
 from tests.integration.metrics.public_dashboards import NAMES, PublicName
 from tests.support import grafana
 from tests.support.broker import BrokerProcess, is_reference_run
+from tests.support.failed_mirror import run_mirror
 from tests.support.grafana import PanelQuery
 from tests.support.log_dirs import create_in, log_dirs, new_directories
 from tests.support.prometheus_server import Prometheus, promtool
@@ -34,6 +35,8 @@ SECURITY_DASHBOARD = "odradek-security"
 """Empty without security features, so tests/integration/test_http_security.py checks it."""
 TIERED_DASHBOARD = "odradek-tiered"
 """Empty without tiered storage, so it is checked with its own broker."""
+MIRRORS_DASHBOARD = "odradek-mirrors"
+"""Empty without a mirror, so it is checked with its own brokers."""
 CLUSTER_DASHBOARD = "odradek-cluster"
 """Empty on a single node, so tests/integration/cluster/test_monitoring.py checks it."""
 # Alerts that depend on the test machine's disk and speed rather than on the broker.
@@ -50,7 +53,8 @@ HOST_DEPENDENT_ALERTS = {
 
 
 @pytest.mark.parametrize(
-    "uid", sorted(grafana.dashboards().keys() - {SECURITY_DASHBOARD, TIERED_DASHBOARD, CLUSTER_DASHBOARD})
+    "uid",
+    sorted(grafana.dashboards().keys() - {SECURITY_DASHBOARD, TIERED_DASHBOARD, MIRRORS_DASHBOARD, CLUSTER_DASHBOARD}),
 )
 def test_every_panel_has_data(monitored_broker: MonitoredBroker, uid: str) -> None:
     wait_for_panels(monitored_broker.prometheus, uid)
@@ -70,6 +74,17 @@ def test_every_tiered_storage_panel_has_data(tmp_path: Path) -> None:
     finally:
         prometheus.stop()
         broker.close()
+
+
+def test_every_mirror_panel_has_data_and_divergence_fires_an_alert(tmp_path: Path) -> None:
+    with run_mirror(tmp_path) as broker:
+        prometheus = Prometheus(tmp_path / "prometheus", [RULES], {"odradek": f"{broker.host}:{broker.http_port}"})
+        try:
+            prometheus.start()
+            wait_for_panels(prometheus, MIRRORS_DASHBOARD)
+            prometheus.wait_until(lambda: prometheus.alerts()["OdradekMirrorFailed"] == "firing", what="the alert")
+        finally:
+            prometheus.stop()
 
 
 def wait_for_panels(prometheus: Prometheus, uid: str) -> None:

@@ -41,6 +41,8 @@ async def produce_record(page: PageContext) -> PageRenderers | HttpResponse:
     """Handle /topics/NAME/produce."""
     topic, form = require_topic(page), await read_form(page)
     denial = INTERNAL_TOPIC_REASON if topic.name in INTERNAL_TOPICS else find_denial(page, TOPIC_WRITE, topic.name)
+    if page.components.is_mirror_topic(topic.name):
+        denial = "A mirror topic is read-only until it is promoted."
     access, subjects = open_schemas(page), {}
     for field in ("key", "value"):
         if access and not denial and page.request.method != "POST":

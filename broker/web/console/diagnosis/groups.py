@@ -271,7 +271,10 @@ def _find_cause(consumption: Consumption, stuck: PartitionLag) -> tuple[str, str
         return (
             f"An open transaction{producer} holds the last stable offset of partition {stuck.partition} at "
             f"{blocker.first_offset:,}. A consumer with isolation.level=read_committed cannot read past it.",
-            "Make the producer commit or abort, or restart it. After 5 minutes, the transaction gets its own warning.",
+            "The producer writes to the mirror's source. Check the transaction there, and the lag of the mirror."
+            if blocker.is_mirrored
+            else "Make the producer commit or abort, or restart it. "
+            "After 5 minutes, the transaction gets its own warning.",
         )
     if stuck.may_be_marker:
         return (

@@ -225,6 +225,38 @@ class Problem(Enum):
         "Use one topic per delay, and check the event loop utilization.",
     )
 
+    # Mirrors
+    MIRROR_FAILED = ProblemType(
+        _ERROR,
+        "MirrorFailed",
+        "The source no longer matches the copy. The local records are kept, and nothing more is copied.",
+        "Choose how to continue. The Mirrors page lists the commands.",
+    )
+    MIRROR_FETCH_FAILING = ProblemType(
+        _ERROR,
+        "MirrorFetchFailing",
+        "The source is unreachable or rejects the mirror's requests, or this broker cannot write.",
+        "Find the error on the Mirrors page. The mirror keeps retrying. If the source is lost, force a promotion.",
+    )
+    MIRROR_BEHIND = ProblemType(
+        _WARNING,
+        "MirrorLags",
+        "The first copy is still running, fetches fail, or the source is written faster than it is copied.",
+        "Unless the lag in records shrinks, check the network, mirror.max.bytes.per.second and the source's quotas.",
+    )
+    MIRROR_SYNC_FAILING = ProblemType(
+        _WARNING,
+        "MirrorSyncFailing",
+        "New topics and partitions, topic configs, group offsets or ACLs are not being copied.",
+        "Find the error on the Mirrors page. The mirror keeps retrying.",
+    )
+    MIRROR_PROMOTION_STUCK = ProblemType(
+        _WARNING,
+        "MirrorPromotionStuck",
+        "Clients still use the source, a transaction is open there, or a broker or partition is unavailable.",
+        "The Mirrors page shows what the promotion is waiting for. Fix that, or cancel or force the promotion.",
+    )
+
     # Requests and the process
     REQUESTS_FAIL = ProblemType(
         _WARNING,

@@ -32,12 +32,14 @@ class OpenTransaction(NamedTuple):
     """The time since this broker first saw it hold back the last stable offset."""
     transactional_id: str | None = None
     """None unless a coordinator on this broker has the partition in the producer's current transaction."""
+    is_mirrored: bool = False
+    """Whether the partition belongs to a mirror, so that the producer and its coordinator are at the source."""
 
 
 def check_hanging(transactions: Mapping[TopicPartition, OpenTransaction], min_age_ms: int) -> Iterator[Finding]:
     """Report those `transactions` that no local coordinator knows, if they are older than `min_age_ms`."""
     for tp, transaction in transactions.items():
-        if transaction.transactional_id is None and transaction.age_ms >= min_age_ms:
+        if transaction.transactional_id is None and not transaction.is_mirrored and transaction.age_ms >= min_age_ms:
             yield Finding(
                 Problem.HANGING_TRANSACTION,
                 f"A transaction of producer id {transaction.producer_id} has been hanging in {tp} at offset "

@@ -104,6 +104,7 @@ async def _find_problems(components: MonitoredComponents) -> list[Finding]:
         *check_trends([*components.health_history.samples, current]),
         *await components.executors.run_io(HTTP_EXECUTOR, _check_process),
         *await _check_partitions(components),
+        *await _check_mirrors(components),
         *await _check_coordinators(components, coordinators),
     ]
 
@@ -147,6 +148,19 @@ async def _check_partitions(components: MonitoredComponents) -> list[Finding]:
             f"waited for up to {format_duration(max(backlog.values())[0] / 1000)} to be uploaded to the remote tier"
         )
         findings.append(Finding(Problem.UPLOAD_BACKLOG, message, topic=topic))
+    return findings
+
+
+async def _check_mirrors(components: MonitoredComponents) -> list[Finding]:
+    """Find the mirror topics with failed partitions that this broker leads."""
+    reasons: defaultdict[str, dict[int, str]] = defaultdict(dict)
+    async for status in sliced(each for _, mirror in components.list_mirrors() for each in mirror.iter_statuses()):
+        if status.state == "FAILED":
+            reasons[status.topic][status.partition] = status.error
+    findings = []
+    async for topic, found in sliced(reasons.items()):
+        message = f"Mirroring of {format_partitions(topic, found)} has failed"
+        findings.append(Finding(Problem.MIRROR_FAILED, message, topic=topic, detail=found[min(found)]))
     return findings
 
 

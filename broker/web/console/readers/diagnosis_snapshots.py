@@ -11,6 +11,7 @@ from odradek.broker.client.peers import PeerUnavailable
 from odradek.broker.coordinator.group.classic.group import ClassicGroupMember, ClassicGroupState
 from odradek.broker.coordinator.group.consumer.group import ConsumerGroupState
 from odradek.broker.coordinator.group.consumer.member import ConsumerGroupMember
+from odradek.broker.coordinator.group.offsets import MIRROR_TENANT
 from odradek.broker.coordinator.group.shard import AnyGroup, GroupCoordinatorShard
 from odradek.broker.coordinator.group.streams.group import StreamsGroup
 from odradek.broker.coordinator.transaction.state import IDLE_STATES, TransactionMetadata
@@ -64,6 +65,7 @@ async def read_open_transactions(
                 producer_id=entry.producer_id,
                 age_ms=now_ms - unstable.since_ms,
                 transactional_id=key if key is not None and tp in active[key].partitions else None,
+                is_mirrored=components.is_mirror_topic(tp.topic),
             )
     return transactions
 
@@ -104,7 +106,11 @@ class ConsumptionReader:
         lags = await self._read_lags(snapshot, {key: shard for key, (shard, _) in groups.items()})
         await self._add_peer_transactions(lags)
         async for (group_id, topic), partitions in sliced(lags.items(), self._time_slice):
-            group = groups[group_id][1]
+            shard, group = groups[group_id]
+            if not group.members and self._components.is_mirror_topic(topic):
+                commits = shard.offsets.get_group_offsets(group_id).get(topic, {})
+                if commits and all(commit.sender == MIRROR_TENANT for commit in commits.values()):
+                    continue  # its members are at the source
             commit_ages_ms = [each.commit_age_ms for each in partitions if each.commit_age_ms is not None]
             if last_commit_s := last_commits.get((group_id,)):
                 commit_ages_ms.append(self._now_ms - int(1000 * last_commit_s))
@@ -222,7 +228,9 @@ class ConsumptionReader:
                     offsets = await list_peer_offsets(client, leader, keys, LATEST, is_read_committed=True)
                 for key, offset in offsets.items():
                     if offset < (end_offsets.get(key) or 0):
-                        self._transactions[TopicPartition(*key)] = OpenTransaction(offset)
+                        tp = TopicPartition(*key)
+                        is_mirrored = self._components.is_mirror_topic(tp.topic)
+                        self._transactions[tp] = OpenTransaction(offset, is_mirrored=is_mirrored)
 
         await asyncio.gather(*(ask(leader, keys) for leader, keys in keys_by_leader.items()))
 
