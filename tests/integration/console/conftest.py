@@ -41,7 +41,8 @@ def browser() -> Iterator[Browser]:
     """
     if is_reference_run():
         pytest.skip("Apache Kafka has no console")
-    executable = require_program("chromium", "chromium-browser", package="chromium")
+    # Prefer the headless shell, because the full browser builds its own user interface for each context.
+    executable = require_program("chromium-headless-shell", "chromium", "chromium-browser", package="chromium")
     expect.set_options(timeout=TIMEOUT_S * 1000)
     with sync_playwright() as playwright:
         browser = playwright.chromium.launch(executable_path=executable, args=["--disable-gpu", "--disable-quic"])
