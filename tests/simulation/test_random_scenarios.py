@@ -56,6 +56,15 @@ def test_schema_registry(cluster_size: int, fault: str) -> None:
 
 
 @pytest.mark.external
+@pytest.mark.parametrize(("cluster_size", "workloads"), [(0, "planned forced truncation"), (2, "planned forced")])
+def test_mirrors(cluster_size: int, workloads: str) -> None:
+    """The workloads take turns by seed."""
+    find_program("initdb")
+    selected = [f"--workload=mirror-{name}" for name in workloads.split()]
+    run_simulator(f"--cluster-size={cluster_size}", "--seed=1", f"--count={len(selected)}", "--duration=25", *selected)
+
+
+@pytest.mark.external
 @pytest.mark.parametrize("cluster_size", [0, 3])
 def test_a_seed_has_the_same_trace_in_another_process(cluster_size: int) -> None:
     find_program("initdb")

@@ -13,6 +13,7 @@ from odradek.protocol.messages.alter_mirror import AlterMirrorRequest, MirrorCon
 from odradek.protocol.messages.describe_mirrors import DescribeMirrorsRequest, MirrorPartitionStatus
 from tests.simulation.client import GROUP, LEADER_ERRORS, Client, Retriable, check_error
 from tests.simulation.workloads.committed_offsets import RETRIABLE_ERRORS
+from tests.simulation.workloads.coordinators import TOPIC_RESOURCE
 from tests.simulation.workloads.ledger import EARLIEST
 from tests.simulation.workloads.records import fetch, list_offset
 from tests.support import batches
@@ -65,6 +66,18 @@ async def describe_mirror(client: Client) -> dict[Partition, MirrorPartitionStat
     return await client.retry(attempt)
 
 
+async def enable_tiering(client: Client, topic: str) -> None:
+    configs = {"remote.storage.enable": "true", "local.retention.ms": "2000"}
+    rows = [{"name": key, "config_operation": 0, "value": value} for key, value in configs.items()]
+    resource = {"resource_type": TOPIC_RESOURCE, "resource_name": topic, "configs": rows}
+
+    async def attempt() -> None:
+        response = await (await client.any_broker()).request("incremental_alter_configs", 1, resources=[resource])
+        check_error(response.responses[0].error_code, ADMIN_ERRORS, f"AlterConfigs ({response})")
+
+    await client.retry(attempt)
+
+
 async def find_offset(client: Client, partition: Partition, timestamp: int) -> int:
     return await client.retry(partial(list_offset, client, partition, timestamp))
 
@@ -74,7 +87,7 @@ async def read_batches(client: Client, partition: Partition, offset: int = 0) ->
     found: list[Batch] = []
     read = partial(fetch, client, partition, is_committed=False, expected=[ErrorCode.OFFSET_OUT_OF_RANGE])
     while True:
-        fetched = await client.retry(partial(read, offset, max_wait_ms=100))
+        fetched = await client.retry(partial(read, offset, max_wait_ms=500))
         if fetched.row.error_code:
             if (start_offset := await find_offset(client, partition, EARLIEST)) <= offset:
                 return found

@@ -9,7 +9,6 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from functools import cached_property
 
-from odradek.broker.background.mirror.model import find_mirror_topic
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.messages.alter_mirror import MirrorOperation
 from tests.simulation.client import COORDINATOR_ERRORS, LEADER_ERRORS, Client, Retriable, check_error
@@ -144,6 +143,9 @@ class PromotionWorkload(MirrorWorkload):
         member = await requests.join_group(self.operator, ACTIVE_GROUP)
         await self.create_mirror()
         await requests.commit(self.operator, ACTIVE_GROUP, PLAIN, LOCAL_COMMIT, **member)
+        for partition in INITIAL_PARTITIONS:
+            if partition != COMPACTED and self.rng.random() < 0.4:
+                await requests.enable_tiering(self.operator, partition[0])
 
     async def _create_producer(self, name: str, node_id: int) -> Producer:
         producer = Producer(Client(self.simulation, name))
@@ -255,8 +257,9 @@ class PromotionWorkload(MirrorWorkload):
         states = self.rng.choice((("STOPPING", "STOPPED"), ("STOPPED",)))
 
         def is_reached(node: Node) -> bool:
-            topic = node.is_started and find_mirror_topic(node.broker._runtime.controller.image, PLAIN[0])
-            return bool(topic) and topic.state in states
+            manager = node.broker.mirrors.manager if node.is_started else None
+            mirrors = manager.mirrors.values() if manager else ()
+            return any(topic.state in states for mirror in mirrors for topic in mirror.topics.values())
 
         while not self._is_promoted and not any(map(is_reached, self.simulation.nodes)):  # noqa: ASYNC110
             await asyncio.sleep(0.005)
