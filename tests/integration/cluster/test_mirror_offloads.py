@@ -18,7 +18,8 @@ __all__ = ["take_over"]
 
 
 @pytest.mark.parametrize("seed", range(sized(1, full=12)))
-async def test_gaps_survive_replay_offload_and_hydration(take_over: TakeOver, seed: int) -> None:
+async def test_gaps_survive_replay_offload_and_hydration(take_over: TakeOver, seed: int, monkeypatch) -> None:
+    monkeypatch.setattr("odradek.broker.cluster.catalog.merge.MERGE_FACTOR", 2)
     source = sparse_log(seed)
     for index, part in enumerate((source[:15], source[15:30], source[30:])):
         node = await take_over()
@@ -31,7 +32,7 @@ async def test_gaps_survive_replay_offload_and_hydration(take_over: TakeOver, se
         if index == 1:
             await node.offload_all()
             count = len(owned.remote)
-            partition.reconfigure(replace(partition.log.config, segment_bytes=4000))
+            partition.reconfigure(replace(partition.log.config, segment_bytes=1 << 20))
             await SegmentMerger(node.context).run_once()
             assert seed or len(owned.remote) < count
     assert await node.read_all(owned) == b"".join(source)
