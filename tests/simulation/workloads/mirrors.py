@@ -202,7 +202,8 @@ class PromotionWorkload(MirrorWorkload):
         statuses = await requests.describe_mirror(self.operator)
         self._partitions = sorted({*self._partitions, *statuses})
         for partition, status in statuses.items():
-            if status.state == "FAILED" and (partition != TRIMMED or not self._may_have_missed_records):
+            is_valid = partition == TRIMMED and self._may_have_missed_records and "deleted" in status.error
+            if status.state == "FAILED" and not is_valid:
                 raise Violation(f"false failure: {status}")
         states = {status.state for status in statuses.values()}
         if "FAILED" in states:
@@ -306,7 +307,7 @@ class PromotionWorkload(MirrorWorkload):
 
     async def verify(self) -> None:
         self.logs = {partition: await self._verify_partition(partition) for partition in self._partitions}
-        highest_id = max(batch.producer_id for log in self.logs.values() for batch in log.copied)
+        highest_id = max((batch.producer_id for log in self.logs.values() for batch in log.copied), default=-1)
         if (new_id := min(producer.producer_id for producer in self._new_producers)) <= highest_id:
             raise Violation(f"the new producer id {new_id} does not exceed the copied id {highest_id}")
         await self._verify_groups()
