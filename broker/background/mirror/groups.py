@@ -96,7 +96,7 @@ class GroupSynchronizer:
             changes, renew_before_ms = [], self._groups.offset_renewal_cutoff_ms
             async for group_id, copies in sliced(step.copies.items(), step.time_slice):
                 async for tp, copy in sliced(copies.items(), step.time_slice):
-                    offset = min(copy.offset, end_offsets[tp])
+                    offset = min(copy.offset, step.find_max_offset(tp, copy))
                     if offset < copy.offset or copy.commit_timestamp_ms < renew_before_ms:
                         changes.append(_Change(group_id, tp, Position(offset, copy.metadata)))
             await step.write(changes)
@@ -162,6 +162,12 @@ class _Step:
             self.shards[index] = await self._groups.execute(index, CoordinatorResult, tenant=MIRROR_TENANT)
         except CoordinatorError as error:
             self.fail_shard(index, _describe(error))
+
+    def find_max_offset(self, tp: TopicPartition, copy: CommittedOffset | None) -> int:
+        """Return the cap of a copy. A delayed step has old end offsets, and must not rewind a planned promotion."""
+        topic = self.topics[tp.topic]
+        is_planned = topic.state is MirrorState.DRAINING or topic.final_lags
+        return max(self.end_offsets[tp], copy.offset if is_planned and copy is not None else 0)
 
     def finish(self) -> RunMirrorStepResponse:
         current = self._groups.shards()
@@ -326,8 +332,8 @@ class _OffsetCopier:
             copies = step.copies.get(group_id, {})
             async for tp in sliced({**copies, **positions}, step.time_slice):
                 position = positions.get(tp)
-                if position is not None and position.offset > step.end_offsets[tp]:
-                    position = position._replace(offset=step.end_offsets[tp])
+                if position is not None and position.offset > (max_offset := step.find_max_offset(tp, copies.get(tp))):
+                    position = position._replace(offset=max_offset)
                 if position != _to_position(copies.get(tp)):
                     changes.append(_Change(group_id, tp, position))
         return changes

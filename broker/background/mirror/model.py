@@ -79,7 +79,7 @@ class MirrorTopic(NamedTuple):
         topic_id: The id at the destination, which differs from the source's.
         start_offsets: By partition. Records below these offsets need not be copied.
         failures: The partitions that wait for an operator.
-        final_lags: By partition, once STOPPED: the last known number of offsets that were not copied, or -1.
+        final_lags: By partition, once drained or STOPPED: the last known number of uncopied offsets, or -1.
     """
 
     name: str

@@ -76,8 +76,8 @@ class Mirror:
         self.flushable = ALL_SHARDS
         self.set_state(MirrorState.MIRRORING)
 
-    def set_state(self, state):
-        topic = MirrorTopic("t", "m", state, self.rig.topics["t"].topic_id, SOURCE_TOPIC_ID, (0, 0, 0))
+    def set_state(self, state, **fields):
+        topic = MirrorTopic("t", "m", state, self.rig.topics["t"].topic_id, SOURCE_TOPIC_ID, (0, 0, 0), **fields)
         self.rig.configs[MIRROR_TOPIC_RESOURCE, "t"] = topic.encode()
         self.rig.configs[TOPIC_RESOURCE, "t"] = {} if state is MirrorState.STOPPED else {"mirror.name": "m"}
 
@@ -235,3 +235,11 @@ async def test_the_retention_of_a_copy_starts_at_promotion(mirror):
     assert await mirror.offset() == 5
     await mirror.expire_after(days=2)
     assert await mirror.offset() is None
+
+
+async def test_delayed_steps_with_old_end_offsets_do_not_rewind_a_planned_promotion(mirror):
+    mirror.set_state(MirrorState.DRAINING)
+    await mirror.synchronizer.sync(mirror.source, CONFIG, {TP: 4})
+    mirror.set_state(MirrorState.STOPPING, final_lags=(0, 0, 0))
+    await mirror.synchronizer.seal({TP: 3})
+    assert await mirror.offset() == 5
