@@ -215,3 +215,14 @@ def test_a_definition_is_not_overwritten_or_pointed_at_another_cluster(source, d
     with pytest.raises(AlterMirrorError) as failure:
         mirror.alter(MirrorOperation.ALTER, configs={"bootstrap.servers": destination.bootstrap_servers})
     assert mirror.describe().source_cluster_id in failure.value.response.errors[0]
+
+
+@pytest.mark.parametrize("operation", [MirrorOperation.PAUSE, MirrorOperation.RESUME])
+def test_withdrawing_a_busy_topic_does_not_promote_the_idle_ones(source, topic, mirror, operation):
+    source.create_topic(f"{topic}-idle")
+    mirror.wait_until_copied(f"{topic}-idle", 0)
+    producer = source.begin_transaction(topic, "open")
+    mirror.alter(MirrorOperation.PROMOTE)
+    assert mirror.alter(operation, topics=topic).topics == [topic]
+    assert (mirror.describe().state, mirror.wait_for(f"{topic}-idle").state) == ("MIRRORING", "MIRRORING")
+    producer.abort_transaction()

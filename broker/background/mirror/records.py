@@ -135,10 +135,13 @@ def plan_transition(
     if mirror.state is MirrorState.STOPPED and not is_promotion:
         raise InvalidRequest(f"Mirror '{name}' has been promoted.")
     records: list[object] = []
-    selected = []
+    selected, still_draining, is_cancellation = [], [], False
     for topic in iter_topics(image, name):
         if topic.find_image(image) is None or not (is_selected is None or is_selected(topic.name)):
+            if topic.state is MirrorState.DRAINING:
+                still_draining.append(topic)
             continue
+        is_cancellation |= topic.state is MirrorState.DRAINING and not is_promotion
         if topic.state not in PROMOTED_STATES:
             if topic.failures and state is MirrorState.DRAINING:
                 raise InvalidRequest(f"Topic {topic.name} has failed partitions. Resume it, or force the promotion.")
@@ -155,8 +158,11 @@ def plan_transition(
             records += _store_state(image, mirror, MirrorState.STOPPED if state is MirrorState.STOPPING else state)
     elif not selected:
         raise ResourceNotFound(f"No topic of mirror '{name}' matches the regular expression.")
-    elif mirror.state is MirrorState.DRAINING and not is_promotion:  # the promotion no longer covers the whole mirror
-        records += _store_state(image, mirror, MirrorState.MIRRORING)
+    elif is_cancellation:  # otherwise the idle topics would be promoted without the one that they were waiting for
+        for topic in still_draining:
+            records += store_topic(image, topic._replace(state=MirrorState.MIRRORING))
+        if mirror.state is MirrorState.DRAINING:
+            records += _store_state(image, mirror, MirrorState.MIRRORING)
     return ControllerResult(records, sorted(selected))
 
 
