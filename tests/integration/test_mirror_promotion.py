@@ -226,3 +226,14 @@ def test_withdrawing_a_busy_topic_does_not_promote_the_idle_ones(source, topic, 
     assert mirror.alter(operation, topics=topic).topics == [topic]
     assert (mirror.describe().state, mirror.wait_for(f"{topic}-idle").state) == ("MIRRORING", "MIRRORING")
     producer.abort_transaction()
+
+
+def test_an_existing_problem_does_not_prevent_new_client_properties(source, destination, topic, mirror):
+    for side in (destination, source):
+        side.create_topic(f"{topic}-clash")
+    properties = {"bootstrap.servers": source.bootstrap_servers, "client.id": "rotated"}
+    response = mirror.alter(MirrorOperation.ALTER, configs=properties)
+    assert response.topics == [topic]
+    assert any("clash" in warning for warning in response.warnings)
+    with pytest.raises(AlterMirrorError):
+        mirror.alter(MirrorOperation.ALTER, configs={"mirror.topics.include": f"{topic}.*"})

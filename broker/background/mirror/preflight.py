@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from odradek.broker.background.mirror.context import Findings, MirrorContext
 from odradek.broker.background.mirror.mirror import ask_peer
-from odradek.broker.background.mirror.model import MirrorDefinition
+from odradek.broker.background.mirror.model import MirrorDefinition, find_mirror
 from odradek.broker.background.mirror.source import SourceCluster
 from odradek.broker.background.mirror.topics import TopicSynchronizer
 from odradek.broker.client.errors import ClientError
@@ -19,6 +19,7 @@ from odradek.protocol.messages.run_mirror_step import MirrorStep, RunMirrorStepR
 
 MAX_CHECKED_GROUPS = 1_000
 """Per source broker. The synchronisation reports the others."""
+_SCOPE_KEYS = ("mirror.topics.include", "mirror.topics.exclude", "mirror.groups.include", "mirror.acls.enable")
 
 
 async def run_preflight(
@@ -29,7 +30,10 @@ async def run_preflight(
     tenant: str,
     findings: Findings,
 ) -> list[str]:
-    """Add missing permissions, name clashes and unsupported settings to `findings`, and return the topic names."""
+    """Add missing permissions, name clashes and unsupported settings to `findings`, and return the usable topics.
+
+    They are only notes if an existing mirror still copies the same, so that its credentials can always be rotated.
+    """
     # A broker of an older release would accept writes to the mirror topics.
     probe = RunMirrorStepRequest(step=MirrorStep.DESCRIBE_PARTITIONS)
     peer_ids = [b.broker_id for b in context.controller.image.unfenced_brokers() if b.broker_id != context.node_id]
@@ -44,10 +48,13 @@ async def run_preflight(
         if config.copies_acls and not context.get_resolver().get("authorizer.class.name"):
             findings.errors.append("ACLs cannot be copied, because this broker has no authorizer.")
         if config.groups_include:
-            await gather_sliced(_check_groups(config, source, node_id, findings) for node_id in list(source.broker_ids))
+            await gather_sliced(_check_groups(config, source, node_id, findings) for node_id in source.broker_ids)
+        previous = find_mirror(context.controller.image, mirror.name)
+        if previous is not None and all(previous.configs.get(key) == mirror.configs.get(key) for key in _SCOPE_KEYS):
+            findings.errors, findings.notes = [], findings.errors + findings.notes
     except ClientError as error:
         findings.errors.append(f"The source cannot be used: {error}")
-    return sorted(synchronizer.topics)
+    return sorted(synchronizer.topics.keys() - synchronizer.errors)
 
 
 async def _check_cluster_permission(config: MirrorConfig, source: SourceCluster, findings: Findings) -> None:
