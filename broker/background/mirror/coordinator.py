@@ -84,6 +84,8 @@ class MirrorCoordinator:
             try:
                 if min(active_ids, default=-1) == context.node_id:
                     await run(findings)
+                else:
+                    self._quiet_period = None  # only the other coordinator sees the commits in the meantime
             except Exception as error:
                 unexpected = None if isinstance(error, ClientError | KafkaError) else error
                 findings.errors.insert(0, str(error) or type(error).__name__)

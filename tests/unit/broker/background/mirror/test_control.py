@@ -1,0 +1,96 @@
+"""Promotions after a change of the coordinator, and with damaged metadata."""
+
+import asyncio
+from types import SimpleNamespace as Fields
+from unittest.mock import AsyncMock, Mock
+
+import pytest
+
+from odradek.broker.background.mirror import coordinator, mirror
+from odradek.broker.background.mirror.manager import MirrorManager
+from odradek.broker.background.mirror.model import MirrorDefinition, MirrorState, MirrorTopic
+from odradek.broker.metadata.builder import MetadataImageBuilder
+from odradek.broker.metadata.image import (
+    MIRROR_RESOURCE,
+    MIRROR_TOPIC_RESOURCE,
+    TOPIC_RESOURCE,
+    MetadataImage,
+    PartitionImage,
+    TopicImage,
+)
+from odradek.protocol.messages.alter_mirror import AlterMirrorRequest, MirrorOperation
+from odradek.protocol.messages.describe_mirrors import MirrorPartitionStatus
+from odradek.protocol.messages.run_mirror_step import RunMirrorStepResponse
+
+TOPIC = TopicImage("t", b"t" * 16, (PartitionImage(1, 0, 0, (1,), (1,), (bytes(16),)),))
+CONFIGS = {"bootstrap.servers": "s", "mirror.topics.include": "t", "mirror.quiet.period.ms": "0"}
+DEFINITION, ENTRY = (MIRROR_RESOURCE, "m"), (MIRROR_TOPIC_RESOURCE, "t")
+
+
+class Controller:
+    """Has the metadata of a paused mirror, and publishes it to a manager whose steps always succeed."""
+
+    def __init__(self):
+        self.broker = Fields(broker_id=1, is_active=True)
+        configs = {
+            DEFINITION: MirrorDefinition("m", MirrorState.PAUSED, "source", CONFIGS).encode(),
+            ENTRY: MirrorTopic("t", "m", MirrorState.PAUSED, TOPIC.topic_id, b"s", (0,)).encode(),
+            (TOPIC_RESOURCE, "t"): {"mirror.name": "m"},
+        }
+        self.image = MetadataImage(
+            "c",
+            brokers={1: self.broker},
+            topics_by_id={TOPIC.topic_id: TOPIC},
+            topics_by_name={"t": TOPIC},
+            configs=configs,
+        )
+        self.refresh, self.is_promoted = AsyncMock(), asyncio.Event()
+        self.source = Mock(list_offsets=AsyncMock(return_value={("t", 0): 7}))
+        self.synchronizer = AsyncMock(errors={}, topics={"t": Fields(name="t", partitions=[0])})
+
+    async def execute(self, planner, **options):
+        records, result = planner(self.image)
+        builder = MetadataImageBuilder(self.image)
+        for record in records:
+            builder.replay(record, 0)
+        self.image, delta = builder.build(end_offset=0, epoch=0, timestamp_ms=0)
+        self.manager.on_metadata_update(delta, self.image)
+        if not self.image.is_mirror_topic("t"):
+            self.is_promoted.set()
+        return result
+
+    async def promote(self, operation):
+        self.manager = MirrorManager(Mock(node_id=1, controller=self, create_source=lambda *_: self.source))
+        try:
+            assert not (await self.manager.alter(AlterMirrorRequest(name="m", operation=operation), "")).error_message
+            await asyncio.wait_for(self.is_promoted.wait(), 30)
+        finally:
+            await self.manager.close()
+
+
+@pytest.fixture
+def controller(monkeypatch):
+    controller = Controller()
+    response = RunMirrorStepResponse(
+        partitions=[MirrorPartitionStatus(topic="t", partition=0, end_offset=7, lag_records=0)]
+    )
+    monkeypatch.setattr(mirror.Mirror, "run_step_everywhere", AsyncMock(return_value=response))
+    monkeypatch.setattr(mirror, "MirrorFetcher", lambda **_: Mock(close=AsyncMock()))
+    monkeypatch.setattr(coordinator, "TopicSynchronizer", lambda *_: controller.synchronizer)
+    monkeypatch.setattr(coordinator, "PROMOTION_INTERVAL_S", 0.001)
+    return controller
+
+
+async def test_a_returning_coordinator_begins_a_new_quiet_period(controller):
+    async def resign(findings):
+        controller.synchronizer.run.side_effect, controller.broker.is_active = None, False
+
+    controller.synchronizer.run.side_effect = resign
+    promotion = asyncio.ensure_future(controller.promote(MirrorOperation.PROMOTE))
+    for has_notes in (True, False):  # only the coordinator has notes
+        await asyncio.sleep(0)
+        while any(each.notes for each in controller.manager.mirrors["m"].findings.values()) != has_notes:  # noqa: ASYNC110
+            await asyncio.sleep(0)
+    controller.broker.is_active = True
+    await promotion
+    assert controller.synchronizer.run.await_count == 3
