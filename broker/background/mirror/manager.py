@@ -26,6 +26,7 @@ from odradek.broker.background.mirror.records import (
     iter_topics,
     plan_definition,
     plan_deletion,
+    plan_lost_topics,
     plan_transition,
 )
 from odradek.broker.client.errors import ClientError
@@ -218,7 +219,9 @@ class MirrorManager:
         return topics
 
     async def _change_state(self, request: AlterMirrorRequest) -> list[str]:
-        controller = self._context.controller
+        controller, size = self._context.controller, len(self._context.controller.image.configs)
+        if request.operation == MirrorOperation.FORCE_PROMOTE and request.topics is None and not request.validate_only:
+            await controller.execute(partial(plan_lost_topics, name=request.name), size=size)
         if request.operation == MirrorOperation.DELETE and request.topics is None:
             plan = partial(plan_deletion, name=request.name)
         elif (state := _TARGET_STATES.get(request.operation)) is None:
@@ -230,7 +233,7 @@ class MirrorManager:
             plan = partial(
                 plan_transition, name=request.name, state=state, is_selected=is_selected, start_offsets=start_offsets
             )
-        return await controller.execute(plan, validate_only=request.validate_only, size=len(controller.image.configs))
+        return await controller.execute(plan, validate_only=request.validate_only, size=size)
 
 
 async def _find_new_start_offsets(mirror: Mirror) -> dict[PartitionId, int]:

@@ -1,6 +1,8 @@
 """Mirrors and their topics, and how they are stored as config resources in the metadata.
 
 Config records need no new record type, so older releases and Kafka can still replay the metadata log.
+A resource that cannot be decoded counts as missing, because an exception in a metadata listener stops the controller.
+`odradek repair` can leave such a resource behind.
 """
 
 from collections.abc import Mapping
@@ -110,15 +112,22 @@ class MirrorTopic(NamedTuple):
 
 def find_mirror(image: MetadataImage, name: str) -> MirrorDefinition | None:
     """Return a mirror, or None if it does not exist."""
-    if not (values := dict(image.configs.get((MIRROR_RESOURCE, name), {}))):
+    values = dict(image.configs.get((MIRROR_RESOURCE, name), {}))
+    try:
+        return MirrorDefinition(name, MirrorState(values.pop(_STATE)), values.pop(_SOURCE_CLUSTER_ID), values)
+    except (KeyError, ValueError):
         return None
-    return MirrorDefinition(name, MirrorState(values.pop(_STATE)), values.pop(_SOURCE_CLUSTER_ID), values)
 
 
 def find_mirror_topic(image: MetadataImage, name: str) -> MirrorTopic | None:
     """Return the entry for a topic name, or None if no mirror has one."""
-    if (values := image.configs.get((MIRROR_TOPIC_RESOURCE, name))) is None:
+    try:
+        return _decode_topic(name, image.configs[MIRROR_TOPIC_RESOURCE, name])
+    except (KeyError, ValueError):
         return None
+
+
+def _decode_topic(name: str, values: Mapping[str, str]) -> MirrorTopic:
     failures = {}
     for key, text in values.items():
         if key.startswith(_FAILURE_PREFIX):

@@ -31,6 +31,7 @@ from odradek.broker.metadata.image import (
 from odradek.broker.metadata.snapshot import config_records, partition_record
 from odradek.broker.metadata.usage import UNLIMITED_BUDGET, MetadataBudget, measure_configs
 from odradek.config.constants import MIRROR_NAME_CONFIG, MIRROR_PROMOTION_EPOCH_CONFIG
+from odradek.protocol.uuids import ZERO_UUID
 from odradek.storage.limits import UNKNOWN_TENANT
 
 MAX_MIRRORS = 16
@@ -164,6 +165,22 @@ def plan_transition(
         if mirror.state is MirrorState.DRAINING:
             records += _store_state(image, mirror, MirrorState.MIRRORING)
     return ControllerResult(records, sorted(selected))
+
+
+def plan_lost_topics(image: MetadataImage, name: str) -> ControllerResult[None]:
+    """Prepare the forced promotion of read-only topics whose mirror or entry is lost, as after a snapshot by Kafka."""
+    records: list[object] = []
+    topics = [t for t in image.topics_by_id.values() if image.topic_config(t.name).get(MIRROR_NAME_CONFIG) == name]
+    if topics and find_mirror(image, name) is None:
+        configs = dict.fromkeys(("bootstrap.servers", "mirror.topics.include"), "unknown")
+        records += _store_state(image, MirrorDefinition(name, MirrorState.STOPPED, "", configs), MirrorState.STOPPED)
+    for topic in topics:
+        if find_mirror_topic(image, topic.name) is None:
+            starts = (0,) * len(topic.partitions)
+            records += store_topic(
+                image, MirrorTopic(topic.name, name, MirrorState.PAUSED, topic.topic_id, ZERO_UUID, starts)
+            )
+    return ControllerResult(records, None)
 
 
 def plan_deletion(image: MetadataImage, name: str) -> ControllerResult[list[str]]:

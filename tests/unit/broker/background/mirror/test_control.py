@@ -94,3 +94,17 @@ async def test_a_returning_coordinator_begins_a_new_quiet_period(controller):
     controller.broker.is_active = True
     await promotion
     assert controller.synchronizer.run.await_count == 3
+
+
+@pytest.mark.parametrize(
+    "damage",
+    [
+        {ENTRY: {"state": "PAUSED"}},
+        {DEFINITION: {"mirror.state": "PAUSED"}},
+        {DEFINITION: {"mirror.state": "OF_A_LATER_RELEASE"}},
+        {DEFINITION: {}, ENTRY: {}},
+    ],
+)
+async def test_a_topic_can_be_promoted_by_force_after_its_mirror_was_lost(controller, damage):
+    controller.image.configs.update(damage)
+    await controller.promote(MirrorOperation.FORCE_PROMOTE)
