@@ -28,8 +28,8 @@ from odradek.protocol.stored.group import GroupMetadataValue
 from odradek.protocol.stored.transaction import TransactionLogValue
 from odradek.protocol.uuids import format_uuid
 
-MIRROR_RESOURCE = 100
-"""As in `broker.metadata.image`, which the offline tools do not import."""
+MIRROR_RESOURCE_TYPES = (100, 0)
+"""MIRROR_RESOURCE of `broker.metadata.image`, and UNKNOWN, which replaces it in Kafka's snapshots."""
 
 DecodedKeyValue = tuple[Any, Any]
 RecordDecoder = Callable[[Record], DecodedKeyValue]
@@ -109,7 +109,7 @@ def cluster_metadata_decoder(record: Record) -> DecodedKeyValue:
         message, version = decode_metadata_record(record.value or b"")
     except (ProtocolError, ValueError) as error:
         return None, f"Error at {record.offset}, skipping. {error}"
-    is_mirror_config = isinstance(message, ConfigRecord) and message.resource_type == MIRROR_RESOURCE
+    is_mirror_config = isinstance(message, ConfigRecord) and message.resource_type in MIRROR_RESOURCE_TYPES
     if is_mirror_config and message.value and not message.name.startswith("mirror."):
         message.value = "[hidden]"  # a client property, which may be a credential for another cluster
     name = _WORD_START.sub("_", type(message).__name__).upper()

@@ -9,7 +9,7 @@ from odradek.broker.tools.offline.dump.decoders import (
     transaction_log_decoder,
 )
 from odradek.protocol.records.record import Record
-from odradek.protocol.stored.cluster import TopicRecord
+from odradek.protocol.stored.cluster import ConfigRecord, TopicRecord
 from odradek.protocol.stored.framing import encode_key, encode_metadata_record, encode_versioned
 from odradek.protocol.stored.group import (
     GroupMetadataKey,
@@ -67,3 +67,8 @@ def test_metadata_has_no_keys() -> None:
     )
     for value in (None, b"", b"\1\2", b"\2\2\0", b"\1\x7f\0"):
         assert cluster_metadata_decoder(record(None, value))[1].startswith("Error at 9, skipping. ")
+
+
+def test_the_credentials_of_a_mirror_stay_hidden_after_kafka_has_erased_their_resource_type() -> None:
+    config = ConfigRecord(resource_type=0, resource_name="m", name="sasl.jaas.config", value="secret")
+    assert "secret" not in str(cluster_metadata_decoder(record(None, encode_metadata_record(config))))
