@@ -43,7 +43,7 @@ from tests.bench.harness.requests import MIB, now_ms
 from tests.bench.harness.saturation import MAX_JIT_CORES
 from tests.bench.harness.services import run_postgres, run_seaweedfs
 from tests.support import batches
-from tests.support.broker import BrokerProcess
+from tests.support.broker import BrokerProcess, start_kafka_cluster
 from tests.support.cluster import DEFAULT_PROPERTIES, Cluster
 from tests.support.metrics_scraper import scrape
 from tests.support.postgres import Postgres
@@ -133,15 +133,8 @@ class Testbed:
         with self.bench.attempt("starting Kafka"):
             root = self.bench.directory
             nodes = {n: KafkaBroker(root / f"kafka-{n}", {**SINGLE_NODE, "node.id": str(n)}) for n in NODE_IDS}
-            voters = ",".join(f"{n}@{node.host}:{node.controller_port}" for n, node in nodes.items())
             self.kafka_processes.callback(kill, nodes)
-            for node in nodes.values():
-                node.properties["controller.quorum.voters"] = voters
-                node.prepare()
-            for node in nodes.values():
-                node.launch()
-            for node in nodes.values():
-                node.wait_ready()
+            start_kafka_cluster(list(nodes.values()))
             return nodes
         return {}
 

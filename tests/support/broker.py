@@ -342,6 +342,18 @@ class PreviousKafkaProcess(KafkaProcess):
         subprocess.run(command, check=True, timeout=java.TIMEOUT_S)
 
 
+def start_kafka_cluster(nodes: Sequence[KafkaProcess]) -> None:
+    """Start new nodes with different node ids as one cluster, in which each is also a controller."""
+    voters = ",".join(f"{node.node_id}@{node.host}:{node.controller_port}" for node in nodes)
+    for node in nodes:
+        node.properties["controller.quorum.voters"] = voters
+        node.prepare()
+    for node in nodes:
+        node.launch()
+    for node in nodes:
+        node.wait_ready()
+
+
 # Type of the `broker_factory` fixture: make(properties, environment=..., arguments=..., start=True).
 BrokerFactory = Callable[..., BrokerProcess]
 
