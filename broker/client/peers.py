@@ -12,8 +12,8 @@ MAX_SCHEMA_LOOKUP_CONNECTIONS = 3
 """Per peer, for further Envelopes. Produce requests wait for these lookups, so registrations must not delay them."""
 MAX_PRODUCE_CONNECTIONS = 3
 """Per peer. Dead letters have their own connections so that they do not delay transaction markers."""
-MAX_MIRROR_STEP_CONNECTIONS = 8
-"""Per peer. A step may wait for the source of its mirror, which must not delay transaction markers."""
+MAX_MIRROR_STEP_CONNECTIONS = 24
+"""Per peer. Each mirror may hold one while its source is silent, which must delay neither markers nor promotions."""
 
 
 class PeerUnavailable(Exception):

@@ -9,6 +9,8 @@ import pytest
 from odradek.broker.background.mirror import coordinator, mirror
 from odradek.broker.background.mirror.manager import MirrorManager
 from odradek.broker.background.mirror.model import MirrorDefinition, MirrorState, MirrorTopic
+from odradek.broker.background.mirror.records import MAX_MIRRORS
+from odradek.broker.client.peers import MAX_MIRROR_STEP_CONNECTIONS
 from odradek.broker.metadata.builder import MetadataImageBuilder
 from odradek.broker.metadata.image import (
     MIRROR_RESOURCE,
@@ -108,3 +110,7 @@ async def test_a_returning_coordinator_begins_a_new_quiet_period(controller):
 async def test_a_topic_can_be_promoted_by_force_after_its_mirror_was_lost(controller, damage):
     controller.image.configs.update(damage)
     await controller.promote(MirrorOperation.FORCE_PROMOTE)
+
+
+def test_mirrors_that_wait_for_silent_sources_leave_connections_for_a_forced_promotion():
+    assert MAX_MIRROR_STEP_CONNECTIONS > MAX_MIRRORS
