@@ -157,7 +157,7 @@ class MirrorCoordinator:
         sealed_groups = await self._run_group_step(MirrorStep.SEAL_GROUPS, topics, statuses, findings)
         # 2. Read the source's offsets last, so that they include what was written during the other steps.
         end_offsets = await self._read_end_offsets([metadata[topic.name] for topic in topics])
-        for topic in topics:
+        async for topic in sliced(topics):
             async for tp in sliced(_list_partitions(topic)):
                 if tp not in end_offsets:
                     return f"the source's leader of {tp}"

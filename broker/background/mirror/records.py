@@ -77,8 +77,9 @@ def get_mirror(image: MetadataImage, name: str) -> MirrorDefinition:
 
 def iter_topics(image: MetadataImage, mirror: str) -> Iterator[MirrorTopic]:
     """Yield the entries of a mirror. Scans all config resources."""
-    for kind, name in image.configs:
-        if kind == MIRROR_TOPIC_RESOURCE and (topic := find_mirror_topic(image, name)) and topic.mirror == mirror:
+    for (kind, name), values in image.configs.items():
+        is_member = kind == MIRROR_TOPIC_RESOURCE and values.get("mirror") == mirror
+        if is_member and (topic := find_mirror_topic(image, name)):
             yield topic
 
 
