@@ -11,9 +11,11 @@ from odradek.protocol.messages.alter_mirror import MirrorOperation
 from tests.integration.cluster.test_migration import migrate
 from tests.support import admin, batches, cli, log_dirs
 from tests.support.broker import BrokerProcess
+from tests.support.clocks import now_ms
 from tests.support.mirror_batches import TRANSACTIONAL, data_batch, marker_batch, producer_batch
 from tests.support.mirrors import MirrorAdmin
 from tests.support.raw_client import RawClient, eventually
+from tests.support.share_queue import ACCEPT, ShareSessionClient, join_share_group, set_group_configs
 from tests.support.tiered import tiered_properties, wait_until_remote_only
 from tests.support.transactional_producer import RawProducer, stable_offset, write_marker
 
@@ -88,8 +90,40 @@ def test_topic_is_read_only_and_keeps_its_epochs_until_promoted(source, broker_f
         assert not [key for key in admin.describe_configs(client, "t") if key.startswith("mirror.")]
         assert admin.alter_configs(client, "t", {}).error_code == 0
         check_promoted(client)
+        cli.run("topics", "--alter", "--topic=t", "--partitions=2", bootstrap=broker.bootstrap)
+        retried = data_batch(0, timestamp=now_ms(), producer_id=7, producer_epoch=0, base_sequence=0)
+        assert client.append("t", retried, 1) == 0
+    broker.kill()
+    broker.start()
+    with broker.connect() as client:
+        assert client.append("t", retried, 1) == 0  # an added partition has no copied batches
     broker.stop()
     cli.run("verify", "--jobs=1", str(broker.data_directory))
+
+
+@pytest.mark.slow
+def test_a_share_group_reads_a_chain_of_mirrors(source, broker_factory):
+    settings = SETTINGS | {"share.coordinator.state.topic.num.partitions": "1"}
+    middle, last = broker_factory(SETTINGS), broker_factory(settings)
+    first_mirror, second_mirror = copy(source, middle.bootstrap), copy(middle, last.bootstrap)
+    set_group_configs(last, "g", auto_offset_reset="earliest", assignment_interval_ms=0)
+    with last.connect() as client, ShareSessionClient(last, "g", "t") as consumer:
+        join_share_group(client, "g", "t")
+        promote(first_mirror)
+        middle.restart()
+        with middle.connect() as producer:
+            check_promoted(producer)
+        second_mirror.wait_until_copied("t", END + 2)
+        received, acquired = [], ()
+
+        def receive_all() -> bool:
+            nonlocal acquired
+            acquired = consumer.poll(*[(first, final, ACCEPT) for first, final, _ in acquired]).acquired
+            received.extend(consumer.received_offsets())
+            return END + 1 in received
+
+        eventually(receive_all)
+        assert sorted(set(received) - {LAST + 5, END}) == [FIRST, FIRST + 10, LAST, LAST + 9, END + 1]
 
 
 @pytest.mark.slow

@@ -32,6 +32,7 @@ from odradek.broker.metadata.image import BrokerImage, MetadataImage, PartitionI
 from odradek.broker.metadata.snapshot import partition_record
 from odradek.broker.metadata.topic_names import TOPIC_PROTECTIONS
 from odradek.broker.metadata.usage import UNLIMITED_BUDGET, MetadataBudget, measure_topic
+from odradek.config.constants import MIRROR_PROMOTION_EPOCH_CONFIG
 from odradek.protocol.uuids import ZERO_UUID
 
 UNASSIGNED_DIR = ZERO_UUID
@@ -233,4 +234,6 @@ def _build_added_partitions(
     partitions = [new_partition(image.brokers, replicas) for replicas in assignments]
     if None in partitions:
         raise InvalidReplicaAssignment("All brokers specified in the manual partition assignment are fenced.")
-    return [partition for partition in partitions if partition is not None]
+    # In a promoted topic, batches of a lower epoch count as copied ones, which leave no producer state.
+    epoch = int(image.topic_config(request.name).get(MIRROR_PROMOTION_EPOCH_CONFIG, 0))
+    return [partition._replace(leader_epoch=epoch) for partition in partitions if partition is not None]
