@@ -66,6 +66,11 @@ def commit_after_gap(topic: FakeTopic, *, is_removed: bool) -> None:
     topic.commit()
 
 
+def elect_compacted_replica(topic: FakeTopic) -> None:
+    topic.leader, topic.epoch = 1, 2
+    commit_after_gap(topic, is_removed=True)
+
+
 def compact_last_batch(topic: FakeTopic) -> None:
     del topic.log[END - 1]
     topic.append("next")
@@ -83,6 +88,7 @@ DIVERGENCES = {  # the change, and part of the reason
     "corrupt": (lambda topic: topic.append("bad", crc=1), "invalid"),
     "old-format": (lambda topic: topic.append("old", magic=1), "invalid"),
     "txn-marker-compacted": (partial(commit_after_gap, is_removed=True), "transaction at offset 3"),
+    "txn-compacted-at-new-leader": (elect_compacted_replica, "transaction at offset 3"),
     "txn-ended-without-marker": (change(last_stable_offset=None), "transaction at offset 3"),
 }
 HARMLESS_CHANGES = {
@@ -110,6 +116,7 @@ def test_only_diverged_partitions_fail(broker: BrokerProcess, restarts: bool) ->
     """All cases share a mirror, because a divergence takes a second to confirm."""
     changes = {name: apply for name, (apply, _) in DIVERGENCES.items()} | HARMLESS_CHANGES
     topics = {name: create_open_transaction() if name.startswith("txn") else create_topic() for name in changes}
+    topics["txn-compacted-at-new-leader"].configs = COMPACTED | {"delete.retention.ms": "3600000"}
     originals = {name: b"".join(topic.log.values()) for name, topic in topics.items()}
     with FakeSource(topics) as source:
         mirror = start_mirror(broker, source)

@@ -106,6 +106,7 @@ class MirrorPartition:
         """Prepare for the first fetch after an interruption. Raises if the local log cannot be read yet."""
         if source_epoch != self.source_epoch:
             self.source_epoch, self.source_start_offset, self._suspected_kind = source_epoch, -1, None
+            self._recent_offset = self.end_offset  # another replica may have removed the copied batches long ago
         if self.end_offset <= max(self.start_offset, self.source_start_offset):
             self.phase, self.last_batch = Phase.COPYING, None
             return
@@ -208,7 +209,7 @@ class MirrorPartition:
         """Return the open transactions whose marker may have been in a gap that compaction has left at the source.
 
         A marker outlives the last batch of its transaction by delete.retention.ms. It therefore still exists if that
-        batch was written or copied more recently.
+        batch was written, or copied from the same leader, more recently.
 
         Args:
             below_offset: The first offset of the current response.
