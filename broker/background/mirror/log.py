@@ -78,6 +78,7 @@ class _AppendPlan:
 
     Attributes:
         writes: The batches, divided into parts that each fit into a segment.
+        end_offset: The offset after them.
         leader_epoch: The log's latest epoch after these batches.
         producer_id: The largest producer id that must be reserved, or -1.
     """
@@ -88,7 +89,7 @@ class _AppendPlan:
         self.writes: list[memoryview] = []
         self.leader_epoch, self.producer_id = log.latest_epoch, -1
         start = position = epoch_count = 0
-        first_offset = end_offset = log.log_end_offset
+        first_offset = end_offset = self.end_offset = log.log_end_offset
         max_bytes = min(MAX_WRITE_BYTES, log.config.segment_bytes)
         try:
             while epoch_count < MAX_EPOCHS_PER_APPEND and (header := self._read_header(data, position, end_offset)):
@@ -102,7 +103,7 @@ class _AppendPlan:
                 if position > start and (end - start > max_bytes or end_offset - first_offset > MAX_RELATIVE_OFFSET):
                     self.writes.append(data[start:position])
                     start, first_offset = position, header.base_offset
-                position = end
+                position, self.end_offset = end, end_offset
         except (CorruptRecord, InvalidRecord):
             if not position:
                 raise
@@ -155,6 +156,14 @@ class _AppendPlan:
             raise _invalid(header, "ends a copied transaction, but compaction has removed the outcome")
 
 
+def _admit_roll(log: PartitionLog, end_offset: int) -> None:
+    """Raise InvalidRecord if a gap needs a segment beyond the limit. The log cannot postpone such a roll."""
+    state = log.state
+    needs_roll = end_offset - 1 - state.segments.active.base_offset > MAX_RELATIVE_OFFSET
+    if needs_roll and not state.stats.small_segments.try_acquire(log.tp.topic, state.count_small_segments()):
+        raise InvalidRecord(f"the gaps below offset {end_offset} exceed the limit on small segments")
+
+
 def _invalid(header: BatchHeader, problem: str) -> InvalidRecord:
     return InvalidRecord(f"the batch at offset {header.base_offset} {problem}")
 
@@ -204,6 +213,7 @@ class MirrorLogs:
         if size and (plan.leader_epoch >= partition.leader_epoch or plan.producer_id >= max(0, next_producer_id)):
             BatchSet(log.log_end_offset).parse(data[:size])  # checks the CRCs, because a reservation is permanent
             raise ReservationNeeded(plan.leader_epoch, plan.producer_id)
+        _admit_roll(log, plan.end_offset)
         for batches in plan.writes:
             partition.append_copied(batches)
         return size
@@ -219,6 +229,7 @@ class MirrorLogs:
         if offset > MAX_OFFSET:
             raise InvalidRecord(f"offset {offset} is too large")
         if offset > log.log_end_offset:
+            _admit_roll(log, offset)
             template = build_key_value_batch(
                 [(None, None, None)], timestamp=-1, base_offset=offset - 1, leader_epoch=log.latest_epoch
             )
@@ -230,6 +241,8 @@ class MirrorLogs:
         Args:
             offsets: The new offsets. Each is capped at the end of the records that consumers can read.
         """
+        # If a power failure lost these records, they would appear to have been deleted before they were copied.
+        await self.flush(partition for partition, offset in offsets.items() if offset > partition.log.recovery_point)
         targets = {}
         for partition, offset in offsets.items():
             log = partition.log

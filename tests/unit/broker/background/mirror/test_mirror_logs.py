@@ -15,10 +15,12 @@ from odradek.broker.partition.transactions import append_marker
 from odradek.broker.runtime.executors import Executors
 from odradek.config.views import LogConfig
 from odradek.storage.errors import CorruptRecord, InvalidRecord
+from odradek.storage.limits import ResourceLimit
 from odradek.storage.log.copier import LogCopier
 from odradek.storage.log.integrity import SegmentCheck
 from odradek.storage.log.partition_log import PartitionLog
 from odradek.storage.remote.metadata import RemoteLog
+from odradek.storage.segment_limit import SegmentLimit
 from tests.support import batches
 from tests.support.mirror_batches import (
     CONTROL,
@@ -258,3 +260,14 @@ async def test_copied_batches_are_delivered_on_schedule(mirror):
     assert 5 < mirror.log.log_start_offset <= mirror.log.consumable_end_offset <= 2**40
     mirror.host.timers.advance_ms(2000)
     assert mirror.log.consumable_end_offset == 2**40 + 1
+
+
+@pytest.mark.parametrize("is_skipped", [False, True])
+async def test_gaps_cannot_create_unlimited_segments(mirror, is_skipped):
+    mirror.log.state.stats.small_segments = SegmentLimit(ResourceLimit(maximum=3))
+    with pytest.raises(InvalidRecord):
+        for offset in range(0, 6 << 32, 1 << 32):
+            if is_skipped:
+                mirror.logs.skip_to(mirror.partition, offset)
+            else:
+                mirror.append(data_batch(offset))
