@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from functools import partial
 from typing import Any, cast
 
@@ -96,11 +96,13 @@ class AsyncConnection:
         config: ClientConfig,
         name: str,
         decode_in_executor: _RunInExecutor | None,
+        large_responses: asyncio.Semaphore | None,
     ) -> None:
         self._reader = reader
         self._now_s = config.now_s
         self._state = ConnectionState(name, config)
         self._decode_in_executor = decode_in_executor
+        self._large_responses = large_responses
         self._expires_s = math.inf
 
     @classmethod
@@ -113,6 +115,7 @@ class AsyncConnection:
         *,
         name: str = "the peer",
         decode_in_executor: _RunInExecutor | None = None,
+        large_responses: asyncio.Semaphore | None = None,
     ) -> AsyncConnection:
         """Connect to any address of a host, negotiate API versions and log in.
 
@@ -123,6 +126,7 @@ class AsyncConnection:
             run_in_executor: Runs the steps of the SASL login.
             name: What error messages call the broker.
             decode_in_executor: Decodes large responses. None decodes all responses on the event loop.
+            large_responses: Held while a large response is read and decoded, unless its request reserves memory.
         """
         tls_name = None if config.ssl_context is None else host
 
@@ -130,7 +134,7 @@ class AsyncConnection:
             _, reader = await asyncio.get_running_loop().create_connection(
                 _Reader, address, port, ssl=config.ssl_context, server_hostname=tls_name
             )
-            connection = cls(reader, config, name, decode_in_executor)
+            connection = cls(reader, config, name, decode_in_executor, large_responses)
             try:
                 await connection._negotiate_versions()
                 if config.sasl is not None:
@@ -170,10 +174,11 @@ class AsyncConnection:
         size = self._state.decode_size(await self._reader.read_exactly(SIZE_PREFIX_BYTES))
         if reserve is not None:
             await reserve(size)
-        decode = partial(self._state.decode_frame, await self._reader.read_exactly(size), in_flight)
         if self._decode_in_executor is None or size <= MAX_INLINE_DECODE_BYTES:
-            return decode()
-        return await self._decode_in_executor(decode)
+            return self._state.decode_frame(await self._reader.read_exactly(size), in_flight)
+        async with self._large_responses if self._large_responses and reserve is None else nullcontext():
+            data = await self._reader.read_exactly(size)
+            return await self._decode_in_executor(partial(self._state.decode_frame, data, in_flight))
 
     async def _negotiate_versions(self) -> None:
         exchange, response = self._state.negotiate_versions(), None

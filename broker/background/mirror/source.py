@@ -88,6 +88,7 @@ class SourceCluster:
         self._allowed_urls = allowed_urls
         self._secured_config: ClientConfig | None = None
         self._login_lock = asyncio.Lock()
+        self._large_responses = asyncio.Semaphore(MAX_CONCURRENT_BROKERS)
         self._addresses: dict[int, _Address] = {}
         self._pools: dict[int | None, ConnectionPool] = {}
         self._rotation = 0
@@ -257,7 +258,12 @@ class SourceCluster:
                 self._secured_config = await self._run_login_step(self._load_security)
             config = self._secured_config
         connection = await AsyncConnection.open(
-            *address, config, self._run_login_step, name="the source", decode_in_executor=self._run_in_executor
+            *address,
+            config,
+            self._run_login_step,
+            name="the source",
+            decode_in_executor=self._run_in_executor,
+            large_responses=self._large_responses,
         )
         try:
             request = MetadataRequest(topics=[], allow_auto_topic_creation=False)

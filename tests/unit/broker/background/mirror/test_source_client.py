@@ -14,6 +14,7 @@ from odradek.config.mirror import ALLOWED_URLS_KEY, parse_mirror_config, redact_
 from odradek.protocol.api_keys import ApiKey
 from odradek.protocol.messages.list_groups import ListedGroup, ListGroupsRequest, ListGroupsResponse
 from tests.support.scripted_broker import DISCONNECT, NO_RESPONSE, RawResponse, ScriptedBroker
+from tests.support.waiting import wait_until
 
 REQUIRED = {"bootstrap.servers": "s:1", "mirror.topics.include": ".*"}
 ALLOWED_URL = "https://127.0.0.1/token"
@@ -145,3 +146,26 @@ async def test_the_creator_cannot_name_files_or_urls(broker, url, options, reaso
         await source.metadata([])
     assert "secret" not in str(caught.value)
     assert not broker.connections
+
+
+async def test_all_connections_share_a_limit_on_large_responses(broker, monkeypatch):
+    monkeypatch.setattr(source_module, "MAX_CONCURRENT_BROKERS", 1)
+    decoding, counts = [], []
+
+    async def run(call):
+        decoding.append(call)
+        counts.append(len(decoding))
+        await wait_until(lambda: len(broker.requests(ApiKey.LIST_GROUPS)) == 2)
+        for _ in range(20):
+            await source.metadata([])  # small responses do not wait
+        decoding.remove(call)
+        return call()
+
+    broker.handlers[ApiKey.LIST_GROUPS] = lambda _: ListGroupsResponse(groups=[ListedGroup(group_id="g" * 9999)] * 4)
+    with (
+        connect(broker, run=run) as source,
+        closing(await source.connect(1)) as first,
+        closing(await source.connect(1)) as second,
+    ):
+        await asyncio.gather(*(each.request(ListGroupsRequest(), 0) for each in (first, second)))
+    assert counts == [1, 1]
