@@ -5,16 +5,18 @@ from dataclasses import replace
 import pytest
 
 from odradek.broker.background.mirror.log import MirrorLogs
+from odradek.broker.cluster.catalog.compaction import CompactionUploader
 from odradek.broker.cluster.catalog.hydration import LogHydrator
 from odradek.broker.cluster.catalog.merge import SegmentMerger
 from odradek.storage.log.hydration import needs_hydration
-from tests.integration.cluster.test_offloads import CACHE, TakeOver, take_over
+from tests.integration.cluster.test_offloads import CACHE, TakeOver, object_wal, take_over
 from tests.support.mirror_batches import sparse_log
 from tests.support.partition_host import NODE_ID
+from tests.support.sim.compaction import clean
 from tests.support.sim.logs import read_all
 from tests.support.sweeps import sized
 
-__all__ = ["take_over"]
+__all__ = ["object_wal", "take_over"]
 
 
 @pytest.mark.parametrize("seed", range(sized(1, full=12)))
@@ -50,3 +52,27 @@ async def test_gaps_survive_replay_offload_and_hydration(take_over: TakeOver, se
     while needs_hydration(log):
         await LogHydrator(node.context).prepend_segment(log)
     assert read_all(log) == expected
+
+
+@pytest.mark.usefixtures("object_wal")
+@pytest.mark.parametrize("policy", ["delete", "compact"])
+@pytest.mark.parametrize("seed", range(sized(1, full=6)))
+async def test_gaps_survive_wal_objects_links_and_compaction(take_over: TakeOver, seed: int, policy: str) -> None:
+    source, config = sparse_log(seed), replace(CACHE, mirror_name="m", cleanup_policy=frozenset({policy}))
+    for part in (source[:10], source[10:]):
+        node = await take_over()
+        node.epoch += 5
+        owned, logs = await node.open(config=config), MirrorLogs(node.host.manager)
+        logs.append(owned.partition, memoryview(b"".join(part)), next_producer_id=100)
+        assert await logs.flush([owned.partition])
+    await node.offload_all()
+    log, checkpoint, uploader = owned.partition.log, None, CompactionUploader(node.context, lambda _: None)
+    while policy == "compact" and (result := clean(log, node.host.fs, node.host.clock, checkpoint)):
+        checkpoint = result.end_offset
+        while await uploader.run_once():
+            pass
+    expected = await node.read_all(owned)
+    assert (expected == b"".join(source)) == (policy == "delete")
+    node = await take_over()
+    node.epoch += 5
+    assert await node.read_all(await node.open(config=config)) == expected
