@@ -17,7 +17,7 @@ from functools import partial
 from typing import NamedTuple
 
 from odradek.broker.background.mirror.model import find_mirror_topic
-from odradek.broker.background.mirror.source import SourceCluster, split, to_printable
+from odradek.broker.background.mirror.source import SourceCluster, split
 from odradek.broker.background.mirror.source_groups import list_groups
 from odradek.broker.client.errors import ClientError, format_error_code
 from odradek.broker.metadata.access import acl_record
@@ -83,7 +83,7 @@ async def sync_acls(
             ):
                 return
     except MetadataError as error:
-        raise ClientError(to_printable(f"Cannot store the source's ACLs: {error}")) from error
+        raise ClientError(f"Cannot store the source's ACLs: {error}") from error
 
 
 async def _describe_acls(source: SourceCluster) -> list[Acl]:
@@ -112,7 +112,7 @@ async def _list_group_names(source: SourceCluster, config: MirrorConfig, acls: l
     """Return the included groups that exist or have a literal ACL, in order."""
     listing = await list_groups(source, config)
     if listing.errors:
-        raise ClientError(to_printable(listing.errors[0]))
+        raise ClientError(listing.errors[0])
     names = dict.fromkeys(listing.groups)
     async for acl in sliced(acls):
         is_literal_group = acl.resource_type == ResourceType.GROUP and acl.pattern_type == PatternType.LITERAL

@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 from odradek.broker.background.mirror.groups import GroupSynchronizer
 from odradek.broker.background.mirror.log import MirrorLogs
-from odradek.broker.background.mirror.source import SourceCluster
+from odradek.broker.background.mirror.source import SourceCluster, to_printable
 from odradek.broker.client.peers import Peers
 from odradek.broker.metadata.controller.base import Controller
 from odradek.broker.partition.manager import PartitionManager
@@ -15,7 +15,6 @@ from odradek.storage.env.clock import Clock, Rng
 from odradek.storage.limits import ResourceLimit
 
 MAX_MESSAGES = 50
-MAX_MESSAGE_LENGTH = 1_000
 
 
 class MirrorContext(NamedTuple):
@@ -50,5 +49,6 @@ class Findings:
 def limit_messages(messages: list[str]) -> list[str]:
     """Remove duplicates and limit the number and length of messages, whose content the source can influence."""
     distinct = list(dict.fromkeys(messages))
-    kept = ["".join(filter(str.isprintable, message[:MAX_MESSAGE_LENGTH])) for message in distinct[:MAX_MESSAGES]]
-    return kept if len(kept) == len(distinct) else [*kept, f"{len(distinct) - len(kept)} more messages are omitted."]
+    if len(distinct) > MAX_MESSAGES:
+        distinct[MAX_MESSAGES - 1 :] = [f"{len(distinct) - MAX_MESSAGES + 1} more messages are omitted."]
+    return list(map(to_printable, distinct))

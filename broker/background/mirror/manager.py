@@ -29,6 +29,7 @@ from odradek.broker.background.mirror.records import (
     plan_lost_topics,
     plan_transition,
 )
+from odradek.broker.background.mirror.source import to_printable
 from odradek.broker.client.errors import ClientError
 from odradek.broker.coordinator.runtime.regex import compile_regex
 from odradek.broker.metadata.errors import InvalidConfiguration, InvalidRequest
@@ -179,9 +180,9 @@ class MirrorManager:
                 operation = MirrorOperation(request.operation).name
                 logger.info("mirror changed mirror=%s operation=%s tenant=%r", request.name, operation, tenant)
         except KafkaError as error:
-            response.error_code, response.error_message = error.error_code, limit_messages([str(error)])[0]
+            response.error_code, response.error_message = error.error_code, to_printable(str(error))
         except (InvalidConfig, ClientError) as error:
-            response.error_code, response.error_message = ErrorCode.INVALID_CONFIG, limit_messages([str(error)])[0]
+            response.error_code, response.error_message = ErrorCode.INVALID_CONFIG, to_printable(str(error))
         except TimeoutError:
             response.error_code = ErrorCode.REQUEST_TIMED_OUT
             response.error_message = "The source or the controller did not respond in time."

@@ -19,7 +19,7 @@ from odradek.broker.background.mirror.source import SourceCluster
 from odradek.broker.metadata.controller.partitions import NewPartitions, plan_create_partitions
 from odradek.broker.metadata.controller.result import ControllerResult
 from odradek.broker.metadata.controller.topics import NewTopic, TopicControlContext, plan_create_topics
-from odradek.broker.metadata.errors import MetadataError, MetadataLimitReached, PolicyViolation
+from odradek.broker.metadata.errors import MetadataError, PolicyViolation
 from odradek.broker.metadata.image import TOPIC_RESOURCE, MetadataImage
 from odradek.broker.metadata.snapshot import config_records
 from odradek.broker.metadata.topic_names import TOPIC_PROTECTIONS, protected_topics
@@ -254,7 +254,7 @@ class TopicSynchronizer:
             execute = self._context.controller.execute_with_policy
             try:
                 errors = await execute(plan, validate_only=self._validate_only, size=size)
-            except (MetadataLimitReached, PolicyViolation) as error:  # the other topics and the groups must continue
+            except PolicyViolation as error:  # a size limit; the other topics and the groups must continue
                 errors = {topic.name: str(error) for topic in topics}
             self.errors.update(errors)
 

@@ -7,6 +7,7 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 
 from odradek.broker.background.mirror import coordinator, mirror
+from odradek.broker.background.mirror.context import limit_messages
 from odradek.broker.background.mirror.manager import MirrorManager
 from odradek.broker.background.mirror.model import MirrorDefinition, MirrorState, MirrorTopic
 from odradek.broker.background.mirror.records import MAX_MIRRORS
@@ -114,3 +115,9 @@ async def test_a_topic_can_be_promoted_by_force_after_its_mirror_was_lost(contro
 
 def test_mirrors_that_wait_for_silent_sources_leave_connections_for_a_forced_promotion():
     assert MAX_MIRROR_STEP_CONNECTIONS > MAX_MIRRORS
+
+
+def test_the_count_of_omitted_messages_survives_being_passed_on():
+    limited = limit_messages([f"\x1b{number}" for number in range(200)])
+    assert limit_messages(limited) == limited
+    assert all(map(str.isprintable, limited))
