@@ -236,7 +236,7 @@ class FetchLoop:
             if header.base_offset < partition.end_offset:
                 records = records[header.size_bytes :]
         first_offset, has_checked_markers = partition.end_offset, False
-        for run in _split(records):
+        for run in _split(records, partition.next_offset, partition.source_end_offset):
             if run.first.base_offset < partition.end_offset:
                 raise partition.truncated(f"its batch at offset {run.first.base_offset} overlaps the copy")
             if partition.end_offset < min(partition.start_offset, run.first.base_offset):
@@ -257,7 +257,7 @@ class FetchLoop:
             data = data[self._owner.append(partition, data) :]
 
     async def _abort_transactions(self, partition: MirrorPartition, gap_end_offset: int) -> None:
-        if markers := partition.build_abort_markers(gap_end_offset, self._owner.clock.now_ms()):
+        if markers := partition.build_abort_markers(gap_end_offset):
             await self._append(partition, memoryview(markers))
 
     async def _skip_to(self, partition: MirrorPartition, offset: int) -> None:
@@ -371,12 +371,16 @@ def _may_follow_lost_marker(header: BatchHeader, previous_end_offset: int) -> bo
     return header.base_offset > previous_end_offset or (not header.record_count and header.is_control)
 
 
-def _split(records: memoryview) -> Iterator[_Run]:
+def _split(records: memoryview, next_offset: int, high_watermark: int) -> Iterator[_Run]:
     """Divide the complete batches into short runs. The first gap begins a run, so that it can be checked."""
     start = end = 0
     headers: list[BatchHeader] = []
     has_gap = False
     for position, header in iter_batches(records):
+        # The CRC does not cover the base offset. Kafka may return batches above the high watermark, but no gaps.
+        if header.base_offset > max(next_offset, high_watermark):
+            raise CorruptBatch(f"a batch has offset {header.base_offset}, but the log ends at offset {high_watermark}")
+        next_offset = header.next_offset
         if headers:
             is_first_gap = not has_gap and _may_follow_lost_marker(header, headers[-1].next_offset)
             if is_first_gap or len(headers) == MAX_APPEND_BATCHES or position - start >= MAX_APPEND_BYTES:

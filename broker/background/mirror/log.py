@@ -38,6 +38,7 @@ from odradek.storage.errors import CorruptRecord, InvalidRecord, StorageError
 from odradek.storage.limits import UNKNOWN_TENANT
 from odradek.storage.log.append import BatchSet
 from odradek.storage.log.partition_log import PartitionLog
+from odradek.storage.producers.state import ProducerStateEntry
 from odradek.storage.segment.indexes import MAX_RELATIVE_OFFSET
 
 logger: Final = logging.getLogger(__name__)
@@ -298,9 +299,14 @@ class MirrorLogs:
         return self._partitions.find(partition.tp) is partition and partition.is_leader
 
 
-def _abort_transactions(partition: Partition) -> None:
-    log = partition.log
-    markers = [
+def list_open_transactions(log: PartitionLog) -> list[ProducerStateEntry]:
+    """Return the producers whose transaction has no marker yet."""
+    return [entry for entry in log.active_producers() if entry.has_ongoing_transaction]
+
+
+def build_abort_markers(log: PartitionLog, leader_epoch: int) -> list[bytearray]:
+    """Return a marker for each open transaction, with offsets from the log end offset on."""
+    return [
         build_marker(
             is_abort=True,
             producer_id=entry.producer_id,
@@ -308,11 +314,13 @@ def _abort_transactions(partition: Partition) -> None:
             coordinator_epoch=0,
             timestamp=log.state.clock.now_ms(),
             base_offset=offset,
-            leader_epoch=partition.leader_epoch,
+            leader_epoch=leader_epoch,
         )
-        for offset, entry in enumerate(log.active_producers(), log.log_end_offset)
-        if entry.has_ongoing_transaction
+        for offset, entry in enumerate(list_open_transactions(log), log.log_end_offset)
     ]
-    if markers:
+
+
+def _abort_transactions(partition: Partition) -> None:
+    if markers := build_abort_markers(partition.log, partition.leader_epoch):
         partition.append_copied(b"".join(markers))
         logger.info("aborted mirrored transactions partition=%s count=%d", partition.tp, len(markers))

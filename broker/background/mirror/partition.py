@@ -7,6 +7,7 @@ would miss a source that has lost unflushed records and has written others in th
 from collections.abc import Callable
 from enum import Enum, auto
 
+from odradek.broker.background.mirror.log import build_abort_markers, list_open_transactions
 from odradek.broker.background.mirror.model import FailureKind, MirrorTopic, PartitionFailure
 from odradek.broker.partition.errors import HighWatermarkBehind
 from odradek.broker.partition.partition import Partition
@@ -14,7 +15,6 @@ from odradek.broker.runtime.backoff import Backoff
 from odradek.broker.runtime.timeouts import loop_time_s
 from odradek.protocol.messages.fetch import FetchPartition, PartitionData
 from odradek.protocol.records.batch import DELETE_HORIZON_BIT, HEADER_SIZE, BatchHeader, parse_header
-from odradek.protocol.records.control import build_marker
 from odradek.storage.errors import OffsetInRemoteTier
 from odradek.storage.log.partition_log import PartitionLog
 from odradek.storage.producers.state import ProducerStateEntry
@@ -220,7 +220,7 @@ class MirrorPartition:
             self._recent_offset, self._recent_since_s = below_offset, loop_time_s()
         return [
             entry
-            for entry in self._list_open_transactions()
+            for entry in list_open_transactions(self.local.log)
             if entry.last_offset < self._recent_offset and not 0 <= now_ms - entry.last_timestamp < retention_ms
         ]
 
@@ -229,31 +229,16 @@ class MirrorPartition:
         config, has_records = self.local.log.config, self.end_offset > self.start_offset
         return config.is_compact and has_records and self.measure_lag_s() * 1000 > config.delete_retention_ms
 
-    def build_abort_markers(self, gap_end_offset: int, now_ms: int) -> bytes:
+    def build_abort_markers(self, gap_end_offset: int) -> bytes:
         """Return markers that abort the open transactions within offsets that the operator has chosen to skip.
 
         Their real markers may be among the skipped offsets, so the producer's next marker must not decide them.
         """
-        entries = self._list_open_transactions()
+        log = self.local.log
+        entries = list_open_transactions(log)
         if len(entries) > gap_end_offset - self.end_offset:
             raise lost_marker(entries[0].current_txn_first_offset)
-        return b"".join(
-            build_marker(
-                is_abort=True,
-                producer_id=entry.producer_id,
-                producer_epoch=entry.producer_epoch,
-                coordinator_epoch=max(entry.coordinator_epoch, 0),
-                timestamp=now_ms,
-                base_offset=offset,
-                leader_epoch=self.local.log.latest_epoch,
-            )
-            for offset, entry in enumerate(entries, self.end_offset)
-        )
-
-    def _list_open_transactions(self) -> list[ProducerStateEntry]:
-        if self.local.log.state.producers.first_undecided_offset is None:
-            return []
-        return [entry for entry in self.local.log.active_producers() if entry.has_ongoing_transaction]
+        return b"".join(build_abort_markers(log, log.latest_epoch))
 
 
 def lost_marker(first_offset: int) -> Divergence:
