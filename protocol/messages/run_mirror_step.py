@@ -22,7 +22,7 @@ class MirrorStep(IntEnum):
     SEAL_GROUPS = 4
     """Cap the copied offsets at the end offsets and make them durable, without contacting the source."""
     DESCRIBE_PARTITIONS = 5
-    """Like DESCRIBE, without the errors and notes of the coordinator."""
+    """Reports only the partitions that are known to match the source, whose group offsets may therefore be copied."""
 
 
 @message

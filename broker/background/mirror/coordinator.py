@@ -230,9 +230,11 @@ class MirrorCoordinator:
         """Return some of the groups that a step has changed, or None if it has not succeeded for all groups."""
 
         def find_end_offset(topic: MirrorTopic, tp: TopicPartition) -> int:
-            # After a divergence, the source's group offsets refer to other records.
-            is_usable = tp in statuses and (step != MirrorStep.SYNC_GROUPS or tp.partition not in topic.failures)
-            return statuses[tp].end_offset if is_usable else -1
+            if tp not in statuses:
+                return -1
+            # After a divergence, even an unconfirmed one, the source's group offsets refer to other records.
+            may_have_diverged = tp.partition in topic.failures or statuses[tp].error
+            return -1 if may_have_diverged and step == MirrorStep.SYNC_GROUPS else statuses[tp].end_offset
 
         if not topics:
             return []

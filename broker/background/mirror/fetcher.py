@@ -116,6 +116,10 @@ class MirrorFetcher:
                 status.state = MirrorState.FAILED.value
         return status
 
+    def is_verified(self, topic: str, index: int) -> bool:
+        """Return whether the source is known to continue a partition's log."""
+        return (known := self._partitions.get((topic, index))) is not None and known.is_verified
+
     async def close(self) -> None:
         """Stop copying and close the fetch connections."""
         self._topics = {}

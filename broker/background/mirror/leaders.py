@@ -57,7 +57,7 @@ class SourceLeaders:
         """Return where to fetch a partition, and its leader epoch there.
 
         Raises:
-            Divergence: The topic has been deleted or recreated.
+            Divergence: The topic has been deleted or recreated, or has lost the partition.
             ClientError: The partition is unavailable.
         """
         name = partition.topic.name
@@ -72,7 +72,9 @@ class SourceLeaders:
                 kind, f"The source topic was {event}. The local log ends at offset {partition.end_offset}."
             )
         raise_for_error(topic.error_code)
-        if (leader := self._leaders.get(partition.tp)) is None or leader.leader_id < 0:
+        if (leader := self._leaders.get(partition.tp)) is None:
+            raise partition.truncated("its topic no longer has this partition")
+        if leader.leader_id < 0:
             raise ResponseError(ErrorCode.LEADER_NOT_AVAILABLE)
         if leader.leader_epoch > MAX_LEADER_EPOCH:
             raise Divergence(FailureKind.INVALID_DATA, f"The source's leader epoch {leader.leader_epoch} is too large.")
@@ -88,7 +90,7 @@ class SourceLeaders:
             last_epoch = partition.last_batch.partition_leader_epoch if partition.last_batch else -1
             return 0 <= leader.leader_epoch < max(partition.source_epoch, last_epoch)
         topic = self._topics.get(partition.topic.name)
-        return topic is not None and self._is_gone(partition.topic.name, topic)
+        return topic is not None and topic.error_code in (ErrorCode.NONE, ErrorCode.UNKNOWN_TOPIC_OR_PARTITION)
 
     async def _poll(self, node_id: int, request: MetadataRequest) -> bool:
         try:

@@ -116,12 +116,14 @@ class Mirror:
 
     async def _run_step(self, request: RunMirrorStepRequest) -> RunMirrorStepResponse:
         context, step = self._context, request.step
-        if step in (MirrorStep.DESCRIBE, MirrorStep.DESCRIBE_PARTITIONS):
-            response = RunMirrorStepResponse(partitions=await collect(self.iter_statuses()))
-            if step == MirrorStep.DESCRIBE:
-                response.errors = self.errors
-                response.notes = [note for findings in self.findings.values() for note in findings.notes]
-            return response
+        if step == MirrorStep.DESCRIBE:
+            notes = [note for findings in self.findings.values() for note in findings.notes]
+            partitions = await collect(self.iter_statuses())
+            return RunMirrorStepResponse(partitions=partitions, errors=self.errors, notes=notes)
+        if step == MirrorStep.DESCRIBE_PARTITIONS:
+            is_verified = self.fetcher.is_verified
+            partitions = [s async for s in sliced(self.iter_statuses()) if is_verified(s.topic, s.partition)]
+            return RunMirrorStepResponse(partitions=partitions)
         requested = {topic.topic_id: topic.end_offsets async for topic in sliced(request.topics)}
         topics = [t for t in self.topics.values() if t.topic_id in requested and t.state is not MirrorState.STOPPED]
         if len(topics) < len(requested):  # a group step must not be reported as complete for only some of its topics

@@ -1,0 +1,70 @@
+"""A source whose files were damaged or restored from a backup does not damage the copy."""
+
+import shutil
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from odradek.protocol.messages.alter_mirror import MirrorOperation
+from tests.support import batches
+from tests.support.broker import BrokerProcess, is_reference_run
+from tests.support.fake_source import FakeSource, FakeTopic
+from tests.support.mirrors import MirrorAdmin
+from tests.support.offsets import commit
+from tests.support.raw_client import eventually
+from tests.support.transactional_producer import fetch_offset
+
+pytestmark = [pytest.mark.slow, pytest.mark.skipif(is_reference_run(), reason="Apache Kafka has no mirrors")]
+
+
+@pytest.fixture
+def destination(tmp_path_factory: pytest.TempPathFactory) -> Iterator[BrokerProcess]:
+    with closing(BrokerProcess(tmp_path_factory.mktemp("destination"))) as process:
+        process.start()
+        yield process
+
+
+def write_and_commit(source: BrokerProcess, value: str, committed_offset: int) -> None:
+    with source.connect() as client:
+        client.append("orders", batches.from_values(value, value, value))
+        commit(client, "readers", "orders", committed_offset)
+
+
+def test_a_restored_source_fails_partitions_and_moves_no_group(destination: BrokerProcess, tmp_path: Path) -> None:
+    with closing(BrokerProcess(tmp_path)) as source, destination.connect() as client:
+        source.start()
+        with source.connect() as source_client:
+            source_client.create_topic("orders")
+            shutil.copytree(source.data_directory, tmp_path / "backup")
+            source_client.request("create_partitions", 3, topics=[{"name": "orders", "count": 2, "assignments": None}])
+        write_and_commit(source, "lost", 1)
+        mirror = MirrorAdmin(destination.bootstrap, "restored").create(source.bootstrap, "orders")
+        mirror.wait_until_copied("orders", 0, partition=1)
+        eventually(lambda: fetch_offset(client, "readers", "orders", stable=False) == (1, 0))
+        mirror.alter(MirrorOperation.PAUSE)
+        source.kill()
+        shutil.rmtree(source.data_directory)
+        (tmp_path / "backup").rename(source.data_directory)
+        source.start()
+        write_and_commit(source, "other", 3)
+        mirror.alter(MirrorOperation.RESUME)
+        mirror.wait_for("orders", state="FAILED")
+        assert fetch_offset(client, "readers", "orders", stable=False) == (1, 0)
+        mirror.wait_for("orders", partition=1, state="FAILED")
+
+
+def test_a_damaged_base_offset_is_not_copied(destination: BrokerProcess) -> None:
+    topic = FakeTopic()
+    topic.append("first")
+    topic.append("second")
+    intact = topic.log[1]
+    topic.log[1] = (1 << 20).to_bytes(8) + intact[8:]
+    with FakeSource({"orders": topic}) as source:
+        mirror = MirrorAdmin(destination.bootstrap, "damaged")
+        mirror.create(source.brokers[0].address, ".*", {"mirror.groups.include": ""})
+        assert mirror.wait_for("orders", state="FAILED").end_offset == 1
+        topic.log[1] = intact
+        mirror.alter(MirrorOperation.RESUME)
+        mirror.wait_until_copied("orders", 2)
