@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Sequence
+from operator import attrgetter
 from typing import NamedTuple
 
 from tests.simulation.runtime.kernel import Violation
@@ -62,7 +63,11 @@ class PromotedLog(NamedTuple):
         if not any(is_local):
             raise Violation(f"{partition} has lost all local writes")
         count = is_local.index(True)
-        while count and (last := log[count - 1]).attributes & batches.CONTROL and is_abort(last) and last not in source:
+        identify = attrgetter("base_offset", "partition_leader_epoch", "producer_id")  # compaction preserves these
+        originals = set(map(identify, source))
+        while count and (last := log[count - 1]).attributes & batches.CONTROL and is_abort(last):
+            if identify(last) in originals:
+                break
             count -= 1
         return cls(partition, log[:count], log[count:])
 
