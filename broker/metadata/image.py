@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from odradek.broker.metadata.access import AccessImage
-from odradek.config.constants import MIRROR_NAME_CONFIG
+from odradek.config.constants import MIRROR_NAME_CONFIG, MIRROR_PROMOTION_EPOCH_CONFIG
 from odradek.protocol.uuids import RESERVED_UUID_COUNT
 from odradek.storage.limits import UNKNOWN_TENANT
 from odradek.storage.types import TopicPartition
@@ -170,6 +170,10 @@ class MetadataImage:
     def is_mirror_topic(self, name: str) -> bool:
         """Return whether the topic with this `name` belongs to a mirror and has not been promoted."""
         return MIRROR_NAME_CONFIG in self.topic_config(name)
+
+    def promotion_epoch(self, name: str) -> int:
+        """Return the leader epoch in which a mirror topic became writable, or 0 for any other topic."""
+        return int(self.topic_config(name).get(MIRROR_PROMOTION_EPOCH_CONFIG, 0))
 
     def partition(self, topic_partition: TopicPartition) -> PartitionImage | None:
         """Return a partition, or None if it does not exist.

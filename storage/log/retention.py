@@ -387,8 +387,9 @@ def detach_segments(
     save_snapshots = []
     if state.config.remote_storage_enable and not retained_snapshots:
         base_offsets = [segment.base_offset for segment in segments]
+        epoch = state.config.first_local_epoch
         save_snapshots = [
-            partial(ensure_snapshot, state.fs, state.path, state.tp, base_offsets[:count], end_offset)
+            partial(ensure_snapshot, state.fs, state.path, state.tp, base_offsets[:count], end_offset, epoch)
             for count, end_offset in enumerate(map(state.segment_end_offset, segments), 1)
             if end_offset > state.offsets.log_start_offset
         ]

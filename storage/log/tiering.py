@@ -87,7 +87,12 @@ def find_remote_retention_start(state: LogState, now_ms: int) -> int:
 
 
 def ensure_snapshot(
-    fs: FileSystem, directory: str, tp: TopicPartition, base_offsets: Sequence[int], end_offset: int
+    fs: FileSystem,
+    directory: str,
+    tp: TopicPartition,
+    base_offsets: Sequence[int],
+    end_offset: int,
+    first_local_epoch: int,
 ) -> bytes:
     """Return the producer snapshot at the end of some sealed segments, and fsync its file. May run in any thread.
 
@@ -100,6 +105,7 @@ def ensure_snapshot(
         tp: The partition.
         base_offsets: Base offsets of consecutive sealed segments, ascending.
         end_offset: Base offset of the segment after them.
+        first_local_epoch: See `LogConfig.first_local_epoch`.
 
     Raises:
         OSError: A file operation failed.
@@ -110,13 +116,15 @@ def ensure_snapshot(
             file.sync()
         return data
     logger.warning("rebuilding producer snapshot path=%s", path)
-    data = rebuild_snapshot(fs, directory, tp, base_offsets)
+    data = rebuild_snapshot(fs, directory, tp, base_offsets, first_local_epoch)
     with suppress(DiskFull):  # uploading and deleting the segments is what frees space
         fs.write_file(path, data)
     return data
 
 
-def rebuild_snapshot(fs: FileSystem, directory: str, tp: TopicPartition, base_offsets: Sequence[int]) -> bytes:
+def rebuild_snapshot(
+    fs: FileSystem, directory: str, tp: TopicPartition, base_offsets: Sequence[int], first_local_epoch: int
+) -> bytes:
     """Return the producer snapshot at the end of some segments, by replaying those after the latest valid snapshot.
 
     Reads whole segments, and writes nothing.
@@ -126,11 +134,13 @@ def rebuild_snapshot(fs: FileSystem, directory: str, tp: TopicPartition, base_of
         directory: Path of the partition directory.
         tp: The partition.
         base_offsets: Base offsets of consecutive sealed segments, ascending.
+        first_local_epoch: See `LogConfig.first_local_epoch`.
 
     Raises:
         OSError: A read failed.
     """
     producers, start = ProducerStateManager(tp), 0
+    producers.first_local_epoch = first_local_epoch
     for index in reversed(range(len(base_offsets))):
         with suppress(FileNotFoundError, CorruptSnapshot):
             entries = decode_snapshot(fs.read_file(snapshot_path(directory, base_offsets[index])))

@@ -411,7 +411,12 @@ class SegmentUpload(RangeUpload):
         super().open()
         with self._translate_errors():
             self._producer_snapshot = ensure_snapshot(
-                self._fs, self._snapshot.path, self._state.tp, self._base_offsets, self.offsets.end_offset
+                self._fs,
+                self._snapshot.path,
+                self._state.tp,
+                self._base_offsets,
+                self.offsets.end_offset,
+                self._state.config.first_local_epoch,
             )
 
     def finish(self, partition: TopicIdPartition, segment_id: bytes) -> UploadedIndexes:

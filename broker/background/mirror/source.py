@@ -50,6 +50,7 @@ MAX_RESPONSE_ELEMENTS = 2_000_000
 """Enough for the metadata of 200,000 partitions with three replicas."""
 MAX_BROKERS = 1_000
 MAX_CONCURRENT_BROKERS = 8
+MAX_LARGE_RESPONSES = 2
 MAX_CONNECTIONS = 2
 """Per source broker, not counting those from `connect`."""
 MAX_ERROR_LENGTH = 500
@@ -88,7 +89,7 @@ class SourceCluster:
         self._allowed_urls = allowed_urls
         self._secured_config: ClientConfig | None = None
         self._login_lock = asyncio.Lock()
-        self._large_responses = asyncio.Semaphore(MAX_CONCURRENT_BROKERS)
+        self._large_responses = asyncio.Semaphore(MAX_LARGE_RESPONSES)
         self._addresses: dict[int, _Address] = {}
         self._pools: dict[int | None, ConnectionPool] = {}
         self._rotation = 0

@@ -32,7 +32,6 @@ from odradek.broker.metadata.image import BrokerImage, MetadataImage, PartitionI
 from odradek.broker.metadata.snapshot import partition_record
 from odradek.broker.metadata.topic_names import TOPIC_PROTECTIONS
 from odradek.broker.metadata.usage import UNLIMITED_BUDGET, MetadataBudget, measure_topic
-from odradek.config.constants import MIRROR_PROMOTION_EPOCH_CONFIG
 from odradek.protocol.uuids import ZERO_UUID
 
 UNASSIGNED_DIR = ZERO_UUID
@@ -235,5 +234,5 @@ def _build_added_partitions(
     if None in partitions:
         raise InvalidReplicaAssignment("All brokers specified in the manual partition assignment are fenced.")
     # In a promoted topic, batches of a lower epoch count as copied ones, which leave no producer state.
-    epoch = int(image.topic_config(request.name).get(MIRROR_PROMOTION_EPOCH_CONFIG, 0))
+    epoch = image.promotion_epoch(request.name)
     return [partition._replace(leader_epoch=epoch) for partition in partitions if partition is not None]

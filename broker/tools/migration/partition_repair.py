@@ -148,7 +148,10 @@ class PartitionRepair:
         topic_id, topic, index = self._partition
         transactions, epochs = WalTransactions(TopicPartition(topic, index), self._state), self._state.epochs
         position, offset = self._file.tell(), self._state.end_offset
-        max_epoch = self._context.image().topics_by_id[topic_id].partitions[index].leader_epoch
+        image = self._context.image()
+        max_epoch = image.topics_by_id[topic_id].partitions[index].leader_epoch
+        first_local_epoch = max_epoch + 1 if image.is_mirror_topic(topic) else image.promotion_epoch(topic)
+        transactions.producers.first_local_epoch = first_local_epoch
         for writer_id in self._stored.source_writers:
             async for checked in scan_wal(self._context, writer_id, {(topic_id, index): offset}):
                 if checked.entry.base_offset > offset:
@@ -156,7 +159,8 @@ class PartitionRepair:
                 for item in read_entry(checked, max_epoch):
                     if isinstance(item, Gap):
                         lost = range(max(item.offsets.start, offset), item.offsets.stop)
-                        if transactions.list_open():
+                        # The transaction log does not describe copied producers, even if their ids are in it.
+                        if transactions.list_open() and (epochs[-1][0] if epochs else 0) >= first_local_epoch:
                             transactions.outcomes = await transaction_log.get_outcomes()
                         transactions.add_gap(lost)
                         self._report("lost", lost, item.reason)

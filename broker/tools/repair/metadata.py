@@ -245,4 +245,6 @@ def _recover_topics(
             if known is not None and index < len(known.partitions):
                 stored = known.partitions[index]
                 partition = stored._replace(leader_epoch=max(stored.leader_epoch, partition.leader_epoch))
+            elif known is not None:
+                partition = partition._replace(leader_epoch=max(image.promotion_epoch(name), partition.leader_epoch))
             yield partition_record(topic_id, index, partition)

@@ -19,6 +19,8 @@ from odradek.storage.limits import ResourceLimit
 from odradek.storage.log.copier import LogCopier
 from odradek.storage.log.integrity import SegmentCheck
 from odradek.storage.log.partition_log import PartitionLog
+from odradek.storage.log.tiering import rebuild_snapshot
+from odradek.storage.producers.snapshot import decode_snapshot
 from odradek.storage.remote.metadata import RemoteLog
 from odradek.storage.segment_limit import SegmentLimit
 from tests.support import batches
@@ -271,3 +273,11 @@ async def test_gaps_cannot_create_unlimited_segments(mirror, is_skipped):
                 mirror.logs.skip_to(mirror.partition, offset)
             else:
                 mirror.append(data_batch(offset))
+
+
+async def test_a_rebuilt_snapshot_has_no_copied_producer(mirror):
+    mirror.append(producer_batch(0))
+    await mirror.promote()
+    log = mirror.log
+    for first_local_epoch, count in ((0, 1), (log.config.first_local_epoch, 0)):
+        assert len(decode_snapshot(rebuild_snapshot(mirror.host.fs, log.path, log.tp, [0], first_local_epoch))) == count

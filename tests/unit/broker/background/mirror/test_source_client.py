@@ -149,7 +149,7 @@ async def test_the_creator_cannot_name_files_or_urls(broker, url, options, reaso
 
 
 async def test_all_connections_share_a_limit_on_large_responses(broker, monkeypatch):
-    monkeypatch.setattr(source_module, "MAX_CONCURRENT_BROKERS", 1)
+    monkeypatch.setattr(source_module, "MAX_LARGE_RESPONSES", 1)
     decoding, counts = [], []
 
     async def run(call):
