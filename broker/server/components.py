@@ -330,6 +330,11 @@ class MaintenanceComponents:
             assign_directories=controller.assign_directories,
         )
 
+    async def persist_log_starts(self) -> None:
+        """Checkpoint the log start offsets, unless the cluster's database stores them."""
+        if not self._is_cache:
+            await self.checkpoints.checkpoint_log_start_offsets()
+
     async def start(self, scheduler: Scheduler) -> None:
         """Start the services and their periodic jobs."""
         if not self._is_cache:

@@ -86,7 +86,7 @@ class MirrorComponents:
                 allowed_urls=runtime.static_resolver.get("odradek.mirror.allowed.urls"),
             )
 
-        logs = MirrorLogs(partitions)
+        logs = MirrorLogs(partitions, self._mode.maintenance.persist_log_starts)
         return MirrorManager(
             MirrorContext(
                 node_id=runtime.config.node_id,

@@ -1,4 +1,4 @@
-"""A source whose files were damaged or restored from a backup does not damage the copy."""
+"""A source whose files were lost, damaged or restored from a backup does not damage the copy."""
 
 import shutil
 from collections.abc import Iterator
@@ -68,3 +68,21 @@ def test_a_damaged_base_offset_is_not_copied(destination: BrokerProcess) -> None
         topic.log[1] = intact
         mirror.alter(MirrorOperation.RESUME)
         mirror.wait_until_copied("orders", 2)
+
+
+def test_deleted_records_stay_deleted_after_a_crash_without_the_source(destination: BrokerProcess) -> None:
+    topics = {"orders": FakeTopic(), "later": FakeTopic()}
+    with FakeSource(topics) as source, destination.connect() as client:
+        mirror = MirrorAdmin(destination.bootstrap, "lost")
+        mirror.create(source.brokers[0].address, ".*", {"mirror.groups.include": ""})
+        for name, topic in topics.items():  # the second deletion shows that the first has completed
+            topic.append("deleted")
+            topic.append("kept")
+            mirror.wait_until_copied(name, 2)
+            topic.start = 1
+            eventually(lambda name=name: client.start_offset(name) == 1)
+        mirror.alter(MirrorOperation.PAUSE)
+    destination.kill()
+    destination.start()
+    with destination.connect() as client:
+        assert client.start_offset("orders") == 1

@@ -7,7 +7,7 @@ applies whenever a log is replayed, so a promotion needs no producer snapshot.
 """
 
 import logging
-from collections.abc import Iterable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from typing import Final
 
 from odradek.broker.partition.errors import PartitionError
@@ -174,10 +174,14 @@ class MirrorLogs:
 
     Args:
         partitions: The hosted partitions.
+        persist_log_starts: Makes the log start offsets durable. After a crash, the source may be unavailable.
     """
 
-    def __init__(self, partitions: PartitionManager) -> None:
+    def __init__(
+        self, partitions: PartitionManager, persist_log_starts: Callable[[], Awaitable[None]] | None = None
+    ) -> None:
         self._partitions = partitions
+        self._persist_log_starts = persist_log_starts
 
     async def wait_for_capacity(self, partition: Partition) -> None:
         """Wait until the caller may append, which it must then do without suspending.
@@ -253,6 +257,9 @@ class MirrorLogs:
                     targets[partition] = target
         if targets:
             await self._partitions.hosting.advance_log_starts(targets, TIMEOUT_S)
+            if self._persist_log_starts is not None:
+                async with timeout(TIMEOUT_S):
+                    await self._persist_log_starts()
 
     async def flush(self, partitions: Iterable[Partition]) -> dict[Partition, int]:
         """Make the records of any partitions durable, and return the end offsets of those that succeeded in time."""
