@@ -188,3 +188,10 @@ def test_registry_serves_mirrored_schemas_but_rejects_changes(broker_factory):
     call(f"{source_url}/subjects/b/versions", {"schema": '"long"'})
     eventually(lambda: call(f"{url}/subjects") == ["a", "b"])
     assert call(f"{url}/subjects/c/versions", {"schema": '"string"'}) == 422
+
+
+def test_preflight_warns_if_the_source_is_the_destination(broker_factory):
+    broker = broker_factory(SETTINGS)
+    configs = {"bootstrap.servers": broker.bootstrap, "mirror.topics.include": ".*"}
+    response = MirrorAdmin(broker.bootstrap, "m").alter(MirrorOperation.CREATE, configs=configs, validate_only=True)
+    assert any("bootstrap.servers" in warning for warning in response.warnings)

@@ -7,7 +7,7 @@ from odradek.broker.background.mirror.mirror import ask_peer
 from odradek.broker.background.mirror.model import MirrorDefinition, find_mirror
 from odradek.broker.background.mirror.source import SourceCluster
 from odradek.broker.background.mirror.topics import TopicSynchronizer
-from odradek.broker.client.errors import ClientError
+from odradek.broker.client.errors import BrokerConnectionError, ClientError
 from odradek.broker.runtime.slicing import gather_sliced, sliced
 from odradek.broker.security.acl import AclOperation
 from odradek.config.mirror import MirrorConfig
@@ -43,7 +43,14 @@ async def run_preflight(
     try:
         await synchronizer.run(findings)
         if not synchronizer.topics and mirror.state.is_copying:
-            findings.notes.append("The source has no matching topic that the mirror's user may describe.")
+            findings.notes.append(
+                "The source has no matching topic that the mirror's user may describe. "
+                "The topics are a regular expression for whole names, such as 'orders|payments'."
+            )
+        if source.cluster_id == context.controller.image.cluster_id:  # no error: two clusters can be given the same id
+            findings.notes.append(
+                "The source has the destination's cluster id. Check that bootstrap.servers is the source's address."
+            )
         await _check_cluster_permission(config, source, findings)
         if config.copies_acls and not context.get_resolver().get("authorizer.class.name"):
             findings.errors.append("ACLs cannot be copied, because this broker has no authorizer.")
@@ -54,6 +61,10 @@ async def run_preflight(
             findings.errors, findings.notes = [], findings.errors + findings.notes
     except ClientError as error:
         findings.errors.append(f"The source cannot be used: {error}")
+        if isinstance(error, BrokerConnectionError):
+            findings.errors.append(
+                "Check bootstrap.servers and security.protocol. The destination's brokers must reach the source."
+            )
     return sorted(synchronizer.topics.keys() - synchronizer.errors)
 
 

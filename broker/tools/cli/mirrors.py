@@ -93,7 +93,11 @@ def _create_parser() -> CommandParser:
         add(f"--{action}", action="store_true", help=text)
     add("--mirror", metavar="NAME", help="the name of the mirror")
     add("--source-config", metavar="FILE", help="client properties for the source, including bootstrap.servers")
-    add("--topics", metavar="REGEX", help="the topics to copy, or those to pause, resume or promote (default: all)")
+    add(
+        "--topics",
+        metavar="REGEX",
+        help="the topics to copy, such as 'a|b' or '.*'; also limits --pause, --resume and --promote",
+    )
     add("--exclude-topics", metavar="REGEX", help="topics not to copy")
     add("--groups", metavar="REGEX", help="the groups whose offsets are copied (default: all; '' for none)")
     add("--acls", action="store_true", help="also copy the ACLs of the topics and groups")
