@@ -241,6 +241,8 @@ def compare_steady_load(source: Broker, bench: Bench) -> None:
     name = f"{STEADY_PARTITIONS:,} partitions"
     with run_pipeline(bench, source, MIRROR, STEADY_PARTITIONS) as pipeline:
         turns, lags_ms = follow_steady_load(bench, pipeline)
+        idle_ms = [1000 * pipeline.time_catch_up() for _ in range(5)]
+        bench.add(f"{name}: lag sample without load", "ms", idle_ms, "included in the lags")
         bench.add(f"{name}: planned promotion", "s", time_promotion(pipeline), "<= 10")
     with run_pipeline(bench, source, MIRROR_MAKER, STEADY_PARTITIONS) as pipeline:
         reference_turns, reference_lags_ms = follow_steady_load(bench, pipeline)

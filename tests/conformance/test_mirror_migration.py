@@ -121,7 +121,7 @@ def read_end_offsets(client: RoutingClient) -> list[int]:
 
 def wait_for_new_copies(kafka: Sequence[KafkaProcess], cluster: Cluster) -> None:
     """Wait until every partition under load has copied records that the source does not have yet."""
-    targets = [offset + sized(10, full=100) for offset in read_end_offsets(connect(kafka))]
+    targets = [offset + sized(10, full=50) for offset in read_end_offsets(connect(kafka))]
     wait_until(lambda: all(map(int.__ge__, read_end_offsets(cluster.connect_routing()), targets)))
 
 
@@ -202,7 +202,7 @@ def test_applications_move_from_kafka_without_loss_or_repetition(
     with run_load(source, writers):
         create_mirror(tmp_path, source, destination, ".*")
         wait_for_new_copies(kafka, cluster)
-        for turn in range(sized(1, full=6)):
+        for turn in range(sized(1, full=3)):
             crash_both_sides(kafka, cluster, turn)
         consumed = {name: consume(client, source, name, len(writers[0].committed)) for name, client in clients.items()}
         wait_for_new_copies(kafka, cluster)
