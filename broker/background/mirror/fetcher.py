@@ -104,8 +104,11 @@ class MirrorFetcher:
         known = self._partitions.get(partition.tp)
         if known is not None and known.topic.topic_id == topic.topic_id:
             status.source_end_offset, status.lag_ms = known.source_end_offset, round(known.measure_lag_s() * 1000)
+            if topic.state is MirrorState.STOPPING:  # each seal reads the status before it appends markers
+                known.final_end_offset = min(known.final_end_offset, partition.log.log_end_offset)
             if known.source_end_offset >= 0:
-                status.lag_records = max(0, known.source_end_offset - max(status.end_offset, known.start_offset))
+                copied_offset = min(status.end_offset, known.final_end_offset)
+                status.lag_records = max(0, known.source_end_offset - max(copied_offset, known.start_offset))
             if topic.state.is_copying:
                 status.error = known.error
             if topic.state is MirrorState.DRAINING and not (known.is_verified and known.local is partition):

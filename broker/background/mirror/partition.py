@@ -7,7 +7,7 @@ would miss a source that has lost unflushed records and has written others in th
 from collections.abc import Callable
 from enum import Enum, auto
 
-from odradek.broker.background.mirror.log import build_abort_markers, list_open_transactions
+from odradek.broker.background.mirror.log import MAX_OFFSET, build_abort_markers, list_open_transactions
 from odradek.broker.background.mirror.model import FailureKind, MirrorTopic, PartitionFailure
 from odradek.broker.partition.errors import HighWatermarkBehind
 from odradek.broker.partition.partition import Partition
@@ -52,6 +52,7 @@ class MirrorPartition:
         source_start_offset: The source's last known log start offset, or -1.
         source_end_offset: The source's last known high watermark, or -1.
         get_response_time_s: While the partition is in a fetch session, returns when that last confirmed its offsets.
+        final_end_offset: The local log end offset before a promotion's abort markers, or MAX_OFFSET while copying.
         failure: A confirmed divergence that is not in the metadata yet.
         error: Why the latest attempt failed.
         retry_at_s: The event loop time before which the partition is not fetched again.
@@ -64,6 +65,7 @@ class MirrorPartition:
         self.phase = Phase.VERIFYING
         self.source_epoch = self.source_start_offset = self.source_end_offset = -1
         self.get_response_time_s: Callable[[], float] | None = None
+        self.final_end_offset = MAX_OFFSET
         self.failure: PartitionFailure | None = None
         self.error = ""
         self.retry_at_s = 0.0

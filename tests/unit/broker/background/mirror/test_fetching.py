@@ -2,8 +2,10 @@
 
 import asyncio
 from contextlib import closing
+from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
+from unittest.mock import AsyncMock
 
 from odradek.broker.background.mirror.fetch_limits import MAX_BUFFERED_BYTES, FetchLimits
 from odradek.broker.background.mirror.fetch_session import FetchSessionHandler
@@ -25,6 +27,22 @@ from tests.support.raw_client import eventually
 def create_partition(host: PartitionHost, name: str, source_topic_id: bytes = bytes(16)) -> MirrorPartition:
     local = host.create(name, epoch=5, config=LogConfig(mirror_name="m"))
     return MirrorPartition(MirrorTopic(name, "m", MirrorState.MIRRORING, local.topic_id, source_topic_id, (0,)), local)
+
+
+def create_fetcher(host: PartitionHost, fake: FakeSource, node_id: int) -> MirrorFetcher:
+    configs = {"bootstrap.servers": fake.brokers[0].address, "mirror.topics.include": ".*"}
+    source = SourceCluster(configs, cluster_id=None, client_id="", run_in_executor=asyncio.to_thread, allowed_urls=())
+    return MirrorFetcher(
+        name="m",
+        source=source,
+        config=parse_mirror_config(configs),
+        controller=SimpleNamespace(image=replace(host.image(), next_producer_id=100)),
+        partitions=host.manager,
+        logs=MirrorLogs(host.manager),
+        tasks=TaskOwner("test"),
+        clock=host.clock,
+        node_id=node_id,
+    )
 
 
 async def test_a_session_sends_only_changes(tmp_path: Path) -> None:
@@ -70,21 +88,7 @@ async def test_a_blocked_partition_delays_no_other_and_is_revalidated(tmp_path: 
     with closing(host.logs), FakeSource(remote) as fake:
         paused, blocked, free = (create_partition(host, name, topic.topic_id) for name, topic in remote.items())
         topics = {each.topic.name: each.topic for each in (paused, blocked, free)}
-        configs = {"bootstrap.servers": fake.brokers[0].address, "mirror.topics.include": ".*"}
-        source = SourceCluster(
-            configs, cluster_id=None, client_id="", run_in_executor=asyncio.to_thread, allowed_urls=()
-        )
-        fetcher = MirrorFetcher(
-            name="m",
-            source=source,
-            config=parse_mirror_config(configs),
-            controller=SimpleNamespace(image=host.image()),
-            partitions=host.manager,
-            logs=MirrorLogs(host.manager),
-            tasks=TaskOwner("test"),
-            clock=host.clock,
-            node_id=free.local.leader_id,
-        )
+        fetcher = create_fetcher(host, fake, free.local.leader_id)
         try:
             for each in (paused, blocked):
                 each.local.durability.pause_appends()
@@ -99,4 +103,26 @@ async def test_a_blocked_partition_delays_no_other_and_is_revalidated(tmp_path: 
             assert paused.end_offset == 0
         finally:
             await fetcher.close()
-            source.close()
+            fetcher.source.close()
+
+
+async def test_abort_markers_do_not_reduce_the_lag_of_a_repeated_seal(tmp_path: Path) -> None:
+    remote, host = FakeTopic(), PartitionHost(tmp_path)
+    remote.append_transactional("open")
+    remote.end += 5
+    with closing(host.logs), FakeSource({"t": remote}) as fake:
+        partition = create_partition(host, "t", remote.topic_id)
+        local, stopping = partition.local, partition.topic._replace(state=MirrorState.STOPPING)
+        fetcher = create_fetcher(host, fake, local.leader_id)
+        try:
+            fetcher.update({"t": partition.topic})
+            await asyncio.to_thread(eventually, lambda: local.log.high_watermark == 1)
+            fetcher.update({"t": stopping})
+            fetcher.logs.flush = AsyncMock(return_value={})
+            for _ in range(2):
+                assert fetcher.status(stopping, local).lag_records == 5
+                await fetcher.logs.seal([local])
+                assert local.log.high_watermark == 2
+        finally:
+            await fetcher.close()
+            fetcher.source.close()
