@@ -23,6 +23,7 @@ from odradek.broker.client.requests import (
 from odradek.broker.runtime.addresses import connect_to_any
 from odradek.broker.runtime.executors import RunInExecutor
 from odradek.broker.runtime.slicing import TimeSlice, collect, gather_sliced, sliced
+from odradek.broker.runtime.threads import run_in_daemon_thread
 from odradek.broker.runtime.timeouts import loop_time_s, timeout
 from odradek.broker.security import jaas
 from odradek.broker.security.errors import describe_error
@@ -69,7 +70,7 @@ class SourceCluster:
         configs: Java client properties. They are checked on first use.
         cluster_id: Every connection must lead to this cluster. None accepts the first cluster that responds.
         client_id: Used unless the properties have a `client.id`.
-        run_in_executor: Loads keys, runs SASL steps and decodes large responses.
+        run_in_executor: Decodes large responses.
         allowed_urls: The permitted OAuth token endpoints.
     """
 
@@ -275,10 +276,7 @@ class SourceCluster:
         return connection
 
     async def _run_login_step(self, call: Callable[[], T], /) -> T:
-        """Use at most one thread, even after a timeout, so that a silent token endpoint cannot stall other mirrors."""
-
-        async def run() -> T:
-            return await self._run_in_executor(call)
+        """Use at most one thread, even after a timeout. In the executor, a silent token endpoint delays shutdown."""
 
         def release(done: asyncio.Future[T]) -> None:
             self._login_lock.release()
@@ -286,7 +284,11 @@ class SourceCluster:
                 done.exception()  # the caller may have timed out
 
         await self._login_lock.acquire()
-        step = asyncio.ensure_future(run())
+        try:
+            step = run_in_daemon_thread("mirror-login", call)
+        except RuntimeError:  # the process cannot start another thread
+            self._login_lock.release()
+            raise
         step.add_done_callback(release)
         await asyncio.wait([step])
         return step.result()
@@ -302,7 +304,7 @@ class SourceCluster:
         return config._replace(request_timeout_s=min(config.request_timeout_s, MAX_REQUEST_TIMEOUT_S))
 
     def _load_security(self) -> ClientConfig:
-        """Check and load the TLS and SASL settings. Runs in the executor."""
+        """Check and load the TLS and SASL settings. Runs in a thread."""
         from odradek.broker.client.security import TOKEN_ENDPOINT_KEY, with_security
 
         properties = self._properties

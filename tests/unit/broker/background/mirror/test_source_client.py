@@ -1,6 +1,7 @@
 """A mirror's settings and its client trust neither the mirror's creator nor the source."""
 
 import asyncio
+import threading
 from contextlib import closing
 
 import pytest
@@ -115,19 +116,22 @@ async def test_only_large_responses_are_decoded_in_the_executor(broker):
         assert [await source.request(1, ListGroupsRequest())] == decoded
 
 
-async def test_stuck_logins_occupy_one_thread(broker):
-    calls, is_released = [], asyncio.Event()
+async def test_stuck_logins_occupy_one_thread_that_shutdown_does_not_wait_for(broker, monkeypatch):
+    threads, is_released = [], threading.Event()
 
-    async def hang(call):
-        calls.append(call)
-        await is_released.wait()
+    def hang(*_):
+        threads.append(threading.current_thread())
+        is_released.wait(60)
 
-    with connect(broker, {"security.protocol": "SSL", "request.timeout.ms": "20"}, hang) as source:
+    monkeypatch.setattr("odradek.broker.client.security.with_security", hang)
+    with connect(broker, {"security.protocol": "SSL", "request.timeout.ms": "20"}) as source:
         for _ in range(4):
             with pytest.raises(ClientError):
                 await source.metadata([])
+    await wait_until(lambda: threads)
     is_released.set()
-    assert len(calls) == 1
+    assert [thread.daemon for thread in threads] == [True]
+    threads[0].join()
 
 
 @pytest.mark.parametrize(
