@@ -55,19 +55,20 @@ def test_a_restored_source_fails_partitions_and_moves_no_group(destination: Brok
         mirror.wait_for("orders", partition=1, state="FAILED")
 
 
-def test_a_damaged_base_offset_is_not_copied(destination: BrokerProcess) -> None:
+@pytest.mark.parametrize("damaged_offset", [3, 1 << 20])
+def test_a_damaged_base_offset_is_not_copied(destination: BrokerProcess, damaged_offset: int) -> None:
     topic = FakeTopic()
-    topic.append("first")
-    topic.append("second")
+    for _ in range(5):
+        topic.append("value")
     intact = topic.log[1]
-    topic.log[1] = (1 << 20).to_bytes(8) + intact[8:]
+    topic.log[1] = damaged_offset.to_bytes(8) + intact[8:] + topic.log[2]
     with FakeSource({"orders": topic}) as source:
         mirror = MirrorAdmin(destination.bootstrap, "damaged")
         mirror.create(source.brokers[0].address, ".*", {"mirror.groups.include": ""})
         assert mirror.wait_for("orders", state="FAILED").end_offset == 1
         topic.log[1] = intact
         mirror.alter(MirrorOperation.RESUME)
-        mirror.wait_until_copied("orders", 2)
+        mirror.wait_until_copied("orders", 5)
 
 
 def test_deleted_records_stay_deleted_after_a_crash_without_the_source(destination: BrokerProcess) -> None:

@@ -380,6 +380,8 @@ def _split(records: memoryview, next_offset: int, high_watermark: int) -> Iterat
         # The CRC does not cover the base offset. Kafka may return batches above the high watermark, but no gaps.
         if header.base_offset > max(next_offset, high_watermark):
             raise CorruptBatch(f"a batch has offset {header.base_offset}, but the log ends at offset {high_watermark}")
+        if headers and header.base_offset < next_offset:  # the previous batch may be the damaged one
+            raise CorruptBatch(f"a batch has offset {header.base_offset}, but follows offset {next_offset - 1}")
         next_offset = header.next_offset
         if headers:
             is_first_gap = not has_gap and _may_follow_lost_marker(header, headers[-1].next_offset)
