@@ -86,6 +86,7 @@ def format_final_lags(mirror: MirrorDescription) -> Iterator[str]:
 def wait_until_caught_up(client: ClusterClient, name: str, timeout_ms: int | None) -> MirrorDescription:
     """Wait until each partition has reached the first source end offset that it reported, and has little lag."""
     targets: dict[tuple[str, int], int] = {}
+    creation_deadline_s = client.config.now_s() + CREATION_TIMEOUT_S
 
     def is_caught_up(status: MirrorPartitionStatus) -> bool:
         if status.state in (MirrorState.FAILED, MirrorState.PAUSED):
@@ -99,6 +100,8 @@ def wait_until_caught_up(client: ClusterClient, name: str, timeout_ms: int | Non
 
     def is_done(mirror: MirrorDescription) -> bool:
         if not mirror.partitions:
+            if client.config.now_s() >= creation_deadline_s:
+                raise CommandError("The mirror has no topics to wait for. See --describe.")
             mirror.notes.append("The mirror has no topics yet, or you may not describe them.")
         behind = [status for status in mirror.partitions if not is_caught_up(status)]
         return bool(mirror.partitions) and not behind and not mirror.errors  # an error may be about a missing topic
@@ -137,6 +140,8 @@ def wait_until_promoted(
             states.add(status.state)
         if states & {MirrorState.MIRRORING, MirrorState.PAUSED}:
             raise CommandError("The promotion was cancelled.")
+        if mirror.errors and MirrorState.DRAINING in states:
+            mirror.notes.append("If the source is lost, use --promote --force. Uncopied records are then lost too.")
         return states == {MirrorState.STOPPED}
 
     return _wait(client, name, is_done, timeout_ms=timeout_ms, advice=advice)

@@ -138,6 +138,7 @@ def test_promotion_waits_for_its_topics_across_a_restart(broker):
     [
         ("--promote", describe(status("DRAINING")), "--resume"),
         ("--promote", describe(state="DRAINING"), "--resume"),
+        ("--promote", describe(status("DRAINING"), errors=["Cannot reach the source"]), "--force"),
         ("--promote", describe(status("MIRRORING")), "cancelled"),
         ("--promote", describe(status("FAILED")), "FAILED"),
         ("--promote --topics orders", describe(status("STOPPED", topic="other")), "orders"),
@@ -161,3 +162,9 @@ def test_forced_promotion_reports_the_last_known_lag(broker):
     partitions = [status("STOPPED", lag, partition=index) for index, lag in enumerate([0, 42, -1])]
     output = run(broker, "--promote --force", describe(*partitions)).out
     assert "42 records" in output and output.splitlines()[-2:] == ["  orders-1: 42", "  orders-2: unknown"]
+
+
+def test_wait_fails_if_no_topic_appears(broker, monkeypatch):
+    monkeypatch.setattr(mirror_status, "CREATION_TIMEOUT_S", 0)
+    result = run(broker, "--describe --wait", describe(), describe(), describe(status()))
+    assert result.code == 1 and "no topics" in result.err
