@@ -10,7 +10,7 @@ from odradek.protocol.messages.describe_mirrors import MirrorPartitionStatus
 
 
 class MirrorStep(IntEnum):
-    """What a broker does for the partitions that it leads, or for the groups that it coordinates. All are idempotent."""
+    """Idempotent work of a broker for the partitions that it leads, or for the groups that it coordinates."""
 
     DESCRIBE = 0
     FLUSH = 1
