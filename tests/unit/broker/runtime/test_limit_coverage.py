@@ -39,6 +39,7 @@ OUTSIDE_THE_TABLE = {
     "network/tls_transport.py:steps": THREADS,
     "runtime/executors.py:_cpu_slots": THREADS,
     "runtime/executors.py:_serial_slots": THREADS,
+    "background/mirror/source.py:_large_responses": "per mirror, whose creator has Alter on the cluster",
     "background/moves/manager.py:_swap_slots": BACKGROUND,
     "background/tiering/copier.py:_slots": BACKGROUND,
     "background/tiering/deletion.py:_slots": BACKGROUND,
