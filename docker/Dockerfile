@@ -26,13 +26,14 @@ COPY storage storage
 COPY src src
 # Precompile the bytecode, because the runtime user cannot write it. Use hashes, because layers do not preserve mtimes.
 # Remove the libraries' own tests, and zstandard's CFFI backend, which only PyPy uses. Also remove the gRPC runtime,
-# which grpcio-tools requires although its protoc does not use it.
+# which grpcio-tools requires although its protoc does not use it, and Cryptodome's public key algorithms: the JKS
+# reader uses only its ciphers and hashes.
 RUN /opt/build/bin/pip wheel --no-cache-dir --quiet --no-index --no-deps --no-build-isolation . \
     && /opt/build/bin/pip --python /opt/odradek/bin/python install --no-cache-dir --quiet --no-compile --no-index \
         odradek-*.whl \
     && cd /opt/odradek/lib/python3*/site-packages \
     && rm -r Cryptodome/SelfTest asyncpg/_testbase avro/test jsonschema/benchmarks jsonschema/tests referencing/tests \
-        tornado/test zstandard/*_cffi.* grpc grpcio-*.dist-info \
+        tornado/test zstandard/*_cffi.* grpc grpcio-*.dist-info Cryptodome/PublicKey Cryptodome/Signature \
     && find /opt/odradek \( -name '*.pyi' -o -name '*.pyx' -o -name '*.px[di]' -o -name '*.[ch]' \) -delete \
     && find /opt/odradek -name '*.so' -exec strip --strip-unneeded {} + \
     && /opt/odradek/bin/python -m compileall -q --invalidation-mode unchecked-hash /opt/odradek/lib
