@@ -5,11 +5,13 @@ Each takes a `ConsumerSpec` and starts immediately in its own thread or process.
 
 from __future__ import annotations
 
+import os
+import select
 import threading
 import time
 from collections.abc import Callable
 from functools import partial
-from typing import NamedTuple
+from typing import ClassVar, NamedTuple
 
 from tests.support.client_host import ClientHost
 from tests.support.clients import stock_clients
@@ -121,9 +123,17 @@ class StockConsumer(RecordingConsumer):
 
 
 class KcatConsumer(RecordingConsumer):
-    """A kcat subprocess. A record counts as received when its output line is read."""
+    """A kcat subprocess. A record counts as received when its output line is read.
+
+    The pipes of a group's earlier members are read first. Otherwise, if one of their threads is slow, their last
+    records would count as received after those of the member that has taken over the partition.
+    """
+
+    _lock = threading.Lock()
+    _running: ClassVar[list[KcatConsumer]] = []
 
     def __init__(self, bootstrap: str, spec: ConsumerSpec, kcat: str = "kcat") -> None:
+        self._partial_line = b""
         self._kcat = kcat
         super().__init__(bootstrap, spec)
 
@@ -132,12 +142,36 @@ class KcatConsumer(RecordingConsumer):
         process = KcatProcess(self._kcat, self.bootstrap, *arguments, on_assign=lambda: setattr(self, "is_ready", True))
         stop_thread = threading.Thread(target=lambda: (self._stop_requested.wait(), process.terminate()), daemon=True)
         stop_thread.start()
-        for line in process.stdout:
-            received_ms = now_ms()
-            partition, offset, value = line.rstrip(b"\n").split(b" ", 2)
-            self._record(int(partition), int(offset), value, received_ms)
+        self._stdout = process.stdout
+        os.set_blocking(self._stdout.fileno(), False)
+        poller = select.poll()
+        poller.register(self._stdout, select.POLLIN)
+        with self._lock:
+            self._running.append(self)
+        try:
+            while poller.poll() and self._read_in_order():
+                pass
+        finally:
+            with self._lock:
+                self._running.remove(self)
         process.wait(STOP_TIMEOUT_S)
         assert self._stop_requested.is_set(), "kcat exited unexpectedly"
+
+    def _read_in_order(self) -> bool:
+        """Record the available output, and return False at its end."""
+        with self._lock:
+            output = self._stdout.read()  # None if the pipe is empty
+            for other in self._running[: self._running.index(self)]:
+                if self.spec.group and other.spec.group == self.spec.group:
+                    other._record_output(other._stdout.read())
+            self._record_output(output)
+        return output != b""
+
+    def _record_output(self, output: bytes | None) -> None:
+        *lines, self._partial_line = (self._partial_line + (output or b"")).split(b"\n")
+        for line in lines:
+            partition, offset, value = line.split(b" ", 2)
+            self._record(int(partition), int(offset), value, now_ms())
 
     def _consumer_arguments(self) -> list[str]:
         spec = self.spec
