@@ -158,6 +158,8 @@ def test_mirror_maker_config_copies_records_and_group_offsets(
 ) -> None:
     old, new = switch_broker(KafkaProcess), broker_factory({})
     config = (ROOT / "docs/how-to/migrate.md").read_text().split("```properties")[1].split("```")[0]
+    # The default also scans every class for plugins, three times, which takes minutes on a busy machine.
+    config += "".join(f"{prefix}plugin.discovery=service_load\n" for prefix in ("", "old.", "new."))
     path = tmp_path / "mm2.properties"
     path.write_text(config.replace("old:9092", old.bootstrap).replace("new:9092", new.bootstrap))
     records = [Record(b"\xff\t\n", b"a", timestamp=now, headers=((b"h", b"v"),)), Record(None, b"b", timestamp=now)]

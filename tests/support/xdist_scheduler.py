@@ -15,6 +15,8 @@ SHARED_KAFKA_PREFIXES = tuple(
     f"tests/conformance/{name}"
     for name in ("differential/", "test_group_tools_match_", "test_streams_group_tools", "test_tools_match_")
 )
+# Each of these runs a cluster and several JVMs. At the same time, they leave too little CPU time for the other workers.
+HEAVY_PREFIXES = tuple(f"tests/conformance/{name}" for name in ("test_java_streams_groups", "test_mirror_migration"))
 
 
 class FileScheduling(LoadScopeScheduling):
@@ -26,4 +28,4 @@ class FileScheduling(LoadScopeScheduling):
 
     def _split_scope(self, nodeid: str) -> str:
         file = nodeid.partition("::")[0]
-        return SHARED_KAFKA_PREFIXES[0] if file.startswith(SHARED_KAFKA_PREFIXES) else file
+        return next((group[0] for group in (SHARED_KAFKA_PREFIXES, HEAVY_PREFIXES) if file.startswith(group)), file)
