@@ -12,7 +12,7 @@ from odradek.broker.background.mirror.leaders import SourceLeaders
 from odradek.broker.background.mirror.log import MirrorLogs, ReservationNeeded
 from odradek.broker.background.mirror.model import MirrorState, MirrorTopic
 from odradek.broker.background.mirror.partition import Divergence, MirrorPartition
-from odradek.broker.background.mirror.records import plan_failures, plan_reservation
+from odradek.broker.background.mirror.records import PROMOTED_STATES, plan_failures, plan_reservation
 from odradek.broker.background.mirror.source import SourceCluster
 from odradek.broker.client.errors import ClientError
 from odradek.broker.metadata.controller.base import Controller
@@ -115,7 +115,7 @@ class MirrorFetcher:
                 status.error = known.error or "The copy has not been compared with the source yet."
         if (failure := topic.failures.get(status.partition)) is not None:
             status.error = failure.message
-            if topic.state not in (MirrorState.STOPPING, MirrorState.STOPPED):
+            if topic.state not in PROMOTED_STATES:
                 status.state = MirrorState.FAILED.value
         return status
 

@@ -394,6 +394,6 @@ def expired_offsets(
             )
             if is_evicted or is_offset_expired(group, committed, now_ms=now_ms, retention_ms=retention_ms):
                 key = OffsetKey(group.group_id, topic, partition)
-                is_mirrored = committed.sender == MIRROR_TENANT and "mirror.name" in image.topic_config(topic)
+                is_mirrored = committed.sender == MIRROR_TENANT and image.is_mirror_topic(topic)
                 if not is_mirrored and not offsets.is_pending(key):
                     yield key
