@@ -25,7 +25,7 @@ MIN_FETCH_VERSION = 12
 
 
 class FetchRoute(NamedTuple):
-    """What the partitions of one Fetch request have in common.
+    """A source leader and a fetch mode. Partitions with the same route share a fetch session.
 
     Attributes:
         includes_pending: Whether to read scheduled records that are not due. Only for Odradek, because the same

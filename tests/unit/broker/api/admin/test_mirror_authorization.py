@@ -1,4 +1,4 @@
-"""Who may use the mirror APIs, and which parts of a description they see."""
+"""Authorization of the mirror APIs, and ACL filtering of DescribeMirrors responses."""
 
 from __future__ import annotations
 
