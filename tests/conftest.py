@@ -19,6 +19,7 @@ from odradek import _compiled
 from tests.support import java, sweeps
 from tests.support.broker import ROOT, BrokerFactory, BrokerProcess, broker_class, is_reference_run
 from tests.support.cluster import ClusterFactory, open_cluster_factory
+from tests.support.cpu_profile import CpuProfile
 from tests.support.postgres import Postgres
 from tests.support.prerequisites import is_ci, require_program
 from tests.support.proxies import HttpProxy
@@ -28,6 +29,7 @@ from tests.support.seaweedfs import S3Location, SeaweedFS
 SUITE_ORDER = ("crash", "conformance", "integration", "property", "unit")
 TESTED_FILES = ROOT / "build/ci/tested-files"
 FAILURES = ROOT / "build/ci/failures"
+TEST_TIMES = ROOT / "build/ci/test-times"
 YOUNG_GC_THRESHOLD = 20_000
 FIXTURE_MARKERS = {
     "browser": "browser",
@@ -54,10 +56,12 @@ BrokerProcess.should_fork = not sweeps.IS_FULL_SIZE
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_configure(config: pytest.Config) -> None:
-    """Make SEED apply to Hypothesis too, and let tests interrupt their subprocesses."""
+    """Make SEED apply to Hypothesis too, let tests interrupt their subprocesses, and record test times on CI."""
     signal.signal(signal.SIGINT, signal.default_int_handler)  # shells ignore it in background jobs
     if os.environ.get("SEED"):
         config.option.hypothesis_seed = os.environ["SEED"]
+    if is_ci() and TEST_TIMES.parent.exists():
+        config.pluginmanager.register(CpuProfile(TEST_TIMES))
 
 
 @pytest.hookimpl(wrapper=True)
