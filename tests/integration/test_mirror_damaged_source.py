@@ -55,20 +55,25 @@ def test_a_restored_source_fails_partitions_and_moves_no_group(destination: Brok
         mirror.wait_for("orders", partition=1, state="FAILED")
 
 
-@pytest.mark.parametrize("damaged_offset", [3, 1 << 20])
-def test_a_damaged_base_offset_is_not_copied(destination: BrokerProcess, damaged_offset: int) -> None:
-    topic = FakeTopic()
-    for _ in range(5):
-        topic.append("value")
-    intact = topic.log[1]
-    topic.log[1] = damaged_offset.to_bytes(8) + intact[8:] + topic.log[2]
-    with FakeSource({"orders": topic}) as source:
+def test_a_damaged_base_offset_is_not_copied(destination: BrokerProcess) -> None:
+    offsets = {"with-successor": 3, "ends-segment": 3, "ends-response": 3, "at-log-end": 5, "beyond-log-end": 1 << 20}
+    topics = {name: FakeTopic() for name in offsets}
+    for name, topic in topics.items():
+        for offset in range(5):
+            topic.append(f"value {offset}")
+        intact = dict(topic.log)
+        topic.log[1] = offsets[name].to_bytes(8) + intact[1][8:]
+    topics["with-successor"].log[1] += intact[2]
+    topics["ends-response"].log[3] = topics["with-successor"].log[1]  # a scan for offset 3 finds the damaged batch
+    with FakeSource(topics) as source:
         mirror = MirrorAdmin(destination.bootstrap, "damaged")
         mirror.create(source.brokers[0].address, ".*", {"mirror.groups.include": ""})
-        assert mirror.wait_for("orders", state="FAILED").end_offset == 1
-        topic.log[1] = intact
+        for name, topic in topics.items():
+            assert mirror.wait_for(name, state="FAILED").end_offset == 1, name
+            topic.log = intact
         mirror.alter(MirrorOperation.RESUME)
-        mirror.wait_until_copied("orders", 5)
+        for name in topics:
+            mirror.wait_until_copied(name, 5)
 
 
 def test_deleted_records_stay_deleted_after_a_crash_without_the_source(destination: BrokerProcess) -> None:

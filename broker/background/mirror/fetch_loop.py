@@ -12,7 +12,7 @@ from odradek.broker.background.mirror.fetch_session import FetchSessionHandler
 from odradek.broker.background.mirror.leader_endpoint import FetchRoute, LeaderEndpoint
 from odradek.broker.background.mirror.log import MirrorLogs
 from odradek.broker.background.mirror.model import FailureKind
-from odradek.broker.background.mirror.partition import Divergence, MirrorPartition, Phase, lost_marker
+from odradek.broker.background.mirror.partition import Divergence, MirrorPartition, Phase, is_same_batch, lost_marker
 from odradek.broker.background.mirror.source import SourceCluster
 from odradek.broker.client.errors import BrokerConnectionError, ClientError, ResponseError, raise_for_error
 from odradek.broker.runtime.slicing import TimeSlice, sliced
@@ -41,6 +41,8 @@ STALL_CHECK_INTERVAL_S = 1.0
 MAX_STALL_CHECKS = 16
 MAX_APPEND_BYTES = 1024 * 1024
 MAX_APPEND_BATCHES = 64
+CONFIRMATION_BYTES = 64 * 1024
+"""Exceeds the usual index interval, within which the source finds a batch by its possibly damaged offset."""
 LAST_FETCH_VERSION_OF_KAFKA_3 = 17
 
 
@@ -73,6 +75,8 @@ class _Run(NamedTuple):
     data: memoryview
     first: BatchHeader
     last: BatchHeader
+    is_unconfirmed: bool = False
+    """Whether the last batch follows a gap, and has no successor that confirms its offset."""
 
 
 class FetchLoop:
@@ -239,6 +243,8 @@ class FetchLoop:
         for run in _split(records, partition.next_offset, partition.source_end_offset):
             if run.first.base_offset < partition.end_offset:
                 raise partition.truncated(f"its batch at offset {run.first.base_offset} overlaps the copy")
+            if run.is_unconfirmed:
+                await self._confirm_offset(leader, partition, run.last)
             if partition.end_offset < min(partition.start_offset, run.first.base_offset):
                 await self._abort_transactions(partition, min(partition.start_offset, run.first.base_offset))
             if not has_checked_markers and _may_follow_lost_marker(run.first, partition.end_offset):
@@ -292,6 +298,15 @@ class FetchLoop:
             self.add(partition)
 
     # --- checks that need further requests
+
+    async def _confirm_offset(self, leader: LeaderEndpoint, partition: MirrorPartition, header: BatchHeader) -> None:
+        """Raise CorruptBatch if the source has other records at a batch's last offset. An empty response passes."""
+        data = await leader.fetch_batch(partition, header.last_offset, CONFIRMATION_BYTES)
+        self._revalidate(partition)
+        raise_for_error(data.error_code)
+        for _, other in islice(iter_batches(_get_records(data)), 2):
+            if other.base_offset <= header.last_offset and not is_same_batch(header, other):
+                raise CorruptBatch(f"the batch at offset {header.base_offset} overlaps or precedes an earlier one")
 
     async def _check_markers(self, leader: LeaderEndpoint, partition: MirrorPartition, below_offset: int) -> None:
         """Raise Divergence unless the source still has a batch, and hence the marker, of each doubtful transaction."""
@@ -375,11 +390,13 @@ def _split(records: memoryview, next_offset: int, high_watermark: int) -> Iterat
     """Divide the complete batches into short runs. The first gap begins a run, so that it can be checked."""
     start = end = 0
     headers: list[BatchHeader] = []
-    has_gap = False
+    has_gap, after_gap = False, None
     for position, header in iter_batches(records):
         # The CRC does not cover the base offset. Kafka may return batches above the high watermark, but no gaps.
-        if header.base_offset > max(next_offset, high_watermark):
-            raise CorruptBatch(f"a batch has offset {header.base_offset}, but the log ends at offset {high_watermark}")
+        if header.base_offset > next_offset:
+            if header.next_offset > high_watermark:
+                raise CorruptBatch(f"a batch has offset {header.last_offset}, but the log ends at {high_watermark}")
+            after_gap = header
         if headers and header.base_offset < next_offset:  # the previous batch may be the damaged one
             raise CorruptBatch(f"a batch has offset {header.base_offset}, but follows offset {next_offset - 1}")
         next_offset = header.next_offset
@@ -391,4 +408,4 @@ def _split(records: memoryview, next_offset: int, high_watermark: int) -> Iterat
         headers.append(header)
         end = position + header.size_bytes
     if headers:
-        yield _Run(records[start:end], headers[0], headers[-1])
+        yield _Run(records[start:end], headers[0], headers[-1], headers[-1] is after_gap)

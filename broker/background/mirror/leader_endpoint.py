@@ -55,12 +55,12 @@ class LeaderEndpoint:
         response: FetchResponse = await self._request(request, self.fetch_version, reserve)
         return response
 
-    async def fetch_batch(self, partition: MirrorPartition, offset: int) -> PartitionData:
-        """Fetch the first batch at or after an offset, outside the session and without waiting."""
+    async def fetch_batch(self, partition: MirrorPartition, offset: int, max_bytes: int = 1) -> PartitionData:
+        """Fetch at least the first batch at or after an offset, outside the session and without waiting."""
         element = partition.build_fetch()
         element.fetch_offset, element.last_fetched_epoch = offset, -1
         topic = FetchTopic(topic=partition.topic.name, topic_id=partition.topic.source_topic_id, partitions=[element])
-        response = await self.fetch(FetchRequest(max_bytes=1, min_bytes=1, topics=[topic]))
+        response = await self.fetch(FetchRequest(max_bytes=max_bytes, min_bytes=1, topics=[topic]))
         raise_for_error(response.error_code)
         if not response.responses:
             raise ClientError("The source is throttling this client.")

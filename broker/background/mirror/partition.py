@@ -178,7 +178,7 @@ class MirrorPartition:
         log, end_offset = self.local.log, self.end_offset
         if header.base_offset < end_offset:  # otherwise compaction has removed it
             if self.last_batch is not None:
-                is_same = _is_same_batch(header, self.last_batch)
+                is_same = is_same_batch(header, self.last_batch)
             else:
                 epoch = -1 if log.log_start_offset == end_offset else log.epoch_for_offset(end_offset - 1)
                 is_same = header.next_offset == end_offset and epoch in (-1, header.partition_leader_epoch)
@@ -252,7 +252,7 @@ def lost_marker(first_offset: int) -> Divergence:
     )
 
 
-def _is_same_batch(first: BatchHeader, second: BatchHeader) -> bool:
+def is_same_batch(first: BatchHeader, second: BatchHeader) -> bool:
     """Compare the CRCs, or only the fields that compaction preserves if it has rewritten either batch."""
     if all(h.record_count > h.last_offset_delta and not h.attributes & DELETE_HORIZON_BIT for h in (first, second)):
         return first == second
