@@ -15,13 +15,14 @@ from odradek.protocol.messages.alter_mirror import MirrorOperation
 from tests.support.broker import BrokerProcess, is_reference_run
 from tests.support.fake_source import FakeSource, FakeTopic
 from tests.support.mirrors import MirrorAdmin
-from tests.support.raw_client import RawClient
+from tests.support.raw_client import RawClient, eventually
 from tests.support.scripted_broker import NO_RESPONSE, RawResponse
 from tests.support.transactional_producer import stable_offset
 
 pytestmark = pytest.mark.skipif(is_reference_run(), reason="Apache Kafka has no mirrors")
 
 COMPACTED = {"cleanup.policy": "compact", "delete.retention.ms": "0"}
+KEEPS_TOMBSTONES = COMPACTED | {"delete.retention.ms": "3600000"}
 END = 4
 
 
@@ -66,9 +67,27 @@ def commit_after_gap(topic: FakeTopic, *, is_removed: bool) -> None:
     topic.commit()
 
 
-def elect_compacted_replica(topic: FakeTopic) -> None:
+def elect_compacted_replica(topic: FakeTopic, *, is_removed: bool = True) -> None:
     topic.leader, topic.epoch = 1, 2
-    commit_after_gap(topic, is_removed=True)
+    commit_after_gap(topic, is_removed=is_removed)
+
+
+def elect_replica_without_last_epoch(topic: FakeTopic, *, is_compacted: bool) -> None:
+    """Where the copy has epoch 1, the replica has a gap, or records of epoch 0."""
+    topic.log = create_topic(epoch=0).log
+    topic.leader, topic.epoch = 1, 2
+    if is_compacted:
+        compact_last_batch(topic)
+
+
+def append_after_gap(topic: FakeTopic) -> None:
+    topic.end += 1
+    topic.append("next")
+
+
+def append_compacted_batch(topic: FakeTopic) -> None:
+    topic.append("next", last_offset_delta=1)
+    topic.end += 1
 
 
 def compact_last_batch(topic: FakeTopic) -> None:
@@ -85,6 +104,9 @@ DIVERGENCES = {  # the change, and part of the reason
     "deleted": (change(unknown_to=(0, 1, 2)), "deleted"),
     "recreated": (change(topic_id=b"x" * 16), "created again"),
     "expired": (change(start=9, end=9), "4 to 8"),
+    "epoch-lost": (partial(elect_replica_without_last_epoch, is_compacted=False), "batch at offset 3"),
+    "tombstone-in-gap": (append_after_gap, "Tombstones"),
+    "tombstone-in-batch": (append_compacted_batch, "Tombstones"),
     "corrupt": (lambda topic: topic.append("bad", crc=1), "invalid"),
     "old-format": (lambda topic: topic.append("old", magic=1), "invalid"),
     "txn-marker-compacted": (partial(commit_after_gap, is_removed=True), "transaction at offset 3"),
@@ -97,7 +119,10 @@ HARMLESS_CHANGES = {
     "unauthorized": change(error_code=ErrorCode.TOPIC_AUTHORIZATION_FAILED),
     "copied-records-expired": change(start=END),
     "last-batch-compacted": compact_last_batch,
-    "txn-spans-gap": partial(commit_after_gap, is_removed=False),
+    "txn-spans-gap": partial(elect_compacted_replica, is_removed=False),
+    "epoch-compacted": partial(elect_replica_without_last_epoch, is_compacted=True),
+    "tombstone-retained": append_after_gap,
+    "tombstone-without-gap": change(),
     "large-epoch": change(epoch=1_000_000),
 }
 
@@ -116,7 +141,10 @@ def test_only_diverged_partitions_fail(broker: BrokerProcess, restarts: bool) ->
     """All cases share a mirror, because a divergence takes a second to confirm."""
     changes = {name: apply for name, (apply, _) in DIVERGENCES.items()} | HARMLESS_CHANGES
     topics = {name: create_open_transaction() if name.startswith("txn") else create_topic() for name in changes}
-    topics["txn-compacted-at-new-leader"].configs = COMPACTED | {"delete.retention.ms": "3600000"}
+    for name in ("txn-compacted-at-new-leader", "txn-spans-gap", "tombstone-retained"):
+        topics[name].configs = KEEPS_TOMBSTONES
+    for name in ("tombstone-in-gap", "tombstone-in-batch", "tombstone-without-gap"):
+        topics[name].configs = COMPACTED
     originals = {name: b"".join(topic.log.values()) for name, topic in topics.items()}
     with FakeSource(topics) as source:
         mirror = start_mirror(broker, source)
@@ -158,8 +186,24 @@ def test_skipping_missing_records_aborts_open_transactions(broker: BrokerProcess
 
 
 @pytest.mark.slow
+def test_skipping_accepts_only_the_current_loss_of_tombstones(broker: BrokerProcess, client: RawClient) -> None:
+    topic = create_topic(configs=COMPACTED)
+    del topic.log[0]  # an empty copy needs no tombstones
+    append_after_gap(topic)
+    append_after_gap(topic)
+    with FakeSource({"keyed": topic}) as source:
+        mirror = start_mirror(broker, source)
+        assert mirror.wait_for("keyed", state="FAILED").end_offset == END
+        mirror.alter(MirrorOperation.SKIP_MISSING)
+        mirror.wait_until_copied("keyed", topic.end)
+        topic.end += 1
+        assert "Tombstones" in mirror.wait_for("keyed", state="FAILED").error
+        assert client.fetch_all("keyed") == b"".join(topic.log.values())
+
+
+@pytest.mark.slow
 def test_a_trailing_gap_is_skipped_only_if_compaction_explains_it(broker: BrokerProcess) -> None:
-    with FakeSource({"gap": create_topic(configs=COMPACTED), "withheld": create_topic()}) as source:
+    with FakeSource({"gap": create_topic(configs=KEEPS_TOMBSTONES), "withheld": create_topic()}) as source:
         for topic in source.topics.values():
             topic.end = 9
         mirror = start_mirror(broker, source)
@@ -173,7 +217,7 @@ def test_a_trailing_gap_is_skipped_only_if_compaction_explains_it(broker: Broker
 
 def test_silent_leaders_and_a_backlog_do_not_delay_other_partitions(broker: BrokerProcess) -> None:
     topics = {f"leader-{node_id}": create_topic(leader=node_id) for node_id in range(3)} | {"small": create_topic()}
-    for _ in range(200):
+    for _ in range(1000):
         topics["leader-0"].append("backlog")
     with FakeSource(topics) as source:
         source.max_batches, source.throttle_time_ms, started_s = 1, 50, time.monotonic()
@@ -182,6 +226,7 @@ def test_silent_leaders_and_a_backlog_do_not_delay_other_partitions(broker: Brok
         mirror = start_mirror(broker, source)
         mirror.wait_until_copied("small", END)
         assert mirror.wait_for("leader-0").lag_records > 0
+        eventually(lambda: all(each.requests(ApiKey.FETCH) for each in source.brokers))
         assert [len(each.requests(ApiKey.FETCH)) for each in source.brokers[1:]] == [1, 1]
         fetches = source.brokers[0].requests(ApiKey.FETCH)
         assert len(fetches) <= 1 + (time.monotonic() - started_s) / 0.05

@@ -53,7 +53,7 @@ def erase_a_leader_epoch() -> None:
 
 
 def trust_a_restarted_source() -> None:
-    def prepare(self, source_epoch):
+    def prepare(self, source_epoch, remote_reader):
         self.source_epoch, self.phase, self.last_batch = source_epoch, Phase.COPYING, None
 
     MirrorPartition.prepare = prepare

@@ -62,11 +62,13 @@ class FakeTopic:
         offset, last_epoch, log = request.fetch_offset, request.last_fetched_epoch, sorted(self.log.items())
         data = fetch.PartitionData(high_watermark=self.visible_end, log_start_offset=self.start, records=b"")
         data.last_stable_offset = data.high_watermark if self.last_stable_offset is None else self.last_stable_offset
-        epoch_end = next((base for base, batch in log if int.from_bytes(batch[12:16]) > last_epoch), self.end)
+        epochs = {base: int.from_bytes(batch[12:16]) for base, batch in log}
+        epoch_end = next((base for base, epoch in epochs.items() if epoch > last_epoch), self.end)
+        found_epoch = max((epoch for epoch in epochs.values() if epoch <= last_epoch), default=last_epoch)
         if self.error_code or request.current_leader_epoch != self.epoch:
             data.error_code = self.error_code or ErrorCode.FENCED_LEADER_EPOCH
-        elif 0 <= last_epoch < self.epoch and epoch_end < offset:
-            data.diverging_epoch = fetch.EpochEndOffset(epoch=last_epoch, end_offset=epoch_end)
+        elif 0 <= last_epoch < self.epoch and (epoch_end < offset or found_epoch < last_epoch):
+            data.diverging_epoch = fetch.EpochEndOffset(epoch=found_epoch, end_offset=epoch_end)
         elif last_epoch > self.epoch or not self.start <= offset <= self.end:
             data.error_code = ErrorCode.OFFSET_OUT_OF_RANGE
         else:

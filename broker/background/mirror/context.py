@@ -1,8 +1,10 @@
 """The broker components that mirroring uses, and a collector of messages for the operator."""
 
+from __future__ import annotations
+
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 from odradek.broker.background.mirror.groups import GroupSynchronizer
 from odradek.broker.background.mirror.log import MirrorLogs
@@ -13,6 +15,9 @@ from odradek.broker.partition.manager import PartitionManager
 from odradek.config.resolver import ConfigResolver
 from odradek.storage.env.clock import Clock, Rng
 from odradek.storage.limits import ResourceLimit
+
+if TYPE_CHECKING:
+    from odradek.broker.remote.reader import RemoteLogReader
 
 MAX_MESSAGES = 50
 
@@ -36,6 +41,7 @@ class MirrorContext(NamedTuple):
     metadata_limit: ResourceLimit
     get_resolver: Callable[[], ConfigResolver]
     create_source: Callable[[Mapping[str, str], str | None], SourceCluster]
+    remote_reader: RemoteLogReader | None = None
 
 
 @dataclass(slots=True)

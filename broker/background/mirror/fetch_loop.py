@@ -1,7 +1,6 @@
 """Copies the partitions that one source broker leads. Comparable to Kafka's AbstractFetcherThread."""
 
 import asyncio
-import logging
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from itertools import islice
@@ -24,12 +23,8 @@ from odradek.protocol.messages.list_offsets import EARLIEST, LATEST
 from odradek.protocol.records.batch import BatchHeader, iter_batches
 from odradek.protocol.records.errors import CorruptBatch, RecordsError
 from odradek.storage.env.clock import Clock
-from odradek.storage.env.log_rate_limiter import LogRateLimiter
 from odradek.storage.errors import CorruptRecord, InvalidRecord
 
-logger = logging.getLogger(__name__)
-
-LOG_INTERVAL_S = 30.0
 MAX_WAIT_MS = 250
 LINGER_S = 0.025
 """The least time between two small fetches, so that a trickle of records does not cost one request each."""
@@ -91,7 +86,6 @@ class FetchLoop:
         self._has_partitions = asyncio.Event()
         self._response_time_s = self._capacity_deadline_s = self._next_stall_check_s = 0.0
         self._time_slice = TimeSlice()
-        self._log_limiter = LogRateLimiter(LOG_INTERVAL_S, burst=10)
         self.task = owner.tasks.spawn("mirror-fetch", self._run())
 
     @property
@@ -247,13 +241,10 @@ class FetchLoop:
                 await self._confirm_offset(leader, partition, run.last)
             if partition.end_offset < min(partition.start_offset, run.first.base_offset):
                 await self._abort_transactions(partition, min(partition.start_offset, run.first.base_offset))
-            if not has_checked_markers and _may_follow_lost_marker(run.first, partition.end_offset):
+            if not has_checked_markers and _is_compacted(run.first, partition.end_offset):
                 await self._check_markers(leader, partition, first_offset)
                 has_checked_markers = True
-                if partition.may_miss_tombstones() and self._log_limiter.allow(loop_time_s()):
-                    logger.warning(
-                        "mirror lag exceeds delete.retention.ms, so deleted keys may remain partition=%s", partition.tp
-                    )
+                partition.check_tombstones(first_offset, self._owner.clock.now_ms())
             await self._append(partition, run.data)
             partition.last_batch = run.last
 
@@ -334,11 +325,16 @@ class FetchLoop:
                 partition.check_source_start(starts[partition.tp])
                 if partition.fetch_offset < partition.source_start_offset:  # only the batch to verify is deleted
                     raise _Interrupted
-                if (diverging := data.diverging_epoch).end_offset >= 0:
+                diverging, last_epoch = data.diverging_epoch, partition.build_fetch().last_fetched_epoch
+                if diverging.end_offset >= partition.end_offset and last_epoch >= 0:
+                    # A replica that was rebuilt after compaction can lack a whole epoch, so the batches must decide.
+                    partition.absent_epoch = last_epoch
+                    raise _Interrupted
+                if diverging.end_offset >= 0:
                     raise partition.truncated(f"its epoch {diverging.epoch} ends at offset {diverging.end_offset}")
                 if end_offset < partition.next_offset:
                     raise partition.truncated(f"it ends at offset {end_offset}")
-                if partition.build_fetch().last_fetched_epoch > partition.source_epoch:
+                if last_epoch > partition.source_epoch:
                     raise partition.truncated(f"its leader epoch has returned to {partition.source_epoch}")
                 raise ResponseError(data.error_code)
 
@@ -367,6 +363,7 @@ class FetchLoop:
                     continue
                 if (first_offset := partition.local.log.state.producers.first_undecided_offset) is not None:
                     raise lost_marker(first_offset)
+                partition.check_tombstones(partition.end_offset, self._owner.clock.now_ms())
                 await self._skip_to(partition, end_offset)
                 partition.phase = Phase.COPYING
                 self._session.put(partition)
@@ -381,9 +378,9 @@ def _find_first_header(records: memoryview) -> BatchHeader | None:
     return next((header for _, header in iter_batches(records)), None)
 
 
-def _may_follow_lost_marker(header: BatchHeader, previous_end_offset: int) -> bool:
-    """Return whether a batch follows a gap, or is a marker that compaction has emptied."""
-    return header.base_offset > previous_end_offset or (not header.record_count and header.is_control)
+def _is_compacted(header: BatchHeader, previous_end_offset: int) -> bool:
+    """Return whether a batch follows a gap, or has lost records to compaction."""
+    return header.base_offset > previous_end_offset or header.record_count <= header.last_offset_delta
 
 
 def _split(records: memoryview, next_offset: int, high_watermark: int) -> Iterator[_Run]:
@@ -401,7 +398,7 @@ def _split(records: memoryview, next_offset: int, high_watermark: int) -> Iterat
             raise CorruptBatch(f"a batch has offset {header.base_offset}, but follows offset {next_offset - 1}")
         next_offset = header.next_offset
         if headers:
-            is_first_gap = not has_gap and _may_follow_lost_marker(header, headers[-1].next_offset)
+            is_first_gap = not has_gap and _is_compacted(header, headers[-1].next_offset)
             if is_first_gap or len(headers) == MAX_APPEND_BATCHES or position - start >= MAX_APPEND_BYTES:
                 yield _Run(records[start:position], headers[0], headers[-1])
                 start, headers, has_gap = position, [], has_gap or is_first_gap

@@ -1,12 +1,15 @@
 """Assigns the mirrored partitions that this broker leads to fetch loops, and stores what the loops find."""
 
+from __future__ import annotations
+
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
+from typing import TYPE_CHECKING
 
 from odradek.broker.background.mirror.fetch_limits import FetchLimits
-from odradek.broker.background.mirror.fetch_loop import LOG_INTERVAL_S, FetchLoop
+from odradek.broker.background.mirror.fetch_loop import FetchLoop
 from odradek.broker.background.mirror.leader_endpoint import FetchRoute
 from odradek.broker.background.mirror.leaders import SourceLeaders
 from odradek.broker.background.mirror.log import MirrorLogs, ReservationNeeded
@@ -29,8 +32,12 @@ from odradek.protocol.messages.describe_mirrors import MirrorPartitionStatus
 from odradek.storage.env.clock import Clock
 from odradek.storage.env.log_rate_limiter import LogRateLimiter
 
+if TYPE_CHECKING:
+    from odradek.broker.remote.reader import RemoteLogReader
+
 logger = logging.getLogger(__name__)
 
+LOG_INTERVAL_S = 30.0
 MIN_JOB_INTERVAL_S = 0.05
 MAX_JOB_INTERVAL_S = 1.0
 METADATA_MAX_AGE_S = 5.0
@@ -53,6 +60,7 @@ class MirrorFetcher:
         controller: Controller,
         partitions: PartitionManager,
         logs: MirrorLogs,
+        remote_reader: RemoteLogReader | None,
         tasks: TaskOwner,
         clock: Clock,
         node_id: int,
@@ -63,6 +71,7 @@ class MirrorFetcher:
         self._controller = controller
         self._hosted = partitions
         self.logs = logs
+        self._remote_reader = remote_reader
         self.tasks = tasks.create_child()
         self.clock = clock
         self._node_id = node_id
@@ -267,7 +276,7 @@ class MirrorFetcher:
                 self.release(partition)
             if partition.local.leader_epoch <= epoch:
                 raise ReservationNeeded(epoch, -1)
-            partition.prepare(epoch)
+            partition.prepare(epoch, self._remote_reader)
         except Exception as error:
             self.release(partition, error)
             return

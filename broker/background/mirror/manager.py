@@ -54,7 +54,7 @@ from odradek.protocol.messages.alter_mirror import (
     MirrorOperation,
 )
 from odradek.protocol.messages.describe_mirrors import DescribeMirrorsResponse, MirrorDescription, MirrorPartitionStatus
-from odradek.protocol.messages.list_offsets import EARLIEST
+from odradek.protocol.messages.list_offsets import EARLIEST, LATEST
 from odradek.protocol.messages.run_mirror_step import MirrorStep, RunMirrorStepRequest, RunMirrorStepResponse
 from odradek.storage.segment.names import is_valid_topic_name
 from odradek.storage.types import TopicPartition
@@ -230,23 +230,23 @@ class MirrorManager:
         else:
             is_selected = None if request.topics is None else compile_regex(request.topics, "topics").fullmatch
             skips = request.operation == MirrorOperation.SKIP_MISSING and request.name in self.mirrors
-            start_offsets = await _find_new_start_offsets(self.mirrors[request.name]) if skips else {}
+            source_ranges = await _find_source_ranges(self.mirrors[request.name]) if skips else {}
             plan = partial(
-                plan_transition, name=request.name, state=state, is_selected=is_selected, start_offsets=start_offsets
+                plan_transition, name=request.name, state=state, is_selected=is_selected, source_ranges=source_ranges
             )
         return await controller.execute(plan, validate_only=request.validate_only, size=size)
 
 
-async def _find_new_start_offsets(mirror: Mirror) -> dict[PartitionId, int]:
-    """Return the source's log start offset of each partition that has failed because records are missing."""
+async def _find_source_ranges(mirror: Mirror) -> dict[PartitionId, range]:
+    """Return the source's start and end offset of each partition that has failed because records are missing."""
     failed = {name: topic for name, topic in mirror.topics.items() if topic.failures}
     if not failed:
         return {}
     described = (await mirror.source.metadata(list(failed))).topics
     same = [t for t in described if t.name in failed and t.topic_id == failed[t.name].source_topic_id]
-    offsets = await mirror.source.list_offsets(same, EARLIEST)
+    bounds = await gather_sliced(mirror.source.list_offsets(same, timestamp) for timestamp in (EARLIEST, LATEST))
     return {
-        (topic.topic_id, index): offsets.get(TopicPartition(name, index), 0)
+        (topic.topic_id, index): range(*(offsets.get(TopicPartition(name, index), 0) for offsets in bounds))
         async for name, topic in sliced(failed.items())
         for index, failure in topic.failures.items()
         if failure.kind is FailureKind.RECORDS_DELETED

@@ -46,6 +46,7 @@ class Mirror:
             controller=context.controller,
             partitions=context.partitions,
             logs=context.logs,
+            remote_reader=context.remote_reader,
             tasks=tasks,
             clock=context.clock,
             node_id=context.node_id,

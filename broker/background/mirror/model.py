@@ -82,6 +82,8 @@ class MirrorTopic(NamedTuple):
         start_offsets: By partition. Records below these offsets need not be copied.
         failures: The partitions that wait for an operator.
         final_lags: By partition, once drained or STOPPED: the last known number of uncopied offsets, or -1.
+        created_ms: When the copy began, in epoch milliseconds.
+        accepted_gap_ends: By partition, if any. The operator has accepted missing tombstones below these offsets.
     """
 
     name: str
@@ -92,6 +94,8 @@ class MirrorTopic(NamedTuple):
     start_offsets: tuple[int, ...]
     failures: Mapping[int, PartitionFailure] = {}
     final_lags: tuple[int, ...] = ()
+    created_ms: int = 0
+    accepted_gap_ends: tuple[int, ...] = ()
 
     def find_image(self, image: MetadataImage) -> TopicImage | None:
         """Return the destination topic, or None if it has been deleted."""
@@ -104,6 +108,8 @@ class MirrorTopic(NamedTuple):
             "state": self.state.value,
             "topic.id": self.topic_id.hex(),
             "source.topic.id": self.source_topic_id.hex(),
+            "created.ms": str(self.created_ms),
+            **_encode_numbers("accepted.gap.ends", self.accepted_gap_ends),
             **_encode_numbers("start.offsets", self.start_offsets),
             **_encode_numbers("final.lags", self.final_lags),
             **{f"{_FAILURE_PREFIX}{index}": " ".join(failure) for index, failure in self.failures.items()},
@@ -142,6 +148,8 @@ def _decode_topic(name: str, values: Mapping[str, str]) -> MirrorTopic:
         start_offsets=_decode_numbers("start.offsets", values),
         failures=failures,
         final_lags=_decode_numbers("final.lags", values),
+        created_ms=int(values.get("created.ms", 0)),
+        accepted_gap_ends=_decode_numbers("accepted.gap.ends", values),
     )
 
 

@@ -4,8 +4,12 @@ After any interruption, a partition is *verified*: its last batch is fetched aga
 would miss a source that has lost unflushed records and has written others in the same epoch.
 """
 
+from __future__ import annotations
+
 from collections.abc import Callable
 from enum import Enum, auto
+from math import inf
+from typing import TYPE_CHECKING
 
 from odradek.broker.background.mirror.log import MAX_OFFSET, build_abort_markers, list_open_transactions
 from odradek.broker.background.mirror.model import FailureKind, MirrorTopic, PartitionFailure
@@ -15,10 +19,12 @@ from odradek.broker.runtime.backoff import Backoff
 from odradek.broker.runtime.timeouts import loop_time_s
 from odradek.protocol.messages.fetch import FetchPartition, PartitionData
 from odradek.protocol.records.batch import DELETE_HORIZON_BIT, HEADER_SIZE, BatchHeader, parse_header
-from odradek.storage.errors import OffsetInRemoteTier
-from odradek.storage.log.partition_log import PartitionLog
+from odradek.storage.errors import OffsetInRemoteTier, RemoteStorageError
 from odradek.storage.producers.state import ProducerStateEntry
 from odradek.storage.segment.region import FileRegion
+
+if TYPE_CHECKING:
+    from odradek.broker.remote.reader import RemoteLogReader
 
 MAX_FETCH_BYTES = 4 * 1024 * 1024
 MIN_OBSERVATIONS = 3
@@ -49,6 +55,7 @@ class MirrorPartition:
 
     Attributes:
         source_epoch: The leader epoch at the source.
+        absent_epoch: A copied leader epoch that the source leader has no batch of, or -1.
         source_start_offset: The source's last known log start offset, or -1.
         source_end_offset: The source's last known high watermark, or -1.
         get_response_time_s: While the partition is in a fetch session, returns when that last confirmed its offsets.
@@ -63,7 +70,7 @@ class MirrorPartition:
         self.topic = topic
         self.local = local
         self.phase = Phase.VERIFYING
-        self.source_epoch = self.source_start_offset = self.source_end_offset = -1
+        self.source_epoch = self.absent_epoch = self.source_start_offset = self.source_end_offset = -1
         self.get_response_time_s: Callable[[], float] | None = None
         self.final_end_offset = MAX_OFFSET
         self.failure: PartitionFailure | None = None
@@ -74,7 +81,8 @@ class MirrorPartition:
         self._suspected_kind: FailureKind | None = None
         self._suspected_since_s = 0.0
         self._observation_count = 0
-        self._reached_s = loop_time_s()
+        self._tracked_since_s = loop_time_s()
+        self._reached_s = self._empty_s = -inf  # when the copy was last known to be complete, and to have no records
         self._lag_samples: list[tuple[int, float]] = []  # the high watermarks that are not reached, and their times
         self._recent_offset, self._recent_since_s = self.end_offset, loop_time_s()
 
@@ -104,28 +112,30 @@ class MirrorPartition:
         """Whether the partition is being fetched, and the source is known to continue its log."""
         return self.get_response_time_s is not None
 
-    def prepare(self, source_epoch: int) -> None:
+    def prepare(self, source_epoch: int, remote_reader: RemoteLogReader | None) -> None:
         """Prepare for the first fetch after an interruption. Raises if the local log cannot be read yet."""
         if source_epoch != self.source_epoch:
             self.source_epoch, self.source_start_offset, self._suspected_kind = source_epoch, -1, None
             self._recent_offset = self.end_offset  # another replica may have removed the copied batches long ago
+            self.absent_epoch = -1
         if self.end_offset <= max(self.start_offset, self.source_start_offset):
-            self.phase, self.last_batch = Phase.COPYING, None
+            self.phase, self.last_batch, self._empty_s = Phase.COPYING, None, loop_time_s()
             return
         if self.last_batch is None or self.last_batch.next_offset != self.end_offset:
-            self.last_batch = _read_last_header(self.local.log)
+            self.last_batch = _read_last_header(self.local, remote_reader)
         if self.phase is Phase.COPYING:
             self.phase = Phase.VERIFYING
 
     def build_fetch(self) -> FetchPartition:
         """Return this partition's element of a Fetch request."""
         last, offset = self.last_batch, self.fetch_offset
+        # After a gap, the epoch of the last batch may well end below the fetch offset.
+        epoch = last.partition_leader_epoch if last and offset <= last.next_offset else -1
         return FetchPartition(
             partition=self.tp.partition,
             current_leader_epoch=self.source_epoch,
             fetch_offset=offset,
-            # After a gap, the epoch of the last batch may well end below the fetch offset.
-            last_fetched_epoch=last.partition_leader_epoch if last and offset <= last.next_offset else -1,
+            last_fetched_epoch=-1 if epoch == self.absent_epoch else epoch,
             partition_max_bytes=MAX_FETCH_BYTES,
         )
 
@@ -169,7 +179,7 @@ class MirrorPartition:
                 self._reached_s = samples.pop(0)[1]
             if not samples and self.get_response_time_s is not None:
                 self._reached_s = max(self._reached_s, self.get_response_time_s())
-        return loop_time_s() - self._reached_s
+        return loop_time_s() - max(self._reached_s, self._tracked_since_s)
 
     # --- divergence
 
@@ -226,10 +236,26 @@ class MirrorPartition:
             if entry.last_offset < self._recent_offset and not 0 <= now_ms - entry.last_timestamp < retention_ms
         ]
 
-    def may_miss_tombstones(self) -> bool:
-        """Return whether the source may have removed the tombstone of a copied record. A gap does not reveal that."""
-        config, has_records = self.local.log.config, self.end_offset > self.start_offset
-        return config.is_compact and has_records and self.measure_lag_s() * 1000 > config.delete_retention_ms
+    def check_tombstones(self, below_offset: int, now_ms: int) -> None:
+        """Raise Divergence if records that compaction has removed may include the tombstone of a copied record.
+
+        A tombstone outlives its own write and the records that it deletes by delete.retention.ms. It therefore still
+        exists if the copy was complete or empty more recently. Only the wall-clock evidence survives a restart.
+        The arguments are those of `list_doubtful_transactions`.
+        """
+        config, topic, index = self.local.log.config, self.topic, self.tp.partition
+        is_accepted = index < len(topic.accepted_gap_ends) and self.end_offset < topic.accepted_gap_ends[index]
+        if is_accepted or not config.is_compact or below_offset <= max(self.start_offset, self.source_start_offset):
+            return
+        ages_ms = [(loop_time_s() - max(self._reached_s, self._empty_s)) * 1000, abs(now_ms - topic.created_ms)]
+        if self.last_batch is not None:
+            ages_ms.append(abs(now_ms - self.last_batch.max_timestamp))
+        if min(ages_ms) > config.delete_retention_ms:
+            raise Divergence(
+                FailureKind.RECORDS_DELETED,
+                f"The source has compacted records from offset {self.end_offset} on, and the copy may be more than "
+                "delete.retention.ms behind. Tombstones may be missing, so skipping can leave deleted keys here.",
+            )
 
     def build_abort_markers(self, gap_end_offset: int) -> bytes:
         """Return markers that abort the open transactions within offsets that the operator has chosen to skip.
@@ -259,9 +285,9 @@ def is_same_batch(first: BatchHeader, second: BatchHeader) -> bool:
     return len({(h.base_offset, h.last_offset, h.partition_leader_epoch, h.producer_id) for h in (first, second)}) == 1
 
 
-def _read_last_header(log: PartitionLog) -> BatchHeader | None:
-    """Return the header of the batch that ends the log, or None if no local segment has it."""
-    end_offset = log.log_end_offset
+def _read_last_header(local: Partition, remote_reader: RemoteLogReader | None) -> BatchHeader | None:
+    """Return the header of the batch that ends the log, or None if it was removed. Raises instead of waiting."""
+    log, end_offset = local.log, local.log.log_end_offset
     if log.log_start_offset == end_offset:
         return None
     if log.high_watermark < end_offset:
@@ -269,10 +295,22 @@ def _read_last_header(log: PartitionLog) -> BatchHeader | None:
     try:
         region = log.read(end_offset - 1, max_bytes=1, max_offset=end_offset, min_one_batch=True).region
     except OffsetInRemoteTier:
-        return None
+        if remote_reader is None:
+            raise
+        region, _, local_offset = remote_reader.read(
+            local,
+            end_offset - 1,
+            max_bytes=1,
+            max_offset=end_offset,
+            min_one_batch=True,
+            include_aborted=False,
+            include_pending=True,
+        )
+        if region is None and local_offset < 0:
+            raise RemoteStorageError("The last copied batch is being downloaded from the remote tier.") from None
     if region is None:
         return None
-    try:  # locating the batch has brought its header into the page cache
+    try:  # locating or downloading the batch has brought its header into the page cache
         header = parse_header(
             region.read_at(HEADER_SIZE, region.position) if isinstance(region, FileRegion) else region.data
         )

@@ -115,7 +115,7 @@ def plan_transition(
     name: str,
     state: MirrorState,
     is_selected: Callable[[str], object] | None,
-    start_offsets: Mapping[PartitionId, int],
+    source_ranges: Mapping[PartitionId, range],
 ) -> ControllerResult[list[str]]:
     """Pause, resume or promote a mirror or some of its topics. Repeating a transition has no effect.
 
@@ -124,7 +124,7 @@ def plan_transition(
         name: The mirror.
         state: The new state. MIRRORING also clears the failures.
         is_selected: Selects topics by name. None selects the mirror itself and all of its topics.
-        start_offsets: New start offsets, which skip missing records.
+        source_ranges: The source's offsets of each partition whose missing records are skipped.
 
     Returns:
         The records and the selected topics. Those that are already promoted count only for a promotion.
@@ -147,12 +147,9 @@ def plan_transition(
         if topic.state not in PROMOTED_STATES:
             if topic.failures and state is MirrorState.DRAINING:
                 raise InvalidRequest(f"Topic {topic.name} has failed partitions. Resume it, or force the promotion.")
-            starts = (
-                max(offset, start_offsets.get((topic.topic_id, index), 0))
-                for index, offset in enumerate(topic.start_offsets)
-            )
+            changed = _skip_missing(topic, source_ranges) if source_ranges and topic.failures else topic
             failures = {} if state is MirrorState.MIRRORING else topic.failures
-            records += store_topic(image, topic._replace(state=state, start_offsets=tuple(starts), failures=failures))
+            records += store_topic(image, changed._replace(state=state, failures=failures))
         if is_promotion or topic.state not in PROMOTED_STATES:
             selected.append(topic.name)
     if is_selected is None:
@@ -166,6 +163,15 @@ def plan_transition(
         if mirror.state is MirrorState.DRAINING:
             records += _store_state(image, mirror, MirrorState.MIRRORING)
     return ControllerResult(records, sorted(selected))
+
+
+def _skip_missing(topic: MirrorTopic, source_ranges: Mapping[PartitionId, range]) -> MirrorTopic:
+    starts, ends = list(topic.start_offsets), list(topic.accepted_gap_ends)
+    ends += [0] * (len(starts) - len(ends))
+    for index in topic.failures:
+        if (offsets := source_ranges.get((topic.topic_id, index))) is not None:
+            starts[index], ends[index] = max(starts[index], offsets.start), offsets.stop
+    return topic._replace(start_offsets=tuple(starts), accepted_gap_ends=tuple(ends))
 
 
 def plan_lost_topics(image: MetadataImage, name: str) -> ControllerResult[None]:

@@ -274,6 +274,7 @@ class TopicSynchronizer:
                     topic_id=result.topic.topic_id,
                     source_topic_id=topic.metadata.topic_id,
                     start_offsets=topic.start_offsets[: len(result.topic.partitions)],  # a protected topic has one
+                    created_ms=self._context.clock.now_ms(),
                 )
                 marker = [(MIRROR_NAME_CONFIG, self._mirror.name)]
                 records += config_records((TOPIC_RESOURCE, topic.name), marker, self._tenant)

@@ -28,7 +28,7 @@ A failed partition keeps its records. Choose how to continue:
   Skip deleted records:     odradek mirrors --mirror {name} --topics TOPIC --resume --skip-missing
   Keep the copy as it is:   odradek mirrors --mirror {name} --topics TOPIC --promote --force
   Discard and copy again:   odradek topics --delete --topic TOPIC (at the destination)
-Skipping also deletes the local records before the gap, as the source has."""
+Skipping also deletes the local records below the source's log start offset."""
 
 
 def escape(text: str) -> str:

@@ -1,27 +1,33 @@
 """Fetch sessions, response memory, and changes that occur while a fetch loop waits."""
 
 import asyncio
-from contextlib import closing
+from contextlib import closing, nullcontext, suppress
 from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 from unittest.mock import AsyncMock
+
+import pytest
 
 from odradek.broker.background.mirror.fetch_limits import MAX_BUFFERED_BYTES, FetchLimits
 from odradek.broker.background.mirror.fetch_session import FetchSessionHandler
 from odradek.broker.background.mirror.fetcher import MirrorFetcher
 from odradek.broker.background.mirror.log import MirrorLogs
 from odradek.broker.background.mirror.model import MirrorState, MirrorTopic
-from odradek.broker.background.mirror.partition import MirrorPartition
+from odradek.broker.background.mirror.partition import Divergence, MirrorPartition
 from odradek.broker.background.mirror.source import SourceCluster
 from odradek.broker.runtime.tasks import TaskOwner
 from odradek.config.mirror import parse_mirror_config
 from odradek.config.views import LogConfig
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.messages.fetch import FetchRequest, FetchResponse
+from odradek.protocol.records.batch import parse_header
+from odradek.storage.errors import RemoteStorageError
 from tests.support.fake_source import FakeSource, FakeTopic
+from tests.support.mirror_batches import data_batch
 from tests.support.partition_host import PartitionHost
 from tests.support.raw_client import eventually
+from tests.support.remote_reader import open_tiered_host
 
 
 def create_partition(host: PartitionHost, name: str, source_topic_id: bytes = bytes(16)) -> MirrorPartition:
@@ -39,6 +45,7 @@ def create_fetcher(host: PartitionHost, fake: FakeSource, node_id: int) -> Mirro
         controller=SimpleNamespace(image=replace(host.image(), next_producer_id=100)),
         partitions=host.manager,
         logs=MirrorLogs(host.manager),
+        remote_reader=None,
         tasks=TaskOwner("test"),
         clock=host.clock,
         node_id=node_id,
@@ -126,3 +133,40 @@ async def test_abort_markers_do_not_reduce_the_lag_of_a_repeated_seal(tmp_path: 
         finally:
             await fetcher.close()
             fetcher.source.close()
+
+
+async def test_the_last_batch_is_compared_if_it_is_only_in_the_remote_tier(tmp_path: Path) -> None:
+    host = PartitionHost(tmp_path)
+    with closing(host.logs):
+        async with open_tiered_host(host) as tiered:
+            local = tiered.create("t")
+            tiered.upload(local, [data_batch(0)] * 3)
+            partition = MirrorPartition(MirrorTopic("t", "m", MirrorState.MIRRORING, local.topic_id, b"", (0,)), local)
+            for _ in ("index", "chunk"):
+                with suppress(RemoteStorageError):
+                    partition.prepare(0, tiered.reader)
+                    break
+                await tiered.settle()
+            else:
+                partition.prepare(0, tiered.reader)
+            with pytest.raises(Divergence):
+                partition.verify(parse_header(data_batch(2, local.leader_epoch, size=1)))
+            partition.verify(parse_header(data_batch(2, local.leader_epoch)))
+
+
+@pytest.mark.parametrize("evidence", [None, "was empty", "was complete", "recent batch"])
+async def test_a_gap_in_an_old_topic_needs_evidence_that_no_tombstone_expired(tmp_path: Path, evidence: str) -> None:
+    host = PartitionHost(tmp_path)
+    with closing(host.logs):
+        partition, now_ms = create_partition(host, "t"), host.clock.now_ms()
+        partition.local.reconfigure(LogConfig(mirror_name="m", cleanup_policy=frozenset({"compact"})))
+        if evidence == "was empty":
+            partition.prepare(0, None)
+        batch = data_batch(0, timestamp=now_ms if evidence == "recent batch" else 0)
+        partition.local.append_copied(batch)
+        partition.verify(parse_header(batch))
+        if evidence == "was complete":
+            partition.record_source_end(1)
+        partition.record_source_end(9)
+        with nullcontext() if evidence else pytest.raises(Divergence):
+            partition.check_tombstones(1, now_ms)
