@@ -35,6 +35,7 @@ from odradek.protocol.records.batch import LOG_OVERHEAD, MAGIC_V2, patch_offset_
 from odradek.storage.log.cluster_state import encode_stored_state
 from odradek.storage.log.upload import MemoryUpload, OffsetRange
 from odradek.storage.remote.metadata import RemoteLog, RemoteSegment, TopicIdPartition
+from odradek.storage.segment.indexes import MAX_RELATIVE_OFFSET
 from odradek.storage.segment.names import COORDINATOR_TOPICS, TRANSACTION_STATE_TOPIC
 from odradek.storage.segment.txn_index import AbortedTxn, decode_aborted_txns, encode_aborted_txns
 from odradek.storage.types import TopicPartition
@@ -46,6 +47,20 @@ class _Rewrite(NamedTuple):
     segment: RemoteSegment | None
     offsets: range
     positions: range  # of its intact batches in the temporary file
+
+
+def _split_segments(batches: Iterator[Batch], start_offset: int) -> Iterator[tuple[bytearray, OffsetRange]]:
+    """Divide batches into adjacent segments, within the limits on size and relative offsets."""
+    data, end_offset = bytearray(), start_offset
+    for header, batch in batches:
+        if data and (len(data) >= LARGE_SEGMENT_BYTES or header.last_offset - start_offset > MAX_RELATIVE_OFFSET):
+            end_offset = header.base_offset if header.magic == MAGIC_V2 else end_offset
+            yield data, OffsetRange(start_offset, end_offset)
+            data, start_offset = bytearray(), end_offset
+        data += batch
+        end_offset = header.next_offset
+    if data:
+        yield data, OffsetRange(start_offset, end_offset)
 
 
 class PartitionRepair:
@@ -200,16 +215,12 @@ class PartitionRepair:
         for rewrite in self._rewrites:
             epochs = rewrite.segment.leader_epochs if rewrite.segment else self._state.epochs
             timestamp = rewrite.segment.max_timestamp if rewrite.segment else 0
-            data, start_offset = bytearray(), rewrite.offsets.start
-            for header, batch in self._fill(rewrite, epochs):
-                data += batch
-                if len(data) >= LARGE_SEGMENT_BYTES or header.next_offset == rewrite.offsets.stop:
-                    batches = MemoryUpload(data, OffsetRange(start_offset, header.next_offset), epochs, timestamp)
-                    planned = PlannedSegment(self._partition, batches, encode_aborted_txns(self._aborts))
-                    async with upload_segments(self._context, [planned]) as packs:
-                        objects += packs.objects
-                        segments += packs.segments
-                    data, start_offset = bytearray(), header.next_offset
+            for data, offsets in _split_segments(self._fill(rewrite, epochs), rewrite.offsets.start):
+                batches = MemoryUpload(data, offsets, epochs, timestamp)
+                planned = PlannedSegment(self._partition, batches, encode_aborted_txns(self._aborts))
+                async with upload_segments(self._context, [planned]) as packs:
+                    objects += packs.objects
+                    segments += packs.segments
         return objects, self._stored._replace(segments=segments)
 
     def _fill(self, rewrite: _Rewrite, epochs: Sequence[tuple[int, int]]) -> Iterator[Batch]:
@@ -219,16 +230,21 @@ class PartitionRepair:
             patch_offset_and_epoch(data, 0, offset, max((e for e, start in epochs if start <= offset), default=0))
             return next(split_batches(bytes(data)))
 
+        def cover(start: int, end: int) -> list[Batch]:
+            if end - start > MAX_RELATIVE_OFFSET:  # too large for a batch, so only its ends are marked
+                return [place(build_placeholder(1), start), place(build_placeholder(1), end - 1)]
+            return [place(build_placeholder(end - start), start)]
+
         markers = [place(data, offset) for offset, data in sorted(self._markers.items()) if offset in rewrite.offsets]
         offset = rewrite.offsets.start
         for batch in merge(markers, self._read_kept(rewrite), key=lambda batch: batch.header.base_offset):
             # A compressed legacy message stores only its last offset.
             if offset < batch.header.base_offset and batch.header.magic == MAGIC_V2:
-                yield place(build_placeholder(batch.header.base_offset - offset), offset)
+                yield from cover(offset, batch.header.base_offset)
             yield batch
             offset = batch.header.next_offset
         if offset < rewrite.offsets.stop:
-            yield place(build_placeholder(rewrite.offsets.stop - offset), offset)
+            yield from cover(offset, rewrite.offsets.stop)
 
     def _read_kept(self, rewrite: _Rewrite) -> Iterator[Batch]:
         discarded, end_offset = list(self._discarded), rewrite.offsets.stop
