@@ -289,13 +289,13 @@ def test_health_check_reflects_readiness(make_entrypoint: EntrypointFactory) -> 
     container = make_entrypoint()
     environment = {env_var_name("odradek.http.listener"): container.properties["odradek.http.listener"]}
 
-    def check() -> subprocess.CompletedProcess[str]:
-        return subprocess.run([HEALTHCHECK], env=environment, capture_output=True, text=True, timeout=30)
+    def check(timeout_s: float = 30) -> subprocess.CompletedProcess[str]:
+        return subprocess.run([HEALTHCHECK], env=environment, capture_output=True, text=True, timeout=timeout_s)
 
     assert check().returncode != 0
     container.start()
     assert (check().returncode, check().stdout) == (0, "ready\n")
     container.pause()
     with pytest.raises(subprocess.TimeoutExpired):
-        check()
+        check(timeout_s=3)  # the timeout of the image's HEALTHCHECK
     container.resume()

@@ -4,18 +4,24 @@ from __future__ import annotations
 
 import subprocess
 import sys
+from collections.abc import Callable, Iterable
 from pathlib import Path
 
 import pytest
 
-from tests.simulation.runner import REAL_TIMEOUT_S
+from tests.simulation.runner import REAL_TIMEOUT_S, Result
+from tests.simulation.scenario import Options, Scenario
+from tests.simulation.simulation import Simulation
 from tests.support.postgres import find_program
+from tests.support.sweeps import sized
 
 pytestmark = pytest.mark.timeout(REAL_TIMEOUT_S + 120)  # the simulator's own timeout reports where it hangs
 
-CI_SEEDS = tuple(range(1, 25))
+ALL_SEEDS = tuple(range(1, 25))
 """A seed's scenario changes with the code, so a regression test is a directed simulation and not an entry here."""
-SEEDS_PER_TEST = 8
+SAMPLED_SEEDS = (2, 4, 7, 9, 10, 12, 14, 16, 18, 19)
+SEEDS = sized(SAMPLED_SEEDS, full=ALL_SEEDS)
+SEEDS_PER_TEST = 10
 """The seeds of a test share the simulator's imports, codecs and PostgreSQL server, which take seconds to set up."""
 
 
@@ -31,10 +37,26 @@ def test_single_node() -> None:
 
 @pytest.mark.external
 @pytest.mark.timeout(SEEDS_PER_TEST * REAL_TIMEOUT_S + 120)
-@pytest.mark.parametrize("start", range(0, len(CI_SEEDS), SEEDS_PER_TEST))
+@pytest.mark.parametrize("start", range(0, len(SEEDS), SEEDS_PER_TEST))
 def test_fixed_seeds(start: int) -> None:
     find_program("initdb")
-    run_simulator("--seed", *CI_SEEDS[start : start + SEEDS_PER_TEST])
+    run_simulator("--seed", *SEEDS[start : start + SEEDS_PER_TEST])
+
+
+def test_sampled_seeds_select_every_size_workload_and_fault(simulate: Callable[..., Result], tmp_path: Path) -> None:
+    def find_choices(seeds: Iterable[int]) -> set[str]:
+        choices = set()
+        for seed in seeds:
+            scenario = Scenario(Simulation(seed, str(tmp_path), lambda: 0), Options())
+            size = scenario.topology.cluster_size
+            plugins = (*scenario.workloads, *scenario.faults, *scenario.checks)
+            choices |= {f"size {size}", *(f"{each.name} on a {'cluster' if size else 'node'}" for each in plugins)}
+        return choices
+
+    async def compare(_: Simulation) -> None:
+        assert find_choices(SAMPLED_SEEDS) == find_choices(ALL_SEEDS)
+
+    simulate(compare)
 
 
 @pytest.mark.external
