@@ -21,6 +21,7 @@ from tests.support.broker import BrokerProcess, BrokerSwitcher, KafkaProcess, Pr
 from tests.support.log_dirs import describe, log_dirs, new_directories, replica_locations, wait_for_leaders
 from tests.support.offsets import commit, fetch_committed
 from tests.support.raw_client import RawClient, eventually
+from tests.support.routing_client import RoutingClient
 
 pytestmark = pytest.mark.jvm
 
@@ -38,7 +39,8 @@ class OdradekAtRelease42(BrokerProcess):
 
 
 def connect(broker: BrokerProcess) -> RawClient:
-    return RawClient((broker.host, broker.port))
+    """Return a client that waits for leaders, because the short session timeout can fence a slow Kafka node."""
+    return RoutingClient((broker.host, broker.port))
 
 
 def finalized_levels(client: RawClient) -> dict[str, int]:
@@ -159,7 +161,6 @@ def test_kafka_starts_on_directory_formatted_by_odradek(
     broker.stop()
     assert {(kind, version) for kind, version, _ in broker_registration_records(broker)} == set(versions.items())
     broker = switch_broker(kafka)
-    wait_for_leaders(broker, "topic-b")
     with connect(broker) as client:
         assert snapshot_state(client) == odradek_state
 
@@ -182,7 +183,6 @@ def test_directory_that_kafka_only_formatted_is_upgraded_online(switch_broker: B
     broker.stop()
 
     broker = switch_broker(KafkaProcess)
-    wait_for_leaders(broker, "topic-b")
     with connect(broker) as client:
         assert snapshot_state(client) == odradek_state
 

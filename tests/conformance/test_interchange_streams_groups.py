@@ -36,7 +36,7 @@ from tests.support.streams_groups import (
     topology,
 )
 
-pytestmark = pytest.mark.jvm
+pytestmark = [pytest.mark.jvm, pytest.mark.timeout(900)]
 
 PROPERTIES = {
     **IMMEDIATE_ASSIGNMENT,
@@ -44,9 +44,12 @@ PROPERTIES = {
     "transaction.state.log.num.partitions": "2",
     "share.coordinator.state.topic.num.partitions": "2",
     "group.streams.num.standby.replicas": "1",
-    "group.streams.session.timeout.ms": "60000",
+    # The raw members send no heartbeats while the test waits for the applications.
+    "group.streams.session.timeout.ms": "900000",
+    "group.streams.max.session.timeout.ms": "900000",
     "group.streams.heartbeat.interval.ms": "500",
     "group.streams.min.heartbeat.interval.ms": "500",
+    "group.share.record.lock.duration.ms": "60000",
     "group.share.session.timeout.ms": "60000",
     "group.share.heartbeat.interval.ms": "500",
     "group.share.min.heartbeat.interval.ms": "500",

@@ -155,6 +155,8 @@ def test_kafka_streams_groups(tools: KafkaTools, shared_broker: BrokerProcess, u
     source, changelog = f"{unique}-in", f"{unique}-store-changelog"
 
     def run(*arguments: str) -> str:
+        if member.epoch > 0:  # all commands together may take longer than its session
+            assert member.report_owned().error_code == 0
         return tools.run_unchecked("kafka-streams-groups", *arguments).text
 
     def rows(*arguments: str) -> list[list[str]]:

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.support import batches, cli
-from tests.support.admin import set_configs
+from tests.support.admin import describe_configs, set_configs
 from tests.support.broker import BrokerProcess, KafkaProcess, start_kafka_cluster
 from tests.support.client_host import ClientHost
 from tests.support.clients import librdkafka, stock_clients
@@ -32,6 +32,7 @@ from tests.support.mirror_workload import (
 from tests.support.raw_client import eventually
 from tests.support.routing_client import RoutingClient
 from tests.support.sweeps import sized
+from tests.support.transactional_producer import wait_for_markers
 
 pytestmark = [pytest.mark.jvm, pytest.mark.timeout(900)]
 
@@ -39,7 +40,11 @@ CLEANER_PROPERTIES = {"log.cleaner.backoff.ms": "500", "log.initial.task.delay.m
 KAFKA_PROPERTIES = {
     **CLEANER_PROPERTIES,
     "log.cleaner.dedupe.buffer.size": "4000000",
-    "broker.session.timeout.ms": "4000",
+    # A loaded machine must not cause controller elections or failed startups.
+    "controller.quorum.fetch.timeout.ms": "6000",
+    "controller.quorum.request.timeout.ms": "6000",
+    "initial.broker.registration.timeout.ms": "180000",
+    "auto.leader.rebalance.enable": "false",
     "broker.heartbeat.interval.ms": "500",
     "offsets.topic.num.partitions": "3",
     "offsets.topic.replication.factor": "3",
@@ -76,14 +81,21 @@ def connect(nodes: Sequence[BrokerProcess]) -> RoutingClient:
     return RoutingClient(next((node.host, node.port) for node in nodes if node.process is not None))
 
 
-def create_topic(bootstrap: str, name: str, *configs: str, partitions: int = PARTITIONS, replicas: int = 3) -> None:
+def create_topic(
+    kafka: Sequence[KafkaProcess], name: str, *configs: str, partitions: int = PARTITIONS, replicas: int = 3
+) -> None:
+    """Create a topic, and wait until every node knows it and its leaders serve it."""
     options = [f"--partitions={partitions}", f"--replication-factor={replicas}", *(f"--config={c}" for c in configs)]
-    cli.run("topics", "--create", "--topic", name, *options, bootstrap=bootstrap)
+    # Kafka forwards the request again if its controller changes.
+    cli.run("topics", "--create", "--if-not-exists", "--topic", name, *options, bootstrap=kafka[0].bootstrap)
+    for node in kafka:
+        with connect([node]) as client:
+            client.wait_for_topic(name, partitions)
 
 
 def create_sparse_topic(kafka: Sequence[KafkaProcess]) -> None:
     """Create a topic with offset gaps before, within and between its batches."""
-    create_topic(kafka[0].bootstrap, SPARSE, *COMPACTION, replicas=1)
+    create_topic(kafka, SPARSE, *COMPACTION, replicas=1)
     with connect(kafka) as client:
         for index in range(PARTITIONS):
             for number, keys in enumerate(("aa", "abaca", "aa", "da", "e")):
@@ -92,6 +104,10 @@ def create_sparse_topic(kafka: Sequence[KafkaProcess]) -> None:
                 client.append(SPARSE, batches.build(records, codec=index), index)
         wait_until(lambda: all(len(batches.parse_records(client.fetch_all(SPARSE, n))) == 5 for n in range(PARTITIONS)))
         set_configs(client, SPARSE, min_compaction_lag_ms=str(2**60))
+    key = "min.compaction.lag.ms"
+    for node in kafka:  # the mirror may ask any node for the configs
+        with node.connect() as client:
+            wait_until(lambda: describe_configs(client, SPARSE, key)[key][0] == str(2**60))
 
 
 @contextmanager
@@ -106,6 +122,7 @@ def run_load(bootstrap: str, writers: Sequence[TransactionWriter]) -> Iterator[N
         producer.produce(PLAIN, f"{number:0500}", partition=partition, headers={"number": str(number)})
         key = f"repeated-{number % 20}" if number % 11 else f"unique-{number}"
         producer.produce(COMPACTED, str(number) if number % 7 else None, key, partition=partition)
+        producer.poll(0)  # delivery reports would fill the queue
 
     with ExitStack() as stack:
         for write in (feed, *(writer.write for writer in writers)):
@@ -192,9 +209,9 @@ def test_applications_move_from_kafka_without_loss_or_repetition(
     cluster = cluster_factory({**PRODUCTION_PROPERTIES, **CLEANER_PROPERTIES})
     source, destination = ",".join(node.bootstrap for node in kafka), cluster.bootstrap
     clients = {name: stock_clients(client_host)[name] for name in ("java", "librdkafka")}
-    create_topic(source, PLAIN, "min.insync.replicas=2")
-    create_topic(source, TRANSACTIONAL, "min.insync.replicas=2")
-    create_topic(source, COMPACTED, *COMPACTION)
+    create_topic(kafka, PLAIN, "min.insync.replicas=2")
+    create_topic(kafka, TRANSACTIONAL, "min.insync.replicas=2")
+    create_topic(kafka, COMPACTED, *COMPACTION)
     create_sparse_topic(kafka)
     writers = [TransactionWriter(source, TRANSACTIONAL, name, "kafka") for name in "ab"]
 
@@ -204,12 +221,16 @@ def test_applications_move_from_kafka_without_loss_or_repetition(
         wait_for_new_copies(kafka, cluster)
         for turn in range(sized(1, full=3)):
             crash_both_sides(kafka, cluster, turn)
+        wait_until(lambda: writers[0].committed)
         consumed = {name: consume(client, source, name, len(writers[0].committed)) for name, client in clients.items()}
         wait_for_new_copies(kafka, cluster)
+    with connect(kafka) as connection:
+        for index in range(PARTITIONS):
+            wait_for_markers(connection, TRANSACTIONAL, index)
 
     # 2. Run Streams on topics that are newer than the mirror, and leave it a backlog too.
     for suffix in ("in", "out"):
-        create_topic(source, f"{STREAMS}-{suffix}", partitions=STREAMS_PARTITIONS)
+        create_topic(kafka, f"{STREAMS}-{suffix}", partitions=STREAMS_PARTITIONS)
     feed_streams(source, 0)
     with Application(tmp_path / "streams-source", kafka[0], STREAMS, NO_PURGE) as application:
         wait_until_processed(partial(connect, kafka), STREAMS, NUMBERS_PER_STAGE // 2)

@@ -107,6 +107,7 @@ def test_topics_partitions_and_configs_follow(source, destination, topic, mirror
     source.create_topic(f"{topic}-new")
     mirror.wait_until_copied(topic, 1, partition=2)
     mirror.wait_until_copied(f"{topic}-new", 0)
+    eventually(lambda: destination.get_configs(topic)["retention.bytes"] == "123456789")
     configs = destination.get_configs(topic)
     assert (configs["retention.bytes"], configs["segment.ms"], configs["flush.ms"]) == ("123456789", "604800000", "900")
 

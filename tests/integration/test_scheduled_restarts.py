@@ -117,7 +117,7 @@ def test_clock_jump_completes_delayed_fetch(broker: BrokerProcess, clock: Shifte
         clock.set(HOUR_MS / 1000)
         start_time = time.monotonic()
         _, response = client.receive("fetch", 11)
-        assert time.monotonic() - start_time < 5
+        assert time.monotonic() - start_time < 15  # before max_wait_ms
         [[result]] = [entry.partitions for entry in response.responses]
         assert [batch.base_offset for batch in batches.parse(result.records)] == [3, 4]
 

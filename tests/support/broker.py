@@ -277,7 +277,7 @@ class BrokerProcess:
 class KafkaProcess(BrokerProcess):
     """One Apache Kafka node in combined KRaft mode, from the jars Maven resolved."""
 
-    start_timeout_s = 90.0
+    start_timeout_s = 180.0
     stop_timeout_s = 60.0
     log_name = "kafka.log"  # an Odradek broker in the same directory must not report Kafka's errors as its own
     options = ("-Xms256m", "-Xmx512m", *java.QUICK_OPTIONS)

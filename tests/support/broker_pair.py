@@ -30,7 +30,7 @@ PROPERTIES = {
     "group.streams.min.session.timeout.ms": "500",
     "group.streams.min.heartbeat.interval.ms": "100",
     "group.streams.max.size": "4",
-    "broker.session.timeout.ms": "3000",
+    "broker.session.timeout.ms": "3000",  # Kafka waits this long before it starts on Odradek's directories
     "broker.heartbeat.interval.ms": "200",
 }
 _T = TypeVar("_T")
@@ -47,8 +47,10 @@ class BrokerPair:
         properties: Mapping[str, str] = {},
     ):
         """Start both brokers. With `disks`, each gets that many identically named log directories."""
-        self.ours = broker_class()(directory / "ours", {**PROPERTIES, **properties})
-        self.kafka = KafkaProcess(directory / "kafka", {**PROPERTIES, **properties})
+        # A slow Kafka node must not be fenced, which would unload its coordinators and raise its leader epochs.
+        properties = {**PROPERTIES, "broker.session.timeout.ms": "30000", **properties}
+        self.ours = broker_class()(directory / "ours", properties)
+        self.kafka = KafkaProcess(directory / "kafka", properties)
         for broker in self.brokers:
             if disks:
                 broker.properties.update(log_dirs(*new_directories(broker.directory, disks)))

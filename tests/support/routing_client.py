@@ -10,8 +10,11 @@ from tests.support.raw_client import ConnectionClosed, RawClient, eventually
 from tests.support.wire import Struct
 
 GROUP_KEY, TRANSACTION_KEY = 0, 1
-LEADER_ERRORS = (5, 6, 78)
-"""LEADER_NOT_AVAILABLE, NOT_LEADER_OR_FOLLOWER and OFFSET_NOT_AVAILABLE."""
+LEADER_ERRORS = (3, 5, 6, 78)
+"""UNKNOWN_TOPIC_OR_PARTITION, LEADER_NOT_AVAILABLE, NOT_LEADER_OR_FOLLOWER and OFFSET_NOT_AVAILABLE.
+
+A leader may learn of a new partition later than the broker whose metadata names it.
+"""
 TIMEOUT_S = 60.0
 
 _PARTITION_FIELDS = {

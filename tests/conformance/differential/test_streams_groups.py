@@ -643,7 +643,8 @@ def test_static_members(compare: Compare) -> None:
 def test_session_timeout(compare: Compare, is_static: bool) -> None:
     def scenario(recorder: GroupRecorder) -> None:
         simple = recorder.create_simple_topology(2)
-        recorder.configure(heartbeat_interval_ms=100, session_timeout_ms=500)
+        # The static member must leave before its session expires.
+        recorder.configure(heartbeat_interval_ms=100, session_timeout_ms=3000 if is_static else 500)
         member = recorder.member("m1", instance="a" if is_static else None)
         recorder.observe(member.join(simple))
         epoch = member.epoch
@@ -652,6 +653,7 @@ def test_session_timeout(compare: Compare, is_static: bool) -> None:
         recorder.wait_for_member_count(0)
         recorder.describe()
         recorder.observe(member.heartbeat(member_epoch=epoch))
+        recorder.configure(session_timeout_ms=60_000)  # a second expiration would add records
         recorder.observe(member.join(simple))
 
     compare(scenario)
@@ -675,7 +677,7 @@ def test_initial_rebalance_delay(compare: Compare) -> None:
     def scenario(recorder: GroupRecorder) -> None:
         recorder.compares_task_ids = False
         simple, members = recorder.create_simple_topology(4), [recorder.member("m1"), recorder.member("m2")]
-        recorder.configure(initial_rebalance_delay_ms=2000)
+        recorder.configure(initial_rebalance_delay_ms=4000)
         for member in members:
             recorder.observe(member.join(simple))
             recorder.observe(member.heartbeat())
