@@ -428,7 +428,7 @@ class Broker:
         controller.subscribe(self._maintenance.log_dir_moves.on_metadata_update)
         subscribe_mode()
         controller.subscribe(self._publish_to_coordinators)
-        controller.subscribe(self.mirrors.on_metadata_update)
+        controller.subscribe(self.mirrors.on_metadata_update, self.mirrors.before_metadata_update)
         controller.subscribe(MetadataChangeLogger(controller.image).on_metadata_update)
 
     def _build_registration(self, incarnation_id: bytes) -> BrokerRegistration:

@@ -46,6 +46,11 @@ class MirrorComponents:
         if manager is not None:
             await manager.close()
 
+    async def before_metadata_update(self, delta: MetadataDelta, image: MetadataImage) -> None:
+        """Let the manager prepare for a metadata change."""
+        if self.manager is not None:
+            await self.manager.before_metadata_update(delta, image)
+
     def on_metadata_update(self, delta: MetadataDelta, image: MetadataImage) -> None:
         """Pass a metadata change to the manager, or create the manager if the change adds a mirror."""
         if self._coordinators is None:

@@ -85,6 +85,7 @@ class MirrorManager:
         self._tasks = TaskOwner("mirrors")
         self._coordinators: dict[str, MirrorCoordinator] = {}
         self._preflight_lock = asyncio.Lock()  # each check holds the source's metadata in memory
+        self._decoded: dict[str, MirrorTopic | None] = {}  # of the image that is about to be published
         self.mirrors: dict[str, Mirror] = {}
         self._apply(context.controller.image.configs, context.controller.image)
 
@@ -94,6 +95,11 @@ class MirrorManager:
             self._remove(name)
         await self._tasks.join("close")
         await self._tasks.close()
+
+    async def before_metadata_update(self, delta: MetadataDelta, image: MetadataImage) -> None:
+        """Decode the changed topics in time slices, because `on_metadata_update` cannot suspend."""
+        names = [name for kind, name in delta.changed_configs if kind == MIRROR_TOPIC_RESOURCE]
+        self._decoded = {name: find_mirror_topic(image, name) async for name in sliced(names)}
 
     def on_metadata_update(self, delta: MetadataDelta, image: MetadataImage) -> None:
         """Start, change and stop mirrors. When this returns, nothing is appended to a topic that is not copying."""
@@ -106,7 +112,7 @@ class MirrorManager:
         changed = sorted(r for r in resources if r[0] in (MIRROR_RESOURCE, MIRROR_TOPIC_RESOURCE))  # mirrors first
         for kind, name in changed:
             if kind == MIRROR_TOPIC_RESOURCE:
-                topic = find_mirror_topic(image, name)
+                topic = self._decoded.pop(name, None) or find_mirror_topic(image, name)
                 for mirror_name, mirror in self.mirrors.items():
                     if topic is not None and topic.mirror == mirror_name:
                         mirror.topics[name] = topic
@@ -258,14 +264,15 @@ async def _describe_mirror(mirror: Mirror) -> MirrorDescription:
     response = await mirror.run_step_everywhere(request)
     reported = {(status.topic, status.partition): status async for status in sliced(response.partitions)}
     definition, topics = mirror.definition, sorted(mirror.list_topics(*MirrorState))
-    is_stopping = definition.state is MirrorState.STOPPED and any(t.state is MirrorState.STOPPING for t in topics)
+    partitions = await collect(status for topic in topics for status in _describe_topic(topic, reported))
+    is_stopping = definition.state is MirrorState.STOPPED and MirrorState.STOPPING in (p.state for p in partitions)
     configs = sorted(redact_mirror_configs(definition.configs).items())
     return MirrorDescription(
         name=definition.name,
         state=(MirrorState.STOPPING if is_stopping else definition.state).value,
         source_cluster_id=definition.source_cluster_id,
         configs=[MirrorConfigEntry(name=key, value=value) for key, value in configs],
-        partitions=await collect(status for topic in topics for status in _describe_topic(topic, reported)),
+        partitions=partitions,
         errors=limit_messages(response.errors),
         notes=limit_messages(response.notes),
     )
@@ -281,7 +288,9 @@ def _describe_topic(
             status.lag_records = topic.final_lags[index]
         else:
             status = reported.get((topic.name, index), status)
-        status.state = topic.state.value
+        # A leader reports a partition, and rejects writes to it, until its own metadata has the promotion.
+        is_leader_behind = topic.state is MirrorState.STOPPED and (topic.name, index) in reported
+        status.state = (MirrorState.STOPPING if is_leader_behind else topic.state).value
         if topic.state is not MirrorState.STOPPING and (failure := topic.failures.get(index)):
             status.state, status.error = MirrorState.FAILED.value, failure.message
         yield status

@@ -2,11 +2,11 @@
 
 import asyncio
 from types import SimpleNamespace as Fields
-from unittest.mock import AsyncMock, Mock
+from unittest.mock import AsyncMock, Mock, patch
 
 import pytest
 
-from odradek.broker.background.mirror import coordinator, mirror
+from odradek.broker.background.mirror import coordinator, manager, mirror
 from odradek.broker.background.mirror.context import limit_messages
 from odradek.broker.background.mirror.manager import MirrorManager
 from odradek.broker.background.mirror.model import MirrorDefinition, MirrorState, MirrorTopic
@@ -57,7 +57,9 @@ class Controller:
         for record in records:
             builder.replay(record, 0)
         self.image, delta = builder.build(end_offset=0, epoch=0, timestamp_ms=0)
-        self.manager.on_metadata_update(delta, self.image)
+        await self.manager.before_metadata_update(delta, self.image)
+        with patch.object(manager, "find_mirror_topic", side_effect=AssertionError("blocks the event loop")):
+            self.manager.on_metadata_update(delta, self.image)
         if not self.image.is_mirror_topic("t"):
             self.is_promoted.set()
         return result
@@ -111,6 +113,18 @@ async def test_a_returning_coordinator_begins_a_new_quiet_period(controller):
 async def test_a_topic_can_be_promoted_by_force_after_its_mirror_was_lost(controller, damage):
     controller.image.configs.update(damage)
     await controller.promote(MirrorOperation.FORCE_PROMOTE)
+
+
+async def test_a_promotion_is_not_reported_until_the_leader_has_applied_it(controller):
+    await controller.promote(MirrorOperation.FORCE_PROMOTE)
+    manager = MirrorManager(Mock(node_id=2, controller=controller))
+    try:
+        for state in ("STOPPING", "STOPPED"):
+            [description] = (await manager.describe("m")).mirrors
+            assert description.state == description.partitions[0].state == state
+            mirror.Mirror.run_step_everywhere.return_value = RunMirrorStepResponse()
+    finally:
+        await manager.close()
 
 
 def test_mirrors_that_wait_for_silent_sources_leave_connections_for_a_forced_promotion():
