@@ -154,6 +154,7 @@ def test_handshakes_principals_and_reloads_match_kafka(java_client: JavaClient, 
     matrix, secret = TlsMatrix(tmp_path, java_client.run_keytool), Secret(tmp_path)
     principals = sorted({name for case in matrix.cases.values() for name in (case.on_kafka, case.on_odradek)})
     kafka = Node(KafkaProcess(tmp_path / "kafka"), java_client, principals)
+    kafka.broker.options += ("-Dkeystore.pkcs12.keyPbeIterationCount=1",)  # for its in-memory copies of PEM keys
     odradek = Node(BrokerProcess(tmp_path / "odradek"), java_client, principals)
     unusable = {case.listener for case in matrix.cases.values() if case.on_odradek == UNUSABLE}
     for name, settings in (matrix.listeners | {"renewed": secret.variables | {"ssl.keystore.type": "PEM"}}).items():

@@ -17,6 +17,8 @@ import org.apache.kafka.common.security.ssl.DefaultSslEngineFactory;
  * client, and prints "VERSION SUITE SERIAL RESPONSE" or "rejected REASON". Requests and responses are hexadecimal.
  */
 public class TlsClient {
+    private static final String KEY_ITERATIONS = "keystore.pkcs12.keyPbeIterationCount";
+
     public static void main(String[] unused) throws Exception {
         var commands = new BufferedReader(new InputStreamReader(System.in));
         for (String line = commands.readLine(); line != null; line = commands.readLine()) {
@@ -26,12 +28,14 @@ public class TlsClient {
     }
 
     private static String runKeytool(String[] fields) throws Exception {
+        System.clearProperty(KEY_ITERATIONS); // the files must be those that keytool normally writes
         Object arguments = Arrays.copyOfRange(fields, 1, fields.length);
         Class.forName("sun.security.tools.keytool.Main").getMethod("main", String[].class).invoke(null, arguments);
         return "done";
     }
 
     private static String send(String[] fields) throws IOException {
+        System.setProperty(KEY_ITERATIONS, "1"); // Kafka copies each PEM key to an encrypted keystore in memory
         var properties = new HashMap<String, String>();
         Arrays.stream(fields).skip(2).map(field -> field.split("=", 2)).forEach(pair -> properties.put(pair[0], pair[1]));
         var factory = new DefaultSslEngineFactory();
