@@ -113,6 +113,7 @@ async def test_a_blocked_partition_delays_no_other_and_is_revalidated(tmp_path: 
             fetcher.source.close()
 
 
+@pytest.mark.pure
 async def test_abort_markers_do_not_reduce_the_lag_of_a_repeated_seal(tmp_path: Path) -> None:
     remote, host = FakeTopic(), PartitionHost(tmp_path)
     remote.append_transactional("open")

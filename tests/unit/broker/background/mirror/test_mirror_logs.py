@@ -167,6 +167,7 @@ async def test_copying_stops_before_an_invalid_batch(mirror, name):
 
 
 @pytest.mark.parametrize("limit", ["MAX_EPOCHS", "MAX_OPEN_TRANSACTIONS"])
+@pytest.mark.pure
 async def test_state_is_bounded(mirror, monkeypatch, limit):
     monkeypatch.setattr(mirror_log, limit, 2)
     with pytest.raises(InvalidRecord):
@@ -228,6 +229,7 @@ async def test_local_producer_can_have_a_copied_id_after_recovery(mirror, produc
             assert (result.base_offset, result.is_duplicate) == (2, is_duplicate)
 
 
+@pytest.mark.pure
 async def test_flush_omits_deleted_and_silent_partitions(tmp_path, monkeypatch):
     monkeypatch.setattr(mirror_log, "TIMEOUT_S", 0.01)
     mirror = Mirror(PartitionHost(tmp_path))  # its flushes never complete
