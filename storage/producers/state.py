@@ -471,11 +471,15 @@ class ProducerStateManager:
         Returns:
             The transaction that the marker completes, if it has records in this partition, otherwise None.
         """
+        is_copied = self.first_local_epoch != 0 and header.partition_leader_epoch < self.first_local_epoch
+        if is_copied and not header.attributes & TRANSACTIONAL_BIT and header.producer_id not in self.producers:
+            self.map_end_offset = header.base_offset + header.last_offset_delta + 1
+            return None
         self.append_at(header, header.base_offset)
         completed = None
         if marker is not None and header.producer_id >= 0 and header.attributes & CONTROL_BIT:
             completed = self._end_transaction(header, marker)
-        if self.first_local_epoch and header.partition_leader_epoch < self.first_local_epoch:
+        if is_copied:
             entry = self.producers.get(header.producer_id)
             if entry is not None and not entry.has_ongoing_transaction:
                 del self.producers[header.producer_id]

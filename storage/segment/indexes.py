@@ -445,7 +445,8 @@ def compute_index_entries(
             if largest_timestamp > last_indexed_timestamp:
                 last_indexed_timestamp = largest_timestamp
                 time_entries.append((largest_timestamp, offset_of_largest))
-    return IndexUpdate(offset_entries, time_entries, size - last_indexed_position, largest_timestamp, offset_of_largest)
+    fields = offset_entries, time_entries, size - last_indexed_position, largest_timestamp, offset_of_largest
+    return tuple.__new__(IndexUpdate, fields)  # bypasses the slower constructor
 
 
 class TimeIndex:

@@ -438,8 +438,9 @@ class LogSegment:
                 time_index.file.max_entries - 1 - time_index.file.count,
             ),
         )
-        offset_index.extend(update.offset_entries)
-        time_index.extend(update.time_entries)
+        if update.offset_entries:  # each time entry accompanies an offset entry
+            offset_index.extend(update.offset_entries)
+            time_index.extend(update.time_entries)
         self.bytes_since_index = update.bytes_since_index
         self.largest_timestamp, self.offset_of_largest_timestamp = (
             update.largest_timestamp,
