@@ -37,6 +37,9 @@ RUN /opt/build/bin/pip wheel --no-cache-dir --quiet --no-index --no-deps --no-bu
     && find /opt/odradek \( -name '*.pyi' -o -name '*.pyx' -o -name '*.px[di]' -o -name '*.[ch]' \) -delete \
     && find /opt/odradek -name '*.so' -exec strip --strip-unneeded {} + \
     && /opt/odradek/bin/python -m compileall -q --invalidation-mode unchecked-hash /opt/odradek/lib
+# Only ODRADEK_PURE=1 would use the bytecode of the compiled modules.
+RUN /opt/odradek/bin/python -I -c 'import importlib.util as util, odradek._compiled as compiled; \
+    print(*(util.cache_from_source(compiled.source_path(module)) for module in compiled.MODULES))' | xargs rm
 # Wrappers named after Kafka's scripts, and the paths that tools expect in Confluent's images.
 RUN /opt/odradek/bin/python -m odradek.broker.tools.cli.scripts /opt/kafka/bin \
     && install -d /opt/kafka/config /etc/kafka/docker /etc/confluent/docker \
