@@ -37,6 +37,7 @@ WORKERS ?= 5
 PARALLEL := -n $(WORKERS)
 # Markers of the tests that `make test` omits.
 EXTENDED := slow or jvm or browser or image or external
+PURE_FILES := $$(grep -rl --include='*.py' mark.pure tests)
 # The part of `make test-cluster` that `make test-extended` includes: every client, groups and transactions.
 CLUSTER_SAMPLE := $(foreach name,aiokafka confluent_kafka java_tools java_transactions kafka_python kcat \
 	verifiable_clients,tests/conformance/test_$(name).py) \
@@ -203,7 +204,7 @@ $(COLLECTION_STAMP): $(DEV_STAMP)
 	@$(PYTEST) --collect-only -qqq tests >/dev/null; touch $@
 
 test: setup $(COLLECTION_STAMP)
-	ODRADEK_PURE=1 $(PYTEST) -m pure $$(grep -rl --include='*.py' mark.pure tests)
+	ODRADEK_PURE=1 $(PYTEST) -m "pure and not ($(EXTENDED))" $(PURE_FILES)
 	$(PYTEST) $(PARALLEL) -m "not (pure or $(EXTENDED))" tests
 
 test-cluster: setup dev jvm
@@ -222,7 +223,8 @@ record-migrations:
 
 test-extended: setup dev jvm
 	ODRADEK_TEST_BROKER=cluster $(PYTEST) $(PARALLEL) $(CLUSTER_SAMPLE)
-	$(PYTEST) $(PARALLEL) --durations=40 -m "$(EXTENDED)" tests
+	ODRADEK_PURE=1 $(PYTEST) -m "pure and ($(EXTENDED))" $(PURE_FILES)
+	$(PYTEST) $(PARALLEL) --durations=40 -m "not pure and ($(EXTENDED))" tests
 
 test-all:
 	$(MAKE) FULL=1 test test-extended

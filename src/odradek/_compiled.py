@@ -10,6 +10,7 @@ In addition to passing `mypy --strict`, a compiled module must not:
 - bind two exception types to the same `except ... as` name in one function;
 - rely on `raise ... from`, which sets only `__context__` and not `__cause__`;
 - rely on a generator expression being lazy, because it is evaluated like a list comprehension;
+- have a side effect in the bounds of a slice, which may be evaluated twice;
 - subclass a built-in type other than Exception, or assign undeclared attributes;
 - test an attribute for None in the function that set it to None (mypyc assumes that no call in between changes it);
 - run a long loop in an executor without I/O or calls to uncompiled code, because it would keep the GIL throughout;
@@ -52,6 +53,11 @@ MODULES = (
     "odradek.broker.api.produce.schema_id_cache",
     "odradek.broker.api.produce.schema_validation",
     "odradek.broker.api.produce.transactions",
+    "odradek.broker.background.mirror.fetch_loop",
+    "odradek.broker.background.mirror.fetch_session",
+    "odradek.broker.background.mirror.fetcher",
+    "odradek.broker.background.mirror.log",
+    "odradek.broker.background.mirror.partition",
     "odradek.broker.coordinator.group.consumer.limits",
     "odradek.broker.coordinator.group.limits",
     "odradek.broker.coordinator.group.offsets",
@@ -123,7 +129,7 @@ MODULES = (
     "odradek.storage.segment.segment",
     "odradek.storage.types",
 )
-"""The paths of Produce, Fetch, coordinator writes and streams heartbeats, and the loops of compaction and recovery."""
+"""The hot paths of Produce, Fetch, coordinator writes, streams heartbeats, mirroring, compaction and recovery."""
 
 PURE_ENV_VAR = "ODRADEK_PURE"
 LIBRARY = "odradek__mypyc"

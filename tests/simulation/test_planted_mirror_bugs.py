@@ -24,7 +24,7 @@ from tests.simulation.simulation import Simulation
 from tests.support import batches
 from tests.support.sweeps import sized
 
-pytestmark = [pytest.mark.external, pytest.mark.timeout(REAL_TIMEOUT_S + 120)]
+pytestmark = [pytest.mark.external, pytest.mark.pure, pytest.mark.timeout(REAL_TIMEOUT_S + 120)]
 
 SEEDS = range(1, 25)
 

@@ -2,9 +2,9 @@
 
 import asyncio
 from collections.abc import Iterator
-from contextlib import closing, contextmanager
+from contextlib import closing
 from itertools import islice
-from typing import NamedTuple, Protocol
+from typing import Final, Protocol
 
 from odradek.broker.background.mirror.fetch_limits import FetchLimits
 from odradek.broker.background.mirror.fetch_session import FetchSessionHandler
@@ -25,20 +25,21 @@ from odradek.protocol.records.errors import CorruptBatch, RecordsError
 from odradek.storage.env.clock import Clock
 from odradek.storage.errors import CorruptRecord, InvalidRecord
 
-MAX_WAIT_MS = 250
-LINGER_S = 0.025
+MAX_WAIT_MS: Final = 250
+LINGER_S: Final = 0.05
 """The least time between two small fetches, so that a trickle of records does not cost one request each."""
-SMALL_FETCH_BYTES = 256 * 1024
-MAX_THROTTLE_S = 60.0
-CAPACITY_WAIT_S = 0.1
+SMALL_FETCH_BYTES: Final = 256 * 1024
+MAX_THROTTLE_S: Final = 60.0
+CAPACITY_WAIT_S: Final = 0.1
 """How long a response waits for blocked local partitions. Their records are then dropped and fetched again later."""
-STALL_CHECK_INTERVAL_S = 1.0
-MAX_STALL_CHECKS = 16
-MAX_APPEND_BYTES = 1024 * 1024
-MAX_APPEND_BATCHES = 64
-CONFIRMATION_BYTES = 64 * 1024
+STALL_CHECK_INTERVAL_S: Final = 1.0
+MAX_STALL_CHECKS: Final = 16
+MAX_APPEND_BYTES: Final = 1024 * 1024
+MAX_APPEND_BATCHES: Final = 64
+CONFIRMATION_BYTES: Final = 64 * 1024
 """Exceeds the usual index interval, within which the source finds a batch by its possibly damaged offset."""
-LAST_FETCH_VERSION_OF_KAFKA_3 = 17
+LAST_FETCH_VERSION_OF_KAFKA_3: Final = 17
+_OFFSET_OUT_OF_RANGE: Final = int(ErrorCode.OFFSET_OUT_OF_RANGE)
 
 
 class FetchOwner(Protocol):
@@ -64,14 +65,17 @@ class _Interrupted(Exception):
     """The response no longer applies to a partition, or cannot be appended now."""
 
 
-class _Run(NamedTuple):
-    """Consecutive batches that are appended in one step."""
+class _Run:
+    """Consecutive batches that are appended in one step.
 
-    data: memoryview
-    first: BatchHeader
-    last: BatchHeader
-    is_unconfirmed: bool = False
-    """Whether the last batch follows a gap, and has no successor that confirms its offset."""
+    Attributes:
+        is_unconfirmed: Whether the last batch follows a gap, and has no successor that confirms its offset.
+    """
+
+    def __init__(self, data: memoryview, headers: list[BatchHeader], *, is_unconfirmed: bool = False) -> None:
+        self.data = data
+        self.first, self.last = headers[0], headers[-1]
+        self.is_unconfirmed = is_unconfirmed
 
 
 class FetchLoop:
@@ -164,30 +168,28 @@ class FetchLoop:
                 size_bytes += len(data.records or b"")
                 if (partition := self._session.find(topic, data.partition_index)) is None:
                     continue
-                if data.error_code == ErrorCode.OFFSET_OUT_OF_RANGE or data.diverging_epoch.end_offset >= 0:
+                if data.error_code == _OFFSET_OUT_OF_RANGE or data.diverging_epoch.end_offset >= 0:
                     out_of_range[partition] = data
                     continue
-                with self._isolate(partition):
+                try:
                     await self._process_partition(leader, partition, data)
+                except Exception as error:
+                    self._on_partition_error(partition, error)
         if out_of_range:
             await self._handle_out_of_range(leader, out_of_range)
         if not response.error_code and (response.responses or not response.throttle_time_ms):
             self._response_time_s = received_s
         return size_bytes
 
-    @contextmanager
-    def _isolate(self, partition: MirrorPartition) -> Iterator[None]:
-        """Keep an error of one partition from affecting the others."""
-        try:
-            yield
-        except BrokerConnectionError:
-            raise
-        except Exception as error:
-            if isinstance(error, CorruptRecord | InvalidRecord | RecordsError):
-                message = f"The source's records from offset {partition.next_offset} are invalid: {error}"
-                error = Divergence(FailureKind.INVALID_DATA, message)
-            if self._session.is_current(partition):
-                self._owner.release(partition, None if isinstance(error, _Interrupted) else error)
+    def _on_partition_error(self, partition: MirrorPartition, error: Exception) -> None:
+        """Release a partition, or raise the error if it affects the whole connection."""
+        if isinstance(error, BrokerConnectionError):
+            raise error
+        if isinstance(error, CorruptRecord | InvalidRecord | RecordsError):
+            message = f"The source's records from offset {partition.next_offset} are invalid: {error}"
+            error = Divergence(FailureKind.INVALID_DATA, message)
+        if self._session.is_current(partition):
+            self._owner.release(partition, None if isinstance(error, _Interrupted) else error)
 
     def _revalidate(self, partition: MirrorPartition) -> None:
         if not (self._session.is_current(partition) and self._owner.may_copy(partition)):
@@ -195,9 +197,10 @@ class FetchLoop:
 
     async def _process_partition(self, leader: LeaderEndpoint, partition: MirrorPartition, data: PartitionData) -> None:
         self._revalidate(partition)
-        if data.error_code == ErrorCode.CORRUPT_MESSAGE:
-            raise CorruptBatch("the source cannot read them")
-        raise_for_error(data.error_code)
+        if data.error_code:
+            if data.error_code == ErrorCode.CORRUPT_MESSAGE:
+                raise CorruptBatch("the source cannot read them")
+            raise_for_error(data.error_code)
         fetch_offset, end_offset, records = partition.fetch_offset, partition.end_offset, _get_records(data)
         if partition.phase is Phase.PROBING_END or (
             partition.phase is Phase.VERIFYING and not records and data.high_watermark <= fetch_offset
@@ -251,7 +254,8 @@ class FetchLoop:
     async def _append(self, partition: MirrorPartition, data: memoryview) -> None:
         while data:
             await self._wait_until_writable(partition)
-            data = data[self._owner.append(partition, data) :]
+            size_bytes = self._owner.append(partition, data)
+            data = data[size_bytes:]
 
     async def _abort_transactions(self, partition: MirrorPartition, gap_end_offset: int) -> None:
         if markers := partition.build_abort_markers(gap_end_offset):
@@ -317,7 +321,7 @@ class FetchLoop:
         starts = await leader.list_offsets(results, EARLIEST)
         ends = await leader.list_offsets(results, LATEST)
         async for partition, data in sliced(results.items()):
-            with self._isolate(partition):
+            try:
                 self._revalidate(partition)
                 if partition.tp not in starts or partition.tp not in ends:
                     raise ResponseError(ErrorCode.OFFSET_NOT_AVAILABLE)
@@ -337,6 +341,8 @@ class FetchLoop:
                 if last_epoch > partition.source_epoch:
                     raise partition.truncated(f"its leader epoch has returned to {partition.source_epoch}")
                 raise ResponseError(data.error_code)
+            except Exception as error:
+                self._on_partition_error(partition, error)
 
     async def _check_stalled(self, leader: LeaderEndpoint) -> None:
         """Find out why partitions receive no records although they are below the source's high watermark."""
@@ -345,7 +351,7 @@ class FetchLoop:
         for partition, since_s in list(islice(self._behind.items(), MAX_STALL_CHECKS)):
             if now_s - since_s < STALL_CHECK_INTERVAL_S or loop_time_s() - now_s > LINGER_S:
                 return
-            with self._isolate(partition):
+            try:
                 offset, end_offset = partition.fetch_offset, partition.source_end_offset
                 data = await leader.fetch_batch(partition, offset)
                 self._revalidate(partition)
@@ -368,6 +374,8 @@ class FetchLoop:
                 partition.phase = Phase.COPYING
                 self._session.put(partition)
                 await self._process_partition(leader, partition, data)
+            except Exception as error:
+                self._on_partition_error(partition, error)
 
 
 def _get_records(data: PartitionData) -> memoryview:
@@ -400,9 +408,9 @@ def _split(records: memoryview, next_offset: int, high_watermark: int) -> Iterat
         if headers:
             is_first_gap = not has_gap and _is_compacted(header, headers[-1].next_offset)
             if is_first_gap or len(headers) == MAX_APPEND_BATCHES or position - start >= MAX_APPEND_BYTES:
-                yield _Run(records[start:position], headers[0], headers[-1])
+                yield _Run(records[start:position], headers)
                 start, headers, has_gap = position, [], has_gap or is_first_gap
         headers.append(header)
         end = position + header.size_bytes
     if headers:
-        yield _Run(records[start:end], headers[0], headers[-1], headers[-1] is after_gap)
+        yield _Run(records[start:end], headers, is_unconfirmed=headers[-1] is after_gap)

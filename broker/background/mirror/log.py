@@ -247,7 +247,7 @@ class MirrorLogs:
             offsets: The new offsets. Each is capped at the end of the records that consumers can read.
         """
         # If a power failure lost these records, they would appear to have been deleted before they were copied.
-        await self.flush(partition for partition, offset in offsets.items() if offset > partition.log.recovery_point)
+        await self.flush([partition for partition, offset in offsets.items() if offset > partition.log.recovery_point])
         targets = {}
         for partition, offset in offsets.items():
             log = partition.log

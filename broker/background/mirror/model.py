@@ -7,6 +7,7 @@ A resource that cannot be decoded counts as missing, because an exception in a m
 
 from collections.abc import Mapping
 from enum import StrEnum
+from functools import cached_property
 from typing import NamedTuple
 
 from odradek.broker.metadata.image import MIRROR_RESOURCE, MIRROR_TOPIC_RESOURCE, MetadataImage, TopicImage
@@ -31,7 +32,7 @@ class MirrorState(StrEnum):
     FAILED = "FAILED"
     """Only of a partition: it has diverged from the source, and waits for an operator."""
 
-    @property
+    @cached_property
     def is_copying(self) -> bool:
         """Whether the source is being followed."""
         return self in (MirrorState.MIRRORING, MirrorState.DRAINING)

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from enum import Enum, auto
 from math import inf
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from odradek.broker.background.mirror.log import MAX_OFFSET, build_abort_markers, list_open_transactions
 from odradek.broker.background.mirror.model import FailureKind, MirrorTopic, PartitionFailure
@@ -26,11 +26,11 @@ from odradek.storage.segment.region import FileRegion
 if TYPE_CHECKING:
     from odradek.broker.remote.reader import RemoteLogReader
 
-MAX_FETCH_BYTES = 4 * 1024 * 1024
-MIN_OBSERVATIONS = 3
-CONFIRMATION_S = 1.0
+MAX_FETCH_BYTES: Final = 4 * 1024 * 1024
+MIN_OBSERVATIONS: Final = 3
+CONFIRMATION_S: Final = 1.0
 """A divergence is final once it has been observed MIN_OBSERVATIONS times, over at least this period."""
-MAX_LAG_SAMPLES = 32
+MAX_LAG_SAMPLES: Final = 32
 
 
 class Divergence(Exception):
@@ -162,24 +162,28 @@ class MirrorPartition:
 
     def record_source_end(self, offset: int) -> None:
         """Record the source's current high watermark."""
-        self.measure_lag_s()
+        self._update_reached_time()
         self.source_end_offset = offset
         samples = self._lag_samples
         if samples and samples[-1][0] >= offset:
             samples.pop()
         elif len(samples) == MAX_LAG_SAMPLES:  # keep them evenly spaced
-            del samples[min(range(1, len(samples) - 1), key=lambda i: samples[i + 1][1] - samples[i - 1][1])]
+            spans_s = [after[1] - before[1] for before, after in zip(samples, samples[2:], strict=False)]
+            del samples[1 + spans_s.index(min(spans_s))]
         samples.append((offset, loop_time_s()))
 
     def measure_lag_s(self) -> float:
         """Return the age of the latest source high watermark that the copy has reached."""
+        self._update_reached_time()
+        return loop_time_s() - max(self._reached_s, self._tracked_since_s)
+
+    def _update_reached_time(self) -> None:
         if self.phase is Phase.COPYING:
             samples, offset = self._lag_samples, self.next_offset
             while samples and samples[0][0] <= offset:
                 self._reached_s = samples.pop(0)[1]
             if not samples and self.get_response_time_s is not None:
                 self._reached_s = max(self._reached_s, self.get_response_time_s())
-        return loop_time_s() - max(self._reached_s, self._tracked_since_s)
 
     # --- divergence
 

@@ -55,6 +55,17 @@ def test_no_function_binds_two_exception_types_to_one_name(module: str) -> None:
                     assert caught.setdefault(node.name, error_type) == error_type, f"{function.name}: {node.name}"
 
 
+def test_slice_bounds_have_no_side_effects() -> None:
+    """mypyc evaluates them twice if the sliced type is, for example, memoryview."""
+    for module in MODULES:
+        slices = [
+            node for node in ast.walk(ast.parse(Path(source_path(module)).read_text())) if type(node) is ast.Slice
+        ]
+        for node in (node for each in slices for node in ast.walk(each)):
+            is_pure = type(node) is ast.Call and ast.unparse(node.func) in ("bisect_right", "int", "len", "max", "min")
+            assert is_pure or not isinstance(node, ast.Call | ast.Await | ast.NamedExpr), f"{module}:{node.lineno}"
+
+
 def test_only_compiled_modules_subclass_compiled_classes() -> None:
     """Otherwise only the compiled build fails, and only when it creates an instance."""
     nodes = {
