@@ -171,3 +171,7 @@ async def test_a_gap_in_an_old_topic_needs_evidence_that_no_tombstone_expired(tm
         partition.record_source_end(9)
         with nullcontext() if evidence else pytest.raises(Divergence):
             partition.check_tombstones(1, now_ms)
+        partition.prepare(0, None)
+        partition.prepare(1, None)  # the new leader may have compacted further
+        with pytest.raises(Divergence) if evidence in (None, "was empty") else nullcontext():
+            partition.check_tombstones(1, now_ms)
