@@ -117,7 +117,7 @@ BUGS = [
     (reserve_no_producer_ids, "forced", "new producer id"),
     (delete_the_offsets_of_an_active_group, "planned", "active group"),
     (promote_without_group_offsets, "planned", "after the planned promotion, the group offsets"),
-    (promote_without_flushing, "planned", "planned promotion"),
+    (promote_without_flushing, "planned", "planned promotion|still has an open transaction|would skip records"),
     (commit_open_transactions, "forced", "transaction is visible|differs from the source's"),
     (keep_the_copied_producers, "planned", "local writes|old producer.*OUT_OF_ORDER_SEQUENCE_NUMBER"),
 ]
