@@ -139,11 +139,6 @@ class Mirror:
             for partition, end_offset in durable.items():
                 statuses[partition].end_offset = end_offset
                 statuses[partition].has_open_transaction = partition.log.last_stable_offset < end_offset
-            if step == MirrorStep.SEAL:  # the fetcher may not have hidden the first batch's earlier records yet
-                starts = {p: led[p].start_offsets[p.tp.partition] for p in durable}
-                await context.logs.advance_log_starts(
-                    {p: start for p, start in starts.items() if p.log.log_start_offset < start < durable[p]}
-                )
             return RunMirrorStepResponse(partitions=[statuses[partition] for partition in durable])
         end_offsets = {
             TopicPartition(topic.name, index): offset

@@ -4,20 +4,16 @@ from collections.abc import AsyncIterator
 from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
-from unittest.mock import Mock
 
 import pytest
 
 from odradek.broker.background.mirror import log as mirror_log
-from odradek.broker.background.mirror import mirror as mirror_steps
 from odradek.broker.background.mirror.log import MirrorLogs, ReservationNeeded
-from odradek.broker.background.mirror.model import MirrorState, MirrorTopic
 from odradek.broker.partition.errors import NotLeader
 from odradek.broker.partition.partition import TransactionMarker
 from odradek.broker.partition.transactions import append_marker
 from odradek.broker.runtime.executors import Executors
 from odradek.config.views import LogConfig
-from odradek.protocol.messages.run_mirror_step import MirrorStep, MirrorStepTopic, RunMirrorStepRequest
 from odradek.storage.errors import CorruptRecord, InvalidRecord
 from odradek.storage.limits import ResourceLimit
 from odradek.storage.log.copier import LogCopier
@@ -203,19 +199,6 @@ async def test_only_sealing_ends_a_copied_transaction(mirror):
     assert await mirror.logs.seal([partition]) == {partition: 7}  # a late step leaves local transactions open
     partition.append_marker(TransactionMarker(PRODUCER_ID, 4, True, 0, 2))
     assert [entry.producer_epoch for entry in log.active_producers()] == [4]
-
-
-@pytest.mark.parametrize(("start_offset", "log_start_offset"), [(7, 7), (8, 0)])
-async def test_sealing_applies_a_start_offset_that_was_copied(mirror, monkeypatch, start_offset, log_start_offset):
-    monkeypatch.setattr(mirror_steps, "MirrorFetcher", Mock())
-    definition = Mock(configs={"bootstrap.servers": "s", "mirror.topics.include": "t"})
-    steps = mirror_steps.Mirror(Mock(partitions=mirror.host.manager, logs=mirror.logs), definition, Mock())
-    topic_id = mirror.partition.topic_id
-    steps.topics["t"] = MirrorTopic("t", "m", MirrorState.STOPPING, topic_id, b"", (start_offset,))
-    mirror.append(data_batch(6, last_offset_delta=1))
-    request = RunMirrorStepRequest(step=MirrorStep.SEAL, topics=[MirrorStepTopic(topic_id=topic_id)])
-    [status] = (await steps.run_step(request)).partitions
-    assert (mirror.log.log_start_offset, status.end_offset) == (log_start_offset, 8)
 
 
 @pytest.mark.parametrize("producer_epoch", [0, 3])
