@@ -47,7 +47,7 @@ class MirrorComponents:
             await manager.close()
 
     async def before_metadata_update(self, delta: MetadataDelta, image: MetadataImage) -> None:
-        """Let the manager prepare for a metadata change."""
+        """Decode the changed mirror topics before the new metadata image is published."""
         if self.manager is not None:
             await self.manager.before_metadata_update(delta, image)
 

@@ -83,7 +83,7 @@ class MirrorPartition:
         self._observation_count = 0
         self._tracked_since_s = loop_time_s()
         self._reached_s = self._empty_s = -inf  # when the copy was last known to be complete, and to have no records
-        self._has_single_leader = True  # as far as is known, all records were copied in one source epoch
+        self._has_single_source_epoch = True  # as far as is known, all records were copied in one source epoch
         self._lag_samples: list[tuple[int, float]] = []  # the high watermarks that are not reached, and their times
         self._recent_offset, self._recent_since_s = self.end_offset, loop_time_s()
 
@@ -116,13 +116,13 @@ class MirrorPartition:
     def prepare(self, source_epoch: int, remote_reader: RemoteLogReader | None) -> None:
         """Prepare for the first fetch after an interruption. Raises if the local log cannot be read yet."""
         if source_epoch != self.source_epoch:
-            self._has_single_leader = self.source_epoch < 0
+            self._has_single_source_epoch = self.source_epoch < 0
             self.source_epoch, self.source_start_offset, self._suspected_kind = source_epoch, -1, None
             self._recent_offset = self.end_offset  # another replica may have removed the copied batches long ago
             self.absent_epoch = -1
         if self.end_offset <= max(self.start_offset, self.source_start_offset):
             self.phase, self.last_batch, self._empty_s = Phase.COPYING, None, loop_time_s()
-            self._has_single_leader = True
+            self._has_single_source_epoch = True
             return
         if self.last_batch is None or self.last_batch.next_offset != self.end_offset:
             self.last_batch = _read_last_header(self.local, remote_reader)
@@ -255,7 +255,7 @@ class MirrorPartition:
         if is_accepted or not config.is_compact or below_offset <= max(self.start_offset, self.source_start_offset):
             return
         ages_ms = [(loop_time_s() - self._reached_s) * 1000]
-        if self._has_single_leader:  # another replica may have removed the copied records long ago
+        if self._has_single_source_epoch:  # another replica may have removed the copied records long ago
             ages_ms += [(loop_time_s() - self._empty_s) * 1000, float(abs(now_ms - topic.created_ms))]
         if self.last_batch is not None:
             ages_ms.append(float(abs(now_ms - self.last_batch.max_timestamp)))
