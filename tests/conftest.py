@@ -118,11 +118,12 @@ def _rank(item: pytest.Item) -> int:
     return SUITE_ORDER.index(suite) if suite in SUITE_ORDER else 0
 
 
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Order the tests and skip those that cannot run here.
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    """Select and order the tests, and skip those that cannot run here.
 
     A missing JVM skips JVM tests locally but fails them on CI. `make test` runs the tests marked `pure` separately.
     """
+    sweeps.deselect_expensive_tests(config, items)
     items.sort(key=_rank)
     reason = java.unavailable_reason()
     for item in items:

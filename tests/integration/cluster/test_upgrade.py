@@ -33,7 +33,6 @@ from tests.support.history.nemesis import ReplicatedPostgres
 from tests.support.postgres import Postgres
 from tests.support.proxies import TcpProxy
 from tests.support.seaweedfs import S3Location
-from tests.support.sweeps import IS_FULL_SIZE
 from tests.support.upgrade_workload import UpgradeWorkload
 
 PREVIOUS_RELEASE = "cd47170e"
@@ -205,7 +204,7 @@ def check_consoles(cluster: Cluster) -> None:
             urlopen(f"http://{broker.host}:{broker.http_port}{path}", timeout=TIMEOUT_S).close()
 
 
-@pytest.mark.skipif(not IS_FULL_SIZE, reason="needs the Git history; run `make test-upgrade`")
+@pytest.mark.full  # also needs the Git history
 @pytest.mark.jvm
 @pytest.mark.timeout(900)
 def test_applications_see_no_error_in_a_rolling_upgrade(
