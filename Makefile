@@ -63,7 +63,7 @@ endif
 
 .PHONY: help run setup dev compile fmt lint test test-one test-extended test-all soak coverage jvm bench \
 	simulate fuzz soak-resources soak-cluster loadgen rdkafka-produce matplotlib run-cluster test-cluster seaweedfs docs image clean \
-	test-upgrade record-migrations test-lowest lock compare-kafka
+	test-upgrade record-migrations test-lowest lock compare-kafka dist
 
 help:
 	@echo "make run [ARGS=...]    start the broker on 127.0.0.1:9092, with its data in ./data"
@@ -92,6 +92,7 @@ help:
 	@echo "make coverage [T=...]  measure the branch coverage of the Python and browser tests in build/coverage/index.html"
 	@echo "make bench [SUITE=...] run a benchmark suite; ARGS=--help lists the suites and the options"
 	@echo "make docs              regenerate the reference pages and dashboards, and build the site"
+	@echo "make dist              build and test the sdist and the wheels in dist/; PYTHONS=... selects the interpreters"
 	@echo "make image             build the container image"
 	@echo "make clean             remove $(VENV) and all build output, but keep ./data and ./data-cluster"
 	@echo "Add PURE=1 to any target to use pure Python instead of the compiled modules."
@@ -134,8 +135,9 @@ $(FUZZ_STAMP): requirements-fuzz.lock | dev
 
 # $(call read_pyproject,KEY...) prints the list at a path of keys, one item per line.
 read_pyproject = $(BIN)/python -c 'import tomllib; print(*tomllib.load(open("pyproject.toml", "rb"))$(1:%=["%"]), sep="\n")'
+EXTRAS = $(shell sed -n 's/^all = ."odradek.\(.*\)."./\1/p' pyproject.toml | tr , ' ')
 runtime_requirements = { $(call read_pyproject,project dependencies); \
-	$(call read_pyproject,project optional-dependencies schemas); }
+	$(foreach extra,$(EXTRAS),$(call read_pyproject,project optional-dependencies $(extra));) } | grep -v '^odradek' | sort -u
 site_packages = $$($(1)/bin/python -c 'import sysconfig; print(sysconfig.get_path("platlib"))')
 
 # Holds only the declared dependencies. The project and all other packages come from $(VENV), later on the path.
@@ -325,7 +327,7 @@ rdkafka-produce: build/bench/rdkafka-produce build/bench/records.tsv
 
 matplotlib: $(BENCH_STAMP)
 
-# --- docs and images ------------------------------------------------------------------------------------------------
+# --- docs, packages and images --------------------------------------------------------------------------------------
 
 # Regenerate the reference pages and dashboards, then build the site in site/ and check its links.
 docs: export ODRADEK_PURE := 1
@@ -337,11 +339,14 @@ docs: dev
 	$(BIN)/python docker/grafana/generator
 	$(BIN)/mkdocs build --strict
 
+dist: $(RUNTIME_STAMP)
+	@$(BIN)/python scripts/build_dist.py $(if $(PURE),--pure,$(PYTHONS))
+
 # `make image BUILDER=buildah` needs no container engine. Its default OCI format would drop the health check.
 image:
 	$(BUILDER) build $(if $(findstring buildah,$(BUILDER)),--format docker) --file docker/Dockerfile \
-		--build-arg VERSION=$(VERSION) --tag odradek:dev $(IMAGE_OPTIONS) .
+		--build-arg VERSION=$(VERSION) --build-arg PURE=$(PURE) --tag odradek:dev $(IMAGE_OPTIONS) .
 
 clean:
-	rm -rf $(VENV) build site src/odradek/_native src/*.egg-info .pytest_cache .mypy_cache .ruff_cache .hypothesis \
+	rm -rf $(VENV) build dist site src/odradek/_native src/*.egg-info .pytest_cache .mypy_cache .ruff_cache .hypothesis \
 		.import_linter_cache

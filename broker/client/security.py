@@ -73,11 +73,6 @@ def inline_key_stores(properties: Mapping[str, str]) -> dict[str, str]:
     Raises:
         ClientError: A store cannot be loaded, or the keystore has several keys.
     """
-    from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
-
-    def encode(certificates: list[Any]) -> str:
-        return "".join(certificate.public_bytes(Encoding.PEM).decode() for certificate in certificates)
-
     properties = {name: value.strip() for name, value in properties.items()}
     replaced = ("ssl.keystore.", "ssl.truststore.", "ssl.key.password")
     inlined = {name: value for name, value in properties.items() if not name.startswith(replaced)}
@@ -85,6 +80,13 @@ def inline_key_stores(properties: Mapping[str, str]) -> dict[str, str]:
         keys, trusted = load_keystore(properties), load_truststore(properties)
     except InvalidSslConfig as error:
         raise ClientError(str(error)) from error
+    if not keys and not trusted:
+        return inlined
+    from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
+
+    def encode(certificates: list[Any]) -> str:
+        return "".join(certificate.public_bytes(Encoding.PEM).decode() for certificate in certificates)
+
     if len(keys) > 1:
         raise ClientError(f"The keystore must contain one private key, not {len(keys)}")
     if keys:

@@ -11,6 +11,7 @@ from typing import Any, Final
 from urllib.parse import unquote
 
 from odradek import _platform
+from odradek._extras import require_extras
 from odradek.broker.remote.backend import Backend, ObjectInfo, ObjectUpload, StoreRejected
 from odradek.broker.remote.file_backend import FileBackend
 from odradek.broker.remote.stats import RemoteStats
@@ -317,6 +318,7 @@ def open_backend(url: str) -> Backend:
     """Return the backend for the scheme of a valid URL."""
     if url.startswith("file://"):
         return FileBackend(Path(unquote(url.removeprefix("file://"))))
+    require_extras(tiered=f"{url.partition(':')[0]}:// object stores")
     from odradek.broker.remote.cloud_backend import CloudBackend  # imported lazily: obstore takes 5 MB
 
     return CloudBackend(url)

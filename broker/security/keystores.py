@@ -14,6 +14,8 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
+from odradek._extras import require_extras
+
 if TYPE_CHECKING:
     from cryptography.hazmat.primitives.asymmetric.types import PrivateKeyTypes
     from cryptography.x509 import Certificate
@@ -122,6 +124,7 @@ class _Store:
     def loading(self) -> Iterator[None]:
         """Convert any failure to InvalidSslConfig, dropping parser messages because they may quote the store."""
         try:
+            require_extras(security="TLS")
             yield
         except Exception as error:
             reason = f"wrong password, or not in {self.type} format"

@@ -9,6 +9,7 @@ from functools import cached_property, partial
 from pathlib import Path  # noqa: TID251 - SASL is not simulated
 from typing import TYPE_CHECKING, Any
 
+from odradek._extras import require_extras
 from odradek.broker.runtime.executors import RunInExecutor
 from odradek.broker.runtime.tasks import TaskOwner
 from odradek.broker.security.credentials import (
@@ -220,6 +221,7 @@ class SaslListeners(Mapping[str, SaslListener]):
         return sections
 
     def _build_token_validator(self, listener: str, options: Mapping[str, str]) -> TokenValidator:
+        require_extras(security=OAUTHBEARER)
         from odradek.broker.security.jwks import JwksCache, JwksError  # imported lazily: they load cryptography
         from odradek.broker.security.oauth import JwtValidator
 

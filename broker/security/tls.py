@@ -130,8 +130,6 @@ def create_client_context(config: Mapping[str, Any], settings: TlsSettings | Non
     Raises:
         InvalidSslConfig: A setting cannot be honoured, or a store cannot be loaded.
     """
-    from cryptography.hazmat.primitives.serialization import Encoding
-
     settings = settings or load_settings(config)
     versions = settings.versions
     # A server that selects OpenSSL's first suite would fail the check of TLS 1.3 suites, so prefer TLS 1.2.
@@ -150,6 +148,8 @@ def create_client_context(config: Mapping[str, Any], settings: TlsSettings | Non
         for entry in reversed(settings.keys):  # OpenSSL keeps the last key of each algorithm
             _use_key(context, entry)
         for certificate in settings.trusted_certificates:
+            from cryptography.hazmat.primitives.serialization import Encoding
+
             context.load_verify_locations(cadata=certificate.public_bytes(Encoding.DER))
     except OSError as error:
         raise InvalidSslConfig(f"cannot use the keystore or truststore: {describe_error(error)}") from None

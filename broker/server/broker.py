@@ -48,6 +48,7 @@ from odradek.broker.server.single_node import SingleNodeMode
 from odradek.broker.web.monitoring import MonitoringServer
 from odradek.broker.web.server import HttpGate
 from odradek.config.builders import build_http_security_config, build_metrics_config
+from odradek.config.extras import require_configured_extras
 from odradek.config.resolver import ConfigResolver
 from odradek.config.views import ListenerConfig
 from odradek.protocol.api_keys import ApiKey
@@ -99,6 +100,7 @@ class Broker:
         wrap_routes: WrapRoutes | None = None,
         environment: Environment | None = None,
     ) -> None:
+        require_configured_extras(resolver)
         self._restart_count = restart_count
         self._gc_guard = gc_guard
         self._shutdown_reason: asyncio.Future[str] = asyncio.get_running_loop().create_future()

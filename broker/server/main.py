@@ -14,6 +14,7 @@ from typing import NoReturn, Protocol
 
 import uvloop
 
+from odradek._extras import MissingExtra
 from odradek._platform import raise_fd_limit
 from odradek.broker.metadata.errors import MetadataError
 from odradek.broker.runtime.errors import BrokerStopping, OperationalError, format_startup_error
@@ -34,7 +35,7 @@ from odradek.config.errors import InvalidConfig
 from odradek.config.resolver import ConfigResolver
 from odradek.storage.errors import StorageError
 
-STARTUP_ERRORS = (StorageError, MetadataError, InvalidConfig, InvalidSslConfig, OperationalError, OSError)
+STARTUP_ERRORS = (StorageError, MetadataError, InvalidConfig, InvalidSslConfig, MissingExtra, OperationalError, OSError)
 """Expected startup errors, which do not indicate a bug."""
 
 DUPLICATE_SIGNAL_WINDOW_S = 1.0

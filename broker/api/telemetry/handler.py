@@ -8,9 +8,11 @@ See KIP-714 and Kafka's ClientMetricsManager.
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Mapping
 from functools import partial
 
+from odradek._extras import MissingExtra, require_extras
 from odradek.broker.api.telemetry.otlp import MAX_PAYLOAD_BYTES, DataPoint, MalformedMetricsError, decode_data_points
 from odradek.broker.api.telemetry.store import ClientMetricsStore
 from odradek.broker.api.telemetry.subscriptions import (
@@ -32,6 +34,8 @@ from odradek.protocol.messages.get_telemetry_subscriptions import (
 from odradek.protocol.messages.push_telemetry import PushTelemetryRequest, PushTelemetryResponse
 from odradek.protocol.records.compression import decompress
 from odradek.protocol.records.errors import RecordsError
+
+logger = logging.getLogger(__name__)
 
 MAX_COMPRESSION_RATIO = 20
 """Limit on a payload's decompressed size, as a multiple of telemetry.max.bytes.
@@ -121,7 +125,7 @@ class TelemetryApi:
             )
             try:
                 points = await self._executors.run_cpu(decode_payload, context.tenant)
-            except (RecordsError, MalformedMetricsError):
+            except (RecordsError, MalformedMetricsError, MissingExtra):
                 instance.last_error = ErrorCode.INVALID_RECORD
                 return PushTelemetryResponse(error_code=ErrorCode.INVALID_RECORD)
             self._store.put(instance.instance_id_str, instance.client.client_id, points, context.tenant)
@@ -139,7 +143,13 @@ class TelemetryApi:
         }
         if subscription_configs != self._subscription_configs:
             self._subscription_configs = subscription_configs
-            self._metrics_manager.replace_subscriptions(subscription_configs.values())
+            try:
+                if subscription_configs:  # they may come from Kafka's log directory or from another broker
+                    require_extras(telemetry="client telemetry")
+            except MissingExtra as error:
+                logger.warning("client metrics subscriptions ignored reason=%s", error)
+            else:
+                self._metrics_manager.replace_subscriptions(subscription_configs.values())
 
 
 def _to_client_metadata(context: RequestContext) -> ClientInstanceMetadata:
@@ -156,4 +166,5 @@ def _to_client_metadata(context: RequestContext) -> ClientInstanceMetadata:
 
 def _decode_payload(codec: int, payload: bytes, max_bytes: int) -> list[DataPoint]:
     """Decompress and decode a payload. CPU-bound, so it must run in an executor."""
+    require_extras(telemetry="client telemetry")  # a client can push without a subscription
     return decode_data_points(decompress(codec, payload, max_size=max_bytes) if codec else payload)

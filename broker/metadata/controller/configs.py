@@ -12,6 +12,7 @@ from collections import Counter
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
+from odradek._extras import MissingExtra, require_extras
 from odradek.broker.metadata.controller.result import MAX_RECORDS_PER_OPERATION, ControllerResult
 from odradek.broker.metadata.errors import (
     InvalidConfiguration,
@@ -294,10 +295,12 @@ def _alter_client_metrics_configs(resource_change: ResourceChange, current: Mapp
     # Kafka's controller does not know the types of these keys, so it rejects list operations on them.
     values = _apply_changes(resource_change, current, lambda _: None, _NOT_A_LIST_TEMPLATE)
     try:
+        if values:  # a subscription can always be deleted
+            require_extras(telemetry="client telemetry")
         return validate_client_metrics_configs(values)
     except InvalidClientMetricsConfig as error:
         raise InvalidRequest(str(error)) from error
-    except InvalidConfig as invalid:
+    except (InvalidConfig, MissingExtra) as invalid:
         raise InvalidConfiguration(str(invalid)) from invalid
 
 

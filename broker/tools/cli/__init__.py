@@ -7,7 +7,7 @@ Errors are reported as a single line on standard error.
 Exit status:
     0: Success.
     1: The command failed, or `verify` found corruption, or a tool that replaces a Kafka script had a usage error.
-    2: Unknown command; usage error in `serve`, `config` or `verify`; or `verify` could not run.
+    2: Unknown command; usage error in `serve`, `config` or `verify`; `verify` could not run; or a tool needs an extra.
     130: Interrupted by Ctrl-C.
     141: Broken pipe on standard output.
 """
@@ -19,6 +19,7 @@ import signal
 import sys
 from collections.abc import Sequence
 
+from odradek._extras import MissingExtra
 from odradek._version import VERSION
 from odradek.broker.tools.cli.commands import COMMANDS, format_help
 from odradek.broker.tools.cli.errors import CommandError
@@ -43,6 +44,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
     except CommandError as error:
         print(f"odradek: {error.message}", file=sys.stderr)
         return error.status
+    except MissingExtra as error:
+        print(f"odradek: {error}", file=sys.stderr)
+        return 2
     except BrokenPipeError:
         _discard_stdout()
         return 128 + signal.SIGPIPE

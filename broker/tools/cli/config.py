@@ -14,16 +14,18 @@ from odradek.broker.tools.cli.errors import CommandError
 from odradek.config.builders import build_network_config, list_tls_listeners
 from odradek.config.docs import render_effective
 from odradek.config.errors import InvalidConfig
+from odradek.config.extras import require_configured_extras
 from odradek.config.resolver import ConfigResolver
 
 
 def run(arguments: Sequence[str]) -> int:
-    """Print every key with its value and its source. Then fail if the security settings would stop startup."""
+    """Print every key with its value and its source. Then check the extras and the security settings."""
     description = "Print the effective broker configuration and the source of each value."
     resolver = load_broker_config("config", description, arguments)
     sys.stdout.write(render_effective(resolver))
     sys.stdout.flush()  # so that an error is the last line
     try:
+        require_configured_extras(resolver)
         _check_security_settings(resolver)
     except (InvalidConfig, InvalidSslConfig) as error:
         raise CommandError(str(error)) from error

@@ -9,6 +9,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
 
+from odradek._extras import require_extras
 from odradek.broker.cluster.errors import ClusterError, DatabaseUnavailable, WriterFenced
 from odradek.broker.metadata.errors import MetadataError
 from odradek.broker.tools.cli.broker_options import add_broker_options, resolve_broker_config
@@ -72,13 +73,11 @@ def resolve_cluster_config(parser: CommandParser, options: Namespace) -> ConfigR
 def translate_errors() -> Iterator[None]:
     """Raise CommandError for the failures of a command that uses the database and the object store."""
     fail = partial(CommandError, status=EXIT_CANNOT_MIGRATE)
-    try:
-        # Imported here, because asyncpg is optional.
-        from odradek.broker.tools.migration.session import MigrationError
+    require_extras(cluster="cluster mode")
+    from odradek.broker.tools.migration.session import MigrationError
 
+    try:
         yield
-    except ModuleNotFoundError as error:
-        raise fail(f"cluster mode needs the package {error.name}") from error
     except WriterFenced as error:
         raise fail("another import, export, repair or activation of this cluster has started") from error
     except (DatabaseUnavailable, OSError, StorageError) as error:

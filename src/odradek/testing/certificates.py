@@ -17,6 +17,8 @@ from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from odradek._extras import require_extras
+
 if TYPE_CHECKING:
     from cryptography import x509
     from cryptography.hazmat.primitives.asymmetric import ec, rsa
@@ -93,6 +95,7 @@ class CertificateAuthority:
     """
 
     def __init__(self, subject: str = "CN=Odradek test CA", *, parent: CertificateAuthority | None = None) -> None:
+        require_extras(security="TLS")
         self.identity = _issue(parent, subject, is_authority=True)
 
     @property
