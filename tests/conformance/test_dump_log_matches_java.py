@@ -72,6 +72,7 @@ def error_lines(text: str) -> list[str]:
     )
 
 
+@pytest.mark.full
 @pytest.mark.jvm
 @pytest.mark.parametrize("fixture_name", ["odradek_files", "kafka_files"])
 def test_dump_matches_kafka(

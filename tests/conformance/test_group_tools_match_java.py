@@ -247,6 +247,7 @@ def summary_lines(result: CommandResult) -> list[str]:
     return [line for line in result.err.splitlines() if line.startswith("Processed")]
 
 
+@pytest.mark.sampled(one_in=3)
 @pytest.mark.parametrize(
     "script", [READ_ONLY_COMMANDS, MUTATING_COMMANDS, CONSUME_COMMANDS], ids=["read-only", "mutating", "consume"]
 )

@@ -205,6 +205,7 @@ def _has_pending_commit(client: RawClient, group: str, topic: str, partition: in
     return bool(response.topics[0].partitions[0].error_code == 88)
 
 
+@pytest.mark.sampled(one_in=2)
 @pytest.mark.parametrize(
     ("first", "second"),
     [(BrokerProcess, KafkaProcess), (KafkaProcess, BrokerProcess)],

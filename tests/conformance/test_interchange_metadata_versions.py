@@ -88,6 +88,7 @@ def broker_registration_records(broker: BrokerProcess) -> Iterator[tuple[str, in
             yield record["type"].split("_")[-2], record["version"], record["data"].get("cordonedLogDirs")
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(("kafka", "level"), [(KafkaProcess, 33), (PreviousKafkaProcess, 30)], ids=["4.4", "4.3"])
 def test_round_trip_preserves_metadata_version(
     switch_broker: BrokerSwitcher, kafka: type[KafkaProcess], level: int
@@ -134,6 +135,7 @@ def test_round_trip_preserves_metadata_version(
     broker.stop()
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("odradek", "kafka", "level", "versions"),
     [
@@ -165,6 +167,7 @@ def test_kafka_starts_on_directory_formatted_by_odradek(
         assert snapshot_state(client) == odradek_state
 
 
+@pytest.mark.full
 def test_directory_that_kafka_only_formatted_is_upgraded_online(switch_broker: BrokerSwitcher, tmp_path: Path) -> None:
     formatter = KafkaProcess(tmp_path / "formatter", log_dirs(*new_directories(tmp_path, 2)))
     formatter.release_version = "3.9"

@@ -27,7 +27,7 @@ from tests.support.log_dirs import (
 from tests.support.raw_client import RawClient, eventually
 from tests.support.sweeps import sampled
 
-pytestmark = pytest.mark.jvm
+pytestmark = [pytest.mark.full, pytest.mark.jvm]
 
 MIB = 1 << 20
 SIZE_MIB = 8

@@ -11,7 +11,7 @@ from tests.support.acl_matrix.node import secured_properties
 from tests.support.broker import BrokerProcess, KafkaProcess
 from tests.support.raw_client import RawClient, eventually
 
-pytestmark = pytest.mark.jvm
+pytestmark = [pytest.mark.full, pytest.mark.jvm]
 
 MECHANISMS = {"alice": "SCRAM-SHA-256", "bob": "SCRAM-SHA-512", "carol": "SCRAM-SHA-512"}
 TOPICS = ("orders", "orders-secret", "payments")

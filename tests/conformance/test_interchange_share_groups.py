@@ -23,7 +23,7 @@ from tests.support.share_queue import (
 from tests.support.share_state import STATE_TOPIC, call_state_api, read_share_state, state_batches
 from tests.support.tool_host import ToolHost
 
-pytestmark = pytest.mark.jvm
+pytestmark = [pytest.mark.full, pytest.mark.jvm]
 
 PROPERTIES = {
     "offsets.topic.num.partitions": "2",

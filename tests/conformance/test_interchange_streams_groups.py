@@ -36,7 +36,7 @@ from tests.support.streams_groups import (
     topology,
 )
 
-pytestmark = [pytest.mark.jvm, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.full, pytest.mark.jvm, pytest.mark.timeout(900)]
 
 PROPERTIES = {
     **IMMEDIATE_ASSIGNMENT,

@@ -172,6 +172,7 @@ def test_standalone_worker_copies_file_across_restarts(
     assert list(dict.fromkeys(written())) == expected
 
 
+@pytest.mark.full
 def test_distributed_worker_delivers_exactly_once_across_kills(
     broker_factory: BrokerFactory, start: StartWorker, tool_host: ToolHost, tmp_path: Path, unique: str
 ) -> None:
@@ -242,6 +243,7 @@ def test_distributed_worker_delivers_exactly_once_across_kills(
         assert f"PartitionCount: {partitions}\t" in described and "cleanup.policy=compact" in described
 
 
+@pytest.mark.full
 def test_distributed_source_and_sink_while_cluster_brokers_are_killed(
     cluster_factory: ClusterFactory, s3_location: S3Location, start: StartWorker, tmp_path: Path
 ) -> None:

@@ -130,6 +130,7 @@ class PerfProducer:
         return output
 
 
+@pytest.mark.full
 def test_partition_moves_under_produce_and_fetch_load(two_disks: BrokerProcess, tmp_path: Path) -> None:
     dir_a, dir_b = two_disks.log_directories
     plan = Reassignment(two_disks, tmp_path, dir_b, "t")

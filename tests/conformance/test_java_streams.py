@@ -106,6 +106,7 @@ def test_sums_are_exact_after_application_and_broker_kills(
     assert "cleanup.policy=delete " in repartition and "retention.ms=-1 " in repartition
 
 
+@pytest.mark.full
 def test_sums_are_exact_while_cluster_brokers_are_killed(
     cluster_factory: ClusterFactory, s3_location: S3Location, start: Callable[..., Application], tmp_path: Path
 ) -> None:

@@ -114,6 +114,7 @@ def run_with_kills(
     assert_exact(wait_for(feeder.count), feeder.count)
 
 
+@pytest.mark.full
 @pytest.mark.timeout(300 + 200 * ROUNDS)
 def test_joins_are_exact_on_one_node(broker_factory: BrokerFactory, tmp_path: Path) -> None:
     broker = broker_factory(PROPERTIES)
@@ -129,6 +130,7 @@ def test_joins_are_exact_on_one_node(broker_factory: BrokerFactory, tmp_path: Pa
     run_with_kills(Instances(tmp_path, broker), broker.bootstrap, broker.connect, kill_broker)
 
 
+@pytest.mark.full
 @pytest.mark.timeout(300 + 200 * ROUNDS)
 def test_joins_are_exact_on_three_nodes(
     cluster_factory: ClusterFactory, s3_location: S3Location, tmp_path: Path

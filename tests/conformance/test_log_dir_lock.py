@@ -12,7 +12,7 @@ from tests.support.broker import BrokerProcess, BrokerStartupError, KafkaProcess
 from tests.support.disk import fetch_record_values
 from tests.support.raw_client import RawClient
 
-pytestmark = pytest.mark.jvm
+pytestmark = [pytest.mark.full, pytest.mark.jvm]
 
 
 @pytest.mark.parametrize(

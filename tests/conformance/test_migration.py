@@ -70,6 +70,7 @@ def describe_state(broker: BrokerProcess) -> list[str]:
     return [tool_host.run(*command.split(), "--bootstrap-server", broker.bootstrap) for command in commands]
 
 
+@pytest.mark.full
 def test_state_of_unimplemented_features_survives_a_round_trip(switch_broker: BrokerSwitcher) -> None:
     broker = switch_broker(KafkaProcess)
     with connect(broker) as client:
@@ -115,6 +116,7 @@ def test_state_of_unimplemented_features_survives_a_round_trip(switch_broker: Br
     assert describe_state(broker) == before
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("source", ["log", "snapshot"])
 def test_kafka_serves_a_directory_that_records_tenants(switch_broker: BrokerSwitcher, source: str) -> None:
     tenant, broker = "127.0.0.77", switch_broker(BrokerProcess)
@@ -153,6 +155,7 @@ def test_kafka_serves_a_directory_that_records_tenants(switch_broker: BrokerSwit
         eventually(lambda: not any(path for each in broker.log_directories for path in each.glob("t-*")))
 
 
+@pytest.mark.full
 def test_mirror_maker_config_copies_records_and_group_offsets(
     switch_broker: BrokerSwitcher, broker_factory, tmp_path: Path, now: int
 ) -> None:
@@ -179,6 +182,7 @@ def test_mirror_maker_config_copies_records_and_group_offsets(
         assert describe_configs(target, "orders", "cleanup.policy")["cleanup.policy"][0] == "compact"
 
 
+@pytest.mark.full
 def test_kafka_opens_a_log_whose_index_grew_at_the_segment_limit(switch_broker: BrokerSwitcher) -> None:
     broker = switch_broker(BrokerProcess)
     with connect(broker) as client:

@@ -34,7 +34,7 @@ from tests.support.routing_client import RoutingClient
 from tests.support.sweeps import sized
 from tests.support.transactional_producer import wait_for_markers
 
-pytestmark = [pytest.mark.jvm, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.full, pytest.mark.jvm, pytest.mark.timeout(900)]
 
 CLEANER_PROPERTIES = {"log.cleaner.backoff.ms": "500", "log.initial.task.delay.ms": "100"}
 KAFKA_PROPERTIES = {

@@ -18,7 +18,7 @@ from tests.support.consumers import ConsumerSpec, RecordingConsumer, consumer_fa
 from tests.support.raw_client import eventually
 from tests.support.seaweedfs import S3Location
 
-pytestmark = pytest.mark.jvm
+pytestmark = [pytest.mark.full, pytest.mark.jvm]
 
 CLIENTS = ("java", "librdkafka")
 TOPIC, PARTITIONS = "events", 3

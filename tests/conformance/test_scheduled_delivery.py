@@ -289,6 +289,7 @@ def for_each_consumer(*lists: list[tuple[str, str]]) -> pytest.MarkDecorator:
     )
 
 
+@pytest.mark.sampled(one_in=3)
 @for_each_consumer(GROUPS, FROM_START, BY_TIME, COMMITTED_AHEAD_CONSUMERS, TRANSACTIONAL)
 def test_records_are_delivered_once_in_order_and_never_early(scenario: Scenario, key: tuple[str, str]) -> None:
     seen = merge_received(scenario.consumers[key])

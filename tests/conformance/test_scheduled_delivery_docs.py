@@ -222,6 +222,7 @@ def test_examples_tolerate_concurrent_topic_creation(
         example["create_missing"](bootstrap, topic_names, {"delivery.mode": "scheduled"})
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("language", [PYTHON, JAVA])
 def test_killed_worker_resumes_from_committed_offset(
     broker_factory: BrokerFactory, run: Callable[..., ExampleProcess], language: str
@@ -237,6 +238,7 @@ def test_killed_worker_resumes_from_committed_offset(
     run(example_file_name("retry", language), broker.bootstrap, "3,60").wait_for_line("fails=1 is done with attempt 2")
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("language", [PYTHON, JAVA])
 def test_worker_exits_on_rejected_retry_and_reprocesses_after_restart(
     broker_factory: BrokerFactory, run: Callable[..., ExampleProcess], language: str
@@ -265,6 +267,7 @@ def test_deadline_example_cancels_unpaid_order(
         assert row.due_ms / 1000 + CLOCK_UNCERTAINTY_S <= decided_s
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("language", [PYTHON, JAVA])
 @pytest.mark.parametrize(
     ("example", "group", "lines"), [("retry", "orders-worker", 1), ("deadline", "orders-deadlines", 2)]

@@ -30,7 +30,7 @@ from tests.support.tool_host import ToolHost
 from tests.support.transactional_producer import RawProducer, wait_for_markers
 from tests.support.transactions import read_committed
 
-pytestmark = pytest.mark.jvm
+pytestmark = [pytest.mark.full, pytest.mark.jvm]
 
 START = int(time.time() * 1000) - 3_600_000
 MINUTE_MS = 60_000

@@ -21,7 +21,7 @@ from tests.support.sasl_session import request_frame
 from tests.support.tls import PROVIDERS
 from tests.support.tls_matrix import ANONYMOUS, REJECTED, UNUSABLE, Properties, TlsMatrix
 
-pytestmark = [pytest.mark.jvm, pytest.mark.filterwarnings("ignore:Parsed a serial number")]
+pytestmark = [pytest.mark.full, pytest.mark.jvm, pytest.mark.filterwarnings("ignore:Parsed a serial number")]
 
 PROGRAM = Path(java.__file__).with_name("jvm") / "TlsClient.java"
 JVM_OPTIONS = (*java.TOOL_OPTIONS, "--add-exports=java.base/sun.security.tools.keytool=ALL-UNNAMED")

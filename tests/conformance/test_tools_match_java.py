@@ -258,6 +258,7 @@ def differences(broker: BrokerProcess, tool_host: ToolHost, script: str, name: s
     ]
 
 
+@pytest.mark.sampled(one_in=3)
 @pytest.mark.parametrize("script", [TOPICS, CONFIGS, QUOTAS], ids=["topics", "configs", "quotas"])
 @pytest.mark.parametrize("broker_name", ["ours", "kafka"])
 def test_output_matches_java_tools(

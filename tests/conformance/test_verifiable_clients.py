@@ -63,6 +63,7 @@ def start(tmp_path: Path, bootstrap: str) -> Iterator[StartClient]:
         tool.process.wait()
 
 
+@pytest.mark.sampled(one_in=2)
 @pytest.mark.parametrize("protocol", ["CLASSIC", "CONSUMER"])
 def test_records_are_consumed_once_across_rebalances(
     start: StartClient, four_partition_topic: str, protocol: str

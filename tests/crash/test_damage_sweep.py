@@ -161,6 +161,7 @@ def test_sampled_damage_loses_no_intact_batch(images: dict[str, Image], shutdown
     run_sweep(images[shutdown], tmp_path / "data", QUICK_STRIDE)
 
 
+@pytest.mark.full
 @pytest.mark.jvm
 @pytest.mark.parametrize("shutdown", sampled(["clean", "unclean"], one_in=2))
 def test_kafka_finds_no_fault_after_any_repair(images: dict[str, Image], shutdown: str, tmp_path: Path) -> None:

@@ -213,6 +213,7 @@ def test_recovery_that_lacks_space_completes_without_a_restart(broker, tmp_path,
     assert "is damaged" not in broker.http_get("/status.json")
 
 
+@pytest.mark.full
 @pytest.mark.jvm
 def test_kafka_ignores_the_quarantine(broker, tmp_path):
     with start(broker) as client:

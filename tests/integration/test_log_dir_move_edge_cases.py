@@ -49,6 +49,7 @@ def start_broker(broker_factory: BrokerFactory, *directories: Path) -> BrokerPro
     return broker_factory({**PROPERTIES, **reference, **log_dirs(*directories)})
 
 
+@pytest.mark.sampled(one_in=4)
 @pytest.mark.parametrize(
     "configs",
     [

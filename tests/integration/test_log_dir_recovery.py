@@ -38,6 +38,7 @@ def _read_checkpoint(path: Path) -> list[str]:
     return rows
 
 
+@pytest.mark.sampled(one_in=3)
 @pytest.mark.parametrize("damage", CHECKPOINT_CORRUPTIONS)
 @pytest.mark.slow
 def test_corrupt_checkpoints_are_rebuilt(broker: BrokerProcess, make_name, damage: str, is_reference: bool) -> None:

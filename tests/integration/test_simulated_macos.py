@@ -129,6 +129,7 @@ def test_metrics_console_and_verify(broker_factory, macos: SimulatedMacOS):
     assert broker.logged_errors() == []
 
 
+@pytest.mark.full
 @pytest.mark.slow
 def test_embedded_broker_in_both_modes(macos: SimulatedMacOS, tmp_path: Path):
     (tmp_path / "pytest.ini").touch()

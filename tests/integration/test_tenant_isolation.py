@@ -63,7 +63,7 @@ def check_neighbour(deployment: Deployment) -> None:
 
 
 def list_attacks(*, is_stored: bool, anonymous_area: str) -> Iterator[tuple]:
-    for mode in (SINGLE, ANONYMOUS, CLUSTER):
+    for mode in sweeps.sized((SINGLE, ANONYMOUS), full=(SINGLE, ANONYMOUS, CLUSTER)):
         for name in [anonymous_area] if mode == ANONYMOUS else AREAS:
             attacks = [
                 attack
@@ -113,6 +113,7 @@ def test_neighbour_works_beside_stored_state_also_after_a_restart(deploy, mode, 
     check_neighbour(deployment)
 
 
+@pytest.mark.sampled(one_in=6)
 @pytest.mark.parametrize(
     ("flood", "routes"),
     [

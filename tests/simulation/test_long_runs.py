@@ -26,6 +26,8 @@ from tests.simulation.simulation import Simulation
 from tests.simulation.workloads.records import produce
 from tests.support import batches
 
+pytestmark = pytest.mark.full
+
 DAY_MS = 86_400_000
 BURSTS_PER_WEEK = 14
 WEEK_COUNT = 6

@@ -59,6 +59,7 @@ def test_sampled_seeds_select_every_size_workload_and_fault(simulate: Callable[.
     simulate(compare)
 
 
+@pytest.mark.full
 @pytest.mark.external
 def test_a_greedy_tenant_does_not_disturb_the_others() -> None:
     """Seed 2 selects a cluster, and seed 6 a single node."""
@@ -69,6 +70,7 @@ def test_a_greedy_tenant_does_not_disturb_the_others() -> None:
     run_simulator("--seed", 2, 6, "--duration=30", *workloads, *faults)
 
 
+@pytest.mark.sampled(one_in=2)
 @pytest.mark.external
 @pytest.mark.parametrize(("cluster_size", "fault"), [(0, "power-failure-after-response"), (2, "failover")])
 def test_schema_registry(cluster_size: int, fault: str) -> None:
@@ -77,6 +79,7 @@ def test_schema_registry(cluster_size: int, fault: str) -> None:
     run_simulator("--workload=schema-registry", "--seed=2", "--duration=40", *options)
 
 
+@pytest.mark.sampled(one_in=2)
 @pytest.mark.external
 @pytest.mark.parametrize(("cluster_size", "workloads"), [(0, "planned forced truncation"), (2, "planned forced")])
 def test_mirrors(cluster_size: int, workloads: str) -> None:
@@ -90,4 +93,5 @@ def test_mirrors(cluster_size: int, workloads: str) -> None:
 @pytest.mark.parametrize("cluster_size", [0, 3])
 def test_a_seed_has_the_same_trace_in_another_process(cluster_size: int) -> None:
     find_program("initdb")
-    run_simulator(f"--cluster-size={cluster_size}", "--duration=30", "--seed=1", "--count=2", "--check-determinism")
+    size = sized(("--duration=15", "--count=1"), full=("--duration=30", "--count=2"))
+    run_simulator(f"--cluster-size={cluster_size}", "--seed=1", *size, "--check-determinism")

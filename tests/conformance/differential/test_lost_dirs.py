@@ -21,7 +21,7 @@ from tests.support.broker_pair import BrokerPair
 from tests.support.groups import subscription
 from tests.support.raw_client import RawClient, eventually, fetch_row, fetch_values
 
-pytestmark = pytest.mark.jvm
+pytestmark = [pytest.mark.full, pytest.mark.jvm]
 
 PARTITIONS = 4
 STORAGE_ERROR, NOT_COORDINATOR, LEADER_NOT_AVAILABLE, NOT_LEADER_OR_FOLLOWER = 56, 16, 5, 6

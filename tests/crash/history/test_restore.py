@@ -171,6 +171,7 @@ def restore(nemesis: Nemesis, rng: random.Random, interruption: str) -> float:
     return int(chosen.split("-")[1]) / 1000 - time.time() + time.monotonic()
 
 
+@pytest.mark.full
 @pytest.mark.jvm
 @pytest.mark.timeout(300 + 200 * RESTORE_COUNT)
 def test_clients_continue_from_a_prefix(tmp_path: Path, s3_location: S3Location, rng: random.Random) -> None:

@@ -41,6 +41,7 @@ def fault_schedule(rng: random.Random) -> list[tuple[str, str]]:
     return pairs
 
 
+@pytest.mark.sampled(one_in=2)
 @pytest.mark.timeout(120 + 20 * ROUNDS)
 @pytest.mark.parametrize(
     "scenario", [SCENARIOS[0], *(pytest.param(other, marks=pytest.mark.slow) for other in SCENARIOS[1:])], ids=str

@@ -78,6 +78,7 @@ def test_random_workload_with_faults_has_no_anomalies(
     print(consumer_set, dict(workload.stats))
 
 
+@pytest.mark.full
 @pytest.mark.timeout(400 + 10 * FAULT_COUNT)
 @pytest.mark.skipif(sys.platform != "linux" or is_reference_run(), reason="patches Odradek through /proc")
 @pytest.mark.slow

@@ -162,6 +162,7 @@ def test_errors_lead_from_a_lost_database_to_an_intact_snapshot(cluster_factory:
     assert read(cluster, "t") == [b"only in the database"]
 
 
+@pytest.mark.sampled(one_in=2)
 @pytest.mark.parametrize("interval_ms", ["0", "500"])
 def test_a_dump_that_refers_to_deleted_objects_is_not_served(cluster_factory: ClusterFactory, interval_ms: str) -> None:
     snapshots = {"odradek.cluster.snapshot.interval.ms": interval_ms, "odradek.cluster.snapshot.retention.ms": "0"}

@@ -206,6 +206,7 @@ def test_round_trip_with_kills(cluster_factory: ClusterFactory, broker_factory: 
         assert describe(client, cluster.bootstrap) == expected
 
 
+@pytest.mark.full
 def test_unfit_input_is_rejected_and_a_tiered_topic_stays_tiered(
     cluster_factory: ClusterFactory, broker_factory: BrokerFactory
 ) -> None:

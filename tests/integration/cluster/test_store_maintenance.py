@@ -347,6 +347,7 @@ async def test_the_sweep_deletes_only_objects_that_can_never_be_registered(take_
     assert collector.unknown_object_count == 0, "another broker reports them now"
 
 
+@pytest.mark.full
 def test_a_cluster_keeps_its_rows_and_objects_bounded_across_a_failover(cluster_factory: ClusterFactory) -> None:
     intervals = {"checkpoint.interval.ms": "5", "maintenance.interval.ms": "50", "object.deletion.delay.ms": "0"}
     intervals |= {"snapshot.interval.ms": "300", "snapshot.retention.ms": "0"}

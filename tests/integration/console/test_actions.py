@@ -8,6 +8,7 @@ from contextlib import contextmanager
 from datetime import UTC, datetime
 from urllib.parse import quote
 
+import pytest
 from playwright.sync_api import Page, expect
 
 from odradek.broker.security import acl
@@ -33,6 +34,7 @@ def submit(page: Page, button: str, **fields: str) -> None:
         page.get_by_role("button", name=button).click()
 
 
+@pytest.mark.sampled(one_in=2)
 def test_create_configure_produce_and_delete(deployment: Deployment, user_page: Page) -> None:
     page, topic = user_page, "actions-lifecycle"
     deployment.allow(topic, *TOPIC_PERMISSIONS)
@@ -97,6 +99,7 @@ def active_member(client: RawClient, api: str, group: str, topic: str) -> Iterat
     assert not client.request(api, 1, member_epoch=-1, **fields).error_code
 
 
+@pytest.mark.sampled(one_in=2)
 def test_reset_commits_the_preview(deployment: Deployment, user_page: Page) -> None:
     page, topic = user_page, "actions-reset"
     deployment.allow(topic, acl.TOPIC_READ, acl.GROUP_READ)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from pathlib import Path
 
+import pytest
 from playwright.sync_api import Browser, Locator, Page, expect
 
 from odradek.broker.security.acl import TOPIC_ALTER_CONFIGS, TOPIC_DESCRIBE, TOPIC_READ
@@ -36,6 +37,7 @@ def search(page: Page, **fields: str) -> None:
         page.get_by_role("button", name="Search").click()
 
 
+@pytest.mark.sampled(one_in=2)
 def test_browse_search_inspect_and_tail(deployment: Deployment, user_page: Page) -> None:
     page, topic, now_ms = user_page, "records-orders", int(time.time() * 1000)
     value = f'{{"note":"{MARKUP}\u202e"}}'.encode()

@@ -6,6 +6,7 @@ import re
 import time
 from contextlib import closing
 
+import pytest
 from confluent_kafka import Consumer, Producer, TopicPartition
 from confluent_kafka.admin import AdminClient, NewTopic
 from playwright.sync_api import Page, expect
@@ -45,6 +46,7 @@ def create_consumer(deployment: Deployment, group_id: str) -> Consumer:
     return Consumer({"bootstrap.servers": deployment.bootstrap, "enable.auto.commit": False, **settings})
 
 
+@pytest.mark.sampled(one_in=2)
 def test_from_the_topic_list_to_retention_and_groups(deployment: Deployment, user_page: Page) -> None:
     page = user_page
     populate(deployment)

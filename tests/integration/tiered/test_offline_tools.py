@@ -347,6 +347,7 @@ def test_restore_survives_repeated_power_failures(lost: BrokerProcess):
     assert verify(lost, str(metadata_directory)).findings() == []
 
 
+@pytest.mark.full
 @pytest.mark.slow
 def test_a_catalog_rebuild_survives_repeated_power_failures(stopped: BrokerProcess):
     for crash_at in itertools.count(step=sized(3, full=1)):
@@ -430,6 +431,7 @@ def test_the_partitions_of_a_lost_log_directory_are_restored(
     assert not [kind for _, kind in verify(stopped, "--download").findings() if kind.startswith("remote-")]
 
 
+@pytest.mark.full
 @pytest.mark.slow
 def test_restoring_lost_partitions_survives_a_power_failure_at_any_point(stopped: BrokerProcess, tmp_path: Path):
     kept, lost = stopped.log_directories
