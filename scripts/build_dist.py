@@ -35,17 +35,19 @@ def copy_sources(target: Path) -> Path:
     ignore = shutil.ignore_patterns("__pycache__", "_native", "*.egg-info")
     for name in (*PACKAGES, "src"):
         shutil.copytree(ROOT / name, target / name, symlinks=True, ignore=ignore)
-    for name in ("pyproject.toml", "setup.py", "README.md"):
-        shutil.copy(ROOT / name, target)
+    (target / "scripts").mkdir()
+    for pattern in ("pyproject.toml", "setup.py", "MANIFEST.in", "README.md", "LICENSE*", "scripts/wheel_checks.py"):
+        for path in ROOT.glob(pattern):
+            shutil.copy(path, target / path.relative_to(ROOT))
     return target
 
 
 def create_environment(directory: Path, python: str, *requirements: str | Path) -> Path:
     """Create a virtual environment with only `requirements`, and return its interpreter."""
-    run(directory.parent, python, "-m", "venv", "--without-pip", directory)
+    run(directory.parent, python, "-m", "venv", directory)  # with its own pip: ours may be too old for this Python
     interpreter = directory / "bin/python"
     options = ("--quiet", "--disable-pip-version-check", "--no-compile", "--only-binary=:all:")
-    run(directory, sys.executable, "-m", "pip", "--python", interpreter, "install", *options, *requirements)
+    run(directory, interpreter, "-m", "pip", "install", *options, *requirements)
     return interpreter
 
 

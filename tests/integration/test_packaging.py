@@ -6,58 +6,21 @@ import os
 import shutil
 import subprocess
 import sys
-import sysconfig
-import venv
 import zipfile
 from pathlib import Path
 
 import pytest
+from scripts.build_dist import PACKAGES, build, build_wheel, check_wheel, copy_sources
 
 from tests.support.broker import ROOT
-from tests.support.prerequisites import require_program
 from tests.support.sweeps import sized
-
-PACKAGES = ("broker", "config", "protocol", "storage")
-USER_TESTS = """
-import os, sys, urllib.request
-import broker, config, protocol, storage
-import odradek
-from kafka import KafkaConsumer, KafkaProducer
-from odradek.testing import EmbeddedBroker
-
-def check(server):
-    producer = KafkaProducer(bootstrap_servers=server.bootstrap_servers)
-    producer.send("t", b"hello").get(30)
-    producer.close()
-    consumer = KafkaConsumer(
-        "t", bootstrap_servers=server.bootstrap_servers, auto_offset_reset="earliest", consumer_timeout_ms=30_000
-    )
-    assert next(consumer).value == b"hello"
-    consumer.close()
-    assert f'form="{os.environ["FORM"]}"' in urllib.request.urlopen(server.http_url + "/metrics").read().decode()
-    assert b"<html" in urllib.request.urlopen(server.http_url).read()
-    assert broker.IS_USER_CODE and config.IS_USER_CODE and protocol.IS_USER_CODE and storage.IS_USER_CODE
-    assert odradek.__file__.startswith(sys.prefix)
-
-def test_child_process(kafka_broker):
-    check(kafka_broker)
-    assert f"form={os.environ['FORM']}" in kafka_broker.log_text
-
-def test_in_process():
-    with EmbeddedBroker(in_process=True) as server:
-        check(server)
-"""
 
 
 @pytest.fixture
 def checkout(tmp_path: Path) -> Path:
     """A copy of the files that a build needs."""
-    root = tmp_path / "checkout"
-    ignore = shutil.ignore_patterns("__pycache__", "_native", "*.egg-info")
-    for name in (*PACKAGES, "src"):
-        shutil.copytree(ROOT / name, root / name, symlinks=True, ignore=ignore)
-    for name in ("pyproject.toml", "setup.py", "README.md", "Makefile"):
-        shutil.copy(ROOT / name, root)
+    root = copy_sources(tmp_path / "checkout")
+    shutil.copy(ROOT / "Makefile", root)
     return root
 
 
@@ -71,13 +34,6 @@ def run(directory: Path, *command: str | Path, status: int = 0, **variables: str
     return result.stdout + result.stderr
 
 
-def build(checkout: Path, kind: str, **variables: str) -> Path:
-    """Build a "wheel" or an "sdist" and return its path."""
-    run(checkout, sys.executable, "-c", f"import setuptools.build_meta as b; b.build_{kind}('{kind}')", **variables)
-    (path,) = (checkout / kind).iterdir()
-    return path
-
-
 def package_files(wheel: Path) -> set[str]:
     with zipfile.ZipFile(wheel) as archive:
         return {name for name in archive.namelist() if ".dist-info/" not in name}
@@ -85,29 +41,22 @@ def package_files(wheel: Path) -> set[str]:
 
 @pytest.mark.timeout(1800)  # compiling takes 15 minutes while other tests use both cores
 @pytest.mark.slow
-@pytest.mark.parametrize("form", sized(["pure"], full=["pure", "compiled"]))  # the image has a compiled wheel too
-def test_installed_wheel_works_in_project_with_same_module_names(checkout: Path, tmp_path: Path, form: str) -> None:
-    shutil.unpack_archive(build(checkout, "sdist"), tmp_path / "unpacked")
-    (sources,) = (tmp_path / "unpacked").iterdir()
-    wheel = build(sources, "wheel", CC=require_program("cc", package="gcc") if form == "compiled" else "missing")
+@pytest.mark.parametrize("form", sized(["pure"], full=["pure", "compiled"]))
+def test_wheel_from_the_sdist_works_in_a_clean_environment(checkout: Path, tmp_path: Path, form: str) -> None:
+    directory = tmp_path / form
+    wheel = build_wheel(build(checkout, "sdist", ODRADEK_PURE="1"), directory, sys.executable, form)
     tag = f"cp3{sys.version_info.minor}"
     assert (f"-{tag}-{tag}-" if form == "compiled" else "-py3-none-any") in wheel.name
     assert {name.split("/")[0] for name in package_files(wheel)} == {"odradek"}
     assert "odradek/py.typed" in package_files(wheel)
+    python = check_wheel(wheel, directory, sys.executable, form)
 
-    venv.create(tmp_path / "venv", symlinks=True)
-    python = tmp_path / "venv/bin/python"
-    run(tmp_path, sys.executable, "-m", "pip", "--python", python, "install", "--no-deps", "--no-index", wheel)
-    (site_packages,) = tmp_path.glob("venv/lib/*/site-packages")
-    (site_packages / "dependencies.pth").write_text(sysconfig.get_path("platlib"))
-
-    project = tmp_path / "project"
-    for name in ("broker.py", "config/__init__.py", "protocol.py", "storage/__init__.py"):
-        (project / name).parent.mkdir(exist_ok=True)
-        (project / name).write_text("IS_USER_CODE = True")
-    (project / "test_app.py").write_text(USER_TESTS)
-    assert "2 passed" in run(project, python, "-m", "pytest", FORM=form)
-    assert f"({form}" in run(project, python, "-m", "odradek", "--version")
+    # The command in the error message works although no index has Odradek.
+    check = (python, "-m", "odradek", "config")
+    config = {"KAFKA_REMOTE_LOG_STORAGE_SYSTEM_ENABLE": "true", "KAFKA_ODRADEK_OBJECT_STORE_URL": "s3://bucket"}
+    command = run(directory, *check, status=2, **config).partition("; run: ")[2]
+    run(directory, "sh", "-c", command, PIP_CONSTRAINT="constraints.txt")
+    run(directory, *check, **config)
 
 
 @pytest.mark.slow

@@ -1,18 +1,23 @@
-"""The declared dependencies, their pinned versions and the image's lock files agree."""
+"""The imports, the declared dependencies, their pinned versions and the image's lock files agree."""
 
 import re
+import sys
 import tomllib
+from importlib.metadata import files
 from pathlib import Path
 
 import pytest
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
+from odradek._extras import EXTRAS
+
 ROOT = Path(__file__).resolve().parents[3]
 PYPROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())
 PROJECT = PYPROJECT["project"]
+OPTIONAL = [line for extra in EXTRAS for line in PROJECT["optional-dependencies"][extra] if "odradek[" not in line]
 IMAGE_LOCKS = {
-    "docker/requirements.lock": [*PROJECT["dependencies"], *PROJECT["optional-dependencies"]["schemas"]],
+    "docker/requirements.lock": [*PROJECT["dependencies"], *OPTIONAL],
     "docker/requirements-build.lock": PYPROJECT["build-system"]["requires"],
 }
 
@@ -40,3 +45,27 @@ def test_dependencies_have_lower_bounds_that_the_pins_satisfy(path: str) -> None
     for requirement in map(Requirement, IMAGE_LOCKS[path]):
         assert {specifier.operator for specifier in requirement.specifier} & {">=", "=="}, requirement
         assert pins[canonicalize_name(requirement.name)] in requirement.specifier, requirement
+
+
+def list_modules(requirements: list[str]) -> set[str]:
+    """Return the first one and two components of the module names in some installed distributions."""
+    paths = [path for line in requirements if "odradek[" not in line for path in files(Requirement(line).name) or ()]
+    return {".".join(path.parts[:depth]) for path in paths for depth in (1, 2)}
+
+
+def test_every_import_belongs_to_the_base_install_or_an_extra() -> None:
+    allowed = {*sys.stdlib_module_names, "odradek", *list_modules(PROJECT["dependencies"])}.union(*EXTRAS.values())
+    allowed |= {"mypy_extensions", "pytest"}  # imported only for type checking, and by pytest's own plugin loader
+    statement = re.compile(r"(?m)^ *from ([\w.]+) import |^ *import ([\w.]+)(?:$| as |  #)|_library\(\"([\w.]+)")
+    for package in ("broker", "config", "protocol", "storage", "src"):
+        for path in (ROOT / package).rglob("*.py"):
+            for module in map("".join, statement.findall(path.read_text())):
+                assert {".".join(module.split(".")[:depth]) for depth in (1, 2)} & allowed, f"{path} imports {module}"
+
+
+def test_each_extra_checks_exactly_the_libraries_that_it_installs() -> None:
+    declared = PROJECT["optional-dependencies"]
+    assert Requirement(*declared["all"]).extras == EXTRAS.keys() == declared.keys() - {"all", "bench", "dev", "fuzz"}
+    for extra, modules in EXTRAS.items():
+        provided = [list_modules([line]) & set(modules) for line in declared[extra] if "odradek[" not in line]
+        assert all(provided) and set().union(*provided) == set(modules), extra
