@@ -142,7 +142,7 @@ class MirrorCoordinator:
         started_s: float,
         findings: Findings,
     ) -> str | None:
-        """End the copying of all these topics together, or return what that is waiting for.
+        """Stop copying all these topics together, or return why copying cannot stop yet.
 
         An idle topic is not promoted ahead of the others, because an application that still runs may write to it.
         """

@@ -12,7 +12,9 @@ THROTTLED_FETCHES_PER_SECOND = 10
 
 
 class FetchLimits:
-    """Memory is reserved when the size of a response is known, so a leader that is idle or silent holds none.
+    """Limits the rate of fetches and the memory of their responses.
+
+    Memory is reserved when the size of a response is known, so a leader that is idle or silent holds none.
 
     Args:
         bytes_per_second: The rate limit, or 0 for none.

@@ -27,13 +27,14 @@ from odradek.storage.errors import CorruptRecord, InvalidRecord
 
 MAX_WAIT_MS: Final = 250
 LINGER_S: Final = 0.05
-"""The least time between two small fetches, so that a trickle of records does not cost one request each."""
+"""The minimum time between two small fetches, so that a trickle of records does not cost one request each."""
 SMALL_FETCH_BYTES: Final = 256 * 1024
 MAX_THROTTLE_S: Final = 60.0
 CAPACITY_WAIT_S: Final = 0.1
 """How long a response waits for blocked local partitions. Their records are then dropped and fetched again later."""
 STALL_CHECK_INTERVAL_S: Final = 1.0
 MAX_STALL_CHECKS: Final = 16
+STALL_CHECK_BUDGET_S: Final = 0.05
 MAX_APPEND_BYTES: Final = 1024 * 1024
 MAX_APPEND_BATCHES: Final = 64
 CONFIRMATION_BYTES: Final = 64 * 1024
@@ -86,7 +87,7 @@ class FetchLoop:
         self._owner = owner
         self._session = FetchSessionHandler()
         self._blocked: dict[MirrorPartition, asyncio.Task[None]] = {}  # outside the session until the task ends
-        self._behind: dict[MirrorPartition, float] = {}  # since when each has received nothing, oldest first
+        self._behind: dict[MirrorPartition, float] = {}  # the time of the last progress, oldest first
         self._has_partitions = asyncio.Event()
         self._response_time_s = self._capacity_deadline_s = self._next_stall_check_s = 0.0
         self._time_slice = TimeSlice()
@@ -297,6 +298,7 @@ class FetchLoop:
     async def _confirm_offset(self, leader: LeaderEndpoint, partition: MirrorPartition, header: BatchHeader) -> None:
         """Raise CorruptBatch if the source has other records at a batch's last offset. An empty response passes."""
         data = await leader.fetch_batch(partition, header.last_offset, CONFIRMATION_BYTES)
+        self._owner.limits.record(len(data.records or b""), loop_time_s())
         self._revalidate(partition)
         raise_for_error(data.error_code)
         for _, other in islice(iter_batches(_get_records(data)), 2):
@@ -317,7 +319,7 @@ class FetchLoop:
             raise lost_marker(entry.current_txn_first_offset)
 
     async def _handle_out_of_range(self, leader: LeaderEndpoint, results: dict[MirrorPartition, PartitionData]) -> None:
-        """Find out at which end of the source's log each fetch has failed."""
+        """Determine at which end of the source's log each fetch has failed."""
         starts = await leader.list_offsets(results, EARLIEST)
         ends = await leader.list_offsets(results, LATEST)
         async for partition, data in sliced(results.items()):
@@ -345,11 +347,11 @@ class FetchLoop:
                 self._on_partition_error(partition, error)
 
     async def _check_stalled(self, leader: LeaderEndpoint) -> None:
-        """Find out why partitions receive no records although they are below the source's high watermark."""
+        """Determine why partitions receive no records although they are below the source's high watermark."""
         now_s = loop_time_s()
         self._next_stall_check_s = now_s + STALL_CHECK_INTERVAL_S
         for partition, since_s in list(islice(self._behind.items(), MAX_STALL_CHECKS)):
-            if now_s - since_s < STALL_CHECK_INTERVAL_S or loop_time_s() - now_s > LINGER_S:
+            if now_s - since_s < STALL_CHECK_INTERVAL_S or loop_time_s() - now_s > STALL_CHECK_BUDGET_S:
                 return
             try:
                 offset, end_offset = partition.fetch_offset, partition.source_end_offset

@@ -1,4 +1,4 @@
-"""Assigns the mirrored partitions that this broker leads to fetch loops, and stores what the loops find."""
+"""Assigns the mirrored partitions that this broker leads to fetch loops, and stores failures and reservations."""
 
 from __future__ import annotations
 
@@ -113,8 +113,6 @@ class MirrorFetcher:
         known = self._partitions.get(partition.tp)
         if known is not None and known.topic.topic_id == topic.topic_id:
             status.source_end_offset, status.lag_ms = known.source_end_offset, round(known.measure_lag_s() * 1000)
-            if topic.state is MirrorState.STOPPING:  # each seal reads the status before it appends markers
-                known.final_end_offset = min(known.final_end_offset, partition.log.log_end_offset)
             if known.source_end_offset >= 0:
                 copied_offset = min(status.end_offset, known.final_end_offset)
                 status.lag_records = max(0, known.source_end_offset - max(copied_offset, known.start_offset))
@@ -127,6 +125,14 @@ class MirrorFetcher:
             if topic.state not in PROMOTED_STATES:
                 status.state = MirrorState.FAILED.value
         return status
+
+    async def seal(self, partitions: list[Partition]) -> dict[Partition, int]:
+        """Call `MirrorLogs.seal`, and keep its abort markers from counting as copied records in `status`."""
+        async for partition in sliced(partitions):
+            known = self._partitions.get(partition.tp)
+            if known is not None and known.topic.topic_id == partition.topic_id:
+                known.final_end_offset = min(known.final_end_offset, partition.log.log_end_offset)
+        return await self.logs.seal(partitions)
 
     def is_verified(self, topic: str, index: int) -> bool:
         """Return whether the source is known to continue a partition's log."""

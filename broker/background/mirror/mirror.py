@@ -21,7 +21,7 @@ from odradek.storage.types import TopicPartition
 
 STEP_TIMEOUT_S = 30.0
 PEER_TIMEOUT_S = 5.0
-"""The time for DESCRIBE, and in addition to STEP_TIMEOUT_S for the other steps."""
+"""The timeout of the DESCRIBE steps on a peer. For all other steps, it is added to STEP_TIMEOUT_S."""
 
 
 class Mirror:
@@ -133,9 +133,8 @@ class Mirror:
             if step == MirrorStep.SEAL:
                 topics = [topic for topic in topics if topic.state is MirrorState.STOPPING]
             led = dict(await collect(self._iter_led_partitions(topics)))
-            # Before sealing, whose abort markers would count as copied records.
             statuses = {p: self.fetcher.status(topic, p) async for p, topic in sliced(led.items())}
-            durable = await (context.logs.seal if step == MirrorStep.SEAL else context.logs.flush)(list(led))
+            durable = await (self.fetcher.seal if step == MirrorStep.SEAL else context.logs.flush)(list(led))
             for partition, end_offset in durable.items():
                 statuses[partition].end_offset = end_offset
                 statuses[partition].has_open_transaction = partition.log.last_stable_offset < end_offset

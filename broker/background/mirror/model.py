@@ -26,7 +26,7 @@ class MirrorState(StrEnum):
     DRAINING = "DRAINING"
     """A planned promotion is waiting for the source to become quiet. Copying continues."""
     STOPPING = "STOPPING"
-    """Copying has ended for good, and the partitions are being prepared for producers."""
+    """Copying has ended permanently, and the partitions are being prepared for producers."""
     STOPPED = "STOPPED"
     """Promoted."""
     FAILED = "FAILED"

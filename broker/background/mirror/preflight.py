@@ -18,7 +18,7 @@ from odradek.protocol.messages.list_groups import ListGroupsRequest
 from odradek.protocol.messages.run_mirror_step import MirrorStep, RunMirrorStepRequest
 
 MAX_CHECKED_GROUPS = 1_000
-"""Per source broker. The synchronisation reports the others."""
+"""Per source broker. Problems with further groups are reported when their offsets are synchronised."""
 _SCOPE_KEYS = ("mirror.topics.include", "mirror.topics.exclude", "mirror.groups.include", "mirror.acls.enable")
 
 
@@ -32,7 +32,7 @@ async def run_preflight(
 ) -> list[str]:
     """Add missing permissions, name clashes and unsupported settings to `findings`, and return the usable topics.
 
-    They are only notes if an existing mirror still copies the same, so that its credentials can always be rotated.
+    If the scope of an existing mirror is unchanged, problems are only notes, so credentials can always be rotated.
     """
     # A broker of an older release would accept writes to the mirror topics.
     probe = RunMirrorStepRequest(step=MirrorStep.DESCRIBE_PARTITIONS)

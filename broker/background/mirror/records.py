@@ -48,7 +48,7 @@ PartitionId = tuple[bytes, int]
 def replace_configs(
     image: MetadataImage, resource: ConfigResource, values: Mapping[str, str], budget: MetadataBudget = UNLIMITED_BUDGET
 ) -> list[object]:
-    """Return the records that give a resource exactly these values, or raise MetadataLimitReached."""
+    """Return the records that replace all values of a resource, or raise MetadataLimitReached."""
     current = image.configs.get(resource, {})
     tenant = budget.reserve(
         measure_configs(resource, values),
@@ -127,7 +127,7 @@ def plan_transition(
         source_ranges: The source's offsets of each partition whose missing records are skipped.
 
     Returns:
-        The records and the selected topics. Those that are already promoted count only for a promotion.
+        The records and the selected topics. Only a promotion selects topics that are already promoted.
 
     Raises:
         MetadataError: Nothing is selected, or a planned promotion includes a failed partition.

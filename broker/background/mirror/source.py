@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
+from functools import cached_property
 from typing import Any, TypeVar
 
 from odradek.broker.client.async_connection import AsyncConnection, ConnectionPool, is_rejection
@@ -184,7 +185,7 @@ class SourceCluster:
                     request = build_list_offsets(
                         partitions,
                         timestamp,
-                        timeout_ms=int(self._parse_config().request_timeout_s * 1000),
+                        timeout_ms=int(self._config.request_timeout_s * 1000),
                         replica_id=DEBUGGING_REPLICA_ID if includes_pending else CONSUMER_REPLICA_ID,
                     )
                     wanted = set(partitions)
@@ -212,7 +213,7 @@ class SourceCluster:
             raise BrokerConnectionError("The connections to the source have been closed")
         name = "the source" if node_id is None else f"source broker {node_id}"
         try:
-            async with timeout(self._parse_config().request_timeout_s):
+            async with timeout(self._config.request_timeout_s):
                 yield
         except OSError as error:
             error_type = AuthenticationError if is_rejection(error) else BrokerConnectionError
@@ -254,7 +255,7 @@ class SourceCluster:
         return connection
 
     async def _open(self, address: _Address) -> AsyncConnection:
-        config = self._parse_config()
+        config = self._config
         if self._properties.get("security.protocol", "PLAINTEXT").upper() != "PLAINTEXT":
             if self._secured_config is None:
                 self._secured_config = await self._run_login_step(self._load_security)
@@ -293,7 +294,8 @@ class SourceCluster:
         await asyncio.wait([step])
         return step.result()
 
-    def _parse_config(self) -> ClientConfig:
+    @cached_property
+    def _config(self) -> ClientConfig:
         defaults = ClientConfig(
             client_id=self._client_id,
             request_timeout_s=REQUEST_TIMEOUT_S,
@@ -317,7 +319,7 @@ class SourceCluster:
                 check_no_file_references(options)
         except (InvalidConfig, jaas.JaasError) as error:
             raise ClientError(f"Invalid sasl.jaas.config or ssl.* setting: {error}") from error
-        return with_security(self._parse_config(), properties)
+        return with_security(self._config, properties)
 
 
 async def for_each_broker(node_ids: Sequence[int], ask: Callable[[int], Awaitable[None]]) -> None:

@@ -1,4 +1,4 @@
-"""Makes the destination's topics, partition counts and topic configs follow those of the source."""
+"""Synchronises topics, partition counts and topic configs from the source to the destination."""
 
 from __future__ import annotations
 

@@ -5,7 +5,7 @@ from contextlib import closing, nullcontext, suppress
 from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
@@ -129,8 +129,26 @@ async def test_abort_markers_do_not_reduce_the_lag_of_a_repeated_seal(tmp_path: 
             fetcher.logs.flush = AsyncMock(return_value={})
             for _ in range(2):
                 assert fetcher.status(stopping, local).lag_records == 5
-                await fetcher.logs.seal([local])
+                await fetcher.seal([local])
                 assert local.log.high_watermark == 2
+        finally:
+            await fetcher.close()
+            fetcher.source.close()
+
+
+@pytest.mark.pure
+async def test_confirming_an_offset_counts_towards_the_rate_limit(tmp_path: Path) -> None:
+    remote, host = FakeTopic(end=5), PartitionHost(tmp_path)
+    remote.append("after a gap")
+    with closing(host.logs), FakeSource({"t": remote}) as fake:
+        partition = create_partition(host, "t", remote.topic_id)
+        fetcher = create_fetcher(host, fake, partition.local.leader_id)
+        fetcher.limits.record = record = Mock(return_value=0.0)
+        try:
+            fetcher.update({"t": partition.topic})
+            await asyncio.to_thread(
+                eventually, lambda: sum(call.args[0] for call in record.call_args_list) >= 2 * len(remote.log[5])
+            )
         finally:
             await fetcher.close()
             fetcher.source.close()
