@@ -1,5 +1,8 @@
 """The relation between subjects and topics."""
 
+SCHEMA_ID_LOOKUP = "/schemas/ids/{schema_id}/subjects?onlySubject={subject}"
+"""The request target that checks whether a schema id is registered under a topic's subject."""
+
 
 def acl_resource_name(subject: str) -> str:
     """Return the topic resource whose ACLs apply to a subject.

@@ -17,6 +17,7 @@ from odradek.broker.security.errors import describe_error
 
 TIMEOUT_S = 30.0
 MAX_RESPONSE_BYTES = 8 << 20
+"""Bounds memory. Callers that parse a response on the event loop apply a lower limit."""
 READ_BYTES = 64 << 10
 
 

@@ -123,10 +123,12 @@ def test_schemas_command_manages_subjects(broker: EmbeddedBroker, user_file: str
     schemas, subject = partial(cli.run_json, *command), "--subject=a/b c?"
     (tmp_path / "team").write_text(json.dumps(TEAM))
     team = (str(tmp_path / "team"), "--type=avro", "--reference=User=user:1", subject)
+    result = cli.run_unchecked(*command, "--check", user_file, subject)
+    assert result.code == 0 and "does not exist" in result.err
     assert schemas("--register", user_file, subject)["id"] == broker.register_schema("user", USER)
     assert schemas("--check", user_file, subject)["compatible"]
     result = cli.run_unchecked(*command, "--check", *team, "--json")
-    assert result.code == 1 and json.loads(result.out)["reasons"]
+    assert result.code == 1 and json.loads(result.out)["reasons"] and not result.err
     cli.run_expecting_error(*command, "--register", *team)
     cli.run_expecting_error(*command, "--set-compatibility=none")
     schemas("--set-compatibility=none", subject)

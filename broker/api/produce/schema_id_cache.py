@@ -22,6 +22,7 @@ from odradek.broker.runtime.tasks import TaskOwner
 from odradek.broker.runtime.timeouts import timeout
 from odradek.broker.schemas.errors import RegistryErrorCode
 from odradek.broker.schemas.interfaces import RestRequest, SchemaRegistry
+from odradek.broker.schemas.subjects import SCHEMA_ID_LOOKUP
 from odradek.storage.env.log_rate_limiter import LogRateLimiter
 from odradek.storage.fair_eviction import FairEvictionPolicy
 from odradek.storage.limits import ResourceLimit, TenantShares
@@ -36,7 +37,7 @@ LOG_INTERVAL_S: Final = 10
 MAX_CACHED_IDS = 20_000
 MAX_LOOKUPS: Final = 256
 MAX_LOOKUPS_IN_FLIGHT: Final = 8
-"""The others wait before their timeout starts. Otherwise a flood could make all lookups time out, like an outage."""
+"""Further lookups wait before their timeout starts, so that a flood of lookups is not mistaken for an outage."""
 
 _Key = tuple[str, int]
 """A subject and a schema id."""
@@ -133,7 +134,7 @@ class SchemaIdCache:
         return is_registered
 
     async def _fetch_subjects(self, subject: str, schema_id: int, principal: str, host: str) -> list[str]:
-        request = RestRequest("GET", f"/schemas/ids/{schema_id}/subjects?onlySubject={quote(subject)}")
+        request = RestRequest("GET", SCHEMA_ID_LOOKUP.format(schema_id=schema_id, subject=quote(subject)))
         async with timeout(LOOKUP_TIMEOUT_S):
             response = await self._registry.request(request, principal=principal, host=host)
         match response.status, json.loads(response.body):

@@ -2,7 +2,7 @@
 
 Clients may write to this topic, for example to migrate it. The store therefore follows the log, unlike
 CoordinatorRuntime, which assumes that it is the only writer. The registry's own records also reach the state by being
-read back, so a write that fails or is cancelled needs no rollback. Each request first replays what is new.
+read back, so a write that fails or is cancelled needs no rollback. Each request first replays the new records.
 """
 
 from __future__ import annotations
@@ -62,7 +62,7 @@ TOPIC_CONFIGS = {
 CLUSTER_HEADER_KEY = "odradek.cluster.id"
 """Distinguishes this registry's records from those of other writers."""
 MAX_ID_HEADER_KEY = "odradek.max.id"
-"""The highest id before the record, in four bytes. It shows that earlier gaps in the log hide no higher one."""
+"""The highest id before the record, in four bytes. It shows that earlier gaps in the log hide no higher id."""
 QUIET_PERIOD_S = 30.0
 """The registry rejects writes for this long after another writer has appended a record."""
 
@@ -129,7 +129,7 @@ class SchemaStore:
     def _reset(self) -> None:
         self._state = RegistryState(self._default_level)
         self._entries: dict[RecordKey, _Entry] = {}
-        # Schemas that exceed the decoder's limits. A registration could reuse the version or the id of one.
+        # Schemas that exceed the decoder's limits. A registration could reuse their versions or ids.
         self._unreadable_offsets: dict[RecordKey, int] = {}
         self._limit.set_usage({})
         self._is_loaded = False
@@ -192,7 +192,7 @@ class SchemaStore:
         end_offset = self._next_offset
         for records in self._encode(changes, tenant):
             await asyncio.sleep(0)
-            self._check_is_only_writer(end_offset)
+            self._check_is_writable(end_offset)
             partition, self._own_end_offset = self._partition, end_offset + len(records)
             try:
                 end_offset = await self._log.append(0, build_batch(records, timestamp=self._clock.now_ms()))
@@ -201,7 +201,7 @@ class SchemaStore:
         # 3. Flush and read back without reopening the log. A later leader might lack these records.
         await self._replay_until(end_offset)
 
-    def _check_is_only_writer(self, end_offset: int) -> None:
+    def _check_is_writable(self, end_offset: int) -> None:
         self._check_is_current()
         log = self._partition.log
         if log.config.mirror_name:

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import sys
 from argparse import Namespace
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 from odradek.broker.schemas.blocking import run_blocking
-from odradek.broker.schemas.client import RegistryClient, get_member
+from odradek.broker.schemas.client import RegistryClient, RegistryRequestError, get_member
+from odradek.broker.schemas.errors import RegistryErrorCode
 from odradek.broker.tools.cli.client_options import load_client_properties
 from odradek.broker.tools.cli.options import CommandParser, check_allowed_options, check_required, require_one_action
 from odradek.broker.tools.cli.output import print_json, print_lines
@@ -72,7 +74,7 @@ def _build_parser() -> CommandParser:
     add("--schema-version", metavar="VERSION", help="describe or delete this version: a number or 'latest'")
     add("--type", type=str.upper, choices=SCHEMA_TYPES, help="needed unless FILE ends with .avsc, .proto or .json")
     add("--reference", action="append", default=[], metavar="NAME=SUBJECT:VERSION", help="a reference (repeatable)")
-    add("--permanent", action="store_true", help="remove a soft-deleted subject or version for good")
+    add("--permanent", action="store_true", help="permanently remove a soft-deleted subject or version")
     return parser
 
 
@@ -108,6 +110,11 @@ async def _check(client: RegistryClient, options: Namespace) -> _Result:
     response = await client.call("POST", *path, query="verbose=true", body=body)
     is_compatible = get_member(response, "is_compatible", bool)
     reasons = [format_reason(reason) for reason in get_member(response, "messages", list, [])]
+    try:
+        await client.list_versions(options.subject)
+    except RegistryRequestError as error:  # only a warning, because the first schema of a subject must pass
+        if error.error_code == RegistryErrorCode.SUBJECT_NOT_FOUND:
+            print(f"WARN: The subject '{options.subject}' does not exist, so any valid schema passes.", file=sys.stderr)
     line = f"The schema is {'compatible' if is_compatible else 'incompatible'} with subject {options.subject}."
     return _Result({"compatible": is_compatible, "reasons": reasons}, [line, *reasons], 0 if is_compatible else 1)
 
