@@ -181,7 +181,7 @@ def run_plaintext(bench: Bench) -> None:
 
 
 def run_handshakes(bench: Bench) -> None:
-    """Connect many clients at once, three times, next to an established client."""
+    """Connect many clients concurrently, three times, next to an established client."""
     count = bench.scaled(HANDSHAKES)
     for key_type in ("rsa:2048", "rsa:4096"):
         name = f"{count:,} concurrent handshakes, {key_type}"

@@ -101,17 +101,15 @@ class Connection(asyncio.Protocol):
         self, api: str, version: int, /, timeout_s: float = REQUEST_TIMEOUT_S, **values: Any
     ) -> Awaitable[Struct]:
         """Send a request immediately. Awaiting the result raises Retriable if there is no response."""
-        schema, correlation_id = wire.request_schema(api, version), next(self._correlation_ids)
-        header = wire.encode_header(
-            wire.API_KEYS[api], version, correlation_id, self._client_id, flexible=schema.__flexible__, tags={}
-        )
+        correlation_id = next(self._correlation_ids)
+        payload = wire.encode_request(api, version, correlation_id, self._client_id, values)
 
         def decode(frame: bytes) -> Struct:
             response_id, body = wire.decode_response(api, version, frame)
             assert response_id == correlation_id, (response_id, correlation_id)
             return body
 
-        return self.exchange(api, header + wire.encode_struct(schema, values), decode, timeout_s)
+        return self.exchange(api, payload, decode, timeout_s)
 
     def exchange(self, api: str, payload: bytes, decode: Callable[[bytes], T], timeout_s: float) -> Awaitable[T]:
         """Like `request`, for an encoded header and body."""

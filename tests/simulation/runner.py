@@ -47,7 +47,6 @@ class Result(NamedTuple):
     is_cluster: bool
     simulated_s: float
     cpu_s: float
-    real_s: float
     counts: Counter[str]
     events: list[Event]
 
@@ -114,7 +113,7 @@ class Runner:
                 raise _PostgresNeeded
             return self._postgres.port
 
-        started_s, failure = time.monotonic(), None
+        failure = None
         simulation = Simulation(seed, str(directory), get_postgres_port)
         try:
             simulation.run(scenario)
@@ -134,7 +133,6 @@ class Runner:
             is_cluster=simulation.is_cluster,
             simulated_s=simulation.now_s,
             cpu_s=time.process_time(),
-            real_s=time.monotonic() - started_s,
             counts=timeline.counts,
             events=timeline.events,
         )

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import os
 import time
 from collections.abc import Generator
@@ -10,20 +9,10 @@ from pathlib import Path
 
 import pytest
 
+from tests.bench.harness.process import cpu_seconds
+
 MIN_WALL_TIME_S = 1.0
 """Faster tests are added to the next test of their file, because a measurement reads hundreds of files in /proc."""
-
-
-def measure_tree_cpu_s(pid: int) -> float:
-    """Return the CPU time of a process and its descendants, whether running or reaped. Daemons are not descendants."""
-    cpu_s = 0.0
-    with contextlib.suppress(OSError):  # the process has exited, or there is no /proc
-        fields = Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()
-        cpu_s = sum(map(int, fields[11:15])) / os.sysconf("SC_CLK_TCK")  # utime, stime, cutime and cstime
-        for thread in Path(f"/proc/{pid}/task").iterdir():
-            with contextlib.suppress(OSError):
-                cpu_s += sum(measure_tree_cpu_s(int(child)) for child in (thread / "children").read_bytes().split())
-    return cpu_s
 
 
 class CpuProfile:
@@ -47,7 +36,7 @@ class CpuProfile:
         return result
 
     def _record(self, name: str) -> None:
-        total_cpu_s, own_cpu_s, now = measure_tree_cpu_s(os.getpid()), time.process_time(), time.monotonic()
+        total_cpu_s, own_cpu_s, now = cpu_seconds(os.getpid()), time.process_time(), time.monotonic()
         times = total_cpu_s - self._total_cpu_s, own_cpu_s - self._own_cpu_s, now - self._recorded_at
         self._total_cpu_s, self._own_cpu_s, self._recorded_at = total_cpu_s, own_cpu_s, now
         with self._path.open("a") as file:

@@ -9,7 +9,7 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import NamedTuple
+from typing import NamedTuple, Self
 
 from tornado.httpserver import HTTPServer
 from tornado.httputil import HTTPHeaders, HTTPServerRequest, ResponseStartLine
@@ -42,7 +42,18 @@ class Request(NamedTuple):
     uri: str
 
 
-class HttpProxy:
+class _Proxy:
+    def __enter__(self) -> Self:
+        self._thread = LoopThread()
+        self._thread.call(self._start)
+        return self
+
+    def __exit__(self, *exception: object) -> None:
+        self._thread.call(self._stop)
+        self._thread.close()
+
+
+class HttpProxy(_Proxy):
     """Forwards requests to `upstream` from its own thread. Use it as a context manager.
 
     Attributes:
@@ -63,15 +74,6 @@ class HttpProxy:
         self.injected: Counter[Fault] = Counter()
         self._tasks: set[asyncio.Task[None]] = set()
         self._healed = asyncio.Event()
-
-    def __enter__(self) -> HttpProxy:
-        self._thread = LoopThread()
-        self._thread.call(self._start)
-        return self
-
-    def __exit__(self, *exception: object) -> None:
-        self._thread.call(self._stop)
-        self._thread.close()
 
     @property
     def active_requests(self) -> int:
@@ -187,7 +189,7 @@ class _Connection:
             writer.transport.abort()
 
 
-class TcpProxy:
+class TcpProxy(_Proxy):
     """Forwards connections to a loopback port from its own thread. Use it as a context manager.
 
     Each method has taken effect when it returns.
@@ -207,15 +209,6 @@ class TcpProxy:
         self._marker = b""
         self._replies_to_lose = 0
         self._is_forwarding = asyncio.Event()
-
-    def __enter__(self) -> TcpProxy:
-        self._thread = LoopThread()
-        self._thread.call(self._start)
-        return self
-
-    def __exit__(self, *exception: object) -> None:
-        self._thread.call(self._stop)
-        self._thread.close()
 
     def blackhole(self) -> None:
         """Hold all traffic until `heal`, which delivers it even if its sender has given up."""

@@ -57,9 +57,7 @@ def scram_credentials(passwords: Mapping[str, str]) -> dict[tuple[str, int], Any
 
 def request_frame(api: str, version: int, **values: Any) -> bytes:
     """Return a request without its size prefix."""
-    schema = wire.request_schema(api, version)
-    header = wire.encode_header(wire.API_KEYS[api], version, 1, "", flexible=schema.__flexible__)
-    return header + wire.encode_struct(schema, values)
+    return wire.encode_request(api, version, 1, "", values)
 
 
 class SaslSession:

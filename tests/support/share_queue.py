@@ -75,11 +75,11 @@ def enable_dead_letter_queues(client: RawClient) -> None:
     eventually(is_applied)
 
 
-def read_dead_letters(client: RawClient, topic: str, count: int, partition: int = 0) -> list[batches.Record]:
+def read_dead_letters(client: RawClient, topic: str, count: int) -> list[batches.Record]:
     """Wait for `count` different dead letters, and return all of them in the order of their source offsets."""
 
     def read() -> list[batches.Record]:
-        records = batches.parse_records(client.fetch_all(topic, partition))
+        records = batches.parse_records(client.fetch_all(topic, 0))
         assert len(set(map(source_offset, records))) >= count, records
         return sorted(records, key=source_offset)
 

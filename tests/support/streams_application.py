@@ -21,13 +21,12 @@ class StreamsApplication:
         client: Reaches the leaders of the topics and the group's coordinator.
         bootstrap: An address for the tools.
         group: The group id, which is also the prefix of the topics.
-        source: Replaces the name of the source topic.
         changelog: Replaces the name of the changelog topic.
     """
 
-    def __init__(self, client: RawClient, bootstrap: str, group: str, *, source: str = "", changelog: str = "") -> None:
+    def __init__(self, client: RawClient, bootstrap: str, group: str, *, changelog: str = "") -> None:
         self.client, self.bootstrap, self.group = client, bootstrap, group
-        self.source, self.repartition = source or f"{group}-input", f"{group}-words-repartition"
+        self.source, self.repartition = f"{group}-input", f"{group}-words-repartition"
         self.changelog = changelog or f"{group}-counts-changelog"
         self.members: list[RawStreamsMember] = []
         cli.run("configs", "--alter", "--group", group, "--add-config", _CONFIGS, bootstrap=bootstrap)

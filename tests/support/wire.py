@@ -344,6 +344,13 @@ def response_schema(api: str, version: int) -> type:
         return _declared_schema(RESPONSES[ApiKey(API_KEYS[api])], version)
 
 
+def encode_request(api: str, version: int, correlation_id: int, client_id: str | None, values: Mapping) -> bytes:
+    """Return a request's header and body, without the size prefix."""
+    schema = request_schema(api, version)
+    header = encode_header(API_KEYS[api], version, correlation_id, client_id, flexible=schema.__flexible__)
+    return header + encode_struct(schema, values)
+
+
 def encode_header(
     api_key: int, version: int, correlation_id: int, client_id: str | None, *, flexible: bool, tags: Mapping = {}
 ) -> bytes:

@@ -10,12 +10,19 @@ from typing import NamedTuple
 _TICKS_PER_S = 100
 
 
+def _list_threads(pid: int) -> list[Path]:
+    try:
+        return list(Path(f"/proc/{pid}/task").iterdir())
+    except OSError:  # the process has exited, or there is no /proc
+        return []
+
+
 def tree(pid: int) -> Iterator[int]:
     """Yield the pid of a process and of all its live descendants."""
     yield pid
-    for children in Path(f"/proc/{pid}/task").glob("*/children"):
+    for thread in _list_threads(pid):
         try:
-            found = children.read_text(encoding="ascii").split()
+            found = (thread / "children").read_text(encoding="ascii").split()
         except OSError:  # the thread has ended meanwhile
             continue
         for child in found:
@@ -35,7 +42,7 @@ def machine_idle_seconds() -> float:
 
 def _cpu_ticks(pid: int) -> int:
     try:
-        fields = Path(f"/proc/{pid}/stat").read_text(encoding="ascii").rpartition(")")[2].split()
+        fields = Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()
     except OSError:
         return 0
     return sum(int(field) for field in fields[11:15])
@@ -52,7 +59,7 @@ class ThreadTime(NamedTuple):
 def _thread_times(pids: Iterable[int]) -> dict[int, ThreadTime]:
     """Return the times of the live threads of some process trees, by thread ID."""
     times = {}
-    for task in (task for root in pids for pid in tree(root) for task in Path(f"/proc/{pid}/task").glob("*")):
+    for task in (task for root in pids for pid in tree(root) for task in _list_threads(pid)):
         try:
             running_ns, waiting_ns, _ = map(int, (task / "schedstat").read_bytes().split())
             is_jit = b" CompilerThre" in (task / "comm").read_bytes()

@@ -48,9 +48,7 @@ def build_record_batch(value_bytes: int = 100, timestamp_ms: int | None = None) 
 
 def frame(api: str, version: int, /, **values: Any) -> bytes:
     """Encode a size-prefixed request with correlation id 0."""
-    schema = wire.request_schema(api, version)
-    header = wire.encode_header(wire.API_KEYS[api], version, 0, "bench", flexible=schema.__flexible__)
-    payload = header + wire.encode_struct(schema, values)
+    payload = wire.encode_request(api, version, 0, "bench", values)
     return struct.pack(">i", len(payload)) + payload
 
 

@@ -94,8 +94,7 @@ def wait_until_idle(broker: BrokerProcess, timeout_s: float = 10) -> None:
 
 def _idle_seconds() -> float:
     """Return the mean idle time of a core, including I/O wait."""
-    idle, io_wait = Path("/proc/stat").read_text(encoding="ascii").split()[4:6]
-    return (int(idle) + int(io_wait)) / os.sysconf("SC_CLK_TCK") / os.cpu_count()
+    return process.machine_idle_seconds() / os.cpu_count()
 
 
 def _disk_seconds(directory: Path) -> float:

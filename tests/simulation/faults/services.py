@@ -111,7 +111,7 @@ class ServiceFault(Fault):
             await self._hold_with(raise_links(self._network, add_reverse_links(routes), "delay_s", delay_s))
 
     async def forget_connections(self, routes: Sequence[Route]) -> None:
-        """Silence established connections for good, as a firewall or proxy does that has lost its state."""
+        """Silence established connections permanently, like a firewall or proxy that has lost its state."""
         for sock in self._choose_sockets(routes):
             sock.is_silenced = True
             sock.on_first_loss = partial(self.scenario.liveness.allow_recovery, self)  # an idle caller cannot notice
@@ -148,7 +148,7 @@ class DatabaseFault(ServiceFault):
 
     @property
     def is_latent(self) -> bool:
-        """A refusal may spare the connection for heartbeats, so that only the watchdog makes the broker leave."""
+        """The heartbeat connection may stay open, so that only the watchdog makes the broker leave."""
         return self._refusal_count > 0
 
     @property
