@@ -124,7 +124,7 @@ class AsyncConnection:
             port: Broker port.
             config: Client id, size limit and security settings.
             run_in_executor: Runs the steps of the SASL login.
-            name: What error messages call the broker.
+            name: The broker's name in error messages.
             decode_in_executor: Decodes large responses. None decodes all responses on the event loop.
             large_responses: Held while a large response is read and decoded, unless its request reserves memory.
         """

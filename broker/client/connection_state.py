@@ -87,7 +87,7 @@ class ConnectionState:
     """The correlation ids and API versions of one connection.
 
     Args:
-        name: What error messages call the broker, such as its address.
+        name: The broker's name in error messages, such as its address.
         config: Provides the client id and the size limit of a response.
 
     Attributes:

@@ -1,6 +1,6 @@
 """A reconnecting connection to the PostgreSQL primary, which distinguishes unknown outcomes from known ones.
 
-A deadline cannot tell a slow call from a silent connection, and some calls may take minutes. The server is therefore
+A deadline cannot distinguish a slow call from a silent connection, and calls may take minutes. The server is therefore
 asked, over a temporary connection, whether it is working on a call that has been pending for a second.
 """
 

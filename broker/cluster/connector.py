@@ -168,5 +168,5 @@ async def _log_in(settings: DriverSettings, name: str, loop: _AddressedLoop | No
 
 
 def _rank_error(error: Exception) -> tuple[bool, bool]:
-    """Prefer a server's error to a network error. That a host is a standby explains least."""
+    """Prefer a server's error to a network error. The error that a host is a standby ranks lowest."""
     return isinstance(error, (asyncpg.PostgresError, InvalidParameter)), isinstance(error, OSError)

@@ -114,7 +114,7 @@ class SharedController(Controller):
         rng: Generates topic ids, command ids and backoffs.
         run_in_executor: Runs large operations and replays.
         tasks: Owns the background tasks and receives their failures.
-        limits: Has the limit on metadata and the slots for the operations of clients.
+        limits: Provides the limit on metadata and the slots for the operations of clients.
         health: The reports of the brokers. None assumes that all are healthy.
 
     Attributes:

@@ -107,7 +107,8 @@ class ClusterDatabase:
         self.metadata_connection = DatabaseConnection(connector, f"{name} metadata")
         self.catalog_connection = DatabaseConnection(connector, f"{name} catalog")
         self.snapshot_connection = DatabaseConnection(connector, f"{name} snapshot")  # open only during a snapshot
-        # One silent connection makes the others suspect. Heartbeats test theirs anyway, and a new one delays fencing.
+        # If one connection is silent, the idle connections may be silent too. The heartbeat connection stays open,
+        # because each heartbeat tests it, and reconnecting would delay fencing.
         connector.silence_listeners += (connection.close_if_idle for connection in self.connections[1:])
         self._operation_lock = asyncio.Lock()
         self._last_operation = 0

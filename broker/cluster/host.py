@@ -291,7 +291,7 @@ class ClusterHosting:
             partition.log.on_append_failed(ValidatedBatch(header, None, tenant))
 
     def follows_rejected_batch(self, ref: PartitionRef, header: BatchHeader) -> bool:
-        """Return whether this batch directly follows its producer's last one that `on_produce_rejected` received."""
+        """Return whether this batch directly follows its producer's last rejected batch."""
         return self._rejections.is_successor(ref, header)
 
     async def advance_log_starts(self, offsets: Mapping[Partition, int], timeout_s: float) -> Collection[Partition]:

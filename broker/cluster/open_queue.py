@@ -16,7 +16,7 @@ IDLE_RANK: Final = NAMED_RANK + 1
 def rank_waiting_request(partition_count: int) -> int:
     """Return the rank for the partitions that a request waits for.
 
-    Small requests come first, so that one for all partitions does not delay the other clients.
+    Small requests come first, so that a request for all partitions does not delay the other clients.
     """
     return partition_count.bit_length()
 

@@ -65,7 +65,7 @@ PARAMETERS: Final = {
     "application_name": _Parameter("PGAPPNAME"),
     "fallback_application_name": _Parameter(),
     "client_encoding": _Parameter("PGCLIENTENCODING"),
-    # The supported values of the rest permit what the driver does anyway.
+    # The remaining parameters accept only values that match the driver's fixed behaviour.
     "channel_binding": _Parameter("PGCHANNELBINDING", "disable|prefer"),
     "gssencmode": _Parameter("PGGSSENCMODE", "disable|prefer"),
     "gssdelegation": _Parameter("PGGSSDELEGATION", "0"),

@@ -155,7 +155,7 @@ class MetadataImage:
         return set() if topic is None else {topic.tenant, self.config_tenants.get((TOPIC_RESOURCE, name), topic.tenant)}
 
     def log_tenant(self, name: str) -> str:
-        """Return the tenant that the logs of a topic count towards: that of its configs, or else that of the topic."""
+        """Return the tenant that is charged for a topic's logs: the configs' tenant, or else the topic's tenant."""
         topic = self.topics_by_name.get(name)
         return UNKNOWN_TENANT if topic is None else self.config_tenants.get((TOPIC_RESOURCE, name)) or topic.tenant
 

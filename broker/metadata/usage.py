@@ -27,7 +27,7 @@ def measure_topic(partition_count: int) -> int:
 
 
 def measure_configs(resource: ConfigResource, values: Mapping[str, str]) -> int:
-    """Return the estimated memory of a resource's configs. Broker configs are exempt, since the limit is one."""
+    """Return the estimated memory of a resource's configs. Broker configs, which set the limit, are exempt."""
     resource_type, name = resource
     if not values or resource_type == BROKER_RESOURCE:
         return 0
@@ -42,7 +42,7 @@ class MetadataBudget:
 
     Args:
         image: The metadata that the plan is based on.
-        limit: Has the maximum and the shares.
+        limit: Provides the maximum and the shares.
         tenant: The client's tenant. The broker's own changes have UNKNOWN_TENANT and are never rejected.
     """
 

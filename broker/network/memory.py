@@ -246,7 +246,10 @@ class RequestMemory:
             user.on_frame_reserved(frame.size)
 
     def is_blocking_others(self, user: MemoryUser) -> bool:
-        """Return whether a tenant that holds no more than that of `user` waits for the pool of its reservation."""
+        """Return whether a tenant waits for the pool in which `user` has a reservation.
+
+        Tenants that hold more memory than the tenant of `user` are ignored.
+        """
         frame = self._reserved.get(user)
         if frame is None:
             return False

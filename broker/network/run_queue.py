@@ -46,7 +46,7 @@ class RoundRobinQueue(Generic[T]):
         self.size += 1
 
     def pop(self) -> T:
-        """Remove and return the next item. There must be one."""
+        """Remove and return the next item. The queue must not be empty."""
         key = self._turns.popleft()
         items = self._items[key]
         if len(items) > 1:

@@ -1,4 +1,4 @@
-"""The transport of SSL, SASL_SSL and HTTPS listeners (docs/design/adr/0024-tls.md). Imported only if there is one.
+"""The transport of SSL, SASL_SSL and HTTPS listeners (docs/design/adr/0024-tls.md). Imported on first use.
 
 OpenSSL never touches the socket. It receives one complete record at a time and returns one at a time, through memory
 buffers. This bounds the work of each call and keeps the buffers small, while a system call still moves many records.
@@ -89,7 +89,7 @@ class TlsTransport:
     """The server side of a TLS connection, which implements `Transport`."""
 
     _ssl: TlsSession  # created by the first step of the handshake
-    _deadline: asyncio.Timeout  # likewise
+    _deadline: asyncio.Timeout  # created together with `_ssl`
 
     def __init__(self, acceptor: TlsAcceptor, sock: socket.socket, memory: RequestMemory, host: str) -> None:
         self.socket = sock
@@ -129,7 +129,7 @@ class TlsTransport:
         """Run the handshake in the caller's task. Unless it succeeds, close the socket and not the transport.
 
         Args:
-            listener: Has the TLS context.
+            listener: Provides the TLS context.
             first_steps: Replaces the acceptor's queue, so that the handshakes of Kafka clients cause no wait.
 
         Returns:

@@ -36,7 +36,7 @@ DEFAULT_TIMEOUT_MS: Final = 30_000
 
 
 def to_timeout_s(timeout_ms: int) -> float:
-    """Convert a request's timeout for `PartitionHosting`. One that is not positive selects the default."""
+    """Convert a request's timeout for `PartitionHosting`. Zero or a negative value selects the default."""
     return (timeout_ms if timeout_ms > 0 else DEFAULT_TIMEOUT_MS) / 1000
 
 

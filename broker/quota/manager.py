@@ -29,7 +29,7 @@ EntityQuotas = Mapping[Entity, Mapping[str, float]]
 
 SENSOR_EXPIRY_MS = 3_600_000
 MAX_SENSORS = 20_000
-"""The limit for connection rate quotas. That of client quotas is `ResourceLimits.quota_sensors`."""
+"""The limit for connection rate quotas. Client quotas are limited by `ResourceLimits.quota_sensors`."""
 MAX_CACHED_CLIENTS = 20_000
 MAX_CACHED_NAME_LENGTH = 256
 """A client's quota lookup is not cached if its user name and client id together are longer than this.

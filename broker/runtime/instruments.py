@@ -223,7 +223,7 @@ class ShareStats:
         expired_locks: Records whose acquisition lock has expired.
         undeliverable_records: Records that have reached the delivery count limit.
         dead_letters: Records written to dead-letter queues.
-        uncopied_dead_letters: Those that lack the copy of their source record that the group has asked for.
+        uncopied_dead_letters: Dead letters that were written without the requested copy of their source record.
         dead_letter_failures: Failed attempts to write dead letters.
         pending_dead_letters: Records in the loaded share-partitions whose dead letter has yet to be written.
         blocked_dead_letters: The share-partitions that are retrying such a write.

@@ -70,12 +70,12 @@ class ResourceLimits:
         self.connections = fixed("max.connections", -1)  # the socket server sizes this limit and the next
         self.throttled_connections = fixed("throttled.connections", -1)
         self.request_elements = configured("odradek.request.max.elements")  # per request, so it has no usage
-        self.response_size = configured("odradek.response.max.bytes")  # likewise
+        self.response_size = configured("odradek.response.max.bytes")  # per response, so it has no usage
         self.fetch_sessions = configured("odradek.fetch.sessions.max.partitions")
         self.waiting_fetches = fixed("waiting.fetch.partitions", self.fetch_sessions.maximum)
         self.share_ranges = fixed("share.offset.ranges", min(2 * self.fetch_sessions.maximum, sys.maxsize))
         self.fetch_session_slots = fixed("max.incremental.fetch.session.cache.slots", -1)  # sized by its cache
-        self.share_sessions = fixed("group.share.max.share.sessions", -1)  # likewise
+        self.share_sessions = fixed("group.share.max.share.sessions", -1)  # sized by its cache
         self.groups = configured("odradek.groups.max.bytes")
         self.members = configured("odradek.group.members.max.bytes")
         self.offsets = configured("odradek.group.offsets.max.bytes")

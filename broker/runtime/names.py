@@ -19,7 +19,7 @@ class FinalName(str):
 
 
 def is_long_name(name: str) -> bool:
-    """Return whether `name` exceeds MAX_NAME_BYTES, which every shortened name does too."""
+    """Return whether `name` exceeds MAX_NAME_BYTES. A shortened name still exceeds this limit."""
     return len(name) > MAX_NAME_BYTES or (not name.isascii() and len(name.encode(errors="replace")) > MAX_NAME_BYTES)
 
 

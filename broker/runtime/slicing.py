@@ -18,7 +18,7 @@ T = TypeVar("T")
 SLICE_NS = 2_000_000
 """How long a request may block the event loop before it yields."""
 SCAN_SLICE_NS = 1_000_000
-"""The same for periodic scans and monitoring, which should disturb requests less."""
+"""The shorter time slice of periodic scans and monitoring, which must delay requests as little as possible."""
 MIN_STEPS: Final = 8
 MAX_SUSPENDED_CALLS = 1_024
 SORT_RUN_LENGTH = 256

@@ -38,7 +38,7 @@ class HttpAccessControl:
         config: The HTTP security settings.
         security: The broker's users, certificates, authorizer and audit log.
         is_loaded: Returns whether the credentials and ACLs have been loaded.
-        limits: Has the limit on handshakes.
+        limits: Provides the limit on handshakes.
         rate_quotas: Each login counts against the broker-wide connection rate.
         tls_acceptor: None if no listener uses TLS.
     """

@@ -218,7 +218,7 @@ def is_loopback(host: str) -> bool:
 
 
 class HttpConnection:
-    """An accepted socket and what it holds of the shared limits.
+    """An accepted socket and its usage of the shared limits.
 
     Attributes:
         tenant: The client's address, and after a login its principal.
@@ -304,7 +304,7 @@ class HttpServer:
 
     Args:
         load_application: Imports the protocol's implementation. It runs in a thread when the first client connects.
-        limits: Has the limit on connections.
+        limits: Provides the limit on connections.
         connection_limit: Replaces that limit.
         response_memory: Shared with the Kafka ports.
         rate_quotas: Shared with the Kafka ports.

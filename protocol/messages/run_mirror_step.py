@@ -52,7 +52,7 @@ class RunMirrorStepResponse:
     """The RunMirrorStep response.
 
     Attributes:
-        partitions: Those for which the step is complete.
+        partitions: The partitions for which the step is complete.
         group_shards: The partitions of `__consumer_offsets` for which a group step is complete.
         changed_groups: Some of the groups whose offsets the step has changed. Empty only if there are none.
         errors: See MirrorDescription, also for `notes`.

@@ -188,7 +188,7 @@ class PostponedRecovery(NamedTuple):
         """Load the log if there is enough space now. Blocking; may run in any thread.
 
         Returns:
-            The log or its error. It has neither if space is still lacking.
+            A result with the log or its error. Both are unset if the disk is still full.
         """
         try:
             loaded: LogToLoad = self.loader.log_dir.disk.run_unless_stalled(self._load, lambda _: None, is_long=True)

@@ -318,7 +318,7 @@ def _decide_local_retention(state: LogState, now_ms: int) -> RetentionDecision:
 
 
 def _decide_eviction(state: LogState, now_ms: int) -> RetentionDecision:
-    """Select offloaded segments of a cache. One that needs all its records loses only deleted ones."""
+    """Select offloaded segments to evict. If the log needs all its records, only deleted records are evicted."""
     config, end_offset = with_local_retention(state.config), min(state.consumable_end_offset, state.offloaded_offset)
     if state.needs_all_records:
         config = replace(config, retention_ms=-1, retention_bytes=-1)

@@ -321,8 +321,8 @@ class ProducerStateManager:
     def _should_remember_marker(self, producer_id: int) -> bool:
         """Return whether a marker creates an entry for a producer that has not written to this partition.
 
-        No tenant pays for such an entry, and a marker cannot be rejected. The entry only fences late batches, which
-        transaction verification does too, and the late markers of a previous coordinator.
+        No tenant pays for such an entry, and a marker cannot be rejected. The entry only fences late batches and the
+        late markers of a previous coordinator. Transaction verification also rejects late batches.
         """
         limit = self.limit
         is_scarce = limit.is_half_used or self.count >= limit.maximum // 8

@@ -372,7 +372,7 @@ class _Scanner:
         if base_offset > self._next_offset:
             is_confirmed = base_offset == self._next_offset + self._damaged_count
             is_confirmed = is_confirmed or self._likely_end_offset in (base_offset, end_offset)
-            # One zero is no evidence, because a record without headers ends in one.
+            # A single zero byte is no evidence, because every record without headers ends with a zero byte.
             if is_confirmed or self._log.read(max(batch.position - 2, 0), 2) != bytes(2):
                 return False
             min_increase = 1 << ((base_offset.bit_length() + 7) // 8 * 8)

@@ -7,9 +7,11 @@
 All three return UNSUPPORTED_VERSION while the `streams.version` feature is 0, or if
 `group.coordinator.rebalance.protocols` does not include `streams`.
 
-A joining member needs DESCRIBE on every topic of its own topology and of the group's, and a client that describes the
-group on the latter. A heartbeat creates the missing internal topics if its sender may create all of them. Unlike in
-Kafka, the response waits for that, so that it can report a failure. The next heartbeat then finds the topics.
+A joining member needs DESCRIBE on every topic of its own topology and of the group's topology. Describing a group
+requires DESCRIBE on every topic of the group's topology.
+
+A heartbeat creates the missing internal topics if its sender may create all of them. Unlike in Kafka, the response
+waits for their creation, so that it can report a failure. The next heartbeat then finds the topics.
 
 See Kafka's KafkaApis, GroupCoordinatorService and AutoTopicCreationManager.
 """

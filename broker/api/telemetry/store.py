@@ -65,9 +65,9 @@ class ClientMetricsStore:
 
         Args:
             instance_id: The client instance ID (KIP-714), under which the series are stored.
-            client_id: The client.id. Only that of an instance's first push is kept.
+            client_id: The client.id. An instance keeps the tenant of its first push.
             points: The pushed values. Those of new series beyond the limits are dropped and counted.
-            tenant: The tenant of the client. Only that of an instance's first push is kept.
+            tenant: The tenant of the client. An instance keeps the tenant of its first push.
         """
         self.push_count += 1
         client = self._clients.get(instance_id)

@@ -57,7 +57,7 @@ class UploadedPacks(NamedTuple):
 
     objects: list[NewObject]
     segments: list[RemoteSegment]
-    """In the planned order. Those whose local segment has left its log meanwhile are omitted."""
+    """In the planned order. A segment is omitted if it has been removed from its local log in the meantime."""
     linked_keys: dict[bytes, list[str]]
     """The WAL objects of each linked segment, by segment id."""
 

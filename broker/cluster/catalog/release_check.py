@@ -30,7 +30,7 @@ MAX_CONCURRENT_SEGMENTS: Final = 16
 MAX_FULL_CHECK_BYTES: Final = 64 << 20
 """Partitions are unavailable during the check. Above this total, it reads only the last chunk in each object."""
 MAX_PARTIAL_CHECK_S: Final = 3.0
-"""Such a check also ends after this time, unless it has found damage."""
+"""The time limit of a check that reads only the last chunks. It does not apply once damage has been found."""
 
 
 class ReleaseCheck:

@@ -65,7 +65,7 @@ class Frame(NamedTuple):
 
 
 def encode_frame(frame: Frame, previous_checksum: int) -> tuple[bytes, int]:
-    """Return a frame's bytes and its checksum, given that of the previous frame or 0. Takes milliseconds."""
+    """Return a frame's bytes and its checksum, given the previous frame's checksum or 0. Takes milliseconds."""
     body = zstandard.compress(b"%s\0%s" % (frame.name.encode(), frame.data), 1)
     checksum = crc32c(body, previous_checksum)
     return _FRAME_HEADER.pack(len(body), checksum) + body, checksum

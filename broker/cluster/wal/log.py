@@ -366,7 +366,10 @@ class WriteAheadLog:
         return True
 
     def _fall_back(self, wal_object: _WalObject, reason: str) -> None:
-        """Make the entries of an object inline, and those of the open one, which may have waited for it. Idempotent."""
+        """Store an object's entries inline. Idempotent.
+
+        The entries of the open object are also stored inline, because they may have waited for this object.
+        """
         if not wal_object.streams:
             return
         if self._upload_retry_s is None:

@@ -207,7 +207,7 @@ class GroupCoordinatorShard:
         self.consumer_groups: dict[str, ConsumerGroup] = {}
         # A downgrade writes the consumer group's tombstone directly before the classic group's record.
         self._last_consumer_tombstone = (-1, b"")  # the offset, and the key without its type
-        self._downgraded_group_ids: set[str] = set()  # whose latest replayed record is that of a downgrade
+        self._downgraded_group_ids: set[str] = set()  # groups whose latest replayed record is a downgrade
         self.offsets = OffsetMetadataManager()
         self._limits = context.limits
         self._image = context.image

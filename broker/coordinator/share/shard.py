@@ -103,7 +103,7 @@ class ShareCoordinatorShard:
         partition_exists: Returns whether a share-partition's topic partition exists.
         find_log: Returns the log of a share-partition, or None if it is offline or cannot lose committed records.
         now_ms: Returns epoch milliseconds.
-        limits: The broker's limits. The state counts towards that of the offsets.
+        limits: The broker's limits. The state counts towards the limit on committed offsets.
 
     Attributes:
         end_offset: The offset after the last replayed record.

@@ -100,7 +100,7 @@ class Controller(ABC):
         rng: Generates topic ids.
         run_in_executor: Runs blocking I/O and large operations.
         tasks: Owns the background tasks and receives their failures.
-        limits: Has the limit on metadata and the slots for the operations of clients.
+        limits: Provides the limit on metadata and the slots for the operations of clients.
 
     Attributes:
         image: The committed metadata, which is visible to the rest of the broker.

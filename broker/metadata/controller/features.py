@@ -52,7 +52,7 @@ def plan_update_features(
         node_id: This node's id, for error messages.
 
     Returns:
-        One record per changed level. That of `kraft.version` is a control record, and comes first.
+        One record per changed level. The record for `kraft.version` is a control record, and comes first.
 
     Raises:
         InvalidUpdateVersion: Any update is invalid.

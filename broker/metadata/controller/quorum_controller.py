@@ -112,7 +112,7 @@ class QuorumController(Controller):
         rng: Generates topic ids.
         run_in_executor: Runs blocking metadata log I/O.
         tasks: Owns the background tasks and receives their failures.
-        limits: Has the limit on metadata and the slots for the operations of clients.
+        limits: Provides the limit on metadata and the slots for the operations of clients.
         can_snapshot: Returns False while a subscriber needs the next startup to replay the records since the latest
             snapshot.
     """

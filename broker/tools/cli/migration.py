@@ -61,7 +61,7 @@ def run(action: str, arguments: Sequence[str]) -> int:
 
 
 def resolve_cluster_config(parser: CommandParser, options: Namespace) -> ConfigResolver:
-    """Return the config that `add_broker_options` selects, which must be that of a cluster."""
+    """Return the config that `add_broker_options` selects, which must enable cluster mode."""
     # The warnings would describe a cluster member, for example that it ignores metadata.log.dir.
     resolver = resolve_broker_config(options, error_status=EXIT_CANNOT_MIGRATE, print_warnings=False)
     if not resolver.is_clustered:

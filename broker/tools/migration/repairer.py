@@ -76,7 +76,7 @@ class ClusterRepairer:
         """Verify the partitions of some topics, or of all if none is given, and repair the damaged ones.
 
         Raises:
-            MigrationError: A broker does not respond, or the store is not that of the cluster.
+            MigrationError: A broker does not respond, or the store does not belong to the cluster.
             ClusterError, StorageError, OSError: The database, the store or a disk has failed. Run the repair again.
         """
         database, verifier = self.context.database, ClusterVerifier(self.context, self.progress, download=True)

@@ -186,7 +186,7 @@ class DatabaseRestore:
         return snapshot
 
     async def _compare_objects(self, session: asyncpg.Connection, extend_deadline: Callable[[], None]) -> int:
-        """Return the number of missing objects. Register those of the lost history, so that they become garbage."""
+        """Register the objects of the lost history for garbage collection, and return how many objects are missing."""
         await session.execute("CREATE UNLOGGED TABLE odradek.listed_objects (key text, size bigint, writer_id bigint)")
         insert = "INSERT INTO odradek.listed_objects SELECT * FROM unnest($1::odradek.listed_objects[])"
         rows: list[tuple[str, int, int | None]] = []

@@ -163,7 +163,7 @@ async def _salvage_linked(
                         found.append((header.base_offset, header.next_offset, file.tell(), len(data)))
                         file.write(data)
         except (*DAMAGE, CorruptBatch):
-            found.clear()  # the only complete sequence could be that of another partition
+            found.clear()  # the only complete sequence could belong to another partition
         found.sort()
         paths_to, paths_from = Counter([segment.base_offset]), Counter([segment.end_offset])
         modulus = 2**255 - 19  # a prime that keeps the counts small

@@ -193,7 +193,7 @@ async def fence_crashed_brokers(database: ClusterDatabase) -> None:
 
 
 async def register_writer(database: ClusterDatabase) -> None:
-    """Register the writer without deactivating the cluster, and fence that of any other command."""
+    """Register the writer without deactivating the cluster, and fence the writer of any other command."""
 
     async def register(session: asyncpg.Connection) -> None:
         async with transaction(session):

@@ -69,7 +69,7 @@ class LogDirContents(NamedTuple):
     checkpoints: dict[str, dict[TopicPartition, int]]
     logs: list[DiscoveredLog]
     loader: LogDirLoader
-    """Has read the directory as startup does."""
+    """The loader that has scanned the directory in the same way as at startup."""
 
     @property
     def missing_logs(self) -> MissingLogs:

@@ -23,7 +23,7 @@ class IndexToCheck(NamedTuple):
     data: bytes
     findings: FindingCollector
     may_be_preallocated: bool
-    """True for the active segment after an unclean shutdown, and for that of the metadata log."""
+    """True for the active segment after an unclean shutdown, and for the active segment of the metadata log."""
 
 
 def read_entries(index: IndexToCheck, entry_struct: Struct, finding_kind_prefix: str) -> list[tuple[int, ...]]:

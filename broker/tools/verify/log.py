@@ -101,7 +101,7 @@ class LogFindings(FindingCollector):
         self.add(Finding(not is_harmless, kind, path, position, description, action))
 
     def add_remaining_actions(self) -> None:
-        """Report what startup does on evidence that the checks lack, such as a checkpoint. Call this last."""
+        """Report the startup actions that no check has explained, such as those due to a checkpoint. Call this last."""
         outcome = self.outcome
         for location, damage in outcome.damage.items():
             if (location, StartupAction.KEEP) not in self._reported:
@@ -221,7 +221,7 @@ class LogChecker:
         self._may_have_gaps = context.may_have_gaps
         self._is_corrupt = False
         self._batch_count = self._record_count = self._size_bytes = 0
-        # Those of the current segment. They are dropped at its first damage, which would make later entries mismatch.
+        # The current segment's index checkers. They are dropped at the first damage, as later entries would mismatch.
         self._offset_index: OffsetIndexChecker | None = None
         self._time_index: TimeIndexChecker | None = None
 

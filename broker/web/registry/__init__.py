@@ -1,1 +1,1 @@
-"""The REST API of the schema registry, which is that of Confluent Schema Registry."""
+"""The REST API of the schema registry, which is compatible with Confluent Schema Registry."""

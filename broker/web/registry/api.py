@@ -294,7 +294,7 @@ async def _list_schemas(call: Call) -> object:
 
 
 async def _find_by_id(call: Call, *, first_only: bool = False) -> list[SchemaVersion]:
-    """Return the readable versions with the id in the path. A schema without any looks like a missing one."""
+    """Return the readable versions with the id in the path. If there are none, report the schema as missing."""
     schema_id = _parse_integer(call.arguments["id"], Code.NOT_FOUND, "id")
     _remove_context(call.query.get("subject", ""))  # the parameter only selects a context
     versions: Collection[SchemaVersion] = call.state.versions_by_id.get(schema_id, {}).values()

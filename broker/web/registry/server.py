@@ -28,7 +28,7 @@ class RegistryServer:
 
     Args:
         registry: Executes the requests.
-        components: Has the config and the shared limits.
+        components: Provides the config and the shared limits.
         gate: Provides TLS and logins; None if the broker uses no security feature.
 
     Attributes:

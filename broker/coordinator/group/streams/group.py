@@ -147,7 +147,7 @@ class StreamsGroup(ConsumerGroup):
         return found
 
     def describe_endpoints(self, receiver: ConsumerGroupMember, image: MetadataImage) -> list[EndpointToPartitions]:
-        """Return the members' endpoints for a response. The last is that of `receiver`, in its new state."""
+        """Return the members' endpoints for a response. The updated endpoint of `receiver` comes last."""
         others, configured = dict(self._endpoints), self.configured_topology
         assert configured is not None
         for member_id in (receiver.member_id, self.static_members.get(receiver.instance_id or "", "")):

@@ -162,7 +162,7 @@ def configure_topology(
     """Derive the task counts and the internal topics' partition counts from the existing topics.
 
     Args:
-        topology: The stored topology, or that of the first member.
+        topology: The stored topology, or the first member's topology.
         topics: The existing topics by name.
         metadata_hash: The hash of the topology's required topics.
 
