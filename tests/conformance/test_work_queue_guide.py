@@ -12,20 +12,16 @@ from pathlib import Path
 import pytest
 
 from tests.support import cli
-from tests.support.broker import ROOT
+from tests.support.guides import code_blocks
 from tests.support.raw_client import eventually
 
-GUIDE = (ROOT / "docs/how-to/work-queue.md").read_text()
+GUIDE = "how-to/work-queue"
 PROPERTIES = {
     "group.share.heartbeat.interval.ms": "100",
     "group.share.min.heartbeat.interval.ms": "100",
     "group.share.assignment.interval.ms": "0",
     "share.coordinator.state.topic.num.partitions": "1",
 }
-
-
-def code_blocks(language: str) -> list[str]:
-    return re.findall(rf"```{language}\n(.*?)```", GUIDE, re.DOTALL)
 
 
 @pytest.mark.single_node("reads the metrics of the group's coordinator")
@@ -39,17 +35,17 @@ def test_work_queue_guide(broker_factory, monkeypatch: pytest.MonkeyPatch, tmp_p
             monkeypatch.setattr(sys, "stdin", stdin)
             return cli.run(*shlex.split(command)[1:], bootstrap=broker.bootstrap)
 
-    setup, read_dead_letters, check_queue, describe, reset, _ = code_blocks("sh")
+    setup, read_dead_letters, check_queue, describe, reset, _ = code_blocks(GUIDE, "sh")
     for line in setup.splitlines():
         run(line)
-    [code], [expected, dead_letters] = code_blocks("python"), code_blocks("text")
+    [code], [expected, dead_letters] = code_blocks(GUIDE, "python"), code_blocks(GUIDE, "text")
     with subprocess.Popen([sys.executable, "-c", code, broker.bootstrap], stdout=subprocess.PIPE, text=True) as worker:
         try:
             assert worker.stdout is not None
             assert "".join(worker.stdout.readline() for _ in expected.splitlines()) == expected
             eventually(lambda: run(describe).split()[-5:] == ["workers", "jobs", "0", "4", "0"])
             worker.send_signal(signal.SIGINT)  # so that the worker leaves the group
-            worker.wait(30)
+            assert worker.wait(30) == 0
         finally:
             worker.kill()
     assert run(read_dead_letters) == dead_letters

@@ -1,0 +1,198 @@
+"""The commands and files in the tutorial and the single-node guides work as pasted, apart from ports and paths."""
+
+from __future__ import annotations
+
+import shutil
+from pathlib import Path
+
+import pytest
+
+from tests.support.guides import Terminal, code_blocks
+from tests.support.raw_client import eventually
+
+pytestmark = [pytest.mark.external, pytest.mark.single_node("starts its own brokers")]
+
+SERVE = "odradek serve server.properties"
+SERVE_TWO_DISKS = "odradek serve --override log.dirs=/disk1,/disk2"
+CREATE_SECRETS = code_blocks("how-to/secure")[0]
+PRODUCE_ORDERS = "seq 50 | odradek produce --topic orders --batch-size 1"
+LIST_TOPICS = "odradek topics --list --command-config admin.properties"
+
+
+@pytest.fixture
+def terminal(tmp_path: Path) -> Terminal:
+    return Terminal(tmp_path)
+
+
+def prepare_secure_broker(terminal: Terminal) -> str:
+    """Follow "Secure a broker" up to the command that starts the broker, and return that command."""
+    format_storage, serve = code_blocks("how-to/secure", heading="2.")[0].rstrip().rsplit("\n", 1)
+    terminal.save("server.properties", *code_blocks("how-to/secure", "properties"))
+    terminal.run(CREATE_SECRETS, format_storage)
+    return serve
+
+
+def test_secure(terminal: Terminal, kcat: str):
+    *_, grant, cli, librdkafka, set_password, start_open = code_blocks("how-to/secure")
+    terminal.save("example.py", *code_blocks("how-to/secure", "python"))
+    with terminal.serving(serve := prepare_secure_broker(terminal)):
+        terminal.run(grant)
+        assert terminal.run(cli) == "order-1\n"
+        terminal.run(librdkafka.replace("kcat", Path(kcat).name), "python example.py")
+        assert "No permission to write to topic orders" in terminal.run(cli.replace("alice", "bob"), status=1)
+
+    terminal.run(CREATE_SECRETS)  # replaces the passwords, which locks out the administrator
+    with terminal.serving(start_open):
+        terminal.run(set_password)
+    with terminal.serving(serve):
+        assert "orders:0:3\n" in terminal.run("odradek get-offsets --command-config admin.properties")
+
+
+@pytest.mark.full
+def test_acls(terminal: Terminal):
+    with terminal.serving(prepare_secure_broker(terminal)):
+        terminal.follow("how-to/acls")
+        terminal.follow("how-to/monitor", "Secure the HTTP server")
+        acls = terminal.run("odradek acls --command-config admin.properties --list")
+    assert "10.1.0.0/16" in acls and "User:prometheus" in acls and "User:bob" not in acls
+
+
+@pytest.mark.full
+def test_sasl(terminal: Terminal):
+    listener, scram_client, plain, plain_client, *_ = code_blocks("how-to/sasl", "properties")
+    format_storage, add_user = code_blocks("how-to/sasl", heading="Use SCRAM")
+    terminal.save("server.properties", listener)
+    terminal.save("admin.properties", scram_client)
+    terminal.run(format_storage)
+    with terminal.serving(SERVE):
+        terminal.run(add_user)
+        terminal.save("admin.properties", scram_client.replace("admin", "alice"))
+        terminal.run(LIST_TOPICS)
+    terminal.save("server.properties", listener, plain)
+    terminal.save("admin.properties", plain_client)
+    with terminal.serving(SERVE):
+        terminal.run(LIST_TOPICS)
+
+
+@pytest.mark.full
+def test_tls(terminal: Terminal):
+    listener, client, client_auth, _ = code_blocks("how-to/tls", "properties")
+    terminal.run(
+        CREATE_SECRETS.replace("/CN=broker", "/OU=services/CN=Billing"),  # serves as the client's certificate too
+        "cp broker.crt ca.pem; cp broker.crt client-ca.pem; cp broker.pem broker-2.pem",
+    )
+    terminal.save("server.properties", listener, client_auth)
+    terminal.save("admin.properties", client, "ssl.keystore.type=PEM\nssl.keystore.location=broker.pem\n")
+    with terminal.serving(SERVE) as log:
+        terminal.follow("how-to/tls")
+    assert "principal=User:billing" in log.read_text()
+
+
+@pytest.mark.full
+def test_quickstart_and_backup(terminal: Terminal, tmp_path: Path):
+    terminal.save("example.py", *code_blocks("tutorial/quickstart", "python"))
+    with terminal.serving():
+        assert "\norder-1\n" in terminal.follow("tutorial/quickstart", "Produce and consume")
+        terminal.run("python example.py")
+    assert "payload: hello" in terminal.follow("tutorial/quickstart", "Stop the broker")
+    terminal.follow("how-to/inspect-files", "Dump a segment")
+
+    (tmp_path / "data").rename(tmp_path / "restored")
+    with terminal.serving(*code_blocks("how-to/backup-and-upgrade", heading="Restore")):
+        assert "greetings:0:1" in terminal.run("odradek get-offsets --bootstrap-server 127.0.0.1:19092")
+
+    terminal.save("server.properties")
+    terminal.follow("how-to/backup-and-upgrade", "Create a directory")
+    with terminal.serving():
+        assert "4.2-IV1" in terminal.follow("how-to/backup-and-upgrade", "Change feature levels")
+
+
+@pytest.mark.full
+def test_guides_that_change_configs(terminal: Terminal):
+    serve, *commands = code_blocks("how-to/configure")
+    terminal.save("server.properties", code_blocks("how-to/configure", "properties")[0])
+    with terminal.serving(serve):
+        terminal.run("odradek topics --create --topic orders --partitions 1", PRODUCE_ORDERS)
+        for page in ("durability", "quotas", "retention-and-compaction", "schedule-records"):
+            terminal.follow(f"how-to/{page}")
+        terminal.follow("how-to/monitor", "Collect client metrics")
+        assert "\nnum.partitions=3 " in terminal.run(*commands)
+        assert terminal.run("odradek get-offsets --topic orders --time earliest") == "orders:0:42\n"
+
+
+@pytest.mark.full
+def test_limits(terminal: Terminal):
+    terminal.save("server.properties", *code_blocks("how-to/limits", "properties"))
+    with terminal.serving(SERVE):
+        terminal.run(
+            "odradek topics --create --topic etl-scratch-17",
+            "odradek topics --create --topic etl-events --config segment.ms=1000",
+            "odradek groups --reset-offsets --group leaked --topic etl-events --to-earliest --execute",
+        )
+        output = terminal.run(*(code.replace("User:etl", "127.0.0.1") for code in code_blocks("how-to/limits")))
+        assert output.startswith("leaked\n") and '"etl-scratch-17"' in output
+        assert not terminal.run("odradek groups --list").strip()
+
+
+@pytest.mark.full
+def test_unblock_scheduled_partition(terminal: Terminal):
+    page = "how-to/unblock-scheduled-partition"
+    terminal.save("offsets.json", *code_blocks(page, ""))
+    with terminal.serving():
+        terminal.run(
+            "odradek topics --create --topic reminders --config delivery.mode=scheduled",
+            "seq 42 | odradek produce --topic reminders --delay-ms 86400000",
+            "echo next | odradek produce --topic reminders",
+        )
+        assert "lastOffset: 41 " in terminal.follow(page, "Find the blocking batch", "Delete the blocking batch")
+        assert terminal.run("odradek consume --topic reminders --group reminders-worker --max-messages 1") == "next\n"
+
+
+@pytest.mark.full
+def test_schemas(terminal: Terminal):
+    registry, records = "how-to/schema-registry", "how-to/schema-records"
+    terminal.save("example.py", code_blocks(registry, "python")[0])
+    schemas = code_blocks(records, "json") + code_blocks(records, "protobuf")
+    for name, schema in zip(("order.avsc", "address.proto", "customer.proto"), schemas, strict=True):
+        terminal.save(name, schema)
+    consume, expected = code_blocks(records, heading="Consume records")[0].removeprefix("$ ").split("\n", 1)
+    with terminal.serving("odradek serve --schema-registry"):
+        assert terminal.run("python example.py") == "{'total': 10}\n"
+        responses = terminal.follow(registry, "Change a schema", "Delete a subject", "Migrate")
+        assert '"is_compatible":false' in responses and '{"id":1042}' in responses and "error_code" not in responses
+        terminal.follow(records, "Produce records", "Check a schema")
+        assert terminal.run(f"{consume} --max-messages 1") == expected
+        terminal.follow("how-to/enforce-schemas")
+        error = terminal.run("echo text | odradek produce --topic invoices", status=1)
+        assert code_blocks("how-to/enforce-schemas", "")[0].splitlines()[0] in error
+
+
+@pytest.mark.full
+def test_move_and_repair(terminal: Terminal, tmp_path: Path):
+    terminal.save("moves.json", code_blocks("how-to/log-directories", "json")[0].replace(": 3,", ": 0,"))
+    with terminal.serving(SERVE_TWO_DISKS):
+        terminal.run(PRODUCE_ORDERS, "test -d /disk1/orders-0")
+        terminal.follow("how-to/log-directories", "Move a partition")
+        eventually((tmp_path / "disk2/orders-0").exists)
+        terminal.follow("how-to/log-directories", "Cordon a directory")
+    with min(tmp_path.glob("disk2/orders-0/*.log")).open("r+b") as segment:
+        segment.seek(62)  # the first record
+        segment.write(b"damage")
+    [verify] = code_blocks("how-to/inspect-files", heading="Check for corruption")
+    dry_run, repair, _ = code_blocks("how-to/recover-from-corruption", heading="Repair the logs")
+    assert "[batch-crc]" in terminal.run(verify, status=1)
+    assert "offsets 0-0: wrong CRC" in terminal.run(dry_run, status=1)
+    terminal.run(repair, verify)
+
+
+@pytest.mark.full
+def test_lost_disk(terminal: Terminal, tmp_path: Path):
+    with terminal.serving(SERVE_TWO_DISKS):
+        terminal.run(PRODUCE_ORDERS)
+        terminal.run("odradek groups --reset-offsets --group billing --topic orders --to-offset 7 --execute")
+    shutil.rmtree(tmp_path / "disk2")
+    with terminal.serving(SERVE_TWO_DISKS):
+        assert terminal.run("curl 127.0.0.1:9404/healthz").startswith("degraded")
+        assert "__consumer_offsets" in terminal.follow("how-to/disk-failure")
+        assert terminal.run("odradek consume --topic orders --group billing --max-messages 1") == "8\n"
+        assert not terminal.follow("how-to/disk-failure", "Identify an offline directory")

@@ -1,0 +1,158 @@
+"""Every `odradek` command line, config key and metric name in the documentation exists."""
+
+from __future__ import annotations
+
+import argparse
+import fnmatch
+import re
+import shlex
+from collections.abc import Iterator
+from contextlib import suppress
+from functools import cache
+from itertools import takewhile
+from pathlib import Path
+
+import pytest
+
+from odradek.broker.monitoring.collectors.docs import render_metrics
+from odradek.broker.tools.cli import client_options
+from odradek.broker.tools.cli.options import CommandParser
+from odradek.config.keys import CLIENT_METRICS_KEYS, GROUP_KEYS, TOPIC_KEYS, find_broker_key
+from odradek.config.mirror import MIRROR_KEYS
+from odradek.testing import pytest_plugin
+from tests.support import cli
+from tests.support.broker import ROOT
+from tests.support.guides import CLIENT_COMMANDS, parse_blocks
+
+PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]
+DOTTED_NAME = r"[a-z][a-z0-9]*(?:\.[a-z0-9]+)+"
+FOREIGN_NAME = re.compile(
+    r"""
+    # Configs of clients and Kafka Streams
+    auto.commit.interval.ms | batch.num.messages | enable.metrics.push | enable.partition.eof | fetch.max.wait.ms
+    | fetch.min.bytes | linger.ms | max.in.flight.requests.per.connection | max.poll.(interval.ms|records)
+    | max.task.idle.ms | metadata.recovery.strategy | reconnect.backoff.max.ms | repartition.purge.interval.ms
+    | transaction.timeout.ms | replication.factor
+    # Configs of MirrorMaker 2 and of Kafka's plugins
+    | (old|new|emit|sync)\..+ | (checkpoints.topic|heartbeats.topic|\w+.storage).replication.factor
+    | offset.flush.interval.ms | offset.lag.max | replication.policy.class | remote.log.metadata.topic.num.partitions
+    | config.providers\..+
+    # Values of the Helm chart, a PostgreSQL table, another program, and file names
+    | cluster.cache.size | odradek.wal | kafka_exporter | .+\.(json|md|properties|py|ya?ml) | kafka_cleanshutdown
+    """,
+    re.VERBOSE,
+)
+
+
+class Accepted(Exception):
+    """Ends a command after it has checked its arguments, and before it has any effect."""
+
+
+def stop_command(*_: object) -> None:
+    raise Accepted
+
+
+def inline_code(markdown: str) -> list[str]:
+    prose = re.sub(r"```.*?```", "", markdown, flags=re.DOTALL)
+    return [" ".join(code.split()) for code in re.findall(r"`([^`]+)`", prose)]
+
+
+def find_command_error(arguments: list[str]) -> str:
+    """Return the usage error of a complete command line, if any."""
+    with pytest.MonkeyPatch.context() as patch, suppress(Accepted, SystemExit):
+        if arguments[0] in set(CLIENT_COMMANDS) - {"cluster", "schemas"}:  # these call `open_client` before they act
+            patch.setattr(client_options, "parse_client_config", stop_command)
+        else:
+            patch.setattr(CommandParser, "parse_args", lambda *a: stop_command(argparse.ArgumentParser.parse_args(*a)))
+        error = cli.run_unchecked(*arguments).err
+        return "" if "No such file" in error else error
+    return ""
+
+
+@cache
+def help_text(*command: str) -> str:
+    texts = []
+    with pytest.MonkeyPatch.context() as patch, suppress(SystemExit):
+        patch.setattr(CommandParser, "print_help", lambda parser: texts.append(parser.format_help()))
+        texts.append(cli.run_unchecked(*command, "--help").out)
+    return texts[0]
+
+
+def invalid_commands(markdown: str) -> Iterator[str]:
+    """Validate the commands in code blocks. In sentences they may be incomplete, so check only their options."""
+    for block in parse_blocks(markdown):
+        script = block.code.replace("\\\n", " ") if block.language in ("sh", "bash", "console", "") else ""
+        for line in re.findall(r"(?:^ *|[|$&] |-- |bin/|exec .* |=\S* )odradek ([a-z-].*)", script, re.MULTILINE):
+            words = takewhile(lambda word: word[:1] not in tuple("|<>&"), shlex.split(line, comments=True))
+            if error := find_command_error(list(words)):
+                yield f"{line}: {error}"
+    for code in inline_code(markdown):
+        if command := re.match(r"odradek((?: [a-z][a-z-]*(?= |$)){1,2})", code):
+            text = help_text(*command[1].split())
+            if not text or set(re.findall(r"--[\w-]+", code)) - set(re.findall(r"--[\w-]+", text)):
+                yield code
+
+
+@cache
+def names_in_source() -> set[str]:
+    """Return the names of modules, and the strings that name limits, features and properties of the commands."""
+    names = set()
+    for package in ("broker", "config", "protocol", "storage", "src/odradek/testing"):
+        for path in (ROOT / package).rglob("*.py"):
+            module = ".".join(path.relative_to((ROOT / package).parent).with_suffix("").parts).removesuffix(".__init__")
+            names.update(re.findall(rf'"({DOTTED_NAME})"', path.read_text()), [module, f"odradek.{module}"])
+    return names
+
+
+def unknown_configs(markdown: str) -> Iterator[str]:
+    """Check the dotted names. Most with two parts are topics, files or attributes, so those must resemble a key."""
+    names = re.findall(rf"(?:^|[` ',\"])({DOTTED_NAME})=", markdown, re.MULTILINE)
+    names += [code for code in inline_code(markdown) if re.fullmatch(DOTTED_NAME, code)]
+    for name in names:
+        if name.count(".") == 1 and not re.search(r"^(odradek|log|num|delivery|flush)\.|\.(ms|bytes|policy)$", name):
+            continue
+        tables = (TOPIC_KEYS, GROUP_KEYS, CLIENT_METRICS_KEYS, MIRROR_KEYS, names_in_source())
+        if not (find_broker_key(name) or any(name in table for table in tables) or FOREIGN_NAME.fullmatch(name)):
+            yield name
+
+
+@cache
+def metric_names() -> list[str]:
+    return re.findall(r"^\| `(\w+)`", render_metrics(), re.MULTILINE)
+
+
+def unknown_metrics(markdown: str) -> Iterator[str]:
+    known = {*metric_names(), *vars(pytest_plugin)}  # fixtures also start with `kafka_`
+    for name in set(re.findall(r"(?<![\w./])(?:odradek|kafka)_\w+\*?", markdown)) - known:
+        if not fnmatch.filter(known, re.sub(r"_(bucket|count|sum)$", "", name)) and not FOREIGN_NAME.fullmatch(name):
+            yield name
+
+
+@pytest.fixture(autouse=True)
+def empty_working_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+
+
+@pytest.mark.parametrize("check", [invalid_commands, unknown_configs, unknown_metrics])
+def test_documentation_names_only_what_exists(check):
+    faults = [f"{page.relative_to(ROOT)}: {fault}" for page in PAGES for fault in check(page.read_text())]
+    assert not faults, "\n".join(["Fix these, or add another program's names to FOREIGN_NAME:", *faults])
+
+
+@pytest.mark.parametrize(
+    ("check", "markdown"),
+    [
+        (invalid_commands, "Run:\n\n    echo a | odradek produce --topic a \\\n        --delay 5\n"),
+        (invalid_commands, "```sh\nodradek groups --delete\n```"),
+        (invalid_commands, "1. Run:\n\n    ```sh\n    odradek repair --execute\n    ```"),
+        (invalid_commands, "Run `odradek cluster\nrestore --everything`."),
+        (invalid_commands, "Run `odradek cluster rebuild`."),
+        (invalid_commands, "Run `odradek topic`."),
+        (unknown_configs, "Set `log.cleaner.thread`."),
+        (unknown_configs, "    odradek configs --add-config retention.ms=1,segments.ms=1"),
+        (unknown_metrics, "rate(odradek_limit_hit_total[5m])"),
+        (unknown_metrics, "`odradek_limits_*`"),
+    ],
+)
+def test_mistake_is_found(check, markdown: str):
+    assert len(list(check(markdown))) == 1
