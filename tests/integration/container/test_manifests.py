@@ -1,4 +1,4 @@
-"""The Compose file and Kubernetes manifests are consistent with the image and with each other."""
+"""The Compose files are consistent with the image and with each other."""
 
 from __future__ import annotations
 
@@ -18,8 +18,6 @@ if not is_ci():
 import yaml
 
 DOCKER = ROOT / "docker"
-KUBERNETES = DOCKER / "kubernetes"
-CLUSTER_KUBERNETES = DOCKER / "cluster" / "kubernetes"
 DEFAULTS = str(DOCKER / "defaults.properties")
 
 
@@ -36,35 +34,6 @@ def load_image_config(tmp_path: Path, properties: str = "", environment: dict[st
     return loaded
 
 
-def read_manifests(directory: Path) -> dict[str, Any]:
-    names = read(directory / "kustomization.yaml")["resources"]
-    assert sorted(names) == sorted(p.name for p in directory.glob("*.yaml") if p.name != "kustomization.yaml")
-    return {manifest["kind"]: manifest for manifest in (read(directory / name) for name in names)}
-
-
-@pytest.fixture(params=[KUBERNETES, CLUSTER_KUBERNETES], ids=["single-node", "cluster"])
-def manifests(request: pytest.FixtureRequest) -> dict[str, Any]:
-    return read_manifests(request.param)
-
-
-def load_pod_config(tmp_path: Path, manifests: dict[str, Any], ordinal: int = 0) -> LoadedConfig:
-    """Load the config of a pod, with the variables that Kubernetes would set."""
-    (container,) = manifests["StatefulSet"]["spec"]["template"]["spec"]["containers"]
-    environment = {"KAFKA_ODRADEK_CLUSTER_POSTGRES_URL": "postgresql://db/d"} if "envFrom" in container else {}
-    for variable in container.get("env", ()):
-        if "value" in variable:
-            environment[variable["name"]] = re.sub(r"\$\((\w+)\)", lambda m: environment[m[1]], variable["value"])
-        else:
-            assert variable["valueFrom"]["fieldRef"]["fieldPath"] == "metadata.labels['apps.kubernetes.io/pod-index']"
-            environment[variable["name"]] = str(ordinal)
-    return load_image_config(tmp_path, manifests["ConfigMap"]["data"]["server.properties"], environment)
-
-
-@pytest.fixture
-def pod(manifests: dict[str, Any]) -> Any:
-    return manifests["StatefulSet"]["spec"]["template"]
-
-
 def test_image_defaults_are_a_complete_config(tmp_path: Path) -> None:
     resolver = load_image_config(tmp_path).resolver
     network, broker = build_network_config(resolver), build_broker_config(resolver)
@@ -72,54 +41,6 @@ def test_image_defaults_are_a_complete_config(tmp_path: Path) -> None:
     assert (listener.port, listener.advertised_host, listener.advertised_port) == (9092, "localhost", 9092)
     assert (controller.name, controller.port) == ("CONTROLLER", 9093)
     assert (broker.log_dirs, broker.http_listener) == (("/var/lib/kafka/data",), ("0.0.0.0", 9404))
-
-
-def test_kubernetes_selectors_match_pod(manifests: dict[str, Any], pod: Any) -> None:
-    labels = pod["metadata"]["labels"]
-    assert manifests["StatefulSet"]["spec"]["selector"]["matchLabels"].items() <= labels.items()
-    assert manifests["Service"]["spec"]["selector"].items() <= labels.items()
-    monitor = manifests["PodMonitor"]["spec"]
-    assert monitor["selector"]["matchLabels"].items() <= labels.items()
-    assert labels[monitor["jobLabel"]] == "odradek", "the alert rules look for this job"
-    assert manifests["StatefulSet"]["spec"]["serviceName"] == manifests["Service"]["metadata"]["name"]
-    assert manifests["Service"]["spec"]["clusterIP"] == "None"
-
-
-def test_kubernetes_ports_and_probes_match_config(manifests: dict[str, Any], pod: Any, tmp_path: Path) -> None:
-    resolver = load_pod_config(tmp_path, manifests).resolver
-    (container,) = pod["spec"]["containers"]
-    ports = {port["name"]: port["containerPort"] for port in container["ports"]}
-    network, broker = build_network_config(resolver), build_broker_config(resolver)
-    assert broker.http_listener == ("0.0.0.0", ports["http"])
-    assert [listener.port for listener in network.listeners] == [ports["kafka"]]
-    assert [listener.port for listener in network.controller_listeners] == [ports["controller"]]
-    assert {port["targetPort"] for port in manifests["Service"]["spec"]["ports"]} <= ports.keys()
-    assert {endpoint["port"] for endpoint in manifests["PodMonitor"]["spec"]["podMetricsEndpoints"]} <= ports.keys()
-    for probe, path in (("livenessProbe", "/healthz"), ("readinessProbe", "/readyz")):
-        assert container[probe]["httpGet"] == {"path": path, "port": "http"}
-    assert network.listeners[0].advertised_host == "odradek-0.odradek"
-
-
-def test_kubernetes_grace_period_and_volumes(manifests: dict[str, Any], pod: Any, tmp_path: Path) -> None:
-    resolver = load_pod_config(tmp_path, manifests).resolver
-    config = build_broker_config(resolver)
-    assert pod["spec"]["terminationGracePeriodSeconds"] * 1000 > config.shutdown_timeout_ms
-    mounts = {mount["name"]: mount["mountPath"] for mount in pod["spec"]["containers"][0]["volumeMounts"]}
-    claims = {claim["metadata"]["name"] for claim in manifests["StatefulSet"]["spec"].get("volumeClaimTemplates", ())}
-    volumes = {volume["name"] for volume in pod["spec"]["volumes"]}
-    assert claims == (set() if resolver.is_clustered else {"data"}) and mounts.keys() == claims | volumes
-    assert all(path.startswith(mounts["data"] + "/") for path in config.log_dirs), (
-        "log.dirs must be a subdirectory, because the volume root contains lost+found"
-    )
-    assert mounts["config"] == "/mnt/shared/config"
-
-
-def test_kubernetes_pod_has_least_privilege(pod: Any) -> None:
-    assert pod["spec"]["securityContext"]["runAsNonRoot"]
-    assert {pod["spec"]["securityContext"][key] for key in ("runAsUser", "runAsGroup", "fsGroup")} == {1000}
-    security_context = pod["spec"]["containers"][0]["securityContext"]
-    assert security_context["readOnlyRootFilesystem"] and not security_context["allowPrivilegeEscalation"]
-    assert security_context["capabilities"]["drop"] == ["ALL"]
 
 
 @pytest.mark.parametrize("path", ["compose.yaml", "tiered/compose.yaml"])
@@ -148,16 +69,6 @@ def test_compose_config_matches_image(tmp_path: Path, path: str) -> None:
     registry = service["environment"].get("KAFKA_ODRADEK_SCHEMA_REGISTRY_LISTENER")
     assert published == {9092, 9404} | ({int(registry.removeprefix("0.0.0.0:"))} if registry else set())
     assert service["healthcheck"]["test"] == ["CMD", "/etc/kafka/docker/healthcheck"]
-
-
-def test_kubernetes_cluster_pods_are_distinct_brokers(tmp_path: Path) -> None:
-    manifests = read_manifests(CLUSTER_KUBERNETES)
-    stateful_set, budget = manifests["StatefulSet"]["spec"], manifests["PodDisruptionBudget"]["spec"]
-    assert budget["selector"] == stateful_set["selector"] and budget["maxUnavailable"] < stateful_set["replicas"]
-    for ordinal in range(stateful_set["replicas"]):
-        resolver = load_pod_config(tmp_path, manifests, ordinal).resolver
-        assert (build_broker_config(resolver).node_id, resolver.is_clustered) == (ordinal, True)
-        assert build_network_config(resolver).listeners[0].advertised_host == f"odradek-{ordinal}.odradek"
 
 
 @pytest.mark.parametrize("node_id", [1, 2, 3])

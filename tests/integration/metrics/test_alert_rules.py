@@ -54,7 +54,7 @@ def test_rule_has_severity_and_runbook(alert: str) -> None:
 @pytest.mark.parametrize("alert", ["OdradekWritesFailing", "OdradekPartitionsUnavailable"])
 def test_unavailability_fires_within_30_seconds(alert: str) -> None:
     group = TEXT.partition(f"alert: {alert}")[0].rpartition("- name: ")[2]
-    scrape_config = (ROOT / "docker/cluster/kubernetes/podmonitor.yaml").read_text(encoding="utf-8")
+    scrape_config = (ROOT / "docker/helm/odradek/values.yaml").read_text(encoding="utf-8")
     evaluation_s, scrape_s = map(int, re.findall(r"interval: (\d+)s", group + scrape_config))
     assert " for: " not in BLOCKS[alert]
     assert max(MAX_OPENING_S + REPORT_INTERVAL_S, MAX_COMMIT_S) + scrape_s + evaluation_s < 30

@@ -1,0 +1,85 @@
+{{- /* Rejects combinations of values that are unsafe or cannot work. values.schema.json checks each single value. */}}
+{{- $name := include "odradek.name" . }}
+{{- $replicas := include "odradek.replicas" . | int }}
+{{- $isCluster := eq .Values.mode "cluster" }}
+
+{{- if not (regexMatch "^[a-z][a-z0-9-]{0,49}$" $name) }}
+  {{- fail (printf "%s must start with a letter and have at most 50 letters, digits and hyphens: set fullnameOverride" $name) }}
+{{- end }}
+
+{{- with lookup "apps/v1" "StatefulSet" .Release.Namespace $name }}
+  {{- if ne $isCluster (empty .spec.volumeClaimTemplates) }}
+    {{- fail "mode cannot change in an upgrade: pass the release's previous values, or install a new release" }}
+  {{- end }}
+{{- end }}
+
+{{- range $key := list "existingSecret" "objectStoreUrl" }}
+  {{- if and $isCluster (not (get $.Values.cluster $key)) }}
+    {{- fail (printf "mode=cluster needs cluster.%s" $key) }}
+  {{- else if and (not $isCluster) (get $.Values.cluster $key) }}
+    {{- fail (printf "cluster.%s needs mode=cluster" $key) }}
+  {{- end }}
+{{- end }}
+{{- if and (not $isCluster) (gt $replicas 1) }}
+  {{- fail "replicas above 1 need mode=cluster, because single nodes do not share their topics" }}
+{{- end }}
+
+{{- range $key, $section := pick .Values "tls" "sasl" }}
+  {{- if and $section.enabled (not $section.existingSecret) }}
+    {{- fail (printf "%s.enabled needs %s.existingSecret" $key $key) }}
+  {{- else if and $section.existingSecret (not $section.enabled) }}
+    {{- fail (printf "%s.existingSecret has no effect without %s.enabled=true" $key $key) }}
+  {{- end }}
+{{- end }}
+{{- if and .Values.sasl.enabled (not .Values.tls.enabled) (not .Values.sasl.allowPlaintext) }}
+  {{- fail "SASL without TLS sends passwords unencrypted: set tls.enabled, or accept this with sasl.allowPlaintext" }}
+{{- end }}
+
+{{- if .Values.external.enabled }}
+  {{- $external := .Values.external }}
+  {{- if not (or (and .Values.tls.enabled .Values.sasl.enabled) $external.allowInsecure) }}
+    {{- fail "external.enabled needs tls.enabled and sasl.enabled, unless you set external.allowInsecure" }}
+  {{- end }}
+  {{- if lt (len $external.brokers) $replicas }}
+    {{- fail (printf "external.brokers needs a host and port for each broker: %d of %d are set" (len $external.brokers) $replicas) }}
+  {{- end }}
+  {{- if and $external.loadBalancerSourceRanges (ne $external.type "LoadBalancer") }}
+    {{- fail "external.loadBalancerSourceRanges needs external.type=LoadBalancer" }}
+  {{- end }}
+  {{- $seen := list }}
+  {{- range $external.brokers }}
+    {{- $address := ternary (print "node port " .port) (print .host ":" .port) (eq $external.type "NodePort") }}
+    {{- if has $address $seen }}
+      {{- fail (printf "external.brokers has %s twice, but each broker needs its own" $address) }}
+    {{- end }}
+    {{- $seen = append $seen $address }}
+  {{- end }}
+{{- end }}
+
+{{- with .Values.monitoring.podMonitor }}
+  {{- $isOpen := eq (get $.Values.config "odradek.http.metrics.access") "open" }}
+  {{- if and .enabled $.Values.sasl.enabled (not .existingSecret) (not $isOpen) }}
+    {{- fail "with SASL, Prometheus needs monitoring.podMonitor.existingSecret, or odradek.http.metrics.access=open in config" }}
+  {{- end }}
+{{- end }}
+
+{{- $variables := list }}
+{{- range .Values.extraEnv }}
+  {{- $variables = append $variables .name }}
+{{- end }}
+{{- $reserved := list "advertised.listeners" "odradek.cluster.postgres.url" }}
+{{- if $isCluster }}
+  {{- $reserved = concat $reserved (list "node.id" "broker.id") }}
+{{- end }}
+{{- range include "odradek.managedConfig" . | fromYaml | keys | concat $reserved | sortAlpha }}
+  {{- if or (hasKey $.Values.config .) (has (print "KAFKA_" (replace "." "_" . | upper)) $variables) }}
+    {{- fail (printf "the chart derives %s from its other values: remove it from config and extraEnv" .) }}
+  {{- end }}
+{{- end }}
+{{- range $key, $_ := .Values.config }}
+  {{- if and (regexMatch `^(listener\.name\.[^.]+\.)?ssl\.` $key) (not $.Values.tls.enabled) }}
+    {{- fail (printf "%s in config has no effect without tls.enabled=true" $key) }}
+  {{- else if and (regexMatch `^(listener\.name\..+\.|odradek\.)?sasl\.` $key) (not $.Values.sasl.enabled) }}
+    {{- fail (printf "%s in config has no effect without sasl.enabled=true" $key) }}
+  {{- end }}
+{{- end }}
