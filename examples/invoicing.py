@@ -4,7 +4,7 @@ import json
 from contextlib import closing
 from threading import Event
 
-from confluent_kafka import Consumer, KafkaException, Producer
+from confluent_kafka import Consumer, KafkaException, Producer, TopicPartition
 
 GROUP = "invoicing"
 
@@ -27,4 +27,7 @@ def run(bootstrap_servers: str, stop: Event) -> None:
             producer.flush()
             if error := results.pop():
                 raise KafkaException(error)
-            consumer.commit(message, asynchronous=False)  # only after the invoice is safe
+            try:
+                consumer.commit(message, asynchronous=False)  # only after the invoice is safe
+            except KafkaException:  # the coordinator may have failed, so process the order again
+                consumer.seek(TopicPartition(message.topic(), message.partition(), message.offset()))

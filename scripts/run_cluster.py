@@ -6,29 +6,22 @@ Other arguments, such as `--override num.partitions=6`, are passed to every brok
 from __future__ import annotations
 
 import argparse
-import glob
 import os
-import pwd
-import secrets
-import shutil
 import signal
 import subprocess
 import sys
 import threading
 import time
-from contextlib import suppress
+from contextlib import closing, suppress
 from pathlib import Path
-from typing import Any
+from typing import Any, TextIO
+
+from odradek.testing import BrokerFailed
+from odradek.testing.postgres import PostgresServer
 
 HOST = "127.0.0.1"
 POLL_INTERVAL_S = 0.1
 STOP_TIMEOUT_S = 30
-INSTALL_HINT = (
-    "PostgreSQL's server programs were not found. Install them, and put initdb on PATH if necessary:\n"
-    "  Debian, Ubuntu: sudo apt-get install postgresql\n"
-    "  Fedora:         sudo dnf install postgresql-server\n"
-    "  macOS:          brew install postgresql"
-)
 _output_lock = threading.Lock()
 
 
@@ -74,46 +67,6 @@ class Server:
         self._reader.join(STOP_TIMEOUT_S)
 
 
-def find_postgres_programs() -> Path:
-    """Return the directory of initdb and postgres. Debian does not put it on PATH."""
-    found = shutil.which("initdb") or max(glob.glob("/usr/lib/postgresql/??/bin/initdb"), default=None)
-    if found is None:
-        raise Failure(INSTALL_HINT)
-    return Path(found).resolve().parent
-
-
-def start_postgres(programs: Path, directory: Path, port: int) -> tuple[Server, str]:
-    """Create the database if necessary, and return the starting server and its password."""
-    directory.mkdir(mode=0o700, exist_ok=True)
-    password_file = directory / "password"
-    if not password_file.exists():
-        password_file.write_text(secrets.token_hex(16))
-    options: dict[str, Any] = {"cwd": "/"}
-    path = str(directory)
-    if os.geteuid() == 0:  # PostgreSQL refuses to run as root
-        try:
-            user = pwd.getpwnam("postgres")
-        except KeyError:
-            user = pwd.getpwnam("nobody")
-        for owned in (directory, password_file):
-            os.chown(owned, user.pw_uid, user.pw_gid)
-        options.update(user=user.pw_uid, group=user.pw_gid, extra_groups=[])
-        if os.path.isdir("/proc/self/fd"):  # that user may be unable to enter a parent directory, such as /root
-            descriptor = os.open(directory, os.O_RDONLY)
-            path, options["pass_fds"] = f"/proc/self/fd/{descriptor}", [descriptor]
-    if not (directory / "data").exists():
-        log("cluster", f"creating a database in {directory}")
-        shutil.rmtree(directory / "new", ignore_errors=True)
-        initdb = [str(programs / "initdb"), "--username=odradek", f"--pwfile={path}/password", "--auth=scram-sha-256"]
-        result = subprocess.run([*initdb, "--no-locale", f"{path}/new"], capture_output=True, text=True, **options)
-        if result.returncode:
-            raise Failure(f"initdb failed: {result.stderr.strip()}")
-        (directory / "new").rename(directory / "data")
-    settings = (f"--port={port}", f"--listen_addresses={HOST}", "--unix_socket_directories=", "--fsync=on")
-    command = [str(programs / "postgres"), "-D", f"{path}/data", *settings]
-    return Server("postgres", command, "ready to accept connections", **options), password_file.read_text()
-
-
 def start_broker(node_id: int, options: argparse.Namespace, password: str, arguments: list[str]) -> Server:
     """Start the broker with a node id from 1 to 3."""
     properties = {
@@ -146,13 +99,32 @@ def run(options: argparse.Namespace, arguments: list[str]) -> None:
     signals: list[int] = []
     for signum in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         signal.signal(signum, lambda number, _: signals.append(number))
-    programs = find_postgres_programs()
     (options.directory / "store").mkdir(parents=True, exist_ok=True)
-    postgres, password = start_postgres(programs, options.directory / "postgres", options.postgres_port)
+    postgres = PostgresServer(directory=options.directory / "postgres", port=options.postgres_port)
+    with closing(postgres), postgres.log_path.open("a+", errors="replace") as postgres_log:
+        log("cluster", f"starting PostgreSQL in {postgres.directory}")
+        postgres.start()
+        run_brokers(options, arguments, postgres, postgres_log, signals)
+
+
+def run_brokers(
+    options: argparse.Namespace,
+    arguments: list[str],
+    postgres: PostgresServer,
+    postgres_log: TextIO,
+    signals: list[int],
+) -> None:
+    """Run the brokers and print PostgreSQL's log until a signal arrives."""
+
+    def copy_postgres_log() -> None:
+        for line in postgres_log.readlines():
+            log("postgres", line.rstrip())
+
     brokers: list[Server] = []
     try:
-        if wait_until_ready([postgres], signals):
-            brokers.extend(start_broker(node_id, options, password, arguments) for node_id in (1, 2, 3))
+        copy_postgres_log()
+        if not signals:
+            brokers.extend(start_broker(node_id, options, postgres.password, arguments) for node_id in (1, 2, 3))
         if wait_until_ready(brokers, signals):
             for broker, port in zip(brokers, options.http_ports, strict=True):
                 log("cluster", f"{broker.name}: pid {broker.process.pid}, console http://{HOST}:{port}/")
@@ -162,7 +134,8 @@ def run(options: argparse.Namespace, arguments: list[str]) -> None:
                 log("cluster", f"schema registry: {urls}")
             log("cluster", "press Ctrl-C to stop")
         while not signals:
-            if postgres.process.poll() is not None:
+            copy_postgres_log()
+            if not postgres.pid:
                 raise Failure("PostgreSQL has exited")
             if all(broker.process.poll() is not None for broker in brokers):
                 raise Failure("all brokers have exited")
@@ -172,8 +145,7 @@ def run(options: argparse.Namespace, arguments: list[str]) -> None:
             broker.process.terminate()
         for broker in brokers:
             broker.wait()
-        postgres.process.send_signal(signal.SIGINT)  # its fast shutdown
-        postgres.wait()
+        copy_postgres_log()
 
 
 def main() -> int:
@@ -187,7 +159,7 @@ def main() -> int:
     parser.add_argument("--postgres-port", type=int, default=9432)
     try:
         run(*parser.parse_known_args())
-    except (Failure, OSError) as error:
+    except (Failure, BrokerFailed, OSError) as error:
         log("cluster", str(error))
         return 1
     log("cluster", "stopped")

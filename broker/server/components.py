@@ -24,6 +24,7 @@ from odradek.broker.background.retention import RetentionManager
 from odradek.broker.background.scrubber import LogScrubber
 from odradek.broker.metadata.bootstrap import build_bootstrap_records
 from odradek.broker.metadata.controller.base import Controller
+from odradek.broker.metadata.controller.partitions import LOCAL_REPLICAS
 from odradek.broker.metadata.dynamic_config import DynamicBrokerConfig
 from odradek.broker.metadata.image import MetadataImage
 from odradek.broker.metadata.initial_topics import parse_initial_topics
@@ -101,6 +102,7 @@ class RuntimeComponents:
         self.dynamic_config = DynamicBrokerConfig(static_resolver, self.config.node_id)
         self.bootstrap_records = build_bootstrap_records(static_resolver)
         self.initial_topics = parse_initial_topics(self.config.initial_topics)
+        self.replica_policy = LOCAL_REPLICAS  # of a single node; `odradek.testing` replaces it
         self.clock = environment.clock
         self.rng = environment.rng
         self.started_ns = self.clock.monotonic_ns()
@@ -224,7 +226,7 @@ class StorageComponents:
             runtime.config,
             runtime.dynamic_config.resolver,
             partial(accepts_replicas, runtime.dynamic_config, self.logs),
-        )
+        )._replace(replicas=runtime.replica_policy)
 
     async def lock_dirs(self, configured_id: str | None) -> None:
         """Lock the log and metadata directories and read the cluster id.

@@ -22,6 +22,7 @@ from odradek.broker.runtime.executors import set_gil_switch_interval
 from odradek.broker.runtime.gc_tuning import (
     HEAP_CHECK_INTERVAL_S,
     FullCollectionPolicy,
+    GcGuard,
     collect_and_freeze,
     freeze_startup_objects,
     gc_disabled,
@@ -29,7 +30,7 @@ from odradek.broker.runtime.gc_tuning import (
 from odradek.broker.runtime.loggers import configure_logging, set_initial_levels
 from odradek.broker.runtime.tasks import TaskOwner
 from odradek.broker.security.keystores import InvalidSslConfig
-from odradek.broker.server.broker import Broker, WrapRoutes
+from odradek.broker.server.broker import Broker
 from odradek.config.builders import build_broker_config
 from odradek.config.errors import InvalidConfig
 from odradek.config.resolver import ConfigResolver
@@ -40,6 +41,8 @@ STARTUP_ERRORS = (StorageError, MetadataError, InvalidConfig, InvalidSslConfig, 
 
 DUPLICATE_SIGNAL_WINDOW_S = 1.0
 """One signal can arrive twice: `timeout` sends it to the process group, and `make` forwards it to its child."""
+
+BrokerFactory = Callable[[ConfigResolver, int, GcGuard, int], Broker]
 
 
 class StartupListener(Protocol):
@@ -84,14 +87,14 @@ class StderrStartupListener:
 
 
 def run(
-    resolver: ConfigResolver, listener: StartupListener | None = None, wrap_routes: WrapRoutes | None = None
+    resolver: ConfigResolver, listener: StartupListener | None = None, create_broker: BrokerFactory = Broker
 ) -> int:
     """Configure the process and run a broker until shutdown.
 
     Args:
         resolver: Static broker config.
         listener: Notified of startup progress. None reports failures on standard error.
-        wrap_routes: See `Broker`.
+        create_broker: Takes the first four arguments of `Broker`. `odradek.testing` uses it to add its hooks.
 
     Returns:
         The process exit status.
@@ -99,7 +102,7 @@ def run(
     set_gil_switch_interval()
     configure_logging(sys.stdout)
     set_initial_levels(build_broker_config(resolver).logger_levels)
-    status = uvloop.run(_serve(resolver, listener or StderrStartupListener(), wrap_routes))
+    status = uvloop.run(_serve(resolver, listener or StderrStartupListener(), create_broker))
     logging.shutdown()
     return status
 
@@ -129,7 +132,7 @@ async def run_with_restarts(create: Callable[[int], Broker], serve: Callable[[Br
         restart_count += 1
 
 
-async def _serve(resolver: ConfigResolver, listener: StartupListener, wrap_routes: WrapRoutes | None) -> int:
+async def _serve(resolver: ConfigResolver, listener: StartupListener, create_broker: BrokerFactory) -> int:
     broker: Broker | None = None
     pending_listener: StartupListener | None = listener  # until the first startup has completed
 
@@ -139,7 +142,7 @@ async def _serve(resolver: ConfigResolver, listener: StartupListener, wrap_route
             if broker.has_stuck_threads:
                 _exit_now(1)
             gc.unfreeze()  # the next startup collects the stopped broker, which has reference cycles
-        broker = Broker(resolver, raise_fd_limit(), gc_disabled, restart_count, wrap_routes)
+        broker = create_broker(resolver, raise_fd_limit(), gc_disabled, restart_count)
         listener.on_starting(broker)
         return broker
 

@@ -11,10 +11,11 @@ from pathlib import Path
 import pytest
 
 from tests.support.broker import ROOT
+from tests.support.postgres import find_program
 from tests.support.pytest_subprocess import run_pytest
 
 PAGES = "".join((ROOT / "docs" / name).read_text() for name in ("tutorial/quickstart.md", "how-to/testing.md"))
-QUICKSTART_EXAMPLE, FIXTURE_EXAMPLE, CONFTEST_EXAMPLE, RECORDS_EXAMPLE, EMBEDDED_BROKER_EXAMPLE, SECURE_EXAMPLE = (
+QUICKSTART_EXAMPLE, FIXTURE_EXAMPLE, CONFTEST_EXAMPLE, *HELPER_EXAMPLES, EMBEDDED_BROKER_EXAMPLE, SECURE_EXAMPLE = (
     re.findall(r"```python\n(.*?)```", PAGES, re.DOTALL)
 )
 FAULT_EXAMPLES = re.findall(r"```python\n(.*?)```", (ROOT / "docs/how-to/inject-faults.md").read_text(), re.DOTALL)
@@ -49,8 +50,19 @@ def test_pytest_fixture_example(tmp_path: Path, conftest: str, example: str):
 def test_examples_folder_and_helper_examples(tmp_path: Path):
     shutil.copytree(ROOT / "examples", tmp_path, dirs_exist_ok=True, ignore=shutil.ignore_patterns("__pycache__"))
     (tmp_path / "test_readme.py").write_text(README_EXAMPLE)
-    (tmp_path / "test_pasted.py").write_text("\n".join([RECORDS_EXAMPLE, *FAULT_EXAMPLES]))
-    result = run_pytest(tmp_path)
+    (tmp_path / "test_pasted.py").write_text("\n".join([*HELPER_EXAMPLES, *FAULT_EXAMPLES]))
+    result = run_pytest(tmp_path, "--ignore=test_failover.py")
+    assert result.returncode == 0, result.stdout
+
+
+@pytest.mark.external
+@pytest.mark.parametrize("name", ["test_failover.py", pytest.param("test_guide.py", marks=pytest.mark.full)])
+def test_failover_examples(tmp_path: Path, name: str):
+    find_program("initdb")
+    shutil.copytree(ROOT / "examples", tmp_path, dirs_exist_ok=True, ignore=shutil.ignore_patterns("__pycache__"))
+    (example,) = re.findall(r"```python\n(.*?)```", (ROOT / "docs/how-to/test-failover.md").read_text(), re.DOTALL)
+    (tmp_path / "test_guide.py").write_text(example)
+    result = run_pytest(tmp_path, name)
     assert result.returncode == 0, result.stdout
 
 

@@ -21,7 +21,9 @@ def kafka_broker_topics():
 """
 
 FIXTURES = """
+import pytest
 from kafka import KafkaProducer
+from odradek.testing import BrokerFailed
 
 def partitions(broker, topic):
     producer = KafkaProducer(bootstrap_servers=broker.bootstrap_servers)
@@ -42,6 +44,9 @@ def test_shared_broker_is_reused(kafka_broker, kafka_topic):
 
 def test_fresh_broker(kafka_broker, fresh_kafka_broker, kafka_topic):
     assert fresh_kafka_broker.bootstrap_servers != kafka_broker.bootstrap_servers
+    with pytest.raises(BrokerFailed, match="fresh_kafka_broker"):
+        kafka_broker.advance_clock(1)
+    fresh_kafka_broker.advance_clock(1)
     fresh_kafka_broker.kill()
     fresh_kafka_broker.start()
     assert partitions(fresh_kafka_broker, kafka_topic) == 3

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 from contextlib import closing
+from copy import copy
 from typing import Any
 
 import pytest
@@ -16,11 +18,12 @@ from odradek.protocol.codec.schema import field_specs
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.messages import REQUESTS
 from odradek.testing import BrokerFailed, EmbeddedBroker, Record
-from odradek.testing._error_responses import TOPIC_APIS, supports_errors
+from odradek.testing._error_responses import PARTITION_APIS, TOPIC_APIS, supports_errors, supports_groups
 from tests.support import batches
 from tests.support.raw_client import RawClient, fetch_row, fetch_values, produce_values
 
 TIMEOUT_S = 30
+TOPIC_FIELDS = ("topics", "topic_data", "v3_and_below_topics")
 FOREVER_S = 3600
 CODE = ErrorCode.NOT_ENOUGH_REPLICAS
 # Flushing makes each Produce a delayed operation.
@@ -73,7 +76,7 @@ def build_message(message_type: type, topic_ids: dict[str, bytes]) -> Any:
         element = spec.codec.element
         if isinstance(element, WireType):
             setattr(message, name, [element.default])
-        elif name in ("topics", "topic_data", "v3_and_below_topics"):
+        elif name in TOPIC_FIELDS:
             setattr(message, name, [build_message(element, topic_ids) for _ in topic_ids])
             for entry, (topic, topic_id) in zip(getattr(message, name), topic_ids.items(), strict=True):
                 for field, value in {"name": topic, "topic": topic, "topic_id": topic_id}.items():
@@ -100,6 +103,73 @@ def test_every_supported_api_returns_the_error_for_one_topic(embedded: EmbeddedB
                 assert response.count(f"error_code={CODE.value}") == 1, (version, response)
                 if key in TOPIC_APIS:
                     assert "healthy" in response or repr(topic_ids["healthy"]) in response, (version, response)
+
+
+def test_error_affects_only_its_partition(embedded: EmbeddedBroker, unique: str):
+    embedded.create_topic(topic := f"{unique}-two", 2)
+    with ClusterClient(embedded.bootstrap_servers) as client, connect(embedded) as raw:
+        topic_id = raw.topic(topic).topic_id
+        for key in PARTITION_APIS:
+            request = build_message(REQUESTS[key], {topic: topic_id})
+            (entry,) = next(filter(None, (getattr(request, name, None) for name in TOPIC_FIELDS)))
+            partitions = entry.partition_data if key == ApiKey.PRODUCE else entry.partitions
+            with embedded.faults.error(key.name, CODE, topic=topic, partition=1) as fault:
+                assert f"code={CODE.value}" not in repr(
+                    client.request(request, max_version=4 if key == ApiKey.FETCH else 3)
+                )
+                partitions.append(1 if partitions == [0] else copy(partitions[0]))
+                for name in {"index", "partition", "partition_index"}.intersection(dir(partitions[1])):
+                    setattr(partitions[1], name, 1)
+                for version in (3, 3) if key == ApiKey.ADD_PARTITIONS_TO_TXN else (4, None):
+                    response = repr(client.request(request, max_version=version))
+                    codes = dict(re.findall(r"index=(\d),[^)]*?error_code=(-?\d+)", response))
+                    assert int(codes["0"]) != int(codes["1"]) == CODE, response
+                    assert response.count(topic) + response.count(repr(topic_id)) == 1, response
+            assert fault.count == 2
+
+
+def test_every_group_api_selects_by_group(embedded: EmbeddedBroker):
+    with ClusterClient(embedded.bootstrap_servers) as client, connect(embedded) as raw:
+        for key in filter(supports_groups, map(ApiKey, raw.versions())):
+            with embedded.faults.delay(key.name, 0, group="selected") as fault:
+                for group, expected_count in (("other", 0), ("selected", 1)):
+                    request = build_message(REQUESTS[key], {})
+                    for name in {"groups", "group_ids", "groups_names", "coordinator_keys"}.intersection(dir(request)):
+                        if getattr(request, name) == [""]:
+                            setattr(request, name, [group])
+                    for holder in (request, *getattr(request, "groups", ())):
+                        if hasattr(holder, "group_id"):
+                            holder.group_id = group
+                    client.request(request)
+                    assert fault.count == expected_count, key
+
+
+def test_error_affects_only_its_group_in_a_batched_request(embedded: EmbeddedBroker):
+    with connect(embedded) as client:
+        with embedded.faults.error("FindCoordinator", CODE, group="b"):
+            found = client.request("find_coordinator", 4, key_type=0, coordinator_keys=["a", "b"]).coordinators
+        assert {each.key: each.error_code == CODE for each in found} == {"a": False, "b": True}
+        with embedded.faults.error("OffsetFetch", CODE, group="b"):
+            groups = client.request("offset_fetch", 8, groups=[{"group_id": g, "topics": []} for g in "ab"]).groups
+        assert {each.group_id: each.error_code == CODE for each in groups} == {"a": False, "b": True}
+
+
+@pytest.mark.parametrize(
+    ("filters", "expected"),
+    [
+        ([{"nth": 2}], ".x..."),
+        ([{"nth": 2, "times": 2}], ".xx.."),
+        ([{"nth": 3, "times": None}], "..xxx"),
+        ([{"nth": 2}, {"nth": 4}], ".x.x."),
+        ([{"times": 1}, {"times": 2}], "xxx.."),
+    ],
+)
+def test_nth_request(embedded: EmbeddedBroker, unique: str, filters: list[Any], expected: str):
+    faults = [embedded.faults.error("Produce", CODE, topic=unique, **where) for where in filters]
+    with connect(embedded) as client:
+        client.append("healthy", batch := batches.from_values("a"))
+        assert "".join("x" if client.produce(unique, batch).error_code else "." for _ in expected) == expected
+    assert sum(fault.count for fault in faults) == expected.count("x")
 
 
 def test_metadata_error_applies_to_a_listing_of_all_topics(embedded: EmbeddedBroker, unique: str):
@@ -166,6 +236,9 @@ def test_invalid_faults_are_rejected(embedded: EmbeddedBroker):
     for inject, reason in (
         (lambda: faults.disconnect("Publish"), "unknown API"),
         (lambda: faults.disconnect("Heartbeat", topic="t"), "topic is not supported"),
+        (lambda: faults.disconnect("Metadata", partition=0), "partition is not supported"),
+        (lambda: faults.disconnect("Produce", group="g"), "group is not supported"),
+        (lambda: faults.disconnect("Fetch", nth=0), "nth"),
         (lambda: faults.disconnect("Fetch", times=0), "times"),
         (lambda: faults.delay("Fetch", float("nan")), "delay_s"),
         (lambda: faults.error("Fetch", "OOPS"), "unknown error"),

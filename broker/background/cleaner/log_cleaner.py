@@ -269,6 +269,24 @@ class LogCleaner:
         if not self._passes:
             await self._stop_idle_children()
 
+    async def try_clean_fully(self, log: PartitionLog) -> bool:
+        """Clean all sealed segments of a compacted log now, whatever its dirty ratio. Used by `odradek.testing`.
+
+        Returns:
+            False if the log is busy or the pass did not complete, so that the call must be repeated.
+        """
+        if self._should_skip(log) or log.state.outdated_offsets or self._is_closing:
+            return False
+        try:  # ignore the checkpoint, because tombstones in clean segments may have expired
+            dirty_range = log.compaction.compute_dirty_range(log.log_start_offset, self._clock.now_ms())
+        except CheckPending:
+            return False
+        incomplete_count = self.stats.failed_pass_count + self.stats.aborted_pass_count
+        self._start_pass(log, dirty_range, self._config())
+        if (cleaning_pass := self._passes.get(log.tp)) is not None:
+            await cleaning_pass.done.wait()
+        return incomplete_count == self.stats.failed_pass_count + self.stats.aborted_pass_count
+
     async def _find_cleanable_logs(self) -> list[LogToClean]:
         """Return the compacted logs that need cleaning, dirtiest first."""
         stats = self.stats

@@ -207,6 +207,11 @@ class Coordinator(ABC, Generic[S]):
         """Submit an operation to a shard, which may still be loading, until it is written or the shard is unloaded."""
         submit_with_retries(partial(self._runtime.submit_when_loaded, partition), self._timers, operation)
 
+    async def wait_for_writes(self) -> None:
+        """Wait until the background operations that have been submitted so far are committed."""
+        for partition in self._runtime.active_partitions():
+            await self._runtime.execute(partition, lambda shard: CoordinatorResult(None))
+
     async def _submit_to_all_shards(self, operation: Callable[[S], CoordinatorResult[None]]) -> None:
         """Submit an operation (a function that returns records to write) to every active shard.
 

@@ -484,9 +484,10 @@ class TransactionCoordinator(Coordinator[TransactionShard]):
         self._abort_timer.start(self._config.timeout_check_interval_ms)
         if not self._is_timeout_scan_running:
             self._is_timeout_scan_running = True
-            self._tasks.spawn("transaction-timeouts", self._abort_timed_out_transactions())
+            self._tasks.spawn("transaction-timeouts", self.abort_timed_out_transactions())
 
-    async def _abort_timed_out_transactions(self) -> None:
+    async def abort_timed_out_transactions(self) -> None:
+        """Abort the transactions that have exceeded their timeout. Their markers are written afterwards."""
         try:
             for partition in self._runtime.active_partitions():
                 for transactional_id in self._runtime.get_shard(partition).timed_out_ids():

@@ -1,38 +1,53 @@
-"""The record helpers of `EmbeddedBroker` with the client of the command-line tools. Imported on first use."""
+"""The helpers of `EmbeddedKafka` with the client of the command-line tools. Imported on first use."""
 
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from itertools import islice
+from typing import Any
 
-from odradek.broker.client.client import ClusterClient
+from odradek.broker.client.client import GROUP_KEY_TYPE, ClusterClient
 from odradek.broker.client.cluster import TopicPartition
 from odradek.broker.client.config import ClientConfig
-from odradek.broker.client.consumer import fetch
-from odradek.broker.client.errors import ClientError, format_error_code, is_retriable, raise_for_error
-from odradek.broker.client.groups import fetch_committed_offsets
+from odradek.broker.client.consumer import MAX_PARTITION_FETCH_BYTES, fetch
+from odradek.broker.client.errors import ClientError, ResponseError, format_error_code, is_retriable, raise_for_error
+from odradek.broker.client.groups import describe_group, fetch_committed_offsets
 from odradek.broker.client.offsets import list_offsets, require_offsets
+from odradek.broker.client.reassignments import alter_partition_reassignments
 from odradek.broker.client.requests import (
     BROKER_DEFAULT,
+    MAX_FETCH_VERSION,
     MAX_PRODUCE_VERSION,
     READ_COMMITTED,
     READ_UNCOMMITTED,
     build_create_topic,
+    build_describe_configs,
+    build_fetch,
     build_produce,
+    parse_fetch,
     parse_produce,
 )
+from odradek.broker.client.share_groups import describe_share_group
+from odradek.broker.client.streams_groups import describe_streams_group
 from odradek.protocol.errors import ErrorCode
+from odradek.protocol.messages.delete_records import DeleteRecordsPartition, DeleteRecordsRequest, DeleteRecordsTopic
+from odradek.protocol.messages.elect_leaders import ElectLeadersRequest, TopicPartitions
 from odradek.protocol.messages.list_offsets import EARLIEST, LATEST
+from odradek.protocol.messages.metadata import MetadataResponsePartition
+from odradek.protocol.records.batch import BatchHeader, iter_batches
 from odradek.protocol.records.builder import build_batch
 from odradek.protocol.records.partitioner import partition_for_key
 from odradek.testing._messages import HELPER_CLIENT_ID, POLL_INTERVAL_S, BrokerFailed
-from odradek.testing.records import Record, Topic, format_config
+from odradek.testing.records import GroupMember, Record, Topic, format_config
 
 BATCH_BYTES = 64 * 1024
 RECORD_OVERHEAD_BYTES = 32
 FETCH_WAIT_MS = 100
+TOPIC_RESOURCE_TYPE = 2
+TRANSACTION_KEY_TYPE = 1
+STALE_METADATA_ERRORS = (ErrorCode.NOT_LEADER_OR_FOLLOWER, ErrorCode.UNKNOWN_TOPIC_OR_PARTITION)
 
 
 @contextmanager
@@ -51,7 +66,7 @@ def connect(bootstrap_servers: str, security: Mapping[str, str]) -> Iterator[Hel
 
 
 class HelperClient:
-    """See the methods of the same names in `EmbeddedBroker`."""
+    """See the methods of the same names in `EmbeddedKafka` and `EmbeddedCluster`."""
 
     def __init__(self, client: ClusterClient) -> None:
         self._client = client
@@ -62,14 +77,14 @@ class HelperClient:
             topic.name,
             timeout_ms=self._timeout_ms,
             partition_count=BROKER_DEFAULT if topic.partitions is None else topic.partitions,
+            replication_factor=BROKER_DEFAULT if topic.replication_factor is None else topic.replication_factor,
             configs=format_config(topic.config).items(),
         )
         (result,) = self._client.request(request).topics
         raise_for_error(result.error_code, result.error_message)
 
-    def produce(self, topic: str, records: Sequence[Record]) -> list[Record]:
+    def produce(self, topic: str, records: Sequence[Record], now_ms: int) -> list[Record]:
         partition_count = len(self._find_partitions(topic, allow_auto_create=True))
-        now_ms = time.time_ns() // 1_000_000
         copies = []
         by_partition: dict[int, list[Record]] = {}
         for record in records:
@@ -93,10 +108,9 @@ class HelperClient:
         """Append records that have the same timestamp, and set their offsets."""
         batch = build_batch([(r.key, r.value, r.headers) for r in records], timestamp=records[0].timestamp_ms or 0)
         request = build_produce(partition.topic, {partition.partition: batch}, timeout_ms=self._timeout_ms)
-        leader = self._client.fetch_metadata([partition.topic]).leader(partition)
-        response = self._client.request(request, broker=leader, max_version=MAX_PRODUCE_VERSION)
-        (result,) = parse_produce(response)
-        raise_for_error(result.error_code, result.error_message)
+        result = self._request_from_leader(
+            partition, request, lambda r: next(iter(parse_produce(r))), MAX_PRODUCE_VERSION
+        )
         for offset, record in enumerate(records, result.base_offset):
             record.offset = offset
             if result.log_append_time_ms >= 0:
@@ -137,6 +151,136 @@ class HelperClient:
             if time.monotonic() >= deadline_s:
                 raise TimeoutError(f"group {group} did not catch up within {timeout_s:g} s: {', '.join(behind)}")
             time.sleep(POLL_INTERVAL_S)
+
+    def committed_offsets(self, group: str) -> dict[tuple[str, int], int]:
+        committed = fetch_committed_offsets(self._client, group)
+        return {(topic, index): entry.offset for (topic, index), entry in committed.items()}
+
+    def wait_for_stable_group(self, group: str, member_count: int | None, timeout_s: float) -> list[GroupMember]:
+        deadline_s = time.monotonic() + timeout_s
+        while True:
+            state, members = self._describe_group(group)
+            if state == "Stable" and members and member_count in (None, len(members)):
+                return sorted(members, key=lambda member: (member.client_id, member.member_id))
+            if time.monotonic() >= deadline_s:
+                found = f"is {state} with {len(members)}" if state else "does not exist"
+                raise TimeoutError(
+                    f"expected a stable group with {member_count or 'any'} members within {timeout_s:g} s, "
+                    f"but {group} {found}"
+                )
+            time.sleep(POLL_INTERVAL_S)
+
+    def _describe_group(self, group: str) -> tuple[str, list[GroupMember]]:
+        """Return the state and the members of a group of any type. The state is empty if there is no such group."""
+        for describe in (describe_group, describe_share_group, describe_streams_group):
+            try:
+                found: Any = describe(self._client, group)
+            except ResponseError as error:
+                if error.code not in (ErrorCode.GROUP_ID_NOT_FOUND, ErrorCode.UNSUPPORTED_VERSION):
+                    raise
+                continue
+            members = []
+            for member in found.members:
+                is_streams = describe is describe_streams_group
+                partitions = found.find_partitions(member.assignment.active_tasks) if is_streams else member.partitions
+                members.append(GroupMember(member.member_id, member.client_id, sorted((t, i) for t, i in partitions)))
+            # A share group is "Stable" as soon as it has members. In the end, each of them shares a partition.
+            is_reconciling = describe is describe_share_group and not all(
+                member.epoch == found.epoch and member.partitions for member in found.members
+            )
+            return "Reconciling" if is_reconciling else found.state, members
+        return "", []
+
+    def require_cleanup_policy(self, topic: str, policy: str) -> dict[str, str]:
+        """Return a topic's configs, or raise ClientError if its cleanup.policy lacks `policy`."""
+        self._find_partitions(topic)
+        (result,) = self._client.request_results(build_describe_configs(TOPIC_RESOURCE_TYPE, [topic]), "results")
+        raise_for_error(result.error_code, result.error_message)
+        configs = {entry.name: entry.value for entry in result.configs}
+        if policy not in configs["cleanup.policy"]:
+            raise ClientError(f"the cleanup.policy of topic {topic} does not include {policy}")
+        return configs
+
+    def run_retention(self, topic: str, now_ms: int) -> None:
+        """Apply the broker's rules to each batch, so that the result does not depend on rolls, uploads and merges."""
+        from odradek.storage.segment.retention_limits import RetentionLimits
+
+        configs = self.require_cleanup_policy(topic, "delete")
+        values = (int(configs[name]) for name in ("retention.ms", "retention.bytes"))
+        limits = RetentionLimits(*(None if value < 0 else value for value in values))
+        for partition, offsets in self._find_remaining(self._find_partitions(topic), {}, READ_UNCOMMITTED).items():
+            batches = list(self._fetch_headers(partition, offsets))
+            start_offset, later_bytes = offsets.start, sum(batch.size_bytes for batch in batches)
+            for batch in batches:
+                later_bytes -= batch.size_bytes
+                is_expired = batch.max_timestamp >= 0 and limits.is_expired(batch.max_timestamp, now_ms)
+                if not is_expired and not limits.is_excess(later_bytes):
+                    break
+                start_offset = batch.next_offset
+            if start_offset > offsets.start:
+                entry = DeleteRecordsPartition(partition_index=partition.partition, offset=start_offset)
+                topics = [DeleteRecordsTopic(name=topic, partitions=[entry])]
+                request = DeleteRecordsRequest(topics=topics, timeout_ms=self._timeout_ms)
+                self._request_from_leader(partition, request, lambda response: response.topics[0].partitions[0])
+
+    def _fetch_headers(self, partition: TopicPartition, offsets: range) -> Iterator[BatchHeader]:
+        position, backoff = offsets.start, self._client.new_backoff()
+        while position < offsets.stop:
+            request = build_fetch(
+                {partition: position}, partition_max_bytes=MAX_PARTITION_FETCH_BYTES, max_wait_ms=FETCH_WAIT_MS
+            )
+            result = self._request_from_leader(
+                partition, request, lambda r: parse_fetch(r)[partition], MAX_FETCH_VERSION
+            )
+            if not result.records and not backoff.can_retry():
+                raise ClientError(f"{partition} cannot be read at offset {position}")
+            for _, header in iter_batches(result.records or b""):
+                position = header.next_offset
+                yield header
+
+    def describe_partition(self, topic: str, index: int) -> MetadataResponsePartition:
+        if (found := self._client.fetch_metadata([topic]).partition(TopicPartition(topic, index))) is None:
+            raise ClientError(f"partition {topic}-{index} does not exist")
+        return found
+
+    def find_coordinator_partition(self, group: str | None, transactional_id: str) -> TopicPartition:
+        """Return the internal partition whose leader is the coordinator. Creates its topic if necessary."""
+        from odradek.broker.coordinator.runtime.internal_topics import partition_for
+
+        if group is None:
+            key_type, key, topic = TRANSACTION_KEY_TYPE, transactional_id, "__transaction_state"
+        else:
+            key_type, key, topic = GROUP_KEY_TYPE, group, "__consumer_offsets"
+        self._client.find_coordinator(key_type, key)
+        return TopicPartition(topic, partition_for(key, len(self._find_partitions(topic))))
+
+    def move_leader(self, topic: str, index: int, node_id: int) -> None:
+        """Make a broker the preferred leader, without changing the replication factor, and elect it."""
+        old = self.describe_partition(topic, index).replica_nodes
+        replicas = [node_id, *(replica for replica in old if replica != node_id)][: len(old)]
+        for message in alter_partition_reassignments(
+            self._client, {TopicPartition(topic, index): replicas}, allow_replication_factor_change=True
+        ).values():
+            raise ClientError(message)
+        request = ElectLeadersRequest(topic_partitions=[TopicPartitions(topic=topic, partitions=[index])])
+        response = self._client.request_with_retries(request)
+        raise_for_error(response.error_code)
+        (result,) = response.replica_election_results[0].partition_result
+        if result.error_code != ErrorCode.ELECTION_NOT_NEEDED:
+            raise_for_error(result.error_code, result.error_message)
+
+    def _request_from_leader(
+        self, partition: TopicPartition, request: Any, get_result: Callable[[Any], Any], max_version: int | None = None
+    ) -> Any:
+        """Return a partition's successful result. The request is repeated only if it has reached the wrong broker."""
+        backoff = self._client.new_backoff()
+        while True:
+            leader = self.describe_partition(*partition).leader_id
+            result = get_result(self._client.request(request, broker=leader, max_version=max_version))
+            if result.error_code not in STALE_METADATA_ERRORS or not backoff.can_retry():
+                raise_for_error(result.error_code, getattr(result, "error_message", None))
+                return result
+            backoff.sleep()
 
     def _find_partitions(
         self, topic: str, *, allow_auto_create: bool = False, must_exist: bool = True

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import threading
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from concurrent.futures import Future
 from contextlib import suppress
 from typing import NamedTuple
@@ -21,14 +21,14 @@ from odradek.broker.runtime.errors import format_startup_error
 from odradek.broker.server.broker import Broker
 from odradek.broker.server.main import STARTUP_ERRORS, run_with_restarts
 from odradek.config.errors import InvalidConfig
-from odradek.config.loader import LoadedConfig
-from odradek.testing._injector import FaultInjector
+from odradek.testing._control import BrokerControl
 from odradek.testing._messages import (
-    COMMAND_TIMEOUT_S,
+    RESPONSE_TIMEOUT_S,
     STOP_TIMEOUT_S,
     BrokerFailed,
-    FaultCommand,
-    FaultStatus,
+    Command,
+    CommandResult,
+    StartRequest,
     StartupInfo,
 )
 from odradek.testing._server import build_startup_info, load_embedded_config
@@ -51,10 +51,9 @@ class _ShutdownHandle(NamedTuple):
 class _BrokerThread:
     """A thread that runs one broker from startup to shutdown."""
 
-    def __init__(self, config: LoadedConfig) -> None:
-        self._config = config
-        self._broker: Broker
-        self.injector = FaultInjector()
+    def __init__(self, request: StartRequest) -> None:
+        self._config = load_embedded_config(request.properties)
+        self.control = BrokerControl(request.clock_offset_ms, request.faults)
         # Completed by the broker thread.
         self.shutdown_handle: Future[_ShutdownHandle] = Future()
         self.startup_info: Future[StartupInfo] = Future()
@@ -71,12 +70,10 @@ class _BrokerThread:
                     future.set_exception(failure)
 
     def _create_broker(self, restart_count: int) -> Broker:
-        self._broker = Broker(
-            self._config.resolver, get_fd_limit(), restart_count=restart_count, wrap_routes=self.injector.wrap_routes
-        )
+        broker = self.control.create_broker(self._config.resolver, get_fd_limit(), restart_count=restart_count)
         if not restart_count:
-            self.shutdown_handle.set_result(_ShutdownHandle(asyncio.get_running_loop(), lambda: self._broker))
-        return self._broker
+            self.shutdown_handle.set_result(_ShutdownHandle(asyncio.get_running_loop(), lambda: self.control.broker))
+        return broker
 
     async def _run_until_stopped(self, broker: Broker) -> int:
         broker.log_started()
@@ -102,10 +99,10 @@ class ThreadRunner:
         """Whether the broker thread is alive."""
         return self._broker_thread is not None and self._broker_thread.thread.is_alive()
 
-    def start(self, properties: Mapping[str, str], timeout_s: float) -> StartupInfo:
+    def start(self, request: StartRequest, timeout_s: float) -> StartupInfo:
         """Start the thread and wait until the broker is ready, or raise BrokerFailed."""
         try:
-            broker_thread = self._broker_thread = _BrokerThread(load_embedded_config(properties))
+            broker_thread = self._broker_thread = _BrokerThread(request)
         except InvalidConfig as error:
             raise BrokerFailed(error.message) from error
         ignore_throw_deprecation()
@@ -122,16 +119,15 @@ class ThreadRunner:
             broker_thread.shutdown_handle.result().request_shutdown()
             raise
 
-    def execute(self, command: FaultCommand) -> FaultStatus:
-        """Run a command of the fault injector on the broker's event loop, or raise BrokerFailed."""
+    def execute(self, command: Command) -> CommandResult:
+        """Run a command on the broker's event loop, or raise BrokerFailed."""
         broker_thread = self._broker_thread
         if broker_thread is None or not self.is_running:
             raise BrokerFailed("the broker has exited")
-        status: Future[FaultStatus] = Future()
         loop = broker_thread.shutdown_handle.result().loop
         try:
-            loop.call_soon_threadsafe(lambda: status.set_result(broker_thread.injector.execute(command)))
-            return status.result(COMMAND_TIMEOUT_S)
+            status = asyncio.run_coroutine_threadsafe(broker_thread.control.execute(command), loop)
+            return status.result(RESPONSE_TIMEOUT_S)
         except (RuntimeError, TimeoutError):  # RuntimeError means that the loop is closed
             raise BrokerFailed("the broker did not respond") from None
 

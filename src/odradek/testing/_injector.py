@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
+import os
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
@@ -21,27 +22,57 @@ from odradek.broker.partition.purgatory import DelayedOperation
 from odradek.protocol.api_keys import ApiKey
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.fast.fetch import FetchResult, TopicKey
-from odradek.testing._error_responses import TOPIC_APIS, list_topics, respond_with_error, supports_errors
-from odradek.testing._messages import HELPER_CLIENT_ID, FaultCommand, FaultRule, FaultStatus
+from odradek.testing._error_responses import (
+    PARTITION_APIS,
+    TOPIC_APIS,
+    list_groups,
+    list_partitions,
+    respond_with_error,
+    supports_errors,
+    supports_groups,
+)
+from odradek.testing._messages import HELPER_CLIENT_ID, AddFault
 
 logger = logging.getLogger(__name__)
 
 MAX_LOGGED_REQUESTS = 10
 """Per fault, because a client may retry in a tight loop."""
+PEER_CLIENT_ID_PREFIX = "odradek-broker-"
+
+
+class _SharedCounter:
+    """A counter that all brokers share and that survives their crashes: the size of a file, to which each appends."""
+
+    def __init__(self, path: str) -> None:
+        self._descriptor = os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o600)
+        self.value = os.lseek(self._descriptor, 0, os.SEEK_END)  # as this broker has last seen it
+
+    def increment(self) -> int:
+        """Add one atomically, and return the result."""
+        os.write(self._descriptor, b".")
+        self.value = os.lseek(self._descriptor, 0, os.SEEK_CUR)
+        return self.value
+
+    def close(self) -> None:
+        os.close(self._descriptor)
 
 
 class _ActiveFault:
     """A validated rule and its state. The constructor raises ValueError for an invalid rule."""
 
-    def __init__(self, rule: FaultRule, api_keys: list[ApiKey]) -> None:
+    def __init__(self, rule: AddFault, api_keys: list[ApiKey]) -> None:
         by_name = {key.name.replace("_", ""): key for key in api_keys}
         api_key = by_name.get(rule.api.replace("_", "").upper())
         if api_key is None:
             raise ValueError(f"unknown API {rule.api!r}; expected one of {_format_apis(api_keys)}")
-        if rule.topic is not None and api_key not in TOPIC_APIS:
-            raise ValueError(f"topic is not supported for {rule.api}, only for {_format_apis(list(TOPIC_APIS))}")
-        if rule.times is not None and rule.times < 1:
-            raise ValueError("times must be at least 1")
+        filters = {"topic": TOPIC_APIS.__contains__, "partition": PARTITION_APIS.__contains__, "group": supports_groups}
+        for name, is_supported in filters.items():
+            if getattr(rule, name) is not None and not is_supported(api_key):
+                names = _format_apis([key for key in api_keys if is_supported(key)])
+                raise ValueError(f"{name} is not supported for {rule.api}, only for {names}")
+        for name, minimum in (("partition", 0), ("nth", 1), ("times", 1)):
+            if (value := getattr(rule, name)) is not None and not (isinstance(value, int) and value >= minimum):
+                raise ValueError(f"{name} must be an integer of at least {minimum}")
         if rule.delay_s is not None and not 0 <= rule.delay_s < math.inf:
             raise ValueError("delay_s must be finite and not negative")
         self.error_code = 0
@@ -53,90 +84,98 @@ class _ActiveFault:
                 raise ValueError(f"errors cannot be injected into {rule.api}")
         self.rule = rule
         self.api_key = api_key
-        self.request_count = 0
+        self.matches = _SharedCounter(f"{rule.counter_path}.matches")
+        self.attempts = _SharedCounter(rule.counter_path)
         self.removed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
     @property
     def needs_topics(self) -> bool:
-        """Whether the fault applies only to requests with a matching topic."""
-        return self.rule.topic is not None or (self.error_code != 0 and self.api_key in TOPIC_APIS)
+        """Whether the fault applies only to requests with a matching topic or partition."""
+        is_selective = self.rule.topic is not None or self.rule.partition is not None
+        return is_selective or (self.error_code != 0 and self.api_key in TOPIC_APIS)
 
-    def applies_to(self, context: RequestContext) -> bool:
-        """Return whether the fault has uses left and matches a request's API and client."""
+    def applies_to(self, request: Any, context: RequestContext) -> bool:
+        """Return whether the fault may have uses left, and matches a request's API, client and group."""
+        rule = self.rule
         return (
             context.api_key == self.api_key
-            and self.request_count != self.rule.times
+            and self.attempts.value < (rule.times or math.inf)
             and context.client_id != HELPER_CLIENT_ID
-            and self.rule.client_id in (None, context.client_id)
+            and not (context.client_id or "").startswith(PEER_CLIENT_ID_PREFIX)
+            and rule.client_id in (None, context.client_id)
+            and (rule.group is None or rule.group in list_groups(self.api_key, request))
         )
 
 
 class FaultInjector:
-    """Keeps the faults of one embedded broker and applies them to requests."""
+    """Keeps the faults of one embedded broker and applies them to requests.
 
-    def __init__(self) -> None:
-        self._faults: dict[int, _ActiveFault] = {}  # by id, oldest first
-        self._history: list[_ActiveFault] = []  # indexed by id, and includes the removed faults
+    Args:
+        initial_rules: Valid rules, which are active before the first request arrives.
+    """
+
+    def __init__(self, initial_rules: list[AddFault]) -> None:
+        self._initial_rules = initial_rules
+        self._faults: dict[str, _ActiveFault] = {}  # by counter path, oldest first
         self._api_keys: list[ApiKey] = []
         self._image: Callable[[], MetadataImage]
 
     def wrap_routes(self, routes: dict[ApiKey, Route], image: Callable[[], MetadataImage]) -> dict[ApiKey, Route]:
         """Return routes whose handlers apply the faults. See `Broker`."""
         self._api_keys, self._image = list(routes), image
+        while self._initial_rules:
+            self.add(self._initial_rules.pop(0))
         return {key: replace(route, handler=partial(self._handle, route.handler)) for key, route in routes.items()}
 
-    def execute(self, command: FaultCommand) -> FaultStatus:
-        """Add, query or remove a fault."""
-        if isinstance(command, FaultRule):
-            fault_id = len(self._history)
-            try:
-                self._faults[fault_id] = _ActiveFault(command, self._api_keys)
-            except (ValueError, TypeError, AttributeError) as error:  # includes arguments of the wrong type
-                return FaultStatus(fault_id, 0, str(error))
-            self._history.append(self._faults[fault_id])
-            return FaultStatus(fault_id, 0)
-        fault = self._history[command.fault_id]
-        if command.should_remove and command.fault_id in self._faults:
-            self._faults.pop(command.fault_id).removed.set_result(None)
-        return FaultStatus(command.fault_id, fault.request_count)
+    def add(self, rule: AddFault) -> None:
+        """Add a fault, or raise ValueError."""
+        self._faults[rule.counter_path] = _ActiveFault(rule, self._api_keys)
+
+    def remove(self, counter_path: str) -> None:
+        """Remove a fault if it exists, and let its delayed requests proceed."""
+        if (fault := self._faults.pop(counter_path, None)) is not None:
+            fault.removed.set_result(None)
+            fault.matches.close()
+            fault.attempts.close()
 
     def clear(self) -> None:
         """Remove all faults, so that delayed requests do not hold up shutdown."""
-        while self._faults:
-            self._faults.popitem()[1].removed.set_result(None)
+        for counter_path in list(self._faults):
+            self.remove(counter_path)
 
     def _handle(self, handler: Handler, request: Any, context: RequestContext) -> Any:
-        for fault in self._faults.values():
-            if not fault.applies_to(context):
-                continue
-            if fault.needs_topics:
-                if fault.api_key == ApiKey.FETCH:
-                    # An incremental fetch does not name its topics, so make the client send full ones (KIP-227).
-                    if request.session_epoch not in (INITIAL_EPOCH, FINAL_EPOCH):
-                        return FetchResult([], error_code=ErrorCode.FETCH_SESSION_ID_NOT_FOUND.value)
-                    request.session_epoch = FINAL_EPOCH
-                topics = list_topics(fault.api_key, request)
-                if topics is None:
-                    topics = list(self._image().topics_by_name)
-                if not any(self._matches_topic(fault, topic) for topic in topics):
-                    continue
-            return self._apply(fault, handler, request, context)
+        if not self._faults:
+            return handler(request, context)
+        faults = [fault for fault in self._faults.values() if fault.applies_to(request, context)]
+        if any(fault.needs_topics for fault in faults):
+            if context.api_key == ApiKey.FETCH:
+                # An incremental fetch does not name its topics, so make the client send full ones (KIP-227).
+                if request.session_epoch not in (INITIAL_EPOCH, FINAL_EPOCH):
+                    return FetchResult([], error_code=ErrorCode.FETCH_SESSION_ID_NOT_FOUND.value)
+                request.session_epoch = FINAL_EPOCH
+            named = list_partitions(ApiKey(context.api_key), request, self._image().topics_by_name)
+            faults = [f for f in faults if not f.needs_topics or any(self._matches(f, *entry) for entry in named)]
+        # Every matching fault counts the request, so that `nth` does not depend on the other faults.
+        for fault in [fault for fault in faults if fault.matches.increment() >= (fault.rule.nth or 1)]:
+            if fault.attempts.increment() <= (fault.rule.times or math.inf):
+                return self._apply(fault, handler, request, context)
         return handler(request, context)
 
-    def _matches_topic(self, fault: _ActiveFault, topic: TopicKey) -> bool:
+    def _matches(self, fault: _ActiveFault, topic: TopicKey, partition: int | None) -> bool:
         if isinstance(topic, bytes) and (found := self._image().topics_by_id.get(topic)) is not None:
             topic = found.name
-        return fault.rule.topic in (None, topic)
+        return fault.rule.topic in (None, topic) and fault.rule.partition in (None, partition)
 
     async def _apply(self, fault: _ActiveFault, handler: Handler, request: Any, context: RequestContext) -> Any:
         rule = fault.rule
-        fault.request_count += 1
-        if fault.request_count <= MAX_LOGGED_REQUESTS:
+        if fault.attempts.value <= MAX_LOGGED_REQUESTS:
             logger.info("fault injected action=%s api=%s client_id=%r", rule.action, rule.api, context.client_id)
         handle = partial(_run_to_completion, handler, request, context)
         if rule.action == "error":
-            should_fail = partial(self._matches_topic, fault)
-            return await respond_with_error(request, context, fault.error_code, should_fail=should_fail, handle=handle)
+            should_fail = partial(self._matches, fault)
+            return await respond_with_error(
+                request, context, fault.error_code, should_fail=should_fail, group=rule.group, handle=handle
+            )
         if rule.action == "delay":
             if fault.api_key == ApiKey.PRODUCE and not context.owns_frame:
                 context.owns_frame = True

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Sequence
 from typing import Any, Literal, NamedTuple, get_args
 
 MAX_LINE_BYTES = 1 << 20
 STOP_TIMEOUT_S = 40.0
 """Twice the broker's default shutdown timeout. A broker still running after this is considered stuck."""
-COMMAND_TIMEOUT_S = 30.0
+COMMAND_TIMEOUT_S = 60.0
+RESPONSE_TIMEOUT_S = COMMAND_TIMEOUT_S + 10
 WAIT_TIMEOUT_S = 30.0
 """The default timeout of the helpers that wait for an application."""
 POLL_INTERVAL_S = 0.02
@@ -21,10 +23,12 @@ class BrokerFailed(Exception):
 
 
 class StartRequest(NamedTuple):
-    """The broker config, and the directory to delete if the parent exits."""
+    """The broker config, the directory to delete if the parent exits, and the state that outlives a restart."""
 
     properties: dict[str, str]
     temp_dir: str
+    clock_offset_ms: int
+    faults: Sequence[AddFault]
 
 
 class StartupInfo(NamedTuple):
@@ -42,35 +46,56 @@ class StartupFailure(NamedTuple):
     reason: str
 
 
-class FaultRule(NamedTuple):
-    """A command that adds a fault. See `Faults` for the fields."""
+class AddFault(NamedTuple):
+    """A command that adds a fault. See `Faults` and `FaultFilter` for the fields.
 
+    The file at `counter_path` identifies the fault. Its size is the number of attempts to apply the fault.
+    """
+
+    counter_path: str
     action: Literal["error", "delay", "disconnect", "drop_response"]
     api: str
-    topic: str | None
-    client_id: str | None
-    times: int | None
     error: str | int | None = None
     delay_s: float | None = None
+    topic: str | None = None
+    partition: int | None = None
+    group: str | None = None
+    client_id: str | None = None
+    nth: int | None = None
+    times: int | None = None
 
 
-class FaultQuery(NamedTuple):
-    """A command that returns the status of a fault, and may remove it."""
+class RemoveFault(NamedTuple):
+    """A command that removes a fault, if it exists."""
 
-    fault_id: int
-    should_remove: bool
+    counter_path: str
 
 
-class FaultStatus(NamedTuple):
-    """The number of requests that a fault has affected, or the reason why its rule is invalid."""
+class SetClock(NamedTuple):
+    """A command that sets how far the broker's wall clock is ahead, and runs the work that has become due."""
 
-    fault_id: int
-    request_count: int
+    offset_ms: int
+
+
+class Compact(NamedTuple):
+    """A command that compacts the partitions of a topic that the broker leads."""
+
+    topic: str
+
+
+class WaitUntilSettled(NamedTuple):
+    """A command that waits until the broker has applied all changes of its cluster."""
+
+
+class CommandResult(NamedTuple):
+    """The reason why a command has failed, if it has, and whether its arguments are to blame."""
+
     error: str | None = None
+    is_invalid: bool = False
 
 
-FaultCommand = FaultRule | FaultQuery
-Message = StartRequest | StartupInfo | StartupFailure | FaultCommand | FaultStatus
+Command = AddFault | RemoveFault | SetClock | Compact | WaitUntilSettled
+Message = StartRequest | StartupInfo | StartupFailure | Command | CommandResult
 
 
 def encode_message(message: Message) -> bytes:

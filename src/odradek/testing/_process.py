@@ -10,19 +10,18 @@ import socket
 import subprocess
 import sys
 import threading
-from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 from odradek import _compiled
 from odradek.testing._messages import (
-    COMMAND_TIMEOUT_S,
     MAX_LINE_BYTES,
+    RESPONSE_TIMEOUT_S,
     STOP_TIMEOUT_S,
     BrokerFailed,
-    FaultCommand,
-    FaultStatus,
+    Command,
+    CommandResult,
     StartRequest,
     StartupInfo,
     decode_message,
@@ -60,12 +59,13 @@ class ReservedPort:
 class ProcessRunner:
     """Runs a broker in a child process. Can be started again after it stops."""
 
-    def __init__(self, temp_dir: Path, log_path: Path) -> None:
-        self._temp_dir = temp_dir
+    def __init__(self, log_path: Path) -> None:
         self._log_path = log_path
         self._process: subprocess.Popen[bytes] | None = None  # set from start to stop, even if the process has died
         self._channel: socket.socket | None = None  # the child detects our exit when this socket closes
         self._command_lock = threading.Lock()
+        self._pending_count = 0  # requests whose responses have not been read
+        self._received = b""
 
     @property
     def pid(self) -> int:
@@ -77,17 +77,23 @@ class ProcessRunner:
         """Whether the child process is alive."""
         return self._process is not None and self._process.poll() is None
 
-    def start(self, properties: Mapping[str, str], timeout_s: float) -> StartupInfo:
-        """Start the child and wait until it is ready, or raise BrokerFailed."""
+    def spawn(self, *modules: str) -> None:
+        """Create the child, which imports the broker and `modules` and then waits for `start`."""
         self._channel, child_socket = socket.socketpair()
-        environment = child_environment()
+        self._pending_count, self._received = 0, b""
+        command, environment = (*COMMAND, *modules), child_environment()
         with child_socket, self._log_path.open("ab") as log:
             # Use a new session so that Ctrl-C reaches only the parent, which then stops the broker.
             self._process = subprocess.Popen(
-                COMMAND, stdin=child_socket.fileno(), stdout=log, stderr=log, env=environment, start_new_session=True
+                command, stdin=child_socket.fileno(), stdout=log, stderr=log, env=environment, start_new_session=True
             )
+
+    def start(self, request: StartRequest, timeout_s: float) -> StartupInfo:
+        """Start the broker and wait until it is ready, or raise BrokerFailed."""
+        if self._process is None:
+            self.spawn()
         try:
-            response = self._request(StartRequest(dict(properties), str(self._temp_dir)), timeout_s)
+            response = self._request(request, timeout_s)
         except TimeoutError:
             self.kill()
             raise BrokerFailed(f"it was not ready within {timeout_s:g} s") from None
@@ -99,26 +105,30 @@ class ProcessRunner:
         status = self._wait_for_exit(STOP_TIMEOUT_S)
         raise BrokerFailed(response.reason if response is not None else f"its process {describe_exit_status(status)}")
 
-    def execute(self, command: FaultCommand) -> FaultStatus:
-        """Send a command to the child's fault injector, or raise BrokerFailed."""
+    def execute(self, command: Command) -> CommandResult:
+        """Send a command to the child, or raise BrokerFailed."""
         with self._command_lock:
             try:
-                status: FaultStatus | None = self._request(command, COMMAND_TIMEOUT_S)
+                status: CommandResult | None = self._request(command, RESPONSE_TIMEOUT_S)
             except OSError as error:
                 raise BrokerFailed(f"the broker did not respond: {error}") from None
         if status is None:
             raise BrokerFailed("the broker has exited")
         return status
 
-    def _request(self, request: StartRequest | FaultCommand, timeout_s: float) -> Any:
+    def _request(self, request: StartRequest | Command, timeout_s: float) -> Any:
         """Send a request and return the response, or None if the child exits first. May raise TimeoutError."""
         assert self._channel is not None
         self._channel.settimeout(timeout_s)
-        with suppress(ConnectionError):  # the child has exited, which the read below detects
+        with suppress(ConnectionError):  # the child has exited
             self._channel.sendall(encode_message(request))
-        with self._channel.makefile("rb") as incoming:
-            line = incoming.readline(MAX_LINE_BYTES)
-        return decode_message(line) if line else None
+            self._pending_count += 1
+            while data := self._channel.recv(MAX_LINE_BYTES):
+                *lines, self._received = (self._received + data).split(b"\n")
+                self._pending_count -= len(lines)
+                if not self._pending_count:  # earlier lines respond to calls that were interrupted
+                    return decode_message(lines[-1])
+        return None
 
     def stop(self) -> None:
         """Stop the child with SIGTERM and raise BrokerFailed unless it exits cleanly."""

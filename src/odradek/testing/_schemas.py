@@ -1,8 +1,9 @@
-"""The schema helpers of `EmbeddedBroker`. Imported on first use."""
+"""The schema helpers of `EmbeddedKafka`. Imported on first use."""
 
 from __future__ import annotations
 
 import json
+import threading
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any
@@ -13,22 +14,27 @@ from odradek.protocol.schemas.model import SchemaError
 from odradek.protocol.stored.schema_registry import SchemaDefinition, SchemaReference
 from odradek.testing._messages import BrokerFailed
 
+_lock = threading.Lock()
+"""A codec is not thread-safe, and `aio` may run several helpers concurrently."""
+
 
 @contextmanager
 def _report_errors() -> Iterator[None]:
     try:
-        yield
+        with _lock:
+            yield
     except SchemaError as error:
         raise BrokerFailed(str(error)) from None
 
 
 class SchemaHelper:
-    """See the corresponding methods of `EmbeddedBroker`."""
+    """See the corresponding methods of `EmbeddedKafka`."""
 
     def __init__(self, url: str, user_info: str, ca_file: str) -> None:
         with _report_errors():
             self._codec = SchemaCodec(HttpTransport(url, user_info=user_info, ca_file=ca_file))
 
+    @_report_errors()
     def close(self) -> None:
         self._codec.close()
 

@@ -1,6 +1,6 @@
 """The broker side of embedding: config loading, startup reporting and parent process monitoring.
 
-A child process reports its startup result on a socket, and then receives fault injection commands on it. End of file
+A child process reports its startup result on a socket, and then receives commands on it. End of file
 means that the parent has exited, so the broker shuts down and deletes its temporary directory. SIGTERM shuts it down
 and keeps the data.
 """
@@ -13,14 +13,16 @@ from collections.abc import Mapping
 from functools import partial
 
 from odradek.broker.network.transport import ReadPoller
+from odradek.broker.runtime.tasks import TaskOwner
 from odradek.broker.server.broker import Broker
 from odradek.broker.server.main import run as serve
 from odradek.config.errors import InvalidConfig
 from odradek.config.loader import LoadedConfig, validate_static_config
 from odradek.config.sources import SourcedValue
-from odradek.testing._injector import FaultInjector
+from odradek.testing._control import BrokerControl
 from odradek.testing._messages import (
     MAX_LINE_BYTES,
+    Command,
     Message,
     StartRequest,
     StartupFailure,
@@ -37,7 +39,9 @@ WILDCARD_TO_LOOPBACK = {"": "127.0.0.1", "0.0.0.0": "127.0.0.1", "::": "::1"}
 
 def load_embedded_config(properties: Mapping[str, str]) -> LoadedConfig:
     """Validate the properties, ignoring files and the environment, or raise InvalidConfig."""
-    return validate_static_config({name: SourcedValue(text, CONFIG_ORIGIN) for name, text in properties.items()})
+    config = validate_static_config({name: SourcedValue(text, CONFIG_ORIGIN) for name, text in properties.items()})
+    # Unlike `odradek serve`, an embedded broker accepts any replication factor.
+    return config._replace(warnings=tuple(w for w in config.warnings if not w.startswith("default.replication.factor")))
 
 
 def build_startup_info(broker: Broker, warnings: tuple[str, ...]) -> StartupInfo:
@@ -53,10 +57,11 @@ class ParentChannel:
 
     _poller: ReadPoller  # created on the event loop
 
-    def __init__(self, channel: socket.socket) -> None:
+    def __init__(self, channel: socket.socket, control: BrokerControl) -> None:
         self._channel = channel
         self._received = b""
-        self.injector = FaultInjector()
+        self._control = control
+        self._tasks = TaskOwner("commands")  # they end with the event loop
         self.warnings: tuple[str, ...] = ()
         self.is_disconnected = False
 
@@ -83,10 +88,13 @@ class ParentChannel:
             return
         *lines, self._received = (self._received + data).split(b"\n")
         for line in lines:
-            self._send(self.injector.execute(decode_message(line)))
+            self._tasks.spawn("command", self._execute(decode_message(line)))
+
+    async def _execute(self, command: Command) -> None:
+        self._send(await self._control.execute(command))
 
     def _on_disconnect(self, broker: Broker) -> None:
-        self.injector.clear()
+        self._control.injector.clear()
         self._poller.set_reader(None)
         self.is_disconnected = True
         broker.request_shutdown("parent process exited")
@@ -102,13 +110,14 @@ class ParentChannel:
 
 def run(request: StartRequest, channel: socket.socket) -> int:
     """Run a broker until shutdown is requested or the parent exits, and return the exit status."""
-    parent = ParentChannel(channel)
+    control = BrokerControl(request.clock_offset_ms, request.faults)
+    parent = ParentChannel(channel, control)
     try:
         resolver, parent.warnings = load_embedded_config(request.properties)
     except InvalidConfig as error:
         parent.on_failure(error.message)
         return 1
-    status = serve(resolver, parent, parent.injector.wrap_routes)
+    status = serve(resolver, parent, control.create_broker)
     if parent.is_disconnected:
         shutil.rmtree(request.temp_dir, ignore_errors=True)
     return status

@@ -4,6 +4,8 @@
 - `kafka_topic`: a unique topic or group name. The topic is auto-created on first use.
 - `fresh_kafka_broker`: private to one test, which may stop, kill and restart it.
 - `secure_kafka_broker`: shared like `kafka_broker`, but requires TLS and SASL and enforces ACLs.
+- `kafka_cluster`: three brokers that are private to one test. Needs PostgreSQL.
+- `kafka_cluster_postgres_url`: the PostgreSQL server of all clusters. Override it to use a running server.
 - `kafka_broker_config`: the config of all these brokers. Override it in `conftest.py` with scope="session".
 - `kafka_broker_topics`: the topics that all these brokers create at startup. Override it likewise.
 - `kafka_broker_schema_registry`: whether all these brokers have a schema registry. Override it likewise.
@@ -16,15 +18,16 @@ from __future__ import annotations
 import re
 import uuid
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import closing
 from typing import Any
 
 import pytest
 
 from odradek import _compiled, testing
+from odradek._extras import MissingExtra, require_extras
 
-LOG_TAIL_LINES = 40
 MAX_TEST_NAME_LENGTH = 100
-BROKER_FIXTURES = ("kafka_broker", "fresh_kafka_broker", "secure_kafka_broker")
+BROKER_FIXTURES = ("kafka_broker", "fresh_kafka_broker", "secure_kafka_broker", "kafka_cluster")
 
 
 @pytest.fixture(scope="session")
@@ -55,6 +58,7 @@ def kafka_broker(
     with testing.EmbeddedBroker(
         kafka_broker_config, topics=kafka_broker_topics, schema_registry=kafka_broker_schema_registry
     ) as broker:
+        broker.is_shared = True
         yield broker
 
 
@@ -68,6 +72,7 @@ def secure_kafka_broker(
     with testing.EmbeddedBroker(
         kafka_broker_config, topics=kafka_broker_topics, schema_registry=kafka_broker_schema_registry, secure=True
     ) as broker:
+        broker.is_shared = True
         yield broker
 
 
@@ -79,15 +84,48 @@ def fresh_kafka_broker(
     kafka_broker_schema_registry: bool | str,
 ) -> Iterator[testing.EmbeddedBroker]:
     """Provide a broker that is private to one test. The marker of the same name overrides its arguments."""
-    arguments: dict[str, Any] = {
-        "config": kafka_broker_config,
-        "topics": kafka_broker_topics,
-        "schema_registry": kafka_broker_schema_registry,
-    }
-    if marker := request.node.get_closest_marker("fresh_kafka_broker"):
-        arguments.update(marker.kwargs)
+    arguments = _apply_marker(
+        request, config=kafka_broker_config, topics=kafka_broker_topics, schema_registry=kafka_broker_schema_registry
+    )
     with testing.EmbeddedBroker(**arguments) as broker:
         yield broker
+
+
+@pytest.fixture(scope="session")
+def kafka_cluster_postgres_url() -> Iterator[str]:
+    """Provide a temporary PostgreSQL server, on which each `kafka_cluster` creates its own database."""
+    from odradek.testing.postgres import PostgresServer
+
+    try:
+        require_extras(cluster="EmbeddedCluster")
+        server = PostgresServer()
+    except (MissingExtra, testing.BrokerFailed) as error:
+        raise pytest.fail.Exception(str(error), pytrace=False) from None
+    with closing(server):
+        server.start()
+        yield server.private_url
+
+
+@pytest.fixture
+def kafka_cluster(
+    request: pytest.FixtureRequest,
+    kafka_broker_config: Mapping[str, str | int | float | bool],
+    kafka_broker_topics: Sequence[str | testing.Topic],
+    kafka_broker_schema_registry: bool | str,
+) -> Iterator[testing.EmbeddedCluster]:
+    """Provide a cluster that is private to one test. The marker of the same name overrides its arguments."""
+    arguments = _apply_marker(
+        request, config=kafka_broker_config, topics=kafka_broker_topics, schema_registry=kafka_broker_schema_registry
+    )
+    if "postgres_url" not in arguments:
+        arguments["postgres_url"] = request.getfixturevalue("kafka_cluster_postgres_url")
+    with testing.EmbeddedCluster(**arguments) as cluster:
+        yield cluster
+
+
+def _apply_marker(request: pytest.FixtureRequest, **arguments: Any) -> dict[str, Any]:
+    marker = request.node.get_closest_marker(request.fixturename)
+    return {**arguments, **(marker.kwargs if marker else {})}
 
 
 @pytest.fixture
@@ -98,7 +136,8 @@ def kafka_topic(request: pytest.FixtureRequest) -> str:
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Declare the marker."""
+    """Declare the markers."""
+    config.addinivalue_line("markers", "kafka_cluster(**arguments): EmbeddedCluster arguments for that fixture")
     config.addinivalue_line("markers", "fresh_kafka_broker(**arguments): EmbeddedBroker arguments for that fixture")
 
 
@@ -111,7 +150,7 @@ def pytest_runtest_setup() -> None:
 def pytest_runtest_teardown(item: pytest.Item) -> None:
     """Remove all faults before the fixtures are finalized, so that they affect neither cleanup nor the next test."""
     for name, broker in (getattr(item, "funcargs", None) or {}).items():
-        if name in BROKER_FIXTURES and isinstance(broker, testing.EmbeddedBroker):
+        if name in BROKER_FIXTURES and isinstance(broker, testing.EmbeddedKafka):
             broker.faults.clear()
 
 
@@ -122,6 +161,7 @@ def pytest_runtest_makereport(item: pytest.Item) -> Iterator[None]:
     report = outcome.get_result()  # type: ignore[attr-defined]
     if report.failed:
         for name, broker in getattr(item, "funcargs", {}).items():
-            if name in BROKER_FIXTURES:
-                log = "\n".join(broker.log_text.splitlines()[-LOG_TAIL_LINES:])
-                report.sections.append((f"Log of {name}", log))
+            if name in BROKER_FIXTURES and isinstance(broker, testing.EmbeddedKafka):
+                for node in broker._nodes:
+                    suffix = f", {node.name}" if len(broker._nodes) > 1 else ""
+                    report.sections.append((f"Log of {name}{suffix}", node.read_log_tail()))

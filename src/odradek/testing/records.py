@@ -18,13 +18,24 @@ class Topic:
     Attributes:
         name: The topic name.
         partitions: The partition count. None uses the broker's num.partitions.
+        replication_factor: Any value is accepted, and capped at the number of brokers. None uses the default.
         config: Topic configs, such as {"cleanup.policy": "compact"}.
     """
 
     name: str
     partitions: int | None = None
     _: KW_ONLY
+    replication_factor: int | None = None
     config: Mapping[str, ConfigValue] = field(default_factory=dict)
+
+
+@dataclass(frozen=True)
+class GroupMember:
+    """A member of a group, and its assignment as sorted (topic, partition) pairs."""
+
+    member_id: str
+    client_id: str
+    partitions: list[tuple[str, int]]
 
 
 @dataclass(init=False)
@@ -39,7 +50,7 @@ class Record:
         headers: A mapping, or (name, value) pairs if a name is repeated.
         partition: Overrides the partition. A record with neither key nor partition is written to partition 0.
         offset: Assigned by the broker, and ignored when producing.
-        timestamp_ms: Epoch milliseconds. None uses the current time when producing.
+        timestamp_ms: Epoch milliseconds. None uses the broker's current time when producing.
     """
 
     value: bytes | None

@@ -99,7 +99,7 @@ class ClientSettings:
 
 
 class BrokerCredentials:
-    """A new certificate and administrator password for one broker.
+    """A new certificate and administrator password for one broker or cluster.
 
     Args:
         directory: Where to write the CA certificate. Private keys are not written.
@@ -125,6 +125,20 @@ class BrokerCredentials:
             "listener.name.sasl_ssl.scram-sha-256.sasl.jaas.config": f"{LOGIN_MODULES[USER_MECHANISM]} required;",
             "authorizer.class.name": "org.apache.kafka.metadata.authorizer.StandardAuthorizer",
             "super.users": f"User:{ADMIN}",
+        }
+
+    def peer_properties(self) -> dict[str, str]:
+        """Return the further configs with which brokers log in to each other as the administrator."""
+        password = _quote(self.admin_password)
+        return {
+            "ssl.truststore.type": "PEM",
+            "ssl.truststore.location": str(self.ca_file),
+            "inter.broker.listener.name": SECURITY_PROTOCOL,
+            "sasl.mechanism.inter.broker.protocol": ADMIN_MECHANISM,
+            "listener.name.sasl_ssl.plain.sasl.jaas.config": (
+                f"{LOGIN_MODULES[ADMIN_MECHANISM]} required username={ADMIN} password={password} "
+                f"user_{ADMIN}={password};"
+            ),
         }
 
 

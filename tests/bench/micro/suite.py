@@ -1,6 +1,7 @@
 """Measures single features of one broker, each part with its own targets. Select parts with --only."""
 
 from tests.bench.micro import (
+    fixtures,
     footprint,
     groups,
     maintenance,
@@ -14,6 +15,7 @@ from tests.bench.micro import (
 
 PARTS = {
     "footprint": footprint.run,
+    "fixtures": fixtures.run,
     "produce": throughput.run_produce,
     "fetch": throughput.run_fetch,
     "recovery": recovery.run,

@@ -20,8 +20,9 @@ from odradek.broker.cluster.schema import ensure_schema
 from odradek.broker.cluster.writer import Writer
 from odradek.broker.runtime import addresses
 from odradek.broker.tools.migration.session import TOOL_NODE_ID, begin_import, complete_import
+from odradek.testing.postgres import USER
 from tests.support.history.nemesis import ReplicatedPostgres
-from tests.support.postgres import USER, Postgres
+from tests.support.postgres import Postgres
 from tests.support.proxies import TcpProxy
 
 

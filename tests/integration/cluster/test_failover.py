@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 from confluent_kafka import Consumer, KafkaError, Message, Producer
 
+from odradek.testing.postgres import USER
 from tests.support import batches
 from tests.support.broker import READY_LINE
 from tests.support.clients.base import ProducerRecord
@@ -21,7 +22,7 @@ from tests.support.cluster import SESSION_TIMEOUT_MS, TIMEOUT_S, Cluster, Cluste
 from tests.support.history.nemesis import ReplicatedPostgres
 from tests.support.http_client import http_get
 from tests.support.network_namespace import run_in_private_network
-from tests.support.postgres import USER, find_program
+from tests.support.postgres import find_program
 from tests.support.proxies import TcpProxy
 from tests.support.raw_client import ConnectionClosed, eventually, produce_values
 from tests.support.seaweedfs import SeaweedFS, require_weed

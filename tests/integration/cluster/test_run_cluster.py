@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-import glob
-import runpy
-import shutil
 import signal
 import socket
 import subprocess
@@ -68,11 +65,3 @@ def test_records_survive_a_rerun(tmp_path: Path) -> None:
     with run_cluster(tmp_path, ports) as bootstrap:
         arguments = ("--topic", "t", "--partition", "0", "--offset", "earliest", "--max-messages", "1")
         assert cli.run("consume", *arguments, bootstrap=bootstrap) == "kept\n"
-
-
-def test_missing_postgres_is_explained(monkeypatch: pytest.MonkeyPatch) -> None:
-    script = runpy.run_path(str(SCRIPT))
-    monkeypatch.setattr(shutil, "which", lambda name: None)
-    monkeypatch.setattr(glob, "glob", lambda pattern: [])
-    with pytest.raises(script["Failure"], match="install postgresql"):
-        script["find_postgres_programs"]()

@@ -16,9 +16,9 @@ import struct
 from collections import Counter
 from collections.abc import Callable
 
+from odradek.testing.postgres import USER
 from tests.simulation.runtime.kernel import Process
 from tests.simulation.runtime.network import Network, SimulatedSockets, Socket
-from tests.support.postgres import USER
 
 PORT = 5432
 KEEPALIVE_TIMEOUT_S = 7_200 + 9 * 75

@@ -17,11 +17,12 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import NamedTuple
 
+from odradek.testing.postgres import USER
 from tests.support.broker import BrokerProcess
 from tests.support.cluster import TIMEOUT_S, Cluster
 from tests.support.history.workload import SHORT_GROUP_TIMEOUTS
 from tests.support.ports import free_port
-from tests.support.postgres import USER, Postgres
+from tests.support.postgres import Postgres
 from tests.support.proxies import TcpProxy
 from tests.support.raw_client import eventually
 from tests.support.seaweedfs import S3Location

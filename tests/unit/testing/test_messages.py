@@ -10,7 +10,7 @@ from odradek.testing._messages import StartRequest, StartupFailure, StartupInfo,
 @pytest.mark.parametrize(
     "message",
     [
-        StartRequest({"listeners": "PLAINTEXT://127.0.0.1:1", "odd": "a=b\nc"}, "/tmp/x"),
+        StartRequest({"listeners": "PLAINTEXT://127.0.0.1:1", "odd": "a=b\nc"}, "/tmp/x", 5, []),
         StartupInfo("127.0.0.1:1", None, ["Unknown configuration key"]),
         StartupFailure("Invalid value ä for\nconfiguration"),
     ],

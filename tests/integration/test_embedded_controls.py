@@ -1,0 +1,216 @@
+"""The clock, retention, compaction and group helpers behave alike on an embedded broker and an embedded cluster."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+from collections.abc import Iterator
+from contextlib import closing
+from datetime import timedelta
+
+import pytest
+from aiokafka import AIOKafkaConsumer
+from confluent_kafka import Consumer, KafkaException, Producer, TopicPartition
+from confluent_kafka.admin import AdminClient, NewPartitions, NewTopic
+from kafka import KafkaProducer
+
+from odradek.testing import BrokerFailed, EmbeddedBroker, EmbeddedCluster, EmbeddedKafka, GroupMember, Record, Topic
+from tests.support.raw_client import RawClient, eventually
+from tests.support.streams_groups import IMMEDIATE_ASSIGNMENT, RawStreamsMember, internal_topic, subtopology, topology
+
+TIMEOUT_S = 60
+HOUR_MS = 3_600_000
+CONFIG = {
+    **IMMEDIATE_ASSIGNMENT,
+    "group.share.assignment.interval.ms": 0,
+    "share.coordinator.state.topic.num.partitions": 1,
+    "default.replication.factor": 3,
+    "min.insync.replicas": 2,
+    "offsets.topic.num.partitions": 3,
+    "transaction.state.log.num.partitions": 3,
+    "transaction.abort.timed.out.transaction.cleanup.interval.ms": HOUR_MS,
+}
+DECLARED = [Topic("declared", replication_factor=3, config={"min.insync.replicas": 2})]
+
+
+@pytest.fixture(scope="module", params=["broker", pytest.param("cluster", marks=pytest.mark.external)])
+def embedded(request: pytest.FixtureRequest) -> Iterator[EmbeddedKafka]:
+    if request.param == "broker":
+        instance = EmbeddedBroker(CONFIG, topics=DECLARED, in_process=True)
+    else:
+        url = request.getfixturevalue("postgres").url()
+        instance = EmbeddedCluster(CONFIG, size=2, topics=DECLARED, postgres_url=url)
+    with instance:
+        yield instance
+        assert " ERROR " not in instance.log_text and "restarting" not in instance.log_text
+
+
+def reopen(embedded: EmbeddedKafka, topic: str) -> None:
+    """Make the broker load a topic's first partition from durable storage."""
+    embedded.move_leader(topic) if isinstance(embedded, EmbeddedCluster) else embedded.restart()
+
+
+def read_texts(embedded: EmbeddedKafka, topic: str) -> list[str | None]:
+    return [record.text for record in embedded.read(topic)]
+
+
+def test_production_topic_definitions(embedded: EmbeddedKafka):
+    embedded.create_topic("by-helper", 2, replication_factor=3)
+    admin = AdminClient({"bootstrap.servers": embedded.bootstrap_servers})
+    admin.create_topics([NewTopic("by-admin", 2, 3, config={"min.insync.replicas": "2"})])["by-admin"].result()
+    admin.create_partitions([NewPartitions("by-admin", 3)])["by-admin"].result()
+    with closing(KafkaProducer(bootstrap_servers=embedded.bootstrap_servers, acks="all")) as producer:
+        for topic in ("declared", "by-helper", "by-admin", "automatic"):
+            assert producer.send(topic, b"a").get(TIMEOUT_S).offset == 0
+
+
+def connect_to_coordinator(embedded: EmbeddedKafka, group: str) -> RawClient:
+    assert embedded.committed_offsets(group) == {}  # also waits for the coordinator
+    index = embedded.coordinator(group=group) - 1 if isinstance(embedded, EmbeddedCluster) else 0
+    host, port = embedded.bootstrap_servers.split(",")[index].split(":")
+    return RawClient((host, int(port)))
+
+
+def test_streams_group_with_replicated_internal_topics_becomes_stable(embedded: EmbeddedKafka, unique: str):
+    changelog = internal_topic(f"{unique}-changelog", replication_factor=3, min_insync_replicas="2")
+    with connect_to_coordinator(embedded, unique) as client:
+        member = RawStreamsMember(client, unique, "member")
+        member.join(topology(subtopology("0", "declared", changelogs=[changelog])))
+        eventually(lambda: member.heartbeat() and member.active, timeout_s=TIMEOUT_S)
+    assert [each.partitions for each in embedded.wait_for_stable_group(unique)] == [[("declared", 0)]]
+
+
+@pytest.mark.parametrize(
+    ("api", "join"),
+    [
+        ("share_group_heartbeat", {}),
+        ("consumer_group_heartbeat", {"rebalance_timeout_ms": 60_000, "topic_partitions": []}),
+    ],
+)
+def test_group_is_stable_only_with_its_assignment(embedded: EmbeddedKafka, unique: str, api: str, join: dict):
+    fields = {"group_id": unique, "member_id": "member", "subscribed_topic_names": ["declared"]}
+    with connect_to_coordinator(embedded, unique) as client:
+        epochs = [client.request(api, 1, member_epoch=0, **fields, **join).member_epoch]
+
+        def check_or_heartbeat() -> list[GroupMember]:
+            try:
+                return embedded.wait_for_stable_group(unique, timeout_s=0)
+            except TimeoutError:
+                epochs.append(client.request(api, 1, member_epoch=epochs[-1], **fields).member_epoch)
+                return []
+
+        assert [each.partitions for each in eventually(check_or_heartbeat, timeout_s=TIMEOUT_S)] == [[("declared", 0)]]
+
+
+def test_retention_by_time_splits_the_active_segment(embedded: EmbeddedKafka, unique: str):
+    embedded.create_topic(unique, 2, config={"retention.ms": 3 * HOUR_MS})
+    embedded.produce(unique, "old", Record("old", partition=1))
+    for expected in (["old", "new", "old"], ["new", "new"]):
+        embedded.advance_clock(timedelta(hours=2))
+        embedded.produce(unique, "new")
+        embedded.run_retention(unique)
+        assert read_texts(embedded, unique) == expected
+    reopen(embedded, unique)
+    with closing(Consumer({"bootstrap.servers": embedded.bootstrap_servers, "group.id": unique})) as consumer:
+        assert [consumer.get_watermark_offsets(TopicPartition(unique, i), TIMEOUT_S) for i in (0, 1)] == [
+            (1, 3),
+            (1, 1),
+        ]
+
+
+def test_retention_by_size(embedded: EmbeddedKafka, unique: str):
+    embedded.create_topic(unique, config={"retention.ms": -1, "retention.bytes": 1500})
+    for _ in range(4):
+        embedded.produce(unique, "x" * 1000)
+    reopen(embedded, unique)
+    embedded.run_retention(unique)
+    assert [record.offset for record in embedded.read(unique)] == [2, 3]
+    with pytest.raises(BrokerFailed, match="compact"):
+        embedded.run_compaction(unique)
+
+
+def test_compaction_respects_the_lag_and_expires_tombstones(embedded: EmbeddedKafka, unique: str):
+    config = {"cleanup.policy": "compact", "min.compaction.lag.ms": HOUR_MS, "min.cleanable.dirty.ratio": 1}
+    embedded.create_topic(unique, 2, config=config)
+    values = ["a1", "b1", "a2", None]
+    embedded.produce(unique, *(Record(value, key=key, partition=0) for key, value in zip("abab", values, strict=True)))
+    for hours, expected in ((0, values), (2, ["a2", None]), (25, ["a2"])):
+        embedded.advance_clock(timedelta(hours=hours))
+        embedded.run_compaction(unique)
+        reopen(embedded, unique)
+        assert read_texts(embedded, unique) == expected
+
+
+def test_clock_delivers_scheduled_records_and_validates_timestamps(embedded: EmbeddedKafka, unique: str):
+    embedded.create_topic(scheduled := f"{unique}-scheduled", config={"delivery.mode": "scheduled"})
+    due, later = (Record(str(hours), timestamp_ms=embedded.now_ms + hours * HOUR_MS) for hours in (2, 4))
+    embedded.produce(scheduled, due, later)
+    assert embedded.read(scheduled) == []
+    with pytest.raises(BrokerFailed, match=r"(?i)timestamp"):
+        embedded.produce(unique, due)
+    embedded.advance_clock(timedelta(hours=3))
+    embedded.run_retention(scheduled)
+    assert embedded.read(scheduled) == [due]
+    embedded.produce(unique, due)
+    with pytest.raises(ValueError, match="negative"):
+        embedded.advance_clock(-1)
+
+
+def test_clock_aborts_a_transaction(embedded: EmbeddedKafka, unique: str):
+    embedded.create_topic(unique)
+    transaction = {"transactional.id": unique, "transaction.timeout.ms": 900_000}
+    producer = Producer({"bootstrap.servers": embedded.bootstrap_servers, **transaction})
+    producer.list_topics(unique, TIMEOUT_S)
+    producer.init_transactions(TIMEOUT_S)
+    producer.begin_transaction()
+    producer.produce(unique, b"aborted")
+    assert producer.flush(TIMEOUT_S) == 0
+    embedded.produce(unique, "blocked")
+    for seconds, expected in ((300, []), (601, ["blocked"])):
+        embedded.advance_clock(seconds)
+        assert read_texts(embedded, unique) == expected
+    with pytest.raises(KafkaException, match="FENCED"):
+        producer.commit_transaction(TIMEOUT_S)
+
+
+async def test_clock_expires_offsets_but_keeps_members(embedded: EmbeddedKafka, unique: str):
+    """The consumer shares the test's event loop, so it would make no progress if `aio` blocked."""
+    aio = embedded.aio
+    await aio.produce_json(unique, {"id": "a"}, {"id": "b"}, key=lambda value: value["id"])
+    assert await aio.read_json(unique) == [{"id": "a"}, {"id": "b"}]
+    with pytest.raises(TimeoutError, match="does not exist"):
+        await aio.wait_for_stable_group(unique, timeout_s=0)
+    consumer = AIOKafkaConsumer(
+        unique,
+        bootstrap_servers=embedded.bootstrap_servers,
+        group_id=unique,
+        client_id="app",
+        auto_offset_reset="earliest",
+        enable_auto_commit=False,
+        session_timeout_ms=30_000,
+    )
+    try:
+        (member,), _ = await asyncio.gather(aio.wait_for_stable_group(unique, timeout_s=TIMEOUT_S), consumer.start())
+        assert (member.client_id, member.partitions) == ("app", [(unique, 0)])
+        with pytest.raises(TimeoutError):
+            await aio.wait_for_stable_group(unique, members=2, timeout_s=0)
+        record = await consumer.getone()
+        assert (record.key, record.value) == (b"a", b'{"id": "a"}')
+        with embedded.faults.error("OffsetCommit", "COORDINATOR_LOAD_IN_PROGRESS", group=unique, nth=1) as fault:
+            await asyncio.gather(fault.aio.wait(), consumer.commit())
+        await aio.advance_clock(timedelta(days=8))
+        assert await aio.wait_for_stable_group(unique, timeout_s=0) == [member]
+    finally:
+        await consumer.stop()
+    for days, expected in ((6, {(unique, 0): 1}), (2, {})):
+        await aio.advance_clock(timedelta(days=days))
+        assert await aio.committed_offsets(unique) == expected
+
+
+@pytest.mark.parametrize("kind", [EmbeddedBroker, EmbeddedCluster])
+def test_every_method_can_be_awaited(kind: type[EmbeddedKafka]):
+    for target in (kind(), kind().faults):
+        for name, method in inspect.getmembers(type(target), inspect.isfunction):
+            if not name.startswith("_"):
+                assert inspect.iscoroutinefunction(coroutine := getattr(type(target.aio), name))
+                assert inspect.signature(coroutine) == inspect.signature(method)
