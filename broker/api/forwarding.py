@@ -24,7 +24,14 @@ from odradek.broker.network.socket_server import SocketServer
 from odradek.broker.runtime.fair_semaphore import FairSemaphore
 from odradek.broker.runtime.limits import ResourceLimits
 from odradek.broker.runtime.timeouts import timeout
-from odradek.broker.security.acl import ANONYMOUS_PRINCIPAL, CLUSTER_ACTION, CLUSTER_RESOURCE_NAME, get_tenant
+from odradek.broker.schemas.subjects import SCHEMA_ID_LOOKUP
+from odradek.broker.security.acl import (
+    ANONYMOUS_PRINCIPAL,
+    CLUSTER_ACTION,
+    CLUSTER_RESOURCE_NAME,
+    PRINCIPAL_WITHOUT_ACLS,
+    get_tenant,
+)
 from odradek.protocol.api_keys import ApiKey
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.headers import SIZE_PREFIX_BYTES
@@ -39,12 +46,12 @@ FORWARDED_APIS = frozenset(key for key, route in ROUTES.items() if route.is_forw
 CONSOLE_READ_PREFIX = b"\xff\xff"
 """In place of an API key, marks the content of an Envelope as a call of a console reader (`console.peers`)."""
 SCHEMA_REGISTRY_PREFIX = b"\xff\xfe"
-"""Likewise marks a request to the schema registry (`registry.service`)."""
-_SCHEMA_LOOKUP = re.compile(SCHEMA_REGISTRY_PREFIX + rb"GET /schemas/ids/\d{1,10}/subjects\?onlySubject=[\w.-]+\n")
+"""In place of an API key, marks a request to the schema registry (`registry.service`)."""
+_SCHEMA_LOOKUP_TARGET = SCHEMA_ID_LOOKUP.replace("?", r"\?").format(schema_id=r"\d{1,10}", subject=r"[\w.-]+")
+_SCHEMA_LOOKUP = re.compile(SCHEMA_REGISTRY_PREFIX + f"GET {_SCHEMA_LOOKUP_TARGET}\n".encode())
 """The request of `SchemaIdCache`, which never waits for a schema process."""
 _SERVICE_NAMES = {CONSOLE_READ_PREFIX: "console", SCHEMA_REGISTRY_PREFIX: "schema registry"}
 _MAX_UNVERIFIED_PRINCIPAL_LENGTH = 1024
-_PRINCIPAL_WITHOUT_ACLS = "User:\0"
 
 
 class ForwardingError(Exception):
@@ -58,7 +65,7 @@ class RequestForwarder:
         socket_server: Serves the requests for this broker.
         peers: Reaches the other brokers.
         read_console: Given a call, a principal and a host, runs a console reader and returns the encoded reply.
-        limits: Has the slots for the requests that this broker executes.
+        limits: Provides the slots for the requests that this broker executes.
         serve_registry: Like `read_console`, for the schema registry.
     """
 
@@ -144,7 +151,6 @@ class RequestForwarder:
             return await _receive(sock, size)
 
     async def _send_to_peer(self, frame: bytes, principal: str, host: str, node_id: int) -> bytes:
-
         envelope = EnvelopeRequest(
             request_data=frame, request_principal=principal.encode(), client_host_address=ip_address(host).packed
         )
@@ -210,6 +216,6 @@ def _may_forward(context: RequestContext) -> bool:
         context.is_authorized(CLUSTER_ACTION)
         and context.principal != ANONYMOUS_PRINCIPAL
         and not authorizer.authorize(
-            _PRINCIPAL_WITHOUT_ACLS, context.client_host, CLUSTER_ACTION, CLUSTER_RESOURCE_NAME, None
+            PRINCIPAL_WITHOUT_ACLS, context.client_host, CLUSTER_ACTION, CLUSTER_RESOURCE_NAME, None
         )
     )

@@ -1,6 +1,6 @@
 """The table of supported APIs, from which the dispatchers, the ApiVersions response and the reference page are derived.
 
-An API supports all versions of its schema (`protocol.api_keys.VERSIONS`), unless its row gives other limits. See
+An API supports all versions of its schema (`protocol.api_keys.VERSIONS`), unless its row sets other limits. See
 `Route` for the options.
 """
 
@@ -148,7 +148,7 @@ _TABLE = (
         acl.TOPIC_DESCRIBE,
         is_on_controller=True,
     ),
-    _route(ApiKey.DELETE_RECORDS, DeleteRecordsApi.delete_records, acl.TOPIC_DELETE),
+    _route(ApiKey.DELETE_RECORDS, DeleteRecordsApi.delete_records, acl.TOPIC_DELETE, is_forwardable=True),
     _route(
         ApiKey.INIT_PRODUCER_ID,
         InitProducerIdApi.init_producer_id,
@@ -229,7 +229,7 @@ _TABLE = (
     _route(ApiKey.RENEW_DELEGATION_TOKEN, DisabledApis.access_delegation_token, is_on_controller=True),
     _route(ApiKey.EXPIRE_DELEGATION_TOKEN, DisabledApis.access_delegation_token, is_on_controller=True),
     _route(ApiKey.DESCRIBE_DELEGATION_TOKEN, DisabledApis.access_delegation_token, is_on_controller=True),
-    _route(ApiKey.DELETE_GROUPS, GroupAdminApi.delete_groups, acl.GROUP_DELETE),
+    _route(ApiKey.DELETE_GROUPS, GroupAdminApi.delete_groups, acl.GROUP_DELETE, is_forwardable=True),
     _route(ApiKey.ELECT_LEADERS, ElectLeadersApi.elect_leaders, acl.CLUSTER_ALTER, is_on_controller=True),
     _route(
         ApiKey.INCREMENTAL_ALTER_CONFIGS,

@@ -12,7 +12,15 @@ from typing import Any, NamedTuple
 from odradek.broker.client.cluster import PartitionResult, TopicPartition, group_by_topic
 from odradek.broker.client.errors import single_result
 from odradek.protocol.messages import alter_share_group_offsets as alter_share
-from odradek.protocol.messages import create_topics, describe_configs, fetch, list_offsets, offset_fetch, produce
+from odradek.protocol.messages import (
+    create_topics,
+    delete_records,
+    describe_configs,
+    fetch,
+    list_offsets,
+    offset_fetch,
+    produce,
+)
 from odradek.protocol.messages import describe_share_group_offsets as describe_share
 from odradek.protocol.messages import incremental_alter_configs as alter_configs
 from odradek.protocol.messages import offset_commit as commit
@@ -51,6 +59,23 @@ class SharePartitionInfo(NamedTuple):
 
 
 # --- records
+
+
+def build_delete_records(
+    offsets: Mapping[TopicPartition, int], *, timeout_ms: int
+) -> delete_records.DeleteRecordsRequest:
+    """Return a request that deletes the records before `offsets`. The offset -1 stands for the high watermark."""
+    topics = [
+        delete_records.DeleteRecordsTopic(
+            name=name,
+            partitions=[
+                delete_records.DeleteRecordsPartition(partition_index=i, offset=offsets[TopicPartition(name, i)])
+                for i in indexes
+            ],
+        )
+        for name, indexes in group_by_topic(offsets).items()
+    ]
+    return delete_records.DeleteRecordsRequest(topics=topics, timeout_ms=timeout_ms)
 
 
 def build_list_offsets(

@@ -12,6 +12,7 @@ from typing import Final, NamedTuple
 WILDCARD: Final = "*"
 WILDCARD_PRINCIPAL: Final = "User:*"
 ANONYMOUS_PRINCIPAL: Final = "User:ANONYMOUS"
+PRINCIPAL_WITHOUT_ACLS: Final = "User:\0"
 CLUSTER_RESOURCE_NAME: Final = "kafka-cluster"
 
 
@@ -131,6 +132,14 @@ SUPPORTED_PERMISSIONS: Final[Mapping[ResourceType, tuple[Permission, ...]]] = {
     ),
 }
 """The permissions that an authorized-operations field reports (KIP-430)."""
+
+VALID_OPERATIONS: Final[Mapping[ResourceType, tuple[AclOperation, ...]]] = {
+    **{type_: tuple(row.operation for row in rows) for type_, rows in SUPPORTED_PERMISSIONS.items()},
+    ResourceType.TRANSACTIONAL_ID: (AclOperation.WRITE, AclOperation.DESCRIBE, AclOperation.TWO_PHASE_COMMIT),
+    ResourceType.DELEGATION_TOKEN: (AclOperation.DESCRIBE,),
+    ResourceType.USER: (AclOperation.CREATE_TOKENS, AclOperation.DESCRIBE_TOKENS),
+}
+"""The operations besides ALL that an ACL can have, by resource type."""
 
 ALL_AUTHORIZED_OPERATIONS: Final[Mapping[ResourceType, int]] = {
     resource_type: sum(1 << permission.operation for permission in permissions)

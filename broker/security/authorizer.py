@@ -62,6 +62,7 @@ class StandardAuthorizer:
     """
 
     def __init__(self, config: AuthorizerConfig, audit: AuditLog) -> None:
+        self._config = config
         self._super_users = config.super_users
         self._allows_by_default = config.allow_everyone_if_no_acl_found
         self._audit = audit
@@ -101,6 +102,15 @@ class StandardAuthorizer:
         self._acls = acls
         self._decisions.clear()
         self.epoch += 1
+
+    def copy_with(self, acls: Iterable[Acl]) -> StandardAuthorizer:
+        """Return an authorizer with the same settings and only `acls`, to try out a change.
+
+        Another thread may call this, and use the copy for decisions that are not audited.
+        """
+        copy = StandardAuthorizer(self._config, self._audit)
+        copy.update({b"%d" % index: acl for index, acl in enumerate(acls)})
+        return copy
 
     def is_super_user(self, principal: str) -> bool:
         """Return whether a principal is in super.users."""
@@ -148,7 +158,7 @@ class StandardAuthorizer:
         """
         if principal in self._super_users:
             return True
-        host = _to_java_address(host)
+        host = to_java_address(host)
         if not self._evaluate(principal, host, permission, ""):  # only the wildcard matches an empty name
             return False
         if (permission.resource_type, PatternType.LITERAL, WILDCARD) not in self._by_pattern:
@@ -189,9 +199,9 @@ class StandardAuthorizer:
         if principal in self._super_users:
             is_allowed = True
         elif name is None:
-            is_allowed = self._evaluate_by_resource_type(principal, _to_java_address(host), permission)
+            is_allowed = self._evaluate_by_resource_type(principal, to_java_address(host), permission)
         else:
-            is_allowed = self._evaluate(principal, _to_java_address(host), permission, name)
+            is_allowed = self._evaluate(principal, to_java_address(host), permission, name)
         if name is None or len(name) <= MAX_CACHED_NAME_LENGTH:
             if len(self._decisions) >= MAX_CACHED_DECISIONS:
                 self._decisions.clear()
@@ -298,7 +308,7 @@ class StandardAuthorizer:
 
 
 @lru_cache(maxsize=1024)
-def _to_java_address(host: str) -> str:
+def to_java_address(host: str) -> str:
     """Format an address as Java does, because Kafka compares hosts as strings: "::1" is "0:0:0:0:0:0:0:1"."""
     if ":" not in host:
         return host

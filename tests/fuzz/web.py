@@ -17,7 +17,7 @@ from urllib.request import Request, urlopen
 
 from tqdm import tqdm
 
-from odradek.broker.security.acl import TOPIC_WRITE
+from odradek.broker.security.acl import TOPIC_WRITE, AclOperation
 from odradek.broker.web.console import FormPath
 from odradek.broker.web.console.records.query import RecordQuery
 from odradek.broker.web.registry.api import ROUTES as REGISTRY_ROUTES
@@ -37,7 +37,7 @@ from tests.support.tls import store_properties
 from tests.support.tokens import TokenIssuer
 
 NAME = "fuzzed"
-"""Of the topic, the group and the subject."""
+"""Of the topic, the group, the subject and a SCRAM user."""
 _MARKUP = "<fuzz>"
 _VALUES = (
     *("", "0", "1", "-1", "2", str(2**31), str(2**63 - 1), str(2**63), str(-(2**63) - 1), "9" * 400, "9" * 5000),
@@ -120,6 +120,7 @@ class _Sender:
     def __init__(self, broker: BrokerProcess, rng: Random) -> None:
         self._address = (broker.host, broker.http_port)
         self._registry_address = (broker.host, get_registry_port(broker))
+        self._broker = broker
         self._rng = rng
         self._tls = create_tls_context()
         self._routes = [*HTTP_ROUTES, *(route for route in HTTP_ROUTES if "*" in route)]
@@ -128,6 +129,9 @@ class _Sender:
         self._fields["/topics/*/record"] = {"partition": ["0"], "offset": ["0", "1", "2", "3"]}
         self._fields["/schema"] = {name: ["", "1", "2"] for name in ("id", "version", "compare")}
         self._fields["/schema"]["subject"] = [f"{NAME}-value"]
+        self._fields[FormPath.NEW_ACL] = {"principal": [f"User:{NAME}"], "resource_name": [NAME]}
+        for route in (FormPath.NEW_USER, FormPath.USER, FormPath.DELETE_USER):
+            self._fields[route] = {name: [NAME] for name in ("name", "password", "repeated_password")}
         self._wrong_logins = ("", basic("admin", "wrong"), "Basic ", f"Bearer {TokenIssuer().sign('admin')}")
 
     def read_usage(self) -> dict[bytes, bytes]:
@@ -160,6 +164,11 @@ class _Sender:
             assert _MARKUP.encode() not in body, f"markup is not escaped: {request!r:.2000}"
             if status == 200:
                 self._learn(self._fields[route], body.decode())
+                if digests := re.findall(r"digest=(\w+)", body.decode()):
+                    self._fields[FormPath.DELETE_ACL]["digest"] = digests
+        if route == FormPath.DELETE_GROUP and status == 303:  # the other routes need the group
+            with self._broker.connect() as client:
+                commit(client, NAME, NAME, 0)
         return f"{status // 100}xx"
 
     def _build_request(self, route: str, authorization: str) -> bytes:
@@ -174,7 +183,7 @@ class _Sender:
         fields = {
             name: rng.choice(_VALUES if rng.random() < rate else values)
             for name, values in self._fields[route].items()
-            if rng.random() < 0.85
+            if rng.random() < (0.1 if name in AclOperation.__members__ else 0.85)  # few operations fit together
         }
         body = urlencode(fields, errors="surrogateescape")
         if method != "POST":

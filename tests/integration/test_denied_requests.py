@@ -255,5 +255,10 @@ def test_denied_action_stays_on_the_broker_that_authorizes_it(node: Node) -> Non
         grown = {"name": TOPIC, "count": 3, "assignments": assignments}
         assert not admin.request("create_partitions", 3, topics=[grown], **requests.TIMEOUT).results[0].error_code
     form = f"name={MISSING}&partition=2&confirmation={TOPIC}&topic_id={node.topic_ids[TOPIC].hex()}"
-    for route in (FormPath.NEW_TOPIC, FormPath.DELETE_TOPIC, FormPath.PRODUCE):
+    form += "&count=9&plan=2_0_1_1&password=x&repeated_password=x"
+    form += "&principal=User:observer&permission_type=ALLOW&resource_type=CLUSTER&ALL=on"
+    for route in (
+        *(FormPath.NEW_TOPIC, FormPath.DELETE_TOPIC, FormPath.PRODUCE, FormPath.DELETE_RECORDS),
+        *(FormPath.ADD_PARTITIONS, FormPath.NEW_ACL, FormPath.NEW_USER),
+    ):
         assert request_page(node, "observer", route.replace("*", TOPIC), form) == (422, {"_send_locally": 1})

@@ -160,7 +160,7 @@ def test_operator_finds_the_heaviest_tenant_and_raises_its_share_or_the_limit(br
         eventually(lambda: "tenant='127.0.0.1'" in broker.log_text(), what="warning")
         [row] = [row for row in json.loads(broker.http_get("/status.json"))["tenant_usage"] if row["limit"] == limit]
         assert (row["tenant"], row["allowed"]) == ("127.0.0.1", 15_000)
-        assert "<td>127.0.0.1</td>" in broker.http_get("/")
+        assert '"Tenant" class="text">127.0.0.1</td>' in broker.http_get("/")
 
         assert alter_configs(client, "", {overrides: "127.0.0.1:101"}, resource_type=BROKER).error_code != 0
         assert (

@@ -18,6 +18,7 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
 from tests.support import batches, fork_server, java, segment_files, tool_host
+from tests.support.http_client import decode_page
 from tests.support.ports import free_port
 from tests.support.raw_client import RawClient
 from tests.support.routing_client import GROUP_KEY, RoutingClient
@@ -259,8 +260,7 @@ class BrokerProcess:
     def http_get(self, path: str) -> str:
         """GET a path from the monitoring listener and return the body."""
         with urllib.request.urlopen(f"http://{self.host}:{self.http_port}{path}", timeout=10) as response:
-            body: bytes = response.read()
-        return body.decode("utf-8")
+            return decode_page(response.read())
 
     def resident_bytes(self) -> int:
         """Return the resident set size of the running process."""

@@ -28,6 +28,11 @@ def basic(user: str, password: str) -> str:
     return "Basic " + base64.b64encode(f"{user}:{password}".encode()).decode()
 
 
+def decode_page(body: bytes) -> str:
+    """Decode a response without the break points in long names, so that a test finds a name or a leaked secret."""
+    return body.decode().replace("<wbr>", "")
+
+
 def http_get(port: int, path: str, authorization: str = "", *, tls: ssl.SSLContext | None = None) -> HttpResult:
     """Send a GET request to a loopback port."""
     connection = (
@@ -38,4 +43,4 @@ def http_get(port: int, path: str, authorization: str = "", *, tls: ssl.SSLConte
     with closing(connection):
         connection.request("GET", path, headers={"Authorization": authorization} if authorization else {})
         response = connection.getresponse()
-        return HttpResult(response.status, response.read().decode(), response.getheader("WWW-Authenticate"))
+        return HttpResult(response.status, decode_page(response.read()), response.getheader("WWW-Authenticate"))

@@ -12,7 +12,7 @@ from odradek.broker.client.client import ClusterClient
 from odradek.broker.client.errors import ClientError, raise_for_error
 from odradek.broker.security.acl import (
     CLUSTER_RESOURCE_NAME,
-    SUPPORTED_PERMISSIONS,
+    VALID_OPERATIONS,
     WILDCARD,
     AclOperation,
     AclPermissionType,
@@ -45,12 +45,6 @@ ENTRY_OPTIONS = ("producer", "consumer", "allow-principal", "allow-host", "deny-
 ALLOWED_ACTIONS = {"principal": ("list",), **dict.fromkeys(ENTRY_OPTIONS, ("add", "remove"))}
 OPERATIONS = {
     operation.name.title().replace("_", ""): operation for operation in AclOperation if operation != AclOperation.ANY
-}
-VALID_OPERATIONS = {
-    **{type_: tuple(row.operation for row in rows) for type_, rows in SUPPORTED_PERMISSIONS.items()},
-    ResourceType.TRANSACTIONAL_ID: (AclOperation.WRITE, AclOperation.DESCRIBE, AclOperation.TWO_PHASE_COMMIT),
-    ResourceType.DELEGATION_TOKEN: (AclOperation.DESCRIBE,),
-    ResourceType.USER: (AclOperation.CREATE_TOKENS, AclOperation.DESCRIBE_TOKENS),
 }
 ROLE_OPERATIONS = {
     ("producer", ResourceType.TOPIC): (AclOperation.WRITE, AclOperation.DESCRIBE, AclOperation.CREATE),

@@ -5,12 +5,12 @@ Passwords are salted and hashed locally and never sent to the broker (RFC 5802).
 
 from __future__ import annotations
 
-import os
 import re
 from argparse import Namespace
 from typing import Any
 
 from odradek.broker.client.client import ClusterClient
+from odradek.broker.client.credentials import build_scram_upsertion
 from odradek.broker.client.errors import raise_for_error
 from odradek.broker.security.scram import MIN_ITERATIONS, SCRAM_MECHANISMS, get_mechanism_name
 from odradek.broker.tools.cli.config_entities import CLIENTS, DEFAULT_ENTITY_NAME, IPS, USERS, ConfigEntity
@@ -32,7 +32,6 @@ from odradek.protocol.messages.alter_user_scram_credentials import (
 from odradek.protocol.messages.describe_client_quotas import ComponentData, DescribeClientQuotasRequest
 from odradek.protocol.messages.describe_user_scram_credentials import DescribeUserScramCredentialsRequest, UserName
 
-SALT_BYTES = 32
 CREDENTIAL_PATTERN = re.compile(r"(?:iterations=(-?[0-9]*),)?password=(.*)")
 
 PROTOCOL_ENTITY_TYPES = {USERS: "user", CLIENTS: "client-id", IPS: "ip"}
@@ -83,14 +82,7 @@ def _build_upsertion(user: str, mechanism: str, text: str) -> ScramCredentialUps
         raise CommandError(
             f"Iterations {iterations} is less than the minimum {MIN_ITERATIONS} required for {mechanism}"
         )
-    salt = os.urandom(SALT_BYTES)
-    return ScramCredentialUpsertion(
-        name=user,
-        mechanism=SCRAM_MECHANISMS[mechanism].code,
-        iterations=iterations,
-        salt=salt,
-        salted_password=SCRAM_MECHANISMS[mechanism].salt_password(match[2], salt, iterations),
-    )
+    return build_scram_upsertion(user, mechanism, match[2], iterations)
 
 
 def describe(client: ClusterClient, entities: list[ConfigEntity], options: Namespace) -> None:

@@ -12,17 +12,13 @@ from typing import Any
 from odradek.broker.client.client import ClusterClient
 from odradek.broker.client.cluster import PartitionResult, TopicPartition
 from odradek.broker.client.errors import ResponseError
+from odradek.broker.client.requests import build_delete_records
 from odradek.broker.tools.cli.client_options import add_connection_options, open_client
 from odradek.broker.tools.cli.errors import CommandError
 from odradek.broker.tools.cli.options import CommandParser, check_required
 from odradek.broker.tools.cli.output import print_json
 from odradek.broker.tools.cli.partition_json import read_partition_entries
-from odradek.protocol.messages.delete_records import (
-    DeleteRecordsPartition,
-    DeleteRecordsRequest,
-    DeleteRecordsResponse,
-    DeleteRecordsTopic,
-)
+from odradek.protocol.messages.delete_records import DeleteRecordsRequest, DeleteRecordsResponse
 
 TIMEOUT_MS = 30_000
 
@@ -54,12 +50,7 @@ def run(arguments: Sequence[str]) -> int:
 
 def _delete(client: ClusterClient, offsets: dict[TopicPartition, int]) -> DeletionResults:
     def build_request(leader_partitions: list[TopicPartition]) -> DeleteRecordsRequest:
-        topics: dict[str, DeleteRecordsTopic] = {}
-        for partition in leader_partitions:
-            topic = topics.setdefault(partition.topic, DeleteRecordsTopic(name=partition.topic))
-            partition_data = DeleteRecordsPartition(partition_index=partition.partition, offset=offsets[partition])
-            topic.partitions.append(partition_data)
-        return DeleteRecordsRequest(topics=list(topics.values()), timeout_ms=TIMEOUT_MS)
+        return build_delete_records({tp: offsets[tp] for tp in leader_partitions}, timeout_ms=TIMEOUT_MS)
 
     return client.request_from_leaders(offsets, build_request, _partition_results)
 

@@ -25,6 +25,8 @@ class PagePath(StrEnum):
     MIRRORS = "/mirrors"
     SCHEMAS = "/schemas"
     SCHEMA = "/schema"
+    ACLS = "/acls"
+    USERS = "/users"
 
 
 class FormPath(StrEnum):
@@ -35,3 +37,11 @@ class FormPath(StrEnum):
     PRODUCE = "/topics/*/produce"
     SETTINGS = "/topics/*/settings"
     RESET_OFFSETS = "/groups/*/reset-offsets"
+    DELETE_GROUP = "/groups/*/delete"
+    DELETE_RECORDS = "/topics/*/delete-records"
+    ADD_PARTITIONS = "/topics/*/add-partitions"
+    NEW_ACL = "/new-acl"
+    DELETE_ACL = "/delete-acl"
+    NEW_USER = "/new-user"
+    USER = "/user"
+    DELETE_USER = "/delete-user"

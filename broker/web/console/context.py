@@ -69,6 +69,7 @@ class PageContext(NamedTuple):
             template,
             has_mirrors=manager is not None and bool(manager.mirrors),
             has_schema_registry=self.components.schemas is not None,
+            has_security=self.components.security is not None,
             **variables,
         )
 

@@ -13,6 +13,7 @@ _BYTE_UNITS = ("B", "KiB", "MiB", "GiB", "TiB", "PiB", "EiB")
 _NBSP = "\u00a0"
 _MAX_DISPLAYED_SECONDS = 1000 * 365 * 86_400
 _MAX_NAMED_PARTITIONS = 3
+_MAX_REPEATED_NAME_LENGTH = 24
 _TIME_UNITS = ((86_400, "d"), (3_600, "h"), (60, "min"), (1, "s"))
 
 
@@ -36,8 +37,11 @@ def pluralize(number: int, noun: str, plural_suffix: str = "s") -> str:
 
 def format_partitions(topic: str, indexes: Collection[int]) -> str:
     """Name the first of the partitions `indexes` of `topic`, such as "orders-0, orders-2, orders-3 and 5 more"."""
-    names = ", ".join(f"{topic}-{index}" for index in nsmallest(_MAX_NAMED_PARTITIONS, indexes))
-    return names + (f" and {count:,} more" if (count := len(indexes) - _MAX_NAMED_PARTITIONS) > 0 else "")
+    more = f" and {count:,} more" if (count := len(indexes) - _MAX_NAMED_PARTITIONS) > 0 else ""
+    named = nsmallest(_MAX_NAMED_PARTITIONS, indexes)
+    if len(named) > 1 and len(topic) > _MAX_REPEATED_NAME_LENGTH:
+        return f"{topic} (partitions {', '.join(map(str, named))}{more})"
+    return ", ".join(f"{topic}-{index}" for index in named) + more
 
 
 def format_bytes(value: float | None) -> str:

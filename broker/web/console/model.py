@@ -32,6 +32,10 @@ class Visibility(Enum):
     EVERYTHING = "everything"
 
 
+EVIDENCE_SEPARATOR = " Evidence: "
+"""Divides `HealthIssue.cause`. With a separate field, brokers of earlier releases could not exchange issues."""
+
+
 class HealthIssue(NamedTuple):
     """A current problem. `kind` is the name of a `diagnosis.problems.Problem` in lower case."""
 
@@ -49,6 +53,11 @@ class HealthIssue(NamedTuple):
     """The first record that is worth inspecting, such as the one at which a group is stuck."""
     node_id: int | None = None
     """The broker that has reported the problem, unless it is this one."""
+
+    def split_cause(self) -> tuple[str, str]:
+        """Return the cause and its evidence, which is empty if the message is the evidence."""
+        cause, _, evidence = self.cause.partition(EVIDENCE_SEPARATOR)
+        return cause, evidence
 
 
 class RequestErrorRow(NamedTuple):
@@ -130,6 +139,22 @@ class TimeSeries(NamedTuple):
         return len(self.values) * self.interval_seconds
 
 
+class BrokerTraffic(NamedTuple):
+    """The recent traffic and the load of one broker."""
+
+    node_id: int
+    series: tuple[TimeSeries, ...]
+    connection_count: int
+    event_loop_utilization: float
+
+
+class ClusterTraffic(NamedTuple):
+    """The traffic of the brokers that have reported it, and its totals."""
+
+    totals: tuple[TimeSeries, ...]
+    brokers: tuple[BrokerTraffic, ...]
+
+
 class TopicRow(NamedTuple):
     """A topic, aggregated over its partitions. `records_in`, `bytes_in` and `bytes_out` are per-second rates."""
 
@@ -187,6 +212,16 @@ class GroupRow(NamedTuple):
     member_count: int
     partition_count: int
     lag: int
+
+
+class UnreadGroups(NamedTuple):
+    """The groups that have not read some records. The lag and partition count of a row cover only those records."""
+
+    rows: tuple[GroupRow, ...]
+    total: int
+    """The number of such groups, of which `rows` has those with the most unread records."""
+    is_complete: bool
+    """False if a coordinator is loading or unavailable."""
 
 
 class MemberRow(NamedTuple):
@@ -406,6 +441,8 @@ class Overview(NamedTuple):
     cluster: ClusterSummary | None = None
     """None on a single node."""
     request_errors: tuple[RequestErrorRow, ...] = ()
+    cluster_traffic: ClusterTraffic | None = None
+    """None on a single node. `traffic` covers only this broker."""
 
 
 class SettingRow(NamedTuple):

@@ -14,10 +14,13 @@ from odradek.broker.monitoring.components import MonitoredComponents
 from odradek.broker.runtime.executors import RunInExecutor
 from odradek.broker.security.acl import GROUP_DESCRIBE, TOPIC_DESCRIBE, TOPIC_DESCRIBE_CONFIGS, TOPIC_READ, Permission
 from odradek.broker.web.console import ASSET_CONTENT_TYPES, FormPath, PagePath, resources
+from odradek.broker.web.console.actions import acls, users
+from odradek.broker.web.console.actions.groups import delete_group
 from odradek.broker.web.console.actions.offsets import reset_offsets
 from odradek.broker.web.console.actions.produce import produce_record
+from odradek.broker.web.console.actions.records import delete_records
 from odradek.broker.web.console.actions.settings import edit_settings
-from odradek.broker.web.console.actions.topics import create_topic, delete_topic
+from odradek.broker.web.console.actions.topics import add_partitions, create_topic, delete_topic
 from odradek.broker.web.console.client import ConsoleClient, Throttles
 from odradek.broker.web.console.cluster_health import gather_issues, gather_request_errors
 from odradek.broker.web.console.context import PageContext, PageHandler, PageRenderers
@@ -35,11 +38,13 @@ from odradek.broker.web.console.records.pages import RecordBrowser
 from odradek.broker.web.console.rendering import CONTENT_SECURITY_POLICY, ENVIRONMENT, add_path_prefix
 from odradek.broker.web.console.schemas.pages import show_schema, show_subjects
 from odradek.broker.web.console.serialization import encode_json, truncate_overview
+from odradek.broker.web.console.traffic import gather_traffic
 from odradek.broker.web.server import HttpError, HttpRequest, HttpResponse
 
 HTML_CONTENT_TYPE = "text/html; charset=utf-8"
 JSON_CONTENT_TYPE = "application/json"
-_OVERVIEW_TEMPLATES = ("overview.html", "base.html", "macros.html", "problems.html")
+_OVERVIEW_TEMPLATES = ("overview.html", "base.html", "macros.html", "problems.html", "request_errors.html")
+_SECURITY_ROUTES = (PagePath.ACLS, PagePath.USERS, FormPath.DELETE_ACL, FormPath.USER, FormPath.DELETE_USER)
 _FURTHER_PERMISSIONS: dict[str, Permission] = {
     PagePath.RECORD: TOPIC_READ,
     PagePath.RETENTION: TOPIC_DESCRIBE_CONFIGS,
@@ -78,11 +83,21 @@ class ConsolePages:
             PagePath.MIRRORS: show_mirrors,
             PagePath.SCHEMAS: show_subjects,
             PagePath.SCHEMA: show_schema,
+            PagePath.ACLS: acls.show_acls,
+            PagePath.USERS: users.show_users,
             FormPath.NEW_TOPIC: create_topic,
             FormPath.DELETE_TOPIC: delete_topic,
             FormPath.PRODUCE: produce_record,
             FormPath.SETTINGS: edit_settings,
             FormPath.RESET_OFFSETS: reset_offsets,
+            FormPath.DELETE_GROUP: delete_group,
+            FormPath.DELETE_RECORDS: delete_records,
+            FormPath.ADD_PARTITIONS: add_partitions,
+            FormPath.NEW_ACL: acls.create_acls,
+            FormPath.DELETE_ACL: acls.delete_acl,
+            FormPath.NEW_USER: users.create_user,
+            FormPath.USER: users.edit_user,
+            FormPath.DELETE_USER: users.delete_user,
         }
 
     async def prepare(self) -> None:
@@ -142,13 +157,15 @@ class ConsolePages:
 
     async def _read_overview_page(self, page: PageContext) -> PageRenderers:
         components, user = self._components, page.user
-        inventory, request_errors = await resources.gather_inventory(page), await gather_request_errors(page)
+        inventory = await resources.gather_inventory(page)
+        request_errors, cluster_traffic = await asyncio.gather(gather_request_errors(page), gather_traffic(page))
         overview = Overview(
             broker=read_broker_summary(components, user), inventory=inventory, request_errors=request_errors
         )
         visibility = overview.broker.visibility
         if visibility is not Visibility.RESOURCES:
             overview = overview._replace(
+                cluster_traffic=cluster_traffic,
                 traffic=read_traffic(components),
                 connection_count=components.socket_server.connection_count,
                 event_loop_utilization=components.loop_monitor.busy_ratio,
@@ -172,6 +189,8 @@ class ConsolePages:
 def _is_allowed(page: PageContext) -> bool:
     """Return False if the page's handler will deny it, so that nothing is gathered for it."""
     route, user = page.request.route, page.user
+    if route in _SECURITY_ROUTES:
+        return user.may_describe_cluster()
     if "*" not in route:
         return True
     if route == PagePath.RECORD and not user.has_data_access:

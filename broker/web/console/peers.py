@@ -24,17 +24,21 @@ from odradek.broker.api.forwarding import CONSOLE_READ_PREFIX, MAX_RESPONSE_BYTE
 from odradek.broker.monitoring.components import HTTP_EXECUTOR, MonitoredComponents
 from odradek.broker.runtime.names import FinalName, is_long_name, looks_shortened
 from odradek.broker.runtime.timeouts import timeout
+from odradek.broker.security.acl import GROUP_DESCRIBE
 from odradek.broker.web.console.client import UNAVAILABLE
 from odradek.broker.web.console.context import PageContext
 from odradek.broker.web.console.model import GroupDetail, TopicRow
+from odradek.broker.web.console.readers.activity import read_broker_traffic
 from odradek.broker.web.console.readers.diagnosis import read_issues
 from odradek.broker.web.console.readers.groups import (
+    find_coordinator,
     find_long_group_id,
     merge_group_ranges,
     read_group,
     read_group_range,
     read_groups,
     read_record_timestamps,
+    read_unread_groups,
 )
 from odradek.broker.web.console.readers.request_errors import read_request_errors
 from odradek.broker.web.console.readers.resources import (
@@ -57,6 +61,7 @@ READERS: dict[str, Reader[Any]] = {
     reader.__name__: reader
     for reader in (
         find_long_group_id,
+        read_broker_traffic,
         read_group,
         read_group_range,
         read_groups,
@@ -70,6 +75,7 @@ READERS: dict[str, Reader[Any]] = {
         read_streams_group,
         read_topic,
         read_topic_range,
+        read_unread_groups,
     )
 }
 MAX_CALL_BYTES = 200_000
@@ -210,6 +216,16 @@ async def read_group_from(page: PageContext, node_id: int) -> GroupDetail | None
     if node_id == page.components.config.node_id:
         return await read_from(page, node_id, read_group, page.name)
     return merge_group_ranges(await _read_ranges(page, node_id, read_group_range, read_group, page.name))
+
+
+async def require_group(page: PageContext) -> GroupDetail:
+    """Return the group in the path, or raise HttpError (404) if it does not exist or the user may not describe it."""
+    detail = None
+    if page.user.is_authorized(GROUP_DESCRIBE, page.name, is_audited=True):
+        detail = await read_group_from(page, find_coordinator(page.components, page.name))
+    if detail is None:
+        raise HttpError("404 Not Found", "group not found")
+    return detail
 
 
 async def resolve_group(page: PageContext) -> PageContext:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from jinja2 import Environment, PackageLoader, StrictUndefined
 
-from odradek.broker.web.console import charts, formatting, pagination
+from odradek.broker.web.console import charts, formatting, layout, pagination
 from odradek.broker.web.console.truncation import truncate_view
 
 CONTENT_SECURITY_POLICY = (
@@ -50,10 +50,12 @@ ENVIRONMENT = Environment(
     auto_reload=False,
 )
 ENVIRONMENT.filters.update(
+    breakable=layout.add_break_points,
     bytes=formatting.format_bytes,
     compact_number=formatting.format_compact_count,
     duration=formatting.format_duration,
     iso_timestamp=formatting.format_iso_timestamp,
+    label_cells=layout.label_cells,
     milliseconds=formatting.format_milliseconds,
     number=formatting.format_count,
     path_segment=pagination.encode_path_segment,  # the built-in urlencode filter does not escape "/"
@@ -74,5 +76,6 @@ ENVIRONMENT.globals.update(
     charts=charts,
     has_mirrors=False,
     has_schema_registry=False,
+    has_security=False,
     pagination=pagination,
 )

@@ -7,7 +7,7 @@ from itertools import chain
 
 from odradek.broker.runtime.names import shorten_name
 from odradek.broker.runtime.slicing import collect
-from odradek.broker.security.acl import GROUP_DESCRIBE, TOPIC_DESCRIBE, TOPIC_DESCRIBE_CONFIGS
+from odradek.broker.security.acl import TOPIC_DESCRIBE, TOPIC_DESCRIBE_CONFIGS
 from odradek.broker.web.console.actions.settings import describe_settings
 from odradek.broker.web.console.context import PageContext, PageRenderers
 from odradek.broker.web.console.model import (
@@ -40,15 +40,14 @@ from odradek.broker.web.console.peers import (
     read_from,
     read_from_all,
     read_from_peers,
-    read_group_from,
     read_peer_ranges,
     read_peer_topics,
+    require_group,
 )
 from odradek.broker.web.console.readers.groups import (
     MAX_TIMESTAMP_LOOKUPS,
     SHARE_GROUP_TYPE,
     STREAMS_GROUP_TYPE,
-    find_coordinator,
     read_groups,
     read_record_timestamps,
 )
@@ -61,11 +60,14 @@ from odradek.broker.web.console.readers.resources import (
 )
 from odradek.broker.web.console.readers.retention import read_retention
 from odradek.broker.web.console.readers.streams_groups import read_streams_group
+from odradek.broker.web.console.schema_access import find_subjects
 from odradek.broker.web.console.serialization import select_page
 from odradek.broker.web.server import HttpError
 
 NOT_FOUND = "404 Not Found"
 MAX_NUMBER_DIGITS = 19
+SUBJECT_TIMEOUT_S = 1.0
+"""A topic's page is shown without the link to a subject if the registry takes longer."""
 TENANT_SEARCH_PREFIX = "tenant:"
 """No topic name contains a colon."""
 _SUMMED_FIELDS = [
@@ -181,6 +183,7 @@ async def show_topic(page: PageContext) -> PageRenderers:
     parts = [own, *(ranges[0] for ranges in results.values() if ranges[0] is not None)]
     broker, settings = read_broker_summary(page.components, page.user), await _read_settings(page)
     is_mirrored = page.components.is_mirror_topic(page.name)
+    subjects = await find_subjects(page, SUBJECT_TIMEOUT_S)
 
     def build_detail() -> TopicDetail:
         ranges = filter(None, chain(*results.values()))
@@ -201,7 +204,14 @@ async def show_topic(page: PageContext) -> PageRenderers:
 
     def render_html() -> str:
         detail = build_detail()
-        return page.render("topic.html", page=paginate_partitions(detail), is_mirrored=is_mirrored, **detail._asdict())
+        return page.render(
+            "topic.html",
+            page=paginate_partitions(detail),
+            is_mirrored=is_mirrored,
+            subjects=subjects,
+            has_actions=page.user.has_data_access,
+            **detail._asdict(),
+        )
 
     def build_json() -> dict[str, object]:
         detail = build_detail()
@@ -272,11 +282,7 @@ def _parse_number(params: dict[str, str], name: str) -> int | None:
 
 async def show_group(page: PageContext) -> PageRenderers:
     """Show a group's lag, members and offsets, as its coordinator reports them."""
-    query, detail = parse_list_query(page.request.query, KEEP_ORDER), None
-    if page.user.is_authorized(GROUP_DESCRIBE, page.name, is_audited=True):
-        detail = await read_group_from(page, find_coordinator(page.components, page.name))
-    if detail is None:
-        raise HttpError(NOT_FOUND, "group not found")
+    query, detail = parse_list_query(page.request.query, KEEP_ORDER), await require_group(page)
     streams = None
     if detail.group.group_type == STREAMS_GROUP_TYPE:
         streams = await read_from(page, detail.coordinator, read_streams_group, page.name)

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from contextlib import suppress
 
 from odradek.broker.runtime.timeouts import loop_time_s, timeout
 from odradek.broker.schemas.client import RegistryClient, RegistryRequestError
 from odradek.broker.schemas.interfaces import P, RestRequest, RestResponse, SchemaLimitExceeded, SchemaServices, T
 from odradek.broker.web.console.context import PageContext
 from odradek.broker.web.server import HttpUser
+from odradek.protocol.schemas.model import SchemaError
 
 REGISTRY_TIME_S = 5.0
 """For all registry requests of one page together."""
@@ -54,3 +56,15 @@ def open_schemas(page: PageContext) -> SchemaAccess | None:
     """Return the access for a page's user, or None if the broker has no registry."""
     services = page.components.schemas
     return None if services is None else SchemaAccess(services, page.user)
+
+
+async def find_subjects(page: PageContext, timeout_s: float | None = None) -> dict[str, str]:
+    """Return the subjects of the page's topic by "key" and "value", without those that could not be looked up."""
+    subjects = {}
+    if page.user.has_data_access and (access := open_schemas(page)):
+        for field in ("key", "value"):
+            with suppress(SchemaError, TimeoutError):
+                async with timeout(timeout_s):
+                    await access.registry.list_versions(subject := f"{page.name}-{field}")
+                subjects[field] = subject
+    return subjects

@@ -118,6 +118,13 @@ def test_console_shows_the_cluster(cluster: Cluster) -> None:
     )
     [topic] = [row for row in overview["inventory"]["topics"] if row["name"] == "t"]
     assert (topic["offline_count"], topic["elsewhere_count"]) == (0, 0)
+
+    def has_total_of_all_brokers() -> bool:
+        traffic = status(cluster, 2)["cluster_traffic"]
+        rates = [rate for row in traffic["brokers"] for rate in row["series"][3]["values"][-1:]]
+        return len(rates) == 3 and traffic["totals"][3]["values"][-1] == sum(rates) > 0
+
+    eventually(has_total_of_all_brokers, timeout_s=TIMEOUT_S, interval_s=0.5)
     assert 'id="brokers-table"' in cluster[2].http_get("/")
     page = cluster[2].http_get("/topics/t")
     assert "on broker" not in page and ">offline<" not in page
@@ -159,6 +166,8 @@ def test_failover_and_restart_are_counted(cluster_factory: ClusterFactory) -> No
     eventually(lambda: 1 not in cluster.leaders("t", via=2), timeout_s=TIMEOUT_S)
     row = eventually(lambda: [row for row in status(cluster, 2)["cluster"]["brokers"] if row["state"] == "fenced"])[0]
     assert (row["node_id"], row["leader_count"]) == (1, 0)
+    assert 1 not in [row["node_id"] for row in status(cluster, 2)["cluster_traffic"]["brokers"]]
+    assert 'id="missing-traffic">The traffic of broker 1' in cluster[2].http_get("/")
     survivors = (cluster[2], cluster[3])
 
     def total(name: str, **labels: str) -> float:

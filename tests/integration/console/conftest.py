@@ -28,7 +28,11 @@ SHARED_PROPERTIES = {
     "group.initial.rebalance.delay.ms": "0",
     "log.retention.hours": "240",
     # The members in these tests send no heartbeats.
-    **{f"group.{kind}{bound}.session.timeout.ms": "600000" for kind in ("consumer", "share") for bound in ("", ".max")},
+    **{
+        f"group.{kind}{bound}.session.timeout.ms": "600000"
+        for kind in ("consumer", "share", "streams")
+        for bound in ("", ".max")
+    },
 }
 
 

@@ -23,7 +23,7 @@ def secure(broker: BrokerProcess) -> None:
     """Add ACLs and the users admin and alice. Clients of the PLAINTEXT listener, such as tests, are super users."""
     broker.properties["listeners"] += f",SASL_PLAINTEXT://{broker.host}:{free_port()}"
     broker.properties |= {
-        "sasl.enabled.mechanisms": "PLAIN",
+        "sasl.enabled.mechanisms": "PLAIN,SCRAM-SHA-256,SCRAM-SHA-512",
         "listener.name.sasl_plaintext.plain.sasl.jaas.config": (
             f'{PLAIN_LOGIN_MODULE} required user_admin="{PASSWORD}" user_{USER}="{PASSWORD}";'
         ),

@@ -47,6 +47,25 @@ OVERFLOWING = """[...document.querySelectorAll('body *')].filter(node =>
     node.getBoundingClientRect().right > innerWidth + 1 && !node.closest('.table-container') && node.checkVisibility())
     .map(node => node.outerHTML.slice(0, 120))"""
 
+# Tables that must be scrolled to see all of their columns.
+CLIPPED_TABLES = """[...document.querySelectorAll('.table-container')]
+    .filter(node => node.scrollWidth > node.clientWidth).map(node => node.id)"""
+
+# Words of ordinary length that are split across lines, except in the contents of records and schemas.
+SPLIT_WORDS = """(() => {
+    const found = [], range = new Range(), walker = document.createTreeWalker(document.body, NodeFilter.SHOW_TEXT);
+    while (walker.nextNode()) {
+        const node = walker.currentNode;
+        if (node.parentElement.closest('.excerpt, .record-content')) continue;
+        for (const {0: word, index} of node.data.matchAll(/[A-Za-z0-9]+/g)) {
+            range.setStart(node, index);
+            range.setEnd(node, index + word.length);
+            if (word.length <= 24 && range.getClientRects().length > 1) found.push(word);
+        }
+    }
+    return found;
+})()"""
+
 
 def table(page: Page, name: str) -> dict[str, dict[str, str]]:
     """Return a table's cell text, keyed by row header and then by column header."""

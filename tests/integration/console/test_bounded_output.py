@@ -52,7 +52,11 @@ IDLE_GROUPS = (fill("a"), fill("b"), "".join(shorten_name(fill("a"))), "\x01" * 
 """The third one imitates the way in which the first one is shown."""
 CLASSIC_GROUP = fill("classic")
 GROUPS = (CLASSIC_GROUP, fill("consumer"), fill("share"), *IDLE_GROUPS)
-QUERIES = {PagePath.RECORD: "?partition=0&offset=9", FormPath.RESET_OFFSETS: "?strategy=latest"}
+QUERIES = {
+    PagePath.RECORD: "?partition=0&offset=9",
+    FormPath.RESET_OFFSETS: "?strategy=latest",
+    FormPath.DELETE_RECORDS: "?strategy=latest&partitions=0",
+}
 
 
 def fetch(node: BrokerProcess, path: str, accept: str = HTML, form: bytes | None = None, user: str = "admin") -> str:

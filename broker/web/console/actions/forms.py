@@ -11,11 +11,11 @@ from tornado.httputil import HTTPInputError, parse_body_arguments
 
 from odradek.broker.metadata.image import TopicImage
 from odradek.broker.runtime.names import shorten_name
-from odradek.broker.security.acl import TOPIC_DESCRIBE, AclOperation, Permission, ResourceType
-from odradek.broker.web.console.client import QuotaExceeded
+from odradek.broker.security.acl import CLUSTER_RESOURCE_NAME, TOPIC_DESCRIBE, AclOperation, Permission, ResourceType
+from odradek.broker.web.console.client import UNAVAILABLE, QuotaExceeded
 from odradek.broker.web.console.context import PageContext, PageRenderers
 from odradek.broker.web.console.pagination import encode_path_segment
-from odradek.broker.web.policy import NO_DATA_ACCESS_REASON
+from odradek.broker.web.policy import FORBIDDEN, NO_DATA_ACCESS_REASON
 from odradek.broker.web.server import HttpError, HttpResponse, text_response
 from odradek.config.durations import parse_iso_datetime_ms
 from odradek.protocol.errors import ErrorCode
@@ -31,6 +31,7 @@ _EXPLANATIONS = {
     ErrorCode.NON_EMPTY_GROUP: "The group has active members. Stop all of its consumers, then apply again.",
     ErrorCode.TOPIC_AUTHORIZATION_FAILED: "Your ACLs do not allow this on the topic.",
     ErrorCode.GROUP_AUTHORIZATION_FAILED: "Your ACLs do not allow this on the group.",
+    ErrorCode.CLUSTER_AUTHORIZATION_FAILED: "Your ACLs do not allow this on the cluster.",
     ErrorCode.REQUEST_TIMED_OUT: "The request timed out. It may still take effect, so check before you try again.",
 }
 
@@ -168,6 +169,16 @@ async def send_action(
     return response
 
 
+async def send_lookup(page: PageContext, request: Any, permission: Permission) -> Any:
+    """Send a request that changes nothing and needs a `permission` on the cluster. Raises HttpError (403 or 503)."""
+    response = await page.client.request(request)
+    if response.error_code == ErrorCode.CLUSTER_AUTHORIZATION_FAILED:
+        raise HttpError(FORBIDDEN, _describe_missing_permission(page, permission, CLUSTER_RESOURCE_NAME))
+    if response.error_code:
+        raise HttpError(UNAVAILABLE, describe_error(response.error_code, response.error_message))
+    return response
+
+
 def describe_error(code: int, message: str | None = None) -> str:
     """Explain an error code, using the response's error message if it has one."""
     error = ErrorCode.for_code(code)
@@ -178,10 +189,16 @@ def find_denial(page: PageContext, permission: Permission, name: str) -> str:
     """Return why the user cannot use a form that needs a permission on a resource, or an empty string."""
     if not page.user.has_data_access:
         return NO_DATA_ACCESS_REASON
-    if page.user.is_authorized(permission, name):
-        return ""
+    return "" if page.user.is_authorized(permission, name) else _describe_missing_permission(page, permission, name)
+
+
+def _describe_missing_permission(page: PageContext, permission: Permission, name: str) -> str:
     operation, resource_type = AclOperation(permission.operation).name, ResourceType(permission.resource_type).name
-    resource = f"{resource_type.lower()} {shorten_name(name)}"
+    resource = (
+        "cluster"
+        if permission.resource_type == ResourceType.CLUSTER
+        else f"{resource_type.lower()} {shorten_name(name)}"
+    )
     return f"{page.user.principal} needs the {operation} permission on the {resource} for this."
 
 
@@ -197,6 +214,12 @@ def check_topic_id(form: Form, topic: TopicImage) -> None:
     """Raise FormError unless the form was opened for this topic, rather than for an earlier one with its name."""
     if form["topic_id"] != topic.topic_id.hex():
         raise FormError("The topic was deleted and created again after you opened this page. Nothing was changed.")
+
+
+def require_confirmation(form: Form) -> None:
+    """Raise FormError unless the form's confirmation box is checked."""
+    if not form["confirmation"]:
+        raise FormError("Check the box to confirm. Nothing was changed.", "confirmation")
 
 
 def redirect(*segments: str, **query: object) -> HttpResponse:

@@ -53,7 +53,7 @@ MAX_PARTITIONS = 10_000
 """Keeps the hidden field within the size limit of a form."""
 MAX_TOPIC_CHOICES = 2_000
 _STALE_NOTE = "more than in the preview"
-_MAX_LOGGED_OFFSETS = 10
+MAX_LOGGED_OFFSETS = 10
 
 
 class Group(NamedTuple):
@@ -147,17 +147,20 @@ def _find_topic(page: PageContext, name: str) -> TopicImage:
 
 
 def _select_partitions(page: PageContext, form: Form, group: Group) -> list[TopicPartition]:
-    listed = form.get_text("partitions").replace(",", " ").split()
     if not form["topic"]:
-        if listed:
+        if form.get_text("partitions"):
             raise FormError("Choose a topic to reset only some of its partitions.", "partitions")
         if group.group_type == STREAMS_GROUP_TYPE:
             raise FormError(
                 "Choose a source topic. Resetting a repartition topic would skip or repeat records.", "topic"
             )
         return sorted(group.offsets)
-    topic = _find_topic(page, form.get_text("topic"))
-    count = len(topic.partitions)
+    return parse_partitions(form, _find_topic(page, form.get_text("topic")))
+
+
+def parse_partitions(form: Form, topic: TopicImage) -> list[TopicPartition]:
+    """Return the partitions in the field `partitions`, or all if it is empty. Raises FormError."""
+    listed, count = form.get_text("partitions").replace(",", " ").split(), len(topic.partitions)
     if not all(text.isdecimal() and int(text) < count for text in listed):
         raise FormError(f"Enter partitions from 0 to {count - 1}, separated by commas.", "partitions")
     return [TopicPartition(topic.name, index) for index in sorted(set(map(int, listed))) or range(count)]
@@ -170,9 +173,9 @@ async def _preview(page: PageContext, form: Form, group: Group) -> list[OffsetCh
     async for topic in sliced({tp.topic for tp in partitions}):
         if denial := find_denial(page, TOPIC_READ, topic):
             raise FormError(denial, "topic")
-    reset = _parse_reset(form)
+    reset = parse_reset(form)
     listed = {
-        timestamp: await _list_offsets(page, partitions, timestamp)
+        timestamp: await list_offsets(page, partitions, timestamp)
         for timestamp in dict.fromkeys((*reset.required_timestamps(None), LATEST))
     }
     changes = []
@@ -191,7 +194,8 @@ async def _preview(page: PageContext, form: Form, group: Group) -> list[OffsetCh
     return changes
 
 
-def _parse_reset(form: Form) -> OffsetReset:
+def parse_reset(form: Form) -> OffsetReset:
+    """Return the position in the fields `strategy` and `value`, or raise FormError."""
     match form["strategy"]:
         case "earliest":
             return OffsetReset("earliest")
@@ -206,9 +210,10 @@ def _parse_reset(form: Form) -> OffsetReset:
     raise FormError("Choose where to move the offsets.", "strategy")
 
 
-async def _list_offsets(
+async def list_offsets(
     page: PageContext, partitions: Iterable[TopicPartition], timestamp: int
 ) -> dict[TopicPartition, int]:
+    """Ask the leaders for the offsets at a timestamp. Raises FormError or HttpError."""
     by_leader = defaultdict(list)
     async for tp in sliced(partitions):
         by_leader[page.client.find_leader(*tp)].append(tp)
@@ -279,7 +284,7 @@ async def _apply(page: PageContext, form: Form, group: Group, changes: list[Offs
     details = {
         "group": page.name,
         "partitions": str(len(changes)),
-        "offsets": ",".join(f"{row.topic}-{row.partition}:{row.new}" for row in changes[:_MAX_LOGGED_OFFSETS]),
+        "offsets": ",".join(f"{row.topic}-{row.partition}:{row.new}" for row in changes[:MAX_LOGGED_OFFSETS]),
     }
     node_id = group.coordinator_id if page.user.is_authorized(GROUP_READ, page.name) else None
     await send_action(page, "reset_offsets", request, get_results, details=details, node_id=node_id)

@@ -4,12 +4,10 @@ from __future__ import annotations
 
 import random  # noqa: TID251 - HTTP is not simulated
 from collections.abc import Mapping
-from contextlib import suppress
 from functools import partial
 
 from odradek.broker.client.requests import build_produce, parse_produce
 from odradek.broker.metadata.image import TopicImage
-from odradek.broker.metadata.topic_names import INTERNAL_TOPICS
 from odradek.broker.schemas import operations
 from odradek.broker.security.acl import TOPIC_READ, TOPIC_WRITE
 from odradek.broker.web.console.actions.forms import (
@@ -23,10 +21,10 @@ from odradek.broker.web.console.actions.forms import (
     require_topic,
     send_action,
 )
-from odradek.broker.web.console.actions.topics import INTERNAL_TOPIC_REASON
+from odradek.broker.web.console.actions.topics import find_read_only_reason
 from odradek.broker.web.console.context import PageContext, PageRenderers
 from odradek.broker.web.console.records.content import format_error
-from odradek.broker.web.console.schema_access import SchemaAccess, open_schemas
+from odradek.broker.web.console.schema_access import SchemaAccess, find_subjects, open_schemas
 from odradek.broker.web.server import MAX_BODY_BYTES, HttpResponse
 from odradek.protocol.records.builder import build_batch
 from odradek.protocol.records.partitioner import partition_for_key
@@ -40,16 +38,11 @@ MAX_ERROR_BYTES = 1000
 async def produce_record(page: PageContext) -> PageRenderers | HttpResponse:
     """Handle /topics/NAME/produce."""
     topic, form = require_topic(page), await read_form(page)
-    denial = INTERNAL_TOPIC_REASON if topic.name in INTERNAL_TOPICS else find_denial(page, TOPIC_WRITE, topic.name)
-    if page.components.is_mirror_topic(topic.name):
-        denial = "A mirror topic is read-only until it is promoted."
-    access, subjects = open_schemas(page), {}
-    for field in ("key", "value"):
-        if access and not denial and page.request.method != "POST":
-            with suppress(SchemaError):
-                await access.registry.list_versions(subject := f"{topic.name}-{field}")
-                subjects[field] = subject
-                form.setdefault(f"{field}_format", "schema")
+    denial = find_read_only_reason(page) or find_denial(page, TOPIC_WRITE, topic.name)
+    access = open_schemas(page)
+    subjects = {} if denial or page.request.method == "POST" else await find_subjects(page)
+    for field in subjects:
+        form.setdefault(f"{field}_format", "schema")
 
     async def submit() -> HttpResponse:
         now_ms = page.components.clock.now_ms()

@@ -1,4 +1,4 @@
-"""The forms that create and delete a topic."""
+"""The forms that create a topic, add partitions to it and delete it."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from odradek.broker.metadata.topic_names import INTERNAL_TOPICS
 from odradek.broker.security.acl import (
     CLUSTER_CREATE,
     CLUSTER_RESOURCE_NAME,
+    TOPIC_ALTER,
     TOPIC_CREATE,
     TOPIC_DELETE,
     TOPIC_DESCRIBE,
@@ -23,18 +24,18 @@ from odradek.broker.web.console.actions.forms import (
     handle_form,
     read_form,
     redirect,
+    require_confirmation,
     require_topic,
     send_action,
 )
 from odradek.broker.web.console.context import PageContext, PageRenderers
 from odradek.broker.web.policy import NO_DATA_ACCESS_REASON
 from odradek.broker.web.server import HttpResponse
+from odradek.protocol.messages.create_partitions import CreatePartitionsRequest, CreatePartitionsTopic
 from odradek.protocol.messages.delete_topics import DeleteTopicsRequest, DeleteTopicState
 
 MAX_REPLICATION_FACTOR = 2**15 - 1
-INTERNAL_TOPIC_REASON = (
-    "The broker keeps its own state in this topic, so the console does not write to it or delete it."
-)
+INTERNAL_TOPIC_REASON = "The broker keeps its own state in this topic, so the console does not change or delete it."
 
 
 async def create_topic(page: PageContext) -> PageRenderers | HttpResponse:
@@ -66,6 +67,33 @@ async def _submit_creation(page: PageContext, form: Form) -> HttpResponse:
     )
     await send_action(page, "create_topic", request, lambda response: response.topics, details={"topic": name})
     return redirect("topics", name) if page.user.is_authorized(TOPIC_DESCRIBE, name) else redirect("topics")
+
+
+def find_read_only_reason(page: PageContext) -> str:
+    """Return why no user may change the records or partitions of the page's topic, or an empty string."""
+    if page.components.is_mirror_topic(page.name):
+        return "A mirror topic is read-only until it is promoted."
+    return INTERNAL_TOPIC_REASON if page.name in INTERNAL_TOPICS else ""
+
+
+async def add_partitions(page: PageContext) -> PageRenderers | HttpResponse:
+    """Handle /topics/NAME/add-partitions. The form has the new total, so submitting it twice adds nothing more."""
+    topic, form = require_topic(page), await read_form(page)
+
+    async def submit() -> HttpResponse:
+        if reason := find_read_only_reason(page):
+            raise FormError(reason)
+        check_topic_id(form, topic)
+        count = form.get_int("count", len(topic.partitions) + 1, INT32_MAX)
+        require_confirmation(form)
+        grown = CreatePartitionsTopic(name=topic.name, count=count, assignments=None)
+        request = CreatePartitionsRequest(topics=[grown], timeout_ms=REQUEST_TIMEOUT_MS)
+        details = {"topic": topic.name, "partitions": str(count)}
+        await send_action(page, "add_partitions", request, lambda response: response.results, details=details)
+        return redirect("topics", topic.name)
+
+    denial = find_read_only_reason(page) or find_denial(page, TOPIC_ALTER, topic.name)
+    return await handle_form(page, form, submit, "add_partitions.html", topic=topic, denial=denial)
 
 
 async def delete_topic(page: PageContext) -> PageRenderers | HttpResponse:

@@ -30,6 +30,7 @@
     } else if (node.nodeType === Node.TEXT_NODE) {
       if (node.data !== source.data) node.data = source.data;
     } else if (node.nodeType === Node.ELEMENT_NODE) {
+      if (node.nodeName === "DETAILS") source.open = node.open;
       for (const { name } of [...node.attributes]) {
         if (!source.hasAttribute(name)) node.removeAttribute(name);
       }

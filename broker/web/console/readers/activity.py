@@ -8,7 +8,8 @@ from odradek.broker.monitoring.components import MonitoredComponents
 from odradek.broker.monitoring.sampler import SAMPLE_INTERVAL_MS
 from odradek.broker.runtime.instruments import Histogram
 from odradek.broker.web.console.formatting import format_run_time
-from odradek.broker.web.console.model import BackgroundJobRow, LogDirMoveRow, TenantUsageRow, TimeSeries
+from odradek.broker.web.console.model import BackgroundJobRow, BrokerTraffic, LogDirMoveRow, TenantUsageRow, TimeSeries
+from odradek.broker.web.server import HttpError, HttpUser
 
 _TRAFFIC_CHARTS = (
     ("records_in", "Records in", ""),
@@ -34,6 +35,18 @@ def read_traffic(components: MonitoredComponents) -> tuple[TimeSeries, ...]:
             interval_seconds=SAMPLE_INTERVAL_MS / 1000,
         )
         for field, name, unit in _TRAFFIC_CHARTS
+    )
+
+
+async def read_broker_traffic(components: MonitoredComponents, user: HttpUser) -> BrokerTraffic:
+    """Return the traffic of the broker in `components`, or raise HttpError if `user` may not describe the cluster."""
+    if not user.may_describe_cluster():
+        raise HttpError("403 Forbidden", "traffic requires DESCRIBE on the cluster")
+    return BrokerTraffic(
+        node_id=components.config.node_id,
+        series=read_traffic(components),
+        connection_count=components.socket_server.connection_count,
+        event_loop_utilization=components.loop_monitor.busy_ratio,
     )
 
 

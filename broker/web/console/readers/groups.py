@@ -28,8 +28,8 @@ from odradek.broker.runtime.fair_budget import select_fairly
 from odradek.broker.runtime.names import MAX_NAME_BYTES, measure_name, shorten_name
 from odradek.broker.runtime.slicing import TimeSlice, collect, sliced
 from odradek.broker.security.acl import GROUP_DESCRIBE, TOPIC_DESCRIBE
-from odradek.broker.web.console.model import GroupDetail, GroupRow, MemberRow, OffsetRow, RebalanceRow
-from odradek.broker.web.console.pagination import sorted_range
+from odradek.broker.web.console.model import GroupDetail, GroupRow, MemberRow, OffsetRow, RebalanceRow, UnreadGroups
+from odradek.broker.web.console.pagination import ROWS_PER_PAGE, sorted_range, top_groups
 from odradek.broker.web.console.truncation import MAX_TEXT_LENGTH
 from odradek.broker.web.server import HttpError, HttpUser
 from odradek.protocol.errors import ProtocolError
@@ -107,6 +107,52 @@ async def read_groups(
         rows, MAX_LIST_BYTES, lambda entry: (entry[0].tenant, ROW_BYTES + measure_name(entry[0].group_id))
     )
     return [row for _, row in listed], "" if len(listed) == len(rows) else "a tenant has too many groups to list"
+
+
+async def read_unread_groups(
+    components: MonitoredComponents, user: HttpUser, topic: str, indexes: list[int], starts: list[int], ends: list[int]
+) -> UnreadGroups:
+    """Find the groups of this broker that consume a topic and have not read some ranges of its offsets.
+
+    A group that has no offset in a partition has read none of it.
+
+    Args:
+        components: The broker components to read.
+        user: Needs DESCRIBE on the topic and on each group.
+        topic: The topic.
+        indexes: The partition of each range.
+        starts: The first offset of each range.
+        ends: The offset after each range.
+    """
+    coordinators = components.get_coordinators()
+    if coordinators is None or not user.is_authorized(TOPIC_DESCRIBE, topic):
+        return UnreadGroups((), 0, is_complete=False)
+    consumers, error = await read_groups(components, user, topic)
+    is_complete = not error and not coordinators.groups.failed_partitions()
+    rows, time_slice = [], TimeSlice.for_scan(components.clock.monotonic_ns)
+    for row in consumers:
+        await time_slice.maybe_yield()
+        try:
+            offsets = await _read_topic_offsets(coordinators, row.group_id, topic)
+        except CoordinatorError:
+            is_complete = False
+            continue
+        ranges = zip(indexes, starts, ends, strict=False)
+        counts = [count for index, start, end in ranges if (count := end - max(start, offsets.get(index, 0))) > 0]
+        if counts:
+            rows.append(row._replace(partition_count=len(counts), lag=sum(counts)))
+    shown = await components.executors.run_io(HTTP_EXECUTOR, partial(top_groups, rows, ROWS_PER_PAGE))
+    return UnreadGroups(shown, len(rows), is_complete)
+
+
+async def _read_topic_offsets(coordinators: Coordinators, group_id: str, topic: str) -> dict[int, int]:
+    """Return a group's committed offsets or start offsets by partition."""
+    group = coordinators.groups.get_group(group_id)
+    if group.group_type == SHARE_GROUP_TYPE:
+        rows = await _read_share_offsets([group], coordinators, lambda name: name == topic)
+        return {row.partition: row.committed_offset for row in rows.get(group_id, ())}
+    commits = coordinators.groups.committed_offsets(group_id).get(topic, {})
+    return {index: commit.offset for index, commit in commits.items()}
 
 
 async def _refresh_end_offsets(components: MonitoredComponents, coordinators: Coordinators) -> EndOffsets:

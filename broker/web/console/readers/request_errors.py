@@ -21,7 +21,10 @@ TRANSIENT_ERRORS = frozenset(
     )
 )
 """Clients get these after a startup or a change of leader, and recover by themselves."""
+MAX_EXPECTED_COUNT = 100
+"""A client that has received the same error more often is not recovering by itself."""
 
+_TOPIC_LOOKUP_APIS = ("Metadata", "DescribeTopicPartitions", "DescribeConfigs")
 _API_NAMES = {int(key): key.name.title().replace("_", "") for key in ApiKey}
 
 
@@ -58,7 +61,10 @@ async def read_request_errors(components: MonitoredComponents, user: HttpUser) -
     contains a group id or transactional id.
     """
     rows: dict[RequestErrorRow, RequestErrorRow] = {}
+    coordinators = components.get_coordinators()
+    topics = {} if coordinators is None else coordinators.image.topics_by_name
     for row in read_all_request_errors(components):
+        row = row._replace(is_transient=is_expected(row, topic_exists=row.topic in topics))
         if not user.may_describe_everything:
             if not _is_visible(row, user):
                 continue
@@ -67,6 +73,18 @@ async def read_request_errors(components: MonitoredComponents, user: HttpUser) -
         key = row._replace(total=0, last_ms=0)
         rows[key] = rows[key]._replace(total=rows[key].total + row.total) if key in rows else row
     return select_shown_errors(rows.values())
+
+
+def is_expected(row: RequestErrorRow, *, topic_exists: bool) -> bool:
+    """Return whether healthy clients receive the error in `row` while they start, or after a change of leader.
+
+    An application looks up its topics before it creates them. That error is expected only if `topic_exists` by now.
+    """
+    if row.total > MAX_EXPECTED_COUNT:
+        return False
+    if row.error == ErrorCode.UNKNOWN_TOPIC_OR_PARTITION.name:
+        return topic_exists and row.api in _TOPIC_LOOKUP_APIS
+    return row.is_transient or row.error == ErrorCode.TOPIC_ALREADY_EXISTS.name
 
 
 def select_shown_errors(rows: Iterable[RequestErrorRow]) -> tuple[RequestErrorRow, ...]:

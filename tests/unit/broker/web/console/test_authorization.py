@@ -31,6 +31,7 @@ from odradek.storage.errors import StorageFailure
 from odradek.storage.types import TopicPartition
 from tests.support.clocks import NOW_MS
 from tests.support.console import StatusHarness, fake_move
+from tests.support.http_client import decode_page
 from tests.support.monitored_security import CERTIFICATE_EXPIRY_MS, FakeSecurity, create_acl
 from tests.support.partition_host import topic_id_for
 
@@ -82,7 +83,7 @@ def add_secret_resources(harness: StatusHarness, security: FakeSecurity) -> None
 async def get(harness: StatusHarness, user: HttpUser, target: str, accept: str = "text/html") -> str:
     path, _, query = target.partition("?")
     try:
-        return (await harness.pages.handle(HttpRequest(path, query, accept, user=user))).body.decode()
+        return decode_page((await harness.pages.handle(HttpRequest(path, query, accept, user=user))).body)
     except HttpError as error:
         return f"{error.status} {error}"
 

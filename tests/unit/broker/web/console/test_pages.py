@@ -23,6 +23,7 @@ from odradek.protocol.records.builder import build_batch
 from odradek.storage.errors import StorageFailure
 from tests.support.clocks import NOW_MS
 from tests.support.console import StatusHarness, fake_move
+from tests.support.http_client import decode_page
 from tests.support.partition_host import OTHER_ID
 
 XSS_PAYLOAD = "</td><script>alert('x')</script><img src=x onerror=alert(1)>\"&"
@@ -78,7 +79,7 @@ async def get(harness: StatusHarness, path: str, query: str = "", accept: str = 
 async def get_page(harness: StatusHarness, path: str, query: str = "") -> ParsedPage:
     response = await get(harness, path, query)
     assert (response.status, response.content_type) == ("200 OK", "text/html; charset=utf-8")
-    return ParsedPage(response.body.decode())
+    return ParsedPage(decode_page(response.body))
 
 
 async def test_empty_broker_shows_placeholders(harness: StatusHarness) -> None:
@@ -145,7 +146,7 @@ async def test_no_external_or_inline_resources(harness: StatusHarness) -> None:
     response = await get(harness, "/")
     assert "default-src 'none'" in response.content_security_policy
     assert "unsafe" not in response.content_security_policy
-    document = ParsedPage(response.body.decode())
+    document = ParsedPage(decode_page(response.body))
     sources = [attributes.get("src") or attributes.get("href") for _, attributes in document.elements]
     assert all(source is None or source.startswith(("/", "#", "?")) for source in sources)
     for tag, attributes in document.elements:

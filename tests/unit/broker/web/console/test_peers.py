@@ -51,6 +51,7 @@ async def call(harness: StatusHarness, name: str, *args: Any, version: str = "")
 @pytest.mark.parametrize(
     ("name", "args"),
     [
+        ("read_broker_traffic", []),
         ("read_group", ["g"]),
         ("read_group", ["unknown"]),
         ("read_group_range", ["g", ""]),
@@ -62,6 +63,7 @@ async def call(harness: StatusHarness, name: str, *args: Any, version: str = "")
         ("read_retention", ["t", 0, 3, 1]),
         ("read_topic", ["t"]),
         ("read_topic_range", [""]),
+        ("read_unread_groups", ["t", [0], [0], [9]]),
     ],
 )
 async def test_result_equals_that_of_a_local_call(harness: StatusHarness, name: str, args: list[Any]) -> None:

@@ -27,7 +27,12 @@ def test_text_and_attributes_are_escaped_exactly_once() -> None:
     table = ElementTree.fromstring(
         render_snippet('{% call ui.table("t", text) %}{{ ui.badge(text) }}{% endcall %}', text=hostile)
     )
-    assert table.attrib["aria-label"] == table.findtext(".//caption") == table.findtext(".//span") == hostile
+    assert (
+        table.attrib["aria-label"]
+        == table.findtext(".//caption")
+        == "".join(table.find(".//span").itertext())
+        == hostile
+    )
 
 
 def test_undefined_variable_is_an_error() -> None:

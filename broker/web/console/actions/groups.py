@@ -1,0 +1,37 @@
+"""The form that deletes a group of any type."""
+
+from __future__ import annotations
+
+from odradek.broker.security.acl import GROUP_DELETE
+from odradek.broker.web.console.actions.forms import (
+    find_denial,
+    handle_form,
+    read_form,
+    redirect,
+    require_confirmation,
+    send_action,
+)
+from odradek.broker.web.console.context import PageContext, PageRenderers
+from odradek.broker.web.console.peers import require_group
+from odradek.broker.web.server import HttpResponse
+from odradek.protocol.messages.delete_groups import DeleteGroupsRequest
+
+
+async def delete_group(page: PageContext) -> PageRenderers | HttpResponse:
+    """Handle /groups/ID/delete."""
+    detail, form = await require_group(page), await read_form(page)
+    denial = find_denial(page, GROUP_DELETE, page.name)
+
+    async def submit() -> HttpResponse:
+        require_confirmation(form)
+        await send_action(
+            page,
+            "delete_group",
+            DeleteGroupsRequest(groups_names=[page.name]),
+            lambda response: response.results,
+            details={"group": page.name},
+            node_id=None if denial else detail.coordinator,
+        )
+        return redirect("groups")
+
+    return await handle_form(page, form, submit, "delete_group.html", group=detail.group, denial=denial)

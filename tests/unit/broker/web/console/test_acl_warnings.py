@@ -1,0 +1,51 @@
+"""The console warns of the side effects of a change of ACLs."""
+
+from __future__ import annotations
+
+from unittest.mock import Mock
+
+import pytest
+
+from odradek.broker.security.acl import Acl, AclOperation, AclPermissionType, PatternType, ResourceType
+from odradek.broker.security.audit import AuditLog
+from odradek.broker.security.authorizer import StandardAuthorizer
+from odradek.broker.web.console.actions.acls import find_side_effects
+from odradek.broker.web.server import HttpUser
+from odradek.config.views import AuthorizerConfig
+
+OWN = Acl(
+    ResourceType.CLUSTER,
+    "kafka-cluster",
+    PatternType.LITERAL,
+    "User:ann",
+    "*",
+    AclOperation.ALTER,
+    AclPermissionType.ALLOW,
+)
+DENY_ALL = OWN._replace(principal="User:*", permission_type=AclPermissionType.DENY)
+BROKER = OWN._replace(principal="User:broker", operation=AclOperation.CLUSTER_ACTION)
+TOPIC = OWN._replace(resource_type=ResourceType.TOPIC, resource_name="orders")
+
+
+@pytest.mark.parametrize(
+    ("existing", "changed", "allows_everyone", "expected"),
+    [
+        ([OWN], OWN, False, ["locks you out"]),
+        ([OWN, OWN._replace(principal="User:*")], OWN, False, []),
+        ([OWN], DENY_ALL, False, ["locks you out"]),
+        ([OWN], DENY_ALL._replace(host="192.0.2.0/24"), False, ["locks you out"]),
+        ([OWN], DENY_ALL._replace(host="192.0.2.9"), False, []),
+        ([OWN, BROKER], BROKER, False, ["Brokers"]),
+        ([], BROKER, True, ["locks you out", "first ACL"]),
+        ([OWN], TOPIC, False, []),
+        ([TOPIC], TOPIC._replace(pattern_type=PatternType.PREFIXED), True, ["first ACL"]),
+        ([TOPIC], TOPIC, True, ["last ACL"]),
+        ([TOPIC, TOPIC._replace(resource_name="*")], TOPIC, True, []),
+    ],
+)
+def test_side_effects(existing: list[Acl], changed: Acl, allows_everyone: bool, expected: list[str]) -> None:
+    authorizer = StandardAuthorizer(AuthorizerConfig(frozenset(), allows_everyone), AuditLog(lambda: 0))
+    user, image = HttpUser("User:ann", "192.0.2.1", authorizer), Mock()
+    image.access.acls = dict(enumerate(existing))
+    effects = find_side_effects(user, image, [changed], is_deletion=changed in existing)
+    assert all(phrase in effect for phrase, effect in zip(expected, effects, strict=True))
