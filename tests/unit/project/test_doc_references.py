@@ -25,7 +25,7 @@ from tests.support.broker import ROOT
 from tests.support.guides import CLIENT_COMMANDS, parse_blocks
 
 PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]
-DOTTED_NAME = r"[a-z][a-z0-9]*(?:\.[a-z0-9]+)+"
+DOTTED_NAME = r"[a-z][a-z0-9]*(?:\.[a-z][a-z0-9]*)+"
 FOREIGN_NAME = re.compile(
     r"""
     # Configs of clients and Kafka Streams
@@ -37,8 +37,9 @@ FOREIGN_NAME = re.compile(
     | (old|new|emit|sync)\..+ | (checkpoints.topic|heartbeats.topic|\w+.storage).replication.factor
     | offset.flush.interval.ms | offset.lag.max | replication.policy.class | remote.log.metadata.topic.num.partitions
     | config.providers\..+
-    # Values of the Helm chart, a PostgreSQL table, another program, and file names
-    | cluster.cache.size | odradek.wal | kafka_exporter | .+\.(json|md|properties|py|ya?ml) | kafka_cleanshutdown
+    # Values of the Helm chart, names in PostgreSQL, another program, and file names
+    | cluster.cache.size | odradek.wal | odradek_test_ | kafka_exporter
+    | .+\.(json|md|properties|py|ya?ml) | kafka_cleanshutdown
     """,
     re.VERBOSE,
 )
