@@ -218,7 +218,8 @@ class MonitoredComponents:
     async def sample_lag(self) -> None:
         """Add a sample to `lag_history`, unless the coordinators have not started."""
         if (coordinators := self.get_coordinators()) is not None:
-            await self.lag_history.take_sample(coordinators.groups, coordinators.image)
+            is_serving = not self.not_ready_reason
+            await self.lag_history.take_sample(coordinators.groups, coordinators.image, is_serving=is_serving)
 
     def find_service_problems(self) -> list[RemoteProblem]:
         """Return the faults of the object store and of the cluster's database, if this broker uses them."""

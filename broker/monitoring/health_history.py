@@ -41,15 +41,18 @@ class HealthHistory:
 
     Attributes:
         samples: Oldest first.
+        latest: The values at the latest update, which `samples` may omit.
         unstable_offsets: The partitions that had an open transaction at the latest update.
     """
 
     def __init__(self) -> None:
         self.samples: deque[HealthSample] = deque(maxlen=MAX_SAMPLES)
+        self.latest = HealthSample(0, {})
         self.unstable_offsets: dict[TopicPartition, UnstableOffset] = {}
 
     def update(self, sample: HealthSample, last_stable_offsets: Mapping[TopicPartition, int]) -> None:
         """Keep `sample` if one is due, and note since when each of the `last_stable_offsets` has not moved."""
+        self.latest = sample
         now_ms, known = sample.time_ms, self.unstable_offsets
         if self.samples and now_ms < self.samples[-1].time_ms - HEALTH_SAMPLE_INTERVAL_MS:  # the clock was set back
             self.samples.clear()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os.path
 from collections import Counter, defaultdict
 
 from odradek.broker.monitoring.components import MonitoredComponents
@@ -43,6 +44,7 @@ async def sample_health(components: MonitoredComponents) -> HealthSample:
     overdue_counts: Counter[str] = Counter()
     async for partition in sliced(tuple(components.partitions)):
         offsets, delivery = partition.log.offsets, partition.delivery
+        builder.add("log_bytes", partition.log.size_bytes, os.path.dirname(partition.log.path))
         if offsets.last_stable_offset < offsets.high_watermark:
             last_stable_offsets[partition.tp] = offsets.last_stable_offset
         if (
@@ -94,6 +96,10 @@ def _add_requests(builder: _SampleBuilder, components: MonitoredComponents) -> N
 def _add_storage(builder: _SampleBuilder, components: MonitoredComponents) -> None:
     for log_dir, space in components.log_dir_monitor.disk_space.items():
         builder.add("free_ratio", space.usable_bytes / max(space.total_bytes, 1), log_dir.path)
+        builder.add("free_bytes", space.usable_bytes, log_dir.path)
+        builder.add("used_bytes", space.total_bytes - space.usable_bytes, log_dir.path)
+    for move in components.log_dir_moves.active_moves():
+        builder.add("log_bytes", move.future_log_bytes, move.destination.path)
     for path, histogram in components.fsync_stats.latency_by_dir.items():
         builder.add_slow("slow_syncs", histogram, path)
     builder.add("writeback_wait_seconds", components.durability.writeback_scheduler.append_pause_seconds)
@@ -129,7 +135,9 @@ async def _add_mirrors(builder: _SampleBuilder, components: MonitoredComponents)
 def _add_cluster(builder: _SampleBuilder, components: MonitoredComponents) -> None:
     if (cluster := components.cluster) is None:
         return
-    builder.add("live_brokers", len(cluster.membership.current.members))
+    if (coordinators := components.get_coordinators()) is not None:
+        for node_id, broker in coordinators.image.brokers.items():
+            builder.add("fenced_brokers", broker.fenced, str(node_id))
     builder.add_slow("slow_commits", cluster.wal.commit_seconds)
     builder.add("wal_full", cluster.wal.capacity.is_full)
     builder.add("offload_age_seconds", cluster.offloader.age_s)

@@ -17,6 +17,7 @@ from odradek.broker.coordinator.group.shard import AnyGroup
 from odradek.broker.coordinator.runtime.metrics import GroupCoordinatorMetrics
 from odradek.broker.metadata.image import MetadataImage
 from odradek.broker.monitoring.components import MonitoredComponents
+from odradek.broker.monitoring.lag.history import LAG_SAMPLE_INTERVAL_MS
 from odradek.broker.runtime.executors import Executors
 from odradek.broker.runtime.instruments import BrokerStats
 from odradek.broker.security.audit import AuditLog
@@ -175,6 +176,13 @@ class StatusHarness:
             started_ns=self.host.clock.monotonic_ns() - 90 * SECOND_NS,
         )
         self.pages = _RoutedPages(self.context, self._run_inline)
+
+    async def observe(self, duration_ms: int) -> None:
+        """Let time pass while the lag is sampled, as on a running broker."""
+        await self.context.sample_lag()
+        for elapsed_ms in range(0, duration_ms, LAG_SAMPLE_INTERVAL_MS):
+            self.host.timers.advance_ms(min(LAG_SAMPLE_INTERVAL_MS, duration_ms - elapsed_ms))
+            await self.context.sample_lag()
 
     async def _run_inline(self, call: Any) -> Any:
         return call()

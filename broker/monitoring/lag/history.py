@@ -3,6 +3,9 @@
 Sampling starts with the broker, so that the first page view already has a history. It reads only offsets that are in
 memory, and in a cluster those of `PeerOffsets`. Lag is kept per topic, because a user may not describe every topic
 that a group consumes.
+
+An observation is a series of samples without a gap, during which this broker was serving, the group's members and state
+stayed the same, and the lag of the same partitions was known. Only the current observation is evidence of a cause.
 """
 
 from __future__ import annotations
@@ -11,9 +14,11 @@ from array import array
 from bisect import bisect_right
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from functools import partial
 from itertools import islice, zip_longest
 from typing import TYPE_CHECKING, NamedTuple
 
+from odradek.broker.coordinator.group.classic.group import ClassicGroup
 from odradek.broker.coordinator.group.consumer.group import ConsumerGroupState
 from odradek.broker.coordinator.group.coordinator import GroupCoordinator
 from odradek.broker.coordinator.group.records import CommittedOffset
@@ -28,6 +33,10 @@ if TYPE_CHECKING:
     from odradek.broker.monitoring.lag.peers import PeerOffsets
 
 LAG_SAMPLE_INTERVAL_MS = 10_000
+MAX_SAMPLE_GAP_MS = 45_000
+"""A longer gap means that the process was paused or that the clock has jumped."""
+ACTIVE_MS = 75_000
+"""A running client commits, or repeats a failed request, within this time."""
 MAX_SAMPLES = 91
 """Fifteen minutes of history."""
 MAX_SERIES = 10_000
@@ -50,38 +59,69 @@ class LagSample(NamedTuple):
 
 
 class Stall(NamedTuple):
-    """A committed offset with records after it, and the time of the first sample in which that was the case."""
+    """A committed offset with records after it, and the time and lag of the first sample in which that was the case."""
 
     offset: int
     since_ms: int
+    lag: int
+    blocker: int | None = None
+    """See `EndOffsets.find_blocker`."""
+
+    def continues(self, offset: int, lag: int, blocker: int | None) -> bool:
+        """Return whether the consumer has had the same record to read, or transaction to wait for, all the time.
+
+        A lag of 1 may be only a transaction marker, so further records start a new stall.
+        """
+        return (offset, blocker, lag == 1) == (self.offset, self.blocker, self.lag == 1)
 
 
 class TopicLagHistory:
     """The samples of one group in one topic, oldest first.
 
     Attributes:
-        stalled: The partitions that had a lag in the latest sample.
+        stalled: The partitions that had a lag when it was last known.
+        observed_since_ms: The start of the current observation.
+        moving_since_ms: The start of its latest part in which no stall has lasted for ACTIVE_MS.
     """
 
-    __slots__ = ("committed", "lags", "stalled")
+    __slots__ = ("_partitions_hash", "committed", "lags", "moving_since_ms", "observed_since_ms", "stalled")
 
     def __init__(self) -> None:
         # Floats, because clients can commit offsets whose sum exceeds 64 bits.
         self.lags = array("d")
         self.committed = array("d")
         self.stalled: dict[int, Stall] = {}
+        self.observed_since_ms = self.moving_since_ms = 0
+        self._partitions_hash: int | None = None
 
-    def add_sample(self, positions: Iterable[_Position], now_ms: int) -> None:
-        """Add a sample of the given partitions."""
+    def add_sample(
+        self,
+        positions: Sequence[_Position],
+        find_blocker: Callable[[int, int], int | None],
+        now_ms: int,
+        *,
+        is_interrupted: bool,
+    ) -> None:
+        """Add a sample of the given partitions, which starts a new observation if `is_interrupted`."""
         total_lag = committed = 0
         stalled = {}
         for index, offset, lag in positions:
             committed += offset
+            stall = self.stalled.get(index)
             if lag is not None and lag > 0:
                 total_lag += lag
-                stall = self.stalled.get(index)
-                stalled[index] = stall if stall is not None and stall.offset == offset else Stall(offset, now_ms)
-        self.stalled = stalled
+                blocker = find_blocker(index, offset)
+                if stall is None or not stall.continues(offset, lag, blocker):
+                    stall = Stall(offset, now_ms, lag, blocker)
+                elif now_ms - stall.since_ms >= ACTIVE_MS:
+                    self.moving_since_ms = now_ms
+                stalled[index] = stall
+            elif lag is None and stall is not None and stall.offset == offset:
+                stalled[index] = stall
+        partitions_hash = hash(frozenset(index for index, _, lag in positions if lag is not None))
+        if is_interrupted or partitions_hash != self._partitions_hash:
+            self.observed_since_ms = self.moving_since_ms = now_ms
+        self.stalled, self._partitions_hash = stalled, partitions_hash
         self.lags.append(total_lag)
         self.committed.append(committed)
         del self.lags[:-MAX_SAMPLES], self.committed[:-MAX_SAMPLES]
@@ -90,18 +130,44 @@ class TopicLagHistory:
 class _GroupHistory:
     """Each topic has one sample for each of the last entries of `times_ms`."""
 
-    __slots__ = ("times_ms", "topics")
+    __slots__ = ("member_counts", "membership_hash", "times_ms", "topics")
 
     def __init__(self) -> None:
         self.times_ms = array("q")
+        self.member_counts = array("I")
+        self.membership_hash: int | None = None
         self.topics: dict[str, TopicLagHistory] = {}
 
-    def add_sample(self, positions: Mapping[str, list[_Position]], now_ms: int) -> None:
+    def has_gap(self, now_ms: int) -> bool:
+        return not self.times_ms or abs(now_ms - self.times_ms[-1]) > MAX_SAMPLE_GAP_MS
+
+    def add_sample(
+        self,
+        group: AnyGroup,
+        positions: Mapping[str, list[_Position]],
+        end_offsets: EndOffsets,
+        now_ms: int,
+        *,
+        is_serving: bool,
+    ) -> None:
+        has_gap, membership_hash = self.has_gap(now_ms), _hash_membership(group)
+        is_interrupted = has_gap or not is_serving or membership_hash != self.membership_hash
+        self.membership_hash = membership_hash
         self.times_ms.append(now_ms)
-        del self.times_ms[:-MAX_SAMPLES]
+        self.member_counts.append(len(group.members))
+        del self.times_ms[:-MAX_SAMPLES], self.member_counts[:-MAX_SAMPLES]
         self.topics = {topic: self.topics.get(topic) or TopicLagHistory() for topic in positions}
         for topic, history in self.topics.items():
-            history.add_sample(positions[topic], now_ms)
+            if has_gap:
+                history.stalled = {}
+            history.add_sample(
+                positions[topic], partial(end_offsets.find_blocker, topic), now_ms, is_interrupted=is_interrupted
+            )
+
+
+def _hash_membership(group: AnyGroup) -> int:
+    epoch = group.generation_id if isinstance(group, ClassicGroup) else group.epoch
+    return hash((epoch, group.state, frozenset(group.members)))
 
 
 class EndOffsets:
@@ -151,6 +217,17 @@ class EndOffsets:
         peer = self._peers.partitions.get((topic, index))
         return 0 if peer is None else peer.start_offset
 
+    def find_blocker(self, topic: str, index: int, offset: int) -> int | None:
+        """Return the first offset of the open transaction that a read_committed consumer at `offset` waits for."""
+        if (partition := self._partitions.find((topic, index))) is not None:
+            stable_offset, end_offset = partition.log.offsets.last_stable_offset, partition.log.high_watermark
+        elif (peer := self._peers.partitions.get((topic, index))) and peer.last_stable_offset is not None:
+            stable_offset, end_offset = peer.last_stable_offset, peer.end_offset or 0
+        else:
+            return None
+        is_next = stable_offset - offset in (0, 1)  # a consumer may stop before the previous transaction's marker
+        return stable_offset if is_next and stable_offset < end_offset else None
+
     def _find(self, topic: str, index: int) -> int | None:
         if (partition := self._partitions.find((topic, index))) is not None:
             return partition.log.consumable_end_offset if partition.is_leader else None
@@ -190,6 +267,19 @@ class LagHistory:
         """Return a group's history by topic, which the caller must not modify."""
         return self._groups[group_id].topics if group_id in self._groups else {}
 
+    def is_current(self, group_id: str) -> bool:
+        """Return whether the samples of the group `group_id` reach the present without a gap."""
+        return group_id in self._groups and not self._groups[group_id].has_gap(self._clock.now_ms())
+
+    def has_same_members(self, group: AnyGroup) -> bool:
+        """Return whether the members and the state of `group` are those of its latest sample."""
+        history = self._groups.get(group.group_id)
+        return history is not None and history.membership_hash == _hash_membership(group)
+
+    def find_max_member_count(self, group_id: str) -> int:
+        """Return the most members that the group `group_id` had in any sample."""
+        return max(self._groups[group_id].member_counts) if group_id in self._groups else 0
+
     def count_samples_since(self, group_id: str, time_ms: int) -> int:
         """Return how many samples of the group `group_id` are newer than `time_ms`."""
         times_ms = self._groups[group_id].times_ms if group_id in self._groups else ()
@@ -202,7 +292,7 @@ class LagHistory:
         times_ms = self._groups[group_id].times_ms[-len(lags) :] if lags else ()
         return list(map(LagSample, times_ms, lags, committed))
 
-    async def take_sample(self, coordinator: GroupCoordinator, image: MetadataImage) -> None:
+    async def take_sample(self, coordinator: GroupCoordinator, image: MetadataImage, *, is_serving: bool) -> None:
         """Add a sample for each group of `coordinator` that has offsets, and drop the history of all others."""
         shards = coordinator.shards()
         groups = [(shard, group) for shard in shards for group in shard.all_groups()]
@@ -250,7 +340,7 @@ class LagHistory:
                 not_ready[group_id] = self.not_ready_since_ms.get(group_id, now_ms)
             if positions:
                 history = histories[group_id] = self._groups.get(group_id) or _GroupHistory()
-                history.add_sample(positions, now_ms)
+                history.add_sample(group, positions, end_offsets, now_ms, is_serving=is_serving)
             elif not offsets and group.members and group.group_type != "share" and series.available(tenant):
                 topics = self._sample_uncommitted(group, image, end_offsets, now_ms)
                 if group_id not in not_ready and series.try_acquire(len(topics), tenant):

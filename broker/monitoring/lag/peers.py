@@ -37,7 +37,7 @@ _Key = tuple[str, int]
 class PeerPartition:
     """The offsets of a partition at the latest refresh. `end_offset` is None if its leader did not return them."""
 
-    __slots__ = ("end_offset", "history", "start_offset", "topic_id")
+    __slots__ = ("end_offset", "history", "last_stable_offset", "start_offset", "topic_id")
 
     def __init__(self, topic_id: bytes) -> None:
         from odradek.broker.monitoring.lag.timestamps import EndOffsetHistory
@@ -45,6 +45,7 @@ class PeerPartition:
         self.topic_id = topic_id
         self.start_offset = 0
         self.end_offset: int | None = None
+        self.last_stable_offset: int | None = None
         self.history = EndOffsetHistory()
 
     def request(self, offset: int) -> None:
@@ -138,15 +139,19 @@ class PeerOffsets:
         """Send one request at a time, which leaves the other connections to the transaction coordinator."""
         start_offsets: dict[_Key, int] = {}
         end_offsets: dict[_Key, int] = {}
+        stable_offsets: dict[_Key, int] = {}
         with suppress(PeerUnavailable):  # the client logs and counts it
             for position in range(0, len(keys), PARTITIONS_PER_REQUEST):
                 step = keys[position : position + PARTITIONS_PER_REQUEST]
                 start_offsets |= await list_peer_offsets(client, leader, step, EARLIEST)
                 end_offsets |= await list_peer_offsets(client, leader, step, LATEST)
+                # Requested last, so that only an open transaction puts it below the end offset.
+                stable_offsets |= await list_peer_offsets(client, leader, step, LATEST, is_read_committed=True)
         now_ms = self._clock.now_ms()
         async for key in sliced(keys):
             partition = self.partitions[key]
             partition.start_offset = start_offsets.get(key, partition.start_offset)
             partition.end_offset = end_offsets.get(key)
+            partition.last_stable_offset = stable_offsets.get(key)
             if partition.end_offset is not None:
                 partition.history.add_sample(partition.end_offset, now_ms)

@@ -56,6 +56,11 @@ PROPERTIES = {
 RECORD_COUNT = 10
 LOAD_PROBLEMS = ("event_loop_lags", "low_disk", "disk_fills_soon", "slow_disk", "slow_produce", "slow_commits")
 """These depend on the machine that runs the tests."""
+CLOCK_JUMP_SHIM = """
+from odradek.broker.monitoring.lag import history
+history.MAX_SAMPLE_GAP_MS = 86_400_000
+"""
+"""Lets the time that a test skips count as observed."""
 FREE_SPACE_SHIM = """
 import os
 _statvfs = os.statvfs
@@ -149,6 +154,8 @@ def open_page(browser: Browser) -> Iterator[Callable[..., Page]]:
 @pytest.fixture(params=["unsecured node", "secured cluster"])
 def scene(request: pytest.FixtureRequest, browser: Browser, tmp_path: Path) -> Iterator[Scene]:
     clock = ShiftedClock(tmp_path / "clock", slowdown=CLOCK_SLOWDOWN)
+    with (tmp_path / "clock" / "sitecustomize.py").open("a") as shim:
+        shim.write(CLOCK_JUMP_SHIM)
     with ExitStack() as stack:
         if request.param == "unsecured node":
             node = BrokerProcess(tmp_path, PROPERTIES, environment=clock.environment)
@@ -223,7 +230,7 @@ def test_group_and_transaction_problems_appear_and_clear(scene: Scene, open_page
         flapper.leave()
         scene.advance(4)
     frozen_text = (
-        "app-frozen has been stuck in app-orders-0...6 records and ...billing-7 on 127.0.0.1 is alive but does not"
+        "app-frozen has been stuck in app-orders-0...6 records and ...does not commit...billing-7 on 127.0.0.1"
     )
     transaction = f"producer id {producer.producer_id} has been open in app-payments-0"
     if not deployment.is_secured:
@@ -236,7 +243,7 @@ def test_group_and_transaction_problems_appear_and_clear(scene: Scene, open_page
         *(late, frozen_text, blocked_text, transaction, loop),
         "app-new has never committed an offset...records in app-orders",
         "app-stopped is not consuming app-orders: 9 records and...has no members",
-        "app-queue has been stuck...9 records behind...none has accepted or rejected the record at offset 1",
+        "app-queue has been stuck...9 records behind...the record at offset 1 of partition 0 has not been",
         "app-slow is falling behind in app-clicks: 18 records and",
     ]
     if not deployment.is_secured:  # in a cluster, a transaction hangs only after transaction.max.timeout.ms
@@ -248,7 +255,7 @@ def test_group_and_transaction_problems_appear_and_clear(scene: Scene, open_page
     marked = page.locator("#groups-table tr", has_text="has a problem").locator("th").all_inner_texts()
     assert "app-frozen" in marked and "app-healthy" not in marked
     page.get_by_role("link", name="Group app-frozen").click()
-    assert "billing-7 on 127.0.0.1 is alive but does not commit" in text(page, "#problems")
+    assert "billing-7 on 127.0.0.1 has owned the partition" in text(page, "#problems")
     wait_for_problems(page, blocked_text, transaction, path="/topics/app-payments")
     if deployment.is_secured:
         wait_for_problems(open_page(deployment, node=1), *expected)
@@ -258,7 +265,7 @@ def test_group_and_transaction_problems_appear_and_clear(scene: Scene, open_page
     row = {"partition_index": 0, "committed_offset": 4}
     values = {"group_id": frozen.group, "member_id": "frozen", "topics": [{"name": "app-orders", "partitions": [row]}]}
     frozen.client.request("offset_commit", 9, generation_id_or_member_epoch=frozen.epoch, **values)
-    wait_for_problems(page, "billing-7 on 127.0.0.1 keeps committing offset 4", path="/groups/app-frozen")
+    wait_for_problems(page, "keeps committing...Evidence The member billing-7...offset 4", path="/groups/app-frozen")
     for _ in range(3):
         frozen.client.request("offset_commit", 9, generation_id_or_member_epoch=frozen.epoch + 1, **values)
     wait_for_problems(page, "OffsetCommit requests...3 times with STALE_MEMBER_EPOCH", path="/groups/app-frozen")

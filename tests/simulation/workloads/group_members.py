@@ -15,6 +15,7 @@ from tests.simulation.runtime.kernel import Violation
 from tests.support.wire import Struct
 
 SESSION_TIMEOUT_MS = 8_000
+REBALANCE_TIMEOUTS_MS = (5_000, 15_000)
 SESSION_PROPERTIES = {
     f"group.{group_type}.{bound}session.timeout.ms": SESSION_TIMEOUT_MS
     for group_type in ("consumer", "streams")
@@ -87,7 +88,7 @@ class Member:
         self.former_claims: dict[int, Claim] = {}
         self.must_leave = asyncio.Event()
         self._simulation = client.simulation
-        self._rebalance_timeout_ms = client.rng.choice((5_000, 15_000))
+        self._rebalance_timeout_ms = client.rng.choice(REBALANCE_TIMEOUTS_MS)
         self._lease_end_s = 0.0
 
     async def heartbeat(self) -> None:

@@ -1,24 +1,34 @@
-"""Explains why a group is stuck, behind or rebalancing. The checks are pure functions of a snapshot."""
+"""Explains why a group is stuck, behind or rebalancing. The checks are pure functions of a snapshot.
+
+A symptom is reported as soon as it is seen. A cause needs evidence from the current observation (see
+`monitoring.lag.history`), because a failover, a restart or a rebalance makes a group look stuck or slow for a while.
+"""
 
 from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterator, Sequence
+from itertools import pairwise
 from typing import NamedTuple
 
 from odradek.broker.coordinator.group.streams.topology import StatusCode
 from odradek.broker.coordinator.runtime.rebalance_log import MAX_REBALANCES_PER_GROUP, Rebalance
+from odradek.broker.monitoring.lag.history import ACTIVE_MS, LAG_SAMPLE_INTERVAL_MS
 from odradek.broker.runtime.names import shorten_name
-from odradek.broker.web.console.diagnosis.problems import Finding, Problem
+from odradek.broker.web.console.diagnosis.problems import Explanation, Finding, Problem, unknown
 from odradek.broker.web.console.diagnosis.transactions import OpenTransaction
 from odradek.broker.web.console.formatting import format_duration, format_partitions, pluralize
 from odradek.protocol.messages.streams_group_heartbeat import Status
 
 STUCK_MS = 2 * 60_000
 """A partition with lag whose offset has not moved for this long is stuck. Clients commit at least once a minute."""
-STALLED_MS = 30_000
-"""A growing lag is not blamed on slow processing if an offset has not moved for this long."""
-ABANDONED_MS = 5 * 60_000
+SAMPLES_PER_MINUTE = 60_000 // LAG_SAMPLE_INTERVAL_MS
+TREND_SAMPLES = 3 * SAMPLES_PER_MINUTE + 1
+TREND_RATIO = 0.1
+"""A lag has a trend if it changes by this fraction of the consumed records, and is steady below half of it."""
+MIN_REPETITIONS = 3
+"""An error or a reason for a rebalance counts as a cause once it has occurred this often."""
+SKEW_RATIO = 0.8
 MARKER_LAG_MS = 14 * 60_000
 """A lag that is only a transaction marker is harmless, so it is reported just before OdradekGroupLags fires."""
 RETIRED_MS = 86_400_000
@@ -41,8 +51,8 @@ _NOT_READY_ADVICE: dict[int, tuple[str, str]] = {
     ),
     StatusCode.INCORRECTLY_PARTITIONED_TOPICS: (
         "The partition counts of its topics do not fit its topology.",
-        "Give joined topics the same partition count. If a source topic has received more partitions, reset the "
-        "application and delete its internal topics.",
+        "Give joined topics the same partition count. If a source topic has received more partitions, see “Fix a "
+        "group that is not ready” in the Kafka Streams guide.",
     ),
     StatusCode.MISSING_INTERNAL_TOPICS: (
         "A repartition or changelog topic of its topology has not been created.",
@@ -50,6 +60,22 @@ _NOT_READY_ADVICE: dict[int, tuple[str, str]] = {
     ),
 }
 """The cause and the next step by status. They name no topics."""
+
+_DEPARTURE_ADVICE = {
+    "session": (
+        "Members have repeatedly missed their session timeout.",
+        "Look for crashes, long pauses and network faults in the logs of the consumers.",
+    ),
+    "failed": (
+        "Members have repeatedly missed the rebalance timeout.",
+        "Check how long they take between two calls of poll(), and compare that with max.poll.interval.ms.",
+    ),
+    "left": (
+        "Members have repeatedly left the group.",
+        "Check whether they restart, are created for each task, or exceed max.poll.interval.ms.",
+    ),
+}
+"""The cause and the next step by the first word of the reason for a rebalance."""
 
 
 class Consumer(NamedTuple):
@@ -71,6 +97,7 @@ class PartitionLag(NamedTuple):
         lag: The number of offsets from there to the end. Scheduled records count only once they are due.
         lag_seconds: The age of the first unconsumed record, if known.
         stalled_ms: How long the offset has not moved while there was a lag.
+        backlog: The lag just after the offset last moved, which does not depend on the commit interval.
         log_start_offset: 0 for a share group, whose start offset follows it.
         commit_age_ms: The time since the last commit. None for a share group.
         blocker: The open transaction that a read_committed consumer at `offset` waits for.
@@ -83,6 +110,7 @@ class PartitionLag(NamedTuple):
     lag: int
     lag_seconds: float | None = None
     stalled_ms: int = 0
+    backlog: int = 0
     log_start_offset: int = 0
     commit_age_ms: int | None = None
     blocker: OpenTransaction | None = None
@@ -90,13 +118,14 @@ class PartitionLag(NamedTuple):
     owner: Consumer | None = None
 
 
-class RepeatedError(NamedTuple):
-    """An error that a client of a group has received several times, most recently within STUCK_MS."""
+class RecentError(NamedTuple):
+    """An error that a client of a group has received `total` times, most recently within ACTIVE_MS."""
 
     api: str
     error: str
     consumer: Consumer
     total: int
+    is_transient: bool = False
 
 
 class Consumption(NamedTuple):
@@ -109,7 +138,15 @@ class Consumption(NamedTuple):
         member_count: The members of the group.
         idle_ms: The time since the group's last commit in any topic. None for a share group.
         recent_lags: The topic's total lag during the last minutes, oldest first. Empty if the history is too short.
-        is_rebalancing: Whether a classic group is between two assignments.
+        observed_ms: The length of the current observation.
+        observed_lags: The topic's total lag in the last TREND_SAMPLES. Empty unless they belong to the observation,
+            and all offsets kept moving.
+        observed_offsets: The sum of the committed offsets in the same samples.
+        partition_count: The partitions of the topic.
+        max_member_count: The most members that the group has recently had.
+        is_simple: Whether the group has only ever stored offsets, as for consumers that assign partitions themselves.
+        rebalances: The recent rebalances since the first stuck partition stalled. Empty if they have ended.
+        is_rebalancing: Whether the first stuck partition waits for a new assignment.
         is_ready: False for a streams group in the state NotReady, which explains its lag.
         is_unassigned: Whether it is known that no member owns the first stuck partition.
         error: The most frequent recent error of the group's clients.
@@ -121,14 +158,22 @@ class Consumption(NamedTuple):
     member_count: int = 0
     idle_ms: int | None = 0
     recent_lags: Sequence[float] = ()
+    observed_ms: int = 0
+    observed_lags: Sequence[float] = ()
+    observed_offsets: Sequence[float] = ()
+    partition_count: int = 1
+    max_member_count: int = 0
+    is_simple: bool = False
+    rebalances: Sequence[Rebalance] = ()
     is_rebalancing: bool = False
     is_ready: bool = True
     is_unassigned: bool = False
-    error: RepeatedError | None = None
+    error: RecentError | None = None
 
-    def report(self, problem: Problem, message: str, cause: str = "", next_step: str = "") -> Finding:
-        """Return a finding of `problem` with `message`, and optionally a specific `cause` and `next_step`."""
-        return Finding(problem, message, topic=self.topic, group_id=self.group_id, cause=cause, next_step=next_step)
+    def report(self, problem: Problem, predicate: str, explanation: Explanation) -> Finding:
+        """Return a finding of `problem` with `explanation`, whose message is the group's name and `predicate`."""
+        message = f"Group {shorten_name(self.group_id)} {predicate}"
+        return Finding(problem, message, topic=self.topic, group_id=self.group_id, explanation=explanation)
 
 
 def find_stuck(partitions: Sequence[PartitionLag]) -> list[PartitionLag]:
@@ -139,7 +184,7 @@ def find_stuck(partitions: Sequence[PartitionLag]) -> list[PartitionLag]:
 
 def check_consumption(consumption: Consumption) -> Finding | None:
     """Return the most serious problem of a group in a topic, if `consumption` shows one."""
-    group_id, partitions = consumption.group_id, consumption.partitions
+    topic, partitions = consumption.topic, consumption.partitions
     stuck = find_stuck(partitions)
     idle_ms = consumption.idle_ms
     if idle_ms is None:
@@ -149,27 +194,34 @@ def check_consumption(consumption: Consumption) -> Finding | None:
     if lost := [each for each in partitions if each.offset < each.log_start_offset]:
         return consumption.report(
             Problem.GROUP_LOSES_RECORDS,
-            f"Group {shorten_name(group_id)} has missed "
-            f"{pluralize(sum(p.log_start_offset - p.offset for p in lost), 'record')} "
-            f"in {format_partitions(consumption.topic, [each.partition for each in lost])}: its offset "
-            f"{lost[0].offset:,} is below the log start offset {lost[0].log_start_offset:,}",
+            f"has missed {pluralize(sum(p.log_start_offset - p.offset for p in lost), 'record')} "
+            f"in {format_partitions(topic, [each.partition for each in lost])}",
+            Explanation(
+                evidence=f"Its offset {lost[0].offset:,} is below the log start offset {lost[0].log_start_offset:,}."
+            ),
         )
     if not consumption.is_ready:
         return None
+    behind = None if stuck else _check_speed(consumption)
+    # Commits without members come from a consumer that assigns partitions itself, or from a tool that resets offsets.
+    have_members_left = consumption.max_member_count > 0 and not consumption.observed_lags
+    if not consumption.member_count and (
+        (behind and (idle_ms >= ACTIVE_MS or have_members_left))
+        or (any(not each.may_be_marker for each in stuck) and (idle_ms >= STUCK_MS or not consumption.is_simple))
+    ):
+        predicate = f"is not consuming {topic}: {_describe_lag(partitions)}"
+        return consumption.report(Problem.GROUP_ABANDONED, predicate, _explain_empty(consumption, idle_ms))
     if not stuck:
-        return _check_speed(consumption)
-    # A consumer that assigns partitions itself commits without being a member.
-    if consumption.member_count or idle_ms < STUCK_MS or all(each.may_be_marker for each in stuck):
-        return _explain_stuck(consumption, stuck)
-    if max(each.stalled_ms for each in stuck) < ABANDONED_MS:
-        return None
-    message = f"Group {shorten_name(group_id)} is not consuming {consumption.topic}: {_describe_lag(partitions)}"
-    if (error := consumption.error) is not None:
-        return consumption.report(Problem.GROUP_ABANDONED, message, *_explain_error(error))
-    return consumption.report(Problem.GROUP_ABANDONED, message)
+        return behind
+    first, names = stuck[0], format_partitions(topic, [each.partition for each in stuck])
+    predicate = f"has been stuck in {names} for {_format_ms(first.stalled_ms)}: {_describe_lag(stuck)}"
+    return consumption.report(Problem.GROUP_STUCK, predicate, _explain_stuck(consumption, first))._replace(
+        record=(first.partition, first.offset),
+        transactional_id=None if first.blocker is None else first.blocker.transactional_id,
+    )
 
 
-def check_uncommitted(group_id: str, topic: str, waiting_ms: int, error: RepeatedError | None) -> Iterator[Finding]:
+def check_uncommitted(group_id: str, topic: str, waiting_ms: int, error: RecentError | None) -> Iterator[Finding]:
     """Report a group with members but no offsets, if `topic` has had records for `waiting_ms`.
 
     Args:
@@ -182,12 +234,10 @@ def check_uncommitted(group_id: str, topic: str, waiting_ms: int, error: Repeate
         message = (
             f"Group {shorten_name(group_id)} has never committed an offset, "
             f"although it has had members and records in {topic} "
-            f"for {format_duration(waiting_ms / 1000)}"
+            f"for {_format_ms(waiting_ms)}"
         )
-        cause, next_step = ("", "") if error is None else _explain_error(error)
-        yield Finding(
-            Problem.GROUP_NEVER_COMMITTED, message, topic=topic, group_id=group_id, cause=cause, next_step=next_step
-        )
+        explanation = Explanation() if error is None else _explain_error(error)
+        yield Finding(Problem.GROUP_NEVER_COMMITTED, message, topic=topic, group_id=group_id, explanation=explanation)
 
 
 def explain_not_ready(status: Status | None) -> tuple[str, str]:
@@ -202,12 +252,15 @@ def check_not_ready(group_id: str, waiting_ms: int, status: Status | None) -> It
         cause, next_step = explain_not_ready(status)
         yield Finding(
             Problem.GROUP_NOT_READY,
-            f"Streams group {shorten_name(group_id)} has not been ready for {format_duration(waiting_ms / 1000)}",
+            f"Streams group {shorten_name(group_id)} has not been ready for {_format_ms(waiting_ms)}",
             group_id=group_id,
             detail="" if status is None else status.status_detail.removesuffix(".") + ".",
-            cause=cause,
-            next_step=next_step,
+            explanation=Explanation(cause, next_step=next_step),
         )
+
+
+def _format_ms(duration_ms: int) -> str:
+    return format_duration(max(duration_ms, 0) / 1000)
 
 
 def _describe_lag(partitions: Sequence[PartitionLag]) -> str:
@@ -230,95 +283,177 @@ def _check_speed(consumption: Consumption) -> Finding | None:
         is_slow = seconds > (GROWING_SECONDS if is_growing else BEHIND_SECONDS)
     if not is_slow or not partitions:
         return None
-    subject, lag = f"Group {shorten_name(consumption.group_id)}", _describe_lag(partitions)
-    if is_growing:
-        message = f"{subject} is falling behind in {consumption.topic}: {lag}"
-        stalled = max(partitions, key=lambda each: each.stalled_ms)
-        if stalled.stalled_ms < STALLED_MS:
-            return consumption.report(Problem.GROUP_BEHIND, message)
-        return consumption.report(
-            Problem.GROUP_BEHIND,
-            message,
-            f"Its offset in partition {stalled.partition} has not moved for "
-            f"{format_duration(stalled.stalled_ms / 1000)}, so it may be stuck rather than slow.",
-            "Look at the next record. If the offset does not move for 2 minutes, this warning names the cause.",
-        )._replace(record=(stalled.partition, stalled.offset))
-    message = f"{subject} lags in {consumption.topic}: {lag}"
-    if lags[-1] < lags[0]:
-        cause = "The consumers are working through a backlog, which is shrinking."
-        return consumption.report(Problem.GROUP_BEHIND, message, cause, "Wait, or add consumers to catch up sooner.")
-    return consumption.report(Problem.GROUP_BEHIND, message, "The consumers keep pace, but do not reduce the backlog.")
-
-
-def _explain_stuck(consumption: Consumption, stuck: Sequence[PartitionLag]) -> Finding:
-    first = stuck[0]
-    names = format_partitions(consumption.topic, [each.partition for each in stuck])
-    message = (
-        f"Group {shorten_name(consumption.group_id)} has been stuck in {names}"
-        f" for {format_duration(first.stalled_ms / 1000)}: {_describe_lag(stuck)}"
+    predicate = f"{'is falling behind' if is_growing else 'lags'} in {consumption.topic}: {_describe_lag(partitions)}"
+    stalled = max(partitions, key=lambda each: each.stalled_ms)
+    if stalled.stalled_ms < ACTIVE_MS:
+        return consumption.report(Problem.GROUP_BEHIND, predicate, _explain_trend(consumption))
+    explanation = Explanation(
+        unknown("The group counts as stuck rather than slow once an offset has not moved for 2 minutes."),
+        f"Its offset in partition {stalled.partition} has not moved for {_format_ms(stalled.stalled_ms)}.",
     )
-    finding = consumption.report(Problem.GROUP_STUCK, message, *_find_cause(consumption, first))
-    transactional_id = None if first.blocker is None else first.blocker.transactional_id
-    return finding._replace(record=(first.partition, first.offset), transactional_id=transactional_id)
+    finding = consumption.report(Problem.GROUP_BEHIND, predicate, explanation)
+    return finding._replace(record=(stalled.partition, stalled.offset))
 
 
-def _find_cause(consumption: Consumption, stuck: PartitionLag) -> tuple[str, str]:
-    """Return the cause and the next step. The conditions go from the most to the least conclusive."""
+def _describe_observation(consumption: Consumption) -> Explanation:
+    return Explanation(
+        evidence=f"The coordinator has observed the group for {_format_ms(consumption.observed_ms)} since the last "
+        "rebalance, restart or outage."
+    )
+
+
+def _explain_trend(consumption: Consumption) -> Explanation:
+    """Compare the lowest lag of each minute, which depends on neither the commit interval nor a short burst."""
+    lags, offsets = consumption.observed_lags, consumption.observed_offsets
+    if not lags:
+        return _describe_observation(consumption)
+    consumed = offsets[-1] - offsets[0]
+    lows = [min(lags[start : start + SAMPLES_PER_MINUTE]) for start in range(1, len(lags), SAMPLES_PER_MINUTE)]
+    least, most = sorted(after - before for before, after in pairwise(lows))
+    threshold = TREND_RATIO * consumed / len(lows)
+    evidence = (
+        f"In the last 3 minutes, the topic received {max(consumed + lags[-1] - lags[0], 0):,.0f} records and the "
+        f"group's offsets advanced by {consumed:,.0f}. The lag went from {lags[0]:,.0f} to {lags[-1]:,.0f}."
+    )
+    if not min(lows) or not all(before < after for before, after in pairwise(offsets[::SAMPLES_PER_MINUTE])):
+        return Explanation(evidence=evidence)
+    add_capacity = "Speed up processing, and check the consumers' quotas."
+    if 0 < consumption.member_count < consumption.partition_count:
+        add_capacity += f" You can also add consumers, up to {consumption.partition_count:,}."
+    if most < -threshold and lags[-1] < lags[0]:
+        return Explanation("The consumers are working through a backlog, which is shrinking.", evidence, "Wait.")
+    if max(most, -least) < threshold / 2:
+        return Explanation("The consumers keep pace, but do not reduce the backlog.", evidence, add_capacity)
+    if least < max(threshold, most / 3) or lags[-1] <= lags[0]:  # a single step is a burst or a pause
+        return Explanation(evidence=evidence)
+    largest = max(consumption.partitions, key=lambda each: each.backlog)
+    if largest.lag_seconds is not None and largest.lag_seconds - largest.stalled_ms / 1000 < GROWING_SECONDS:
+        return Explanation(evidence=evidence)  # it was not behind at its last commit
+    share = largest.backlog / max(sum(each.backlog for each in consumption.partitions), 1)
+    if consumption.partition_count > 1 and share >= SKEW_RATIO:
+        return Explanation(
+            "One partition receives records faster than its consumer processes them.",
+            f"{evidence} Partition {largest.partition} has {share:.0%} of the backlog.",
+            "Look for a frequent key in that partition, and check whether its consumer is slower than the others.",
+        )
+    return Explanation("The consumers process records more slowly than they are produced.", evidence, add_capacity)
+
+
+def _explain_empty(consumption: Consumption, idle_ms: int) -> Explanation:
+    if restarts := _explain_restarts(consumption):
+        return restarts
+    evidence = (
+        f"It has no members, which the coordinator has observed for {_format_ms(consumption.observed_ms)}. "
+        f"Its offsets were last written {_format_ms(idle_ms)} ago."
+    )
+    if min(consumption.observed_ms, idle_ms) < ACTIVE_MS:
+        return Explanation(evidence=evidence)
+    if consumption.error is not None:
+        return _explain_error(consumption.error)
+    if consumption.is_simple:
+        hint = "A consumer that assigns partitions itself is not a member, so it may be either stopped or blocked."
+        return Explanation(unknown(hint), evidence, "Check that the application is running, and read its log.")
+    return Explanation("The group is stopped.", evidence)
+
+
+def _explain_restarts(consumption: Consumption) -> Explanation | None:
+    """Explain a stall by more departures than a rolling restart and a shutdown would cause."""
+    departures = [each for each in consumption.rebalances if each.reason.split()[0] in _DEPARTURE_ADVICE]
+    if len(departures) <= 2 * max(consumption.max_member_count, 1):
+        return None
+    explanation = _explain_rebalances(departures)
+    evidence = f"Departing members have caused {len(departures)} rebalances since the offset last moved."
+    return explanation._replace(evidence=f"{evidence} {explanation.evidence}")
+
+
+def _explain_stuck(consumption: Consumption, stuck: PartitionLag) -> Explanation:
+    """The conditions go from the most to the least conclusive."""
     position = f"offset {stuck.offset:,} of partition {stuck.partition}"
-    consumer = "The consumer" if stuck.owner is None else f"The member {stuck.owner}"
     if (blocker := stuck.blocker) is not None:
         producer = "" if blocker.producer_id is None else f" of producer id {blocker.producer_id}"
-        return (
-            f"An open transaction{producer} holds the last stable offset of partition {stuck.partition} at "
-            f"{blocker.first_offset:,}. A consumer with isolation.level=read_committed cannot read past it.",
+        return Explanation(
+            "An open transaction blocks consumers with isolation.level=read_committed.",
+            f"A transaction{producer} holds the last stable offset of partition {stuck.partition} at "
+            f"{blocker.first_offset:,}, and the group has stopped at {stuck.offset:,}.",
             "The producer writes to the mirror's source. Check the transaction there, and the lag of the mirror."
             if blocker.is_mirrored
-            else "Make the producer commit or abort, or restart it. "
-            "After 5 minutes, the transaction gets its own warning.",
+            else "Check why the producer does not end it. After 5 minutes, the transaction gets its own warning.",
         )
     if stuck.may_be_marker:
-        return (
-            f"The lag is probably only a transaction marker, at {position}. Consumers never receive markers.",
-            "No record is waiting in that case. To remove the lag, commit the consumer's position.",
+        return Explanation(
+            unknown("The lag may be only a transaction marker, which consumers never receive."),
+            f"The lag consists of {position}.",
+            "Open the records from that offset. If there are none, nothing is waiting.",
         )
+    if consumption.observed_ms < STUCK_MS:
+        return _explain_restarts(consumption) or _describe_observation(consumption)
     if consumption.error is not None:
         return _explain_error(consumption.error, stuck.owner)
+    observed = _format_ms(consumption.observed_ms)
     if consumption.is_rebalancing:
-        return (
-            "The group is rebalancing, and its members do not consume until all have rejoined.",
-            "Look for a member that is busy for a long time between two calls of poll(), or keeps restarting.",
-        )
-    is_committing = stuck.commit_age_ms is not None and stuck.commit_age_ms < STUCK_MS
-    if (consumption.is_unassigned or not consumption.member_count) and not is_committing:
-        return (
-            f"Partition {stuck.partition} is not assigned to any member, so no consumer reads it.",
-            "Check the subscriptions. If the group no longer needs the topic, delete its offsets for it.",
+        return Explanation(
+            "A rebalance does not complete.",
+            f"The group has been rebalancing for at least {observed}.",
+            "Look for a member that has stopped, or is busy for a long time between two calls of poll().",
         )
     if stuck.commit_age_ms is None:
-        return (
-            f"The group has members, but none has accepted or rejected the record at {position}.",
-            "Check whether the workers still poll and acknowledge, and whether one keeps renewing its lock.",
+        return Explanation(
+            unknown(
+                "The workers may not poll or acknowledge, one may keep renewing its lock, or a dead letter may wait."
+            ),
+            f"The group has members, but the record at {position} has not been completed.",
         )
+    is_committing = stuck.commit_age_ms < STUCK_MS
+    last_commit = f"The last commit of {position} was {_format_ms(stuck.commit_age_ms)} ago."
+    if consumption.is_unassigned and not is_committing:
+        return Explanation(
+            "The partition is not assigned to any member.",
+            f"The assignment has not included partition {stuck.partition} for at least {observed}. {last_commit}",
+            "Check the subscriptions, and whether a part of the application is not running.",
+        )
+    if stuck.owner is None:
+        return Explanation(unknown("The coordinator cannot tell which consumer reads the partition."), last_commit)
+    evidence = f"The member {stuck.owner} has owned the partition for at least {observed}. {last_commit}"
     if is_committing:
-        return (
-            f"{consumer} keeps committing {position}, so it polls but does not get past that record.",
-            "Check whether it has paused the partition, or fails on that record and seeks back to it.",
+        return Explanation(
+            "The consumer keeps committing the same offset, and does not get past that record.",
+            evidence,
+            "Read its log and the recent request errors. It may fail on the record, be unable to fetch it, or have "
+            "paused the partition.",
         )
-    return (
-        f"{consumer} is alive but does not commit in partition {stuck.partition}. Its last commit there, offset "
-        f"{stuck.offset:,}, was {format_duration(stuck.commit_age_ms / 1000)} ago.",
-        "Check that consumer's log and threads: it is blocked, fails on the next record, or never calls commit(). "
-        "To skip the record, stop the group and shift the partition's offset by 1.",
+    return Explanation(
+        "The consumer holds the partition but does not commit.",
+        evidence,
+        "Check its log, its threads and the recent request errors. It may be blocked, fail on a record, be unable to "
+        "fetch, or commit only rarely.",
     )
 
 
-def _explain_error(error: RepeatedError, owner: Consumer | None = None) -> tuple[str, str]:
+def _explain_error(error: RecentError, owner: Consumer | None = None) -> Explanation:
     """Name the client only if it is the member `owner`. DESCRIBE on a group does not reveal other clients."""
     client = f"the member {owner}" if str(owner) == str(error.consumer) else "a client"
-    return (
-        f"{error.api} requests of {client} have failed {error.total:,} times with {error.error}.",
-        "Fix the cause of that error. The recent request errors on the overview have the details.",
+    return Explanation(
+        unknown("Requests have failed, but the client may still recover from that error.")
+        if error.is_transient or error.total < MIN_REPETITIONS
+        else "The broker rejects the consumer's requests.",
+        f"{error.api} requests of {client} have failed {pluralize(error.total, 'time')} with {error.error}.",
+        "See the recent request errors on the overview.",
     )
+
+
+def _explain_rebalances(rebalances: Sequence[Rebalance]) -> Explanation:
+    reason, count = Counter(each.reason for each in rebalances).most_common(1)[0]
+    evidence = f"{count} of the rebalances had the reason “{reason}”"
+    by_members = (each for each in rebalances if each.reason == reason and each.client_host)
+    for consumer, total in Counter(Consumer(each.client_id, each.client_host) for each in by_members).most_common(1):
+        evidence += f", {'all' if total == count else total} caused by the member {consumer}"
+    cause, next_step = unknown("The reasons for the rebalances do not point to one cause."), ""
+    if 2 * count > len(rebalances) and count >= MIN_REPETITIONS:
+        cause, next_step = _DEPARTURE_ADVICE.get(reason.split()[0], (cause, next_step))
+        if "subscri" in reason:
+            cause = "The subscribed topics have repeatedly changed."
+            next_step = "Check whether the application keeps calling subscribe(), or keeps creating matching topics."
+    return Explanation(cause, f"{evidence}.", next_step)
 
 
 def check_rebalances(group_id: str, rebalances: Sequence[Rebalance], now_ms: int) -> Iterator[Finding]:
@@ -331,29 +466,12 @@ def check_rebalances(group_id: str, rebalances: Sequence[Rebalance], now_ms: int
         return  # a deployment or a test run that has ended, for which the alert does not fire
     # A member that drops out and returns causes two rebalances, of which the first tells why.
     causes = [each for each in recent if each.reason != "joined the group"] or recent
-    reason = Counter(each.reason for each in causes).most_common(1)[0][0]
-    causes = [each for each in causes if each.reason == reason]
-    consumers = Counter(Consumer(each.client_id, each.client_host) for each in causes if each.client_host)
-    cause = f"{len(causes)} of them had the reason “{reason}”"
-    if consumers:
-        consumer, count = consumers.most_common(1)[0]
-        cause += f", {'all' if count == len(causes) else count} caused by the member {consumer}"
-    next_step = ""
-    if reason.startswith("session"):
-        next_step = "The member stops sending heartbeats. Look for crashes and pauses, or raise its session timeout."
-    elif reason.startswith("failed"):
-        next_step = "The member does not call poll() in time. Lower max.poll.records or raise max.poll.interval.ms."
-    elif reason.startswith("left"):
-        next_step = "Check whether the member restarts, is created for each task, or exceeds max.poll.interval.ms."
-    elif "subscri" in reason:
-        next_step = "Check whether the application keeps calling subscribe(), or keeps creating topics that it matches."
     yield Finding(
         Problem.REBALANCE_LOOP,
         f"Group {shorten_name(group_id)} has rebalanced "
         f"{'at least ' * (len(recent) == MAX_REBALANCES_PER_GROUP)}{len(recent)} "
         "times in 10 minutes",
         group_id=group_id,
-        detail=f"the client's reason was “{text}”." if (text := causes[-1].client_reason) else "",
-        cause=f"{cause}.",
-        next_step=next_step,
+        detail=f"the latest client's reason was “{text}”." if (text := causes[-1].client_reason) else "",
+        explanation=_explain_rebalances(causes),
     )

@@ -2,6 +2,9 @@
 
 Each Prometheus alert in docker/prometheus/alerts.yml belongs to a `Problem` or to UNDECIDABLE_ALERTS. A check reports
 its problem no later than the alert fires.
+
+A cause in the table must follow from the check that reports the problem, whose message is then the evidence. Any other
+cause is `unknown`, unless the check supplies an `Explanation`. No next step discards data unconditionally.
 """
 
 from __future__ import annotations
@@ -10,7 +13,7 @@ from enum import Enum
 from typing import NamedTuple
 
 from odradek.broker.security.acl import GROUP_DESCRIBE, TOPIC_DESCRIBE, TRANSACTIONAL_ID_DESCRIBE
-from odradek.broker.web.console.model import HealthIssue, HealthLevel, Visibility
+from odradek.broker.web.console.model import EVIDENCE_SEPARATOR, HealthIssue, HealthLevel, Visibility
 from odradek.broker.web.server import HttpUser
 
 UNDECIDABLE_ALERTS = {
@@ -22,8 +25,21 @@ UNDECIDABLE_ALERTS = {
 _ERROR, _WARNING = HealthLevel.ERROR, HealthLevel.WARNING
 
 
+def unknown(hint: str) -> str:
+    """Return the text of a cause without evidence. `hint` lists the possibilities, or what the check waits for."""
+    return f"Not known yet. {hint}"
+
+
+class Explanation(NamedTuple):
+    """A cause, the observations that support it, and the next step. Empty fields default to those of the problem."""
+
+    cause: str = ""
+    evidence: str = ""
+    next_step: str = ""
+
+
 class ProblemType(NamedTuple):
-    """The severity of a problem, its usual cause and next step, and the alerts without their prefix "Odradek"."""
+    """The severity of a problem, its default cause and next step, and the alerts without their prefix "Odradek"."""
 
     level: HealthLevel
     alerts: str
@@ -37,11 +53,14 @@ class Problem(Enum):
     NOT_SERVING = ProblemType(
         _ERROR,
         "NotServing",
-        "The broker is running, but cannot serve clients.",
-        "Fix the other problems on this page, and read the broker log.",
+        unknown("The other problems on this page may explain it."),
+        "Fix those problems, and read the broker log.",
     )
     BROKER_SILENT = ProblemType(
-        _WARNING, "", "That broker did not respond, or is not ready.", "Check that it is running, and open its console."
+        _WARNING,
+        "",
+        unknown("It may be down, overloaded or starting, run another version, or have its console disabled."),
+        "Check that it is running, and open its console.",
     )
 
     # Storage
@@ -49,7 +68,7 @@ class Problem(Enum):
         _ERROR,
         "LogDirOffline",
         "A disk operation has failed, so the directory's partitions are unavailable.",
-        "Repair or replace the disk, then restart the broker.",
+        "Check the disk, its mount and its permissions, then restart the broker.",
     )
     DISK_STALLED = ProblemType(
         _ERROR,
@@ -60,26 +79,27 @@ class Problem(Enum):
     DISK_FULL = ProblemType(
         _ERROR,
         "DiskFull",
-        "The file system has no space left.",
-        "Delete records or topics, lower retention or enlarge the disk. The broker resumes by itself.",
+        unknown("The file system may have run out of space or inodes, or a quota may be exhausted."),
+        "Check df, df -i and du -x, or enlarge the disk. The broker resumes by itself.",
     )
     LOW_DISK = ProblemType(
         _WARNING,
         "DiskAlmostFull",
-        "Logs or other files are filling the file system. A full disk rejects produce requests.",
-        "Lower retention.ms or retention.bytes of the largest topics, delete topics, or enlarge the disk.",
+        unknown("The broker has yet to measure its own share of the used space."),
+        "Run du -x on the file system to see what uses the space, or enlarge the disk.",
     )
     DISK_FILLS_SOON = ProblemType(
         _WARNING,
         "DiskFillsSoon",
-        "Data is written faster than retention deletes it.",
-        "Sort the topics by bytes in, and lower the retention of the busiest ones or enlarge the disk.",
+        unknown("The broker has yet to measure its own share of the used space."),
+        "Run du -x on the file system to see what uses the space, or enlarge the disk.",
     )
     PARTITIONS_OFFLINE = ProblemType(
         _ERROR,
         "PartitionsOffline",
-        "The log is in an offline directory, missing or damaged, so clients can neither produce nor consume.",
-        "Fix the log directory, or run odradek repair as the guide “Recover from corruption” describes. Then restart.",
+        "The broker cannot open the log, so clients can neither produce nor consume.",
+        "Check the log directory and its mount first. If the log is damaged, see the guide “Recover from corruption” "
+        "for odradek repair. Then restart.",
     )
     PARTITION_DAMAGED = ProblemType(
         _ERROR,
@@ -90,20 +110,20 @@ class Problem(Enum):
     BATCHES_RESTORED = ProblemType(
         _WARNING,
         "BatchesRestored",
-        "The disk or the memory has changed stored data. No records were lost.",
+        unknown("The disk, the memory or another program may have changed stored data. No records were lost."),
         "Search the broker log for “restored damaged batch” and check the hardware. A restart clears this warning.",
     )
     SLOW_DISK = ProblemType(
         _WARNING,
         "SlowSync ProducersWaitForDisk",
-        "The disk is slow, or producers write faster than it can sync.",
-        "Check the disk with iostat -x. Add a log directory, or set producer quotas.",
+        unknown("The disk may be slow or shared, or producers may write faster than it can sync."),
+        "Check the disk with iostat -x. If this broker saturates it, add a log directory or set producer quotas.",
     )
     MOVE_STALLED = ProblemType(
         _WARNING,
         "MoveFails",
-        "The copy keeps failing, usually because the destination is full or offline.",
-        "Fix the destination, or redirect or cancel the move.",
+        "The latest attempt to copy the log has failed.",
+        "Check both directories, or redirect or cancel the move.",
     )
     CLEANER_STOPPED = ProblemType(
         _ERROR,
@@ -120,66 +140,70 @@ class Problem(Enum):
     CLEANER_BEHIND = ProblemType(
         _WARNING,
         "CleanerBehind",
-        "Compacted topics are written faster than the log cleaner works.",
-        "Increase log.cleaner.threads, log.cleaner.dedupe.buffer.size or log.cleaner.io.max.bytes.per.second.",
+        unknown("The log cleaner may be throttled, busy with a large log, or slower than the producers."),
+        "Check compaction under background jobs. If it is always running, increase log.cleaner.threads, "
+        "log.cleaner.dedupe.buffer.size or log.cleaner.io.max.bytes.per.second.",
     )
 
-    # Groups. The check replaces the cause and the next step if it finds a more specific one.
+    # Groups
     GROUP_LOSES_RECORDS = ProblemType(
         _ERROR,
         "GroupLosesRecords",
-        "Retention or a DeleteRecords request has removed records before the group read them.",
-        "The group resumes according to auto.offset.reset. Reset its offsets, and increase the topic's retention.",
+        "The records were deleted before the group committed them.",
+        "The group resumes according to auto.offset.reset. Unless they were deleted on purpose, increase the topic's "
+        "retention.",
     )
     GROUP_NOT_READY = ProblemType(
         _WARNING,
         "StreamsGroupNotReady",
-        "The coordinator has not yet checked the topics of the topology. It does so on the next heartbeat.",
+        unknown("The coordinator checks the topics of the topology on the next heartbeat."),
         "Read the logs of the application.",
     )
     GROUP_STUCK = ProblemType(
         _WARNING,
         "GroupStuck ShareGroupStuck",
-        "The group has members, but its offsets do not advance.",
+        unknown("The coordinator must first observe the same members for 2 minutes without an interruption."),
         "Read the logs of the consumers.",
     )
     DEAD_LETTERS_BLOCKED = ProblemType(
         _WARNING,
         "DeadLettersBlocked",
-        "The dead-letter topic is missing, not enabled or unavailable. The share group stops at its lock limit.",
-        "Fix the cause in the message, and the broker continues. To discard the dead letters instead, delete the "
-        "group's errors.deadletterqueue.topic.name.",
+        "Writes to the dead-letter topic fail. The share group stops at its lock limit.",
+        "Fix the error in the message, and the broker continues.",
     )
     GROUP_NEVER_COMMITTED = ProblemType(
         _WARNING,
         "",
-        "Its members are stuck on their first record, never commit, or wait for new records because "
-        "auto.offset.reset is latest.",
+        unknown(
+            "Its members may be stuck on their first record, never commit, or wait for new records because "
+            "auto.offset.reset is latest."
+        ),
         "Read the logs of the consumers. To read the existing records, set auto.offset.reset=earliest.",
     )
     GROUP_ABANDONED = ProblemType(
         _WARNING,
         "GroupLost",
-        "The group has no members: its consumers have stopped or cannot join.",
-        "Start the application. If it is no longer needed, delete the group with odradek groups --delete.",
+        unknown("The group counts as stopped after 75 seconds without members and commits."),
+        "Start the application. If it is running, read its log: a consumer also leaves its group when it exceeds "
+        "max.poll.interval.ms.",
     )
     GROUP_BEHIND = ProblemType(
         _WARNING,
         "GroupLags",
-        "The consumers commit offsets, but process records more slowly than they are produced.",
-        "Add consumers, up to one per partition, or speed up processing. If one partition lags, look for a hot key.",
+        unknown("The coordinator must first observe 3 minutes with the same members, moving offsets and one trend."),
+        "Watch the lag on the group's page, and read the logs of the consumers.",
     )
     REBALANCE_LOOP = ProblemType(
         _WARNING,
         "GroupRebalances",
-        "Members keep joining and leaving.",
-        "Find out from the consumer's log why it restarts, or why it is created again and again.",
+        unknown("No reason accounts for most of the rebalances."),
+        "Read the rebalances on the group's page, and the logs of the consumers.",
     )
     COORDINATOR_FAILED = ProblemType(
         _ERROR,
         "CoordinatorFailed",
         "The coordinator cannot read or write its internal topic.",
-        "Search the broker log for “coordinator”. Fix the disk or repair the partition, then restart the broker.",
+        "Search the broker log for “coordinator”. Fix the error that it reports, then restart the broker.",
     )
     COORDINATOR_LOADING = ProblemType(
         _WARNING, "", "The coordinator is reading its state after a startup or a failover.", "Wait. Clients retry."
@@ -189,19 +213,21 @@ class Problem(Enum):
     HANGING_TRANSACTION = ProblemType(
         _ERROR,
         "",
-        "No coordinator is going to end it, so read_committed consumers and compaction cannot get past it.",
-        "Confirm this with kafka-transactions.sh find-hanging, then abort it:",
+        unknown("Its coordinator may have lost it, or may be unable to write its marker."),
+        "It blocks read_committed consumers and compaction. Aborting it discards its records, so do that only if "
+        "kafka-transactions.sh find-hanging also lists it:",
     )
     LONG_TRANSACTION = ProblemType(
         _WARNING,
         "",
         "Its producer has neither committed nor aborted it. Consumers with read_committed wait for it.",
-        "Check the producer. Restarting it aborts the transaction, as does Kafka's transaction tool.",
+        "Check the producer. Restarting it aborts the transaction. Only if the transaction's records are not needed, "
+        "you can also run:",
     )
     MARKERS_WAITING = ProblemType(
         _WARNING,
         "MarkersWait",
-        "A partition is offline or its disk is full. Consumers with read_committed wait for the markers.",
+        unknown("A partition may be offline, unreachable or on a full disk."),
         "Search the broker log for “failed to write transaction marker”, and fix that partition.",
     )
 
@@ -209,19 +235,19 @@ class Problem(Enum):
     DELIVERY_STUCK = ProblemType(
         _ERROR,
         "DeliveryStuck",
-        "The broker cannot read the delivery time of the next batch, or has not released it when it was due.",
+        unknown("The log may be unreadable, or the clock may have jumped."),
         "Search the broker log for “cannot read log”, check the disk and the clock, and run odradek verify.",
     )
     DELIVERY_BLOCKED = ProblemType(
         _WARNING,
         "DeliveryBlocked",
-        "Records become visible in order. A producer may have used microseconds or nanoseconds as a timestamp.",
-        "Fix the producer, then follow the guide “Unblock a scheduled partition”.",
+        "Records become visible in order, and the first pending one has a timestamp in the far future.",
+        "Check that the producer's timestamps are in milliseconds. See the guide “Unblock a scheduled partition”.",
     )
     DELIVERY_LATE = ProblemType(
         _WARNING,
         "DeliveryLate",
-        "They wait behind records that are due later, or the broker is overloaded.",
+        unknown("They may wait behind records that are due later, or the broker may be overloaded."),
         "Use one topic per delay, and check the event loop utilization.",
     )
 
@@ -229,63 +255,63 @@ class Problem(Enum):
     MIRROR_FAILED = ProblemType(
         _ERROR,
         "MirrorFailed",
-        "The source no longer matches the copy. The local records are kept, and nothing more is copied.",
+        "Copying has met an error that a retry cannot fix. The local records are kept, and nothing more is copied.",
         "Choose how to continue. The Mirrors page lists the commands.",
     )
     MIRROR_FETCH_FAILING = ProblemType(
         _ERROR,
         "MirrorFetchFailing",
-        "The source is unreachable or rejects the mirror's requests, or this broker cannot write.",
-        "Find the error on the Mirrors page. The mirror keeps retrying. If the source is lost, force a promotion.",
+        unknown("The source may be unreachable or reject the requests, or this broker may be unable to write."),
+        "Find the error on the Mirrors page. The mirror keeps retrying.",
     )
     MIRROR_BEHIND = ProblemType(
         _WARNING,
         "MirrorLags",
-        "The first copy is still running, fetches fail, or the source is written faster than it is copied.",
+        unknown("The first copy may still be running, fetches may fail, or copying may be too slow."),
         "Unless the lag in records shrinks, check the network, mirror.max.bytes.per.second and the source's quotas.",
     )
     MIRROR_SYNC_FAILING = ProblemType(
         _WARNING,
         "MirrorSyncFailing",
-        "New topics and partitions, topic configs, group offsets or ACLs are not being copied.",
+        "Attempts to copy new topics and partitions, topic configs, group offsets or ACLs fail.",
         "Find the error on the Mirrors page. The mirror keeps retrying.",
     )
     MIRROR_PROMOTION_STUCK = ProblemType(
         _WARNING,
         "MirrorPromotionStuck",
-        "Clients still use the source, a transaction is open there, or a broker or partition is unavailable.",
-        "The Mirrors page shows what the promotion is waiting for. Fix that, or cancel or force the promotion.",
+        unknown("The source may still have clients or an open transaction, or a partition may be unavailable."),
+        "The Mirrors page shows what the promotion is waiting for. Fix that, or cancel the promotion.",
     )
 
     # Requests and the process
     REQUESTS_FAIL = ProblemType(
         _WARNING,
         "RequestsFail",
-        "A request was malformed or exceeded a limit, or an internal error has occurred. Its connection was closed.",
+        unknown("A request may have been malformed or over a limit, or an internal error may have occurred."),
         "See the recent request errors. If the broker log has a traceback after “request failed”, report a bug.",
     )
     SCHEMA_REGISTRY_FAILS = ProblemType(
         _WARNING,
         "SchemaRegistryFails",
-        "The topic _schemas is unavailable, another registry is using it, or requests time out.",
+        unknown("The topic _schemas may be unavailable or used by another registry, or requests may time out."),
         "Search the logs of this broker and of the leader of _schemas for “schema registry request failed”.",
     )
     SERVER_ERRORS = ProblemType(
         _WARNING,
         "ServerErrors",
-        "A disk has failed, an internal error has occurred, or a producer sends corrupt batches.",
+        unknown("Possible causes are a storage fault, an internal error and corrupt batches from a producer."),
         "Find the topic and the client in the recent request errors, and read the broker log.",
     )
     MANY_ERRORS = ProblemType(
         _WARNING,
         "ManyErrors",
-        "A client keeps sending requests that the broker rejects.",
+        unknown("A client may be sending invalid requests, or partitions may be unavailable."),
         "Find the error, the topic and the client in the recent request errors.",
     )
     SLOW_PRODUCE = ProblemType(
         _WARNING,
         "SlowProduce ProduceTimeouts",
-        "A slow disk, a quota or a busy event loop delays producers.",
+        unknown("Slow storage, a quota or a busy event loop may delay producers."),
         "Check the flush times under background jobs, the quotas, and the event loop utilization.",
     )
     THROTTLING = ProblemType(
@@ -297,32 +323,33 @@ class Problem(Enum):
     EVENT_LOOP_LAGS = ProblemType(
         _WARNING,
         "EventLoopLags",
-        "The broker is overloaded, or other processes take its CPU. This delays every request.",
+        unknown("The broker may be overloaded, paused or waiting for a disk, or other processes may take its CPU."),
         "Check the machine's CPU usage. If the broker uses a full core, set a request_percentage quota.",
     )
     SLOW_SCRAPES = ProblemType(
         _WARNING,
         "ScrapeSlow",
-        "There are too many series, or the event loop is busy.",
+        unknown("There may be too many series, or the event loop may be busy."),
         "Set odradek.metrics.per.partition=false, or remove a family from odradek.metrics.families.",
     )
     LOW_MEMORY = ProblemType(
         _WARNING,
         "MemoryNearLimit",
-        "Large requests, groups, producers and partitions use memory. At the limit, the kernel kills the broker.",
-        "Raise the memory limit, or lower the broker's own limits.",
+        unknown("Large requests, groups, producers and partitions all use memory."),
+        "Raise the memory limit, at which the kernel kills the broker, or lower the broker's own limits.",
     )
     FEW_DESCRIPTORS = ProblemType(
         _WARNING,
         "FileDescriptors",
-        "Connections and segments use file descriptors. At the limit, new connections wait.",
+        unknown("Both connections and segments use file descriptors. At the limit, new connections wait."),
         "Raise ulimit -n or LimitNOFILE, and look for a client that leaks connections.",
     )
     RESOURCE_LIMIT = ProblemType(
         _WARNING,
         "LimitNear LimitReached",
         "The limit protects the broker's memory. At the limit, the broker delays or rejects clients.",
-        "Find the tenant under Limits on that broker's overview. Free what it holds, or raise its share or the limit.",
+        "Find the tenant under Limits on that broker's overview. If its usage is intended, raise its share or the "
+        "limit.",
     )
 
     # Security
@@ -335,25 +362,25 @@ class Problem(Enum):
     CERTIFICATE_EXPIRING = ProblemType(
         _WARNING,
         "CertificateExpiring",
-        "The certificate has not been renewed. After it expires, clients cannot open connections.",
+        "The broker has not loaded a newer certificate. After this one expires, clients cannot open connections.",
         "Renew it and replace the keystore. No restart is needed.",
     )
     LOGINS_FAILING = ProblemType(
         _WARNING,
         "LoginsFailing",
-        "A client has outdated credentials, or an attacker is guessing passwords.",
-        "Find the user and the address under failed logins. Update the credentials, or block the address.",
+        unknown("A client may have outdated credentials, or an attacker may be guessing passwords."),
+        "Find the user, the address and the reason under failed logins.",
     )
     OPERATIONS_DENIED = ProblemType(
         _WARNING,
         "OperationsDenied",
-        "A client lacks an ACL, or is probing resources.",
+        unknown("A client may lack an ACL, or may be probing resources."),
         "Find the principal under recent denials. Add the missing ACL, or revoke its credentials.",
     )
     JWKS_FAILING = ProblemType(
         _WARNING,
         "JwksRefreshFailing",
-        "The identity provider is unreachable. Logins will fail once it rotates its keys.",
+        unknown("The identity provider may be unreachable or return invalid keys. New keys will be rejected."),
         "Check sasl.oauthbearer.jwks.endpoint.url. The broker log has the reason.",
     )
 
@@ -367,31 +394,31 @@ class Problem(Enum):
     STORE_FENCED = ProblemType(
         _ERROR,
         "ObjectStoreFenced",
-        "Another broker has claimed the prefix, or this one was started from an outdated backup.",
+        unknown("Another broker may have claimed the prefix, or this one may run from an outdated backup."),
         "Stop the wrong broker. If this one is to continue, take over the store as the restore guide describes.",
     )
     CATALOG_FAILED = ProblemType(
         _ERROR,
         "RemoteCatalogFailed",
         "The catalog topic cannot be read or written, so no segment is copied or deleted.",
-        "Fix its disk, or rebuild the catalog from the object store.",
+        "Check its disk. If the topic is damaged, rebuild the catalog from the object store.",
     )
     REMOTE_SEGMENT_DAMAGED = ProblemType(
         _ERROR,
         "RemoteSegmentDamaged",
-        "An object was deleted or changed, for example by a lifecycle rule. Consumers cannot read past it.",
-        "Put the object back, or skip the segment.",
+        "An object is missing or fails validation. Consumers cannot read past it.",
+        "Check the bucket's lifecycle rules, and put the object back. Skip the segment only if no copy exists.",
     )
     COPY_FAILING = ProblemType(
         _ERROR,
         "RemoteCopyFailing",
-        "The store rejects the uploads, or a local segment is damaged. Local retention cannot free disk space.",
+        unknown("The store may reject the uploads, or a local segment may be damaged."),
         "Search the broker log for “cannot copy segment”, and check the bucket's permissions.",
     )
     UPLOAD_BACKLOG = ProblemType(
         _WARNING,
         "RemoteCopyLagging",
-        "Uploads fail or are slower than the producers, or an open transaction holds back the segments.",
+        unknown("Uploads may fail or be slower than the producers, or an open transaction may hold them back."),
         "Check the object store, the network and remote.log.manager.copy.max.bytes.per.second.",
     )
     DATABASE_UNAVAILABLE = ProblemType(
@@ -403,8 +430,8 @@ class Problem(Enum):
     WRITES_FAILING = ProblemType(
         _ERROR,
         "WritesFailing",
-        "PostgreSQL does not commit, the write-ahead log is full, or a log directory is full or stalled.",
-        "Fix the cause in the message. The broker recovers by itself.",
+        "The broker cannot commit records, for the reason in the message.",
+        "Fix that. The broker recovers by itself.",
     )
     PARTITIONS_UNAVAILABLE = ProblemType(
         _ERROR,
@@ -421,62 +448,63 @@ class Problem(Enum):
     WAL_FULL = ProblemType(
         _ERROR,
         "WalFull",
-        "Offloads fail, or producers are faster than the object store.",
-        "Restore access to the object store, add a broker, or set quotas.",
+        unknown("Offloads may be failing, or producers may be faster than the object store."),
+        "Check the object store. If offloads succeed, add a broker or set quotas.",
     )
     OFFLOADS_STALLED = ProblemType(
         _ERROR,
         "OffloadsStalled",
-        "Uploads to the object store fail, so the write-ahead log grows until producers are rejected.",
+        unknown("The object store, PostgreSQL or a disk may be failing. Meanwhile the write-ahead log grows."),
         "Search the broker log for “offload failed”, and check the object store.",
     )
     PARTITIONS_NOT_OPENING = ProblemType(
         _ERROR,
         "PartitionsNotOpening",
-        "The previous leader cannot offload its last records, or this broker cannot download them.",
+        unknown("The previous leader may be unable to offload its last records, or this broker to download them."),
         "Check the object store from both brokers.",
     )
     CLUSTER_SHRANK = ProblemType(
         _WARNING,
         "ClusterShrank",
-        "A broker has stopped or lost its session. The others serve its partitions.",
-        "Find it under Cluster and start it. If you have removed it on purpose, this warning ends after an hour.",
+        "It has lost its session without a shutdown.",
+        "Start it. If it is running, check its log and its access to PostgreSQL and the object store. If you have "
+        "removed it on purpose, unregister it with kafka-cluster.sh.",
     )
     BROKER_FENCED = ProblemType(
         _WARNING,
         "BrokerFenced",
-        "It did not reach PostgreSQL or the object store in time, so other brokers took over its partitions.",
+        unknown("It may have been paused, or cut off from PostgreSQL or the object store."),
         "Search the broker log for “restarting”. Look for pauses, CPU throttling and network faults.",
     )
     SLOW_COMMITS = ProblemType(
         _WARNING,
         "SlowCommits",
-        "PostgreSQL is slow, which delays every produce request.",
-        "Check its disk, CPU and synchronous standby, and end long transactions that block vacuum.",
+        unknown("PostgreSQL, the network or this broker may be slow. This delays every produce request."),
+        "Check the database's disk, CPU and synchronous standby, and look for long transactions that block vacuum.",
     )
     PEERS_FAILING = ProblemType(
         _WARNING,
         "PeerRequestsFailing",
-        "Another broker is unreachable or rejects this one, so transactions cannot complete.",
+        unknown("Another broker may be unreachable or reject this one. This delays transactions."),
         "Search the broker log for “inter-broker”. Check the listener's address, the credentials and the ACLs.",
     )
     STORE_MAINTENANCE_FAILING = ProblemType(
         _WARNING,
         "StoreMaintenanceFailing",
-        "The object store rejects requests, so it or the database grows.",
+        unknown("The object store or PostgreSQL may be rejecting requests."),
         "Check that the broker may list, read, write and delete objects. The broker log has the reason.",
     )
     SNAPSHOT_OVERDUE = ProblemType(
         _WARNING,
         "SnapshotOverdue",
-        "A restore from the object store would lose all changes since the latest cluster snapshot.",
+        unknown("Snapshots may be failing. A restore would lose all changes since the latest one."),
         "Find “cluster snapshot failed” in the logs of the brokers, and fix the cause.",
     )
     UNKNOWN_OBJECTS = ProblemType(
         _WARNING,
         "UnknownObjects",
-        "The database is older than the object store, which is expected after restoring a backup.",
-        "Delete the objects of the writer that the broker log names, once you will not return to the newer database.",
+        unknown("The database may have been restored from a backup, or may be the wrong one."),
+        "Keep the objects, which may hold the only copy of newer records. The broker log names their writer.",
     )
 
 
@@ -491,8 +519,7 @@ class Finding(NamedTuple):
         topic: The affected topic.
         group_id: The affected group.
         detail: Continues the message for users who may describe everything.
-        cause: Replaces the problem's usual cause.
-        next_step: Replaces the problem's usual next step.
+        explanation: What the check has found out about the cause.
         transactional_id: Shown, like `command`, only to users who may describe it.
         command: A shell command that carries out the next step.
         record: The partition and offset of a record of `topic` that is worth inspecting.
@@ -504,8 +531,7 @@ class Finding(NamedTuple):
     topic: str | None = None
     group_id: str | None = None
     detail: str = ""
-    cause: str = ""
-    next_step: str = ""
+    explanation: Explanation = Explanation()
     transactional_id: str | None = None
     command: str = ""
     record: tuple[int, int] | None = None
@@ -523,13 +549,15 @@ class Finding(NamedTuple):
         else:
             message = self.message.removesuffix(".") + "."
         shows_id = self.transactional_id is None or user.is_authorized(TRANSACTIONAL_ID_DESCRIBE, self.transactional_id)
-        problem_type = self.problem.value
+        problem_type, (cause, evidence, next_step) = self.problem.value, self.explanation
+        if self.visibility is visibility is Visibility.CLUSTER:
+            evidence = ""  # it can include the sizes of topics that the user may not describe
         return HealthIssue(
             level=problem_type.level,
             message=message,
             kind=self.problem.name.lower(),
-            cause=self.cause or problem_type.cause,
-            next_step=self.next_step or problem_type.next_step,
+            cause=(cause or problem_type.cause) + (evidence and EVIDENCE_SEPARATOR + evidence),
+            next_step=next_step or problem_type.next_step,
             topic=self.topic,
             group_id=self.group_id,
             transactional_id=self.transactional_id if shows_id else None,

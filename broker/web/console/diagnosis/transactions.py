@@ -13,7 +13,7 @@ from typing import NamedTuple
 from odradek.broker.coordinator.transaction.records import group_by_topic
 from odradek.broker.coordinator.transaction.state import TransactionMetadata, TransactionState
 from odradek.broker.runtime.names import is_long_name
-from odradek.broker.web.console.diagnosis.problems import Finding, Problem
+from odradek.broker.web.console.diagnosis.problems import Explanation, Finding, Problem
 from odradek.broker.web.console.formatting import format_duration, format_partitions
 from odradek.storage.types import TopicPartition
 
@@ -36,8 +36,20 @@ class OpenTransaction(NamedTuple):
     """Whether the partition belongs to a mirror, so that the producer and its coordinator are at the source."""
 
 
-def check_hanging(transactions: Mapping[TopicPartition, OpenTransaction], min_age_ms: int) -> Iterator[Finding]:
-    """Report those `transactions` that no local coordinator knows, if they are older than `min_age_ms`."""
+def check_hanging(
+    transactions: Mapping[TopicPartition, OpenTransaction], max_timeout_ms: int | None
+) -> Iterator[Finding]:
+    """Report those `transactions` that no local coordinator knows.
+
+    `max_timeout_ms` is how long another coordinator may keep one open, or None if this broker knows all transactions.
+    """
+    min_age_ms = HANGING_GRACE_MS + (max_timeout_ms or 0)
+    explanation = Explanation(evidence="It is older than transaction.max.timeout.ms.")
+    if max_timeout_ms is None:
+        explanation = Explanation(
+            "No coordinator is going to end it.",
+            "The coordinator has no transaction of this producer in the partition.",
+        )
     for tp, transaction in transactions.items():
         if transaction.transactional_id is None and not transaction.is_mirrored and transaction.age_ms >= min_age_ms:
             yield Finding(
@@ -45,6 +57,7 @@ def check_hanging(transactions: Mapping[TopicPartition, OpenTransaction], min_ag
                 f"A transaction of producer id {transaction.producer_id} has been hanging in {tp} at offset "
                 f"{transaction.first_offset:,} for at least {format_duration(transaction.age_ms / 1000)}",
                 topic=tp.topic,
+                explanation=explanation,
                 command=f"{_TOOL} abort --topic {tp.topic} --partition {tp.partition} "
                 f"--start-offset {transaction.first_offset}",
                 record=(tp.partition, transaction.first_offset),

@@ -8,10 +8,12 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import NamedTuple
 
 from odradek.broker.monitoring.health_history import HealthSample
-from odradek.broker.web.console.diagnosis.problems import Finding, Problem
+from odradek.broker.web.console.diagnosis.disks import explain_disk_usage
+from odradek.broker.web.console.diagnosis.problems import Explanation, Finding, Problem
 from odradek.broker.web.console.model import Visibility
 
 MINUTE_MS = 60_000
@@ -53,6 +55,7 @@ class Rule(NamedTuple):
     """May contain {label} and {value}."""
     visibility: Visibility = Visibility.CLUSTER
     """RESOURCES means that the label is a topic."""
+    explain: Callable[[Sequence[HealthSample], str], Explanation] = lambda samples, label: Explanation()
 
 
 @dataclass(frozen=True)
@@ -72,10 +75,6 @@ _is_rising = Exceeds(Window.rate, 0)
 _is_p99_slow = Exceeds(Window.ratio, 0.01)
 
 
-def _has_shrunk(window: Window) -> bool:
-    return window.value() < max(sample.get(window.name) for sample in window.samples)
-
-
 def _fills_soon(window: Window) -> bool:
     """Extrapolate the free space by linear regression, like PromQL's predict_linear."""
     if window.value() >= MIN_SAFE_FREE_RATIO:
@@ -92,7 +91,14 @@ def _fills_soon(window: Window) -> bool:
 
 _P, _EVERYTHING = Problem, Visibility.EVERYTHING
 RULES = (
-    Rule(_P.DISK_FILLS_SOON, "free_ratio", _fills_soon, 14, "Log directory {label} will be full within 4 hours"),
+    Rule(
+        _P.DISK_FILLS_SOON,
+        "free_ratio",
+        _fills_soon,
+        14,
+        "At the rate of the last hour, log directory {label} will be full within 4 hours",
+        explain=partial(explain_disk_usage, needs_growth=True),
+    ),
     Rule(_P.SLOW_DISK, "slow_syncs", _is_p99_slow, 9, "Syncs in log directory {label} take over a second"),
     Rule(_P.SLOW_DISK, "writeback_wait_seconds", Exceeds(Window.rate, 0.1), 9, "Producers keep waiting for the disk"),
     Rule(_P.CLEANER_BEHIND, "cleaner_behind", _is_set, 14, "Compaction is falling behind"),
@@ -137,7 +143,6 @@ RULES = (
     Rule(_P.MIRROR_BEHIND, "mirror_lag_seconds", Exceeds(Window.value, 60), 4, "Mirror {label} lags by over a minute"),
     Rule(_P.MIRROR_SYNC_FAILING, "mirror_sync_errors", _is_set, 1, "Mirror {label} keeps failing to synchronise"),
     Rule(_P.MIRROR_PROMOTION_STUCK, "mirror_promoting", _is_set, 4, "A promotion in mirror {label} is not finishing"),
-    Rule(_P.CLUSTER_SHRANK, "live_brokers", _has_shrunk, 9, "A broker has left the cluster, which now has {value:.0f}"),
     Rule(_P.SLOW_COMMITS, "slow_commits", _is_p99_slow, 9, "Commits to PostgreSQL take over half a second"),
     Rule(_P.WAL_FULL, "wal_full", _is_set, 1, "The write-ahead log is at its limit, which delays producers"),
     Rule(
@@ -177,7 +182,8 @@ def check_trends(samples: Sequence[HealthSample]) -> Iterator[Finding]:
         for label, value in current.series.get(rule.series, {}).items():
             if all(rule.condition(Window(samples[:end], rule.series, label)) for end in range(len(samples), start, -1)):
                 topic = label if rule.visibility is Visibility.RESOURCES else None
-                yield Finding(rule.problem, rule.message.format(label=label, value=value), rule.visibility, topic)
+                message = rule.message.format(label=label, value=value)
+                yield Finding(rule.problem, message, rule.visibility, topic, explanation=rule.explain(samples, label))
 
 
 def _find_index(samples: Sequence[HealthSample], time_ms: int) -> int | None:

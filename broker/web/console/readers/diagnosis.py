@@ -22,7 +22,7 @@ from odradek.broker.web.console.diagnosis.groups import (
     check_uncommitted,
 )
 from odradek.broker.web.console.diagnosis.problems import Finding, Problem, get_visibility
-from odradek.broker.web.console.diagnosis.transactions import HANGING_GRACE_MS, check_hanging, check_long_running
+from odradek.broker.web.console.diagnosis.transactions import check_hanging, check_long_running
 from odradek.broker.web.console.diagnosis.trends import check_trends
 from odradek.broker.web.console.formatting import (
     format_bytes,
@@ -86,7 +86,8 @@ def start_diagnosis(components: MonitoredComponents) -> asyncio.Task[None]:
 
 async def read_issues(components: MonitoredComponents, user: HttpUser) -> list[HealthIssue]:
     """Return all problems in `components` that `user` may see, for the console of another broker."""
-    issues = await _to_issues(list(check_broker(components)), user) + await diagnose(components, user)
+    diagnosed = await diagnose(components, user)  # also takes the sample that explains a full disk
+    issues = await _to_issues(list(check_broker(components)), user) + diagnosed
     return issues[:MAX_PEER_ISSUES]
 
 
@@ -169,10 +170,10 @@ async def _check_coordinators(components: MonitoredComponents, coordinators: Coo
     now_ms, transactions = components.clock.now_ms(), coordinators.transactions
     counts = transactions.count_partitions()
     knows_all_transactions = not (components.is_clustered or counts["loading"] or counts["failed"])
-    hanging_ms = HANGING_GRACE_MS + (0 if knows_all_transactions else transactions.max_timeout_ms)
+    max_timeout_ms = None if knows_all_transactions else transactions.max_timeout_ms
     active = await read_active_transactions(coordinators)
     open_transactions = await read_open_transactions(components, active)
-    findings = await collect(check_hanging(open_transactions, hanging_ms))
+    findings = await collect(check_hanging(open_transactions, max_timeout_ms))
     findings += await collect(check_long_running(active, now_ms))
     reader = ConsumptionReader(components, coordinators, open_transactions)
     async for consumption in reader.read():
@@ -189,5 +190,6 @@ async def _check_coordinators(components: MonitoredComponents, coordinators: Coo
     tenants: dict[str | None, str] = {group.group_id: group.tenant for shard in shards for group in shard.all_groups()}
     by_tenant: defaultdict[str | None, list[Finding]] = defaultdict(list)
     async for finding in sliced(findings):
-        by_tenant[tenants.get(finding.group_id)].append(finding)
+        if finding.group_id is None or finding.group_id in tenants:  # or else another broker now coordinates it
+            by_tenant[tenants.get(finding.group_id)].append(finding)
     return [finding for found in sorted(by_tenant.values(), key=len) for finding in found]

@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections import defaultdict
 from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
-from contextlib import suppress
+from functools import cache
 
-from odradek.broker.client.peers import PeerUnavailable
-from odradek.broker.coordinator.group.classic.group import ClassicGroupMember, ClassicGroupState
+from odradek.broker.coordinator.group.classic.group import ClassicGroup, ClassicGroupMember, ClassicGroupState
 from odradek.broker.coordinator.group.consumer.group import ConsumerGroupState
 from odradek.broker.coordinator.group.consumer.member import ConsumerGroupMember
 from odradek.broker.coordinator.group.offsets import MIRROR_TENANT
@@ -16,17 +14,18 @@ from odradek.broker.coordinator.group.shard import AnyGroup, GroupCoordinatorSha
 from odradek.broker.coordinator.group.streams.group import StreamsGroup
 from odradek.broker.coordinator.transaction.state import IDLE_STATES, TransactionMetadata
 from odradek.broker.monitoring.components import Coordinators, MonitoredComponents
-from odradek.broker.monitoring.lag.history import EndOffsets, Stall
+from odradek.broker.monitoring.lag.history import ACTIVE_MS, EndOffsets
 from odradek.broker.monitoring.lag.snapshot import LagSnapshot
 from odradek.broker.runtime.slicing import TimeSlice, collect, sliced
-from odradek.broker.runtime.timeouts import timeout
 from odradek.broker.web.console.diagnosis.groups import (
     GROWING_SECONDS,
+    REBALANCE_WINDOW_MS,
     STUCK_MS,
+    TREND_SAMPLES,
     Consumer,
     Consumption,
     PartitionLag,
-    RepeatedError,
+    RecentError,
     find_stuck,
 )
 from odradek.broker.web.console.diagnosis.transactions import OpenTransaction
@@ -36,10 +35,10 @@ from odradek.broker.web.console.readers.request_errors import read_all_request_e
 from odradek.protocol.messages.streams_group_heartbeat import Status
 from odradek.storage.types import TopicPartition
 
-MIN_ERROR_COUNT = 3
 MAX_CLIENT_ID_LENGTH = 120
-MAX_PEER_PARTITIONS = 1_000
-PEER_TIMEOUT_S = 0.5
+_JOIN_APIS = ("JoinGroup", "ConsumerGroupHeartbeat", "ShareGroupHeartbeat", "StreamsGroupHeartbeat")
+_FETCH_APIS = ("Fetch", "ShareFetch")
+_OFFSET_APIS = ("OffsetFetch", "OffsetCommit", "TxnOffsetCommit", "ShareAcknowledge")
 
 
 async def read_active_transactions(coordinators: Coordinators) -> dict[str, TransactionMetadata]:
@@ -87,13 +86,13 @@ class ConsumptionReader:
     ) -> None:
         self._components = components
         self._coordinators = coordinators
-        self._transactions = dict(transactions)
+        self._transactions = transactions
         self._now_ms = components.clock.now_ms()
         self._time_slice = TimeSlice()
         self._end_offsets = EndOffsets(components.partitions, components.peer_offsets)
         self._errors: defaultdict[tuple[str, str], list[RequestErrorRow]] = defaultdict(list)  # by group and topic
         for row in read_all_request_errors(components):
-            if row.total >= MIN_ERROR_COUNT and self._now_ms - row.last_ms < STUCK_MS:
+            if self._now_ms - row.last_ms < ACTIVE_MS:
                 self._errors[row.group_id, row.topic].append(row)
 
     async def read(self) -> AsyncIterator[Consumption]:
@@ -103,8 +102,10 @@ class ConsumptionReader:
         snapshot = await self._components.read_lag()
         groups = self._list_groups()
         last_commits = dict(zip(snapshot.group_labels, snapshot.last_commit_seconds, strict=True))
-        lags = await self._read_lags(snapshot, {key: shard for key, (shard, _) in groups.items()})
-        await self._add_peer_transactions(lags)
+        history = self._components.lag_history
+        has_same_members = cache(lambda group_id: history.has_same_members(groups[group_id][1]))
+        shards = {key: shard async for key, (shard, _) in sliced(groups.items()) if history.is_current(key)}
+        lags = await self._read_lags(snapshot, shards)
         async for (group_id, topic), partitions in sliced(lags.items(), self._time_slice):
             shard, group = groups[group_id]
             if not group.members and self._components.is_mirror_topic(topic):
@@ -122,12 +123,32 @@ class ConsumptionReader:
                 member_count=len(group.members),
                 idle_ms=min(commit_ages_ms, default=None),
                 recent_lags=self._read_recent_lags(group_id, topic) if needs_trend else (),
-                is_ready=group_id not in self._components.lag_history.not_ready_since_ms,
+                max_member_count=history.find_max_member_count(group_id),
+                is_simple=isinstance(group, ClassicGroup) and group.is_simple,
+                is_ready=group_id not in history.not_ready_since_ms,
             )
-            stuck = find_stuck(partitions)
-            yield await self._add_causes(consumption, group, stuck[0]) if stuck else consumption
+            if stuck := find_stuck(partitions):
+                consumption = await self._add_causes(consumption, group, stuck[0])
+            elif needs_trend and not group.members:
+                consumption = consumption._replace(error=self._find_error(group, topic))
+            is_observed = (stuck or needs_trend) and has_same_members(group_id)
+            yield self._add_observation(consumption) if is_observed else consumption
 
-    async def read_uncommitted(self) -> AsyncIterator[tuple[str, str, int, RepeatedError | None]]:
+    def _add_observation(self, consumption: Consumption) -> Consumption:
+        history = self._components.lag_history
+        series = history.topics(consumption.group_id).get(consumption.topic)
+        topic = self._coordinators.image.topics_by_name.get(consumption.topic)
+        if series is None or topic is None:
+            return consumption
+        has_trend = history.count_samples_since(consumption.group_id, series.moving_since_ms) >= TREND_SAMPLES
+        return consumption._replace(
+            observed_ms=self._now_ms - series.observed_since_ms,
+            observed_lags=series.lags[-TREND_SAMPLES:] if has_trend and len(series.lags) >= TREND_SAMPLES else (),
+            observed_offsets=series.committed[-TREND_SAMPLES:],
+            partition_count=len(topic.partitions),
+        )
+
+    async def read_uncommitted(self) -> AsyncIterator[tuple[str, str, int, RecentError | None]]:
         """Yield the arguments of `check_uncommitted` for each group that has members but no offsets."""
         uncommitted = self._components.lag_history.uncommitted
         groups = self._list_groups() if uncommitted else {}
@@ -135,7 +156,7 @@ class ConsumptionReader:
             shard, group = groups[group_id]
             if group.members and not shard.offsets.get_group_offsets(group_id):  # the sample may be outdated
                 for topic, since_ms in uncommitted[group_id].items():
-                    yield group_id, topic, self._now_ms - since_ms, self._find_error(group_id, topic, None)
+                    yield group_id, topic, self._now_ms - since_ms, self._find_error(group, topic)
 
     async def read_not_ready(self) -> AsyncIterator[tuple[str, int, Status | None]]:
         """Yield the arguments of `check_not_ready` for each streams group that is still not ready."""
@@ -172,7 +193,8 @@ class ConsumptionReader:
                         offset=offset,
                         lag=lag,
                         lag_seconds=ages.get((group_id, topic, str(index)), default_age),
-                        stalled_ms=(stalled_ms := self._measure_stall_ms(stalls[topic].get(index), offset)),
+                        stalled_ms=(stalled_ms := self._measure_stall_ms(group_id, topic, index, offset, lag)),
+                        backlog=stalls[topic][index].lag if stalled_ms and index in stalls[topic] else lag,
                         log_start_offset=self._end_offsets.find_start_offset(topic, index),
                         commit_age_ms=self._now_ms - commits[index].commit_timestamp_ms,
                         may_be_marker=lag == 1 and stalled_ms > 0 and self._may_be_marker(topic, index, offset),
@@ -184,8 +206,8 @@ class ConsumptionReader:
         share_rows = zip(snapshot.share_labels, snapshot.share_start_offsets, snapshot.share_lags, strict=True)
         async for (group_id, topic, label), offset, lag in sliced(share_rows, self._time_slice):
             if lag and group_id in shards:
-                series, index = history.topics(group_id).get(topic), int(label)
-                stalled_ms = self._measure_stall_ms(None if series is None else series.stalled.get(index), offset)
+                index = int(label)
+                stalled_ms = self._measure_stall_ms(group_id, topic, index, offset, lag)
                 lags.setdefault((group_id, topic), []).append(PartitionLag(index, offset, lag, stalled_ms=stalled_ms))
         return lags
 
@@ -196,8 +218,12 @@ class ConsumptionReader:
         count = history.count_samples_since(group_id, self._now_ms - STUCK_MS) + 1
         return () if series is None or len(series.lags) < count else series.lags[-count:]
 
-    def _measure_stall_ms(self, stall: Stall | None, offset: int) -> int:
-        return self._now_ms - stall.since_ms if stall is not None and stall.offset == offset else 0
+    def _measure_stall_ms(self, group_id: str, topic: str, index: int, offset: int, lag: int) -> int:
+        series = self._components.lag_history.topics(group_id).get(topic)
+        stall = None if series is None else series.stalled.get(index)
+        if stall is None or not stall.continues(offset, lag, self._end_offsets.find_blocker(topic, index, offset)):
+            return 0
+        return self._now_ms - stall.since_ms
 
     def _may_be_marker(self, topic: str, index: int, offset: int) -> bool:
         """Return whether the last offset of a partition may hold a transaction marker. True for another leader."""
@@ -207,47 +233,26 @@ class ConsumptionReader:
             for entry in partition.log.active_producers()
         )
 
-    async def _add_peer_transactions(self, lags: Mapping[tuple[str, str], Sequence[PartitionLag]]) -> None:
-        """Ask other leaders for the last stable offsets of the stuck partitions."""
-        peers = self._components.peer_offsets
-        if (client := peers.get_client()) is None:
-            return
-        from odradek.broker.api.fetch.end_offsets import list_peer_offsets
-        from odradek.protocol.messages.list_offsets import LATEST
-
-        stuck = {(topic, each.partition) for (_, topic), partitions in lags.items() for each in find_stuck(partitions)}
-        keys_by_leader: defaultdict[int, list[tuple[str, int]]] = defaultdict(list)
-        for name, index in sorted(stuck & peers.partitions.keys())[:MAX_PEER_PARTITIONS]:
-            if (topic := self._coordinators.image.topics_by_name.get(name)) and index < len(topic.partitions):
-                keys_by_leader[topic.partitions[index].leader].append((name, index))
-
-        async def ask(leader: int, keys: list[tuple[str, int]]) -> None:
-            end_offsets = {key: peers.partitions[key].end_offset for key in keys if key in peers.partitions}
-            with suppress(PeerUnavailable, TimeoutError):  # the cause is then less specific
-                async with timeout(PEER_TIMEOUT_S):
-                    offsets = await list_peer_offsets(client, leader, keys, LATEST, is_read_committed=True)
-                for key, offset in offsets.items():
-                    if offset < (end_offsets.get(key) or 0):
-                        tp = TopicPartition(*key)
-                        is_mirrored = self._components.is_mirror_topic(tp.topic)
-                        self._transactions[tp] = OpenTransaction(offset, is_mirrored=is_mirrored)
-
-        await asyncio.gather(*(ask(leader, keys) for leader, keys in keys_by_leader.items()))
-
     async def _add_causes(self, consumption: Consumption, group: AnyGroup, stuck: PartitionLag) -> Consumption:
         """Add the possible causes for the partition `stuck`."""
         tp = TopicPartition(consumption.topic, stuck.partition)
-        blocker = self._transactions.get(tp)
-        if blocker is not None and stuck.offset < blocker.first_offset - 1:  # it may stop before a marker
-            blocker = None
+        blocker = None
+        if (first_offset := self._end_offsets.find_blocker(*tp, stuck.offset)) is not None:
+            is_mirrored = self._components.is_mirror_topic(tp.topic)
+            blocker = self._transactions.get(tp) or OpenTransaction(first_offset, is_mirrored=is_mirrored)
         owner, is_unassigned = await self._find_owner(group, tp)
+        rebalances = self._coordinators.groups.group_stats.rebalance_log.get(group.group_id)
+        if rebalances and self._now_ms - rebalances[-1].time_ms >= STUCK_MS:
+            rebalances = ()
+        since_ms, state = self._now_ms - min(stuck.stalled_ms, REBALANCE_WINDOW_MS), group.state
         detailed = stuck._replace(owner=owner, blocker=blocker, may_be_marker=stuck.may_be_marker and not blocker)
         return consumption._replace(
             partitions=[detailed if each is stuck else each for each in consumption.partitions],
-            is_rebalancing=group.state
-            in (ClassicGroupState.PREPARING_REBALANCE, ClassicGroupState.COMPLETING_REBALANCE),
+            rebalances=[each for each in rebalances if each.time_ms >= since_ms],
+            is_rebalancing=state in (ClassicGroupState.PREPARING_REBALANCE, ClassicGroupState.COMPLETING_REBALANCE)
+            or (owner is None and state in (ConsumerGroupState.ASSIGNING, ConsumerGroupState.RECONCILING)),
             is_unassigned=is_unassigned,
-            error=self._find_error(group.group_id, tp.topic, owner),
+            error=self._find_error(group, tp.topic, detailed),
         )
 
     async def _find_owner(self, group: AnyGroup, tp: TopicPartition) -> tuple[Consumer | None, bool]:
@@ -267,10 +272,23 @@ class ConsumptionReader:
             is_certain = is_certain or bool(assignment)  # an assignment that cannot be parsed is empty
         return None, is_certain
 
-    def _find_error(self, group_id: str, topic: str, owner: Consumer | None) -> RepeatedError | None:
-        rows = [*self._errors.get((group_id, ""), ()), *self._errors.get((group_id, topic), ())]
-        if owner is not None:  # Fetch requests do not name their group
-            client = owner.client_id, owner.host.removeprefix("/")
-            rows += (row for row in self._errors.get(("", topic), ()) if (row.client_id, row.host) == client)
-        row = max(rows, key=lambda row: row.total, default=None)
-        return None if row is None else RepeatedError(row.api, row.error, Consumer(row.client_id, row.host), row.total)
+    def _find_error(self, group: AnyGroup, topic: str, stuck: PartitionLag | None = None) -> RecentError | None:
+        """Return an error that keeps the group from consuming, as opposed to one of a tool or of another client."""
+        rows = [*self._errors.get((group.group_id, ""), ()), *self._errors.get((group.group_id, topic), ())]
+        if not group.members:
+            rows = [row for row in rows if row.api in _JOIN_APIS]
+        elif stuck is None:
+            members: Iterable[ClassicGroupMember | ConsumerGroupMember] = group.members.values() if rows else ()
+            clients = {(member.client_id, member.client_host.removeprefix("/")) for member in members}
+            rows = [row for row in rows if row.api in _OFFSET_APIS and (row.client_id, row.host) in clients]
+        else:
+            committed_ms = 0 if stuck.commit_age_ms is None else self._now_ms - stuck.commit_age_ms
+            rows = [
+                row
+                for row in (*rows, *self._errors.get(("", topic), ()))  # Fetch requests do not name their group
+                if str(Consumer(row.client_id[:MAX_CLIENT_ID_LENGTH], row.host)) == str(stuck.owner)
+                and (row.api in _FETCH_APIS or (row.api in _OFFSET_APIS and row.last_ms >= committed_ms))
+            ]
+        if (row := max(rows, key=lambda row: (not row.is_transient, row.total), default=None)) is None:
+            return None
+        return RecentError(row.api, row.error, Consumer(row.client_id, row.host), row.total, row.is_transient)

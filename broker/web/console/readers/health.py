@@ -13,7 +13,8 @@ from odradek.broker.monitoring.components import Coordinators, MonitoredComponen
 from odradek.broker.monitoring.damage import find_damaged_partitions
 from odradek.broker.monitoring.sampler import STALL_THRESHOLD_SECONDS
 from odradek.broker.security.acl import ANONYMOUS_PRINCIPAL
-from odradek.broker.web.console.diagnosis.problems import Finding, Problem, get_visibility
+from odradek.broker.web.console.diagnosis.disks import explain_disk_usage
+from odradek.broker.web.console.diagnosis.problems import Explanation, Finding, Problem, get_visibility
 from odradek.broker.web.console.formatting import format_partitions, format_time_until, pluralize
 from odradek.broker.web.console.model import (
     BrokerHealth,
@@ -24,6 +25,7 @@ from odradek.broker.web.console.model import (
     Visibility,
 )
 from odradek.broker.web.server import HttpUser
+from odradek.storage.env.fs import DiskSpace
 
 SAMPLES_PER_MINUTE = 12
 """The number of traffic samples that cover the last minute."""
@@ -85,22 +87,48 @@ def check_broker(components: MonitoredComponents) -> Iterator[Finding]:
     yield from _check_performance(components)
 
 
+def check_members(components: MonitoredComponents, silent_ids: Sequence[int]) -> Iterator[Finding]:
+    """Report once each other broker of the cluster in `components` that is fenced or is one of `silent_ids`."""
+    coordinators, samples = components.get_coordinators(), components.health_history.samples
+    for node_id, broker in sorted(coordinators.image.brokers.items()) if coordinators else ():
+        if broker.fenced and components.is_clustered and node_id != components.config.node_id:
+            explanation = Explanation(evidence="The cluster has fenced it, and it had not announced a shutdown.")
+            if broker.in_controlled_shutdown:
+                if samples and all(sample.get("fenced_brokers", str(node_id)) for sample in samples):
+                    continue  # probably removed on purpose
+                explanation = Explanation("It was shut down.", "It announced a controlled shutdown before it left.")
+            message = f"Broker {node_id} has left the cluster"
+            yield Finding(Problem.CLUSTER_SHRANK, message, Visibility.CLUSTER, explanation=explanation)
+        elif node_id in silent_ids:
+            yield Finding(Problem.BROKER_SILENT, f"Broker {node_id} has not reported its state")
+
+
 def _check_log_dirs(components: MonitoredComponents) -> Iterator[Finding]:
     disk_space_by_dir = components.log_dir_monitor.disk_space
     for log_dir in components.log_manager.dirs:
+        space = disk_space_by_dir.get(log_dir)
+        free_ratio = 1 if space is None else space.usable_bytes / max(space.total_bytes, 1)
+        explanation = Explanation()
+        if space is not None and free_ratio < LOW_DISK_SPACE_RATIO and not log_dir.disk.is_stalled:
+            explanation = _explain_low_space(components, log_dir.path, space)
         if log_dir.failure is not None:
             message = f"Log directory {log_dir.path} is offline"
             yield Finding(Problem.LOG_DIR_OFFLINE, message, Visibility.CLUSTER, detail=str(log_dir.failure))
         elif log_dir.disk.is_stalled or log_dir.disk.is_full:
             problem = Problem.DISK_STALLED if log_dir.disk.is_stalled else Problem.DISK_FULL
             message = f"{log_dir.disk.unavailable_error()} Produce requests are rejected."
-            yield Finding(problem, message, Visibility.CLUSTER)
-        elif log_dir in disk_space_by_dir:
-            space = disk_space_by_dir[log_dir]
-            free_ratio = space.usable_bytes / max(space.total_bytes, 1)
-            if free_ratio < LOW_DISK_SPACE_RATIO:
-                message = f"Log directory {log_dir.path} has {free_ratio:.0%} free space"
-                yield Finding(Problem.LOW_DISK, message, Visibility.CLUSTER)
+            yield Finding(problem, message, Visibility.CLUSTER, explanation=explanation)
+        elif free_ratio < LOW_DISK_SPACE_RATIO:
+            message = f"Log directory {log_dir.path} has {free_ratio:.0%} free space"
+            yield Finding(Problem.LOW_DISK, message, Visibility.CLUSTER, explanation=explanation)
+
+
+def _explain_low_space(components: MonitoredComponents, path: str, space: DiskSpace) -> Explanation:
+    history = components.health_history
+    unsampled_bytes = space.total_bytes - space.usable_bytes - history.latest.get("used_bytes", path)
+    if abs(unsampled_bytes) >= 0.01 * space.total_bytes:
+        return Explanation()
+    return explain_disk_usage([*history.samples, history.latest], path)
 
 
 def _check_certificates(components: MonitoredComponents) -> Iterator[Finding]:

@@ -36,8 +36,7 @@ async def get(harness: StatusHarness, path: str, query: str = "", accept: str = 
 
 
 async def diagnose_after(harness: StatusHarness, minutes: int) -> set[str]:
-    harness.host.timers.advance_ms(minutes * 60_000)
-    await harness.context.sample_lag()
+    await harness.observe(minutes * 60_000)
     kinds = {issue.kind for issue in await diagnose(harness.context, HttpUser())}
     return {kind for kind in kinds if kind.startswith(("mirror", "group", "hanging"))}
 

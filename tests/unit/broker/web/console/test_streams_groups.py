@@ -56,8 +56,7 @@ def create_restricted_user(harness: StatusHarness) -> HttpUser:
 
 
 async def diagnose_after(harness: StatusHarness, elapsed_ms: int, user: HttpUser | None = None) -> list[HealthIssue]:
-    await harness.context.sample_lag()
-    harness.host.timers.advance_ms(elapsed_ms)
+    await harness.observe(elapsed_ms)
     return [issue for issue in await diagnose(harness.context, user or HttpUser()) if issue.group_id]
 
 
@@ -74,7 +73,8 @@ async def test_partition_belongs_to_the_member_with_the_active_task(harness: Sta
 
 
 async def test_partition_with_only_a_standby_task_is_unassigned(harness: StatusHarness) -> None:
-    add_group(harness, Subtopology("0", source_topics=["t"]), a={task_key(STANDBY, "0"): {0: 0}})
+    group = add_group(harness, Subtopology("0", source_topics=["t"]), a={task_key(STANDBY, "0"): {0: 0}})
+    group.epoch = group.assignment_epoch = group.members["a"].epoch
     await diagnose_after(harness, 0)
     [issue] = await diagnose_after(harness, STUCK_MS)
     assert issue.kind == "group_stuck" and "not assigned" in issue.cause

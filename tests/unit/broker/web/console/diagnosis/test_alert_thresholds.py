@@ -38,7 +38,7 @@ CONSTANTS = {
     "FileDescriptors": [diagnosis.MAX_DESCRIPTOR_USAGE],
     "GroupLags": [groups.BEHIND_SECONDS],
     "GroupLosesRecords": [groups.RETIRED_MS / 1000],
-    "GroupLost": [groups.ABANDONED_MS / 1000, groups.RETIRED_MS / 1000],
+    "GroupLost": [groups.BEHIND_SECONDS, groups.RETIRED_MS / 1000],
     "GroupRebalances": [groups.LOOP_REBALANCE_COUNT],
     "LimitNear": [sampling.MAX_LIMIT_USAGE],
     "MemoryNearLimit": [diagnosis.MAX_MEMORY_USAGE],

@@ -10,7 +10,13 @@ import pytest
 from odradek.broker.runtime.request_errors import RequestError
 from odradek.broker.security.acl import CLUSTER_DESCRIBE, CLUSTER_RESOURCE_NAME, GROUP_DESCRIBE, TOPIC_DESCRIBE
 from odradek.broker.web import console
-from odradek.broker.web.console.diagnosis.problems import UNDECIDABLE_ALERTS, Finding, Problem, get_visibility
+from odradek.broker.web.console.diagnosis.problems import (
+    UNDECIDABLE_ALERTS,
+    Explanation,
+    Finding,
+    Problem,
+    get_visibility,
+)
 from odradek.broker.web.console.model import Visibility
 from odradek.broker.web.console.readers.request_errors import read_request_errors
 from tests.support.broker import ROOT
@@ -31,6 +37,20 @@ def test_every_problem_is_reported_by_a_check() -> None:
     used = set(re.findall(r'(?:Problem\.|_P\.|, ")([A-Z_]+)\b', "".join(path.read_text() for path in paths)))
     assert set(Problem.__members__) <= used
     assert len(Problem) == len(Problem.__members__)  # equal values would be aliases
+
+
+def test_default_texts_state_no_guess_as_a_cause_and_discard_no_data() -> None:
+    for problem in Problem:
+        _, _, cause, next_step = problem.value
+        assert cause.startswith("Not known") or not re.search(r"\b(may|usually|probably)\b|, or ", cause), problem
+        is_destructive = re.search(r"(^|[.,] |or )(delete|skip|reset|force|abort|lower.*retention)", next_step.lower())
+        assert not is_destructive or "only if" in next_step, problem
+
+
+def test_evidence_about_the_broker_needs_access_to_everything() -> None:
+    finding = Finding(Problem.LOW_DISK, "text", Visibility.CLUSTER, explanation=Explanation(evidence="secret"))
+    user = FakeSecurity(lambda: 0).create_user(create_acl(CLUSTER_DESCRIBE, CLUSTER_RESOURCE_NAME))
+    assert "secret" not in finding.to_issue(user, get_visibility(user)).cause
 
 
 @pytest.mark.parametrize(

@@ -14,7 +14,6 @@ from odradek.storage.types import TopicPartition
 
 SHAPES: dict[str, Callable[[int], float]] = {
     "free_ratio": lambda minute: 0.4 - minute / 200,
-    "live_brokers": lambda minute: 2 if minute else 3,
 }
 """By default, a series rises by 1,000 per minute and its total by 100."""
 
@@ -49,3 +48,21 @@ def test_history_is_bounded_and_restarts_if_the_clock_is_set_back() -> None:
     assert history.samples[-1].time_ms - history.samples[0].time_ms == 60 * MINUTE_MS
     history.update(HealthSample(5, {}), {tp: 7})
     assert (len(history.samples), history.unstable_offsets) == (1, {tp: (7, 5)})
+
+
+@pytest.mark.parametrize(
+    ("own_growth", "sibling_growth", "expected"),
+    [(0, 0, "Files other"), (5, 0, "This broker's logs"), (2.5, 0, "Not known"), (0, 5, "Not known")],
+)
+def test_disk_forecast_attributes_the_growth_and_not_the_used_space(
+    own_growth: float, sibling_growth: float, expected: str
+) -> None:
+    def sample(minute: int) -> HealthSample:
+        free = 400 - 5 * minute
+        disk = {"free_ratio": {"a": free / 1_000}, "free_bytes": {"a": free}, "used_bytes": {"a": 1_000 - free}}
+        logs = {"a": 590 + own_growth * minute, "b": sibling_growth * minute}
+        return HealthSample(minute * MINUTE_MS, {**disk, "log_bytes": logs})
+
+    [finding] = check_trends([sample(minute) for minute in range(20)])
+    assert finding.explanation.cause.startswith(expected)
+    assert ("retention" in finding.explanation.next_step) == (own_growth == 5)

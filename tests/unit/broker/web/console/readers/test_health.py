@@ -163,7 +163,6 @@ async def test_first_page_view_reports_a_stuck_group_that_the_lag_metrics_omit(h
     harness.host.create("t").append(build_batch([(None, b"x")] * 3, timestamp=NOW_MS))
     harness.groups.add(ConsumerGroup("billing"), {"t": {0: 1}})
     harness.groups.committed["billing"]["t"][0] = CommittedOffset(1, -1, "", NOW_MS)
-    await harness.context.sample_lag()
-    harness.host.timers.advance_ms(15 * 60_000)
+    await harness.observe(15 * 60_000)
     [issue] = await diagnose(harness.context, HttpUser())  # the harness has an empty lag snapshot
     assert (issue.kind, issue.group_id, issue.topic) == ("group_abandoned", "billing", "t")
