@@ -25,6 +25,7 @@ nav:
       - Develop:
           - how-to/testing.md
           - how-to/inject-faults.md
+          - how-to/test-failover.md
           - how-to/schema-registry.md
           - how-to/schema-records.md
           - how-to/enforce-schemas.md
@@ -37,12 +38,14 @@ nav:
       - Deploy:
           - how-to/install.md
           - how-to/containers.md
+          - how-to/kubernetes.md
           - how-to/cluster.md
           - how-to/configure.md
           - how-to/durability.md
           - how-to/migrate.md
           - how-to/live-migration.md
           - how-to/standby.md
+          - how-to/release.md
       - Secure:
           - how-to/secure.md
           - how-to/tls.md

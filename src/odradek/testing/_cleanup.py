@@ -22,7 +22,7 @@ from odradek.testing._process import child_environment
 SCRIPT = 'pids=; while read -r line; do pids=$line; done; exec "$@" $pids'
 URL_VARIABLE = "ODRADEK_CLEANUP_POSTGRES_URL"
 """The URL may contain a password, which an argument would show to other users."""
-EXIT_TIMEOUT_S = 5.0
+EXIT_TIMEOUT_S = 15.0
 """In a container without an init process, a process that has exited never disappears."""
 
 
@@ -66,7 +66,7 @@ def main(signal_name: str, directory: str, database: str, *pids: str) -> None:
     """End the processes first, so that they create no more files or connections."""
     for pid in pids:
         with suppress(OSError):
-            os.killpg(int(pid), signal.Signals[signal_name])
+            os.kill(int(pid), signal.Signals[signal_name])  # the children of initdb would leak their shared memory
     deadline_s = time.monotonic() + EXIT_TIMEOUT_S
     for pid in pids:
         with suppress(OSError):
