@@ -27,7 +27,7 @@ from tests.support.broker import ROOT, BrokerFactory, BrokerProcess, is_referenc
 from tests.support.pytest_subprocess import run_pytest
 from tests.support.raw_client import eventually
 
-pytestmark = pytest.mark.skipif(is_reference_run(), reason="Apache Kafka has no scheduled topics")
+pytestmark = [pytest.mark.slow, pytest.mark.skipif(is_reference_run(), reason="Apache Kafka has no scheduled topics")]
 
 TUTORIAL = (ROOT / "docs" / "tutorial" / "scheduled-delivery.md").read_text()
 GUIDES = "".join(path.read_text() for path in (ROOT / "docs" / "how-to").glob("*.md"))

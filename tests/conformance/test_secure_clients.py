@@ -21,6 +21,8 @@ from tests.support.secure_broker import (
     SecureBroker,
 )
 
+pytestmark = pytest.mark.slow
+
 MECHANISMS = (*SASL_MECHANISMS, MUTUAL_TLS)
 LOGIN_ERRORS = {
     # It retries until its bootstrap timeout, and drops a response that arrives together with the end of the stream.
@@ -119,7 +121,6 @@ def test_wrong_credentials(
     assert secure_broker.run_as_admin("get-offsets", "--topic", unique) == f"{unique}:0:0\n"
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("mechanism", PASSWORD_MECHANISMS[:2])
 def test_special_characters(client: Client, mechanism: str, secure_broker: SecureBroker, unique: str):
     for index, user in enumerate(SPECIAL_USERS):
@@ -129,7 +130,6 @@ def test_special_characters(client: Client, mechanism: str, secure_broker: Secur
         client.produce(secure_broker.login(mechanism, user), f"{unique}-{index}", 1)
 
 
-@pytest.mark.slow
 def test_reauthentication_under_traffic(client: Client, secure_broker: SecureBroker, unique: str):
     create_topic(secure_broker, unique, "alice")
     login = secure_broker.login("SCRAM-SHA-256", "alice", listener="REAUTH")

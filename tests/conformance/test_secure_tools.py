@@ -22,6 +22,8 @@ from tests.support import cli
 from tests.support.secure_broker import MUTUAL_TLS, PASSWORD_MECHANISMS, SASL_MECHANISMS, SPECIAL_USERS, SecureBroker
 from tests.support.tool_host import CommandResult
 
+pytestmark = pytest.mark.slow
+
 [CLIENT_COMMANDS] = [
     [row.name for row in rows if row.name != "schemas"] for title, rows in HELP_SECTIONS if title.startswith("Client")
 ]
@@ -243,7 +245,6 @@ def test_oauth_client_credentials(secure_broker: SecureBroker, token_endpoint: s
     assert "no access_token" in error_line(list_acls("/empty", "app-secret"))
 
 
-@pytest.mark.slow
 def test_consume_outlives_its_sasl_session(secure_broker: SecureBroker, run: Runner, unique: str):
     options = secure_broker.login("SCRAM-SHA-256", "admin", listener="REAUTH").cli_options()
     successes = secure_broker.count_events("reauthentications", "success")

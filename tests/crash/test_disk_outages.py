@@ -30,7 +30,10 @@ from tests.support.raw_client import RawClient, connections, eventually
 from tests.support.sweeps import sampled
 from tests.support.transactional_producer import RawProducer
 
-pytestmark = pytest.mark.skipif(sys.platform != "linux" or is_reference_run(), reason="patches Odradek through /proc")
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.skipif(sys.platform != "linux" or is_reference_run(), reason="patches Odradek through /proc"),
+]
 
 COORDINATOR_NOT_AVAILABLE = 15
 NOT_ENOUGH_REPLICAS = 19

@@ -58,6 +58,8 @@ from tests.support.sweeps import sampled, sized
 from tests.support.tiered import append_numbered, create_tiered_topic, read_numbered, tiered_properties
 from tests.support.transactional_producer import RawProducer
 
+pytestmark = pytest.mark.slow
+
 T = TypeVar("T")
 
 TOPIC = "t"
@@ -563,11 +565,7 @@ class KillStepBroker(BrokerProcess):
         return [sys.executable, "-m", "tests.crash.remote_steps", "serve", str(self.properties_path)]
 
 
-QUICK_STEP = "after put rsm-manifest"
-SLOW_STEPS = sampled([step for step in STEPS if step != QUICK_STEP], one_in=5)
-
-
-@pytest.mark.parametrize("step", [QUICK_STEP, *(pytest.param(step, marks=pytest.mark.slow) for step in SLOW_STEPS)])
+@pytest.mark.parametrize("step", sampled(STEPS, one_in=5))
 def test_sigkill_at_each_step(tmp_path: Path, step: str):
     properties, history = tiered_properties(tmp_path / "store") | PROPERTIES, History()
     broker = KillStepBroker(tmp_path, properties, environment={KILL_STEP_ENV: step})

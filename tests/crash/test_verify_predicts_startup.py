@@ -45,7 +45,8 @@ from tests.support.damage import (
     write_image,
 )
 from tests.support.sim.rng import SeededRng
-from tests.support.sweeps import sampled
+
+pytestmark = pytest.mark.slow
 
 SAMPLE_SIZE = 15
 FLUSH_EVIDENCE = ("clean", "unclean", "none", "old checkpoints", "high watermark", "first flush")
@@ -329,7 +330,7 @@ def check_prediction(before: Image, root: Path, resolver: ConfigResolver) -> lis
     ("evidence", "sample_size"),
     [
         *((evidence, SAMPLE_SIZE) for evidence in FLUSH_EVIDENCE),
-        *(pytest.param(evidence, None, marks=pytest.mark.slow) for evidence in sampled(FLUSH_EVIDENCE, one_in=6)),
+        *(pytest.param(evidence, None, marks=pytest.mark.full) for evidence in FLUSH_EVIDENCE),
     ],
 )
 def test_prediction_matches_loading(

@@ -36,7 +36,10 @@ from tests.support.offsets import commit
 from tests.support.ports import free_port
 from tests.support.raw_client import RawClient, eventually, fetch_row, fetch_values
 
-pytestmark = pytest.mark.skipif(is_reference_run(), reason="the ACL matrix compares enforcement with Kafka")
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.skipif(is_reference_run(), reason="the ACL matrix compares enforcement with Kafka"),
+]
 
 ROUTES = {
     "broker": ROUTES,

@@ -21,7 +21,7 @@ from tests.support.offsets import commit, fetch_committed
 from tests.support.raw_client import RawClient, eventually
 from tests.support.transactional_producer import RawProducer, wait_for_markers
 
-pytestmark = pytest.mark.skipif(is_reference_run(), reason="Kafka does not report damage")
+pytestmark = [pytest.mark.slow, pytest.mark.skipif(is_reference_run(), reason="Kafka does not report damage")]
 
 OFFSETS = "__consumer_offsets"
 RECOVERY_POINTS = "recovery-point-offset-checkpoint"
@@ -188,7 +188,6 @@ def test_damage_affects_only_its_partition(broker):
 
 @pytest.mark.skipif(sys.platform != "linux", reason="patches Odradek through /proc")
 @pytest.mark.parametrize("tail", [b"torn", b""], ids=["quarantine", "indexes"])
-@pytest.mark.slow
 def test_recovery_that_lacks_space_completes_without_a_restart(broker, tmp_path, tail):
     disk = InjectedDisk(tmp_path / "disk")
     disk.attach(broker)

@@ -22,7 +22,7 @@ from tests.support.entry_point import HEALTHCHECK, SCRIPT, WITHOUT_PRIVILEGES, E
 from tests.support.ports import free_port
 from tests.support.raw_client import RawClient
 
-pytestmark = pytest.mark.skipif(is_reference_run(), reason="tests Odradek's container entrypoint")
+pytestmark = [pytest.mark.slow, pytest.mark.skipif(is_reference_run(), reason="tests Odradek's container entrypoint")]
 
 GRACE_S = 10
 START_LIMIT_S = 15
@@ -284,7 +284,6 @@ def test_combined_mode_binds_controller_listener(make_entrypoint: EntrypointFact
 
 
 @pytest.mark.skipif(shutil.which("bash") is None, reason="the check is a bash script")
-@pytest.mark.slow
 def test_health_check_reflects_readiness(make_entrypoint: EntrypointFactory) -> None:
     container = make_entrypoint()
     environment = {env_var_name("odradek.http.listener"): container.properties["odradek.http.listener"]}

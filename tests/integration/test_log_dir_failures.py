@@ -16,7 +16,10 @@ from tests.support.log_dirs import remove_while_in_use
 from tests.support.raw_client import ConnectionClosed, RawClient, eventually, fetch_row, fetch_values
 from tests.support.transactional_producer import RawProducer
 
-pytestmark = pytest.mark.skipif(is_reference_run(), reason="inspects Odradek's process and log directories")
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.skipif(is_reference_run(), reason="inspects Odradek's process and log directories"),
+]
 
 NOT_LEADER = 6
 KAFKA_STORAGE_ERROR = 56

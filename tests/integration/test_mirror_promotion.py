@@ -20,6 +20,8 @@ from tests.support.clocks import now_ms
 from tests.support.mirrors import MirrorAdmin
 from tests.support.raw_client import eventually
 
+pytestmark = pytest.mark.slow
+
 
 class Side(EmbeddedBroker):
     """A broker with a stock admin client."""

@@ -126,6 +126,7 @@ SNAPPY_SECTIONS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "compression", ["producer", *(pytest.param(name, marks=pytest.mark.slow) for name in ("gzip", "snappy"))]
 )

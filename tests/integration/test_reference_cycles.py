@@ -17,6 +17,8 @@ from tests.bench import soak
 from tests.support.large_requests import array_paths, build_request, counts_along, exchange, to_frame
 from tests.support.raw_client import RawClient, eventually
 
+pytestmark = pytest.mark.slow
+
 CONFIG = {
     "offsets.topic.num.partitions": 1,
     "transaction.state.log.num.partitions": 1,

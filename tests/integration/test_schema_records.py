@@ -25,6 +25,8 @@ from tests.support.broker import ROOT
 from tests.support.ports import free_port
 from tests.support.pytest_subprocess import run_pytest
 
+pytestmark = pytest.mark.slow
+
 USER = {"type": "record", "name": "User", "fields": [{"name": "name", "type": "string"}]}
 TEAM = {"type": "record", "name": "Team", "fields": [{"name": "lead", "type": "User"}]}
 JSON_USER = json.dumps({"title": "User", "type": "object", "properties": {"name": {"type": "string"}}})
@@ -147,7 +149,7 @@ def test_schemas_command_manages_subjects(broker: EmbeddedBroker, user_file: str
     assert schemas("--delete", subject, "--permanent")["deleted"] == [1, 2]
 
 
-@pytest.mark.parametrize("in_process", [True, pytest.param(False, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("in_process", [True, pytest.param(False, marks=pytest.mark.full)])
 def test_fixture_keeps_its_registry_across_a_restart(in_process: bool):
     with EmbeddedBroker(schema_registry=True, in_process=in_process) as broker:
         url = broker.schema_registry_url
@@ -159,7 +161,6 @@ def test_fixture_keeps_its_registry_across_a_restart(in_process: bool):
         assert broker.read_values("teams") == [{"lead": VALUE}, None]
 
 
-@pytest.mark.slow
 def test_secure_registry_serves_the_tools_and_another_broker(tmp_path: Path):
     with EmbeddedBroker({"odradek.http.ssl.enable": True}, schema_registry=True, secure=True) as owner:
         owner.register_schema("users-value", USER)
@@ -198,7 +199,6 @@ def test_invalid_external_registry_fails_the_startup(url: str, is_built_in: bool
     assert "secret" not in str(failure.value)
 
 
-@pytest.mark.slow
 def test_documented_pytest_examples(tmp_path: Path):
     marked, shared = re.findall(r"```python\n(.*?)```", (ROOT / "docs/how-to/schema-records.md").read_text(), re.DOTALL)
     (tmp_path / "test_marked.py").write_text(marked)

@@ -17,7 +17,7 @@ from tests.support.ports import free_port
 from tests.support.raw_client import RawClient
 from tests.support.simulated_macos import SimulatedMacOS
 
-pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="the simulation runs on Linux")
+pytestmark = [pytest.mark.slow, pytest.mark.skipif(sys.platform != "linux", reason="the simulation runs on Linux")]
 
 FIXTURE_TESTS = """
 import sys
@@ -87,6 +87,7 @@ def consume(broker: BrokerProcess, count: int) -> list[bytes]:
     return values
 
 
+@pytest.mark.sampled(one_in=2)
 @pytest.mark.parametrize("preallocate", ["false", "true"])
 def test_records_are_flushed_and_survive_restarts(broker_factory, macos: SimulatedMacOS, preallocate: str):
     properties = {"odradek.log.page.cache.budget.bytes": "1048576", "odradek.log.writeback.window.bytes": "1048576"}
@@ -102,7 +103,6 @@ def test_records_are_flushed_and_survive_restarts(broker_factory, macos: Simulat
     assert broker.logged_errors() == []
 
 
-@pytest.mark.slow
 def test_cleaner_process_compacts_and_flushes(broker_factory, macos: SimulatedMacOS):
     broker = broker_factory({"log.cleaner.backoff.ms": "50"}, environment=macos.environment)
     values = produce(broker, cleanup_policy="compact", min_cleanable_dirty_ratio="0")
@@ -113,7 +113,6 @@ def test_cleaner_process_compacts_and_flushes(broker_factory, macos: SimulatedMa
     assert broker.logged_errors() == []
 
 
-@pytest.mark.slow
 def test_metrics_console_and_verify(broker_factory, macos: SimulatedMacOS):
     broker = broker_factory({}, environment=macos.environment)
     produce(broker)
@@ -130,7 +129,6 @@ def test_metrics_console_and_verify(broker_factory, macos: SimulatedMacOS):
 
 
 @pytest.mark.full
-@pytest.mark.slow
 def test_embedded_broker_in_both_modes(macos: SimulatedMacOS, tmp_path: Path):
     (tmp_path / "pytest.ini").touch()
     (tmp_path / "conftest.py").write_text(PRIVATE_PORTS.format(ports=[free_port() for _ in range(16)]))

@@ -30,6 +30,7 @@ PROPERTIES = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_power_failures_lose_no_dead_letter(simulate: Callable[..., Result], seed: int) -> None:
     """Only the other topics are configured to flush."""

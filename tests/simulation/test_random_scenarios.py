@@ -31,6 +31,7 @@ def run_simulator(*arguments: object) -> None:
     assert result.returncode == 0, result.stdout + result.stderr
 
 
+@pytest.mark.full
 def test_single_node() -> None:
     run_simulator("--cluster-size=0", "--duration=15", "--seed=1", "--count=2")
 

@@ -38,6 +38,8 @@ from tests.support.routing_client import RoutingClient
 from tests.support.share_queue import join_share_group
 from tests.support.transactional_producer import RawProducer
 
+pytestmark = pytest.mark.slow
+
 JSON, HTML = "application/json", "text/html"
 MAX_PAGE_BYTES = 256 * 1024
 TOPIC, PARTITIONS = "t" * 249, list(range(ROWS_PER_PAGE + 1))

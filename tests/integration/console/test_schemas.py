@@ -25,6 +25,8 @@ from tests.support import batches
 from tests.support.batches import Record
 from tests.support.broker import BrokerProcess, is_reference_run
 
+pytestmark = pytest.mark.slow
+
 MARKUP = "</code><script>document.title='hacked'</script>"
 CUSTOMER = {"type": "record", "name": "Customer", "fields": [{"name": "name", "type": "string"}]}
 REFERENCE = {"name": "Customer", "subject": "orders.Customer", "version": 1}

@@ -24,6 +24,8 @@ from tests.support.tiered import (
     wait_until_remote_only,
 )
 
+pytestmark = pytest.mark.slow
+
 
 def test_clients_cannot_change_the_catalog(client: RawClient) -> None:
     topic = {"name": CATALOG, "num_partitions": 50, "replication_factor": 1}
@@ -90,7 +92,6 @@ def test_catalog_survives_hostile_defaults_and_a_move(broker_factory: BrokerFact
     assert read_all(broker, "t") == list(range(10))
 
 
-@pytest.mark.slow
 def test_copying_resumes_after_the_disk_of_the_catalog_was_full(broker_factory: BrokerFactory, tmp_path: Path) -> None:
     disk, [other] = InjectedDisk(tmp_path / "disk"), log_dirs.new_directories(tmp_path, 1)
     broker = broker_factory(tiered_properties(tmp_path / "store") | log_dirs.log_dirs(other, disk.path), start=False)
@@ -125,7 +126,7 @@ def empty_directory(directory: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    "damage", [empty_directory, *(pytest.param(damage, marks=pytest.mark.slow) for damage in (flip_bit, shutil.rmtree))]
+    "damage", [empty_directory, *(pytest.param(damage, marks=pytest.mark.full) for damage in (flip_bit, shutil.rmtree))]
 )
 def test_damaged_catalog_gives_errors_until_it_is_rebuilt(
     request: pytest.FixtureRequest, tmp_path: Path, damage: Callable[[Path], None]

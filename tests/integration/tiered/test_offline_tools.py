@@ -52,6 +52,8 @@ from tests.support.tiered import (
 )
 from tests.support.transactional_producer import stable_offset
 
+pytestmark = pytest.mark.slow
+
 LOG, INDEXES, MANIFEST = layout.LOG_SUFFIX, layout.INDEXES_SUFFIX, layout.MANIFEST_SUFFIX
 
 
@@ -220,7 +222,6 @@ RESTORE_DAMAGE: dict[str, tuple[Damage, list[tuple[int | None, int | None]]]] = 
 
 
 @pytest.mark.parametrize(("damage", "offsets"), RESTORE_DAMAGE.values(), ids=RESTORE_DAMAGE)
-@pytest.mark.slow
 def test_restore_reports_damage_and_restores_the_rest(lost: BrokerProcess, damage: Damage, offsets: list):
     damage(lost)
     report = restore(lost)
@@ -329,7 +330,6 @@ def test_an_interrupted_restore_cannot_be_started_and_can_be_repeated(lost: Brok
     assert verify(lost).findings() == []
 
 
-@pytest.mark.slow
 def test_restore_survives_repeated_power_failures(lost: BrokerProcess):
     metadata_directory = lost.data_directory / "metadata"
     lost.properties["metadata.log.dir"] = str(metadata_directory)
@@ -348,7 +348,6 @@ def test_restore_survives_repeated_power_failures(lost: BrokerProcess):
 
 
 @pytest.mark.full
-@pytest.mark.slow
 def test_a_catalog_rebuild_survives_repeated_power_failures(stopped: BrokerProcess):
     for crash_at in itertools.count(step=sized(3, full=1)):
         if not crash_restore(stopped, CatalogRebuild, crash_at):
@@ -387,7 +386,6 @@ def test_a_rebuilt_catalog_omits_uploads_that_differ_from_the_local_log(stopped:
 
 
 @pytest.mark.parametrize("is_catalog_lost", [False, True])
-@pytest.mark.slow
 def test_the_partitions_of_a_lost_log_directory_are_restored(
     original: Original, stopped: BrokerProcess, is_catalog_lost: bool
 ):
@@ -432,7 +430,6 @@ def test_the_partitions_of_a_lost_log_directory_are_restored(
 
 
 @pytest.mark.full
-@pytest.mark.slow
 def test_restoring_lost_partitions_survives_a_power_failure_at_any_point(stopped: BrokerProcess, tmp_path: Path):
     kept, lost = stopped.log_directories
     with running(stopped) as client:
@@ -552,7 +549,6 @@ VERIFY_DAMAGE: dict[str, tuple[Damage, tuple[str, str]]] = {
 
 
 @pytest.mark.parametrize(("damage", "finding"), VERIFY_DAMAGE.values(), ids=VERIFY_DAMAGE)
-@pytest.mark.slow
 def test_verify_finds_damage(stopped: BrokerProcess, damage: Damage, finding: tuple[str, str]):
     damage(stopped)
     report = verify(stopped)
@@ -623,7 +619,6 @@ REPAIRS: dict[str, tuple[Damage, list[tuple[int, int]]]] = {
 
 
 @pytest.mark.parametrize(("damage", "lost_offsets"), REPAIRS.values(), ids=REPAIRS)
-@pytest.mark.slow
 def test_repair_keeps_the_remote_part_of_a_log(
     original: Original, stopped: BrokerProcess, damage: Damage, lost_offsets: list
 ):

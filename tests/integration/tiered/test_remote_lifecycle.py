@@ -37,6 +37,8 @@ from tests.support.tiered import (
     wait_until_remote_only,
 )
 
+pytestmark = pytest.mark.slow
+
 PROPERTIES = {"odradek.remote.orphan.sweep.interval.ms": "100"}
 EXPECTED_ERRORS = ("cannot copy segment partition=damaged", "log is damaged partition=damaged")
 KAFKA_STORAGE_ERROR = 56
@@ -259,7 +261,6 @@ def test_a_deletion_that_the_catalog_missed_is_found_in_the_metadata_log(broker_
     eventually(lambda: not remote_objects(broker, "t"))
 
 
-@pytest.mark.slow
 def test_a_topic_missing_from_rolled_back_metadata_keeps_its_segments(broker_factory: BrokerFactory, tmp_path: Path):
     broker = broker_factory(tiered_properties(tmp_path / "store") | PROPERTIES)
     metadata = broker.data_directory / "__cluster_metadata-0"
@@ -302,7 +303,6 @@ def wait_for_metadata_snapshot(broker: BrokerProcess, client: RawClient, topic: 
     eventually(has_snapshot)
 
 
-@pytest.mark.slow
 def test_no_metadata_snapshot_hides_a_deletion_from_the_catalog(broker_factory: BrokerFactory, tmp_path: Path):
     snapshots = {"metadata.log.max.snapshot.interval.ms": "20"}
     broker = broker_factory(tiered_properties(tmp_path / "store") | snapshots)

@@ -25,6 +25,8 @@ from tests.support.tiered import (
     wait_until_remote_only,
 )
 
+pytestmark = pytest.mark.slow
+
 NewBroker = Callable[[str], BrokerProcess]
 
 
@@ -99,7 +101,6 @@ def test_an_older_backup_is_fenced_until_it_takes_over(original: BrokerProcess, 
 
 
 @pytest.mark.parametrize("is_restored", [False, True], ids=["copy", "restore"])
-@pytest.mark.slow
 def test_a_running_broker_keeps_its_prefix(original: BrokerProcess, new_broker: NewBroker, is_restored: bool) -> None:
     other = new_broker("other")
     shutil.copytree(original.data_directory, other.data_directory)

@@ -23,6 +23,8 @@ from tests.support.tiered import (
     wait_until_remote_only,
 )
 
+pytestmark = pytest.mark.slow
+
 START_MS = 1_700_000_000_000
 
 
@@ -94,7 +96,6 @@ def test_formerly_compacted_segments(broker_factory: BrokerFactory, tmp_path: Pa
 
 
 @pytest.mark.parametrize("fault", ["full", "full during an append", "stalled"])
-@pytest.mark.slow
 def test_a_faulty_disk_delays_only_its_own_uploads(broker_factory: BrokerFactory, tmp_path: Path, fault: str) -> None:
     disk, [healthy] = InjectedDisk(tmp_path / "disk"), log_dirs.new_directories(tmp_path, 1)
     properties = tiered_properties(tmp_path / "store") | log_dirs.log_dirs(healthy, disk.path)
