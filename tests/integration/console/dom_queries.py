@@ -56,7 +56,7 @@ SPLIT_WORDS = """(() => {
     const found = [], range = new Range(), walker = document.createTreeWalker(document.body, NodeFilter.SHOW_TEXT);
     while (walker.nextNode()) {
         const node = walker.currentNode;
-        if (node.parentElement.closest('.excerpt, .record-content')) continue;
+        if (node.parentElement.closest('.excerpt, .record-content, :is(.health, #recent-logs) .long-word')) continue;
         for (const {0: word, index} of node.data.matchAll(/[A-Za-z0-9]+/g)) {
             range.setStart(node, index);
             range.setEnd(node, index + word.length);

@@ -25,7 +25,7 @@ from tests.support.raw_client import eventually
 TARGET = Path(__file__).parents[3] / "docs" / "console.webp"
 TOPICS_BY_GROUP = {"billing": "orders", "ledger": "payments", "analytics": "clicks"}
 POISON_OFFSET = 117
-WIDTH = 1200
+WIDTH = 1280
 
 
 def run_clients(bootstrap: str, stopped: Event) -> None:

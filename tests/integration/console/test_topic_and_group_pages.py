@@ -126,8 +126,10 @@ def test_streams_group(deployment: Deployment, user_page: Page) -> None:
             page.reload()
             expect(page.locator("#not-ready")).to_have_count(0)
             for number, member in enumerate(app.members):
-                cells = page.get_by_role("row", name=f"app:{7000 + number} process-{member.member_id}").locator(
-                    ".tasks"
+                cells = (
+                    page.get_by_role("row", name=f"process-{member.member_id}")
+                    .filter(has_text=f"app:{7000 + number}")
+                    .locator("[data-label$=tasks]")
                 )
                 tasks = (
                     ", ".join(f"{key}_{index}" for key, index in sorted(each))
