@@ -125,12 +125,20 @@ class DurabilityBarrier:
 
     async def wait(self, end_offset: int) -> None:
         """Wait until the records below `end_offset` are released, or raise the error passed to `fail`."""
-        if end_offset > self.first_held_offset:
+        if end_offset <= self.first_held_offset:
+            return
+        loop = asyncio.get_running_loop()
+        try:
             if self.failure is not None:
                 raise self.failure
-            future = asyncio.get_running_loop().create_future()
+            future = loop.create_future()
             self._waiters.append((end_offset, future))
             await future
+        except Exception as failure:
+            # The partition keeps its failure, and the callers' frames refer to the partition. Break that reference
+            # cycle once the callers have handled the failure.
+            loop.call_soon(failure.with_traceback, None)
+            raise
 
     def fail(self, reason: Exception) -> None:
         """Fail all current and future waiters."""

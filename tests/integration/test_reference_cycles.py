@@ -1,5 +1,6 @@
 """Discarded state is freed without the garbage collector, which does not scan frozen objects."""
 
+import asyncio
 import gc
 from collections import Counter
 from collections.abc import Iterator
@@ -8,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from odradek.broker.partition.acknowledgement import DurabilityBarrier
 from odradek.broker.runtime.gc_tuning import gc_disabled
 from odradek.config.keys.security import STANDARD_AUTHORIZER
 from odradek.protocol.api_keys import ApiKey
@@ -93,3 +95,20 @@ def test_requests_are_not_kept_in_cycles_by_their_errors(authorizer: str) -> Non
         with cyclic_garbage() as counts:
             send_all()
         assert not counts
+
+
+@pytest.mark.parametrize("is_waiting", [True, False])
+async def test_append_that_waits_for_a_deleted_partition_leaves_no_cycle(is_waiting: bool) -> None:
+    async def append() -> None:
+        barrier = DurabilityBarrier()
+        barrier.hold(0, 1)
+        asyncio.get_running_loop().call_soon(barrier.fail, LookupError("the partition was deleted"))
+        if not is_waiting:
+            await asyncio.sleep(0)
+        with pytest.raises(LookupError):
+            await barrier.wait(1)
+
+    with cyclic_garbage() as counts:
+        await append()
+        await asyncio.sleep(0)
+    assert not counts
