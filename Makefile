@@ -20,6 +20,10 @@ REGISTRY_CLASSPATH := build/jvm-classpath-registry.txt
 JVM_CLASSES := build/jvm-classes.jsa
 SEAWEEDFS_VERSION := 4.18
 SEAWEEDFS_STAMP := build/seaweedfs/.installed-$(SEAWEEDFS_VERSION)
+HELM_VERSION := 4.2.0
+HELM_STAMP := build/helm/.installed-$(HELM_VERSION)
+KUBERNETES_VERSION := 1.34.3
+KUBERNETES_STAMP := build/kubernetes/.installed-$(KUBERNETES_VERSION)
 UV_VERSION := 0.13.15
 UV := build/uv-$(UV_VERSION)/bin/uv
 LOWEST_VENV := build/lowest
@@ -63,7 +67,7 @@ endif
 
 .PHONY: help run setup dev compile fmt lint test test-one test-extended test-all soak coverage jvm bench \
 	simulate fuzz soak-resources soak-cluster loadgen rdkafka-produce matplotlib run-cluster test-cluster seaweedfs docs image clean \
-	test-upgrade record-migrations test-lowest lock compare-kafka dist
+	test-upgrade record-migrations test-lowest lock compare-kafka helm kubernetes dist
 
 help:
 	@echo "make run [ARGS=...]    start the broker on 127.0.0.1:9092, with its data in ./data"
@@ -83,6 +87,7 @@ help:
 	@echo "make lock              regenerate the image's lock files after changing a dependency"
 	@echo "make record-migrations record the checksums of the cluster's schema migrations after adding one"
 	@echo "make seaweedfs         install the S3 server for the tiered storage tests from conda-forge"
+	@echo "make helm kubernetes   install Helm for the chart tests, and a control plane for FULL=1, from conda-forge"
 	@echo "make test-all          run test and test-extended with every sweep at its full size"
 	@echo "make soak [ROUNDS=n]   run the randomised tests and the simulator with new random seeds"
 	@echo "make simulate [SEED=n] run the deterministic simulation with one seed, or with 20 new ones (see ARGS=--help)"
@@ -283,15 +288,19 @@ $(JVM_CLASSES): $(CLASSPATH) $(DEV_STAMP)
 
 jvm: $(CLASSPATH) $(PREVIOUS_CLASSPATH) $(REGISTRY_CLASSPATH) $(JVM_CLASSES)
 
-$(SEAWEEDFS_STAMP):
+$(SEAWEEDFS_STAMP): CONDA_PACKAGES = seaweedfs=$(SEAWEEDFS_VERSION)
+$(HELM_STAMP): CONDA_PACKAGES = kubernetes-helm=$(HELM_VERSION)
+$(KUBERNETES_STAMP): CONDA_PACKAGES = kubernetes-server=$(KUBERNETES_VERSION) kubernetes-client etcd
+$(SEAWEEDFS_STAMP) $(HELM_STAMP) $(KUBERNETES_STAMP):
 	@conda=$$(command -v micromamba || command -v mamba || command -v conda) || { \
-		echo "micromamba, mamba or conda is needed to install SeaweedFS; or put its weed program on PATH" >&2; exit 1; }; \
+		echo "micromamba, mamba or conda is needed to install $(CONDA_PACKAGES); or put the programs on PATH" >&2; exit 1; }; \
 	rm -rf $(@D); \
-	$$conda create --quiet --yes --prefix $(CURDIR)/$(@D) --override-channels --channel conda-forge \
-		seaweedfs=$(SEAWEEDFS_VERSION)
+	$$conda create --quiet --yes --prefix $(CURDIR)/$(@D) --override-channels --channel conda-forge $(CONDA_PACKAGES)
 	@touch $@
 
 seaweedfs: $(SEAWEEDFS_STAMP)
+helm: $(HELM_STAMP)
+kubernetes: $(KUBERNETES_STAMP)
 
 # The suites and their prerequisites are listed in tests/bench/__main__.py.
 bench: setup dev

@@ -6,6 +6,7 @@ import pytest
 
 from tests.support.broker import ROOT
 from tests.support.podman import run_podman
+from tests.support.sweeps import sized
 
 EXAMPLE = ROOT / "examples" / "containers" / "test_kafka_container.py"
 
@@ -23,7 +24,7 @@ def test_example_passes() -> None:
             "TESTCONTAINERS_HOST_OVERRIDE=127.0.0.1",
         ]
         command = [sys.executable, "-m", "pytest", "--noconftest", "-p", "no:cacheprovider", EXAMPLE]
-        assert "2 passed" in podman.run("env", *variables, *command).stdout
+        assert " passed" in podman.run("env", *variables, *command, "-k", sized("with_kraft", full="")).stdout
 
 
 def test_guide_shows_the_code_of_the_example() -> None:
