@@ -4,17 +4,31 @@
 # BASE can be any Debian release that ships Python 3.11 or newer: --build-arg BASE=...
 ARG BASE=debian:trixie-20251117-slim
 
-# Build stage. The compiler, pip and setuptools are not copied to the final image.
-FROM ${BASE} AS build
+# Python, for both of the following stages. The CA certificates verify JWKS endpoints and object stores.
+# Large unused modules are emptied. Deleting them would fail the installation of Debian's other Python packages.
+FROM ${BASE} AS runtime
 RUN apt-get update -qq \
     && DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends \
-        binutils ca-certificates gcc libc6-dev python3-dev python3-venv >/dev/null
+        ca-certificates python3-minimal libpython3-stdlib >/dev/null \
+    && find /usr/lib/python3.*/pydoc_data /usr/lib/python3.*/test /usr/lib/python3.*/turtle.py -type f \
+        -exec truncate --size 0 {} + \
+    && python3 -m compileall -q --invalidation-mode unchecked-hash /usr/lib/python3.* \
+    && rm -rf /var/lib/apt/lists/* /var/cache/apt/*.bin /var/cache/apt/archives/*.deb /var/cache/debconf/*-old \
+        /var/log/apt /var/log/dpkg.log
+
+# Build stage. The compiler, pip and setuptools are not copied to the final image.
+FROM runtime AS build
+# PURE=1 skips compilation, which makes the build faster and the broker slower.
+ARG PURE=
+RUN apt-get update -qq \
+    && DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends \
+        binutils python3-venv $([ "$PURE" = 1 ] || echo gcc libc6-dev python3-dev) >/dev/null
 WORKDIR /src
 COPY docker/requirements.lock docker/requirements-build.lock ./
 # Install only wheels, because building a source distribution would download tools without checking their hashes.
 RUN export PIP_REQUIRE_HASHES=1 PIP_ONLY_BINARY=:all: \
     && python3 -m venv /opt/build \
-    && /opt/build/bin/pip install --no-cache-dir --quiet -r requirements.lock -r requirements-build.lock \
+    && /opt/build/bin/pip install --no-cache-dir --quiet --no-compile -r requirements-build.lock \
     && python3 -m venv --without-pip /opt/odradek \
     && /opt/build/bin/pip --python /opt/odradek/bin/python install --no-cache-dir --quiet --no-compile \
         -r requirements.lock
@@ -27,18 +41,19 @@ COPY src src
 # Precompile the bytecode, because the runtime user cannot write it. Use hashes, because layers do not preserve mtimes.
 # Remove the libraries' own tests, and zstandard's CFFI backend, which only PyPy uses. Also remove the gRPC runtime,
 # which grpcio-tools requires although its protoc does not use it, and Cryptodome's public key algorithms: the JKS
-# reader uses only its ciphers and hashes.
-RUN /opt/build/bin/pip wheel --no-cache-dir --quiet --no-index --no-deps --no-build-isolation . \
+# reader uses only its ciphers and hashes, and only three of pyasn1_modules.
+RUN ODRADEK_PURE=$PURE /opt/build/bin/pip wheel --no-cache-dir --quiet --no-index --no-deps --no-build-isolation . \
     && /opt/build/bin/pip --python /opt/odradek/bin/python install --no-cache-dir --quiet --no-compile --no-index \
         odradek-*.whl \
     && cd /opt/odradek/lib/python3*/site-packages \
     && rm -r Cryptodome/SelfTest asyncpg/_testbase avro/test jsonschema/benchmarks jsonschema/tests referencing/tests \
         tornado/test zstandard/*_cffi.* grpc grpcio-*.dist-info Cryptodome/PublicKey Cryptodome/Signature \
+    && find pyasn1_modules -name 'rfc*' ! -name rfc2251.py ! -name rfc2459.py ! -name rfc5208.py -delete \
     && find /opt/odradek \( -name '*.pyi' -o -name '*.pyx' -o -name '*.px[di]' -o -name '*.[ch]' \) -delete \
     && find /opt/odradek -name '*.so' -exec strip --strip-unneeded {} + \
     && /opt/odradek/bin/python -m compileall -q --invalidation-mode unchecked-hash /opt/odradek/lib
 # Only ODRADEK_PURE=1 would use the bytecode of the compiled modules.
-RUN /opt/odradek/bin/python -I -c 'import importlib.util as util, odradek._compiled as compiled; \
+RUN [ "$PURE" = 1 ] || /opt/odradek/bin/python -I -c 'import importlib.util as util, odradek._compiled as compiled; \
     print(*(util.cache_from_source(compiled.source_path(module)) for module in compiled.MODULES))' | xargs rm
 # Wrappers named after Kafka's scripts, and the paths that tools expect in Confluent's images.
 RUN /opt/odradek/bin/python -m odradek.broker.tools.cli.scripts /opt/kafka/bin \
@@ -54,23 +69,15 @@ COPY docker/healthcheck /etc/kafka/docker/healthcheck
 COPY docker/defaults.properties /etc/kafka/docker/defaults.properties
 
 # Final image.
-FROM ${BASE}
+FROM runtime
 ARG VERSION=dev
 LABEL org.opencontainers.image.title="odradek" \
       org.opencontainers.image.description="A Kafka-compatible broker without the JVM" \
       org.opencontainers.image.version="${VERSION}"
 # Same user name and uid as in apache/kafka. Its directories are writable by group 0, for platforms that run containers
-# with an arbitrary uid. The CA certificates verify JWKS endpoints and object stores.
+# with an arbitrary uid.
 # /var/lib/kafka/remote is the mount point for a file:// object store; a named volume inherits its owner.
-RUN apt-get update -qq \
-    && DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends \
-        ca-certificates python3-minimal libpython3-stdlib >/dev/null \
-    && rm -rf /usr/lib/python3.*/ensurepip /usr/lib/python3.*/pydoc_data /usr/lib/python3.*/test \
-        /usr/lib/python3.*/turtle.py /usr/lib/python3.*/__pycache__/turtle.* \
-    && python3 -m compileall -q --invalidation-mode unchecked-hash /usr/lib/python3.* \
-    && rm -rf /var/lib/apt/lists/* /var/cache/apt/*.bin /var/cache/apt/archives/*.deb /var/cache/debconf/*-old \
-        /var/log/apt /var/log/dpkg.log \
-    && useradd --uid 1000 --create-home --shell /bin/bash appuser \
+RUN useradd --uid 1000 --create-home --shell /bin/bash appuser \
     && install -d -o appuser -g root -m 775 \
         /etc/kafka/secrets /var/lib/kafka/data /var/lib/kafka/remote /mnt/shared/config /opt/kafka /etc/confluent/docker
 COPY --from=build /opt/odradek /opt/odradek

@@ -1,7 +1,7 @@
-"""Builds and runs the container image without Docker, using buildah's chroot isolation and debootstrap.
+"""Builds and runs the container image without Docker, using buildah's chroot isolation and mmdebstrap.
 
 Images are cached in build/image. The Debian base image is kept until `make clean`, and the Odradek image is rebuilt
-when its input files change. Containers share the host network.
+when its input files change. Containers share the host network. The image is compiled only with FULL=1.
 """
 
 from __future__ import annotations
@@ -23,9 +23,12 @@ from pathlib import Path
 
 from tests.support.broker import POLL_INTERVAL_S, READY_LINE, ROOT
 from tests.support.raw_client import eventually
+from tests.support.sweeps import sized
 
-TOOLS = ("buildah", "debootstrap", "make")
+TOOLS = ("buildah", "mmdebstrap", "make")
 DEBIAN_SUITE = "trixie"
+DEBIAN_MIRROR = "http://deb.debian.org/debian"
+FORM = sized("pure", full="compiled")
 BUILD_DIR = ROOT / "build" / "image"
 BASE = "localhost/odradek-test-base"
 REPOSITORY = "localhost/odradek-test"
@@ -82,7 +85,7 @@ def _build_lock() -> Iterator[None]:
 
 def ensure_built() -> str:
     """Return the image name for the current sources, building the image if necessary."""
-    name = f"{REPOSITORY}:{_hash_build_context()}"
+    name = f"{REPOSITORY}:{FORM}-{_hash_build_context()}"
     with _build_lock():
         images = buildah("images", "--format", "{{.Name}}:{{.Tag}}").splitlines()
         if f"{BASE}:latest" not in images:
@@ -107,8 +110,9 @@ def _hash_build_context() -> str:
 def _build(name: str) -> None:
     builder = shlex.join(_buildah_command())
     options = f"--isolation chroot --layers=false --quiet --build-arg BASE={BASE} --tag {name}"
+    pure = "1" if FORM == "pure" else ""
     subprocess.run(
-        ["make", "--no-print-directory", "image", f"BUILDER={builder}", f"IMAGE_OPTIONS={options}"],
+        ["make", "--no-print-directory", "image", f"PURE={pure}", f"BUILDER={builder}", f"IMAGE_OPTIONS={options}"],
         cwd=ROOT,
         check=True,
         timeout=BUILD_TIMEOUT_S,
@@ -120,11 +124,11 @@ def _build_base() -> None:
     """Build a minimal Debian base with the host's package index config and certificates."""
     container = buildah("from", "scratch")
     root = Path(buildah("mount", container))
-    command = ["debootstrap", "--variant=minbase", DEBIAN_SUITE, str(root)]
+    # As in Debian's official image, dpkg does not flush each file and apt does not download translations.
+    options = ("--variant=minbase", "--dpkgopt=force-unsafe-io", '--aptopt=Acquire::Languages "none"')
+    command = ["mmdebstrap", *options, DEBIAN_SUITE, str(root), DEBIAN_MIRROR]
     result = subprocess.run(command, capture_output=True, text=True, timeout=BUILD_TIMEOUT_S, check=False)
     assert result.returncode == 0, result.stdout[-2000:] + result.stderr
-    for path in (*root.glob("var/cache/apt/archives/*.deb"), *root.glob("var/lib/apt/lists/*_*")):
-        path.unlink()
     if HOST_CERTIFICATES.exists():
         certificates = root / CERTIFICATES_IN_BASE
         certificates.parent.mkdir(parents=True, exist_ok=True)

@@ -132,7 +132,7 @@ def test_image_size_and_metadata(image_name: str, make_container: ContainerFacto
 def test_image_is_precompiled_and_has_no_build_tools(make_container: ContainerFactory) -> None:
     container = make_container()
     assert container.run("sh", "-c", "id -u; id -un").split() == ["1000", "appuser"]
-    assert "(compiled)" in container.run("odradek", "--version")
+    assert f"({container_image.FORM}" in container.run("odradek", "--version")
     found = container.run("sh", "-c", "command -v pip pip3 gcc cc make strip || true")
     assert found == ""
     assert list(container.root.glob("opt/odradek/lib/python3*/site-packages/setuptools")) == []
@@ -146,7 +146,7 @@ def test_image_is_precompiled_and_has_no_build_tools(make_container: ContainerFa
 
 def test_image_has_the_security_libraries_and_ca_certificates(make_container: ContainerFactory) -> None:
     code = (
-        "import ssl, odradek.broker.security.oauth, odradek.broker.security.tls_listeners;"
+        "import jks, ssl, odradek.broker.security.oauth, odradek.broker.security.tls_listeners;"
         "print(ssl.create_default_context().cert_store_stats()['x509_ca'])"
     )
     assert int(make_container().run("python", "-c", code)) > 0
