@@ -24,6 +24,7 @@ from tests.integration.console.test_browser import PHONE, check_text_contrast_in
 from tests.support import batches
 from tests.support.batches import Record
 from tests.support.broker import BrokerProcess, is_reference_run
+from tests.support.http_client import decode_page
 
 pytestmark = pytest.mark.slow
 
@@ -65,7 +66,7 @@ class Site(Deployment):
         return self.ids[subject]
 
     def get(self, path: str, user: str = "admin", **params: object) -> str:
-        text = self.send(f"{self.url}{path}?{urlencode(params)}", user=user).decode()
+        text = decode_page(self.send(f"{self.url}{path}?{urlencode(params)}", user=user))
         assert MARKUP not in text
         return html.unescape(text)
 
