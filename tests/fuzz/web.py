@@ -62,6 +62,8 @@ _REGISTRY_SEGMENTS = {"{subject}": (NAME, f"{NAME}-key"), "{version}": ("1", "2"
 _REGISTRY_FLAGS = ("deleted", "deletedOnly", "latestOnly", "permanent", "normalize", "verbose", "force", "fetchMaxId")
 _REGISTRY_PARAMETERS = {"format": "serialized", "offset": "1", "limit": "1", "subject": NAME, "subjectPrefix": "f"}
 _SCHEMAS = (("AVRO", '"int"'), ("AVRO", '"long"'), ("JSON", "{}"), ("PROTOBUF", 'syntax = "proto3"; message M {}'))
+_RARE_FIELDS = AclOperation.__members__.keys() - {"ALL"}
+"""Each of these operations is invalid for most resource types."""
 _PROBE_BODIES = (b"", b"ok\n", b"ready\n")
 
 
@@ -183,7 +185,7 @@ class _Sender:
         fields = {
             name: rng.choice(_VALUES if rng.random() < rate else values)
             for name, values in self._fields[route].items()
-            if rng.random() < (0.1 if name in AclOperation.__members__ else 0.85)  # few operations fit together
+            if rng.random() < (0.03 if name in _RARE_FIELDS else 0.85)
         }
         body = urlencode(fields, errors="surrogateescape")
         if method != "POST":
