@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 from contextlib import closing, suppress
+from functools import partial
 
 from tests.simulation.client import GROUP, LEADER_ERRORS, Client, Retriable, check_error
 from tests.simulation.diagnosis.truth import Truth
@@ -122,8 +123,12 @@ class Application:
         if claim.position is None:
             claim.position = self._committed[index]
         if index == self._victim and self._is_read_committed:
-            fetched = await client.retry(lambda: fetch(client, (self.topic, index), claim.position, is_committed=True))
-            claim.position = fetched.records[-1].offset + 1 if fetched.records else claim.position
+            offset = claim.position
+            while True:  # reads past markers, but commits only the offset after the last record
+                fetched = await client.retry(partial(fetch, client, (self.topic, index), offset, is_committed=True))
+                claim.position = fetched.records[-1].offset + 1 if fetched.records else claim.position
+                if (offset := fetched.next_offset) >= fetched.row.last_stable_offset:
+                    break
         elif index != self._victim or self._fault != "retrying":
             claim.position = min(claim.position + self._capacity, self.end_offsets[index])
         return claim.position
@@ -238,6 +243,8 @@ class Application:
             check_error(response.topics[0].partitions[0].error_code, LEADER_ERRORS, "DeleteRecords")
 
         await self._stop(*self._members)
+        self.truth.change(self._simulation.now_s, "stopped", is_planted=False)
+        self.truth.planted.add("deleted")
         await self._sleep(30, 60)
         self._plant("deleted")
         await self._operator.retry(delete)

@@ -324,7 +324,9 @@ def _explain_trend(consumption: Consumption) -> Explanation:
         return Explanation("The consumers are working through a backlog, which is shrinking.", evidence, "Wait.")
     if max(most, -least) < threshold / 2:
         return Explanation("The consumers keep pace, but do not reduce the backlog.", evidence, add_capacity)
-    if least < max(threshold, most / 3) or lags[-1] <= lags[0]:  # a single step is a burst or a pause
+    end_offsets = [offset + lag for offset, lag in zip(offsets, lags, strict=True)][::SAMPLES_PER_MINUTE]
+    is_sustained = all(after - before > consumed / len(lows) for before, after in pairwise(end_offsets))
+    if not is_sustained or least < max(threshold, most / 3):  # bursts, or a pause of the consumers
         return Explanation(evidence=evidence)
     largest = max(consumption.partitions, key=lambda each: each.backlog)
     if largest.lag_seconds is not None and largest.lag_seconds - largest.stalled_ms / 1000 < GROWING_SECONDS:

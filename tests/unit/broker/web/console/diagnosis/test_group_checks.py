@@ -29,7 +29,7 @@ OLD = {"lag_seconds": 400, "backlog": 100}
 
 def trend(*lags: int, consumed: int = 10) -> dict[str, Any]:
     """Return an observation with one of `lags` for each minute, and `consumed` records per sample."""
-    samples = [lags[0], *(lag for lag in lags for _ in range(6))]
+    samples = [2 * lags[0] - lags[1], *(lag for lag in lags for _ in range(6))]
     return {"recent_lags": lags, "observed_lags": samples, "observed_offsets": [consumed * n for n in range(19)]}
 
 
@@ -75,6 +75,7 @@ CASES: dict[str, tuple[dict[str, Any], dict[str, Any], str | None]] = {
     "slow": (OLD, trend(20, 50, 80), "GROUP_BEHIND slowly"),
     "skew": (OLD, {**trend(20, 50, 80), "partition_count": 3}, "GROUP_BEHIND One 100%"),
     "burst": (OLD, trend(10, 20, 100), "GROUP_BEHIND known"),
+    "two bursts": (OLD, {**trend(20, 50, 80), "observed_lags": [20] * 7 + [50] + [200] * 5 + [80] * 6}, "known"),
     "keeping pace": (OLD, trend(100, 100, 100), "GROUP_BEHIND pace"),
     "constant lag without progress": (OLD, trend(100, 100, 100, consumed=0), "GROUP_BEHIND known"),
 }
