@@ -109,7 +109,7 @@ class StandardAuthorizer:
         Another thread may call this, and use the copy for decisions that are not audited.
         """
         copy = StandardAuthorizer(self._config, self._audit)
-        copy.update({b"%d" % index: acl for index, acl in enumerate(acls)})
+        copy.update({str(index).encode(): acl for index, acl in enumerate(acls)})
         return copy
 
     def is_super_user(self, principal: str) -> bool:
