@@ -13,7 +13,7 @@ import socket
 import ssl
 from itertools import takewhile
 from typing import Any, Final, NamedTuple
-from urllib.parse import unquote, urlencode
+from urllib.parse import quote, unquote, urlencode
 
 from asyncpg import connect_utils
 
@@ -151,6 +151,11 @@ def load_settings(url: str) -> ConnectionSettings:
         socket_options=_build_socket_options(values),
         connect_timeout_s=max(timeout_s, 2) if timeout_s > 0 else None,
     )
+
+
+def replace_database(url: str, name: str) -> str:
+    """Return the URL of another database on the same server, or raise InvalidParameter."""
+    return "postgresql://?" + urlencode(_parse_url(url) | {"dbname": name}, quote_via=quote)
 
 
 def _parse_url(url: str) -> dict[str, str]:

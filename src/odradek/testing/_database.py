@@ -8,13 +8,14 @@ from concurrent.futures import ThreadPoolExecutor
 import asyncpg
 
 from odradek.broker.cluster.connector import Connector
+from odradek.broker.cluster.postgres_url import InvalidParameter, replace_database
 from odradek.testing._messages import COMMAND_TIMEOUT_S, BrokerFailed
 
 
 def create_database(url: str, name: str) -> str:
     """Create an empty database on the server at `url`, and return its own URL."""
     _execute(url, f"CREATE DATABASE {name} TEMPLATE template0", "create a database")
-    return f"{url}{'&' if '?' in url else '?'}dbname={name}"
+    return replace_database(url, name)
 
 
 def drop_database(url: str, name: str) -> None:
@@ -41,5 +42,7 @@ def _execute(url: str, statement: str, purpose: str, *arguments: object) -> None
     try:
         with ThreadPoolExecutor(1) as thread:  # the caller's thread may be running an event loop
             thread.submit(asyncio.run, execute()).result()
+    except InvalidParameter as error:
+        raise BrokerFailed(f"cannot use the postgresql:// URL: {error}") from None
     except (OSError, ValueError, asyncpg.PostgresError, asyncpg.InterfaceError, asyncpg.InternalClientError) as error:
         raise BrokerFailed(f"cannot {purpose} in PostgreSQL: {str(error) or type(error).__name__}") from None

@@ -279,8 +279,9 @@ class EmbeddedCluster(EmbeddedKafka):
             resources.callback(node.kill)
             self._spawn(node)
         if server_url:
-            self._database_url = _import_database().create_database(server_url, database)
+            # Registered first, because the server completes the creation even if Ctrl-C interrupts the call.
             after_brokers.callback(_import_database().drop_database, server_url, database)
+            self._database_url = _import_database().create_database(server_url, database)
         else:
             postgres.start()
             self._database_url = postgres.private_url

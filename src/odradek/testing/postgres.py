@@ -126,8 +126,9 @@ class PostgresServer:
 
     @property
     def private_url(self) -> str:
-        """Like `url()`, but it overrides the TLS mode that the environment may set for another server."""
-        return f"{self.url()}?sslmode=disable"
+        """Like `url()`, but it overrides the PG* variables that the environment may set for another server."""
+        security = "sslmode=disable&sslrootcert=&channel_binding=disable&gssencmode=disable&require_auth="
+        return f"{self.url()}?service=&hostaddr=&options=&target_session_attrs=any&{security}"
 
     def url(self, database: str = "postgres", *, port: int | None = None) -> str:
         """Return the connection URL of a database, optionally with the port of a proxy. It includes the password."""

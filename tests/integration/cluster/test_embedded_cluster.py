@@ -16,7 +16,7 @@ from confluent_kafka.admin import AdminClient
 from kafka import KafkaProducer
 from kafka.errors import InvalidRecordError
 
-from odradek.testing import BrokerFailed, EmbeddedCluster, Topic
+from odradek.testing import BrokerFailed, EmbeddedCluster, Topic, _database
 from tests.support.postgres import Postgres
 from tests.support.raw_client import eventually
 
@@ -28,7 +28,8 @@ NO_SESSION_EXPIRY = {"odradek.cluster.session.timeout.ms": 3_600_000}
 
 @pytest.fixture(scope="module")
 def embedded(postgres: Postgres) -> Iterator[EmbeddedCluster]:
-    with EmbeddedCluster(NO_SESSION_EXPIRY, topics=[Topic("declared", 3)], postgres_url=postgres.url()) as cluster:
+    url = postgres.url().replace("@", ":pass?word@")  # the question mark does not start a query
+    with EmbeddedCluster(NO_SESSION_EXPIRY, topics=[Topic("declared", 3)], postgres_url=url) as cluster:
         assert {cluster.leader("declared", index) for index in range(3)} == {1, 2, 3}
         yield cluster
         assert " ERROR " not in cluster.log_text
@@ -146,6 +147,34 @@ def test_nothing_is_left_behind(tmp_path: Path, postgres: Postgres, ending: str,
     assert subprocess.call([sys.executable, "-c", code], env={**os.environ, "TMPDIR": str(tmp_path)}) == status
     eventually(lambda: not find_processes(tmp_path), timeout_s=TIMEOUT_S)
     assert (list(tmp_path.iterdir()), postgres.query(list_databases)) == ([], databases)
+
+
+def test_interrupted_startup_drops_the_database(postgres: Postgres, monkeypatch: pytest.MonkeyPatch):
+    def create_and_interrupt(url: str, name: str) -> str:
+        create_database(url, name)
+        raise KeyboardInterrupt(name)
+
+    create_database = _database.create_database
+    monkeypatch.setattr(_database, "create_database", create_and_interrupt)
+    with pytest.raises(KeyboardInterrupt) as interrupt:
+        EmbeddedCluster(size=1, postgres_url=postgres.url()).start()
+    assert [str(interrupt.value)] not in postgres.query("SELECT datname FROM pg_database")
+
+
+def test_temporary_server_ignores_the_variables_of_another_server(postgres: Postgres, monkeypatch: pytest.MonkeyPatch):
+    for name, value in {
+        "PGSERVICE": "production",
+        "PGHOSTADDR": "127.0.0.9",
+        "PGOPTIONS": "-c role=application",
+        "PGTARGETSESSIONATTRS": "standby",
+        "PGSSLMODE": "verify-full",
+        "PGSSLROOTCERT": "system",
+        "PGCHANNELBINDING": "require",
+        "PGGSSENCMODE": "require",
+        "PGREQUIREAUTH": "gss",
+    }.items():
+        monkeypatch.setenv(name, value)
+    _database.drop_database(postgres.private_url, "missing")
 
 
 def test_failed_startup_is_explained_and_cleaned_up(
