@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from datetime import timedelta
 
@@ -205,6 +207,34 @@ async def test_clock_expires_offsets_but_keeps_members(embedded: EmbeddedKafka, 
     for days, expected in ((6, {(unique, 0): 1}), (2, {})):
         await aio.advance_clock(timedelta(days=days))
         assert await aio.committed_offsets(unique) == expected
+
+
+async def test_waits_can_be_cancelled_and_leave_the_default_executor_free(embedded: EmbeddedKafka, unique: str):
+    asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(1))
+    aio, fault = embedded.aio, embedded.faults.disconnect("Fetch", topic=unique)
+    await aio.produce(unique, "a")
+    deadline_s = time.monotonic() + TIMEOUT_S
+    waits = asyncio.gather(
+        aio.read(unique, at_least=2, timeout_s=TIMEOUT_S),
+        aio.wait_for_group(unique, unique, timeout_s=TIMEOUT_S),
+        aio.wait_for_stable_group(unique, timeout_s=TIMEOUT_S),
+        fault.aio.wait(timeout_s=TIMEOUT_S),
+        return_exceptions=True,
+    )
+    await asyncio.create_task(asyncio.to_thread(fault.remove))  # starts after the waits
+    waits.cancel()
+    with pytest.raises(asyncio.CancelledError):
+        await waits
+    assert time.monotonic() < deadline_s, "a wait ran until its timeout"
+
+
+async def test_cancelled_startup_leaves_no_broker():
+    broker = EmbeddedBroker(in_process=True)
+    directory = broker.data_dir.parent
+    with pytest.raises(TimeoutError):
+        async with asyncio.timeout(0), broker:
+            pytest.fail("the startup was not cancelled")
+    assert not broker.is_running and not directory.exists()
 
 
 @pytest.mark.parametrize("kind", [EmbeddedBroker, EmbeddedCluster])

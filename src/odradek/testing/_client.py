@@ -39,7 +39,8 @@ from odradek.protocol.messages.metadata import MetadataResponsePartition
 from odradek.protocol.records.batch import BatchHeader, iter_batches
 from odradek.protocol.records.builder import build_batch
 from odradek.protocol.records.partitioner import partition_for_key
-from odradek.testing._messages import HELPER_CLIENT_ID, POLL_INTERVAL_S, BrokerFailed
+from odradek.testing._awaitable import sleep_between_polls
+from odradek.testing._messages import HELPER_CLIENT_ID, BrokerFailed
 from odradek.testing.records import GroupMember, Record, Topic, format_config
 
 BATCH_BYTES = 64 * 1024
@@ -132,7 +133,7 @@ class HelperClient:
             if time.monotonic() >= deadline_s:
                 found = f"has {len(records)}" if partitions else "does not exist"
                 raise TimeoutError(f"expected {at_least} or more records within {timeout_s:g} s, but {topic} {found}")
-            time.sleep(POLL_INTERVAL_S)
+            sleep_between_polls()
 
     def wait_for_group(self, group: str, topics: Sequence[str], timeout_s: float) -> None:
         deadline_s = time.monotonic() + timeout_s
@@ -150,7 +151,7 @@ class HelperClient:
                 return
             if time.monotonic() >= deadline_s:
                 raise TimeoutError(f"group {group} did not catch up within {timeout_s:g} s: {', '.join(behind)}")
-            time.sleep(POLL_INTERVAL_S)
+            sleep_between_polls()
 
     def committed_offsets(self, group: str) -> dict[tuple[str, int], int]:
         committed = fetch_committed_offsets(self._client, group)
@@ -168,7 +169,7 @@ class HelperClient:
                     f"expected a stable group with {member_count or 'any'} members within {timeout_s:g} s, "
                     f"but {group} {found}"
                 )
-            time.sleep(POLL_INTERVAL_S)
+            sleep_between_polls()
 
     def _describe_group(self, group: str) -> tuple[str, list[GroupMember]]:
         """Return the state and the members of a group of any type. The state is empty if there is no such group."""

@@ -43,7 +43,9 @@ logger = logging.getLogger(__name__)
 class _OffsetClock(SystemClock):
     """Shifts only the wall clock. Sessions, leases, quotas and request timeouts use the monotonic clock."""
 
-    offset_ms = 0
+    def __init__(self, offset_ms: int) -> None:
+        super().__init__()
+        self.offset_ms = offset_ms
 
     def now_ms(self) -> int:
         return super().now_ms() + self.offset_ms
@@ -130,8 +132,7 @@ class BrokerControl:
     broker: _ControlledBroker
 
     def __init__(self, clock_offset_ms: int, faults: Iterable[Any] = ()) -> None:
-        self._clock = _OffsetClock()
-        self._clock.offset_ms = clock_offset_ms
+        self._clock = _OffsetClock(clock_offset_ms)
         self._lock = asyncio.Lock()  # results are matched with commands by their order
         self.injector = FaultInjector([AddFault(*fault) for fault in faults])
 

@@ -541,7 +541,11 @@ class EmbeddedKafka(ABC):
 
     async def __aenter__(self) -> Self:
         """Start the broker without blocking the caller's event loop."""
-        return await run_in_thread(self.__enter__)
+        try:
+            return await run_in_thread(self.start)
+        except BaseException:  # includes a cancellation, after which the broker is running
+            await run_in_thread(self.close)
+            raise
 
     async def __aexit__(
         self, exc_type: type[BaseException] | None, exc: BaseException | None, traceback: TracebackType | None

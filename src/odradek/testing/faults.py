@@ -11,8 +11,8 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, Self, TypedDict, Unpack
 
-from odradek.testing._awaitable import AsyncView, awaitable
-from odradek.testing._messages import POLL_INTERVAL_S, WAIT_TIMEOUT_S, AddFault, BrokerFailed, Command, RemoveFault
+from odradek.testing._awaitable import AsyncView, awaitable, sleep_between_polls
+from odradek.testing._messages import WAIT_TIMEOUT_S, AddFault, BrokerFailed, Command, RemoveFault
 
 SendCommand = Callable[[Command], None]
 
@@ -77,7 +77,7 @@ class Fault:
         while self.count < count:
             if time.monotonic() >= deadline_s:
                 raise TimeoutError(f"{self!r} affected {self._count} of {count} requests within {timeout_s:g} s")
-            time.sleep(POLL_INTERVAL_S)
+            sleep_between_polls()
 
     def remove(self) -> None:
         """End the fault, and let the requests that it is delaying proceed. Idempotent."""
