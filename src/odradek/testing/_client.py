@@ -12,7 +12,14 @@ from odradek.broker.client.client import GROUP_KEY_TYPE, ClusterClient
 from odradek.broker.client.cluster import TopicPartition
 from odradek.broker.client.config import ClientConfig
 from odradek.broker.client.consumer import MAX_PARTITION_FETCH_BYTES, fetch
-from odradek.broker.client.errors import ClientError, ResponseError, format_error_code, is_retriable, raise_for_error
+from odradek.broker.client.errors import (
+    BrokerConnectionError,
+    ClientError,
+    ResponseError,
+    format_error_code,
+    is_retriable,
+    raise_for_error,
+)
 from odradek.broker.client.groups import describe_group, fetch_committed_offsets
 from odradek.broker.client.offsets import list_offsets, require_offsets
 from odradek.broker.client.reassignments import alter_partition_reassignments
@@ -308,9 +315,15 @@ class HelperClient:
         """Yield the visible records in a range of offsets."""
         position, backoff = offsets.start, self._client.new_backoff()
         while position < offsets.stop:
-            (result,) = fetch(
-                self._client, {partition: position}, max_wait_ms=FETCH_WAIT_MS, isolation_level=isolation_level
-            )
+            try:
+                (result,) = fetch(
+                    self._client, {partition: position}, max_wait_ms=FETCH_WAIT_MS, isolation_level=isolation_level
+                )
+            except BrokerConnectionError:  # the test may kill the leader during a wait
+                if not backoff.can_retry():
+                    raise
+                backoff.sleep()
+                continue
             if not is_retriable(result.error_code):
                 raise_for_error(result.error_code)
             for record in (consumed.record for consumed in result.records if consumed.record.offset < offsets.stop):

@@ -373,7 +373,7 @@ class EmbeddedKafka(ABC):
             raise ValueError("duration must be finite and not negative")
         if self.is_shared:
             raise BrokerFailed("advance_clock would affect other tests; use the fixture fresh_kafka_broker")
-        self._list_started()
+        self._ensure_available()
         self._clock_offset_ms += round(seconds * 1000)
         self._execute(SetClock(self._clock_offset_ms))
 
@@ -383,6 +383,7 @@ class EmbeddedKafka(ABC):
         Raises:
             BrokerFailed: The topic does not exist, or its cleanup.policy does not include `delete`.
         """
+        self._ensure_available()
         with self._connect() as client:
             client.run_retention(topic, self.now_ms)
 
@@ -395,6 +396,7 @@ class EmbeddedKafka(ABC):
         Raises:
             BrokerFailed: The topic does not exist, or its cleanup.policy does not include `compact`.
         """
+        self._ensure_available()
         with self._connect() as client:
             client.require_cleanup_policy(topic, "compact")
         self._execute(Compact(topic))
@@ -570,7 +572,7 @@ class EmbeddedKafka(ABC):
 
     def _list_started(self) -> list[Node]:
         if not (started := [node for node in self._nodes if node.startup_info is not None]):
-            raise BrokerFailed("the broker has not been started")
+            raise BrokerFailed("the broker has not been started, or has been stopped")
         return started
 
     def _get_temp_dir(self) -> Path:
@@ -627,6 +629,10 @@ class EmbeddedKafka(ABC):
         with ExitStack() as calls:
             for node in self._list_started():
                 calls.callback(node.execute, command)
+
+    def _ensure_available(self) -> None:
+        """Make sure that a running broker leads every partition, or raise BrokerFailed."""
+        self._list_started()
 
     def _settle(self) -> None:  # noqa: B027
         """Wait until all brokers have applied the latest metadata. A single broker does that before it responds."""

@@ -318,6 +318,10 @@ class EmbeddedCluster(EmbeddedKafka):
         with self._lock:  # a broker that is starting must not miss the command
             super()._execute(command)
 
+    def _ensure_available(self) -> None:
+        if len(self._list_started()) < self._size:
+            self.fail_over()
+
     def _settle(self) -> None:
         if self.running_brokers:
             self._execute(WaitUntilSettled())

@@ -16,7 +16,7 @@ from confluent_kafka.admin import AdminClient
 from kafka import KafkaProducer
 from kafka.errors import InvalidRecordError
 
-from odradek.testing import BrokerFailed, EmbeddedCluster, Topic, _database
+from odradek.testing import BrokerFailed, EmbeddedCluster, Record, Topic, _client, _database
 from tests.support.postgres import Postgres
 from tests.support.raw_client import eventually
 
@@ -87,9 +87,9 @@ def test_records_faults_and_clock_survive_a_crash(embedded: EmbeddedCluster, uni
         send(b"1")
         embedded.kill_broker(victim, fail_over=False)
         assert embedded.leader(unique) == victim not in embedded.running_brokers
-        embedded.fail_over()
+        embedded.advance_clock(86_400)  # fails over first, because it may have to write transaction markers
+        assert embedded.leader(unique) != victim
         send(b"2")
-        embedded.advance_clock(86_400)
         embedded.start_broker(victim)
         assert embedded.leader(unique) != victim
         embedded.move_leader(unique, to=victim)
@@ -97,6 +97,25 @@ def test_records_faults_and_clock_survive_a_crash(embedded: EmbeddedCluster, uni
             send(b"3")
         assert embedded.now_ms <= send(b"4")
     assert [record.text for record in embedded.read(unique)] == ["1", "2", "4"]
+
+
+@pytest.mark.full
+def test_helpers_survive_the_crash_of_the_leader(postgres: Postgres, monkeypatch: pytest.MonkeyPatch):
+    def crash_and_fetch(*args: object, **kwargs: object) -> object:
+        monkeypatch.undo()
+        cluster.kill_broker(cluster.leader("t"), fail_over=False)
+        try:
+            return _client.fetch(*args, **kwargs)
+        finally:
+            cluster.fail_over()
+
+    topics = [Topic("t", config={"cleanup.policy": "compact"})]
+    with EmbeddedCluster(NO_SESSION_EXPIRY, topics=topics, postgres_url=postgres.url()) as cluster:
+        records = cluster.produce("t", Record("1", key="a"), Record("2", key="a"))
+        cluster.kill_broker(cluster.leader("t"), fail_over=False)
+        cluster.run_compaction("t")
+        monkeypatch.setattr(_client, "fetch", crash_and_fetch)
+        assert cluster.read("t") == records[1:]
 
 
 @pytest.mark.full
