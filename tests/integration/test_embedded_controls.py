@@ -143,6 +143,15 @@ def test_compaction_respects_the_lag_and_expires_tombstones(embedded: EmbeddedKa
         assert read_texts(embedded, unique) == expected
 
 
+def test_new_record_does_not_protect_old_ones_from_compaction(embedded: EmbeddedKafka, unique: str):
+    embedded.create_topic(unique, config={"cleanup.policy": "compact", "min.compaction.lag.ms": HOUR_MS})
+    embedded.produce(unique, Record("a1", key="a"), Record("a2", key="a"))
+    embedded.advance_clock(timedelta(hours=2))
+    embedded.produce(unique, Record("b1", key="b"), Record("b2", key="b"))
+    embedded.run_compaction(unique)
+    assert read_texts(embedded, unique) == ["a2", "b1", "b2"]
+
+
 def test_clock_delivers_scheduled_records_and_validates_timestamps(embedded: EmbeddedKafka, unique: str):
     embedded.create_topic(scheduled := f"{unique}-scheduled", config={"delivery.mode": "scheduled"})
     due, later = (Record(str(hours), timestamp_ms=embedded.now_ms + hours * HOUR_MS) for hours in (2, 4))

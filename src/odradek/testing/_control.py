@@ -104,6 +104,9 @@ class _ControlledBroker(Broker):
         await groups.wait_for_writes()
         await self._maintenance.checkpoints.expire_producers()
         for partition in list(self._storage.partitions):
+            config = partition.log.config
+            if partition.is_leader and config.is_compact and config.min_compaction_lag_ms:
+                partition.log.roll()  # a new record would otherwise protect the old ones in its segment
             await self._storage.delivery_scheduler.catch_up(partition)
 
     async def compact(self, topic: str) -> None:

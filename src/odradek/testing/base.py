@@ -390,8 +390,8 @@ class EmbeddedKafka(ABC):
     def run_compaction(self, topic: str) -> None:
         """Compact a topic, including its active segments and whatever its dirty ratio.
 
-        Open transactions and min.compaction.lag.ms still protect records. A tombstone is removed by the first
-        compaction that runs at least delete.retention.ms after the one that has first kept it.
+        Open transactions and min.compaction.lag.ms still protect records. The first compaction keeps a tombstone.
+        A compaction that runs at least delete.retention.ms later removes it.
 
         Raises:
             BrokerFailed: The topic does not exist, or its cleanup.policy does not include `compact`.
