@@ -1,4 +1,4 @@
-"""The helpers of `EmbeddedKafka` with the client of the command-line tools. Imported on first use."""
+"""The helpers of `EmbeddedKafka`, which use the client of the command-line tools. Imported on first use."""
 
 from __future__ import annotations
 

@@ -26,6 +26,7 @@ from typing import Any, Protocol, Self
 from odradek import _platform
 from odradek.testing._awaitable import AsyncView, awaitable, run_in_thread
 from odradek.testing._messages import (
+    HELPER_CLIENT_ID,
     WAIT_TIMEOUT_S,
     BrokerFailed,
     Command,
@@ -675,11 +676,13 @@ class EmbeddedKafka(ABC):
 
     def _run_command(self, *arguments: str) -> None:
         """Run an `odradek` command as the administrator, in a child process so that no broker code is loaded here."""
-        connection = ("--bootstrap-server", self.bootstrap_servers, "--command-config", str(self.admin.properties_file))
+        config_file = write_properties(self._get_temp_dir(), {**self.admin.java, "client.id": HELPER_CLIENT_ID})
+        connection = ("--bootstrap-server", self.bootstrap_servers, "--command-config", str(config_file))
         command = [sys.executable, "-P", "-m", "odradek", *arguments, *connection]
         result = subprocess.run(command, env=child_environment(), capture_output=True, text=True, check=False)
         if result.returncode:
             raise BrokerFailed(result.stderr.strip())
+        self._settle()  # the user may connect to any broker next
 
     def _reserve_port(self) -> int:
         self._reserved_ports.append(ReservedPort())

@@ -114,7 +114,7 @@ class AsyncFault(AsyncView):
 class Faults:
     """Injects faults into the requests of clients. Available as the attribute `faults` of a broker or cluster.
 
-    A fault is active when its method returns. That of a single broker ends when the broker stops. That of a cluster
+    A fault is active when its method returns. On a single broker, it ends when the broker stops. In a cluster, it
     applies to all brokers, including restarted ones. If several faults match a request, the oldest applies. Requests
     between brokers, and those of `produce`, `read` and the other helpers, are never affected.
 

@@ -121,7 +121,10 @@ def test_helpers_survive_the_crash_of_the_leader(postgres: Postgres, monkeypatch
 @pytest.mark.full
 def test_secure_cluster_with_a_registry_survives_a_total_outage():
     with EmbeddedCluster(size=2, topics=[Topic("t", 2)], secure=True, schema_registry=True) as cluster:
-        producer = Producer({**cluster.admin.confluent_kafka, "transactional.id": "t"})
+        cluster.faults.disconnect("CreateAcls")  # does not affect the helper
+        user = cluster.add_user("alice")
+        cluster.allow("alice", topic="t", transactional_id="t")
+        producer = Producer({**user.confluent_kafka, "transactional.id": "t"})
         cluster.register_schema("t-value", '"int"')
         producer.init_transactions(TIMEOUT_S)
         producer.begin_transaction()
@@ -129,7 +132,7 @@ def test_secure_cluster_with_a_registry_survives_a_total_outage():
             producer.produce("t", cluster.encode("t-value", index), partition=index)
         producer.commit_transaction(TIMEOUT_S)
         cluster.stop_broker(1)
-        assert cluster.read_values("t") == [0, 1]
+        assert cluster.read_values("t", at_least=2, timeout_s=TIMEOUT_S) == [0, 1]
         cluster.kill_broker(2)
         with pytest.raises(BrokerFailed):
             cluster.read("t")
