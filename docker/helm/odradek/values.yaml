@@ -19,7 +19,11 @@ config:
   # The termination grace period of the pods is 10 seconds longer.
   odradek.shutdown.timeout.ms: 20000
 
-# The volume of a single node. An empty storageClass selects the default class.
+# An upgrade fails if it would remove tls, sasl or a config that protects records, such as log.retention.hours.
+# To remove one on purpose, list its name here.
+allowRemoval: []
+
+# The volume of a single node. An empty storageClass selects the default class. An upgrade cannot change these values.
 persistence:
   size: 20Gi
   storageClass: ""

@@ -27,8 +27,16 @@ UNSAFE_VALUES = [
     ("", "sasl.enabled=true,sasl.existingSecret=a", "sasl.allowPlaintext"),
     ("external", "tls.enabled=true,tls.existingSecret=a", "external.allowInsecure"),
     ("secure", "extraEnv[0].name=KAFKA_AUTHORIZER_CLASS_NAME", "authorizer.class.name"),
+    ("cluster", "cluster.objectStoreUrl=file:///var/lib/kafka/data/store", "extraVolumes"),
 ]
+TLS = "tls.enabled=true,tls.existingSecret=a"
+EMPTY_DIR = "extraVolumes[0].name=a,extraVolumes[0].emptyDir.medium=,extraVolumeMounts[0].name=a"
 INVALID_VALUES = [
+    ("cluster", f"cluster.objectStoreUrl=file:///a,{EMPTY_DIR},extraVolumeMounts[0].mountPath=/a", "extraVolumes"),
+    ("", r"config.odradek\.object\.store\.url=file:///tmp/store", "extraVolumes"),
+    ("", r"config.metadata\.log\.dir=/tmp/metadata", "metadata.log.dir"),
+    ("", "extraEnv[0].name=KAFKA_SASL_JAAS_CONFIG", "sasl.enabled=true"),
+    ("", rf"{TLS},config.listener\.name\.client\.ssl\.client\.auth=required", "set ssl.client.auth"),
     ("", "mode=clustered", "mode"),
     ("", "tls.enabled=true", "tls.existingSecret"),
     ("", "fullnameOverride=a.b", "fullnameOverride"),
@@ -139,7 +147,7 @@ def test_monitoring_resources_hold_the_rules_and_dashboards(manifests: Manifests
 
 @pytest.mark.full
 @pytest.mark.timeout(900)
-def test_kubernetes_admits_and_spreads_the_pods(tmp_path: Path) -> None:
+def test_kubernetes_installs_upgrades_and_spreads_the_pods(tmp_path: Path) -> None:
     with run_control_plane(tmp_path) as plane:
 
         def install(release: str, examples: str, *options: str, **values: Any) -> None:
@@ -172,6 +180,20 @@ def test_kubernetes_admits_and_spreads_the_pods(tmp_path: Path) -> None:
         external = {"enabled": True, "type": "NodePort", "brokers": [{"host": "192.0.2.1", "port": 30001}]}
         install("single", "secure", external=external)
         wait_for_pods("app.kubernetes.io/instance=single", 1)
+        install("single", "settings", "--reset-then-reuse-values")
+        installed = plane.kubectl("get", "configmaps", "--output=json")
+        for examples, overrides, error in [
+            ("settings", "image.tag=next", "remove sasl"),
+            ("settings", "allowRemoval={sasl}", "remove tls"),
+            ("secure", "image.tag=next", "remove log.retention.hours"),
+            ("secure settings", "persistence.size=1Ti", "persistence.size cannot change"),
+            ("secure settings", "fullnameOverride=other", "fullnameOverride cannot change"),
+        ]:
+            with pytest.raises(HelmError, match=error):
+                install("single", examples, f"--set={overrides}")
+        assert plane.kubectl("get", "configmaps", "--output=json") == installed
+        install("single", "", allowRemoval=["tls", "sasl", "log.retention.hours"])
+
         longest_name = "x" * 50
         install("volumes", "cluster secure", "--set=cluster.cache.storageClass=ssd", fullnameOverride=longest_name)
         wait_for_pods("app.kubernetes.io/instance=volumes", 3)

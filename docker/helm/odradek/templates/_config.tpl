@@ -101,6 +101,38 @@ log.local.retention.ms: 3600000
 log.retention.check.interval.ms: 30000
 {{- end }}
 
+{{/* The broker configs in .Values.config and .Values.extraEnv, as JSON. A value from a Secret is empty. */}}
+{{- define "odradek.userConfig" -}}
+{{- $config := deepCopy .Values.config }}
+{{- range .Values.extraEnv }}
+  {{- if hasPrefix "KAFKA_" .name }}
+    {{- $_ := set $config (trimPrefix "KAFKA_" .name | lower | replace "___" "-" | replace "_" ".") (get . "value") }}
+  {{- end }}
+{{- end }}
+{{- toJson $config }}
+{{- end }}
+
+{{/* The values that an upgrade must not change, and the settings whose removal can expose or delete records. */}}
+{{- define "odradek.upgradeState" -}}
+immutable:
+  fullnameOverride: {{ include "odradek.name" . | quote }}
+  mode: {{ .Values.mode }}
+  {{- if eq .Values.mode "single" }}
+  persistence.size: {{ .Values.persistence.size }}
+  persistence.storageClass: {{ get .Values.persistence "storageClass" | quote }}
+  {{- end }}
+{{- $protected := list }}
+{{- range $key, $section := pick .Values "tls" "sasl" }}
+  {{- if $section.enabled }}{{ $protected = append $protected $key }}{{ end }}
+{{- end }}
+{{- range $key, $_ := include "odradek.userConfig" . | fromJson }}
+  {{- if regexMatch `^(log|offsets)\.retention\.(ms|minutes|hours)$|^log\.cleanup\.policy$|^authorizer\.|ssl\.client\.auth$` $key }}
+    {{- $protected = append $protected $key }}
+  {{- end }}
+{{- end }}
+protected: {{ toJson $protected }}
+{{- end }}
+
 {{/* The data of the ConfigMap. */}}
 {{- define "odradek.configFiles" -}}
 {{- $defaults := ternary (include "odradek.cacheConfig" . | fromYaml) dict (eq .Values.mode "cluster") }}

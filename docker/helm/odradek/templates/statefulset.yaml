@@ -6,6 +6,9 @@ kind: StatefulSet
 metadata:
   name: {{ $name }}
   {{- include "odradek.metadata" . | nindent 2 }}
+  annotations:
+    # The next upgrade compares its values with these.
+    odradek/upgrade-state: {{ include "odradek.upgradeState" . | fromYaml | toJson | quote }}
 spec:
   replicas: {{ include "odradek.replicas" . }}
   serviceName: {{ $name }}

@@ -7,9 +7,21 @@
   {{- fail (printf "%s must start with a letter and have at most 50 letters, digits and hyphens: set fullnameOverride" $name) }}
 {{- end }}
 
-{{- with lookup "apps/v1" "StatefulSet" .Release.Namespace $name }}
-  {{- if ne $isCluster (empty .spec.volumeClaimTemplates) }}
-    {{- fail "mode cannot change in an upgrade: pass the release's previous values, or install a new release" }}
+{{- /* Helm resets the values that an upgrade omits. It also applies the ConfigMap even if the StatefulSet is rejected. */}}
+{{- $new := include "odradek.upgradeState" . | fromYaml }}
+{{- range (lookup "apps/v1" "StatefulSet" .Release.Namespace "").items }}
+  {{- if deepEqual .spec.selector.matchLabels (include "odradek.selectorLabels" $ | fromYaml) }}
+    {{- $old := dig "metadata" "annotations" "odradek/upgrade-state" "{}" . | fromJson }}
+    {{- range $key, $value := $old.immutable }}
+      {{- if ne $value (get $new.immutable $key) }}
+        {{- fail (printf "%s cannot change in an upgrade: set it to %q, or install a new release" $key $value) }}
+      {{- end }}
+    {{- end }}
+    {{- range $old.protected }}
+      {{- if not (has . (concat $new.protected $.Values.allowRemoval)) }}
+        {{- fail (printf "this upgrade would remove %s: pass --reset-then-reuse-values to keep it, or list it in allowRemoval" .) }}
+      {{- end }}
+    {{- end }}
   {{- end }}
 {{- end }}
 
@@ -63,23 +75,39 @@
   {{- end }}
 {{- end }}
 
-{{- $variables := list }}
-{{- range .Values.extraEnv }}
-  {{- $variables = append $variables .name }}
-{{- end }}
-{{- $reserved := list "advertised.listeners" "odradek.cluster.postgres.url" }}
+{{- $config := include "odradek.userConfig" . | fromJson }}
+{{- $reserved := list "advertised.listeners" "metadata.log.dir" "odradek.cluster.postgres.url" }}
 {{- if $isCluster }}
   {{- $reserved = concat $reserved (list "node.id" "broker.id") }}
 {{- end }}
 {{- range include "odradek.managedConfig" . | fromYaml | keys | concat $reserved | sortAlpha }}
-  {{- if or (hasKey $.Values.config .) (has (print "KAFKA_" (replace "." "_" . | upper)) $variables) }}
+  {{- if hasKey $config . }}
     {{- fail (printf "the chart derives %s from its other values: remove it from config and extraEnv" .) }}
   {{- end }}
 {{- end }}
-{{- range $key, $_ := .Values.config }}
+{{- range $key, $_ := $config }}
   {{- if and (regexMatch `^(listener\.name\.[^.]+\.)?ssl\.` $key) (not $.Values.tls.enabled) }}
-    {{- fail (printf "%s in config has no effect without tls.enabled=true" $key) }}
+    {{- fail (printf "%s has no effect without tls.enabled=true" $key) }}
   {{- else if and (regexMatch `^(listener\.name\..+\.|odradek\.)?sasl\.` $key) (not $.Values.sasl.enabled) }}
-    {{- fail (printf "%s in config has no effect without sasl.enabled=true" $key) }}
+    {{- fail (printf "%s has no effect without sasl.enabled=true" $key) }}
+  {{- end }}
+{{- end }}
+{{- if and (eq (get $config "listener.name.client.ssl.client.auth") "required") (not .Values.sasl.enabled) }}
+  {{- fail "listener.name.client.ssl.client.auth does not protect the other ports: set ssl.client.auth instead, or sasl.enabled" }}
+{{- end }}
+
+{{- $storeUrl := .Values.cluster.objectStoreUrl | default (get $config "odradek.object.store.url") | trim }}
+{{- if hasPrefix "file:" (lower $storeUrl) }}
+  {{- $directory := print (clean (urlParse $storeUrl).path) "/" }}
+  {{- $isPersistent := and (not $isCluster) (hasPrefix "/var/lib/kafka/data/" $directory) }}
+  {{- range $mount := .Values.extraVolumeMounts }}
+    {{- range $.Values.extraVolumes }}
+      {{- if and (eq .name $mount.name) (hasPrefix (print (clean $mount.mountPath) "/") $directory) }}
+        {{- $isPersistent = not (empty (omit . "name" "emptyDir" "ephemeral")) }}
+      {{- end }}
+    {{- end }}
+  {{- end }}
+  {{- if not $isPersistent }}
+    {{- fail (printf "the records in %s would be lost with the pod: mount a persistent volume there with extraVolumes and extraVolumeMounts" $storeUrl) }}
   {{- end }}
 {{- end }}
