@@ -125,6 +125,17 @@ def test_pod_has_least_privilege(manifests: Manifests) -> None:
     assert security_context["capabilities"]["drop"] == ["ALL"]
 
 
+def test_new_broker_is_reachable_before_the_next_one_may_stop(manifests: Manifests) -> None:
+    (container,) = get_pod(manifests)["spec"]["containers"]
+    assert container["readinessProbe"]["initialDelaySeconds"] >= 30, "the time to live of a pod's DNS record"
+    for name in ("odradek", "odradek-0-external"):
+        assert manifests[f"Service/{name}"]["spec"]["publishNotReadyAddresses"]
+
+
+def test_services_do_not_become_config_variables(manifests: Manifests) -> None:
+    assert get_pod(manifests)["spec"]["enableServiceLinks"] is False
+
+
 def test_cache_is_bounded_and_reserved(manifests: Manifests) -> None:
     pod, config = get_pod(manifests)["spec"], get_config(manifests)
     (cache,) = (volume for volume in pod["volumes"] if volume["name"] == "data")

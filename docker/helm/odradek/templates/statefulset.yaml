@@ -112,6 +112,11 @@ spec:
             failureThreshold: 6
           readinessProbe:
             httpGet: {path: /readyz, port: http}
+            {{- if $isCluster }}
+            # CoreDNS can return the previous pod's address for 30 seconds. Until then, neither an update nor a drain
+            # may stop the next broker. Drains ignore minReadySeconds.
+            initialDelaySeconds: 30
+            {{- end }}
             periodSeconds: 2
             timeoutSeconds: 2
           {{- $resources := deepCopy (.Values.resources | default dict) }}
