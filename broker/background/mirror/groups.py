@@ -25,7 +25,7 @@ from odradek.broker.background.mirror.source_groups import (
     list_groups,
 )
 from odradek.broker.client.errors import ClientError, format_error_code
-from odradek.broker.coordinator.errors import CoordinatorError, CoordinatorNotAvailable
+from odradek.broker.coordinator.errors import CoordinatorError, CoordinatorLoadInProgress, CoordinatorNotAvailable
 from odradek.broker.coordinator.group.coordinator import NO_LEADER_EPOCH, GroupCoordinator
 from odradek.broker.coordinator.group.offsets import MIRROR_TENANT
 from odradek.broker.coordinator.group.records import CommittedOffset, OffsetKey, offset_tombstone
@@ -160,6 +160,8 @@ class _Step:
         try:
             # An operation waits for the writes that a cancelled step may have left in the queue.
             self.shards[index] = await self._groups.execute(index, CoordinatorResult, tenant=MIRROR_TENANT)
+        except CoordinatorLoadInProgress:  # usual in a new cluster, so all shards share one message
+            _report(self.response.errors, "Group offsets will be copied once the destination has loaded its groups.")
         except CoordinatorError as error:
             self.fail_shard(index, _describe(error))
 

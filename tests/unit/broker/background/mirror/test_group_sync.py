@@ -8,6 +8,7 @@ import pytest
 from odradek.broker.background.mirror.groups import MAX_REPORTED, GroupSynchronizer
 from odradek.broker.background.mirror.model import MirrorState, MirrorTopic
 from odradek.broker.client.errors import BrokerConnectionError
+from odradek.broker.coordinator.errors import CoordinatorLoadInProgress
 from odradek.broker.coordinator.group.shard import CommitRequest, OffsetCommitEntry
 from odradek.broker.metadata.image import MIRROR_TOPIC_RESOURCE, TOPIC_RESOURCE
 from odradek.config.mirror import parse_mirror_config
@@ -201,6 +202,15 @@ async def test_a_standby_follows_a_group_that_always_has_an_open_transaction(mir
     mirror.source.offsets, mirror.source.stability_error = {"g": 9}, ErrorCode.UNSTABLE_OFFSET_COMMIT
     response = await mirror.sync()
     assert (response.errors, len(response.group_shards), await mirror.offset()) == ([], 3, 9)
+
+
+async def test_loading_shards_are_incomplete_and_share_one_error(mirror, monkeypatch):
+    async def execute(*args, **kwargs):
+        raise CoordinatorLoadInProgress
+
+    monkeypatch.setattr(mirror.rig.coordinator, "execute", execute)
+    response = await mirror.sync()
+    assert (len(response.errors), response.group_shards) == (1, [])
 
 
 async def test_a_failed_write_makes_its_shard_incomplete(mirror):
