@@ -1,4 +1,4 @@
-"""The commands and files in the tutorial and the single-node guides work as pasted, apart from ports and paths."""
+"""The commands and files in the tutorial and the how-to guides work as pasted, apart from ports and paths."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.guides import Terminal, code_blocks
+from tests.support.postgres import Postgres
 from tests.support.raw_client import eventually
 
 pytestmark = [pytest.mark.external, pytest.mark.single_node("starts its own brokers")]
@@ -196,3 +197,52 @@ def test_lost_disk(terminal: Terminal, tmp_path: Path):
         assert "__consumer_offsets" in terminal.follow("how-to/disk-failure")
         assert terminal.run("odradek consume --topic orders --group billing --max-messages 1") == "8\n"
         assert not terminal.follow("how-to/disk-failure", "Identify an offline directory")
+
+
+@pytest.mark.full
+def test_tiered_storage_and_restore(terminal: Terminal):
+    tiered, restore = "how-to/tiered-storage", "how-to/restore"
+    config = code_blocks(tiered, "properties")[0].replace("s3://my-bucket", "file:///var/lib")
+    terminal.save("server.properties", config, "log.dirs=/disk1,/disk2\n")
+    write, read = code_blocks(tiered, heading="Check that it works")
+    with terminal.serving(SERVE):
+        terminal.run(write.replace("tier-test", "orders"), write)
+        terminal.follow(tiered, "Create a tiered topic")
+        assert terminal.run(read).strip() == "5000"
+        first_local_offset = "odradek get-offsets --topic orders --time earliest-local"
+        eventually(lambda: terminal.run(first_local_offset) != "orders:0:0\n", timeout_s=120)
+    assert "restored: orders-0" in terminal.follow(restore, "Rebuild a damaged")
+
+    for disk in terminal.directory.glob("disk?"):
+        shutil.rmtree(disk)
+    terminal.run(*(code.replace(SERVE, "") for code in code_blocks(restore, heading="Restore after")))
+    with terminal.serving(SERVE):
+        terminal.follow(restore, "Skip a lost remote segment")
+        assert int(terminal.run("odradek consume --topic orders --group billing --max-messages 1")) == 4
+        terminal.follow(tiered, "Disable tiered storage")
+
+
+@pytest.mark.full
+def test_cluster_migration_and_backup(terminal: Terminal, postgres: Postgres):
+    database, new_database = (postgres.url(postgres.create_database()) for _ in range(2))
+    store = "file:///var/lib/store"
+    cluster = f"log.dirs=cache\nodradek.cluster.postgres.url={database}\nodradek.object.store.url={store}\n"
+    import_node, export, activate = (
+        code.replace("postgresql://odradek@db.example.com/odradek", database).replace("s3://bucket/prefix", store)
+        for code in code_blocks("how-to/cluster-migration")
+    )
+    terminal.save("cluster.properties", cluster)
+    terminal.save("server.properties", "log.dirs=original\n")
+    with terminal.serving(SERVE):
+        terminal.run(PRODUCE_ORDERS)
+    terminal.run(import_node)
+    with terminal.serving("odradek serve cluster.properties"):
+        eventually(lambda: "Z " in terminal.run("odradek cluster snapshots cluster.properties"), timeout_s=120)
+
+    terminal.save("server.properties", "log.dirs=exported\n")
+    terminal.run(export, "odradek verify exported", "test -d exported/orders-0", activate)
+
+    terminal.save("server.properties", cluster.replace(database, new_database))
+    terminal.follow("how-to/cluster-backup", "Recover from a lost database", "Continue from a database dump")
+    with terminal.serving(SERVE):
+        assert terminal.run("odradek consume --topic orders --from-beginning --max-messages 50").endswith("\n50\n")

@@ -3,16 +3,20 @@
 from __future__ import annotations
 
 import subprocess
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
+from confluent_kafka import Producer
 
 from tests.support import batches, java, tool_host
 from tests.support.admin import BROKER, SET, describe_configs, incremental_alter_configs, set_configs
 from tests.support.batches import Record
-from tests.support.broker import ROOT, BrokerProcess, BrokerSwitcher, KafkaProcess
+from tests.support.broker import BrokerProcess, BrokerSwitcher, KafkaProcess
 from tests.support.consumer_groups import RawConsumerMember
 from tests.support.groups import RawClassicMember, find_coordinator
+from tests.support.guides import Terminal, code_blocks
 from tests.support.offsets import commit, fetch_committed
 from tests.support.raw_client import RawClient, eventually
 
@@ -155,31 +159,78 @@ def test_kafka_serves_a_directory_that_records_tenants(switch_broker: BrokerSwit
         eventually(lambda: not any(path for each in broker.log_directories for path in each.glob("t-*")))
 
 
+@contextmanager
+def running_mirror_maker(config: str, directory: Path) -> Iterator[None]:
+    # The default also scans every class for plugins, three times, which takes minutes on a busy machine.
+    config += "".join(f"{prefix}plugin.discovery=service_load\n" for prefix in ("", "old.", "new."))
+    path = directory / "mm2.properties"
+    path.write_text(config)
+    command = java.command_line(
+        "org.apache.kafka.connect.mirror.MirrorMaker", str(path), classpath_file=java.PREVIOUS_CLASSPATH_FILE
+    )
+    with (directory / "mm2.log").open("w") as log, subprocess.Popen(command, stdout=log, stderr=log) as process:
+        try:
+            yield
+        finally:
+            process.kill()
+
+
+def guide_code(page: str, language: str, heading: str, old: BrokerProcess, new: BrokerProcess) -> list[str]:
+    """Return the code of a section of a guide, with the addresses of two brokers."""
+    blocks = code_blocks(f"how-to/{page}", language, heading)
+    return [code.replace("old:9092", old.bootstrap).replace("new:9092", new.bootstrap) for code in blocks]
+
+
 @pytest.mark.full
 def test_mirror_maker_config_copies_records_and_group_offsets(
     switch_broker: BrokerSwitcher, broker_factory, tmp_path: Path, now: int
 ) -> None:
     old, new = switch_broker(KafkaProcess), broker_factory({})
-    config = (ROOT / "docs/how-to/migrate.md").read_text().split("```properties")[1].split("```")[0]
-    # The default also scans every class for plugins, three times, which takes minutes on a busy machine.
-    config += "".join(f"{prefix}plugin.discovery=service_load\n" for prefix in ("", "old.", "new."))
-    path = tmp_path / "mm2.properties"
-    path.write_text(config.replace("old:9092", old.bootstrap).replace("new:9092", new.bootstrap))
+    [config] = guide_code("migrate", "properties", "Copy topics", old, new)
     records = [Record(b"\xff\t\n", b"a", timestamp=now, headers=((b"h", b"v"),)), Record(None, b"b", timestamp=now)]
-    with connect(old) as source, new.connect() as target, (tmp_path / "mm2.log").open("w") as log:
+    with connect(old) as source, new.connect() as target:
         source.create_topic("orders", cleanup_policy="compact")
         source.append("orders", batches.build(records))
         commit(source, "billing", "orders", 2)
-        command = java.command_line(
-            "org.apache.kafka.connect.mirror.MirrorMaker", str(path), classpath_file=java.PREVIOUS_CLASSPATH_FILE
-        )
-        with subprocess.Popen(command, stdout=log, stderr=log) as process:
-            try:
-                eventually(lambda: fetch_committed(target, "billing", "orders")[0] == 2, timeout_s=120, interval_s=0.2)
-            finally:
-                process.kill()
+        with running_mirror_maker(config, tmp_path):
+            eventually(lambda: fetch_committed(target, "billing", "orders")[0] == 2, timeout_s=120, interval_s=0.2)
         assert batches.parse_records(target.fetch_all("orders")) == batches.parse_records(source.fetch_all("orders"))
         assert describe_configs(target, "orders", "cleanup.policy")["cleanup.policy"][0] == "compact"
+
+
+@pytest.mark.full
+def test_live_migration_and_the_way_back(
+    switch_broker: BrokerSwitcher, broker_factory, tmp_path: Path, now: int
+) -> None:
+    old, new, terminal = switch_broker(KafkaProcess), broker_factory({}), Terminal(tmp_path)
+    [config] = guide_code("migrate", "properties", "Copy topics", old, new)
+    [reverse] = guide_code("live-migration", "properties", "Go back", old, new)
+    delete_topics, describe_groups = guide_code("live-migration", "sh", "Go back", old, new)
+    terminal.save("source.properties", f"bootstrap.servers={old.bootstrap}\n")
+    with connect(old) as kafka, new.connect() as odradek:
+        kafka.create_topic("orders")
+        kafka.create_topic("payments")
+        kafka.append("orders", batches.from_values("migrated", timestamp=now))
+        commit(kafka, "billing", "orders", 1)
+        for heading in ("Copy the topics", "Switch the applications"):
+            terminal.run(*guide_code("live-migration", "sh", heading, old, new))
+        assert fetch_committed(odradek, "billing", "orders")[0] == 1
+
+        producer = Producer({"bootstrap.servers": new.bootstrap, "transactional.id": "checkout"})
+        producer.init_transactions(60)
+        producer.begin_transaction()
+        producer.produce("orders", b"aborted")
+        assert producer.flush(60) == 0
+        producer.abort_transaction(60)
+        last_offset = odradek.append("orders", batches.from_values("new", timestamp=now))
+        commit(odradek, "billing", "orders", last_offset + 1)
+
+        terminal.run(delete_topics)
+        with running_mirror_maker(config.replace("old->new.enabled=true\n", reverse), tmp_path):
+            eventually(lambda: fetch_committed(kafka, "billing", "orders")[0] >= 2, timeout_s=180, interval_s=0.2)
+        assert "billing orders 0 2 2 0" in " ".join(terminal.run(describe_groups).split())
+    consume = f"odradek consume --bootstrap-server {old.bootstrap} --topic orders --from-beginning --max-messages 2"
+    assert terminal.run(consume) == "migrated\nnew\n"
 
 
 @pytest.mark.full

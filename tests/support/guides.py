@@ -98,10 +98,13 @@ class Terminal:
             broker.wait(TIMEOUT_S)
 
     def _localize(self, text: str) -> str:
-        clients = "|".join(name for name in CLIENT_COMMANDS if name != "schemas")
+        clients = "|".join(name for name in CLIENT_COMMANDS if name not in ("cluster", "schemas"))
         for pattern, replacement in (
             (r"/(?:etc/odradek|run/secrets|tmp|var/lib)(?=[/:\s])|(?=/disk\d)", str(self.directory)),
-            (rf"odradek (?:{clients}) (?!.*--bootstrap-server)", r"\g<0>--bootstrap-server 127.0.0.1:9092 "),
+            (
+                rf"odradek (?:{clients}|cluster describe) (?!.*--bootstrap-server)",
+                r"\g<0>--bootstrap-server 127.0.0.1:9092 ",
+            ),
             (r"odradek schemas ", r"\g<0>--schema-registry "),
             (r"--schema-registry(?! http)", r"\g<0> http://127.0.0.1:8081"),
             (r"broker\.example\.\w+|0\.0\.0\.0", "127.0.0.1"),
