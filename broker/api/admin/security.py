@@ -28,7 +28,7 @@ from odradek.broker.api.errors import to_error_code
 from odradek.broker.metadata.controller.acls import (
     AclDeleteResult,
     AclFilter,
-    find_acls,
+    matches,
     plan_create_acls,
     plan_delete_acls,
 )
@@ -43,7 +43,7 @@ from odradek.broker.metadata.controller.credentials import (
 from odradek.broker.metadata.errors import MetadataError, SecurityDisabled
 from odradek.broker.metadata.image import MetadataImage
 from odradek.broker.network.route import RequestContext
-from odradek.broker.runtime.slicing import collect, sliced
+from odradek.broker.runtime.slicing import collect, sliced, sort_sliced
 from odradek.broker.security.acl import CLUSTER_ALTER, CLUSTER_DESCRIBE, Acl
 from odradek.protocol.codec.lazy import lazy_map
 from odradek.protocol.errors import ErrorCode
@@ -100,12 +100,14 @@ class ScramCredentialsApi:
                 error_code=code, error_message=message, results=[denied] * len(request.users or ())
             )
         await self._controller.refresh()
-        users = None if request.users is None else [user.name for user in request.users]
+        image, users = self._image(), [user.name for user in request.users or ()]
+        if not users:
+            names = {name: None async for name, _ in sliced(image.access.credentials)}
+            users = await collect(await sort_sliced(list(names)))
         return DescribeUserScramCredentialsResponse(
             error_message=None,
             results=await collect(
-                _build_describe_credentials_result(result, context)
-                for result in describe_credentials(self._image(), users)
+                _build_describe_credentials_result(result, context) for result in describe_credentials(image, users)
             ),
         )
 
@@ -215,7 +217,9 @@ class AclsApi:
             request.permission_type,
         )
         resources: dict[tuple[int, str, int], DescribeAclsResource] = {}
-        async for acl in sliced(find_acls(self._image(), acl_filter)):
+        async for acl in sliced(self._image().access.acls.values()):  # also yields between ACLs that do not match
+            if not matches(acl_filter, acl):
+                continue
             resource_type, name, pattern_type = acl[:3]
             resource = resources.setdefault(
                 (resource_type, name, pattern_type),

@@ -105,32 +105,29 @@ def plan_alter_credentials(
     )
 
 
-def describe_credentials(image: MetadataImage, users: Sequence[str] | None) -> Iterator[DescribeCredentialResult]:
+def describe_credentials(image: MetadataImage, users: Sequence[str]) -> Iterator[DescribeCredentialResult]:
     """Describe credentials without their secrets.
 
     Args:
         image: Metadata with the current credentials.
-        users: The users to describe. None or empty selects all users, sorted by name.
+        users: The users to describe.
 
     Yields:
         One result per distinct user, in order of first appearance.
     """
     credentials = image.access.credentials
-    by_user: dict[str, list[tuple[int, int]]] = {}
-    for (user, mechanism), credential in sorted(credentials.items(), key=lambda entry: entry[0]):
-        by_user.setdefault(user, []).append((mechanism, credential.iterations))
-    if not users:
-        yield from (DescribeCredentialResult(user, mechanisms) for user, mechanisms in by_user.items())
-        return
     for user, count in Counter(users).items():
+        found = [
+            (code, each.iterations) for code in SCRAM_MECHANISMS_BY_CODE if (each := credentials.get((user, code)))
+        ]
         error: MetadataError | None = None
         if count > 1:
             error = DuplicateResource(
                 f"Cannot describe SCRAM credentials for the same user twice in a single request: {user}"
             )
-        elif user not in by_user:
+        elif not found:
             error = ResourceNotFound(f"Attempt to describe a user credential that does not exist: {user}")
-        yield DescribeCredentialResult(user, () if error else by_user[user], error)
+        yield DescribeCredentialResult(user, () if error else found, error)
 
 
 def _build_deletion_record(image: MetadataImage, user: str, mechanism: int) -> RemoveUserScramCredentialRecord:

@@ -83,9 +83,8 @@ def test_scram_requires_metadata_version_11() -> None:
 
 
 def test_describe_returns_mechanisms_and_iterations() -> None:
-    described = {item.user: list(item.credentials) for item in describe_credentials(IMAGE, None)}
+    described = {item.user: list(item.credentials) for item in describe_credentials(IMAGE, ["a", "u"])}
     assert described == {"a": [(2, 5000)], "u": [(1, 5000), (2, 5000)]}
-    assert list(describe_credentials(IMAGE, [])) == list(describe_credentials(IMAGE, None))
     results = describe_credentials(IMAGE, ["u", "x", "a", "a"])
     assert [(item.user, type(item.error)) for item in results] == [
         ("u", type(None)),

@@ -2,16 +2,22 @@
 
 from __future__ import annotations
 
+import asyncio
+from collections.abc import Iterator, Mapping
+from dataclasses import replace
 from functools import partial
+from typing import Any
 
 import pytest
 
 from odradek.broker.api.admin.quotas import ClientQuotasApi
 from odradek.broker.api.admin.security import AclsApi, ScramCredentialsApi
+from odradek.broker.metadata.access import AccessImage
 from odradek.broker.metadata.controller.base import Controller
-from odradek.broker.security.acl import ANONYMOUS_PRINCIPAL
+from odradek.broker.security.acl import ANONYMOUS_PRINCIPAL, Acl
 from odradek.broker.security.audit import AuditLog
 from odradek.broker.security.authorizer import StandardAuthorizer
+from odradek.broker.security.scram import ScramCredential
 from odradek.config.views import AuthorizerConfig
 from odradek.protocol.messages.alter_client_quotas import (
     AlterClientQuotasRequest,
@@ -119,6 +125,47 @@ async def test_acls_are_created_described_and_deleted(
     deleted = await send_request(api, DeleteAclsRequest(filters=filters), version)
     assert [(item.error_code, len(item.matching_acls)) for item in deleted.filter_results] == [(0, 2), (42, 0)]
     assert [acl.resource_name for acl in controller.image.access.acls.values()] == ["u"]
+
+
+class ScannedMapping(Mapping):
+    """Fails if more than 100 keys are scanned without yielding to the event loop."""
+
+    def __init__(self, entries: dict) -> None:
+        self._entries = entries
+
+    def __getitem__(self, key: object) -> Any:
+        return self._entries[key]
+
+    def __len__(self) -> int:
+        return len(self._entries)
+
+    def __iter__(self) -> Iterator:
+        scanned: list[object] = []
+        for key in self._entries:
+            scanned.append(key)
+            assert len(scanned) <= 100
+            asyncio.get_running_loop().call_soon(scanned.clear)
+            yield key
+
+
+async def test_scans_of_acls_and_users_yield_to_the_event_loop(
+    send_request: SendRequest, controller: Controller, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("odradek.broker.runtime.slicing.SLICE_NS", 0)
+    names, credential = list(map(str, range(300))), ScramCredential(b"s", b"k", b"v", 4096)
+    access = AccessImage(
+        acls=ScannedMapping({name.encode(): Acl(2, name, 3, "User:a", "*", 3, 3) for name in names}),
+        credentials=ScannedMapping({(name, mechanism): credential for name in names for mechanism in (2, 1)}),
+    )
+    image = replace(controller.image, access=access)
+    authorizer = StandardAuthorizer(AuthorizerConfig(frozenset({ANONYMOUS_PRINCIPAL}), False), AuditLog(lambda: 0))
+    request = DescribeAclsRequest(**MATCH_ANY, **(NULL_NAME_FILTERS | {"resource_name_filter": "7"}))
+    described = await send_request(AclsApi(controller, lambda: image, bytes), request, 3, authorizer=authorizer)
+    assert [item.resource_name for item in described.resources] == ["7"]
+    api = ScramCredentialsApi(controller, lambda: image)
+    for users, expected in (None, sorted(names)), ([UserName(name="7")], ["7"]):
+        described = await send_request(api, DescribeUserScramCredentialsRequest(users=users), 0)
+        assert [item.user for item in described.results if not item.error_code] == expected
 
 
 # --- quotas
