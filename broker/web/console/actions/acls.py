@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import re
+from collections.abc import Callable, Iterable, Sequence
 from enum import IntEnum
 from functools import partial
 from hashlib import sha256
 from ipaddress import ip_address
-from typing import NamedTuple, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 from odradek.broker.metadata.controller.acls import ANY, AclFilter, find_acls
 from odradek.broker.metadata.image import MetadataImage
@@ -18,6 +19,7 @@ from odradek.broker.security.acl import (
     PRINCIPAL_WITHOUT_ACLS,
     VALID_OPERATIONS,
     WILDCARD,
+    WILDCARD_PRINCIPAL,
     Acl,
     AclOperation,
     AclPermissionType,
@@ -37,7 +39,7 @@ from odradek.broker.web.console.actions.forms import (
     send_lookup,
 )
 from odradek.broker.web.console.context import PageContext, PageRenderers
-from odradek.broker.web.console.pagination import paginate, parse_list_query, parse_params
+from odradek.broker.web.console.pagination import ListQuery, ResultPage, paginate, parse_list_query, parse_params
 from odradek.broker.web.server import HttpResponse, HttpUser
 from odradek.protocol.messages.create_acls import AclCreation, CreateAclsRequest
 from odradek.protocol.messages.delete_acls import DeleteAclsFilter, DeleteAclsRequest
@@ -50,9 +52,11 @@ NO_AUTHORIZER_REASON = (
     "Set authorizer.class.name to use ACLs."
 )
 RESOURCE_TYPES = {each.name: each.name.capitalize().replace("_", " ") for each in VALID_OPERATIONS}
-ACL_SORT_KEYS = {"": lambda row: row}
+ACL_SORT_KEYS = {"": lambda acl: (acl.principal, acl)}
 _FILTER_FIELDS = ("q", "resource_type", "resource_name")
 _MAX_REDIRECT_SEARCH_LENGTH = 128
+_PRINCIPAL = re.compile(r"User:(\*|\S.*(?<!\*))")
+"""The broker would accept `user:bob`, `User: bob` or `User:b*`, but such an ACL does not match the user bob."""
 
 
 class AclRow(NamedTuple):
@@ -80,6 +84,12 @@ def build_acl_row(acl: Acl) -> AclRow:
         host=acl.host,
         digest=_compute_digest(acl),
     )
+
+
+def paginate_acls(acls: Iterable[Acl], query: ListQuery, get_name: Callable[[Acl], str]) -> ResultPage[AclRow]:
+    """Like `paginate`. Rows are built only for the requested page, because their digests are slow to compute."""
+    result: ResultPage[Any] = paginate(acls, query, ACL_SORT_KEYS, get_name)
+    return result._replace(rows=tuple(map(build_acl_row, result.rows)))
 
 
 def _compute_digest(value: object) -> str:
@@ -141,9 +151,7 @@ async def show_acls(page: PageContext) -> PageRenderers:
     """Serve /acls."""
     query, filters = parse_list_query(page.request.query, ACL_SORT_KEYS), _parse_filters(page)
     acls = await _describe_filtered(page, filters)
-    result = await page.run_in_executor(
-        lambda: paginate(map(build_acl_row, acls), query, ACL_SORT_KEYS, lambda row: row.principal)
-    )
+    result = await page.run_in_executor(lambda: paginate_acls(acls, query, lambda acl: acl.principal))
     return page.page(
         "acls.html",
         page=result,
@@ -200,8 +208,8 @@ def _is_valid(operation: AclOperation, resource_type: ResourceType) -> bool:
 
 def _parse_acls(form: Form) -> list[Acl]:
     principal = form.get_text("principal")
-    if not all(principal.partition(":")):
-        raise FormError("Enter a type and a name, such as User:alice.", "principal")
+    if not _PRINCIPAL.fullmatch(principal):
+        raise FormError("Enter User: and an exact name, such as User:alice, or User:* for everyone.", "principal")
     permission_type = _parse_choice(form, "permission_type", (AclPermissionType.ALLOW, AclPermissionType.DENY))
     resource_type = _parse_choice(form, "resource_type", tuple(VALID_OPERATIONS))
     name, pattern_type = CLUSTER_RESOURCE_NAME, PatternType.LITERAL
@@ -226,11 +234,12 @@ def _parse_choice(form: Form, field: str, choices: Sequence[Choice]) -> Choice:
 
 
 def _parse_host(host: str) -> str:
-    """The broker would accept a host name or a short IPv6 address, but such an ACL never matches a client."""
+    """The broker would accept a host name, or a short or IPv4-mapped IPv6 address, but they match no client."""
     if host == WILDCARD or "/" in host:
         return host
     try:
-        return to_java_address(str(ip_address(host)))
+        address = ip_address(host)
+        return to_java_address(str(getattr(address, "ipv4_mapped", None) or address))
     except ValueError:
         raise FormError("Enter an IP address or a CIDR block. ACLs do not match host names.", "host") from None
 
@@ -301,8 +310,8 @@ def find_side_effects(user: HttpUser, image: MetadataImage, acls: Sequence[Acl],
     resource_type = ResourceType(acl.resource_type)
     name = acl.resource_name + "\0" * (acl.pattern_type == PatternType.PREFIXED)  # has no literal ACL
     current = set(find_acls(image, AclFilter(resource_type, name, PatternType.MATCH, None, None, ANY, ANY)))
-    before = user.authorizer.copy_with(current)
-    after = user.authorizer.copy_with(current - set(acls) if is_deletion else current | set(acls))
+    changed = current - set(acls) if is_deletion else current | set(acls)
+    before, after = user.authorizer.copy_with(current), user.authorizer.copy_with(changed)
 
     def compare(principal: str, *operations: AclOperation) -> set[int]:
         """Return 1 for the operations that are gained, and -1 for those that are lost."""
@@ -312,8 +321,8 @@ def find_side_effects(user: HttpUser, image: MetadataImage, acls: Sequence[Acl],
     if resource_type == ResourceType.CLUSTER:
         if -1 in compare(user.principal, AclOperation.ALTER, AclOperation.DESCRIBE):
             effects.append(f"This locks you out: {user.principal} could no longer manage ACLs and users here.")
-        if -1 in compare(acl.principal, AclOperation.CLUSTER_ACTION):
-            effects.append("Brokers that log in as this principal could no longer reach each other.")
+        if -1 in compare(acl.principal, AclOperation.CLUSTER_ACTION) or _revokes_cluster_action(current, changed):
+            effects.append("Brokers that log in as this principal may no longer be able to reach each other.")
     default_changes = compare(PRINCIPAL_WITHOUT_ACLS, *VALID_OPERATIONS[resource_type])
     if not current and -1 in default_changes:
         effects.append(
@@ -325,3 +334,22 @@ def find_side_effects(user: HttpUser, image: MetadataImage, acls: Sequence[Acl],
             "This is the last ACL of the resource, so allow.everyone.if.no.acl.found then opens it to every client."
         )
     return effects
+
+
+def _revokes_cluster_action(before: set[Acl], after: set[Acl]) -> bool:
+    """Return whether a grant of CLUSTER_ACTION is deleted or denied for any host, which may be a broker's."""
+
+    def select(acls: set[Acl], permission_type: AclPermissionType) -> set[tuple[str, str]]:
+        return {
+            (acl.principal, acl.host)
+            for acl in acls
+            if acl.permission_type == permission_type
+            and acl.operation in (AclOperation.CLUSTER_ACTION, AclOperation.ALL)
+        }
+
+    granted = select(before, AclPermissionType.ALLOW)
+    return not granted <= select(after, AclPermissionType.ALLOW) or any(
+        denied == grantee or WILDCARD_PRINCIPAL in (denied, grantee)
+        for denied, _ in select(after - before, AclPermissionType.DENY)
+        for grantee, _ in granted
+    )

@@ -21,7 +21,7 @@ from odradek.broker.security.acl import (
     WILDCARD_PRINCIPAL,
 )
 from odradek.broker.security.scram import MIN_ITERATIONS, SCRAM_MECHANISMS, get_mechanism_name
-from odradek.broker.web.console.actions.acls import ACL_SORT_KEYS, build_acl_row, describe_acls
+from odradek.broker.web.console.actions.acls import ACL_SORT_KEYS, describe_acls, paginate_acls
 from odradek.broker.web.console.actions.forms import (
     Form,
     FormError,
@@ -39,9 +39,10 @@ from odradek.broker.web.server import HttpError, HttpResponse
 from odradek.protocol.messages.alter_user_scram_credentials import (
     AlterUserScramCredentialsRequest,
     ScramCredentialDeletion,
+    ScramCredentialUpsertion,
 )
 from odradek.protocol.messages.describe_client_quotas import ComponentData, DescribeClientQuotasRequest
-from odradek.protocol.messages.describe_user_scram_credentials import DescribeUserScramCredentialsRequest
+from odradek.protocol.messages.describe_user_scram_credentials import DescribeUserScramCredentialsRequest, UserName
 
 MAX_PASSWORD_LENGTH = 1024
 _MISSING_REASON = "No user with this name has SCRAM credentials."
@@ -64,12 +65,13 @@ class QuotaRow(NamedTuple):
     value: float
 
 
-async def _describe_users(page: PageContext) -> list[UserRow]:
-    response = await send_lookup(page, DescribeUserScramCredentialsRequest(users=None), CLUSTER_DESCRIBE)
+async def _describe_users(page: PageContext, names: list[UserName] | None = None) -> list[UserRow]:
+    response = await send_lookup(page, DescribeUserScramCredentialsRequest(users=names), CLUSTER_DESCRIBE)
     users: list[UserRow] = await page.run_in_executor(
         lambda: [
             UserRow(each.user, {get_mechanism_name(info.mechanism): info.iterations for info in each.credential_infos})
             for each in response.results
+            if not each.error_code
         ]
     )
     page.reserve_memory(users)
@@ -77,7 +79,8 @@ async def _describe_users(page: PageContext) -> list[UserRow]:
 
 
 async def _find_user(page: PageContext, shortened_name: str) -> UserRow | None:
-    matches = (user for user in await _describe_users(page) if shorten_name(user.name) == shortened_name)
+    names = None if is_long_name(shortened_name) else [UserName(name=shortened_name)]
+    matches = (user for user in await _describe_users(page, names) if shorten_name(user.name) == shortened_name)
     return await page.run_in_executor(lambda: next(matches, None))
 
 
@@ -125,7 +128,6 @@ async def edit_user(page: PageContext) -> PageRenderers | HttpResponse:
     if (user := await _find_user(page, form["name"])) is None:
         return _show_missing_user(page)
     acls = [await describe_acls(page, principal=each) for each in {f"User:{user.name}", WILDCARD_PRINCIPAL}]
-    rows = map(build_acl_row, chain(*acls))
     may_describe_configs = page.user.is_authorized(CLUSTER_DESCRIBE_CONFIGS, CLUSTER_RESOURCE_NAME)
 
     async def submit() -> HttpResponse:
@@ -140,7 +142,7 @@ async def edit_user(page: PageContext) -> PageRenderers | HttpResponse:
         account=user,
         is_super_user=may_describe_configs and _is_super_user(page, user),  # super.users is a broker config
         has_authorizer=page.user.authorizer is not None,
-        acls=await page.run_in_executor(lambda: paginate(rows, query, ACL_SORT_KEYS, lambda row: row.resource_name)),
+        acls=await page.run_in_executor(lambda: paginate_acls(chain(*acls), query, lambda acl: acl.resource_name)),
         quotas=await _describe_quotas(page, user.name) if may_describe_configs else None,
         denial=_find_denial(page),
     )
@@ -176,9 +178,11 @@ async def _set_password(page: PageContext, form: Form, action: str, user: UserRo
         raise FormError("The passwords differ. Enter both again.", "password")
     requests = {}
     for mechanism, iterations in user.iterations.items():
-        upsertion = await page.run_in_executor(
-            partial(build_scram_upsertion, user.name, mechanism, password, iterations)
-        )
+        if _find_denial(page):  # the broker denies and audits this invalid credential, which needs no hashing
+            upsertion = ScramCredentialUpsertion(name=user.name)
+        else:
+            build = partial(build_scram_upsertion, user.name, mechanism, password, iterations)
+            upsertion = await page.run_in_executor(build)
         requests[mechanism] = AlterUserScramCredentialsRequest(upsertions=[upsertion])
     await _alter_credentials(page, action, user.name, requests)
 

@@ -36,6 +36,14 @@ TOPIC = OWN._replace(resource_type=ResourceType.TOPIC, resource_name="orders")
         ([OWN], DENY_ALL._replace(host="192.0.2.0/24"), False, ["locks you out"]),
         ([OWN], DENY_ALL._replace(host="192.0.2.9"), False, []),
         ([OWN, BROKER], BROKER, False, ["Brokers"]),
+        *(
+            ([OWN, BROKER._replace(host=host)], BROKER._replace(host=host), False, ["Brokers"])
+            for host in ("10.0.0.1", "10.0.0.0/8", "2001:db8::/32", "not:an:address")
+        ),
+        ([OWN, BROKER, BROKER._replace(operation=AclOperation.ALL)], BROKER, False, []),
+        ([OWN, BROKER], DENY_ALL._replace(operation=AclOperation.CLUSTER_ACTION), False, ["Brokers"]),
+        ([OWN, BROKER], DENY_ALL._replace(operation=AclOperation.ALL, host="10.0.0.0/8"), False, ["Brokers"]),
+        ([OWN, BROKER], DENY_ALL._replace(operation=AclOperation.ALL, principal="User:eve"), False, []),
         ([], BROKER, True, ["locks you out", "first ACL"]),
         ([OWN], TOPIC, False, []),
         ([TOPIC], TOPIC._replace(pattern_type=PatternType.PREFIXED), True, ["first ACL"]),

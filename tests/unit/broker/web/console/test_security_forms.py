@@ -1,0 +1,51 @@
+"""The requests that the forms for ACLs and users send."""
+
+from __future__ import annotations
+
+from typing import Any
+from unittest.mock import AsyncMock, Mock
+from urllib.parse import urlencode
+
+import pytest
+
+from odradek.broker.web.console.actions.acls import create_acls
+from odradek.broker.web.console.actions.forms import FORM_CONTENT_TYPE
+from odradek.broker.web.console.actions.users import create_user
+from odradek.broker.web.console.context import PageHandler
+
+NEW_USER = {"name": "bob", "password": "x", "repeated_password": "x"}
+
+
+async def post(handler: PageHandler, form: dict[str, str], *, is_authorized: bool) -> list[Any]:
+    page = Mock(run_in_executor=AsyncMock(side_effect=lambda call: call()), components=Mock(security=None))
+    page.request = Mock(method="POST", headers={"Content-Type": FORM_CONTENT_TYPE}, body=urlencode(form).encode())
+    page.user.is_authorized.return_value = is_authorized
+    page.client.request = AsyncMock(return_value=Mock(error_code=0, results=[]))
+    await handler(page)
+    return [call.args[0] for call in page.client.request.call_args_list]
+
+
+async def test_one_user_is_found_without_listing_all_users() -> None:
+    lookup, *_ = await post(create_user, NEW_USER, is_authorized=True)
+    assert [user.name for user in lookup.users] == ["bob"]
+
+
+async def test_no_password_is_hashed_for_an_unauthorized_user() -> None:
+    requests = await post(create_user, NEW_USER, is_authorized=False)
+    assert {(each.salted_password, each.iterations) for sent in requests for each in sent.upsertions} == {(b"", 0)}
+
+
+@pytest.mark.parametrize(
+    ("principal", "host", "expected_hosts"),
+    [
+        ("User:CN=Bob Smith", "", ["*"]),
+        ("User:bob", "::ffff:192.0.2.1", ["192.0.2.1"]),
+        *((principal, "", []) for principal in ("user:bob", "User: bob", "User:", "Group:staff", "User:bob-*")),
+    ],
+)
+async def test_deny_that_would_match_no_client_is_not_sent(
+    principal: str, host: str, expected_hosts: list[str]
+) -> None:
+    form = {"principal": principal, "host": host, "permission_type": "DENY", "resource_type": "CLUSTER", "ALL": "on"}
+    requests = await post(create_acls, form, is_authorized=False)
+    assert [each.host for sent in requests for each in sent.creations] == expected_hosts
