@@ -210,9 +210,9 @@ def require_topic(page: PageContext) -> TopicImage:
     return topic
 
 
-def check_topic_id(form: Form, topic: TopicImage) -> None:
+def check_topic_id(form: Form, topic_id: bytes) -> None:
     """Raise FormError unless the form was opened for this topic, rather than for an earlier one with its name."""
-    if form["topic_id"] != topic.topic_id.hex():
+    if form["topic_id"] != topic_id.hex():
         raise FormError("The topic was deleted and created again after you opened this page. Nothing was changed.")
 
 

@@ -23,6 +23,7 @@ from odradek.broker.web.console.actions.forms import (
     Form,
     FormError,
     check_topic_id,
+    describe_error,
     find_denial,
     handle_form,
     read_form,
@@ -39,6 +40,7 @@ from odradek.broker.web.console.pagination import ROWS_PER_PAGE, top_groups
 from odradek.broker.web.console.peers import read_from_all
 from odradek.broker.web.console.readers.groups import read_unread_groups
 from odradek.broker.web.server import HttpError, HttpResponse
+from odradek.protocol.messages.describe_topic_partitions import DescribeTopicPartitionsRequest, TopicRequest
 from odradek.protocol.messages.list_offsets import EARLIEST, LATEST
 
 STRATEGIES = {"time": "Records before a time", "offset": "Records before an offset", "latest": "All current records"}
@@ -139,6 +141,15 @@ async def _find_unread_groups(page: PageContext, deletions: Sequence[Deletion]) 
     )
 
 
+async def _describe_topic_id(page: PageContext, node_id: int | None) -> bytes:
+    """Ask a leader for the topic's id. This broker's metadata is stale while it cannot reach the database."""
+    request = DescribeTopicPartitionsRequest(topics=[TopicRequest(name=page.name)], response_partition_limit=1)
+    (topic,) = (await page.client.request(request, node_id=node_id)).topics
+    if topic.error_code:
+        raise FormError(describe_error(topic.error_code))
+    return bytes(topic.topic_id)
+
+
 async def _apply(page: PageContext, form: Form, deletions: Sequence[Deletion]) -> HttpResponse:
     if reason := find_read_only_reason(page):
         raise FormError(reason)
@@ -151,9 +162,9 @@ async def _apply(page: PageContext, form: Form, deletions: Sequence[Deletion]) -
         by_leader[page.client.find_leader(*tp) if is_authorized else None][tp] = row.new_start
     applied_count = 0
     for node_id, offsets in by_leader.items():
-        check_topic_id(form, require_topic(page))  # before each request, because DeleteRecords has only the name
         logged = ",".join(f"{tp.partition}:{offsets[tp]}" for tp in list(offsets)[:MAX_LOGGED_OFFSETS])
         try:
+            check_topic_id(form, await _describe_topic_id(page, node_id))  # DeleteRecords has only the name
             await send_action(
                 page,
                 "delete_records",

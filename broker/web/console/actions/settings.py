@@ -108,7 +108,7 @@ async def edit_settings(page: PageContext) -> PageRenderers | HttpResponse:
     name, is_revert = setting.key.name, form["operation"] == "revert"
 
     async def submit() -> HttpResponse:
-        check_topic_id(form, topic)
+        check_topic_id(form, topic.topic_id)
         value = setting.inherited_value if is_revert else form.get_text("value")
         warning = find_data_loss(name, value, {key: each.value for key, each in settings.items()})
         change = f"{name}={value}"

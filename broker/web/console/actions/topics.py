@@ -83,7 +83,7 @@ async def add_partitions(page: PageContext) -> PageRenderers | HttpResponse:
     async def submit() -> HttpResponse:
         if reason := find_read_only_reason(page):
             raise FormError(reason)
-        check_topic_id(form, topic)
+        check_topic_id(form, topic.topic_id)
         count = form.get_int("count", len(topic.partitions) + 1, INT32_MAX)
         require_confirmation(form)
         grown = CreatePartitionsTopic(name=topic.name, count=count, assignments=None)
@@ -105,7 +105,7 @@ async def delete_topic(page: PageContext) -> PageRenderers | HttpResponse:
     async def submit() -> HttpResponse:
         if is_internal:
             raise FormError(INTERNAL_TOPIC_REASON)
-        check_topic_id(form, topic)
+        check_topic_id(form, topic.topic_id)
         if form.get_text("confirmation") != topic.name:
             raise FormError("The name does not match. Nothing was deleted.", "confirmation")
         request = DeleteTopicsRequest(topics=[DeleteTopicState(topic_id=topic.topic_id)], timeout_ms=REQUEST_TIMEOUT_MS)
