@@ -190,7 +190,7 @@ async def test_one_group_or_topic_of_another_broker_is_fetched_in_bounded_replie
     image = replace(image, topics_by_name=topics, brokers=brokers)
     monkeypatch.setattr(harness.host, "image", lambda: image)
     monkeypatch.setattr(resources, "_is_led_elsewhere", lambda components, partition: partition.leader == 7)
-    monkeypatch.setattr("odradek.broker.web.console.resources.find_coordinator", lambda *_: 7)
+    monkeypatch.setattr("odradek.broker.web.console.peers.find_coordinator", lambda *_: 7)
     monkeypatch.setattr(groups, "OFFSETS_PER_REPLY", 3)
     monkeypatch.setattr(resources, "PARTITIONS_PER_REPLY", 3)
     monkeypatch.setattr(peers, "MAX_RESPONSE_BYTES", 100_000 if is_earlier_release else 800)
