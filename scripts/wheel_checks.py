@@ -66,5 +66,5 @@ def test_in_process() -> None:
 
 def test_missing_extra() -> None:
     """The wheel does not depend on the libraries of an extra."""
-    with pytest.raises(BrokerFailed, match=r"pip install .*'odradek\[schemas\]'"):
+    with pytest.raises(BrokerFailed, match=r"extra: schemas.*pip install .*fastavro"):
         EmbeddedBroker(config={"odradek.schema.registry.listener": "127.0.0.1:0"}).start()

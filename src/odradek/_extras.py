@@ -2,16 +2,34 @@
 
 from __future__ import annotations
 
+import operator
+import re
 import sys
+from functools import cache
 
 EXTRAS = {
-    "cluster": ("asyncpg",),
-    "schemas": ("avro", "fastavro", "google.protobuf", "google.type", "grpc_tools", "jsonschema", "referencing"),
-    "security": ("OpenSSL", "cryptography", "jks", "jwt", "pyasn1"),
-    "telemetry": ("google.protobuf", "opentelemetry.proto"),
-    "tiered": ("obstore",),
+    "cluster": {"asyncpg": "asyncpg>=0.32"},
+    "schemas": {
+        "avro": "avro>=1.12.2",
+        "fastavro": "fastavro>=1.14",
+        "google.type": "googleapis-common-protos>=1.76",
+        "grpc_tools": "grpcio-tools>=1.81.2",
+        "jsonschema": "jsonschema>=4.26",
+        "google.protobuf": "protobuf>=6.33.5",
+        "referencing": "referencing>=0.37",
+    },
+    "security": {
+        "cryptography": "cryptography>=50.0.2",
+        "jks": "purejks==1.0.0",
+        "pyasn1": "pyasn1>=0.6.5",
+        "jwt": "pyjwt>=2.15.1",
+        "OpenSSL": "pyopenssl>=26.5.1,<27",
+    },
+    "telemetry": {"opentelemetry.proto": "opentelemetry-proto>=1.39", "google.protobuf": "protobuf>=6.33.5"},
+    "tiered": {"obstore": "obstore>=0.12"},
 }
-"""The modules that the features of each extra import."""
+"""The modules that the features of each extra import, and the requirement that provides each module."""
+_COMPARISONS = {">=": operator.ge, "==": operator.eq, "<": operator.lt}
 
 
 class MissingExtra(ImportError):
@@ -19,7 +37,7 @@ class MissingExtra(ImportError):
 
 
 def require_extras(**features: str) -> None:
-    """Check that extras are installed, without loading their libraries.
+    """Check that extras are installed in supported versions, without loading their libraries.
 
     Args:
         **features: For each extra, the feature that needs it, as in `security="TLS"`.
@@ -27,7 +45,11 @@ def require_extras(**features: str) -> None:
     Raises:
         MissingExtra: At least one is missing. The command in the message installs all that are missing.
     """
-    missing = {extra: name for extra, name in features.items() if not all(map(_is_installed, EXTRAS[extra]))}
+    missing = {
+        extra: name
+        for extra, name in features.items()
+        if not all(_is_installed(module) and _is_supported(line) for module, line in EXTRAS[extra].items())
+    }
     if missing:
         raise MissingExtra(describe_missing_extras(**missing))
 
@@ -36,12 +58,32 @@ def describe_missing_extras(**features: str) -> str:
     """Return the message of MissingExtra. The arguments are those of `require_extras`."""
     import shlex
 
-    # The command names this interpreter, so that the installer finds the installed Odradek and does not search an index
-    # for it. uv creates environments without pip.
+    # The command lists the libraries. Given Odradek's own name, an installer could resolve a conflict by replacing
+    # Odradek with an unrelated package of that name from an index. uv creates environments without pip.
     python = shlex.quote(sys.executable)
     command = f"{python} -m pip install" if _is_installed("pip") else f"uv pip install --python {python}"
     names, extras = " and ".join(features.values()), ",".join(sorted(features))
-    return f"the libraries for {names} are not installed; run: {command} 'odradek[{extras}]'"
+    requirements = shlex.join(sorted({line for extra in features for line in EXTRAS[extra].values()}))
+    return f"the libraries for {names} (extra: {extras}) are missing or incompatible; run: {command} {requirements}"
+
+
+@cache
+def _is_supported(requirement: str) -> bool:
+    """Return False if the installed version is known to be out of bounds. Installers do not remember extras."""
+    from glob import glob
+
+    name = re.split("[<=>]", requirement)[0].replace("-", "_")
+    # The directory name has the version. Importing importlib.metadata would slow down startup.
+    for entry in (entry for directory in sys.path for entry in glob("*.dist-info", root_dir=directory)):
+        project, _, version = entry.lower().partition("-")
+        if project == name:
+            bounds = re.findall(r"([<=>]+)([\d.]+)", requirement)
+            return all(_COMPARISONS[sign](_parse_version(version), _parse_version(bound)) for sign, bound in bounds)
+    return True
+
+
+def _parse_version(version: str) -> list[int]:
+    return [int(number) for number in re.findall(r"\d+", version)[:3]]
 
 
 def _is_installed(module: str) -> bool:

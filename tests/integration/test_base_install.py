@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import html
 import re
+import shlex
 import subprocess
 import sys
 import tomllib
@@ -15,6 +16,7 @@ from pathlib import Path
 import pytest
 from packaging.requirements import Requirement
 
+from odradek._extras import EXTRAS
 from odradek.protocol.errors import ErrorCode
 from odradek.testing.certificates import CertificateAuthority
 from tests.support.broker import ROOT, BrokerProcess
@@ -66,7 +68,8 @@ def run_command(python: str, directory: Path, arguments: str) -> subprocess.Comp
 
 
 def install_command(python: str, extras: str) -> str:
-    return f"{python} -m pip install 'odradek[{extras}]'"
+    requirements = {line for extra in extras.split(",") for line in EXTRAS[extra].values()}
+    return shlex.join([python, "-m", "pip", "install", *sorted(requirements)])
 
 
 @pytest.mark.sampled(one_in=3)

@@ -1,6 +1,8 @@
 """The imports, the declared dependencies, their pinned versions and the image's lock files agree."""
 
 import re
+import runpy
+import shlex
 import sys
 import tomllib
 from importlib.metadata import files
@@ -10,7 +12,7 @@ import pytest
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
-from odradek._extras import EXTRAS
+from odradek._extras import EXTRAS, describe_missing_extras
 
 ROOT = Path(__file__).resolve().parents[3]
 PYPROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())
@@ -67,5 +69,25 @@ def test_each_extra_checks_exactly_the_libraries_that_it_installs() -> None:
     declared = PROJECT["optional-dependencies"]
     assert Requirement(*declared["all"]).extras == EXTRAS.keys() == declared.keys() - {"all", "bench", "dev", "fuzz"}
     for extra, modules in EXTRAS.items():
-        provided = [list_modules([line]) & set(modules) for line in declared[extra] if "odradek[" not in line]
-        assert all(provided) and set().union(*provided) == set(modules), extra
+        assert list(modules.values()) == [line for line in declared[extra] if "odradek[" not in line]
+        assert all(module in list_modules([line]) for module, line in modules.items()), extra
+
+
+def test_install_command_cannot_fetch_odradek_from_an_index() -> None:
+    message = describe_missing_extras(**dict.fromkeys(EXTRAS, "a feature"))
+    assert set(shlex.split(message.partition(" pip install ")[2])) == set(OPTIONAL)
+
+
+@pytest.mark.parametrize(
+    ("installed", "extra"),
+    [("PyJWT-2.9.0", "security"), ("pyopenssl-27.0.0", "security"), ("opentelemetry_proto-1.9.1", "telemetry")],
+)
+def test_unsupported_version_is_rejected(
+    installed: str, extra: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / f"{installed}.dist-info").mkdir()
+    monkeypatch.syspath_prepend(tmp_path)
+    require_extras = runpy.run_path(str(ROOT / "src/odradek/_extras.py"))["require_extras"]  # with an empty cache
+    require_extras(**dict.fromkeys(EXTRAS.keys() - {extra}, "a feature"))
+    with pytest.raises(ImportError, match=extra):
+        require_extras(**{extra: "a feature"})

@@ -61,7 +61,7 @@ def test_process_survives_errors_and_the_thread_that_first_used_it() -> None:
             process.run(operations.canonicalize, SchemaSource("XML", ""))
         with pytest.raises(SchemaError, match="ZeroDivisionError"):
             process.run(divmod, 1, 0)
-        with pytest.raises(SchemaProcessUnavailable, match=r"^.*pip install 'odradek\[schemas\]'$"):
+        with pytest.raises(SchemaProcessUnavailable, match=r"^.*pip install .*fastavro.*$"):
             process.run(exec, "import absent_library")
         assert process.run(os.getpid) == pid
 
