@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from functools import lru_cache
 from typing import TYPE_CHECKING, NamedTuple, cast
 
+from odradek._extras import require_extras
 from odradek.protocol.schemas.model import AVRO, JSON, PROTOBUF, InvalidSchema, InvalidValue, ParsedSchema, SchemaSource
 from odradek.protocol.stored.schema_registry import encode_json
 
@@ -24,6 +25,7 @@ class SchemaTexts(NamedTuple):
 
 @lru_cache(maxsize=64)
 def _parse(source: SchemaSource) -> ParsedSchema:
+    require_extras(schemas="schemas")  # otherwise a tool with an old library would report valid records as undecodable
     if source.schema_type == AVRO:
         from odradek.protocol.schemas.avro import AvroSchema
 

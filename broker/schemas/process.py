@@ -22,7 +22,7 @@ from functools import partial
 from typing import Any, NamedTuple, cast
 
 from odradek import _platform
-from odradek._extras import describe_missing_extras
+from odradek._extras import MissingExtra, describe_missing_extras
 from odradek.broker.runtime.child_process import configure_child, spawn_child
 from odradek.broker.schemas.interfaces import P, SchemaLimitExceeded, SchemaProcessUnavailable, T
 from odradek.protocol.schemas.model import SchemaError
@@ -188,7 +188,7 @@ def _execute(call: Callable[[], object]) -> _Response:
         return _Response(call())
     except SchemaError as error:
         return _Response(error=error)
-    except ModuleNotFoundError:
+    except (MissingExtra, ModuleNotFoundError):
         return _Response(error=SchemaProcessUnavailable(describe_missing_extras(schemas="schemas")))
     except MemoryError:
         return _Response(error=SchemaLimitExceeded("processing the schema needs too much memory"), is_reusable=False)

@@ -66,6 +66,14 @@ def test_process_survives_errors_and_the_thread_that_first_used_it() -> None:
         assert process.run(os.getpid) == pid
 
 
+def test_old_library_is_not_reported_as_invalid_data(tmp_path) -> None:
+    (tmp_path / "protobuf-3.20.3.dist-info").mkdir()
+    with closing(SchemaProcess()) as process:
+        process.run(exec, f"import sys; sys.path.insert(0, {str(tmp_path)!r})")
+        with pytest.raises(SchemaProcessUnavailable, match=r"pip install .*protobuf"):
+            process.run(operations.decode, SchemaSource("PROTOBUF", "message A {}"), [b"\0"])
+
+
 def test_process_has_low_priority_no_secrets_and_no_output(monkeypatch, capfd) -> None:
     monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", "secret")
     with closing(SchemaProcess()) as process:
