@@ -43,7 +43,9 @@ jobs:
     # .ci/run installs Debian packages, mounts file systems and builds the image.
     container:
       image: golang:1.26-bookworm
-      options: --privileged --init
+      # Podman needs the host's cgroups, and a /tmp that is not on OverlayFS. The crash tests and the simulator store their
+      # data in /dev/shm, which has only 64 MB by default.
+      options: --privileged --init --cgroupns=host --volume /tmp --shm-size=4g
     steps:
       - uses: actions/checkout@v6
         with: { persist-credentials: false, fetch-depth: 0 } # the upgrade test builds the previous release
@@ -122,7 +124,7 @@ jobs:
 
   publish-image:
     if: inputs.publish
-    needs: [tests, compiled-wheels, images]
+    needs: publish-wheels # PyPI rejects a version that it already has, whereas a push would replace the released image
     runs-on: ubuntu-24.04
     environment: release
     permissions:
