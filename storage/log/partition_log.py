@@ -31,6 +31,7 @@ from odradek.storage.log.direct_writes import LogDirectWrites
 from odradek.storage.log.durability import LogDurability
 from odradek.storage.log.integrity import SegmentCheck, ensure_trusted
 from odradek.storage.log.loader import LoadParameters, initialize_topic_id, load_log, write_topic_id
+from odradek.storage.log.next_record import NextRecordLookup
 from odradek.storage.log.page_cache import PageCacheBudget
 from odradek.storage.log.reader import EMPTY_FETCH_DATA, FetchDataInfo, LogReader
 from odradek.storage.log.retention import SegmentDeletion, apply_retention, complete_deletion
@@ -540,7 +541,12 @@ class PartitionLog:
             "read timestamps from", lambda: RecordTimestampLookup(self._state, offsets)
         )
 
-    def is_search_valid(self, search: TimestampSearch | RecordTimestampLookup) -> bool:
+    def plan_next_record_lookup(self, offset: int) -> NextRecordLookup:
+        """Like `plan_record_timestamp_lookup`, to skip the markers and aborted records at the local `offset`."""
+        self._state.ensure_open()
+        return self._state.with_storage_errors("read", lambda: NextRecordLookup(self._state, offset))
+
+    def is_search_valid(self, search: TimestampSearch | RecordTimestampLookup | NextRecordLookup) -> bool:
         """Return False if the log was closed, truncated or compacted since `search` was planned.
 
         Args:

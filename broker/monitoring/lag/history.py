@@ -66,6 +66,17 @@ class Stall(NamedTuple):
     lag: int
     blocker: int | None = None
     """See `EndOffsets.find_blocker`."""
+    checkpoint_age_ms: int = 0
+    checkpoint_lag: int = 0
+    overdue_lag: int = 0
+    """The lag at the checkpoint before the latest, which a running consumer would have committed by now, or 0."""
+
+    def advance(self, lag: int, now_ms: int) -> Stall:
+        """Return this stall, with `lag` as a new checkpoint if the latest one is ACTIVE_MS old at `now_ms`."""
+        age_ms = now_ms - self.since_ms
+        if age_ms - self.checkpoint_age_ms < ACTIVE_MS:
+            return self
+        return self._replace(checkpoint_age_ms=age_ms, checkpoint_lag=lag, overdue_lag=self.checkpoint_lag)
 
     def continues(self, offset: int, lag: int, blocker: int | None) -> bool:
         """Return whether the consumer has had the same record to read, or transaction to wait for, all the time.
@@ -114,7 +125,7 @@ class TopicLagHistory:
                 if stall is None or not stall.continues(offset, lag, blocker):
                     stall = Stall(offset, now_ms, lag, blocker)
                 elif now_ms - stall.since_ms >= ACTIVE_MS:
-                    self.moving_since_ms = now_ms
+                    self.moving_since_ms, stall = now_ms, stall.advance(lag, now_ms)
                 stalled[index] = stall
             elif lag is None and stall is not None and stall.offset == offset:
                 stalled[index] = stall

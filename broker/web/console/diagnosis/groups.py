@@ -101,7 +101,7 @@ class PartitionLag(NamedTuple):
         log_start_offset: 0 for a share group, whose start offset follows it.
         commit_age_ms: The time since the last commit. None for a share group.
         blocker: The open transaction that a read_committed consumer at `offset` waits for.
-        may_be_marker: Whether the lag may consist only of a transaction marker.
+        may_be_marker: Whether the lag may consist only of transaction markers, aborted records and new records.
         owner: The member that the partition is assigned to. Set only if the partition is stuck.
     """
 
@@ -177,9 +177,9 @@ class Consumption(NamedTuple):
 
 
 def find_stuck(partitions: Sequence[PartitionLag]) -> list[PartitionLag]:
-    """Return those `partitions` whose offset should have moved by now, the largest lag first."""
+    """Return those `partitions` whose offset should have moved by now, the largest real lag first."""
     stuck = (each for each in partitions if each.stalled_ms >= (MARKER_LAG_MS if each.may_be_marker else STUCK_MS))
-    return sorted(stuck, key=lambda each: -each.lag)
+    return sorted(stuck, key=lambda each: (each.may_be_marker, -each.lag))
 
 
 def check_consumption(consumption: Consumption) -> Finding | None:
@@ -383,9 +383,9 @@ def _explain_stuck(consumption: Consumption, stuck: PartitionLag) -> Explanation
         )
     if stuck.may_be_marker:
         return Explanation(
-            unknown("The lag may be only a transaction marker, which consumers never receive."),
-            f"The lag consists of {position}.",
-            "Open the records from that offset. If there are none, nothing is waiting.",
+            unknown("The lag may be only transaction markers and aborted records, which consumers skip."),
+            f"The lag begins at {position}.",
+            "Open the records from that offset. If none is committed, nothing is waiting.",
         )
     if consumption.observed_ms < STUCK_MS:
         return _explain_restarts(consumption) or _describe_observation(consumption)

@@ -37,6 +37,7 @@ from odradek.broker.web.console.readers.diagnosis_snapshots import (
     read_open_transactions,
 )
 from odradek.broker.web.console.readers.health import check_broker
+from odradek.broker.web.console.readers.next_records import NextRecords
 from odradek.broker.web.server import HttpUser
 
 CACHE_NS = 1_000_000_000
@@ -55,6 +56,7 @@ class _Cache:
     refresh: asyncio.Task[None] | None = None
     refreshed_ns: float = -math.inf
     findings: list[Finding] = field(default_factory=list)
+    next_records: NextRecords = field(default_factory=NextRecords)
 
 
 _caches: WeakKeyDictionary[MonitoredComponents, _Cache] = WeakKeyDictionary()
@@ -175,7 +177,7 @@ async def _check_coordinators(components: MonitoredComponents, coordinators: Coo
     open_transactions = await read_open_transactions(components, active)
     findings = await collect(check_hanging(open_transactions, max_timeout_ms))
     findings += await collect(check_long_running(active, now_ms))
-    reader = ConsumptionReader(components, coordinators, open_transactions)
+    reader = ConsumptionReader(components, coordinators, open_transactions, _caches[components].next_records)
     async for consumption in reader.read():
         if (finding := check_consumption(consumption)) is not None:
             findings.append(finding)

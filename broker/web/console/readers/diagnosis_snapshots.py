@@ -31,6 +31,7 @@ from odradek.broker.web.console.diagnosis.groups import (
 from odradek.broker.web.console.diagnosis.transactions import OpenTransaction
 from odradek.broker.web.console.model import RequestErrorRow
 from odradek.broker.web.console.readers.groups import read_assignment
+from odradek.broker.web.console.readers.next_records import NextRecords, Position
 from odradek.broker.web.console.readers.request_errors import read_all_request_errors
 from odradek.protocol.messages.streams_group_heartbeat import Status
 from odradek.storage.types import TopicPartition
@@ -76,6 +77,7 @@ class ConsumptionReader:
         components: The broker components to read.
         coordinators: The running coordinators.
         transactions: The open transactions of the partitions that this broker leads.
+        next_records: A cache that is kept between diagnoses.
     """
 
     def __init__(
@@ -83,10 +85,12 @@ class ConsumptionReader:
         components: MonitoredComponents,
         coordinators: Coordinators,
         transactions: Mapping[TopicPartition, OpenTransaction],
+        next_records: NextRecords,
     ) -> None:
         self._components = components
         self._coordinators = coordinators
         self._transactions = transactions
+        self._next_records = next_records
         self._now_ms = components.clock.now_ms()
         self._time_slice = TimeSlice()
         self._end_offsets = EndOffsets(components.partitions, components.peer_offsets)
@@ -197,12 +201,12 @@ class ConsumptionReader:
                         backlog=stalls[topic][index].lag if stalled_ms and index in stalls[topic] else lag,
                         log_start_offset=self._end_offsets.find_start_offset(topic, index),
                         commit_age_ms=self._now_ms - commits[index].commit_timestamp_ms,
-                        may_be_marker=lag == 1 and stalled_ms > 0 and self._may_be_marker(topic, index, offset),
                     )
                     for index, offset, lag in self._end_offsets.compute_lags(topic, commits)
                     if lag is not None and lag > 0
                 ):
                     lags[group_id, topic] = partitions
+        await self._find_markers(lags)
         share_rows = zip(snapshot.share_labels, snapshot.share_start_offsets, snapshot.share_lags, strict=True)
         async for (group_id, topic, label), offset, lag in sliced(share_rows, self._time_slice):
             if lag and group_id in shards:
@@ -225,19 +229,31 @@ class ConsumptionReader:
             return 0
         return self._now_ms - stall.since_ms
 
-    def _may_be_marker(self, topic: str, index: int, offset: int) -> bool:
-        """Return whether the last offset of a partition may hold a transaction marker. True for another leader."""
-        partition = self._components.partitions.find((topic, index))
-        return partition is None or any(
-            entry.last_offset < offset and entry.coordinator_epoch >= 0 and not entry.has_ongoing_transaction
-            for entry in partition.log.active_producers()
-        )
+    async def _find_markers(self, lags: Mapping[tuple[str, str], list[PartitionLag]]) -> None:
+        """Set `may_be_marker` in `lags` where no record has been waiting for a read_committed consumer."""
+        positions = [
+            Position(topic, each.partition, each.offset)
+            async for topic, each in sliced((topic, each) for (_, topic), found in lags.items() for each in found)
+            if each.stalled_ms >= ACTIVE_MS
+        ]
+        await self._next_records.refresh(self._components, self._coordinators.image, positions)
+        for (group_id, topic), partitions in lags.items():
+            series = self._components.lag_history.topics(group_id).get(topic)
+            async for index, each in sliced(enumerate(partitions), self._time_slice):
+                if each.stalled_ms and series and (stall := series.stalled.get(each.partition)):
+                    next_offset = self._next_records.get(Position(topic, each.partition, each.offset))
+                    skipped_count = 1 if next_offset is None else next_offset - each.offset
+                    if skipped_count >= (stall.overdue_lag or stall.lag):
+                        partitions[index] = each._replace(may_be_marker=True)
 
     async def _add_causes(self, consumption: Consumption, group: AnyGroup, stuck: PartitionLag) -> Consumption:
         """Add the possible causes for the partition `stuck`."""
         tp = TopicPartition(consumption.topic, stuck.partition)
-        blocker = None
-        if (first_offset := self._end_offsets.find_blocker(*tp, stuck.offset)) is not None:
+        blocker, next_offset = None, self._next_records.get(Position(*tp, stuck.offset))
+        first_offset = self._end_offsets.find_blocker(*tp, next_offset or stuck.offset)
+        if first_offset is not None and (
+            next_offset is None or (next_offset == first_offset and not stuck.may_be_marker)
+        ):
             is_mirrored = self._components.is_mirror_topic(tp.topic)
             blocker = self._transactions.get(tp) or OpenTransaction(first_offset, is_mirrored=is_mirrored)
         owner, is_unassigned = await self._find_owner(group, tp)

@@ -18,7 +18,7 @@ from odradek.broker.coordinator.group.consumer.group import ConsumerGroup
 from odradek.broker.coordinator.group.share.group import ShareGroup
 from odradek.broker.monitoring.lag.share import SharePartitionLag
 from odradek.broker.runtime.names import shorten_name
-from odradek.broker.web.console import pages, peers
+from odradek.broker.web.console import pages, peer_calls, peers
 from odradek.broker.web.console.client import ConsoleClient, Throttles
 from odradek.broker.web.console.model import TopicRow
 from odradek.broker.web.console.peers import READERS, compute_version, decode_reply, serve_read
@@ -146,7 +146,7 @@ async def test_topics_of_another_broker_are_fetched_in_bounded_replies(
         return await serve_read(peer.context, frame.removeprefix(CONSOLE_READ_PREFIX), principal, "127.0.0.1")
 
     monkeypatch.setattr(resources, "TOPICS_PER_REPLY", 2)
-    monkeypatch.setattr(peers, "MAX_RESPONSE_BYTES", 10_000 if is_earlier_release else 1_000)
+    monkeypatch.setattr(peer_calls, "MAX_RESPONSE_BYTES", 10_000 if is_earlier_release else 1_000)
     monkeypatch.setattr(peers, "TIMEOUT_S", 60)
     monkeypatch.setattr(pages, "gather_issues", AsyncMock())
     harness.context.get_forwarder = lambda: SimpleNamespace(send=send)
@@ -193,7 +193,7 @@ async def test_one_group_or_topic_of_another_broker_is_fetched_in_bounded_replie
     monkeypatch.setattr("odradek.broker.web.console.peers.find_coordinator", lambda *_: 7)
     monkeypatch.setattr(groups, "OFFSETS_PER_REPLY", 3)
     monkeypatch.setattr(resources, "PARTITIONS_PER_REPLY", 3)
-    monkeypatch.setattr(peers, "MAX_RESPONSE_BYTES", 100_000 if is_earlier_release else 800)
+    monkeypatch.setattr(peer_calls, "MAX_RESPONSE_BYTES", 100_000 if is_earlier_release else 800)
     monkeypatch.setattr(peers, "TIMEOUT_S", 60)
     harness.context.get_forwarder = lambda: SimpleNamespace(send=send)
     view = json.loads((await harness.pages.handle(request)).body)
@@ -204,13 +204,13 @@ async def test_list_of_groups_is_bounded_and_divided_among_tenants(
     harness: StatusHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(groups, "MAX_LIST_BYTES", 100_000)
-    monkeypatch.setattr(peers, "MAX_RESPONSE_BYTES", 100_000)
+    monkeypatch.setattr(peer_calls, "MAX_RESPONSE_BYTES", 100_000)
     for index in range(400):
         harness.groups.add(ConsumerGroup(f"{index:1000}", "heavy"))
     harness.groups.add(ConsumerGroup("last", "light"))
     rows, error = await call(harness, "read_groups", None)
-    assert peers.ROWS_PER_CHUNK < len(rows) < 400 and rows[-1].group_id == "last" and error
-    monkeypatch.setattr(peers, "MAX_RESPONSE_BYTES", 1_000)
+    assert peer_calls.ROWS_PER_CHUNK < len(rows) < 400 and rows[-1].group_id == "last" and error
+    monkeypatch.setattr(peer_calls, "MAX_RESPONSE_BYTES", 1_000)
     with pytest.raises(HttpError, match="too much"):
         await call(harness, "read_groups", None)
 

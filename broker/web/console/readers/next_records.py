@@ -1,0 +1,120 @@
+"""Finds the next record that a read_committed consumer would receive.
+
+Such a consumer may commit only the offset after its last record. Transaction markers and aborted records then look like
+a lag that never shrinks, and only the partition's log can tell the difference.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import os.path
+from collections import defaultdict
+from collections.abc import Iterable
+from contextlib import suppress
+from functools import partial
+from heapq import nsmallest
+from itertools import islice
+from typing import NamedTuple
+
+from odradek.broker.metadata.image import NO_LEADER, MetadataImage
+from odradek.broker.monitoring.components import MonitoredComponents
+from odradek.broker.runtime.slicing import sliced
+from odradek.broker.runtime.stalls import unless_stalled
+from odradek.broker.runtime.timeouts import loop_time_s, timeout
+from odradek.broker.security.acl import PRINCIPAL_WITHOUT_ACLS
+from odradek.broker.web.console.peer_calls import decode_reply, send_call
+from odradek.broker.web.server import HttpError, HttpUser
+from odradek.storage.errors import CorruptRecord, LogClosed, StorageFailure
+
+MAX_LOOKUPS = 200
+"""Per diagnosis. The following ones continue with the remaining positions."""
+CACHE_S = 10.0
+SCAN_TIME_S = 0.75
+TIMEOUT_S = 1.5
+"""Shorter than the time for which another broker waits for the diagnosis."""
+
+
+class Position(NamedTuple):
+    """A committed offset."""
+
+    topic: str
+    partition: int
+    offset: int
+
+
+class _Result(NamedTuple):
+    time_s: float = -math.inf
+    next_offset: int | None = None
+
+
+class NextRecords:
+    """Caches the results of `read_next_records` from the partition leaders."""
+
+    def __init__(self) -> None:
+        self._results: dict[Position, _Result] = {}
+
+    def get(self, position: Position) -> int | None:
+        """Return the offset of the next record at or after `position`, or None if it is unknown."""
+        return self._results[position].next_offset if position in self._results else None
+
+    async def refresh(
+        self, components: MonitoredComponents, image: MetadataImage, positions: Iterable[Position]
+    ) -> None:
+        """Look up those `positions` whose results are the oldest, and forget all other positions."""
+        now_s, missing = loop_time_s(), _Result()
+        results = self._results = {each: self._results.get(each, missing) async for each in sliced(positions)}
+        by_leader: defaultdict[int, list[Position]] = defaultdict(list)
+        for each in nsmallest(MAX_LOOKUPS, results, key=lambda each: results[each].time_s):
+            topic = image.topics_by_name.get(each.topic)
+            if now_s - results[each].time_s >= CACHE_S and topic and each.partition < len(topic.partitions):
+                results[each] = results[each]._replace(time_s=now_s)
+                by_leader[topic.partitions[each.partition].leader].append(each)
+
+        async def look_up(leader: int, led: list[Position]) -> None:
+            user, args = HttpUser(PRINCIPAL_WITHOUT_ACLS, "127.0.0.1"), map(list, zip(*led, strict=True))
+            with suppress(HttpError, TimeoutError):  # an earlier release does not have the reader
+                async with timeout(TIMEOUT_S):
+                    if leader == components.config.node_id:
+                        found = await read_next_records(components, user, *args)
+                    else:
+                        reply = await send_call(components, user, leader, read_next_records, *args)
+                        found = decode_reply(read_next_records, reply)
+                for index, position in enumerate(led):
+                    is_done = index < len(found)
+                    results[position] = (
+                        _Result(now_s, found[index]) if is_done else _Result(next_offset=self.get(position))
+                    )
+
+        await asyncio.gather(*(look_up(leader, led) for leader, led in by_leader.items() if leader != NO_LEADER))
+
+
+async def read_next_records(
+    components: MonitoredComponents, user: HttpUser, topics: list[str], indexes: list[int], offsets: list[int]
+) -> list[int | None]:
+    """Skip the transaction markers and aborted records at some offsets in the partitions of this broker.
+
+    Args:
+        components: The broker components to read.
+        user: Ignored. Only brokers call this reader, and they apply the ACLs to the resulting findings.
+        topics: The topic of each offset.
+        indexes: The partition of each offset.
+        offsets: The offsets.
+
+    Returns:
+        The resulting offsets, or None where the local log cannot be read. The list ends early after SCAN_TIME_S.
+    """
+    found: list[int | None] = []
+    deadline_s = loop_time_s() + SCAN_TIME_S
+    for topic, index, offset in islice(zip(topics, indexes, offsets, strict=False), MAX_LOOKUPS):
+        partition, next_offset = components.partitions.find((topic, index)), None
+        if partition is not None and (log := partition.log).local_log_start_offset <= offset < log.log_end_offset:
+            with suppress(LogClosed, StorageFailure, CorruptRecord):  # fetches report these faults
+                lookup = log.plan_next_record_lookup(offset)
+                run = partial(components.executors.run_io, os.path.dirname(log.path), lookup.run)
+                result = await unless_stalled(run, log.disk)
+                next_offset = result if log.is_search_valid(lookup) else None
+        found.append(next_offset)
+        if loop_time_s() >= deadline_s:
+            break
+    return found

@@ -1,0 +1,62 @@
+"""Markers and aborted records are not a lag, but a record among them is."""
+
+from __future__ import annotations
+
+from collections import Counter
+from pathlib import Path
+
+import pytest
+
+from odradek.broker.coordinator.group.consumer.group import ConsumerGroup
+from odradek.broker.coordinator.group.consumer.member import ConsumerGroupMember
+from odradek.broker.web.console.readers import next_records
+from odradek.broker.web.console.readers.diagnosis import diagnose
+from odradek.broker.web.server import HttpUser
+from odradek.protocol.records.builder import build_batch
+from odradek.protocol.records.control import build_marker
+from odradek.storage.producers.verification import VERIFICATION_DISABLED
+from odradek.storage.types import AppendOrigin
+from tests.support.clocks import NOW_MS
+from tests.support.console import StatusHarness
+
+
+@pytest.mark.parametrize(
+    ("steps", "offset", "expected"),
+    [
+        ("send:1 send:2 commit:1 commit:2 wait", 2, None),
+        ("send:1 commit:1 send:1 send:2 abort:1 abort:2 wait", 1, None),
+        ("send:1 abort:1 wait send:1", 0, None),
+        ("send:1 abort:1 wait send:1 commit:1", 0, None),
+        ("send:1 abort:1 wait send:1 commit:1 wait", 0, "consumer"),
+        ("send:1 send:2 abort:1 commit:2 wait", 0, "consumer"),
+        ("send:1 commit:1 send:-1 wait", 2, "consumer"),
+        ("send:-1 send:1 wait", 0, "consumer"),
+        ("send:1 abort:1 send:1 wait", 0, "transaction"),
+    ],
+)
+async def test_only_a_waiting_record_makes_a_group_stuck(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, steps: str, offset: int, expected: str | None
+) -> None:
+    monkeypatch.setattr(next_records, "TIMEOUT_S", 120)
+    harness, group, sequences = StatusHarness(tmp_path), ConsumerGroup("g"), Counter[str]()
+    partition = harness.host.create("t")
+    group.members["m"] = ConsumerGroupMember("m")
+    harness.groups.add(group, {"t": {0: offset}})
+    for action, _, producer in (step.partition(":") for step in steps.split()):
+        fields = {"producer_id": int(producer or 0), "producer_epoch": 0, "timestamp": NOW_MS}
+        if action == "wait":
+            await harness.observe(180_000)
+        elif producer == "-1":
+            partition.append(build_batch([(None, b"x")], timestamp=NOW_MS))
+        elif action == "send":
+            batch = build_batch([(None, b"x")], base_sequence=sequences[producer], is_transactional=True, **fields)
+            with partition.log.transactions.use_guard(VERIFICATION_DISABLED):
+                partition.append(batch)
+            sequences[producer] += 1
+        else:
+            marker = build_marker(is_abort=action == "abort", coordinator_epoch=0, **fields)
+            partition.append(marker, origin=AppendOrigin.COORDINATOR)
+    causes = [issue.cause for issue in await diagnose(harness.context, HttpUser()) if issue.group_id]
+    assert ["transaction" if "open transaction" in each else "consumer" for each in causes] == [expected] * bool(
+        expected
+    )
