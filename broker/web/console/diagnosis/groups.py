@@ -458,8 +458,13 @@ def _explain_rebalances(rebalances: Sequence[Rebalance]) -> Explanation:
     return Explanation(cause, f"{evidence}.", next_step)
 
 
-def check_rebalances(group_id: str, rebalances: Sequence[Rebalance], now_ms: int) -> Iterator[Finding]:
-    """Report a loop if the `rebalances` of the group `group_id`, oldest first, are frequent at `now_ms`."""
+def check_rebalances(
+    group_id: str, rebalances: Sequence[Rebalance], now_ms: int, member_count: int = 0
+) -> Iterator[Finding]:
+    """Report a loop if the `rebalances` of the group `group_id`, oldest first, are frequent at `now_ms`.
+
+    In a rolling restart, each of its `member_count` members leaves once, which is not a loop.
+    """
     recent = [each for each in rebalances if now_ms - each.time_ms < REBALANCE_WINDOW_MS]
     if len(recent) < LOOP_REBALANCE_COUNT:
         return
@@ -467,7 +472,14 @@ def check_rebalances(group_id: str, rebalances: Sequence[Rebalance], now_ms: int
     if now_ms - recent[-1].time_ms > QUIET_MS and not may_have_lasted:
         return  # a deployment or a test run that has ended, for which the alert does not fire
     # A member that drops out and returns causes two rebalances, of which the first tells why.
-    causes = [each for each in recent if each.reason != "joined the group"] or recent
+    causes = [each for each in recent if each.reason != "joined the group"]
+    may_be_deployment = len(causes) <= member_count and all(each.reason == "left the group" for each in causes)
+    if may_be_deployment and not may_have_lasted and len(recent) <= 3 * member_count:  # a join, a leave and a join each
+        return
+    causes = causes or recent
+    explanation = _explain_rebalances(causes)
+    if may_be_deployment:
+        explanation = Explanation(unknown("A rolling restart or a scale-up may explain them."), explanation.evidence)
     yield Finding(
         Problem.REBALANCE_LOOP,
         f"Group {shorten_name(group_id)} has rebalanced "
@@ -475,5 +487,5 @@ def check_rebalances(group_id: str, rebalances: Sequence[Rebalance], now_ms: int
         "times in 10 minutes",
         group_id=group_id,
         detail=f"the latest client's reason was “{text}”." if (text := causes[-1].client_reason) else "",
-        explanation=_explain_rebalances(causes),
+        explanation=explanation,
     )

@@ -186,7 +186,8 @@ async def _check_coordinators(components: MonitoredComponents, coordinators: Coo
     async for group_id, waiting_ms, status in reader.read_not_ready():
         findings += check_not_ready(group_id, waiting_ms, status)
     async for group_id, rebalances in sliced(coordinators.groups.group_stats.rebalance_log.items()):
-        findings += check_rebalances(group_id, rebalances, now_ms)
+        member_count = components.lag_history.find_max_member_count(group_id)
+        findings += check_rebalances(group_id, rebalances, now_ms, member_count)
     # Only the first findings are shown or sent to other brokers, so the tenants with the most come last.
     shards = coordinators.groups.shards() if findings else []
     tenants: dict[str | None, str] = {group.group_id: group.tenant for shard in shards for group in shard.all_groups()}

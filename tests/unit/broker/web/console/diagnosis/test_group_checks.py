@@ -114,3 +114,10 @@ def test_failing_client_is_named_only_if_it_is_a_member(owner: Consumer | None) 
     )
     assert finding is not None and ERROR.error in finding.explanation.evidence
     assert ("app-1" in finding.explanation.evidence) == (owner == STUCK["owner"])
+
+
+@pytest.mark.parametrize(("restart_count", "member_count", "expected"), [(6, 6, []), (6, 2, [True]), (12, 50, [False])])
+def test_rolling_restart_is_not_blamed(restart_count: int, member_count: int, expected: list[bool]) -> None:
+    rebalances = [DEPARTURE, DEPARTURE._replace(reason="joined the group")] * restart_count
+    findings = check_rebalances("g", rebalances, 0, member_count)
+    assert [not each.explanation.cause.startswith("Not known") for each in findings] == expected
