@@ -192,14 +192,7 @@ def check_consumption(consumption: Consumption) -> Finding | None:
     if not consumption.member_count and idle_ms >= RETIRED_MS:
         return None
     if lost := [each for each in partitions if each.offset < each.log_start_offset]:
-        return consumption.report(
-            Problem.GROUP_LOSES_RECORDS,
-            f"has missed {pluralize(sum(p.log_start_offset - p.offset for p in lost), 'record')} "
-            f"in {format_partitions(topic, [each.partition for each in lost])}",
-            Explanation(
-                evidence=f"Its offset {lost[0].offset:,} is below the log start offset {lost[0].log_start_offset:,}."
-            ),
-        )
+        return _report_loss(consumption, lost)
     if not consumption.is_ready:
         return None
     behind = None if stuck else _check_speed(consumption)
@@ -269,6 +262,20 @@ def _describe_lag(partitions: Sequence[PartitionLag]) -> str:
     return f"{pluralize(sum(each.lag for each in partitions), 'record')}{age} behind"
 
 
+def _report_loss(consumption: Consumption, lost: Sequence[PartitionLag]) -> Finding:
+    count = sum(each.log_start_offset - each.offset for each in lost)
+    evidence = f"Its offset {lost[0].offset:,} is below the log start offset {lost[0].log_start_offset:,}."
+    verb, explanation = "has missed", Explanation(evidence=evidence)
+    if consumption.member_count or count == len(lost):
+        hint = "The deleted offsets may have been unread, read but not yet committed, or only transaction markers."
+        next_step = "If the logs of the consumers show an offset reset, increase the topic's retention."
+        verb, explanation = "may have missed", Explanation(unknown(hint), evidence, next_step)
+    names = format_partitions(consumption.topic, [each.partition for each in lost])
+    return consumption.report(
+        Problem.GROUP_LOSES_RECORDS, f"{verb} {pluralize(count, 'record')} in {names}", explanation
+    )
+
+
 def _check_speed(consumption: Consumption) -> Finding | None:
     lags = [*consumption.recent_lags, sum(each.lag for each in consumption.partitions)]
     partitions = [each for each in consumption.partitions if not each.may_be_marker]
@@ -317,7 +324,7 @@ def _explain_trend(consumption: Consumption) -> Explanation:
     )
     if not min(lows) or not all(before < after for before, after in pairwise(offsets[::SAMPLES_PER_MINUTE])):
         return Explanation(evidence=evidence)
-    add_capacity = "Speed up processing, and check the consumers' quotas."
+    add_capacity = "Check whether a quota throttles the consumers. Otherwise, speed up their processing."
     if 0 < consumption.member_count < consumption.partition_count:
         add_capacity += f" You can also add consumers, up to {consumption.partition_count:,}."
     if most < -threshold and lags[-1] < lags[0]:
@@ -334,11 +341,11 @@ def _explain_trend(consumption: Consumption) -> Explanation:
     share = largest.backlog / max(sum(each.backlog for each in consumption.partitions), 1)
     if consumption.partition_count > 1 and share >= SKEW_RATIO:
         return Explanation(
-            "One partition receives records faster than its consumer processes them.",
+            "One partition receives records faster than its consumer reads them.",
             f"{evidence} Partition {largest.partition} has {share:.0%} of the backlog.",
-            "Look for a frequent key in that partition, and check whether its consumer is slower than the others.",
+            "Look for a frequent key in that partition, and check whether its consumer is slow or throttled.",
         )
-    return Explanation("The consumers process records more slowly than they are produced.", evidence, add_capacity)
+    return Explanation("The group reads records more slowly than they are produced.", evidence, add_capacity)
 
 
 def _explain_empty(consumption: Consumption, idle_ms: int) -> Explanation:
@@ -427,7 +434,8 @@ def _explain_stuck(consumption: Consumption, stuck: PartitionLag) -> Explanation
         "The consumer holds the partition but does not commit.",
         evidence,
         "Check its log, its threads and the recent request errors. It may be blocked, fail on a record, be unable to "
-        "fetch, or commit only rarely.",
+        "fetch, have paused the partition, or commit only rarely. A static member that has exited keeps its "
+        "partitions until its session expires.",
     )
 
 
