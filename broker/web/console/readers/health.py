@@ -81,7 +81,7 @@ def check_broker(components: MonitoredComponents) -> Iterator[Finding]:
     yield from _check_remote_tier(components)
     yield from _check_partitions(components)
     if (coordinators := components.get_coordinators()) is not None:
-        yield from _check_coordinators(coordinators)
+        yield from _check_coordinators(coordinators, is_serving=not components.describe_unavailability())
     yield from _check_dead_letters(components)
     yield from _check_background_jobs(components)
     yield from _check_performance(components)
@@ -172,7 +172,8 @@ def _check_partitions(components: MonitoredComponents) -> Iterator[Finding]:
         yield Finding(Problem.BATCHES_RESTORED, message, Visibility.EVERYTHING)
 
 
-def _check_coordinators(coordinators: Coordinators) -> Iterator[Finding]:
+def _check_coordinators(coordinators: Coordinators, *, is_serving: bool) -> Iterator[Finding]:
+    """During an outage of the database, the coordinators count as loading although they read nothing."""
     for coordinator, description in (
         (coordinators.groups, "groups"),
         (coordinators.transactions, "transactional ids"),
@@ -183,7 +184,7 @@ def _check_coordinators(coordinators: Coordinators) -> Iterator[Finding]:
             ("failed", Problem.COORDINATOR_FAILED, f"failed to load; affected {description} are unavailable"),
             ("loading", Problem.COORDINATOR_LOADING, f"still loading; affected {description} must wait"),
         ):
-            if counts[state]:
+            if counts[state] and (is_serving or state == "failed"):
                 message = f"{pluralize(counts[state], 'partition')} of {coordinator.TOPIC} {text}"
                 yield Finding(problem, message, topic=coordinator.TOPIC)
 

@@ -85,6 +85,12 @@ def test_loading_and_failed_coordinator_partitions_are_reported(harness: StatusH
     ]
 
 
+def test_database_outage_is_not_explained_as_loading(harness: StatusHarness) -> None:
+    harness.groups.partitions = Counter(loading=50)
+    harness.context.describe_unavailability = lambda: "no read lease"
+    assert [issue.kind for issue in read_broker_summary(harness.context, HttpUser()).health.issues] == ["not_serving"]
+
+
 def test_stalled_log_dir_moves_are_listed_by_topic(harness: StatusHarness) -> None:
     harness.moves += [fake_move(harness.host, tp=TopicPartition("t", n), last_error="full" * n) for n in range(6)]
     [(level, message)] = read_issues(harness)
