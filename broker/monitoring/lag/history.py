@@ -66,6 +66,8 @@ class Stall(NamedTuple):
     lag: int
     blocker: int | None = None
     """See `EndOffsets.find_blocker`."""
+    is_restarted: bool = False
+    """Whether it follows a stall at the same offset, in which there may have been nothing to read."""
     checkpoint_age_ms: int = 0
     checkpoint_lag: int = 0
     overdue_lag: int = 0
@@ -123,7 +125,7 @@ class TopicLagHistory:
                 total_lag += lag
                 blocker = find_blocker(index, offset)
                 if stall is None or not stall.continues(offset, lag, blocker):
-                    stall = Stall(offset, now_ms, lag, blocker)
+                    stall = Stall(offset, now_ms, lag, blocker, stall is not None and stall.offset == offset)
                 elif now_ms - stall.since_ms >= ACTIVE_MS:
                     self.moving_since_ms, stall = now_ms, stall.advance(lag, now_ms)
                 stalled[index] = stall

@@ -299,12 +299,12 @@ class Application:
             await self._sleep(200, 400)
 
     async def rare_transactions(self) -> None:
-        """Between the transactions, the lag consists of a marker."""
+        """Between the transactions, the lag consists of markers and aborted records."""
         self._is_read_committed, self.rates = True, [0] * len(self.rates)
-        while True:
+        for is_commit in itertools.cycle((True, False)):
             producer = await self._begin_transaction()
             await self._sleep(1, 20)
-            await producer.end(is_commit=True)
+            await producer.end(is_commit=is_commit)
             await self._sleep(150, 250)
 
 

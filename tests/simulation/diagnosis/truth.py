@@ -70,7 +70,10 @@ class Truth:
             return "wrong cause"
         if issue["kind"] in ("group_stuck", "group_abandoned") and not self.planted:
             return "false alarm"
+        if issue["group_id"] and not self.causes:
+            return "false alarm"
         if DESTRUCTIVE_ADVICE.search(issue["next_step"]) and cause != "own files":
             return "destructive advice"
-        self.named.add(cause)
+        if issue["kind"] != "long_transaction":  # it does not explain the group's problem
+            self.named.add(cause)
         return None if evidence or cause == UNKNOWN or issue["kind"] == "long_transaction" else "no evidence"

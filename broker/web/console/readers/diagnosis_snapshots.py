@@ -240,10 +240,12 @@ class ConsumptionReader:
         for (group_id, topic), partitions in lags.items():
             series = self._components.lag_history.topics(group_id).get(topic)
             async for index, each in sliced(enumerate(partitions), self._time_slice):
-                if each.stalled_ms and series and (stall := series.stalled.get(each.partition)):
+                if series and (stall := series.stalled.get(each.partition)) and stall.offset == each.offset:
+                    is_restarted = stall.is_restarted or each.stalled_ms < self._now_ms - stall.since_ms
+                    is_new = is_restarted and each.stalled_ms < ACTIVE_MS  # `lag_seconds` may be a marker's age
                     next_offset = self._next_records.get(Position(topic, each.partition, each.offset))
                     skipped_count = 1 if next_offset is None else next_offset - each.offset
-                    if skipped_count >= (stall.overdue_lag or stall.lag):
+                    if is_new or skipped_count >= (stall.overdue_lag or stall.lag):
                         partitions[index] = each._replace(may_be_marker=True)
 
     async def _add_causes(self, consumption: Consumption, group: AnyGroup, stuck: PartitionLag) -> Consumption:

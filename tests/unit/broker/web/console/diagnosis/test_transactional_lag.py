@@ -25,6 +25,7 @@ from tests.support.console import StatusHarness
     [
         ("send:1 send:2 commit:1 commit:2 wait", 2, None),
         ("send:1 commit:1 send:1 send:2 abort:1 abort:2 wait", 1, None),
+        ("send:1 commit:1 wait send:1 commit:1", 1, None),
         ("send:1 abort:1 wait send:1", 0, None),
         ("send:1 abort:1 wait send:1 commit:1", 0, None),
         ("send:1 abort:1 wait send:1 commit:1 wait", 0, "consumer"),
