@@ -164,7 +164,9 @@ async def _apply(page: PageContext, form: Form, deletions: Sequence[Deletion]) -
     for node_id, offsets in by_leader.items():
         logged = ",".join(f"{tp.partition}:{offsets[tp]}" for tp in list(offsets)[:MAX_LOGGED_OFFSETS])
         try:
-            check_topic_id(form, await _describe_topic_id(page, node_id))  # DeleteRecords has only the name
+            # DeleteRecords has only the topic's name. A request that will be denied must not cause a metadata refresh.
+            topic_id = await _describe_topic_id(page, node_id) if is_authorized else require_topic(page).topic_id
+            check_topic_id(form, topic_id)
             await send_action(
                 page,
                 "delete_records",
