@@ -143,12 +143,13 @@ class TopicLagHistory:
 class _GroupHistory:
     """Each topic has one sample for each of the last entries of `times_ms`."""
 
-    __slots__ = ("member_counts", "membership_hash", "times_ms", "topics")
+    __slots__ = ("member_counts", "membership_hash", "resumed_ms", "times_ms", "topics")
 
     def __init__(self) -> None:
         self.times_ms = array("q")
         self.member_counts = array("I")
         self.membership_hash: int | None = None
+        self.resumed_ms = 0  # the end of the latest gap or outage
         self.topics: dict[str, TopicLagHistory] = {}
 
     def has_gap(self, now_ms: int) -> bool:
@@ -166,6 +167,8 @@ class _GroupHistory:
         has_gap, membership_hash = self.has_gap(now_ms), _hash_membership(group)
         is_interrupted = has_gap or not is_serving or membership_hash != self.membership_hash
         self.membership_hash = membership_hash
+        if has_gap or not is_serving:
+            self.resumed_ms = now_ms
         self.times_ms.append(now_ms)
         self.member_counts.append(len(group.members))
         del self.times_ms[:-MAX_SAMPLES], self.member_counts[:-MAX_SAMPLES]
@@ -283,6 +286,10 @@ class LagHistory:
     def is_current(self, group_id: str) -> bool:
         """Return whether the samples of the group `group_id` reach the present without a gap."""
         return group_id in self._groups and not self._groups[group_id].has_gap(self._clock.now_ms())
+
+    def has_served_since(self, group_id: str, time_ms: int) -> bool:
+        """Return whether the group `group_id` has been sampled since `time_ms` without a gap or an outage."""
+        return group_id in self._groups and self._groups[group_id].resumed_ms <= time_ms
 
     def has_same_members(self, group: AnyGroup) -> bool:
         """Return whether the members and the state of `group` are those of its latest sample."""

@@ -149,6 +149,7 @@ class Consumption(NamedTuple):
         is_rebalancing: Whether the first stuck partition waits for a new assignment.
         is_ready: False for a streams group in the state NotReady, which explains its lag.
         is_unassigned: Whether it is known that no member owns the first stuck partition.
+        has_waiting_record: False if the log of that partition could not be checked for markers and aborted records.
         error: The most frequent recent error of the group's clients.
     """
 
@@ -168,6 +169,7 @@ class Consumption(NamedTuple):
     is_rebalancing: bool = False
     is_ready: bool = True
     is_unassigned: bool = False
+    has_waiting_record: bool = True
     error: RecentError | None = None
 
     def report(self, problem: Problem, predicate: str, explanation: Explanation) -> Finding:
@@ -423,6 +425,9 @@ def _explain_stuck(consumption: Consumption, stuck: PartitionLag) -> Explanation
     if stuck.owner is None:
         return Explanation(unknown("The coordinator cannot tell which consumer reads the partition."), last_commit)
     evidence = f"The member {stuck.owner} has owned the partition for at least {observed}. {last_commit}"
+    if not consumption.has_waiting_record:
+        hint = "The consumer may be blocked, or the lag may be only transaction markers and aborted records."
+        return Explanation(unknown(hint), evidence, "Open the records from that offset, and read the consumer's log.")
     if is_committing:
         return Explanation(
             "The consumer keeps committing the same offset, and does not get past that record.",

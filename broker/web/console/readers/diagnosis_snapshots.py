@@ -216,8 +216,10 @@ class ConsumptionReader:
         return lags
 
     def _read_recent_lags(self, group_id: str, topic: str) -> Sequence[float]:
-        """Return the samples that cover the last STUCK_MS, or none if the history is shorter."""
+        """Return the samples that cover the last STUCK_MS, or none if the history is shorter or interrupted."""
         history = self._components.lag_history
+        if not history.has_served_since(group_id, self._now_ms - STUCK_MS):
+            return ()
         series = history.topics(group_id).get(topic)
         count = history.count_samples_since(group_id, self._now_ms - STUCK_MS) + 1
         return () if series is None or len(series.lags) < count else series.lags[-count:]
@@ -270,6 +272,7 @@ class ConsumptionReader:
             is_rebalancing=state in (ClassicGroupState.PREPARING_REBALANCE, ClassicGroupState.COMPLETING_REBALANCE)
             or (owner is None and state in (ConsumerGroupState.ASSIGNING, ConsumerGroupState.RECONCILING)),
             is_unassigned=is_unassigned,
+            has_waiting_record=next_offset is not None,
             error=self._find_error(group, tp.topic, detailed),
         )
 

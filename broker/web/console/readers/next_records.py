@@ -26,9 +26,11 @@ from odradek.broker.security.acl import PRINCIPAL_WITHOUT_ACLS
 from odradek.broker.web.console.peer_calls import decode_reply, send_call
 from odradek.broker.web.server import HttpError, HttpUser
 from odradek.storage.errors import CorruptRecord, LogClosed, StorageFailure
+from odradek.storage.log.partition_log import PartitionLog
 
 MAX_LOOKUPS = 200
 """Per diagnosis. The following ones continue with the remaining positions."""
+MAX_REMOTE_MARKERS = 20
 CACHE_S = 10.0
 SCAN_TIME_S = 0.75
 TIMEOUT_S = 1.5
@@ -102,19 +104,32 @@ async def read_next_records(
         offsets: The offsets.
 
     Returns:
-        The resulting offsets, or None where the local log cannot be read. The list ends early after SCAN_TIME_S.
+        The resulting offsets, or None where the local log does not show them. The list ends early after SCAN_TIME_S.
     """
     found: list[int | None] = []
     deadline_s = loop_time_s() + SCAN_TIME_S
     for topic, index, offset in islice(zip(topics, indexes, offsets, strict=False), MAX_LOOKUPS):
         partition, next_offset = components.partitions.find((topic, index)), None
-        if partition is not None and (log := partition.log).local_log_start_offset <= offset < log.log_end_offset:
+        if partition is not None and offset < (log := partition.log).log_end_offset:
             with suppress(LogClosed, StorageFailure, CorruptRecord):  # fetches report these faults
-                lookup = log.plan_next_record_lookup(offset)
+                start_offset = max(offset, log.local_log_start_offset)
+                lookup = log.plan_next_record_lookup(start_offset)
                 run = partial(components.executors.run_io, os.path.dirname(log.path), lookup.run)
                 result = await unless_stalled(run, log.disk)
-                next_offset = result if log.is_search_valid(lookup) else None
+                if log.is_search_valid(lookup):
+                    next_offset = result if start_offset == offset else _estimate_remote(log, offset, result)
         found.append(next_offset)
         if loop_time_s() >= deadline_s:
             break
     return found
+
+
+def _estimate_remote(log: PartitionLog, offset: int, next_local_offset: int) -> int | None:
+    """Estimate the next record for an offset in the remote tier, which is not read."""
+    stable_offset = log.offsets.last_stable_offset
+    if offset <= stable_offset < log.local_log_start_offset:
+        return None
+    is_short = log.local_log_start_offset - offset <= MAX_REMOTE_MARKERS
+    if is_short and any(entry.coordinator_epoch >= 0 for entry in log.active_producers()):
+        return next_local_offset if next_local_offset != stable_offset or stable_offset == log.high_watermark else None
+    return offset if next_local_offset < stable_offset else None  # a later record is waiting in any case

@@ -52,6 +52,7 @@ CASES: dict[str, tuple[dict[str, Any], dict[str, Any], str | None]] = {
     "no members": ({"stalled_ms": 6 * MINUTE}, EMPTY, "GROUP_ABANDONED stopped"),
     "cannot join": ({"stalled_ms": 6 * MINUTE}, {**EMPTY, "error": ERROR}, "GROUP_ABANDONED AUTHORIZATION"),
     "no commits": (STUCK, {}, "GROUP_STUCK app-1 10.0.0.1 holds"),
+    "log not checked": (STUCK, {"has_waiting_record": False}, "GROUP_STUCK markers known"),
     "same commit": ({**STUCK, "commit_age_ms": 0}, {}, "GROUP_STUCK app-1 keeps"),
     "standalone": (
         {**STUCK, "commit_age_ms": 0, "owner": None},
