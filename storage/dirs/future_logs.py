@@ -74,7 +74,7 @@ class FutureLogManager:
             raise current_log.disk.unavailable_error()
         path = os.path.join(log_dir.path, self._renamer.unique_dir_name(tp, FUTURE_DIR_SUFFIX))
         create = partial(
-            self._log_factory.create_empty_log, path, tp, config, current_log.topic_id, current_log.log_start_offset
+            self._log_factory.create_future_log, path, tp, config, current_log.topic_id, current_log.log_start_offset
         )
         run = partial(self._create, create, tp, path, log_dir, self._unsynced_drops.get(tp))
         return FutureLogCreation(current_log, log_dir, run)

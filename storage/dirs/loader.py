@@ -415,12 +415,18 @@ class LogFactory:
                 self._fs.rename(path, os.path.join(os.path.dirname(path), name))
         except OSError as error:
             raise to_storage_failure("create", error, path) from error
-        return self.create_empty_log(path, tp, config, topic_id, start_offset)
+        return self._create(path, tp, config, topic_id, start_offset)
 
-    def create_empty_log(
+    def _create(
+        self, path: str, tp: TopicPartition, config: LogConfig, topic_id: bytes | None, start_offset: int
+    ) -> PartitionLog:
+        parameters = LoadParameters(log_start_offset=start_offset, had_clean_shutdown=True)
+        return self._open(path, tp, config, parameters, topic_id=topic_id)
+
+    def create_future_log(
         self, path: str, tp: TopicPartition, config: LogConfig, topic_id: bytes | None, log_start_offset: int
     ) -> PartitionLog:
-        """Create an empty log, such as a future log, at a path. Raises StorageFailure on I/O errors."""
+        """Create an empty future log. Raises StorageFailure on I/O errors."""
         parameters = LoadParameters(log_start_offset=log_start_offset, had_clean_shutdown=True)
         return self._open(path, tp, config, parameters, topic_id=topic_id)
 
