@@ -114,7 +114,7 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
 
 
 def _rank(item: pytest.Item) -> int:
-    suite = item.path.relative_to(Path(__file__).parent).parts[0]
+    suite = item.nodeid.removeprefix("tests/").partition("/")[0]
     return SUITE_ORDER.index(suite) if suite in SUITE_ORDER else 0
 
 

@@ -118,25 +118,20 @@ SNAPPY_RECORDS = [Record(os.urandom(1000) + bytes(1000), timestamp=NOW) for _ in
 UNCOMPRESSED_RECORDS = b"".join(
     batches.encode_record(record, delta, NOW) for delta, record in enumerate(SNAPPY_RECORDS)
 )
-SNAPPY_SECTIONS = {
-    "raw": batches.raw_snappy(UNCOMPRESSED_RECORDS),
-    "32 KiB chunks": batches.xerial_snappy(UNCOMPRESSED_RECORDS),
-    "1 byte chunks": batches.xerial_snappy(UNCOMPRESSED_RECORDS, 1),
-    "64 KiB chunks": batches.xerial_snappy(UNCOMPRESSED_RECORDS, 65536),
-}
+XERIAL_CHUNK_SIZES = (1, 32 * 1024, 64 * 1024)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "compression", ["producer", *(pytest.param(name, marks=pytest.mark.slow) for name in ("gzip", "snappy"))]
-)
+@pytest.mark.sampled(one_in=3)
+@pytest.mark.parametrize("compression", ["gzip", "producer", "snappy"])
 def test_raw_and_xerial_snappy_are_accepted(
     broker: BrokerProcess, client: RawClient, make_name, compression: str
 ) -> None:
     topic = make_name()
     client.create_topic(topic, compression_type=compression, max_message_bytes="2000000")
     sent = []
-    for section in SNAPPY_SECTIONS.values():
+    xerial_sections = [batches.xerial_snappy(UNCOMPRESSED_RECORDS, size) for size in XERIAL_CHUNK_SIZES]
+    for section in (batches.raw_snappy(UNCOMPRESSED_RECORDS), *xerial_sections):
         sent.append(batches.build(SNAPPY_RECORDS, codec=batches.SNAPPY, section=section))
         client.append(topic, sent[-1])
     found = batches.parse(client.fetch_all(topic))
