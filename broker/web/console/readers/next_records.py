@@ -55,6 +55,7 @@ class NextRecords:
 
     def __init__(self) -> None:
         self._results: dict[Position, _Result] = {}
+        self._local_read: asyncio.Task[list[int | None]] | None = None
 
     def get(self, position: Position) -> int | None:
         """Return the offset of the next record at or after `position`, or None if it is unknown."""
@@ -78,7 +79,12 @@ class NextRecords:
             with suppress(HttpError, TimeoutError):  # an earlier release does not have the reader
                 async with timeout(TIMEOUT_S):
                     if leader == components.config.node_id:
-                        found = await read_next_records(components, user, *args)
+                        # Disk I/O cannot be cancelled, so the read needs a task that can outlive the timeout.
+                        if self._local_read is not None and not self._local_read.done():
+                            return
+                        read = read_next_records(components, user, *args)
+                        self._local_read = components.console_tasks.spawn("next-records", read)
+                        found = await asyncio.shield(self._local_read)
                     else:
                         reply = await send_call(components, user, leader, read_next_records, *args)
                         found = decode_reply(read_next_records, reply)

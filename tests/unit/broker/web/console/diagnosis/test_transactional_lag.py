@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections import Counter
 from pathlib import Path
+from threading import Event
+from unittest.mock import Mock
 
 import pytest
 
@@ -14,6 +17,7 @@ from odradek.broker.web.console.readers.diagnosis import diagnose
 from odradek.broker.web.server import HttpUser
 from odradek.protocol.records.builder import build_batch
 from odradek.protocol.records.control import build_marker
+from odradek.storage.log.next_record import NextRecordLookup
 from odradek.storage.producers.verification import VERIFICATION_DISABLED
 from odradek.storage.types import AppendOrigin
 from tests.support.clocks import NOW_MS
@@ -61,3 +65,24 @@ async def test_only_a_waiting_record_makes_a_group_stuck(
     assert ["transaction" if "open transaction" in each else "consumer" for each in causes] == [expected] * bool(
         expected
     )
+
+
+async def test_slow_disk_neither_blocks_the_diagnosis_nor_accumulates_reads(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    harness, group, disk_responds = StatusHarness(tmp_path), ConsumerGroup("g"), Event()
+    monkeypatch.setattr(NextRecordLookup, "run", run := Mock(side_effect=disk_responds.wait))
+    monkeypatch.setattr(next_records, "TIMEOUT_S", 0.01)
+    monkeypatch.setattr(next_records, "CACHE_S", 0)
+    harness.host.create("t").append(build_batch([(None, b"x")] * 2, timestamp=NOW_MS))
+    group.members["m"] = ConsumerGroupMember("m")
+    harness.groups.add(group, {"t": {0: 0}})
+    try:
+        for _ in range(2):
+            await harness.observe(180_000)
+            issues = await asyncio.wait_for(diagnose(harness.context, HttpUser()), 30)
+            assert "g" in [issue.group_id for issue in issues]
+    finally:
+        disk_responds.set()
+        await harness.context.console_tasks.close()
+    assert run.call_count == 1
