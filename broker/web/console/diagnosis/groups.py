@@ -72,7 +72,7 @@ _DEPARTURE_ADVICE = {
     ),
     "left": (
         "Members have repeatedly left the group.",
-        "Check whether they restart, are created for each task, or exceed max.poll.interval.ms.",
+        "Check whether they restart, run on a schedule, are created for each task, or exceed max.poll.interval.ms.",
     ),
 }
 """The cause and the next step by the first word of the reason for a rebalance."""
@@ -267,7 +267,8 @@ def _describe_lag(partitions: Sequence[PartitionLag]) -> str:
 def _report_loss(consumption: Consumption, lost: Sequence[PartitionLag]) -> Finding:
     count = sum(each.log_start_offset - each.offset for each in lost)
     evidence = f"Its offset {lost[0].offset:,} is below the log start offset {lost[0].log_start_offset:,}."
-    verb, explanation = "has missed", Explanation(evidence=evidence)
+    caveat = "The count includes any transaction markers and aborted records."
+    verb, explanation = "has missed", Explanation(evidence=f"{evidence} {caveat}")
     if consumption.member_count or count == len(lost):
         hint = "The deleted offsets may have been unread, read but not yet committed, or only transaction markers."
         next_step = "If the logs of the consumers show an offset reset, increase the topic's retention."
@@ -364,7 +365,11 @@ def _explain_empty(consumption: Consumption, idle_ms: int) -> Explanation:
     if consumption.is_simple:
         hint = "A consumer that assigns partitions itself is not a member, so it may be either stopped or blocked."
         return Explanation(unknown(hint), evidence, "Check that the application is running, and read its log.")
-    return Explanation("The group is stopped.", evidence)
+    return Explanation(
+        "No consumer is in the group. This happens when the application is stopped, is between scheduled runs, cannot "
+        "reach the broker, or has exceeded max.poll.interval.ms.",
+        evidence,
+    )
 
 
 def _explain_restarts(consumption: Consumption) -> Explanation | None:
@@ -383,9 +388,10 @@ def _explain_stuck(consumption: Consumption, stuck: PartitionLag) -> Explanation
     if (blocker := stuck.blocker) is not None:
         producer = "" if blocker.producer_id is None else f" of producer id {blocker.producer_id}"
         return Explanation(
-            "An open transaction blocks consumers with isolation.level=read_committed.",
+            "An open transaction blocks the group if its consumers use isolation.level=read_committed.",
             f"A transaction{producer} holds the last stable offset of partition {stuck.partition} at "
-            f"{blocker.first_offset:,}, and the group has stopped at {stuck.offset:,}.",
+            f"{blocker.first_offset:,}, and the group has stopped at {stuck.offset:,}. The coordinator does not "
+            "know the isolation level. With read_uncommitted, the group has stopped for another reason.",
             "The producer writes to the mirror's source. Check the transaction there, and the lag of the mirror."
             if blocker.is_mirrored
             else "Check why the producer does not end it. After 5 minutes, the transaction gets its own warning.",
@@ -430,17 +436,17 @@ def _explain_stuck(consumption: Consumption, stuck: PartitionLag) -> Explanation
         return Explanation(unknown(hint), evidence, "Open the records from that offset, and read the consumer's log.")
     if is_committing:
         return Explanation(
-            "The consumer keeps committing the same offset, and does not get past that record.",
+            "The consumer keeps committing the same offset.",
             evidence,
             "Read its log and the recent request errors. It may fail on the record, be unable to fetch it, or have "
             "paused the partition.",
         )
     return Explanation(
-        "The consumer holds the partition but does not commit.",
+        "The consumer holds the partition but does not commit, or commits less often than every 2 minutes.",
         evidence,
         "Check its log, its threads and the recent request errors. It may be blocked, fail on a record, be unable to "
-        "fetch, have paused the partition, or commit only rarely. A static member that has exited keeps its "
-        "partitions until its session expires.",
+        "fetch, or have paused the partition. A static member that has exited keeps its partitions until its session "
+        "expires.",
     )
 
 

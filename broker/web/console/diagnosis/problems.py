@@ -176,16 +176,16 @@ class Problem(Enum):
         "",
         unknown(
             "Its members may be stuck on their first record, never commit, or wait for new records because "
-            "auto.offset.reset is latest."
+            "auto.offset.reset is latest. With read_committed, they also have nothing to read if all records belong to "
+            "aborted or open transactions."
         ),
         "Read the logs of the consumers. To read the existing records, set auto.offset.reset=earliest.",
     )
     GROUP_ABANDONED = ProblemType(
         _WARNING,
         "GroupLost",
-        unknown("The group counts as stopped after 75 seconds without members and commits."),
-        "Start the application. If it is running, read its log: a consumer also leaves its group when it exceeds "
-        "max.poll.interval.ms.",
+        unknown("The coordinator must first observe 75 seconds without members and commits."),
+        "Start the application, unless it runs on a schedule. If it is running, read its log.",
     )
     GROUP_BEHIND = ProblemType(
         _WARNING,

@@ -49,7 +49,7 @@ CASES: dict[str, tuple[dict[str, Any], dict[str, Any], str | None]] = {
     "retired": ({"stalled_ms": 2e8, "log_start_offset": 50}, {"member_count": 0, "idle_ms": 2e8}, None),
     "recent marker": ({**STUCK, "lag": 1, "may_be_marker": True, "lag_seconds": 400}, {"recent_lags": [1]}, None),
     "old marker": ({"stalled_ms": 15 * MINUTE, "may_be_marker": True}, EMPTY, "GROUP_STUCK marker known"),
-    "no members": ({"stalled_ms": 6 * MINUTE}, EMPTY, "GROUP_ABANDONED stopped"),
+    "no members": ({"stalled_ms": 6 * MINUTE}, EMPTY, "GROUP_ABANDONED stopped scheduled max.poll.interval.ms"),
     "cannot join": ({"stalled_ms": 6 * MINUTE}, {**EMPTY, "error": ERROR}, "GROUP_ABANDONED AUTHORIZATION"),
     "no commits": (STUCK, {}, "GROUP_STUCK app-1 10.0.0.1 holds"),
     "log not checked": (STUCK, {"has_waiting_record": False}, "GROUP_STUCK markers known"),
