@@ -43,6 +43,7 @@ PARALLEL := -n $(WORKERS)
 EXTENDED := slow or jvm or browser or image or external
 PURE_FILES := $$(grep -rl --include='*.py' mark.pure tests)
 # The part of `make test-cluster` that `make test-extended` includes: every client, groups and transactions.
+# It uses fewer workers, because each one starts its own cluster.
 CLUSTER_SAMPLE := $(foreach name,aiokafka confluent_kafka java_tools java_transactions kafka_python kcat \
 	verifiable_clients,tests/conformance/test_$(name).py) \
 	'tests/conformance/test_secure_clients.py::test_round_trip[franz-go-SCRAM-SHA-256]'
@@ -126,8 +127,9 @@ $(PROJECT_STAMP): $(RUNTIME_STAMP) pyproject.toml
 	@$(BIN)/python -m compileall -q $(PACKAGES)
 	@touch $@
 
+# Most modules of the tools are never imported, so their bytecode is created on demand.
 $(DEV_STAMP): $(PROJECT_STAMP) requirements-dev.lock
-	@$(PIP) install --quiet --no-deps -r requirements-dev.lock
+	@$(PIP) install --quiet --no-deps --no-compile -r requirements-dev.lock
 	@touch $@
 
 $(BENCH_STAMP): requirements-bench.lock | dev
@@ -229,7 +231,7 @@ record-migrations:
 		> ../../../tests/unit/broker/cluster/migrations.sha256
 
 test-extended: setup dev jvm
-	ODRADEK_TEST_BROKER=cluster $(PYTEST) $(PARALLEL) $(CLUSTER_SAMPLE)
+	ODRADEK_TEST_BROKER=cluster $(PYTEST) -n 3 $(CLUSTER_SAMPLE)
 	ODRADEK_PURE=1 $(PYTEST) -m "pure and ($(EXTENDED))" $(PURE_FILES)
 	$(PYTEST) $(PARALLEL) --durations=40 -m "not pure and ($(EXTENDED))" tests
 

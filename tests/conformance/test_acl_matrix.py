@@ -50,6 +50,7 @@ def run_matrix(node: MatrixNode, listener: str, api: str) -> dict[str, object]:
     return results
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(("listener", "api"), [key for key in ROUTES if key not in UNIMPLEMENTED_IN_KAFKA])
 def test_responses_match_kafka(nodes: tuple[MatrixNode, MatrixNode], listener: str, api: str) -> None:
     ours, kafka = (run_matrix(node, listener, api) for node in nodes)

@@ -46,6 +46,7 @@ def test_pytest_fixture_example(tmp_path: Path, conftest: str, example: str):
     assert "1 passed" in result.stdout
 
 
+@pytest.mark.full
 @pytest.mark.slow
 def test_examples_folder_and_helper_examples(tmp_path: Path):
     shutil.copytree(ROOT / "examples", tmp_path, dirs_exist_ok=True, ignore=shutil.ignore_patterns("__pycache__"))

@@ -24,6 +24,8 @@ from tests.support.groups import RawClassicMember, find_coordinator
 from tests.support.process_exit import wait_for_exit
 from tests.support.raw_client import RawClient
 
+pytestmark = pytest.mark.sampled(one_in=2)
+
 both_modes = pytest.mark.parametrize("in_process", [False, True], ids=["child", "in process"])
 RUN_TIMEOUT_S = 60
 

@@ -33,6 +33,7 @@ def prepare_secure_broker(terminal: Terminal) -> str:
     return serve
 
 
+@pytest.mark.full
 def test_secure(terminal: Terminal, kcat: str):
     *_, grant, cli, librdkafka, set_password, start_open = code_blocks("how-to/secure")
     terminal.save("example.py", *code_blocks("how-to/secure", "python"))

@@ -137,6 +137,7 @@ def append(path: Path, numbers: range) -> None:
         file.write("".join(f"{line}\n" for line in lines(numbers)))
 
 
+@pytest.mark.full
 def test_standalone_worker_copies_file_across_restarts(
     broker_factory: BrokerFactory, start: StartWorker, tmp_path: Path, unique: str
 ) -> None:

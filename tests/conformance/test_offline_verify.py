@@ -59,6 +59,7 @@ def test_odradek_files_have_no_findings(odradek_files: Path, capsys: pytest.Capt
     assert report[-1]["records"] > 1000
 
 
+@pytest.mark.full
 @pytest.mark.jvm
 def test_kafka_files_have_no_findings(kafka_files: Path, capsys: pytest.CaptureFixture[str]) -> None:
     status, report = verify(capsys, *disks(kafka_files))

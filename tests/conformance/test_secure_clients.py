@@ -96,6 +96,7 @@ def test_round_trip(client: Client, mechanism: str, secure_broker: SecureBroker,
     assert re.search(rf"{unique} +0 +3 +3 +0 ", committed), committed
 
 
+@pytest.mark.sampled(one_in=3)
 @pytest.mark.parametrize("mechanism", MECHANISMS)
 def test_wrong_credentials(
     client: Client,
@@ -121,6 +122,7 @@ def test_wrong_credentials(
     assert secure_broker.run_as_admin("get-offsets", "--topic", unique) == f"{unique}:0:0\n"
 
 
+@pytest.mark.sampled(one_in=3)
 @pytest.mark.parametrize("mechanism", PASSWORD_MECHANISMS[:2])
 def test_special_characters(client: Client, mechanism: str, secure_broker: SecureBroker, unique: str):
     for index, user in enumerate(SPECIAL_USERS):

@@ -20,6 +20,8 @@ from tests.support.streams_application import COMMITTED, PARTITIONS, RECORDS, St
 from tests.support.sweeps import sized
 from tests.support.tool_host import CommandResult, ToolHost
 
+pytestmark = pytest.mark.full
+
 SCRIPTS = {"streams-groups": "kafka-streams-groups", "groups": "kafka-consumer-groups"}
 # <g> is the group, and the prefix of its topics.
 RUNNING_COMMANDS = """

@@ -40,6 +40,8 @@ from tests.support.sim.rng import SeededRng
 from tests.support.sweeps import sampled, sized
 from tests.support.transactions import without_aborted
 
+pytestmark = pytest.mark.slow
+
 SEED = 18
 QUICK_STRIDE = sized(23, full=11)
 DECODERS = ("--deep-iteration", "--offsets-decoder", "--transaction-log-decoder", "--cluster-metadata-decoder")
@@ -156,7 +158,7 @@ def run_sweep(original: Image, root: Path, stride: int) -> Sweep:
     return sweep
 
 
-@pytest.mark.parametrize("shutdown", [pytest.param("clean", marks=pytest.mark.slow), "unclean"])
+@pytest.mark.parametrize("shutdown", [pytest.param("clean", marks=pytest.mark.full), "unclean"])
 def test_sampled_damage_loses_no_intact_batch(images: dict[str, Image], shutdown: str, tmp_path: Path) -> None:
     run_sweep(images[shutdown], tmp_path / "data", QUICK_STRIDE)
 

@@ -31,6 +31,7 @@ from tests.support.sweeps import sampled
 from tests.support.transactional_producer import RawProducer
 
 pytestmark = [
+    pytest.mark.sampled(one_in=2),
     pytest.mark.slow,
     pytest.mark.skipif(sys.platform != "linux" or is_reference_run(), reason="patches Odradek through /proc"),
 ]

@@ -271,6 +271,7 @@ def crash_at_each_call(
                 raise AssertionError(f"SEED={seed} crash_at={crash_at} of {baseline.fs.calls}, {choice=}") from error
 
 
+@pytest.mark.sampled(one_in=3)
 @pytest.mark.parametrize("script", SCRIPTS)
 @pytest.mark.slow
 def test_crash_during_move_leaves_one_complete_log(tmp_path, seed, script):

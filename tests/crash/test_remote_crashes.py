@@ -565,6 +565,7 @@ class KillStepBroker(BrokerProcess):
         return [sys.executable, "-m", "tests.crash.remote_steps", "serve", str(self.properties_path)]
 
 
+@pytest.mark.sampled(one_in=2)
 @pytest.mark.parametrize("step", sampled(STEPS, one_in=5))
 def test_sigkill_at_each_step(tmp_path: Path, step: str):
     properties, history = tiered_properties(tmp_path / "store") | PROPERTIES, History()

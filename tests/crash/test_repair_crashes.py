@@ -51,6 +51,8 @@ from tests.support.sim.logs import append, append_marker
 from tests.support.sweeps import sized
 from tests.support.transactions import is_abort, marker, read_committed
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def damaged(images: dict[str, Image]) -> Image:
@@ -233,7 +235,6 @@ def test_corrupt_only_snapshot_makes_no_log_a_stray_log(images: dict[str, Image]
     assert replay_metadata(PosixFileSystem(), str(root / METADATA), "").image.features["metadata.version"] == 29
 
 
-@pytest.mark.slow
 def test_repair_resumes_after_a_power_failure(damaged: Image, tmp_path: Path) -> None:
     def run(crash_at: int | None) -> tuple[Path, bool]:
         fs = CrashFS(str(write_image(tmp_path / "data", damaged)), crash_at=crash_at)

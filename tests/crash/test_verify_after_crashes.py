@@ -37,6 +37,7 @@ def weights_without(steps: Sequence[Any], weights: Mapping[Any, float]) -> dict[
     }
 
 
+@pytest.mark.sampled(one_in=2)
 @pytest.mark.parametrize(
     "simulate",
     [

@@ -12,6 +12,8 @@ from tests.support.broker import BrokerProcess
 from tests.support.disk import START, active_base_offset, partition_dir, wait_until_cleaned
 from tests.support.raw_client import RawClient, eventually
 
+pytestmark = pytest.mark.slow
+
 PROPERTIES = {
     "log.initial.task.delay.ms": "100",
     "log.retention.check.interval.ms": "200",
@@ -154,7 +156,6 @@ def _old_record_is_retained(client: RawClient, topic: str) -> bool:
     return True
 
 
-@pytest.mark.slow
 def test_switching_policy_during_compaction(broker: BrokerProcess, client: RawClient, make_name) -> None:
     """The log stays readable if the policy changes repeatedly while the cleaner is running."""
     topic = make_name()

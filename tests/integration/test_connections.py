@@ -234,6 +234,7 @@ def _measure_background_latency(connection: RawClient, topic: str) -> Iterator[l
     thread.join()
 
 
+@pytest.mark.sampled(one_in=4)
 @pytest.mark.slow
 @pytest.mark.parametrize("codec", [batches.GZIP, batches.ZSTD], ids=["gzip", "zstd"])
 @pytest.mark.parametrize("compression", ["producer", "uncompressed"])

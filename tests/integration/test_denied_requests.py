@@ -42,6 +42,8 @@ from tests.support.http_client import basic
 from tests.support.offsets import commit
 from tests.support.raw_client import RawClient, eventually
 
+pytestmark = pytest.mark.slow
+
 PASSWORD = "password"
 GRANTS = {"nobody": None, "owner": AclOperation.ALL, "observer": AclOperation.DESCRIBE}
 """Each user's only ACL, which is for TOPIC and EMPTY_GROUP."""

@@ -33,7 +33,7 @@ from tests.support.sasl import plain_jaas_config
 from tests.support.tls_records import RecordEncoder
 from tests.support.tokens import TokenIssuer
 
-pytestmark = pytest.mark.skipif(is_reference_run(), reason="Apache Kafka has no HTTP server")
+pytestmark = [pytest.mark.slow, pytest.mark.skipif(is_reference_run(), reason="Apache Kafka has no HTTP server")]
 
 AUTHORIZER = "org.apache.kafka.metadata.authorizer.StandardAuthorizer"
 PASSWORDS = {"admin": "admin-secret", "ann": "ann-secret", "prometheus": "prometheus-secret"}

@@ -14,7 +14,7 @@ from tests.support.broker import BrokerFactory, BrokerProcess, is_reference_run
 from tests.support.large_requests import array_paths, build_request, counts_along, exchange, to_frame
 from tests.support.raw_client import RawClient, eventually
 
-pytestmark = pytest.mark.skipif(is_reference_run(), reason="Kafka has no such limits")
+pytestmark = [pytest.mark.slow, pytest.mark.skipif(is_reference_run(), reason="Kafka has no such limits")]
 
 MAX_ELEMENTS = MAX_INLINE_ELEMENTS + 100
 MAX_RESPONSE_BYTES = 1_000_000
@@ -36,7 +36,6 @@ def peer(limited: BrokerProcess) -> Iterator[RawClient]:
         yield client
 
 
-@pytest.mark.slow
 def test_every_api_accepts_the_limit_and_no_more(peer: RawClient) -> None:
     for key, (_, version) in peer.versions().items():
         message_type = REQUESTS[ApiKey(key)]

@@ -29,6 +29,8 @@ from tests.support.offsets import commit, fetch_committed
 from tests.support.raw_client import RawClient, eventually
 from tests.support.traffic import traffic
 
+pytestmark = pytest.mark.slow
+
 PROPERTIES = {
     "log.initial.task.delay.ms": "0",
     "log.retention.ms": "-1",
@@ -60,7 +62,6 @@ def start_broker(broker_factory: BrokerFactory, *directories: Path) -> BrokerPro
     ],
     ids=["preallocated", "flushed on every append", "many segments", "recompressed"],
 )
-@pytest.mark.slow
 def test_repeated_moves_under_load(broker_factory: BrokerFactory, tmp_path: Path, configs: dict[str, str]) -> None:
     a, b = new_directories(tmp_path, 2)
     broker = start_broker(broker_factory, a, b)

@@ -36,6 +36,8 @@ from tests.support.log_dirs import (
 from tests.support.raw_client import RawClient, eventually
 from tests.support.traffic import traffic
 
+pytestmark = pytest.mark.slow
+
 PROPERTIES = {
     "log.initial.task.delay.ms": "0",
     "log.retention.check.interval.ms": "200",
@@ -96,7 +98,6 @@ def wait_for_copy_progress(client: RawClient, directory: Path, topic: str) -> li
     return lags
 
 
-@pytest.mark.slow
 def test_partition_moves_under_load(broker_factory: BrokerFactory, tmp_path: Path) -> None:
     a, b = new_directories(tmp_path, 2)
     broker = start_broker(broker_factory, a, b)
@@ -155,7 +156,6 @@ def _roll(client: RawClient, topic: str, after: int) -> None:
     client.append(topic, batches.build([Record(b"roll", b"roll", timestamp=1_700_000_000_000 + after)]))
 
 
-@pytest.mark.slow
 def test_compaction_continues_after_move(broker_factory: BrokerFactory, tmp_path: Path) -> None:
     a, b = new_directories(tmp_path, 2)
     broker = start_broker(broker_factory, a, b, is_pure=True)

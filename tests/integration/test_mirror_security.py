@@ -13,7 +13,7 @@ from tests.support.raw_client import eventually
 from tests.support.secure_broker import MUTUAL_TLS, PASSWORDS, SecureBroker
 from tests.support.streams_groups import RawStreamsMember, subtopology, topology
 
-pytestmark = pytest.mark.skipif(is_reference_run(), reason="Kafka has no mirrors")
+pytestmark = [pytest.mark.slow, pytest.mark.skipif(is_reference_run(), reason="Kafka has no mirrors")]
 
 
 @pytest.fixture(scope="module")

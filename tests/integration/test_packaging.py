@@ -86,6 +86,7 @@ def test_compiling_without_a_compiler_prints_one_line_and_removes_stale_extensio
     assert not stale.exists()
 
 
+@pytest.mark.full
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("code", "expected"),

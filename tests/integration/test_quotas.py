@@ -14,6 +14,8 @@ from tests.support.metrics_scraper import scrape
 from tests.support.quotas import set_quota
 from tests.support.raw_client import ConnectionClosed, RawClient, eventually, fetch_row, fetch_values, produce_values
 
+pytestmark = pytest.mark.slow
+
 CLIENT = "metered"
 THROTTLE_METRIC = "odradek_connection_throttle_seconds_total"
 
@@ -90,7 +92,6 @@ def test_acks_0_producer_is_throttled(broker_factory: BrokerFactory) -> None:
         assert 1.0 < time.monotonic() - started < 10
 
 
-@pytest.mark.slow
 def test_throttled_fetch_is_empty(broker_factory: BrokerFactory) -> None:
     broker = broker_factory()
     with (
@@ -211,7 +212,6 @@ def connect(broker: BrokerProcess, times: int) -> tuple[int, int, float]:
 @pytest.mark.parametrize(
     "key", ["max.connection.creation.rate", "listener.name.plaintext.max.connection.creation.rate"]
 )
-@pytest.mark.slow
 def test_connections_above_rate_are_delayed_not_dropped(broker_factory: BrokerFactory, key: str) -> None:
     broker = broker_factory({key: "10", "quota.window.num": "2"})
     served, closed, elapsed_s = connect(broker, 40)

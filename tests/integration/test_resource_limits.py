@@ -17,7 +17,7 @@ from tests.support.raw_client import RawClient, eventually, produce_values
 from tests.support.share_queue import join_share_group
 from tests.support.transactional_producer import RawProducer, fetch_offset, init_producer_id, write_marker
 
-pytestmark = pytest.mark.skipif(is_reference_run(), reason="Kafka has no such limits")
+pytestmark = [pytest.mark.slow, pytest.mark.skipif(is_reference_run(), reason="Kafka has no such limits")]
 
 REJECTED = ErrorCode.POLICY_VIOLATION
 
@@ -93,7 +93,6 @@ def test_state_above_the_limits_is_loaded_and_usable_but_cannot_grow(broker_fact
         assert produce_as(client, 100, partition=1).error_code == REJECTED
 
 
-@pytest.mark.slow
 def test_restarts_give_a_tenant_no_new_share_of_the_producer_ids(broker_factory):
     broker, producer_ids = broker_factory({"odradek.max.producer.ids": "400"}), itertools.count()
 

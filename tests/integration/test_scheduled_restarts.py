@@ -15,7 +15,7 @@ from tests.support.broker import BrokerProcess, is_reference_run
 from tests.support.clocks import ShiftedClock, now_ms
 from tests.support.raw_client import RawClient, eventually, fetch_row, fetch_values
 
-pytestmark = pytest.mark.skipif(is_reference_run(), reason="Apache Kafka has no scheduled topics")
+pytestmark = [pytest.mark.slow, pytest.mark.skipif(is_reference_run(), reason="Apache Kafka has no scheduled topics")]
 
 HOUR_MS = 3_600_000
 UNCERTAINTY_MS = 100
@@ -88,7 +88,6 @@ def test_restart_with_slow_clock_delays_delivery_without_loss(broker: BrokerProc
         assert visible_offsets(client) == [3, 4, 5], "visible records must stay visible when the clock moves back"
 
 
-@pytest.mark.slow
 def test_restart_with_fast_clock_delivers_early(broker: BrokerProcess, clock: ShiftedClock) -> None:
     populate_topic(broker)
     broker.stop()

@@ -15,6 +15,8 @@ from tests.support.broker import BrokerFactory, BrokerProcess, BrokerStartupErro
 from tests.support.http_client import basic, http_get
 from tests.support.ports import free_port
 
+pytestmark = pytest.mark.slow
+
 MARK = "Pl4nted"
 """Every secret contains this, except for private keys."""
 ADMIN_PASSWORD, KEY_PASSWORD = f"{MARK}-admin", f"{MARK}-key"

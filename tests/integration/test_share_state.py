@@ -5,12 +5,16 @@ from __future__ import annotations
 import os
 import shutil
 
+import pytest
+
 from tests.support import batches, cli
 from tests.support.broker import BrokerFactory
 from tests.support.disk import newest_file, partition_dir
 from tests.support.raw_client import eventually
 from tests.support.share_queue import ACCEPT, ShareQueue, ShareSessionClient
 from tests.support.share_state import STATE_TOPIC, call_state_api, state_batches
+
+pytestmark = pytest.mark.slow
 
 PROPERTIES = {
     "share.coordinator.state.topic.num.partitions": "1",

@@ -76,6 +76,7 @@ def list_attacks(*, is_stored: bool, anonymous_area: str) -> Iterator[tuple]:
                 yield mode, name, attacks
 
 
+@pytest.mark.sampled(one_in=2)
 @pytest.mark.parametrize(
     ("mode", "area", "attack"),
     [

@@ -24,7 +24,7 @@ from tests.support import batches
 from tests.support.raw_client import produce_values
 from tests.support.wire import Struct
 
-pytestmark = pytest.mark.external
+pytestmark = [pytest.mark.sampled(one_in=3), pytest.mark.external]
 
 EAGER_RETENTION = {
     "log.retention.check.interval.ms": "100",  # several checks between a jump and the next heartbeat

@@ -33,7 +33,7 @@ from tests.simulation.workloads.records import read_log
 from tests.simulation.workloads.transactional_producer import TransactionalId, TransactionalProducer
 from tests.support.batches import Record
 
-pytestmark = pytest.mark.external
+pytestmark = [pytest.mark.sampled(one_in=2), pytest.mark.external]
 
 PROPERTIES = {
     "odradek.cluster.wal.inline.bytes.per.second": "0",

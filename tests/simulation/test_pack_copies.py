@@ -22,7 +22,7 @@ from tests.simulation.workloads.producer import Producer
 from tests.simulation.workloads.records import read_log
 from tests.support.batches import Record
 
-pytestmark = pytest.mark.external
+pytestmark = [pytest.mark.sampled(one_in=3), pytest.mark.external]
 
 PROPERTIES = {
     "odradek.cluster.checkpoint.interval.ms": "300",

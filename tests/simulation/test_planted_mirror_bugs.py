@@ -123,6 +123,7 @@ BUGS = [
 ]
 
 
+@pytest.mark.sampled(one_in=2)
 @pytest.mark.parametrize(
     ("plant", "workload", "violation"), [pytest.param(*bug, id=bug[0].__name__) for bug in sized(BUGS[:4], full=BUGS)]
 )

@@ -90,6 +90,7 @@ def test_mirrors(cluster_size: int, workloads: str) -> None:
     run_simulator(f"--cluster-size={cluster_size}", "--seed=1", f"--count={len(selected)}", "--duration=25", *selected)
 
 
+@pytest.mark.sampled(one_in=2)
 @pytest.mark.external
 @pytest.mark.parametrize("cluster_size", [0, 3])
 def test_a_seed_has_the_same_trace_in_another_process(cluster_size: int) -> None:

@@ -25,7 +25,7 @@ from tests.support.log_dirs import (
 )
 from tests.support.raw_client import RawClient, eventually
 
-pytestmark = pytest.mark.jvm
+pytestmark = [pytest.mark.full, pytest.mark.jvm]
 
 CORDONED = "cordoned.log.dirs"
 MIB = 1 << 20

@@ -19,7 +19,7 @@ from tests.support.log_dirs import KAFKA_STORAGE_ERROR, REPLICA_NOT_AVAILABLE, c
 from tests.support.raw_client import RawClient, eventually
 from tests.support.wire import Struct
 
-pytestmark = pytest.mark.jvm
+pytestmark = [pytest.mark.full, pytest.mark.jvm]
 
 LONG_TOPIC = "n" * 240
 NO_LEADER = -1

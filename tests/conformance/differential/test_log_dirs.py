@@ -26,7 +26,7 @@ from tests.support.log_dirs import (
 )
 from tests.support.raw_client import RawClient, eventually
 
-pytestmark = pytest.mark.jvm
+pytestmark = [pytest.mark.full, pytest.mark.jvm]
 
 DISKS = 3
 MIB = 1 << 20

@@ -13,6 +13,8 @@ from tests.support.ports import free_port
 from tests.support.raw_client import RawClient
 from tests.support.sasl import bearer_token
 
+pytestmark = pytest.mark.full
+
 # docs/how-to/sasl.md gives the reason for each difference.
 KAFKA_DIFFERENCES = {
     "custom: no kid, second key": "rejected",

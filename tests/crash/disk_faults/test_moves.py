@@ -9,6 +9,8 @@ from tests.support import log_dirs
 from tests.support.mounts import MIB
 from tests.support.raw_client import eventually
 
+pytestmark = pytest.mark.full
+
 FLUSHED = {"log.flush.interval.messages": "1"}  # acknowledged records survive a disk failure
 THROTTLE_BYTES_PER_SECOND = 100_000  # each log has about 1 MB
 

@@ -199,6 +199,7 @@ def inject(fault: str, broker: FaultyBroker, raw: RawProducer) -> None:
     raw.retry()
 
 
+@pytest.mark.sampled(one_in=2)
 @pytest.mark.parametrize(
     "fault",
     [

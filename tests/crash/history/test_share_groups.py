@@ -94,6 +94,7 @@ def test_kills_on_one_node(broker_factory: BrokerFactory, rng: random.Random) ->
     run_kills(ShareWorkload([broker], rng), restart_broker, broker_period=4)
 
 
+@pytest.mark.full
 @pytest.mark.external
 @pytest.mark.timeout(300 + 5 * KILL_COUNT)
 def test_kills_on_three_nodes(cluster_factory: ClusterFactory, rng: random.Random) -> None:

@@ -11,6 +11,8 @@ from contextlib import closing
 from functools import partial
 from typing import Any
 
+import pytest
+
 from odradek.broker.security.acl import TOPIC_WRITE
 from tests.support.cluster import PRODUCTION_PROPERTIES, TIMEOUT_S, Cluster, ClusterFactory
 from tests.support.groups import RawClassicMember, find_coordinator
@@ -18,6 +20,8 @@ from tests.support.http_client import basic
 from tests.support.ports import free_port
 from tests.support.raw_client import eventually
 from tests.support.sasl import plain_jaas_config
+
+pytestmark = pytest.mark.full
 
 TOPIC, GROUP = "_schemas", "schema-registry"
 LISTENER = "odradek.schema.registry.listener"

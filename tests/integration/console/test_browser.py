@@ -54,6 +54,7 @@ def aria_labels(page: Page, selector: str) -> list[str]:
     return page.locator(selector).evaluate_all("nodes => nodes.map(node => node.getAttribute('aria-label'))")
 
 
+@pytest.mark.sampled(one_in=3)
 @pytest.mark.parametrize("path", PAGES)
 def test_page_is_self_contained_and_accessible(page: Page, console: list[str], url: str, path: str) -> None:
     requested: set[str] = set()

@@ -172,6 +172,7 @@ def scene(request: pytest.FixtureRequest, browser: Browser, tmp_path: Path) -> I
         yield Scene(deployment, clock, stack)
 
 
+@pytest.mark.sampled(one_in=2)
 def test_group_and_transaction_problems_appear_and_clear(scene: Scene, open_page: Callable[..., Page]) -> None:
     deployment, client = scene.deployment, scene.client
     deployment.allow("app-", TOPIC_DESCRIBE, GROUP_DESCRIBE)
@@ -288,6 +289,7 @@ def test_group_and_transaction_problems_appear_and_clear(scene: Scene, open_page
     wait_for_problems(page)
 
 
+@pytest.mark.sampled(one_in=2)
 def test_request_errors_name_api_topic_and_client(deployment: Deployment, user_page: Page) -> None:
     deployment.allow("errors-", TOPIC_DESCRIBE)
     with RoutingClient((deployment.nodes[0].host, deployment.nodes[0].port), client_id="<b>app") as client:

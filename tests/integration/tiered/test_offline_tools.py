@@ -52,7 +52,7 @@ from tests.support.tiered import (
 )
 from tests.support.transactional_producer import stable_offset
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.sampled(one_in=3), pytest.mark.slow]
 
 LOG, INDEXES, MANIFEST = layout.LOG_SUFFIX, layout.INDEXES_SUFFIX, layout.MANIFEST_SUFFIX
 

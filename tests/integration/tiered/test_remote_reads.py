@@ -90,6 +90,7 @@ def test_read_committed_skips_a_transaction_that_is_aborted_in_a_later_segment(
     assert sorted(record[:2] for record in consumer.received) == sorted(expected)
 
 
+@pytest.mark.sampled(one_in=2)
 @pytest.mark.slow
 def test_a_consumer_seeks_by_time_and_waits_at_a_missing_object(
     broker: BrokerProcess, client: RawClient, start_consumer: ConsumerFactory, unique: str

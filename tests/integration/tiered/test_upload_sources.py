@@ -95,6 +95,7 @@ def test_formerly_compacted_segments(broker_factory: BrokerFactory, tmp_path: Pa
     check_tiering_changes_no_response(broker, 15)
 
 
+@pytest.mark.sampled(one_in=3)
 @pytest.mark.parametrize("fault", ["full", "full during an append", "stalled"])
 def test_a_faulty_disk_delays_only_its_own_uploads(broker_factory: BrokerFactory, tmp_path: Path, fault: str) -> None:
     disk, [healthy] = InjectedDisk(tmp_path / "disk"), log_dirs.new_directories(tmp_path, 1)

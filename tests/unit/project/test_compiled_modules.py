@@ -16,6 +16,8 @@ from odradek._compiled import MODULES, PURE_ENV_VAR, source_path
 from tests.support.broker import ROOT, BrokerProcess
 from tests.support.prerequisites import is_ci
 
+pytestmark = pytest.mark.slow
+
 PRINT_BUILD_TYPE_AND_SUFFIXES = """
 from importlib import import_module
 from odradek import _compiled
@@ -87,13 +89,11 @@ def test_only_compiled_modules_subclass_compiled_classes() -> None:
 
 
 @pytest.mark.parametrize(("pure", "expected"), [("", "compiled so"), ("0", "compiled so"), ("1", "pure py")])
-@pytest.mark.slow
 def test_extensions_are_used_unless_disabled(site: Path, pure: str, expected: str) -> None:
     assert run(site, pure=pure) == expected
 
 
 @pytest.mark.parametrize("module", [MODULES[0], MODULES[-1]])
-@pytest.mark.slow
 def test_editing_or_deleting_one_source_disables_all_extensions(site: Path, module: str) -> None:
     source = Path(source_path(module, str(site)))
     source.write_text(source.read_text() + "\nEDITED = True\n")
@@ -109,7 +109,6 @@ def test_extensions_for_another_python_version_are_ignored(site: Path) -> None:
 
 
 @pytest.mark.parametrize("name", ["stamp", _compiled.LIBRARY + _compiled.EXTENSION_SUFFIX])
-@pytest.mark.slow
 def test_corrupt_or_incomplete_build_is_ignored(site: Path, name: str) -> None:
     path = site / "odradek/_native" / name
     path.write_bytes(b"\xff\xfe")

@@ -164,6 +164,7 @@ def test_large_zstd_frame_is_streamed():
     assert decompress(CompressionType.ZSTD, zstd_stream(data)) == data
 
 
+@pytest.mark.sampled(one_in=3)
 @pytest.mark.parametrize(
     ("codec", "levels"),
     [(CompressionType.GZIP, (1, 9, -1)), (CompressionType.LZ4, (1, 9, 17)), (CompressionType.ZSTD, (-5, 1, 22))],

@@ -28,6 +28,8 @@ from tests.support.partition_host import PartitionHost
 from tests.support.process_exit import wait_for_exit
 from tests.support.waiting import settle
 
+pytestmark = pytest.mark.slow
+
 DEADLINE_S = 20
 
 JOB_SCRIPT_IMPORTS = """
