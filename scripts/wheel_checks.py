@@ -36,8 +36,13 @@ def check_broker(broker: EmbeddedBroker) -> None:
         producer = KafkaProducer(bootstrap_servers=broker.bootstrap_servers, compression_type=codec)
         producer.send("events", codec.encode() * 1000, partition=0).get(60)
         producer.close()
+    # kafka-python misses a subscription that overlaps with a Metadata request, until its next periodic refresh.
     consumer = KafkaConsumer(
-        "events", bootstrap_servers=broker.bootstrap_servers, auto_offset_reset="earliest", consumer_timeout_ms=60_000
+        "events",
+        bootstrap_servers=broker.bootstrap_servers,
+        auto_offset_reset="earliest",
+        consumer_timeout_ms=60_000,
+        metadata_max_age_ms=1000,
     )
     assert [next(consumer).value for _ in CODECS] == [codec.encode() * 1000 for codec in CODECS]
     consumer.close()

@@ -38,7 +38,10 @@ def send(broker: EmbeddedBroker, *values: bytes) -> None:
 
 
 def consume(broker: EmbeddedBroker, count: int) -> list[bytes]:
-    consumer = KafkaConsumer("greetings", bootstrap_servers=broker.bootstrap_servers, auto_offset_reset="earliest")
+    # kafka-python misses a subscription that overlaps with a Metadata request, until its next periodic refresh.
+    consumer = KafkaConsumer(
+        "greetings", bootstrap_servers=broker.bootstrap_servers, auto_offset_reset="earliest", metadata_max_age_ms=1000
+    )
     values = [next(consumer).value for _ in range(count)]
     consumer.close()
     return values

@@ -81,7 +81,10 @@ def produce(broker: BrokerProcess, **topic_config: str) -> list[bytes]:
 
 
 def consume(broker: BrokerProcess, count: int) -> list[bytes]:
-    consumer = KafkaConsumer("events", bootstrap_servers=broker.bootstrap, auto_offset_reset="earliest")
+    # kafka-python misses a subscription that overlaps with a Metadata request, until its next periodic refresh.
+    consumer = KafkaConsumer(
+        "events", bootstrap_servers=broker.bootstrap, auto_offset_reset="earliest", metadata_max_age_ms=1000
+    )
     values = [next(consumer).value for _ in range(count)]
     consumer.close()
     return values

@@ -110,7 +110,7 @@ class Traffic:
             fetch_max_wait_ms=100,
         )
         consumer.partitions_for_topic(TOPIC)  # a group leader that joins before it has metadata assigns nothing
-        idle_consumer = KafkaConsumer(IDLE_TOPIC, bootstrap_servers=self._bootstrap)
+        idle_consumer = KafkaConsumer(IDLE_TOPIC, bootstrap_servers=self._bootstrap, metadata_max_age_ms=1000)
         number = 0
         while not self._stopping.wait(ROUND_S):
             number += 1
