@@ -6,7 +6,7 @@ on:
   workflow_dispatch:
     inputs:
       publish:
-        description: Publish to PyPI and ghcr.io (needs a version tag, a LICENSE file and the variable ALLOW_PUBLISHING)
+        description: Publish the packages and the image (needs a version tag, a LICENSE file and the variable ALLOW_PUBLISHING)
         type: boolean
         default: false
 
@@ -14,6 +14,9 @@ permissions:
   contents: read
 
 concurrency: release
+
+env:
+  IMAGE_REGISTRY: ${{ vars.IMAGE_REGISTRY }}
 
 defaults:
   run:
@@ -33,6 +36,7 @@ jobs:
           fail() { echo "::error::$1"; exit 1; }
           version=$(sed -n 's/^version = "\(.*\)"/\1/p' pyproject.toml)
           [[ $ALLOW_PUBLISHING == true ]] || fail "set the repository variable ALLOW_PUBLISHING to true"
+          [[ -n $IMAGE_REGISTRY ]] || fail "set the repository variable IMAGE_REGISTRY"
           [[ -s LICENSE ]] || fail "add a LICENSE file"
           [[ $GITHUB_REF == "refs/tags/v$version" ]] || fail "run the workflow on the tag v$version"
 
@@ -136,8 +140,8 @@ jobs:
         env:
           TOKEN: ${{ github.token }}
         run: |
-          image=ghcr.io/${GITHUB_REPOSITORY,,}:${GITHUB_REF_NAME#v}
-          docker login ghcr.io --username "$GITHUB_ACTOR" --password-stdin <<< "$TOKEN"
+          image=$IMAGE_REGISTRY/${GITHUB_REPOSITORY,,}:${GITHUB_REF_NAME#v}
+          docker login "$IMAGE_REGISTRY" --username "$GITHUB_ACTOR" --password-stdin <<< "$TOKEN"
           for architecture in amd64 arm64; do
             docker load --input "image-$architecture/image.tar"
             docker tag "odradek:$architecture" "$image-$architecture"

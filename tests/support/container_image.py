@@ -27,7 +27,6 @@ from tests.support.sweeps import sized
 
 TOOLS = ("buildah", "mmdebstrap", "make")
 DEBIAN_SUITE = "trixie"
-DEBIAN_MIRROR = "http://deb.debian.org/debian"
 FORM = sized("pure", full="compiled")
 BUILD_DIR = ROOT / "build" / "image"
 BASE = "localhost/odradek-test-base"
@@ -126,7 +125,7 @@ def _build_base() -> None:
     root = Path(buildah("mount", container))
     # As in Debian's official image, dpkg does not flush each file and apt does not download translations.
     options = ("--variant=minbase", "--dpkgopt=force-unsafe-io", '--aptopt=Acquire::Languages "none"')
-    command = ["mmdebstrap", *options, DEBIAN_SUITE, str(root), DEBIAN_MIRROR]
+    command = ["mmdebstrap", *options, DEBIAN_SUITE, str(root)]
     result = subprocess.run(command, capture_output=True, text=True, timeout=BUILD_TIMEOUT_S, check=False)
     assert result.returncode == 0, result.stdout[-2000:] + result.stderr
     if HOST_CERTIFICATES.exists():
