@@ -30,6 +30,7 @@ from odradek.broker.client.requests import (
     READ_COMMITTED,
     READ_UNCOMMITTED,
     build_create_topic,
+    build_delete_records,
     build_describe_configs,
     build_fetch,
     build_produce,
@@ -39,7 +40,6 @@ from odradek.broker.client.requests import (
 from odradek.broker.client.share_groups import describe_share_group
 from odradek.broker.client.streams_groups import describe_streams_group
 from odradek.protocol.errors import ErrorCode
-from odradek.protocol.messages.delete_records import DeleteRecordsPartition, DeleteRecordsRequest, DeleteRecordsTopic
 from odradek.protocol.messages.elect_leaders import ElectLeadersRequest, TopicPartitions
 from odradek.protocol.messages.list_offsets import EARLIEST, LATEST
 from odradek.protocol.messages.metadata import MetadataResponsePartition
@@ -226,9 +226,7 @@ class HelperClient:
                     break
                 start_offset = batch.next_offset
             if start_offset > offsets.start:
-                entry = DeleteRecordsPartition(partition_index=partition.partition, offset=start_offset)
-                topics = [DeleteRecordsTopic(name=topic, partitions=[entry])]
-                request = DeleteRecordsRequest(topics=topics, timeout_ms=self._timeout_ms)
+                request = build_delete_records({partition: start_offset}, timeout_ms=self._timeout_ms)
                 self._request_from_leader(partition, request, lambda response: response.topics[0].partitions[0])
 
     def _fetch_headers(self, partition: TopicPartition, offsets: range) -> Iterator[BatchHeader]:
