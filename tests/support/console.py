@@ -178,7 +178,7 @@ class StatusHarness:
         self.pages = _RoutedPages(self.context, self._run_inline)
 
     async def observe(self, duration_ms: int) -> None:
-        """Let time pass while the lag is sampled, as on a running broker."""
+        """Advance the clock and take the periodic lag samples, as a running broker does."""
         await self.context.sample_lag()
         for elapsed_ms in range(0, duration_ms, LAG_SAMPLE_INTERVAL_MS):
             self.host.timers.advance_ms(min(LAG_SAMPLE_INTERVAL_MS, duration_ms - elapsed_ms))

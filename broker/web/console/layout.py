@@ -15,8 +15,9 @@ _CELL = re.compile(r'<td|<th scope="row"')
 
 
 def add_break_points(content: object) -> Markup:
-    """Let long names in text or markup wrap after separators such as "." and "_". Browsers do so only after "-".
+    """Insert <wbr> line break opportunities into the long names in text or markup.
 
+    They follow separators such as "." and "_", because browsers otherwise break a name only after a hyphen.
     A part of a name that is still too long for a column may wrap anywhere. Copied text is unchanged.
     """
     return Markup(_TAG_OR_LONG_NAME.sub(_break_name, str(escape(content))))

@@ -1,4 +1,4 @@
-"""What an embedded broker and an embedded cluster have in common: helpers, faults, the clock and temporary files."""
+"""The base class of `EmbeddedBroker` and `EmbeddedCluster`, with the test helpers, fault injection and clock."""
 
 from __future__ import annotations
 

@@ -126,7 +126,7 @@ class EmbeddedCluster(EmbeddedKafka):
         return self.leader(*self._find_coordinator_partition(group, transactional_id))
 
     def move_leader(self, topic: str, partition: int = 0, *, to: int | None = None) -> int:
-        """Give a partition another leader, as a reassignment does. No connection is closed.
+        """Reassign a partition and run a preferred leader election. Client connections stay open.
 
         Args:
             topic: The topic.

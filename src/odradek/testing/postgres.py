@@ -62,7 +62,7 @@ def find_programs() -> Path:
 class PostgresServer:
     """A server on the loopback interface, which ends with this process at the latest.
 
-    PostgreSQL refuses to run as root, so root runs it as the user `postgres` or `nobody`.
+    PostgreSQL cannot run as root. If this process is root, the server uses the system account `postgres` or `nobody`.
 
     Args:
         settings: Entries of postgresql.conf.

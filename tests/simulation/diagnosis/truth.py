@@ -39,7 +39,7 @@ DESTRUCTIVE_ADVICE = re.compile(r"\b(delete|skip|shift|reset its|lower (the )?re
 
 @dataclass
 class Truth:
-    """What is wrong with one group, disk or broker.
+    """The ground truth for one group, disk or broker, against which the diagnosis is checked.
 
     Attributes:
         causes: When each cause so far has ended, or infinity while it lasts.
