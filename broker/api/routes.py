@@ -329,11 +329,7 @@ _TABLE = (
         is_listing=True,
     ),
     _route(
-        ApiKey.DESCRIBE_TOPIC_PARTITIONS,
-        MetadataApi.describe_topic_partitions,
-        acl.TOPIC_DESCRIBE,
-        is_listing=True,
-        is_forwardable=True,
+        ApiKey.DESCRIBE_TOPIC_PARTITIONS, MetadataApi.describe_topic_partitions, acl.TOPIC_DESCRIBE, is_listing=True
     ),
     _route(
         ApiKey.SHARE_GROUP_HEARTBEAT,

@@ -62,12 +62,13 @@ class SharePartitionInfo(NamedTuple):
 
 
 def build_delete_records(
-    offsets: Mapping[TopicPartition, int], *, timeout_ms: int
+    offsets: Mapping[TopicPartition, int], *, timeout_ms: int, topic_ids: Mapping[str, bytes] | None = None
 ) -> delete_records.DeleteRecordsRequest:
     """Return a request that deletes the records before `offsets`. The offset -1 stands for the high watermark."""
     topics = [
         delete_records.DeleteRecordsTopic(
             name=name,
+            expected_topic_id=ZERO_UUID if topic_ids is None else topic_ids[name],
             partitions=[
                 delete_records.DeleteRecordsPartition(partition_index=i, offset=offsets[TopicPartition(name, i)])
                 for i in indexes

@@ -7,7 +7,7 @@
 from typing import ClassVar
 
 from odradek.protocol.api_keys import ApiKey
-from odradek.protocol.codec.primitives import INT16, INT32, INT64, STRING, array
+from odradek.protocol.codec.primitives import INT16, INT32, INT64, STRING, UUID, array
 from odradek.protocol.codec.schema import field, message
 
 
@@ -25,6 +25,8 @@ class DeleteRecordsTopic:
 
     name: str = field(STRING)
     partitions: list[DeleteRecordsPartition] = field(array(DeleteRecordsPartition))
+    expected_topic_id: bytes = field(UUID, since=2, tag=10_000)
+    """An extension of Odradek: unless this is zero, a topic with another id returns INCONSISTENT_TOPIC_ID."""
 
 
 @message

@@ -30,6 +30,7 @@ WITHOUT_OWN_TAGS: Atoms = {
     "sequence": st.just(0),
     "leader_epochs": st.builds(list),
     "unavailable_reason": st.just(""),  # our field in DescribeTopicPartitions
+    "expected_topic_id": st.just(bytes(16)),
     "tenant": st.just(""),
     "include_tenants": st.just(False),
 }

@@ -45,6 +45,7 @@ from odradek.broker.metadata.errors import ElectionNotNeeded, InvalidTopic, Meta
 from odradek.broker.metadata.image import MetadataImage
 from odradek.broker.metadata.topic_names import INTERNAL_TOPICS
 from odradek.broker.network.route import RequestContext
+from odradek.broker.partition.errors import InconsistentTopicIdRequested
 from odradek.broker.partition.manager import PartitionManager
 from odradek.broker.partition.partition import Partition
 from odradek.broker.runtime.slicing import TimeSlice, collect, sliced
@@ -76,6 +77,7 @@ from odradek.protocol.messages.list_partition_reassignments import (
     OngoingPartitionReassignment,
     OngoingTopicReassignment,
 )
+from odradek.protocol.uuids import ZERO_UUID
 from odradek.storage.env.disk import Disk
 from odradek.storage.errors import LogClosed, StorageFailure
 from odradek.storage.types import TopicPartition
@@ -122,6 +124,8 @@ class DeleteRecordsApi:
                     continue
                 try:
                     partition = await self._get_ready_partition(topic.name, requested, deadline)
+                    if topic.expected_topic_id not in (ZERO_UUID, partition.topic_id):
+                        raise InconsistentTopicIdRequested
                     offsets[partition] = max(self._stage(partition, requested.offset), offsets.get(partition, 0))
                     accepted.append((partition, result))
                     context.continues_after_disconnect = True

@@ -32,6 +32,7 @@ _EXPLANATIONS = {
     ErrorCode.TOPIC_AUTHORIZATION_FAILED: "Your ACLs do not allow this on the topic.",
     ErrorCode.GROUP_AUTHORIZATION_FAILED: "Your ACLs do not allow this on the group.",
     ErrorCode.CLUSTER_AUTHORIZATION_FAILED: "Your ACLs do not allow this on the cluster.",
+    ErrorCode.INCONSISTENT_TOPIC_ID: "The topic was deleted and created again after you opened this page.",
     ErrorCode.REQUEST_TIMED_OUT: "The request timed out. It may still take effect, so check before you try again.",
 }
 
@@ -213,7 +214,7 @@ def require_topic(page: PageContext) -> TopicImage:
 def check_topic_id(form: Form, topic_id: bytes) -> None:
     """Raise FormError unless the form was opened for this topic, rather than for an earlier one with its name."""
     if form["topic_id"] != topic_id.hex():
-        raise FormError("The topic was deleted and created again after you opened this page. Nothing was changed.")
+        raise FormError(f"{_EXPLANATIONS[ErrorCode.INCONSISTENT_TOPIC_ID]} Nothing was changed.")
 
 
 def require_confirmation(form: Form) -> None:

@@ -23,7 +23,6 @@ from odradek.broker.web.console.actions.forms import (
     Form,
     FormError,
     check_topic_id,
-    describe_error,
     find_denial,
     handle_form,
     read_form,
@@ -40,7 +39,6 @@ from odradek.broker.web.console.pagination import ROWS_PER_PAGE, top_groups
 from odradek.broker.web.console.peers import read_from_all
 from odradek.broker.web.console.readers.groups import read_unread_groups
 from odradek.broker.web.server import HttpError, HttpResponse
-from odradek.protocol.messages.describe_topic_partitions import DescribeTopicPartitionsRequest, TopicRequest
 from odradek.protocol.messages.list_offsets import EARLIEST, LATEST
 
 STRATEGIES = {"time": "Records before a time", "offset": "Records before an offset", "latest": "All current records"}
@@ -141,20 +139,13 @@ async def _find_unread_groups(page: PageContext, deletions: Sequence[Deletion]) 
     )
 
 
-async def _describe_topic_id(page: PageContext, node_id: int | None) -> bytes:
-    """Ask a leader for the topic's id. This broker's metadata is stale while it cannot reach the database."""
-    request = DescribeTopicPartitionsRequest(topics=[TopicRequest(name=page.name)], response_partition_limit=1)
-    (topic,) = (await page.client.request(request, node_id=node_id)).topics
-    if topic.error_code:
-        raise FormError(describe_error(topic.error_code))
-    return bytes(topic.topic_id)
-
-
 async def _apply(page: PageContext, form: Form, deletions: Sequence[Deletion]) -> HttpResponse:
     if reason := find_read_only_reason(page):
         raise FormError(reason)
     if form.get_text("confirmation") != page.name:
         raise FormError("The name does not match. Nothing was deleted.", "confirmation")
+    topic_id = require_topic(page).topic_id
+    check_topic_id(form, topic_id)  # each leader also checks the id, because this broker's metadata may be stale
     is_authorized = page.user.is_authorized(TOPIC_DELETE, page.name)
     by_leader: dict[int | None, dict[TopicPartition, int]] = defaultdict(dict)
     for row in deletions:
@@ -164,13 +155,10 @@ async def _apply(page: PageContext, form: Form, deletions: Sequence[Deletion]) -
     for node_id, offsets in by_leader.items():
         logged = ",".join(f"{tp.partition}:{offsets[tp]}" for tp in list(offsets)[:MAX_LOGGED_OFFSETS])
         try:
-            # DeleteRecords has only the topic's name. A request that will be denied must not cause a metadata refresh.
-            topic_id = await _describe_topic_id(page, node_id) if is_authorized else require_topic(page).topic_id
-            check_topic_id(form, topic_id)
             await send_action(
                 page,
                 "delete_records",
-                build_delete_records(offsets, timeout_ms=REQUEST_TIMEOUT_MS),
+                build_delete_records(offsets, timeout_ms=REQUEST_TIMEOUT_MS, topic_ids={page.name: topic_id}),
                 lambda response: response.topics[0].partitions,
                 details={"topic": page.name, "partitions": str(len(offsets)), "offsets": logged},
                 node_id=node_id,

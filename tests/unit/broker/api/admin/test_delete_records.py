@@ -63,6 +63,21 @@ async def test_log_start_offset_is_checkpointed_before_response(harness: DeleteR
     assert harness.context.continues_after_disconnect
 
 
+@pytest.mark.parametrize(("is_same_topic", "expected"), [(True, (0, 4)), (False, (ErrorCode.INCONSISTENT_TOPIC_ID, 0))])
+async def test_expected_topic_id_protects_a_recreated_topic(
+    harness: DeleteRecordsHarness, is_same_topic: bool, expected: tuple[int, int]
+) -> None:
+    partition = harness.create_partition()
+    topic = DeleteRecordsTopic(
+        name="t",
+        expected_topic_id=partition.topic_id if is_same_topic else b"an earlier topic",
+        partitions=[DeleteRecordsPartition(partition_index=0, offset=4)],
+    )
+    context = request_context(ApiKey.DELETE_RECORDS, 2)
+    response = await harness.api.delete_records(DeleteRecordsRequest(topics=[topic]), context)
+    assert (response.topics[0].partitions[0].error_code, partition.log.log_start_offset) == expected
+
+
 async def test_offset_at_or_below_log_start_is_no_op(harness: DeleteRecordsHarness) -> None:
     harness.create_partition()
     await harness.delete(("t", 0, 4))
