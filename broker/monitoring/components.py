@@ -33,7 +33,7 @@ from odradek.broker.partition.manager import PartitionManager
 from odradek.broker.partition.transactions import TransactionVerifier
 from odradek.broker.quota.clients import ClientQuotas
 from odradek.broker.quota.connections import ConnectionRateQuotas
-from odradek.broker.runtime.executors import Executors
+from odradek.broker.runtime.executors import IO_THREADS_PER_DIR, Executors
 from odradek.broker.runtime.fair_semaphore import FairSemaphore
 from odradek.broker.runtime.instruments import BrokerStats
 from odradek.broker.runtime.lifecycle import Lifecycle
@@ -62,6 +62,7 @@ if TYPE_CHECKING:
 HTTP_EXECUTOR = "http"
 MAX_CONSOLE_READERS = 8
 """Limits the views that are being built, which do not count as response memory until their size is known."""
+MAX_CONSOLE_DISK_READERS = IO_THREADS_PER_DIR - 1
 LARGE_BROKER_SIZE = 2_000
 """In partitions plus committed offsets."""
 
@@ -180,6 +181,8 @@ class MonitoredComponents:
         self.request_errors = RequestErrorLog(self.clock.now_ms, self.stats.limits.shares)
         reader_limit = ResourceLimit(maximum=MAX_CONSOLE_READERS, shares=self.stats.limits.shares)
         self.console_readers = FairSemaphore(reader_limit)
+        disk_reader_limit = ResourceLimit(maximum=MAX_CONSOLE_DISK_READERS, shares=self.stats.limits.shares)
+        self.console_disk_readers = FairSemaphore(disk_reader_limit)
         self.peer_offsets = (
             PeerOffsets(self.config.node_id, self.clock) if self.cluster is None else self.cluster.peer_offsets
         )

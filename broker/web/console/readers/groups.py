@@ -30,6 +30,7 @@ from odradek.broker.runtime.slicing import TimeSlice, collect, sliced
 from odradek.broker.security.acl import GROUP_DESCRIBE, TOPIC_DESCRIBE
 from odradek.broker.web.console.model import GroupDetail, GroupRow, MemberRow, OffsetRow, RebalanceRow, UnreadGroups
 from odradek.broker.web.console.pagination import ROWS_PER_PAGE, sorted_range, top_groups
+from odradek.broker.web.console.readers.disk import read_from_disk
 from odradek.broker.web.console.truncation import MAX_TEXT_LENGTH
 from odradek.broker.web.server import HttpError, HttpUser
 from odradek.protocol.errors import ProtocolError
@@ -375,11 +376,16 @@ async def read_record_timestamps(
             entry, next_offset = timestamps.request_partition(partition), max(offset, partition.log.log_start_offset)
             entry.request(next_offset)
             lookups.append((entry, next_offset))
-    try:
-        await timestamps.end_refresh(TimeSlice.for_scan(monotonic_ns).maybe_yield)
-        await timestamps.wait_for_lookups(LOOKUP_TIMEOUT_S)
-    finally:
-        await timestamps.close()
+
+    async def look_up() -> None:
+        try:
+            await timestamps.end_refresh(TimeSlice.for_scan(monotonic_ns).maybe_yield)
+            await timestamps.wait_for_lookups(LOOKUP_TIMEOUT_S)
+        finally:
+            await timestamps.close()
+
+    with suppress(HttpError):
+        await read_from_disk(components, user, look_up)
     return [None if entry is None else entry.get_timestamp(offset) for entry, offset in lookups]
 
 

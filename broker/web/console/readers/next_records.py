@@ -24,6 +24,7 @@ from odradek.broker.runtime.stalls import unless_stalled
 from odradek.broker.runtime.timeouts import loop_time_s, timeout
 from odradek.broker.security.acl import PRINCIPAL_WITHOUT_ACLS
 from odradek.broker.web.console.peer_calls import decode_reply, send_call
+from odradek.broker.web.console.readers.disk import read_from_disk
 from odradek.broker.web.server import HttpError, HttpUser
 from odradek.storage.errors import CorruptRecord, LogClosed, StorageFailure
 from odradek.storage.log.partition_log import PartitionLog
@@ -55,7 +56,6 @@ class NextRecords:
 
     def __init__(self) -> None:
         self._results: dict[Position, _Result] = {}
-        self._local_read: asyncio.Task[list[int | None]] | None = None
 
     def get(self, position: Position) -> int | None:
         """Return the offset of the next record at or after `position`, or None if it is unknown."""
@@ -79,12 +79,7 @@ class NextRecords:
             with suppress(HttpError, TimeoutError):  # an earlier release does not have the reader
                 async with timeout(TIMEOUT_S):
                     if leader == components.config.node_id:
-                        # Disk I/O cannot be cancelled, so the read needs a task that can outlive the timeout.
-                        if self._local_read is not None and not self._local_read.done():
-                            return
-                        read = read_next_records(components, user, *args)
-                        self._local_read = components.console_tasks.spawn("next-records", read)
-                        found = await asyncio.shield(self._local_read)
+                        found = await read_next_records(components, user, *args)
                     else:
                         reply = await send_call(components, user, leader, read_next_records, *args)
                         found = decode_reply(read_next_records, reply)
@@ -104,17 +99,25 @@ async def read_next_records(
 
     Args:
         components: The broker components to read.
-        user: Ignored. Only brokers call this reader, and they apply the ACLs to the resulting findings.
+        user: Needs no ACL. Only brokers call this reader, and they apply the ACLs to the resulting findings.
         topics: The topic of each offset.
         indexes: The partition of each offset.
         offsets: The offsets.
 
     Returns:
         The resulting offsets, or None where the local log does not show them. The list ends early after SCAN_TIME_S.
+
+    Raises:
+        HttpError: The disk is not responding (503).
     """
+    positions = islice(map(Position, topics, indexes, offsets), MAX_LOOKUPS)
+    return await read_from_disk(components, user, partial(_find_next_records, components, positions))
+
+
+async def _find_next_records(components: MonitoredComponents, positions: Iterable[Position]) -> list[int | None]:
     found: list[int | None] = []
     deadline_s = loop_time_s() + SCAN_TIME_S
-    for topic, index, offset in islice(zip(topics, indexes, offsets, strict=False), MAX_LOOKUPS):
+    for topic, index, offset in positions:
         partition, next_offset = components.partitions.find((topic, index)), None
         if partition is not None and offset < (log := partition.log).log_end_offset:
             with suppress(LogClosed, StorageFailure, CorruptRecord):  # fetches report these faults

@@ -13,6 +13,7 @@ from odradek.broker.monitoring.components import HTTP_EXECUTOR, MonitoredCompone
 from odradek.broker.runtime.slicing import collect
 from odradek.broker.runtime.stalls import unless_stalled
 from odradek.broker.security.acl import TOPIC_DESCRIBE, TOPIC_DESCRIBE_CONFIGS
+from odradek.broker.web.console.readers.disk import read_from_disk
 from odradek.broker.web.console.retention import (
     Forecast,
     RetentionPolicy,
@@ -21,7 +22,7 @@ from odradek.broker.web.console.retention import (
     find_segment,
     predict_deletions,
 )
-from odradek.broker.web.server import HttpUser
+from odradek.broker.web.server import HttpError, HttpUser
 from odradek.config.views import LogConfig
 from odradek.protocol.records.errors import CorruptBatch
 from odradek.storage.env.fs import FileSystem
@@ -94,7 +95,7 @@ async def read_retention(
     page = min(max(page, 1), page_count) if position is None else position // SEGMENTS_PER_PAGE + 1
     shown = range((page - 1) * SEGMENTS_PER_PAGE, min(page * SEGMENTS_PER_PAGE, len(rows)))
     if shown:
-        await segments.read_timestamps(rows[shown[0]].base_offset, rows[shown[-1]].base_offset)
+        await segments.read_timestamps(user, rows[shown[0]].base_offset, rows[shown[-1]].base_offset)
     bytes_per_ms = segments.estimate_write_rate(now_ms)
 
     async def predict(rows: Sequence[SegmentRow], indexes: range, policy: RetentionPolicy) -> list[Forecast]:
@@ -161,7 +162,7 @@ class _SegmentList:
             tail = [_cut(row, remote_end_offset)._replace(roll_timestamp_ms=offload_ms) for row in tail]
         return self.remote + tail
 
-    async def read_timestamps(self, first_offset: int, last_offset: int) -> None:
+    async def read_timestamps(self, user: HttpUser, first_offset: int, last_offset: int) -> None:
         """Read missing timestamps in an executor: first those of a range of offsets, then those that precede it."""
         local, log, fs = self.local, self._log, self._log.state.fs
         first, last = find_segment(local, first_offset), find_segment(local, last_offset)
@@ -173,10 +174,16 @@ class _SegmentList:
             largest = [_read_retention_timestamp(fs, snapshot) for snapshot in snapshots]
             return largest, first_ms if first_ms >= 0 else _read_first_timestamp(fs, active)
 
-        if positions or self._first_ms < 0:
+        async def read_in_executor() -> tuple[list[int | None], int]:
             run = partial(self._components.executors.run_io, os.path.dirname(log.path), partial(read, self._first_ms))
-            with suppress(StorageFailure):  # the disk is stalled
-                timestamps, self._first_ms = await unless_stalled(run, log.disk)
+            try:
+                return await unless_stalled(run, log.disk)
+            except StorageFailure:  # the disk is stalled
+                return [None] * len(positions), self._first_ms
+
+        if positions or self._first_ms < 0:
+            with suppress(HttpError):
+                timestamps, self._first_ms = await read_from_disk(self._components, user, read_in_executor)
                 for at, timestamp_ms in zip(positions, timestamps, strict=True):
                     local[at] = local[at]._replace(largest_timestamp_ms=timestamp_ms)
         if self._first_ms < 0:  # use an upper bound

@@ -1,0 +1,58 @@
+"""On a hung disk, the calls of other brokers occupy neither the console's slots nor all I/O threads."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections.abc import Callable
+from pathlib import Path
+from threading import Event
+from typing import Any
+
+import pytest
+
+from odradek.broker.monitoring.components import HTTP_EXECUTOR, MAX_CONSOLE_READERS
+from odradek.broker.runtime.executors import IO_THREADS_PER_DIR, Executors
+from odradek.broker.web.console.peer_calls import compute_version
+from odradek.broker.web.console.peers import READERS, serve_read
+from odradek.broker.web.console.readers import disk, groups
+from odradek.protocol.records.builder import build_batch
+from tests.support.clocks import NOW_MS
+from tests.support.console import StatusHarness
+
+
+@pytest.mark.parametrize(
+    ("name", "args"),
+    [
+        ("read_next_records", (["t"], [0], [1])),
+        ("read_record_timestamps", (["t"], [0], [1])),
+        ("read_retention", ("t", 0, None, 1)),
+    ],
+)
+async def test_calls_return_and_leave_an_io_thread_free(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str, args: tuple[object, ...]
+) -> None:
+    harness, disk_responds, reads, run_io = StatusHarness(tmp_path), Event(), [], Executors.run_io
+    partition = harness.host.create("t")
+    for _ in range(3):
+        partition.append(build_batch([(None, b"x")], timestamp=NOW_MS))
+    partition.log.state.segments.from_offset(0)[-1].rolling_timestamp = -1  # unknown, as after a restart
+
+    async def run_on_hung_disk(executors: Executors, pool: str, call: Callable[[], Any]) -> Any:
+        if pool != HTTP_EXECUTOR:
+            reads.append(call)
+            await run_io(executors, pool, disk_responds.wait)
+        return await run_io(executors, pool, call)
+
+    monkeypatch.setattr(Executors, "run_io", run_on_hung_disk)
+    monkeypatch.setattr(groups, "LOOKUP_TIMEOUT_S", 0.01)
+    monkeypatch.setattr(disk, "TIMEOUT_S", 0.05)
+    call = json.dumps([compute_version(READERS[name]), name, *args]).encode()
+    calls = [serve_read(harness.context, call, f"User:{i}", "127.0.0.1") for i in range(2 * MAX_CONSOLE_READERS)]
+    try:
+        await asyncio.wait_for(asyncio.shield(asyncio.gather(*calls)), 30)
+    finally:
+        disk_responds.set()
+        await harness.context.console_tasks.join()
+    assert 0 < len(reads) < IO_THREADS_PER_DIR
+    assert harness.context.console_disk_readers.limit.used == 0
