@@ -68,17 +68,18 @@ class Stall(NamedTuple):
     """See `EndOffsets.find_blocker`."""
     is_restarted: bool = False
     """Whether it follows a stall at the same offset, in which there may have been nothing to read."""
-    checkpoint_age_ms: int = 0
-    checkpoint_lag: int = 0
+    window_start_ms: int = 0
+    """The start of the current window, relative to `since_ms`. A window lasts at least ACTIVE_MS."""
+    window_start_lag: int = 0
     overdue_lag: int = 0
-    """The lag at the checkpoint before the latest, which a running consumer would have committed by now, or 0."""
+    """The lag at the start of the previous window, or 0. A running consumer would have committed these records."""
 
     def advance(self, lag: int, now_ms: int) -> Stall:
-        """Return this stall, with `lag` as a new checkpoint if the latest one is ACTIVE_MS old at `now_ms`."""
+        """Return this stall, with a new window that starts with `lag` if the current window has ended at `now_ms`."""
         age_ms = now_ms - self.since_ms
-        if age_ms - self.checkpoint_age_ms < ACTIVE_MS:
+        if age_ms - self.window_start_ms < ACTIVE_MS:
             return self
-        return self._replace(checkpoint_age_ms=age_ms, checkpoint_lag=lag, overdue_lag=self.checkpoint_lag)
+        return self._replace(window_start_ms=age_ms, window_start_lag=lag, overdue_lag=self.window_start_lag)
 
     def continues(self, offset: int, lag: int, blocker: int | None) -> bool:
         """Return whether the consumer has had the same record to read, or transaction to wait for, all the time.
