@@ -41,8 +41,6 @@ from odradek.protocol.messages.metadata import MetadataRequest, MetadataRequestT
 
 T = TypeVar("T")
 
-GROUP_KEY_TYPE = 0
-"""FindCoordinator key type for groups."""
 OFFLINE_ERRORS = (ErrorCode.LEADER_NOT_AVAILABLE, ErrorCode.KAFKA_STORAGE_ERROR)
 
 

@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from typing import Any, NamedTuple, Protocol
 
-from odradek.broker.client.client import GROUP_KEY_TYPE, ClusterClient
+from odradek.broker.client.client import ClusterClient
 from odradek.broker.client.cluster import TopicPartition
 from odradek.broker.client.errors import (
     BrokerConnectionError,
@@ -29,6 +29,7 @@ from odradek.broker.client.offsets import list_offsets
 from odradek.broker.client.requests import MAX_FETCH_VERSION, READ_COMMITTED, READ_UNCOMMITTED, build_fetch, parse_fetch
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.messages.consumer_group_heartbeat import ConsumerGroupHeartbeatRequest, RequestTopicPartitions
+from odradek.protocol.messages.find_coordinator import GROUP_KEY_TYPE
 from odradek.protocol.messages.list_offsets import EARLIEST, LATEST
 from odradek.protocol.records.batch import TimestampType, has_valid_crc, iter_batches
 from odradek.protocol.records.control import AbortedBatchTracker

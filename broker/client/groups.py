@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Mapping
 from typing import Any, NamedTuple
 
-from odradek.broker.client.client import GROUP_KEY_TYPE, ClusterClient
+from odradek.broker.client.client import ClusterClient
 from odradek.broker.client.cluster import BrokerNode, TopicPartition, group_by_topic
 from odradek.broker.client.errors import (
     ClientError,
@@ -28,6 +28,7 @@ from odradek.protocol.errors import ErrorCode, ProtocolError
 from odradek.protocol.messages.consumer_group_describe import ConsumerGroupDescribeRequest
 from odradek.protocol.messages.delete_groups import DeleteGroupsRequest
 from odradek.protocol.messages.describe_groups import DescribeGroupsRequest
+from odradek.protocol.messages.find_coordinator import GROUP_KEY_TYPE
 from odradek.protocol.messages.list_groups import ListGroupsRequest
 from odradek.protocol.messages.offset_delete import (
     OffsetDeleteRequest,

@@ -6,6 +6,7 @@ from typing import Any, Protocol
 
 from odradek.protocol.api_keys import ApiKey
 
+PEER_CLIENT_ID_PREFIX = "odradek-broker-"
 MAX_ENVELOPE_CONNECTIONS = 5
 """Per peer. Console users have their own connections, because they must not delay transaction markers."""
 MAX_SCHEMA_LOOKUP_CONNECTIONS = 3

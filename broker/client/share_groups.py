@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import NamedTuple
 
-from odradek.broker.client.client import GROUP_KEY_TYPE, ClusterClient
+from odradek.broker.client.client import ClusterClient
 from odradek.broker.client.cluster import TopicPartition
 from odradek.broker.client.errors import ResponseError, format_error_code, raise_for_error
 from odradek.broker.client.groups import (
@@ -29,6 +29,7 @@ from odradek.broker.client.requests import (
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.messages import delete_share_group_offsets as delete
 from odradek.protocol.messages.api_versions import ApiVersionsRequest
+from odradek.protocol.messages.find_coordinator import GROUP_KEY_TYPE
 from odradek.protocol.messages.share_group_describe import ShareGroupDescribeRequest
 
 SHARE_PROTOCOL_TYPE = "share"

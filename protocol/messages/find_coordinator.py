@@ -15,6 +15,10 @@ from odradek.protocol.api_keys import ApiKey
 from odradek.protocol.codec.primitives import INT8, INT16, INT32, STRING, array
 from odradek.protocol.codec.schema import field, message
 
+GROUP_KEY_TYPE = 0
+TRANSACTION_KEY_TYPE = 1
+SHARE_KEY_TYPE = 2
+
 
 @message
 class FindCoordinatorRequest:

@@ -21,13 +21,16 @@ from odradek.broker.runtime.slicing import sliced
 from odradek.broker.security.acl import CLUSTER_ACTION, GROUP_DESCRIBE, TRANSACTIONAL_ID_DESCRIBE
 from odradek.protocol.codec.lazy import lazy_map
 from odradek.protocol.errors import ErrorCode
-from odradek.protocol.messages.find_coordinator import Coordinator, FindCoordinatorRequest, FindCoordinatorResponse
+from odradek.protocol.messages.find_coordinator import (
+    GROUP_KEY_TYPE,
+    SHARE_KEY_TYPE,
+    TRANSACTION_KEY_TYPE,
+    Coordinator,
+    FindCoordinatorRequest,
+    FindCoordinatorResponse,
+)
 
 FIRST_BATCHED_VERSION = 4
-
-GROUP_KEY_TYPE = 0
-TRANSACTION_KEY_TYPE = 1
-SHARE_KEY_TYPE = 2
 FIRST_VERSION_WITH_SHARE_KEYS = 6
 
 _PERMISSIONS = {GROUP_KEY_TYPE: GROUP_DESCRIBE, TRANSACTION_KEY_TYPE: TRANSACTIONAL_ID_DESCRIBE}

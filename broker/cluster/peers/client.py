@@ -21,6 +21,7 @@ from odradek.broker.client.peers import (
     MAX_MIRROR_STEP_CONNECTIONS,
     MAX_PRODUCE_CONNECTIONS,
     MAX_SCHEMA_LOOKUP_CONNECTIONS,
+    PEER_CLIENT_ID_PREFIX,
     PeerUnavailable,
 )
 from odradek.broker.metadata.image import EndpointImage, MetadataImage
@@ -113,7 +114,7 @@ class PeerClient:
         run_in_executor: RunInExecutor,
     ) -> None:
         self._config = ClientConfig(
-            client_id=f"odradek-broker-{node_id}", max_response_bytes=MAX_RESPONSE_BYTES, sasl=security.login
+            client_id=f"{PEER_CLIENT_ID_PREFIX}{node_id}", max_response_bytes=MAX_RESPONSE_BYTES, sasl=security.login
         )
         self.listener_name = listener_name
         self._get_tls_context = security.get_tls_context

@@ -8,12 +8,16 @@ from typing import NamedTuple
 from odradek.config.views import LogConfig
 from odradek.storage.log.loader import LoadParameters
 from odradek.storage.remote.metadata import RemoteLog
-from odradek.storage.segment.names import CLUSTER_METADATA_TOPIC, FUTURE_DIR_SUFFIX, SCHEMAS_TOPIC
+from odradek.storage.segment.names import (
+    CLUSTER_METADATA_TOPIC,
+    CONSUMER_OFFSETS_TOPIC,
+    FUTURE_DIR_SUFFIX,
+    SCHEMAS_TOPIC,
+    SHARE_GROUP_STATE_TOPIC,
+    TRANSACTION_STATE_TOPIC,
+)
 from odradek.storage.types import TopicPartition
 
-CONSUMER_OFFSETS_TOPIC = "__consumer_offsets"
-TRANSACTION_STATE_TOPIC = "__transaction_state"
-SHARE_GROUP_STATE_TOPIC = "__share_group_state"
 COMPACTED_TOPICS = (CONSUMER_OFFSETS_TOPIC, TRANSACTION_STATE_TOPIC, SHARE_GROUP_STATE_TOPIC, SCHEMAS_TOPIC)
 
 

@@ -8,7 +8,7 @@ from contextlib import contextmanager
 from itertools import islice
 from typing import Any
 
-from odradek.broker.client.client import GROUP_KEY_TYPE, ClusterClient
+from odradek.broker.client.client import ClusterClient
 from odradek.broker.client.cluster import TopicPartition
 from odradek.broker.client.config import ClientConfig
 from odradek.broker.client.consumer import MAX_PARTITION_FETCH_BYTES, fetch
@@ -41,11 +41,13 @@ from odradek.broker.client.share_groups import describe_share_group
 from odradek.broker.client.streams_groups import describe_streams_group
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.messages.elect_leaders import ElectLeadersRequest, TopicPartitions
+from odradek.protocol.messages.find_coordinator import GROUP_KEY_TYPE, TRANSACTION_KEY_TYPE
 from odradek.protocol.messages.list_offsets import EARLIEST, LATEST
 from odradek.protocol.messages.metadata import MetadataResponsePartition
 from odradek.protocol.records.batch import BatchHeader, iter_batches
 from odradek.protocol.records.builder import build_batch
 from odradek.protocol.records.partitioner import partition_for_key
+from odradek.storage.segment.names import CONSUMER_OFFSETS_TOPIC, TRANSACTION_STATE_TOPIC
 from odradek.testing._awaitable import sleep_between_polls
 from odradek.testing._messages import HELPER_CLIENT_ID, BrokerFailed
 from odradek.testing.records import GroupMember, Record, Topic, format_config
@@ -54,7 +56,6 @@ BATCH_BYTES = 64 * 1024
 RECORD_OVERHEAD_BYTES = 32
 FETCH_WAIT_MS = 100
 TOPIC_RESOURCE_TYPE = 2
-TRANSACTION_KEY_TYPE = 1
 STALE_METADATA_ERRORS = (ErrorCode.NOT_LEADER_OR_FOLLOWER, ErrorCode.UNKNOWN_TOPIC_OR_PARTITION)
 
 
@@ -254,9 +255,9 @@ class HelperClient:
         from odradek.broker.coordinator.runtime.internal_topics import partition_for
 
         if group is None:
-            key_type, key, topic = TRANSACTION_KEY_TYPE, transactional_id, "__transaction_state"
+            key_type, key, topic = TRANSACTION_KEY_TYPE, transactional_id, TRANSACTION_STATE_TOPIC
         else:
-            key_type, key, topic = GROUP_KEY_TYPE, group, "__consumer_offsets"
+            key_type, key, topic = GROUP_KEY_TYPE, group, CONSUMER_OFFSETS_TOPIC
         self._client.find_coordinator(key_type, key)
         return TopicPartition(topic, partition_for(key, len(self._find_partitions(topic))))
 

@@ -12,6 +12,7 @@ from odradek.protocol.codec.schema import field_specs
 from odradek.protocol.codec.serde import decode
 from odradek.protocol.fast.fetch import FetchResult, PartitionResult, TopicKey
 from odradek.protocol.messages import REQUESTS, RESPONSES
+from odradek.protocol.messages.find_coordinator import GROUP_KEY_TYPE
 from odradek.protocol.messages.produce import PartitionProduceResponse
 
 
@@ -36,7 +37,6 @@ TOPIC_APIS = frozenset({ApiKey.PRODUCE, ApiKey.FETCH, *_TOPIC_FIELDS})
 """The APIs whose faults can be limited to a topic. Their errors are reported per topic or partition."""
 PARTITION_APIS = TOPIC_APIS - {ApiKey.CREATE_PARTITIONS, ApiKey.CREATE_TOPICS, ApiKey.METADATA}
 _GROUP_FIELDS = ("groups", "group_ids", "groups_names", "group_id")
-GROUP_KEY_TYPE = 0
 
 PartitionFilter = Callable[[TopicKey, int | None], bool]
 """Takes a topic, and a partition index if the API has partitions."""

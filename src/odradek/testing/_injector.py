@@ -15,6 +15,7 @@ from functools import partial
 from typing import Any
 
 from odradek.broker.api.fetch.sessions import FINAL_EPOCH, INITIAL_EPOCH
+from odradek.broker.client.peers import PEER_CLIENT_ID_PREFIX
 from odradek.broker.metadata.image import MetadataImage
 from odradek.broker.network.connection import CloseConnection
 from odradek.broker.network.route import Handler, RequestContext, Route
@@ -37,7 +38,6 @@ logger = logging.getLogger(__name__)
 
 MAX_LOGGED_REQUESTS = 10
 """Per fault, because a client may retry in a tight loop."""
-PEER_CLIENT_ID_PREFIX = "odradek-broker-"
 
 
 class _SharedCounter:

@@ -7,7 +7,7 @@ import socket
 
 import pytest
 
-from odradek.broker.client.client import GROUP_KEY_TYPE, ClusterClient
+from odradek.broker.client.client import ClusterClient
 from odradek.broker.client.cluster import TopicPartition
 from odradek.broker.client.config import ClientConfig, parse_bootstrap_servers, parse_client_config
 from odradek.broker.client.consumer import fetch
@@ -24,7 +24,7 @@ from odradek.protocol.errors import ErrorCode
 from odradek.protocol.messages.api_versions import ApiVersion, ApiVersionsResponse
 from odradek.protocol.messages.describe_cluster import DescribeClusterRequest, DescribeClusterResponse
 from odradek.protocol.messages.fetch import FetchableTopicResponse, FetchRequest, FetchResponse, PartitionData
-from odradek.protocol.messages.find_coordinator import Coordinator, FindCoordinatorResponse
+from odradek.protocol.messages.find_coordinator import GROUP_KEY_TYPE, Coordinator, FindCoordinatorResponse
 from odradek.protocol.messages.list_groups import ListGroupsRequest, ListGroupsResponse
 from odradek.protocol.messages.list_offsets import (
     ListOffsetsPartitionResponse,
