@@ -64,7 +64,10 @@ class SharePartitionInfo(NamedTuple):
 def build_delete_records(
     offsets: Mapping[TopicPartition, int], *, timeout_ms: int, topic_ids: Mapping[str, bytes] | None = None
 ) -> delete_records.DeleteRecordsRequest:
-    """Return a request that deletes the records before `offsets`. The offset -1 stands for the high watermark."""
+    """Return a request that deletes the records before `offsets`. The offset -1 stands for the high watermark.
+
+    Odradek rejects a topic whose id differs from its entry in `topic_ids`. This needs version 2, and Kafka ignores it.
+    """
     topics = [
         delete_records.DeleteRecordsTopic(
             name=name,

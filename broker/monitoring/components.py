@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
 from odradek.broker.api.fetch.sessions import FetchSessionCache
@@ -47,7 +48,7 @@ from odradek.config.resolver import ConfigResolver
 from odradek.config.views import BrokerConfig, MetricsConfig
 from odradek.storage.dirs.manager import LogManager
 from odradek.storage.env.clock import Clock
-from odradek.storage.limits import ResourceLimit
+from odradek.storage.limits import ResourceLimit, TenantShares
 
 if TYPE_CHECKING:
     from odradek.broker.api.forwarding import RequestForwarder
@@ -63,6 +64,7 @@ HTTP_EXECUTOR = "http"
 MAX_CONSOLE_READERS = 8
 """Limits the views that are being built, which do not count as response memory until their size is known."""
 MAX_CONSOLE_DISK_READERS = IO_THREADS_PER_DIR - 1
+"""Per log directory."""
 LARGE_BROKER_SIZE = 2_000
 """In partitions plus committed offsets."""
 
@@ -179,10 +181,11 @@ class MonitoredComponents:
         self.console_tasks = TaskOwner("console")  # work that outlives the request that started it
         self.health_history = HealthHistory()
         self.request_errors = RequestErrorLog(self.clock.now_ms, self.stats.limits.shares)
-        reader_limit = ResourceLimit(maximum=MAX_CONSOLE_READERS, shares=self.stats.limits.shares)
-        self.console_readers = FairSemaphore(reader_limit)
-        disk_reader_limit = ResourceLimit(maximum=MAX_CONSOLE_DISK_READERS, shares=self.stats.limits.shares)
-        self.console_disk_readers = FairSemaphore(disk_reader_limit)
+        shares = self.stats.limits.shares
+        self.console_readers = _create_reader_slots(MAX_CONSOLE_READERS, shares)
+        self.console_disk_readers: dict[str, FairSemaphore] = defaultdict(
+            partial(_create_reader_slots, MAX_CONSOLE_DISK_READERS, shares)
+        )
         self.peer_offsets = (
             PeerOffsets(self.config.node_id, self.clock) if self.cluster is None else self.cluster.peer_offsets
         )
@@ -254,3 +257,8 @@ class MonitoredComponents:
             return self.describe_unavailability()
         progress = self.recovery.describe_progress()
         return f"{phase}: {progress}" if progress else phase
+
+
+def _create_reader_slots(count: int, shares: TenantShares) -> FairSemaphore:
+    reader_limit = ResourceLimit(maximum=count, shares=shares)
+    return FairSemaphore(reader_limit)

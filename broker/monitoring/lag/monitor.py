@@ -103,7 +103,7 @@ class LagMonitor:
         if self._timestamp_cache is None:
             self._collector_class, cache_class = await self._executors.run_io(IMPORT_EXECUTOR, _import_collector)
             self._timestamp_cache = cache_class(
-                self._executors, self._clock.monotonic_ns, self._partitions.handle_storage_failure, self._remote
+                self._executors.run_io, self._clock.monotonic_ns, self._partitions.handle_storage_failure, self._remote
             )
         await self._peers.refresh(image, shards)
         peers = self._peers.partitions

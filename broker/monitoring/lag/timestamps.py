@@ -17,10 +17,9 @@ from array import array
 from bisect import bisect_left, bisect_right
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from odradek.broker.partition.partition import Partition
-from odradek.broker.runtime.executors import Executors
 from odradek.broker.runtime.stalls import unless_stalled
 from odradek.broker.runtime.tasks import TaskOwner
 from odradek.broker.runtime.timeouts import timeout
@@ -189,13 +188,13 @@ class RecordTimestampCache:
 
     def __init__(
         self,
-        executors: Executors,
+        run_io: Callable[[str, Callable[[], Any]], Awaitable[Any]],
         monotonic_ns: Callable[[], int],
         on_failure: Callable[[StorageFailure], None],
         remote: RemoteTimestampSearch | None = None,
     ) -> None:
         self._remote = remote
-        self._executors = executors
+        self._run_io = run_io
         self._monotonic_ns = monotonic_ns
         self._on_failure = on_failure
         self._tasks = TaskOwner("record-timestamps")
@@ -307,7 +306,7 @@ class RecordTimestampCache:
         execute = partial(_execute_lookups, [lookup for _, lookup, _ in chunk])
         disk = chunk[0][0].partition.log.disk
         try:
-            outcomes = await unless_stalled(partial(self._executors.run_io, directory, execute), disk)
+            outcomes = await unless_stalled(partial(self._run_io, directory, execute), disk)
         except StorageFailure:
             return  # the next refresh requests these offsets again
         for (timestamps, lookup, offsets), outcome in zip(chunk, outcomes, strict=True):

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Coroutine
-from typing import Any, TypeVar
+from collections.abc import Callable
+from typing import TypeVar
 
 from odradek.broker.monitoring.components import MonitoredComponents
 from odradek.broker.runtime.timeouts import timeout
-from odradek.broker.web.console.client import UNAVAILABLE
-from odradek.broker.web.server import HttpError, HttpUser
+from odradek.broker.web.server import HttpUser
+from odradek.storage.errors import StorageError, StorageFailure
 
 T = TypeVar("T")
 
@@ -17,23 +17,30 @@ TIMEOUT_S = 2.0
 """Shorter than the time for which a page waits for another broker."""
 
 
-async def read_from_disk(
-    components: MonitoredComponents, user: HttpUser, read: Callable[[], Coroutine[Any, Any, T]]
-) -> T:
-    """Return the result of `read`, or raise HttpError (503) after TIMEOUT_S.
+async def read_from_disk(components: MonitoredComponents, user: HttpUser, log_dir: str, read: Callable[[], T]) -> T:
+    """Like `Executors.run_io`, but stop waiting upon cancellation, and raise StorageFailure after TIMEOUT_S.
 
-    Disk I/O cannot be interrupted, so `read` runs to completion in a task that can outlive the caller. That task holds
-    a slot of `console_disk_readers`, which bounds the number of I/O threads that the console can occupy.
+    Disk I/O cannot be interrupted, so `read` runs in a task that can outlive the caller. That task holds a slot of
+    `console_disk_readers`, which bounds the number of the directory's I/O threads that the console can occupy.
     """
-    slots = components.console_disk_readers
+
+    async def run() -> T | StorageError:
+        try:
+            return await components.executors.run_io(log_dir, read)
+        except StorageError as error:  # the task's owner would log it as unexpected
+            return error
+
+    slots = components.console_disk_readers[log_dir]
     try:
         async with timeout(TIMEOUT_S):
             await slots.acquire(user.tenant)
-            task: asyncio.Task[T] = components.console_tasks.spawn("disk-read", read())
+            task: asyncio.Task[T | StorageError] = components.console_tasks.spawn("disk-read", run())
             task.add_done_callback(lambda _: slots.release(user.tenant))
             await asyncio.wait([task])
     except TimeoutError:
-        raise HttpError(UNAVAILABLE, "the disk is not responding") from None
+        raise StorageFailure(f"a read in {log_dir} timed out") from None
     if task.cancelled():
-        raise HttpError(UNAVAILABLE, "the broker is stopping")
-    return task.result()
+        raise StorageFailure("the broker is stopping")
+    if isinstance(result := task.result(), StorageError):
+        raise result
+    return result

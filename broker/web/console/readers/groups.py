@@ -365,7 +365,10 @@ async def read_record_timestamps(
     """
     partitions, monotonic_ns = components.partitions, components.clock.monotonic_ns
     timestamps = RecordTimestampCache(
-        components.executors, monotonic_ns, partitions.handle_storage_failure, components.remote_timestamps
+        partial(read_from_disk, components, user),
+        monotonic_ns,
+        partitions.handle_storage_failure,
+        components.remote_timestamps,
     )
     lookups: list[tuple[PartitionTimestamps | None, int]] = []
     for topic, index, offset in islice(zip(topics, indexes, offsets, strict=False), MAX_TIMESTAMP_LOOKUPS):
@@ -376,16 +379,11 @@ async def read_record_timestamps(
             entry, next_offset = timestamps.request_partition(partition), max(offset, partition.log.log_start_offset)
             entry.request(next_offset)
             lookups.append((entry, next_offset))
-
-    async def look_up() -> None:
-        try:
-            await timestamps.end_refresh(TimeSlice.for_scan(monotonic_ns).maybe_yield)
-            await timestamps.wait_for_lookups(LOOKUP_TIMEOUT_S)
-        finally:
-            await timestamps.close()
-
-    with suppress(HttpError):
-        await read_from_disk(components, user, look_up)
+    try:
+        await timestamps.end_refresh(TimeSlice.for_scan(monotonic_ns).maybe_yield)
+        await timestamps.wait_for_lookups(LOOKUP_TIMEOUT_S)
+    finally:
+        await timestamps.close()
     return [None if entry is None else entry.get_timestamp(offset) for entry, offset in lookups]
 
 

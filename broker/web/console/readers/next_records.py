@@ -106,24 +106,16 @@ async def read_next_records(
 
     Returns:
         The resulting offsets, or None where the local log does not show them. The list ends early after SCAN_TIME_S.
-
-    Raises:
-        HttpError: The disk is not responding (503).
     """
-    positions = islice(map(Position, topics, indexes, offsets), MAX_LOOKUPS)
-    return await read_from_disk(components, user, partial(_find_next_records, components, positions))
-
-
-async def _find_next_records(components: MonitoredComponents, positions: Iterable[Position]) -> list[int | None]:
     found: list[int | None] = []
     deadline_s = loop_time_s() + SCAN_TIME_S
-    for topic, index, offset in positions:
+    for topic, index, offset in islice(zip(topics, indexes, offsets, strict=False), MAX_LOOKUPS):
         partition, next_offset = components.partitions.find((topic, index)), None
         if partition is not None and offset < (log := partition.log).log_end_offset:
             with suppress(LogClosed, StorageFailure, CorruptRecord):  # fetches report these faults
                 start_offset = max(offset, log.local_log_start_offset)
                 lookup = log.plan_next_record_lookup(start_offset)
-                run = partial(components.executors.run_io, os.path.dirname(log.path), lookup.run)
+                run = partial(read_from_disk, components, user, os.path.dirname(log.path), lookup.run)
                 result = await unless_stalled(run, log.disk)
                 if log.is_search_valid(lookup):
                     next_offset = result if start_offset == offset else _estimate_remote(log, offset, result)

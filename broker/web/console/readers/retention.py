@@ -22,7 +22,7 @@ from odradek.broker.web.console.retention import (
     find_segment,
     predict_deletions,
 )
-from odradek.broker.web.server import HttpError, HttpUser
+from odradek.broker.web.server import HttpUser
 from odradek.config.views import LogConfig
 from odradek.protocol.records.errors import CorruptBatch
 from odradek.storage.env.fs import FileSystem
@@ -174,16 +174,12 @@ class _SegmentList:
             largest = [_read_retention_timestamp(fs, snapshot) for snapshot in snapshots]
             return largest, first_ms if first_ms >= 0 else _read_first_timestamp(fs, active)
 
-        async def read_in_executor() -> tuple[list[int | None], int]:
-            run = partial(self._components.executors.run_io, os.path.dirname(log.path), partial(read, self._first_ms))
-            try:
-                return await unless_stalled(run, log.disk)
-            except StorageFailure:  # the disk is stalled
-                return [None] * len(positions), self._first_ms
-
         if positions or self._first_ms < 0:
-            with suppress(HttpError):
-                timestamps, self._first_ms = await read_from_disk(self._components, user, read_in_executor)
+            run = partial(
+                read_from_disk, self._components, user, os.path.dirname(log.path), partial(read, self._first_ms)
+            )
+            with suppress(StorageFailure):  # the disk is stalled
+                timestamps, self._first_ms = await unless_stalled(run, log.disk)
                 for at, timestamp_ms in zip(positions, timestamps, strict=True):
                     local[at] = local[at]._replace(largest_timestamp_ms=timestamp_ms)
         if self._first_ms < 0:  # use an upper bound

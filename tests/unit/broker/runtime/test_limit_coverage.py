@@ -22,7 +22,6 @@ OUTSIDE_THE_TABLE = {
     "coordinator/runtime/rebalance_log.py:_eviction": HISTORY,
     "coordinator/schema/store.py:_lock": "a fair lock among the holders of schema.registry.requests",
     "metadata/usage.py:planned": "a copy of odradek.metadata.max.bytes for one plan",
-    "monitoring/components.py:disk_reader_limit": "fills while a disk is hung; see readers/test_hung_disk.py",
     "monitoring/components.py:reader_limit": "serves the holders of http.console.requests in turn",
     "runtime/request_errors.py:_eviction": HISTORY,
     "server/schemas.py:threads": "fills while an external registry is silent; see test_registry_client.py",

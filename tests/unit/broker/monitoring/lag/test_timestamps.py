@@ -41,7 +41,7 @@ class TimestampRequester:
     def __init__(self, harness: LagHarness) -> None:
         self.failures: list[StorageFailure] = []
         self.executors = RecordingExecutors(harness.host.executors)
-        self.cache = RecordTimestampCache(self.executors, harness.host.clock.monotonic_ns, self.failures.append)  # type: ignore[arg-type]
+        self.cache = RecordTimestampCache(self.executors.run_io, harness.host.clock.monotonic_ns, self.failures.append)
         self.partition = harness.host.create("t")
         for _ in range(20):
             harness.produce("t")

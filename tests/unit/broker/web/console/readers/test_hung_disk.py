@@ -16,6 +16,7 @@ from odradek.broker.runtime.executors import IO_THREADS_PER_DIR, Executors
 from odradek.broker.web.console.peer_calls import compute_version
 from odradek.broker.web.console.peers import READERS, serve_read
 from odradek.broker.web.console.readers import disk, groups
+from odradek.broker.web.server import HttpUser
 from odradek.protocol.records.builder import build_batch
 from tests.support.clocks import NOW_MS
 from tests.support.console import StatusHarness
@@ -51,8 +52,10 @@ async def test_calls_return_and_leave_an_io_thread_free(
     calls = [serve_read(harness.context, call, f"User:{i}", "127.0.0.1") for i in range(2 * MAX_CONSOLE_READERS)]
     try:
         await asyncio.wait_for(asyncio.shield(asyncio.gather(*calls)), 30)
+        monkeypatch.undo()
+        assert await disk.read_from_disk(harness.context, HttpUser(), "another directory", lambda: "read") == "read"
     finally:
         disk_responds.set()
         await harness.context.console_tasks.join()
     assert 0 < len(reads) < IO_THREADS_PER_DIR
-    assert harness.context.console_disk_readers.limit.used == 0
+    assert not any(slots.limit.used for slots in harness.context.console_disk_readers.values())
