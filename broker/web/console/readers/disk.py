@@ -22,6 +22,7 @@ async def read_from_disk(components: MonitoredComponents, user: HttpUser, log_di
 
     Disk I/O cannot be interrupted, so `read` runs in a task that can outlive the caller. That task holds a slot of
     `console_disk_readers`, which bounds the number of the directory's I/O threads that the console can occupy.
+    The time limit includes the wait for that slot, so a timeout is no reason to take the directory offline.
     """
 
     async def run() -> T | StorageError:
@@ -42,5 +43,8 @@ async def read_from_disk(components: MonitoredComponents, user: HttpUser, log_di
     if task.cancelled():
         raise StorageFailure("the broker is stopping")
     if isinstance(result := task.result(), StorageError):
-        raise result
+        try:
+            raise result
+        finally:
+            del result, task  # the traceback refers to this frame, and the cycle would keep the caller's log
     return result

@@ -1,4 +1,4 @@
-"""On a hung disk, the calls of other brokers occupy neither the console's slots nor all I/O threads."""
+"""On a hung disk, the calls of other brokers return, and do not occupy all I/O threads."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ from collections.abc import Callable
 from pathlib import Path
 from threading import Event
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -18,6 +19,7 @@ from odradek.broker.web.console.peers import READERS, serve_read
 from odradek.broker.web.console.readers import disk, groups
 from odradek.broker.web.server import HttpUser
 from odradek.protocol.records.builder import build_batch
+from odradek.storage.errors import CorruptRecord
 from tests.support.clocks import NOW_MS
 from tests.support.console import StatusHarness
 
@@ -59,3 +61,15 @@ async def test_calls_return_and_leave_an_io_thread_free(
         await harness.context.console_tasks.join()
     assert 0 < len(reads) < IO_THREADS_PER_DIR
     assert not any(slots.limit.used for slots in harness.context.console_disk_readers.values())
+    assert not partition.log.is_closed
+
+
+async def test_storage_error_reaches_the_caller_and_is_not_logged(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(disk, "TIMEOUT_S", 120)
+    with pytest.raises(CorruptRecord):
+        await disk.read_from_disk(
+            StatusHarness(tmp_path).context, HttpUser(), "logs", Mock(side_effect=CorruptRecord("bad CRC"))
+        )
+    assert "bad CRC" not in caplog.text
