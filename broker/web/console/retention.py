@@ -75,6 +75,21 @@ class Forecast(NamedTuple):
     unread_count: int
     """The segments up to the record's own whose timestamps are unknown, and could delay the deletion."""
 
+    @property
+    def is_expected_known(self) -> bool:
+        """False if `expected_ms` depends on the segment's own timestamp, which has not been read."""
+        return self.segment.largest_timestamp_ms is not None or not self._depends_on_unread_timestamps
+
+    @property
+    def is_latest_known(self) -> bool:
+        """False if a timestamp that has not been read could delay the deletion beyond `latest_ms`."""
+        return self.latest_ms is None or not self._depends_on_unread_timestamps
+
+    @property
+    def _depends_on_unread_timestamps(self) -> bool:
+        is_due_by_size = self.bytes_until_deletion == 0 and not self.is_pending
+        return self.unread_count > 0 and self.cause is not None and not is_due_by_size
+
 
 def find_segment(segments: Sequence[SegmentRow], offset: int) -> int:
     """Return the index of the last segment that begins at or below `offset`, or 0 if there is none."""

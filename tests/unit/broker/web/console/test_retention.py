@@ -193,6 +193,31 @@ async def test_pages_and_index_reads_are_bounded(tmp_path: Path, monkeypatch: py
     assert (await simulation.read(None, page=9)).page == 2
 
 
+@pytest.mark.parametrize(
+    ("max_reads", "retention_bytes", "expected"),
+    [
+        (0, -1, (False, False)),
+        (SEGMENTS_PER_PAGE // 2, -1, (True, False)),
+        (100, -1, (True, True)),
+        (0, 1, (True, True)),
+    ],
+)
+async def test_time_that_depends_on_an_unread_timestamp_is_not_shown(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, max_reads: int, retention_bytes: int, expected: tuple[bool, bool]
+) -> None:
+    simulation = Simulation(tmp_path, retention_bytes=retention_bytes)
+    for _ in range(SEGMENTS_PER_PAGE + 2):
+        simulation.write()
+        simulation.log.roll()
+    for segment in list(simulation.log.state.segments)[:-1]:
+        segment.set_index_sizes(0, segment.time_index.file.written_bytes, 0)
+    monkeypatch.setattr(reader, "MAX_INDEX_READS", max_reads)
+    forecast = await simulation.predict(SEGMENTS_PER_PAGE)
+    assert (forecast.is_expected_known, forecast.is_latest_known) == expected
+    cards = (await simulation.render(f"offset={SEGMENTS_PER_PAGE}")).partition('id="reasons"')[0]
+    assert cards.count("not known") == expected.count(False)
+
+
 async def test_page_handles_extreme_input(tmp_path: Path) -> None:
     simulation = Simulation(tmp_path, message_timestamp_after_max_ms=2**63 - 1, retention_ms=2**63 - 1)
     assert "no records" in await simulation.render("")
