@@ -12,12 +12,7 @@ from odradek.broker.client.peers import Peers
 from odradek.broker.coordinator.errors import CoordinatorError
 from odradek.broker.coordinator.group.coordinator import GroupCoordinator, random_member_uuid
 from odradek.broker.coordinator.runtime.base import Coordinator
-from odradek.broker.coordinator.runtime.internal_topics import (
-    GROUP_METADATA_TOPIC,
-    TRANSACTION_STATE_TOPIC,
-    InternalTopicCreator,
-    partition_for,
-)
+from odradek.broker.coordinator.runtime.internal_topics import InternalTopicCreator, partition_for
 from odradek.broker.coordinator.share.coordinator import ShareCoordinator
 from odradek.broker.coordinator.share.default_persister import DefaultStatePersister, ExecuteOperation
 from odradek.broker.coordinator.transaction.coordinator import TransactionCoordinator
@@ -47,6 +42,7 @@ from odradek.config.share_groups import build_share_group_config
 from odradek.config.streams_groups import build_streams_group_config
 from odradek.storage.env.disk import Disk
 from odradek.storage.limits import UNKNOWN_TENANT
+from odradek.storage.segment.names import CONSUMER_OFFSETS_TOPIC, TRANSACTION_STATE_TOPIC
 
 logger = logging.getLogger(__name__)
 
@@ -144,7 +140,7 @@ class CoordinatorComponents:
         )
         self.groups = GroupCoordinator(
             node_id=runtime.config.node_id,
-            log=InternalTopicLog(GROUP_METADATA_TOPIC, partitions, runtime.executors.run_io),
+            log=InternalTopicLog(CONSUMER_OFFSETS_TOPIC, partitions, runtime.executors.run_io),
             tasks=runtime.tasks,
             time_source=runtime.scheduler,
             config=build_group_coordinator_config(runtime.static_resolver),
@@ -166,7 +162,7 @@ class CoordinatorComponents:
             shards_move=is_distributed,
         )
         self.all: tuple[Coordinator[Any], ...] = (self.share_state, self.groups, self.transactions)
-        self.marker_appender.register_handler(GROUP_METADATA_TOPIC, self.groups.end_transaction)
+        self.marker_appender.register_handler(CONSUMER_OFFSETS_TOPIC, self.groups.end_transaction)
 
         def measure_usage() -> Iterator[Usage]:
             for parts in [coordinator.measure_usage() for coordinator in self.all]:

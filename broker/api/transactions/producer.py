@@ -22,7 +22,6 @@ from collections.abc import Callable, Sequence
 
 from odradek.broker.coordinator.errors import CoordinatorError, CoordinatorNotAvailable
 from odradek.broker.coordinator.group.coordinator import GroupCoordinator
-from odradek.broker.coordinator.runtime.internal_topics import GROUP_METADATA_TOPIC
 from odradek.broker.coordinator.transaction.coordinator import TransactionCoordinator
 from odradek.broker.coordinator.transaction.producer_ids import ProducerIdManager
 from odradek.broker.coordinator.transaction.state import TRANSACTION_VERSION_2, ProducerIdAndEpoch
@@ -52,6 +51,7 @@ from odradek.protocol.messages.add_partitions_to_txn import (
 from odradek.protocol.messages.end_txn import EndTxnRequest, EndTxnResponse
 from odradek.protocol.messages.init_producer_id import InitProducerIdRequest, InitProducerIdResponse
 from odradek.protocol.records.batch import NO_PRODUCER_EPOCH, NO_PRODUCER_ID
+from odradek.storage.segment.names import CONSUMER_OFFSETS_TOPIC
 from odradek.storage.types import TopicPartition
 
 FIRST_VERSION_WITH_PRODUCER_FENCED = 2
@@ -172,7 +172,7 @@ class TransactionsApi:
         try:
             if not await self._group_coordinator.ensure_topic():
                 raise CoordinatorNotAvailable
-            partition = TopicPartition(GROUP_METADATA_TOPIC, self._group_coordinator.partition_for(request.group_id))
+            partition = TopicPartition(CONSUMER_OFFSETS_TOPIC, self._group_coordinator.partition_for(request.group_id))
             producer = ProducerIdAndEpoch(request.producer_id, request.producer_epoch)
             await self._coordinator.add_partitions(
                 request.transactional_id, producer, (partition,), tenant=context.tenant

@@ -8,13 +8,13 @@ from typing import NamedTuple
 from odradek.broker.background.mirror.source import SourceCluster, for_each_broker
 from odradek.broker.client.errors import ClientError, raise_for_error
 from odradek.broker.client.requests import MAX_OFFSET_FETCH_VERSION
-from odradek.broker.coordinator.runtime.internal_topics import GROUP_METADATA_TOPIC
 from odradek.broker.runtime.slicing import TimeSlice, sliced
 from odradek.config.mirror import MirrorConfig
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.messages.find_coordinator import FindCoordinatorRequest
 from odradek.protocol.messages.list_groups import ListGroupsRequest
 from odradek.protocol.messages.offset_fetch import OffsetFetchRequest, OffsetFetchRequestGroup
+from odradek.storage.segment.names import CONSUMER_OFFSETS_TOPIC
 from odradek.storage.types import TopicPartition
 
 MAX_GROUPS = 100_000
@@ -55,10 +55,12 @@ async def list_groups(source: SourceCluster, config: MirrorConfig) -> GroupListi
     listing = GroupListing({}, [])
     if not config.groups_include:
         return listing
-    for topic in (await source.metadata([GROUP_METADATA_TOPIC])).topics[:1]:
+    for topic in (await source.metadata([CONSUMER_OFFSETS_TOPIC])).topics[:1]:
         async for partition in sliced(topic.partitions):  # empty without the permission to describe the topic
             if partition.leader_id < 0:
-                listing.errors.append(f"The source's {GROUP_METADATA_TOPIC}-{partition.partition_index} has no leader.")
+                listing.errors.append(
+                    f"The source's {CONSUMER_OFFSETS_TOPIC}-{partition.partition_index} has no leader."
+                )
                 break
 
     async def ask(node_id: int) -> None:

@@ -54,7 +54,7 @@ from odradek.broker.coordinator.group.shard import AnyGroup, CommitRequest, Grou
 from odradek.broker.coordinator.group.sizes import ENTRY_BYTES
 from odradek.broker.coordinator.runtime.base import Coordinator
 from odradek.broker.coordinator.runtime.interfaces import CoordinatorLog, CoordinatorResult
-from odradek.broker.coordinator.runtime.internal_topics import GROUP_METADATA_TOPIC, InternalTopicCreator, partition_for
+from odradek.broker.coordinator.runtime.internal_topics import InternalTopicCreator, partition_for
 from odradek.broker.coordinator.runtime.runtime import MAX_CHUNK_RECORDS, TaskSpawner, TransactionalWrite
 from odradek.broker.coordinator.runtime.timers import TimeSource
 from odradek.broker.metadata.image import GROUP_RESOURCE, NO_LEADER, MetadataDelta, MetadataImage
@@ -71,6 +71,7 @@ from odradek.protocol.errors import ErrorCode
 from odradek.storage.env.clock import Rng
 from odradek.storage.errors import StorageError
 from odradek.storage.limits import UNKNOWN_TENANT
+from odradek.storage.segment.names import CONSUMER_OFFSETS_TOPIC
 from odradek.storage.types import TopicPartition
 
 if TYPE_CHECKING:
@@ -131,7 +132,7 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
     """
 
     NAME = "group-coordinator"
-    TOPIC = GROUP_METADATA_TOPIC
+    TOPIC = CONSUMER_OFFSETS_TOPIC
 
     def __init__(
         self,
@@ -613,7 +614,7 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
         _validate_group_id(request.group_id)
         partition = await self._ensure_topic_and_get_partition(request.group_id)
         shard = self._runtime.get_shard(partition)
-        tp = TopicPartition(GROUP_METADATA_TOPIC, partition)
+        tp = TopicPartition(CONSUMER_OFFSETS_TOPIC, partition)
         verification = (await self._verifier.verify(producer, {tp: NO_SEQUENCE}))[tp]
         if isinstance(verification, ErrorCode):
             raise TransactionVerificationFailed(verification)

@@ -1,4 +1,4 @@
-"""Internal topic names, key-to-partition mapping and on-demand topic creation."""
+"""Key-to-partition mapping and on-demand creation of the internal topics."""
 
 from __future__ import annotations
 
@@ -18,9 +18,6 @@ _HASH_BLOCK_WEIGHT = pow(31, 16, 1 << 32)
 VERSION_SIZE = 2
 
 logger = logging.getLogger(__name__)
-
-GROUP_METADATA_TOPIC = "__consumer_offsets"
-TRANSACTION_STATE_TOPIC = "__transaction_state"
 
 MAX_CACHED_KEY_LENGTH = 256
 """Group ids and transactional ids longer than this are not cached, to bound memory: an id can be 32 KiB."""

@@ -26,7 +26,7 @@ from odradek.broker.coordinator.errors import (
 )
 from odradek.broker.coordinator.runtime.base import Coordinator
 from odradek.broker.coordinator.runtime.interfaces import CoordinatorLog, CoordinatorResult
-from odradek.broker.coordinator.runtime.internal_topics import TRANSACTION_STATE_TOPIC, InternalTopicCreator
+from odradek.broker.coordinator.runtime.internal_topics import InternalTopicCreator
 from odradek.broker.coordinator.runtime.regex import compile_regex
 from odradek.broker.coordinator.runtime.runtime import TaskSpawner
 from odradek.broker.coordinator.runtime.timers import TimeSource
@@ -56,6 +56,7 @@ from odradek.config.views import TransactionConfig
 from odradek.protocol.errors import ErrorCode
 from odradek.storage.errors import StorageError
 from odradek.storage.limits import UNKNOWN_TENANT
+from odradek.storage.segment.names import TRANSACTION_STATE_TOPIC
 from odradek.storage.types import TopicPartition
 
 logger = logging.getLogger(__name__)

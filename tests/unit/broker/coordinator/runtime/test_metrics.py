@@ -5,11 +5,11 @@ import asyncio
 import pytest
 
 from odradek.broker.coordinator.errors import GroupIdNotFound
-from odradek.broker.coordinator.runtime.internal_topics import GROUP_METADATA_TOPIC
 from odradek.broker.metadata.image import MetadataDelta, MetadataImage, full_delta
 from odradek.config.views import ConsumerGroupConfig, PerGroupConfig
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.records.builder import build_batch
+from odradek.storage.segment.names import CONSUMER_OFFSETS_TOPIC
 from tests.support.sim.consumer_members import SimConsumer
 from tests.support.sim.groups import NODE_ID, GroupRig, MemoryLog, topic_image
 from tests.support.sim.members import join_request
@@ -79,7 +79,7 @@ async def test_failed_load_logs_the_offset_of_the_undecodable_batch(caplog: pyte
 
 
 def image_with_offsets_topic() -> MetadataImage:
-    topic = topic_image(GROUP_METADATA_TOPIC, bytes(15) + b"\x09", 4)
+    topic = topic_image(CONSUMER_OFFSETS_TOPIC, bytes(15) + b"\x09", 4)
     return MetadataImage("cluster", {topic.name: topic}, {topic.topic_id: topic})
 
 
