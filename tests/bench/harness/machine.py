@@ -7,7 +7,6 @@ import os
 import platform
 import re
 import subprocess
-import sysconfig
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -92,11 +91,8 @@ def kernel() -> str:
 
 
 def python() -> str:
-    """Return the interpreter version and whether it uses PGO, which is worth 10% or more."""
-    options = sysconfig.get_config_var("CONFIG_ARGS") or ""
-    profile = "with" if "--enable-optimizations" in options else "without"
-    version = f"{platform.python_implementation()} {platform.python_version()}"
-    return f"{version}, {platform.python_compiler()}, built {profile} profile-guided optimization"
+    """Return the interpreter's version and compiler."""
+    return f"{platform.python_implementation()} {platform.python_version()}, {platform.python_compiler()}"
 
 
 def compilation_mode(checkout: Path | None = None) -> str:
