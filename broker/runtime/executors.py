@@ -17,6 +17,7 @@ from typing import Any, Protocol, TypeVar
 from odradek.broker.runtime.errors import exc_info_if_unexpected
 from odradek.broker.runtime.fair_semaphore import FairSemaphore
 from odradek.broker.runtime.threads import current_thread_predicate, current_threads
+from odradek.broker.runtime.timeouts import loop_time_s
 from odradek.storage.errors import StorageFailure
 from odradek.storage.limits import UNKNOWN_TENANT, ResourceLimit, TenantShares
 
@@ -106,7 +107,7 @@ class Executors:
     def __init__(self, shares: TenantShares | None = None) -> None:
         self._threads = current_threads.get()
         self._io_pools: dict[str, Executor] = {}
-        self._running: dict[asyncio.Future[Any], str] = {}  # the pool name of each I/O call
+        self._running: dict[asyncio.Future[Any], tuple[str, float]] = {}  # each I/O call's pool and submission time
         self.abandoned_dirs: set[str] = set()
         self._cpu_pool: Executor | None = None
         self._serial_pool = self._threads.create_pool("serial", 1)
@@ -145,9 +146,13 @@ class Executors:
             del future  # its exception refers to this frame, and the cycle would keep the caller's request
 
     def _track(self, future: asyncio.Future[T], log_dir: str) -> asyncio.Future[T]:
-        self._running[future] = log_dir
+        self._running[future] = log_dir, loop_time_s()
         future.add_done_callback(self._running.pop)
         return future
+
+    def has_overdue_io(self, log_dir: str, timeout_s: float) -> bool:
+        """Return whether a call in a log directory's thread pool is unfinished `timeout_s` after its submission."""
+        return any(name == log_dir and loop_time_s() - since_s >= timeout_s for name, since_s in self._running.values())
 
     async def run_parallel(self, log_dir: str, calls: Sequence[Callable[[], None]]) -> None:
         """Run long calls concurrently, each in its own thread, and wait for all of them.
@@ -217,7 +222,7 @@ class Executors:
             log_dir: An offline directory. Its pools are named `<log_dir>` or `<purpose>:<log_dir>`.
         """
         self.abandoned_dirs.add(log_dir)
-        for future, name in self._running.items():
+        for future, (name, _) in self._running.items():
             if name == log_dir or name.endswith(f":{log_dir}"):
                 future.cancel()
 

@@ -219,6 +219,11 @@ class Broker:
         return bool(self._runtime.executors.abandoned_dirs)
 
     @property
+    def shutdown_timeout_ms(self) -> int:
+        """The time after which `stop` cancels its remaining steps."""
+        return self._runtime.config.shutdown_timeout_ms
+
+    @property
     def exit_status(self) -> int:
         """1 after a fatal error, and otherwise 0."""
         return self._exit_status
@@ -279,7 +284,7 @@ class Broker:
         if self._shutdown_reason.done():
             self.log_stopping()
         self._storage.stall_monitor.is_stopping = True
-        timeout_ms = self._runtime.config.shutdown_timeout_ms
+        timeout_ms = self.shutdown_timeout_ms
         try:
             async with timeout(timeout_ms / 1000):
                 clean = await self.lifecycle.stop()
@@ -537,7 +542,7 @@ class Broker:
         self._share_fetch.stop()
         self._fetch_api.stop()
         await self._stop_coordinators()
-        await self._network.socket_server.drain(self._runtime.config.shutdown_timeout_ms * DRAIN_TIMEOUT_FRACTION)
+        await self._network.socket_server.drain(self.shutdown_timeout_ms * DRAIN_TIMEOUT_FRACTION)
 
     def _publish_to_coordinators(self, delta: MetadataDelta, image: MetadataImage) -> None:
         if self._coordinators is not None:

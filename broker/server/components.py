@@ -211,7 +211,11 @@ class StorageComponents:
             create_hosting=lambda partitions: create_hosting(partitions, self.logs),
         )
         self.log_dir_monitor = LogDirMonitor(
-            self.logs, self.partitions, runtime.executors, log_manager_config.dir_min_free_bytes
+            self.logs,
+            self.partitions,
+            runtime.executors,
+            log_manager_config.dir_min_free_bytes,
+            stall_timeout_ms=log_manager_config.dir_stall_timeout_ms,
         )
         self.stall_monitor = DiskStallMonitor(
             self.logs,

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import faulthandler
 import gc
 import logging
 import os
@@ -10,6 +11,7 @@ import signal
 import sys
 import time
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from typing import NoReturn, Protocol
 
 import uvloop
@@ -41,6 +43,9 @@ STARTUP_ERRORS = (StorageError, MetadataError, InvalidConfig, InvalidSslConfig, 
 
 DUPLICATE_SIGNAL_WINDOW_S = 1.0
 """One signal can arrive twice: `timeout` sends it to the process group, and `make` forwards it to its child."""
+
+SHUTDOWN_WATCHDOG_DELAY_S = 3.0
+"""How long after the shutdown timeout the watchdog ends the process."""
 
 BrokerFactory = Callable[[ConfigResolver, int, GcGuard, int], Broker]
 
@@ -169,10 +174,15 @@ async def _run_until_stopped(broker: Broker, listener: StartupListener | None) -
         listener.on_ready(broker)
     await broker.wait_for_shutdown_request()
     await tasks.close()
+    # Cancellation cannot interrupt disk I/O. This watchdog thread prints all stacks and exits with status 1.
+    with suppress(RuntimeError):  # no thread is available, or standard error is closed
+        faulthandler.dump_traceback_later(broker.shutdown_timeout_ms / 1000 + SHUTDOWN_WATCHDOG_DELAY_S, exit=True)
     try:
         return await broker.stop()
     except TimeoutError:
         _exit_now(1)
+    finally:
+        faulthandler.cancel_dump_traceback_later()
 
 
 def _exit_now(status: int) -> NoReturn:

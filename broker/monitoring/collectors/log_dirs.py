@@ -55,10 +55,18 @@ dirs.gauge(
     "1 if the log directory rejects produce requests for lack of disk space, otherwise 0",
     lambda log_dir: int(log_dir.disk.is_full),
 )
-dirs.gauge(
+
+
+def _list_stalls(broker: MonitoredComponents) -> Rows[bool]:
+    overdue_dirs = broker.log_dir_monitor.overdue_dirs
+    return [((each.path,), each.disk.is_stalled or each in overdue_dirs) for each in broker.log_manager.dirs]
+
+
+stalls = METRICS.table(("dir",), _list_stalls)
+stalls.gauge(
     "odradek_log_dir_stalled",
     "1 if an operation on the log directory has exceeded odradek.log.dir.stall.timeout.ms, otherwise 0",
-    lambda log_dir: int(log_dir.disk.is_stalled),
+    int,
 )
 
 

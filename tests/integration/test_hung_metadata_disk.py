@@ -1,0 +1,55 @@
+"""A broker reports that its only disk hangs, and still observes the shutdown timeout."""
+
+from pathlib import Path
+
+import pytest
+
+from tests.support import batches
+from tests.support.broker import BrokerFactory, is_reference_run
+from tests.support.hanging_file import RESPONDS_MARKER, environment_hanging_on
+from tests.support.raw_client import eventually
+
+pytestmark = pytest.mark.skipif(is_reference_run(), reason="tests Odradek-specific process behaviour")
+
+
+def test_hung_disk_is_reported_until_it_responds(broker_factory: BrokerFactory, tmp_path: Path) -> None:
+    broker = broker_factory({"odradek.log.dir.stall.timeout.ms": "500", "log.segment.bytes": str(1 << 20)})
+    with broker.connect() as client:
+        client.create_topic("t")
+        for _ in range(3):
+            client.append("t", batches.of_size(600_000))
+    assert broker.stop() == 0
+    shim = tmp_path / "shim"
+    broker.environment = environment_hanging_on(min(broker.data_directory.glob("t-0/*.timeindex")), shim)
+    (shim / RESPONDS_MARKER).touch()
+    broker.start()
+    metric = f'odradek_log_dir_stalled{{dir="{broker.data_directory}"}}'
+    eventually(lambda: f"{metric} 0" in broker.http_get("/metrics"))
+
+    (shim / RESPONDS_MARKER).unlink()
+    with broker.connect() as client:
+        topics = [{"name": "t", "partitions": [{"partition_index": 0, "timestamp": 1}]}]
+        client.send("list_offsets", 1, replica_id=-1, topics=topics)
+        eventually(lambda: f"{metric} 1" in broker.http_get("/metrics"))
+        eventually(lambda: "is slow or not responding" in broker.http_get("/"))
+        (shim / RESPONDS_MARKER).touch()
+        _, response = client.receive("list_offsets", 1)
+    assert response.topics[0].partitions[0].offset == 0
+    eventually(lambda: f"{metric} 0" in broker.http_get("/metrics"))
+
+
+def test_shutdown_that_waits_for_the_disk_ends_and_loses_nothing(broker_factory: BrokerFactory, tmp_path: Path) -> None:
+    broker = broker_factory({"odradek.shutdown.timeout.ms": "3000"}, start=False)
+    snapshot = broker.data_directory / "t-0" / f"{1:020}.snapshot"  # written when the log is closed
+    broker.environment = environment_hanging_on(snapshot, tmp_path / "shim")
+    broker.start()
+    with broker.connect() as client:
+        client.create_topic("t")
+        client.append("t", batches.from_values("v"))
+    assert broker.stop() == 1
+    assert "in _wait_or_open" in broker.log_text()
+
+    (tmp_path / "shim" / RESPONDS_MARKER).touch()
+    broker.start()
+    with broker.connect() as client:
+        assert client.end_offset("t") == 1
