@@ -170,19 +170,11 @@ class LogDirMonitor:
         partitions: Takes a directory offline when its check fails.
         executors: Executors for disk I/O.
         min_free_bytes: The free space below which a directory is full, or -1 for the default.
-        stall_timeout_ms: The time after which an unfinished I/O call is overdue.
     """
 
     def __init__(
-        self,
-        logs: LogManager,
-        partitions: PartitionManager,
-        executors: Executors,
-        min_free_bytes: int = -1,
-        *,
-        stall_timeout_ms: int,
+        self, logs: LogManager, partitions: PartitionManager, executors: Executors, min_free_bytes: int = -1
     ) -> None:
-        self._stall_timeout_s = stall_timeout_ms / 1000
         self._min_free_bytes = min_free_bytes
         self._logs = logs
         self._partitions = partitions
@@ -207,19 +199,6 @@ class LogDirMonitor:
         return {
             log_dir: self._disk_space[log_dir] for log_dir in self._logs.online_dirs() if log_dir in self._disk_space
         }
-
-    @property
-    def overdue_dirs(self) -> list[LogDir]:
-        """The directories that are not isolated and have an overdue call in their I/O thread pool.
-
-        Unlike `Disk.is_stalled`, this is only reported, and causes no request to be rejected. A directory counts from
-        its first check, because log recovery before that may take any time.
-        """
-        return [
-            log_dir
-            for log_dir in self.disk_space
-            if log_dir.disk.queue is None and self._executors.has_overdue_io(log_dir.path, self._stall_timeout_s)
-        ]
 
     def spare_bytes(self, log_dir: LogDir) -> int:
         """Return the free space beyond twice the reserve, which a cache may use. Blocks; may run in any thread.

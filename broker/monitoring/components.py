@@ -46,6 +46,7 @@ from odradek.broker.security.audit import AuditLog
 from odradek.broker.security.authorizer import StandardAuthorizer
 from odradek.config.resolver import ConfigResolver
 from odradek.config.views import BrokerConfig, MetricsConfig
+from odradek.storage.dirs.log_dir import LogDir
 from odradek.storage.dirs.manager import LogManager
 from odradek.storage.env.clock import Clock
 from odradek.storage.limits import ResourceLimit, TenantShares
@@ -199,6 +200,17 @@ class MonitoredComponents:
         config, listeners = self.config, self.socket_server.bound_listeners()
         hosts = [*config.http_allowed_hosts, *(listener.advertised_host for listener in listeners)]
         return hosts + [each[0] for each in (config.http_listener, config.schema_registry_listener) if each]
+
+    def has_overdue_io(self, log_dir: LogDir) -> bool:
+        """Return whether `log_dir` is not isolated, and a call in its thread pool has exceeded the stall timeout.
+
+        Unlike `Disk.is_stalled`, this is only reported, and causes no request to be rejected. It is false during
+        startup and shutdown, because loading and closing the logs may take any time.
+        """
+        if log_dir.disk.queue is not None or self.lifecycle.current_phase != "running":
+            return False
+        timeout_s = self.get_static_config("odradek.log.dir.stall.timeout.ms") / 1000
+        return self.executors.has_overdue_io(log_dir.path, timeout_s)
 
     def list_mirrors(self) -> list[tuple[str, Mirror]]:
         """Return the mirrors with their names."""

@@ -145,6 +145,8 @@ class StorageComponents:
         self.is_cache = is_cache
         self.cluster_id = ""
         self.run_metadata_io: RunInExecutor = partial(runtime.executors.run_io, runtime.config.metadata_log_dir)
+        # Creating or recovering logs can take long on any disk, which must not look like a stall of the metadata disk.
+        self.run_log_creation: RunInExecutor = partial(runtime.executors.run_io, "log creation")
         self.fsync_stats = FsyncMetrics(runtime.clock.monotonic_ns)
         limits = runtime.limits
         limits.descriptors.resize(runtime.open_files_limit)
@@ -211,11 +213,7 @@ class StorageComponents:
             create_hosting=lambda partitions: create_hosting(partitions, self.logs),
         )
         self.log_dir_monitor = LogDirMonitor(
-            self.logs,
-            self.partitions,
-            runtime.executors,
-            log_manager_config.dir_min_free_bytes,
-            stall_timeout_ms=log_manager_config.dir_stall_timeout_ms,
+            self.logs, self.partitions, runtime.executors, log_manager_config.dir_min_free_bytes
         )
         self.stall_monitor = DiskStallMonitor(
             self.logs,

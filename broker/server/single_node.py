@@ -212,7 +212,7 @@ class SingleNodeMode:
 
     async def _start_controller(self, shared: SharedSteps) -> None:
         runtime, storage = self._runtime, self.storage
-        prepare_update = partial(self._hosting.prepare_update, run_io=storage.run_metadata_io)
+        prepare_update = partial(self._hosting.prepare_update, run_io=storage.run_log_creation)
         self.controller.subscribe(self._hosting.on_metadata_update, prepare_update)
         shared.subscribe(self._subscribe_services)
         unload_duplicates = partial(self._hosting.unload_unused_duplicates, self.controller.image)
@@ -226,7 +226,9 @@ class SingleNodeMode:
         storage.stall_monitor.start()
 
     async def _create_postponed_logs(self) -> None:
-        assignments = await self._hosting.create_postponed_logs(self.controller.get_image, self.storage.run_metadata_io)
+        assignments = await self._hosting.create_postponed_logs(
+            self.controller.get_image, self.storage.run_log_creation
+        )
         self._dir_reporter.report_assignments(assignments)
 
     async def _reconcile_logs(self, image: MetadataImage) -> None:

@@ -528,8 +528,8 @@ KEYS: tuple[ConfigKey, ...] = (
         5_000,
         Range(100),
         MEDIUM,
-        "The time after which an unfinished disk operation marks its log directory as stalled. Unless the directory "
-        "holds the metadata log, Produce requests for it get a retriable error until the operation finishes.",
+        "The time after which an unfinished disk operation marks its log directory as stalled. With several log "
+        "directories, Produce requests for it get a retriable error meanwhile, unless it holds the metadata log.",
     ),
     broker_key(
         "odradek.log.dir.startup.timeout.ms",

@@ -1,5 +1,7 @@
 """A broker reports that its only disk hangs, and still observes the shutdown timeout."""
 
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -39,6 +41,7 @@ def test_hung_disk_is_reported_until_it_responds(broker_factory: BrokerFactory, 
 
 
 def test_shutdown_that_waits_for_the_disk_ends_and_loses_nothing(broker_factory: BrokerFactory, tmp_path: Path) -> None:
+    """Closing a single log cannot be cancelled, so only the watchdog can end this shutdown."""
     broker = broker_factory({"odradek.shutdown.timeout.ms": "3000"}, start=False)
     snapshot = broker.data_directory / "t-0" / f"{1:020}.snapshot"  # written when the log is closed
     broker.environment = environment_hanging_on(snapshot, tmp_path / "shim")
@@ -53,3 +56,17 @@ def test_shutdown_that_waits_for_the_disk_ends_and_loses_nothing(broker_factory:
     broker.start()
     with broker.connect() as client:
         assert client.end_offset("t") == 1
+
+
+def test_watchdog_spares_a_process_whose_broker_has_stopped_to_restart() -> None:
+    script = """
+import asyncio, time
+from unittest.mock import AsyncMock, Mock
+from odradek.broker.server import main
+
+main.SHUTDOWN_WATCHDOG_DELAY_S = 1
+broker = Mock(shutdown_timeout_ms=0, state_bytes=int, stop=AsyncMock(), wait_for_shutdown_request=AsyncMock())
+asyncio.run(main._run_until_stopped(broker, None))
+time.sleep(1.5)
+"""
+    subprocess.run([sys.executable, "-c", script], check=True, timeout=60)

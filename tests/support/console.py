@@ -149,7 +149,7 @@ class StatusHarness:
         self.recovery = LogRecoveryManager(self.host.logs, unused, unused, 1, lambda: 0)
         self.context = MonitoredComponents(
             executors=self.host.executors,
-            get_static_config=lambda key: 1_000,  # only intervals are read
+            get_static_config=lambda key: 1_000,  # only durations are read
             stats=self.stats,
             lifecycle=cast(Any, self.phase),
             socket_server=cast(Any, SimpleNamespace(connection_count=3, bound_listeners=lambda: (listener,))),
@@ -163,7 +163,7 @@ class StatusHarness:
                 Any, SimpleNamespace(active_moves=lambda: self.moves, monotonic_ns=lambda: 0, completed_count=2)
             ),
             log_manager=self.host.logs,
-            log_dir_monitor=cast(Any, SimpleNamespace(overdue_dirs=[], disk_space=self.spaces)),
+            log_dir_monitor=cast(Any, SimpleNamespace(disk_space=self.spaces)),
             client_metrics=unused,
             client_quotas=cast(Any, SimpleNamespace(managers=())),
             connection_quotas=unused,

@@ -112,7 +112,7 @@ class MetricsHarness:
         fsync_stats.register_dirs(log_dir.path for log_dir in host.logs.dirs)
         components = MonitoredComponents(
             executors=host.executors,
-            get_static_config=cast(Any, None),
+            get_static_config=lambda key: 5_000,  # only the stall timeout is read
             stats=self.stats,
             lifecycle=self.phase,
             socket_server=connections,
@@ -124,9 +124,7 @@ class MetricsHarness:
             cleaner=self.cleaner,
             log_dir_moves=cast(Any, _FakeLogDirMoves()),
             log_manager=host.logs,
-            log_dir_monitor=cast(
-                Any, SimpleNamespace(overdue_dirs=[], disk_space={host.logs.dirs[0]: DiskSpace(900, 400)})
-            ),
+            log_dir_monitor=cast(Any, SimpleNamespace(disk_space={host.logs.dirs[0]: DiskSpace(900, 400)})),
             client_metrics=self.client_metrics,
             fsync_stats=fsync_stats,
             audit=AuditLog(lambda: 0),

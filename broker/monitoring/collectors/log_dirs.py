@@ -58,8 +58,7 @@ dirs.gauge(
 
 
 def _list_stalls(broker: MonitoredComponents) -> Rows[bool]:
-    overdue_dirs = broker.log_dir_monitor.overdue_dirs
-    return [((each.path,), each.disk.is_stalled or each in overdue_dirs) for each in broker.log_manager.dirs]
+    return [((each.path,), each.disk.is_stalled or broker.has_overdue_io(each)) for each in broker.log_manager.dirs]
 
 
 stalls = METRICS.table(("dir",), _list_stalls)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import shutil
 from pathlib import Path
 from typing import Any
@@ -23,7 +22,7 @@ class MonitorHarness:
         self.first, self.second = tmp_path / "a", tmp_path / "b"
         self.host = PartitionHost(self.first, self.second)
         self.host.create("t", partitions=4)
-        self.monitor = LogDirMonitor(self.host.logs, self.host.manager, Executors(), stall_timeout_ms=5_000)
+        self.monitor = LogDirMonitor(self.host.logs, self.host.manager, Executors())
 
     async def check_all(self) -> None:
         for log_dir in self.host.logs.dirs:
@@ -41,20 +40,6 @@ async def test_healthy_directories_stay_online_and_report_disk_space(harness: Mo
     assert [log_dir.path for log_dir in harness.monitor.disk_space] == [str(harness.first), str(harness.second)]
     assert all(0 < space.usable_bytes <= space.total_bytes for space in harness.monitor.disk_space.values())
     assert all(0 < each.disk.spare_bytes < space.usable_bytes for each, space in harness.monitor.disk_space.items())
-
-
-@pytest.mark.parametrize(("timeout_ms", "is_overdue"), [(0, True), (600_000, False)])
-async def test_check_is_overdue_from_its_timeout_until_it_returns(
-    harness: MonitorHarness, timeout_ms: int, is_overdue: bool
-) -> None:
-    monitor = LogDirMonitor(harness.host.logs, harness.host.manager, Executors(), stall_timeout_ms=timeout_ms)
-    log_dir = harness.host.logs.dirs[0]
-    for expected in ([], [log_dir] if is_overdue else []):  # nothing is reported before the first check returns
-        check = asyncio.create_task(monitor.check(log_dir))
-        await asyncio.sleep(0)
-        assert monitor.overdue_dirs == expected
-        await check
-        assert monitor.overdue_dirs == []
 
 
 def remove(path: Path) -> None:
