@@ -217,7 +217,7 @@ def test_group_and_transaction_problems_appear_and_clear(scene: Scene, open_page
 
     scene.wait_for_lag_samples("app-stopped", "app-queue", "app-slow", "app-blocked", "app-frozen", "app-hidden-topic")
     page = open_page(deployment)
-    late = "Group app-late has missed 3 records in app-trimmed-0"
+    late = "Group app-late may have missed 3 records in app-trimmed-0"
     wait_for_problems(page, late)
 
     scene.advance(6 * 60)
@@ -233,11 +233,11 @@ def test_group_and_transaction_problems_appear_and_clear(scene: Scene, open_page
     frozen_text = (
         "app-frozen has been stuck in app-orders-0...6 records and ...does not commit...billing-7 on 127.0.0.1"
     )
-    transaction = f"producer id {producer.producer_id} has been open in app-payments-0"
+    transaction = "A transaction has been open in app-payments-0"
     if not deployment.is_secured:
         transaction += "...--transactionalId=payer-1"
     abort = "abort --topic app-hanging --partition 0 --start-offset 10"
-    hanging_text = f"producer id {hanging.producer_id} has been hanging in app-hanging-0...{abort}"
+    hanging_text = f"A transaction has been hanging in app-hanging-0...{abort}"
     blocked_text = "app-blocked has been stuck...An open transaction...last stable offset of partition 0 at 10"
     loop = "app-flapping has rebalanced 12 times...left the group...flapper on 127.0.0.1"
     expected = [

@@ -18,6 +18,7 @@ from odradek.broker.runtime.names import shorten_name
 from odradek.broker.web.console.diagnosis.problems import Explanation, Finding, Problem, unknown
 from odradek.broker.web.console.diagnosis.transactions import OpenTransaction
 from odradek.broker.web.console.formatting import format_duration, format_partitions, pluralize
+from odradek.protocol.errors import ErrorCode
 from odradek.protocol.messages.streams_group_heartbeat import Status
 
 STUCK_MS = 2 * 60_000
@@ -43,6 +44,12 @@ LOOP_REBALANCE_COUNT = 10
 QUIET_MS = 60_000
 CONSOLE_CONSUMER_PREFIX = "console-consumer-"
 """kafka-console-consumer.sh does not commit offsets for the groups whose ids it generates."""
+
+_MEMBER_ERRORS = (ErrorCode.OFFSET_METADATA_TOO_LARGE.name, ErrorCode.INVALID_COMMIT_OFFSET_SIZE.name)
+"""The coordinator returns these errors only after it has validated the member id.
+
+Any other error can belong to another client with the same client id and host, which is common with default client ids.
+"""
 
 _NOT_READY_ADVICE: dict[int, tuple[str, str]] = {
     StatusCode.MISSING_SOURCE_TOPICS: (
@@ -268,14 +275,14 @@ def _report_loss(consumption: Consumption, lost: Sequence[PartitionLag]) -> Find
     count = sum(each.log_start_offset - each.offset for each in lost)
     evidence = f"Its offset {lost[0].offset:,} is below the log start offset {lost[0].log_start_offset:,}."
     caveat = "The count includes any transaction markers and aborted records."
-    verb, explanation = "has missed", Explanation(evidence=f"{evidence} {caveat}")
+    explanation = Explanation(evidence=f"{evidence} {caveat}")
     if consumption.member_count or count == len(lost):
         hint = "The deleted offsets may have been unread, read but not yet committed, or only transaction markers."
         next_step = "If the logs of the consumers show an offset reset, increase the topic's retention."
-        verb, explanation = "may have missed", Explanation(unknown(hint), evidence, next_step)
+        explanation = Explanation(unknown(hint), evidence, next_step)
     names = format_partitions(consumption.topic, [each.partition for each in lost])
     return consumption.report(
-        Problem.GROUP_LOSES_RECORDS, f"{verb} {pluralize(count, 'record')} in {names}", explanation
+        Problem.GROUP_LOSES_RECORDS, f"may have missed {pluralize(count, 'record')} in {names}", explanation
     )
 
 
@@ -367,7 +374,7 @@ def _explain_empty(consumption: Consumption, idle_ms: int) -> Explanation:
         return Explanation(unknown(hint), evidence, "Check that the application is running, and read its log.")
     return Explanation(
         "No consumer is in the group. This happens when the application is stopped, is between scheduled runs, cannot "
-        "reach the broker, or has exceeded max.poll.interval.ms.",
+        "reach the broker, has exceeded max.poll.interval.ms, or now assigns partitions itself without committing.",
         evidence,
     )
 
@@ -386,10 +393,9 @@ def _explain_stuck(consumption: Consumption, stuck: PartitionLag) -> Explanation
     """The conditions go from the most to the least conclusive."""
     position = f"offset {stuck.offset:,} of partition {stuck.partition}"
     if (blocker := stuck.blocker) is not None:
-        producer = "" if blocker.producer_id is None else f" of producer id {blocker.producer_id}"
         return Explanation(
             "An open transaction blocks the group if its consumers use isolation.level=read_committed.",
-            f"A transaction{producer} holds the last stable offset of partition {stuck.partition} at "
+            f"A transaction holds the last stable offset of partition {stuck.partition} at "
             f"{blocker.first_offset:,}, and the group has stopped at {stuck.offset:,}. The coordinator does not "
             "know the isolation level. With read_uncommitted, the group has stopped for another reason.",
             "The producer writes to the mirror's source. Check the transaction there, and the lag of the mirror."
@@ -434,6 +440,8 @@ def _explain_stuck(consumption: Consumption, stuck: PartitionLag) -> Explanation
     if not consumption.has_waiting_record:
         hint = "The consumer may be blocked, or the lag may be only transaction markers and aborted records."
         return Explanation(unknown(hint), evidence, "Open the records from that offset, and read the consumer's log.")
+    if stuck.lag == 1:
+        evidence += " A lag of 1 also remains if a consumer commits the offset of its last record without adding 1."
     if is_committing:
         return Explanation(
             "The consumer keeps committing the same offset.",
@@ -451,14 +459,18 @@ def _explain_stuck(consumption: Consumption, stuck: PartitionLag) -> Explanation
 
 
 def _explain_error(error: RecentError, owner: Consumer | None = None) -> Explanation:
-    """Name the client only if it is the member `owner`. DESCRIBE on a group does not reveal other clients."""
-    client = f"the member {owner}" if str(owner) == str(error.consumer) else "a client"
+    """Name the client only if it resembles the member `owner`. DESCRIBE on a group does not reveal other clients."""
+    client = f"the client {owner}" if str(owner) == str(error.consumer) else "a client"
+    if error.is_transient or error.total < MIN_REPETITIONS:
+        cause = unknown("Requests have failed, but the client may still recover from that error.")
+    elif error.error in _MEMBER_ERRORS:
+        cause = "The broker rejects the consumer's requests."
+    else:
+        cause = unknown("Requests keep failing, but they may come from a tool or another application.")
     return Explanation(
-        unknown("Requests have failed, but the client may still recover from that error.")
-        if error.is_transient or error.total < MIN_REPETITIONS
-        else "The broker rejects the consumer's requests.",
+        cause,
         f"{error.api} requests of {client} have failed {pluralize(error.total, 'time')} with {error.error}.",
-        "See the recent request errors on the overview.",
+        "Look for this error in the consumer's log. The recent request errors on the overview have the details.",
     )
 
 

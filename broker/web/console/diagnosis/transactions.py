@@ -1,7 +1,8 @@
 """Finds transactions that have been open for too long.
 
 The coordinator reports a long-running transaction, because it knows the transactional id. The partition's leader
-reports a hanging one, which no coordinator knows (KIP-664).
+reports a hanging one, which no coordinator knows (KIP-664). No finding includes the producer id, because
+DescribeProducers requires READ on the topic, and a finding requires only DESCRIBE.
 """
 
 from __future__ import annotations
@@ -27,7 +28,6 @@ class OpenTransaction(NamedTuple):
     """The oldest open transaction of a partition. Only the offset is known if another broker leads the partition."""
 
     first_offset: int
-    producer_id: int | None = None
     age_ms: int = 0
     """The time since this broker first saw it hold back the last stable offset."""
     transactional_id: str | None = None
@@ -48,13 +48,13 @@ def check_hanging(
     if max_timeout_ms is None:
         explanation = Explanation(
             "No coordinator is going to end it.",
-            "The coordinator has no transaction of this producer in the partition.",
+            "The coordinator has no transaction of its producer in the partition.",
         )
     for tp, transaction in transactions.items():
         if transaction.transactional_id is None and not transaction.is_mirrored and transaction.age_ms >= min_age_ms:
             yield Finding(
                 Problem.HANGING_TRANSACTION,
-                f"A transaction of producer id {transaction.producer_id} has been hanging in {tp} at offset "
+                f"A transaction has been hanging in {tp} at offset "
                 f"{transaction.first_offset:,} for at least {format_duration(transaction.age_ms / 1000)}",
                 topic=tp.topic,
                 explanation=explanation,
@@ -74,7 +74,7 @@ def check_long_running(transactions: Mapping[str, TransactionMetadata], now_ms: 
         for topic, indexes in list(group_by_topic(transaction.partitions).items())[:MAX_TOPICS_PER_TRANSACTION]:
             yield Finding(
                 Problem.LONG_TRANSACTION,
-                f"A transaction of producer id {transaction.producer_id} has been open in "
+                f"A transaction has been open in "
                 f"{format_partitions(topic, indexes)} for {format_duration(age_ms / 1000)}, "
                 f"and times out in {remaining}",
                 topic=topic,

@@ -62,7 +62,6 @@ async def read_open_transactions(
             key = ids.get(entry.producer_id)
             transactions[tp] = OpenTransaction(
                 first_offset=entry.current_txn_first_offset,
-                producer_id=entry.producer_id,
                 age_ms=now_ms - unstable.since_ms,
                 transactional_id=key if key is not None and tp in active[key].partitions else None,
                 is_mirrored=components.is_mirror_topic(tp.topic),
@@ -294,7 +293,7 @@ class ConsumptionReader:
         return None, is_certain
 
     def _find_error(self, group: AnyGroup, topic: str, stuck: PartitionLag | None = None) -> RecentError | None:
-        """Return an error that keeps the group from consuming, as opposed to one of a tool or of another client."""
+        """Return an error that may keep the group from consuming. Members are matched by client id and host."""
         rows = [*self._errors.get((group.group_id, ""), ()), *self._errors.get((group.group_id, topic), ())]
         if not group.members:
             rows = [row for row in rows if row.api in _JOIN_APIS]
