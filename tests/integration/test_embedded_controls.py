@@ -165,6 +165,8 @@ def test_clock_delivers_scheduled_records_and_validates_timestamps(embedded: Emb
     embedded.produce(unique, due)
     with pytest.raises(ValueError, match="negative"):
         embedded.advance_clock(-1)
+    with pytest.raises(ValueError, match="seconds"):
+        embedded.advance_clock(embedded.now_ms)
 
 
 def test_clock_aborts_a_transaction(embedded: EmbeddedKafka, unique: str):

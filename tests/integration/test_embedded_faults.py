@@ -235,6 +235,7 @@ def test_invalid_faults_are_rejected(embedded: EmbeddedBroker):
     faults = embedded.faults
     for inject, reason in (
         (lambda: faults.disconnect("Publish"), "unknown API"),
+        (lambda: faults.disconnect("Produce", topic=["t"]), "must be a string"),
         (lambda: faults.disconnect("Heartbeat", topic="t"), "topic is not supported"),
         (lambda: faults.disconnect("Metadata", partition=0), "partition is not supported"),
         (lambda: faults.disconnect("Produce", group="g"), "group is not supported"),

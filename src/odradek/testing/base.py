@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import math
 import os
 import re
 import shutil
@@ -62,6 +61,9 @@ STORE_URL_KEY = "odradek.object.store.url"
 RETENTION_INTERVAL_KEY = "log.retention.check.interval.ms"
 FIRST_RETENTION_DELAY_MS = 300_000
 """After `advance_clock`, new records of clients look old. A periodic check must not delete them during the test."""
+
+_MAX_CLOCK_OFFSET_S = 1_000 * 365 * 86_400
+"""Keeps the clock within the range of `datetime`."""
 
 
 class _Runner(Protocol):
@@ -366,12 +368,12 @@ class EmbeddedKafka(ABC):
             duration: A timedelta, or a number of seconds.
 
         Raises:
-            ValueError: The duration is negative.
+            ValueError: The duration is negative, or would put the clock more than 1,000 years ahead.
             BrokerFailed: No broker is running, or other tests share it.
         """
         seconds = duration.total_seconds() if isinstance(duration, timedelta) else duration
-        if not 0 <= seconds < math.inf:
-            raise ValueError("duration must be finite and not negative")
+        if not 0 <= seconds <= _MAX_CLOCK_OFFSET_S - self._clock_offset_ms / 1000:
+            raise ValueError("duration is in seconds; it must not be negative or exceed 1,000 years in total")
         if self.is_shared:
             raise BrokerFailed("advance_clock would affect other tests; use the fixture fresh_kafka_broker")
         self._ensure_available()

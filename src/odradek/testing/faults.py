@@ -169,6 +169,9 @@ class Faults:
     def _inject(self, where: FaultFilter, **effect: Any) -> Fault:
         if unknown := where.keys() - FaultFilter.__optional_keys__:
             raise TypeError(f"unexpected keyword argument {min(unknown)!r}")
+        for name in ("topic", "group", "client_id"):
+            if not isinstance(where.get(name), str | None):
+                raise ValueError(f"{name} must be a string")
         if where.get("nth") is not None:
             where.setdefault("times", 1)
         descriptor, path = tempfile.mkstemp(prefix="fault-", dir=self._get_directory())
