@@ -108,8 +108,8 @@ def read_snapshot(fs: FileSystem, directory: str, offset: int) -> bytes | None:
 
 def list_snapshot_offsets(fs: FileSystem, directory: str) -> list[int]:
     """List the offsets of the snapshot files of a partition, ascending."""
-    names = (parse_segment_file(entry.name) for entry in fs.list_dir(directory) if entry.is_file)
-    return filter_snapshot_offsets(name for name in names if name is not None)
+    names = [parse_segment_file(entry.name) for entry in fs.list_dir(directory) if entry.is_file]
+    return filter_snapshot_offsets([name for name in names if name is not None])
 
 
 def filter_snapshot_offsets(files: Iterable[SegmentFileName]) -> list[int]:
