@@ -3,6 +3,7 @@
 import math
 from functools import partial
 from pathlib import Path
+from textwrap import fill
 
 import matplotlib
 from matplotlib.axes import Axes
@@ -88,7 +89,7 @@ def write_summary(results: Results, path: Path) -> None:
 
 
 def _draw_panel(axes: Axes, metric: Row, names: list[str], results: Results) -> None:
-    axes.set_title(f"{metric.title}\n({'lower' if metric.lower_is_better else 'higher'} is better)", size=10)
+    axes.set_title(f"{fill(metric.title, 16)}\n({'lower' if metric.lower_is_better else 'higher'} is better)", size=10)
     axes.set_xticks([-2, 0, 2], ["1/4", "1", "4"])
     axes.set_xlim(-AXIS_LIMIT, AXIS_LIMIT)
     axes.tick_params(left=False)
