@@ -145,7 +145,7 @@ class StorageComponents:
         self.is_cache = is_cache
         self.cluster_id = ""
         self.run_metadata_io: RunInExecutor = partial(runtime.executors.run_io, runtime.config.metadata_log_dir)
-        # Creating or recovering logs can take long on any disk, which must not look like a stall of the metadata disk.
+        # Creating or recovering logs can be slow. A separate pool keeps this from being reported as a stall.
         self.run_log_creation: RunInExecutor = partial(runtime.executors.run_io, "log creation")
         self.fsync_stats = FsyncMetrics(runtime.clock.monotonic_ns)
         limits = runtime.limits

@@ -80,7 +80,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.dir }} on {{ $labels.instance }} is stalled"
-          description: "The disk is not responding, so requests for its partitions fail or wait."
+          description: "The disk is very slow or not responding, so requests for its partitions fail or wait."
           runbook: docs/how-to/alerts.md#odradekdiskstalled
       - alert: OdradekDiskFull
         expr: odradek_log_dir_full{job="odradek"} > 0

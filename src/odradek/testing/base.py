@@ -373,7 +373,7 @@ class EmbeddedKafka(ABC):
         """
         seconds = duration.total_seconds() if isinstance(duration, timedelta) else duration
         if not 0 <= seconds <= _MAX_CLOCK_OFFSET_S - self._clock_offset_ms / 1000:
-            raise ValueError("duration is in seconds; it must not be negative or exceed 1,000 years in total")
+            raise ValueError("duration (in seconds) must not be negative or put the clock over 1,000 years ahead")
         if self.is_shared:
             raise BrokerFailed("advance_clock would affect other tests; use the fixture fresh_kafka_broker")
         self._ensure_available()

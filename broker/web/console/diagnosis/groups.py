@@ -7,7 +7,7 @@ A symptom is reported as soon as it is seen. A cause needs evidence from the cur
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from itertools import pairwise
 from typing import NamedTuple
 
@@ -134,6 +134,11 @@ class RecentError(NamedTuple):
     total: int
     is_transient: bool = False
 
+    @property
+    def is_conclusive(self) -> bool:
+        """Whether the error proves that the requests of a member keep failing."""
+        return self.error in _MEMBER_ERRORS and self.total >= MIN_REPETITIONS
+
 
 class Consumption(NamedTuple):
     """A group's progress in one topic.
@@ -157,7 +162,7 @@ class Consumption(NamedTuple):
         is_ready: False for a streams group in the state NotReady, which explains its lag.
         is_unassigned: Whether it is known that no member owns the first stuck partition.
         has_waiting_record: False if the log of that partition could not be checked for markers and aborted records.
-        error: The most frequent recent error of the group's clients.
+        error: The most conclusive recent error of the group's clients.
     """
 
     group_id: str
@@ -189,6 +194,11 @@ def find_stuck(partitions: Sequence[PartitionLag]) -> list[PartitionLag]:
     """Return those `partitions` whose offset should have moved by now, the largest real lag first."""
     stuck = (each for each in partitions if each.stalled_ms >= (MARKER_LAG_MS if each.may_be_marker else STUCK_MS))
     return sorted(stuck, key=lambda each: (each.may_be_marker, -each.lag))
+
+
+def select_error(errors: Iterable[RecentError]) -> RecentError | None:
+    """Return the most conclusive of `errors`, and among equals the most frequent."""
+    return max(errors, key=lambda error: (error.is_conclusive, not error.is_transient, error.total), default=None)
 
 
 def check_consumption(consumption: Consumption) -> Finding | None:
@@ -230,7 +240,7 @@ def check_uncommitted(group_id: str, topic: str, waiting_ms: int, error: RecentE
         group_id: The group.
         topic: A topic that it subscribes to.
         waiting_ms: How long the group has had members while the topic had records.
-        error: The most frequent recent error of the group's clients.
+        error: The most conclusive recent error of the group's clients.
     """
     if waiting_ms >= STUCK_MS and not group_id.startswith(CONSOLE_CONSUMER_PREFIX):
         message = (
@@ -410,8 +420,14 @@ def _explain_stuck(consumption: Consumption, stuck: PartitionLag) -> Explanation
         )
     if consumption.observed_ms < STUCK_MS:
         return _explain_restarts(consumption) or _describe_observation(consumption)
-    if consumption.error is not None:
-        return _explain_error(consumption.error, stuck.owner)
+    is_committing = stuck.commit_age_ms is not None and stuck.commit_age_ms < STUCK_MS
+    if (error := consumption.error) is not None:
+        failure = _explain_error(error, stuck.owner)
+        if error.is_conclusive or error.is_transient or not (consumption.is_rebalancing or is_committing):
+            return failure
+        # A pending rebalance and repeated commits are facts, whichever client has received the error.
+        explanation = _explain_stuck(consumption._replace(error=None), stuck)
+        return explanation._replace(evidence=f"{explanation.evidence} {failure.evidence}")
     observed = _format_ms(consumption.observed_ms)
     if consumption.is_rebalancing:
         return Explanation(
@@ -426,7 +442,6 @@ def _explain_stuck(consumption: Consumption, stuck: PartitionLag) -> Explanation
             ),
             f"The group has members, but the record at {position} has not been completed.",
         )
-    is_committing = stuck.commit_age_ms < STUCK_MS
     last_commit = f"The last commit of {position} was {_format_ms(stuck.commit_age_ms)} ago."
     if consumption.is_unassigned and not is_committing:
         return Explanation(
@@ -463,7 +478,7 @@ def _explain_error(error: RecentError, owner: Consumer | None = None) -> Explana
     client = f"the client {owner}" if str(owner) == str(error.consumer) else "a client"
     if error.is_transient or error.total < MIN_REPETITIONS:
         cause = unknown("Requests have failed, but the client may still recover from that error.")
-    elif error.error in _MEMBER_ERRORS:
+    elif error.is_conclusive:
         cause = "The broker rejects the consumer's requests."
     else:
         cause = unknown("Requests keep failing, but they may come from a tool or another application.")

@@ -48,7 +48,7 @@ def check_hanging(
     if max_timeout_ms is None:
         explanation = Explanation(
             "No coordinator is going to end it.",
-            "The coordinator has no transaction of its producer in the partition.",
+            "The coordinator has no record of this transaction.",
         )
     for tp, transaction in transactions.items():
         if transaction.transactional_id is None and not transaction.is_mirrored and transaction.age_ms >= min_age_ms:

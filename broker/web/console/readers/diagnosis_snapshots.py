@@ -27,6 +27,7 @@ from odradek.broker.web.console.diagnosis.groups import (
     PartitionLag,
     RecentError,
     find_stuck,
+    select_error,
 )
 from odradek.broker.web.console.diagnosis.transactions import OpenTransaction
 from odradek.broker.web.console.model import RequestErrorRow
@@ -309,6 +310,8 @@ class ConsumptionReader:
                 if str(Consumer(row.client_id[:MAX_CLIENT_ID_LENGTH], row.host)) == str(stuck.owner)
                 and (row.api in _FETCH_APIS or (row.api in _OFFSET_APIS and row.last_ms >= committed_ms))
             ]
-        if (row := max(rows, key=lambda row: (not row.is_transient, row.total), default=None)) is None:
-            return None
-        return RecentError(row.api, row.error, Consumer(row.client_id, row.host), row.total, row.is_transient)
+        errors = (
+            RecentError(row.api, row.error, Consumer(row.client_id, row.host), row.total, row.is_transient)
+            for row in rows
+        )
+        return select_error(errors)

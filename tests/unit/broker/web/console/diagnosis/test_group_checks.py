@@ -14,6 +14,7 @@ from odradek.broker.web.console.diagnosis.groups import (
     RecentError,
     check_consumption,
     check_rebalances,
+    select_error,
 )
 from odradek.broker.web.console.diagnosis.transactions import OpenTransaction
 from odradek.broker.web.console.model import Visibility
@@ -67,6 +68,8 @@ CASES: dict[str, tuple[dict[str, Any], dict[str, Any], str | None]] = {
         {"error": ERROR._replace(api="OffsetCommit", error="OFFSET_METADATA_TOO_LARGE")},
         "rejects",
     ),
+    "same commit and errors": ({**STUCK, "commit_age_ms": 0}, {"error": ERROR}, "keeps AUTHORIZATION"),
+    "rebalancing and errors": (STUCK, {"is_rebalancing": True, "error": ERROR}, "rebalancing AUTHORIZATION"),
     "off by one": ({**STUCK, "lag": 1}, {}, "GROUP_STUCK adding"),
     "rebalancing": (STUCK, {"is_rebalancing": True}, "GROUP_STUCK rebalancing"),
     "unassigned": (STUCK, {"is_unassigned": True}, "GROUP_STUCK assigned"),
@@ -131,3 +134,9 @@ def test_rolling_restart_is_not_blamed(restart_count: int, member_count: int, ex
     rebalances = [DEPARTURE, DEPARTURE._replace(reason="joined the group")] * restart_count
     findings = check_rebalances("g", rebalances, 0, member_count)
     assert [not each.explanation.cause.startswith("Not known") for each in findings] == expected
+
+
+def test_error_of_a_member_outranks_a_more_frequent_one() -> None:
+    conclusive = ERROR._replace(api="OffsetCommit", error="OFFSET_METADATA_TOO_LARGE", total=3)
+    assert select_error([ERROR, conclusive]) == conclusive
+    assert select_error([conclusive._replace(total=1), ERROR]) == ERROR

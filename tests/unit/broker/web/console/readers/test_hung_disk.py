@@ -73,3 +73,15 @@ async def test_storage_error_reaches_the_caller_and_is_not_logged(
             StatusHarness(tmp_path).context, HttpUser(), "logs", Mock(side_effect=CorruptRecord("bad CRC"))
         )
     assert "bad CRC" not in caplog.text
+
+
+@pytest.mark.parametrize(("phase", "is_reported"), [("running", True), ("stopping logs", False)])
+async def test_overdue_io_is_reported_only_while_the_broker_runs(tmp_path: Path, phase: str, is_reported: bool) -> None:
+    components = StatusHarness(tmp_path).context
+    components.lifecycle.current_phase, components.get_static_config = phase, lambda key: 0
+    log_dir = components.log_manager.dirs[0]
+    call = asyncio.create_task(components.executors.run_io(log_dir.path, log_dir.disk_space))
+    await asyncio.sleep(0)
+    assert components.has_overdue_io(log_dir) == is_reported
+    await call
+    assert not components.has_overdue_io(log_dir)
