@@ -6,6 +6,7 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from odradek.broker.runtime.names import is_long_name, shorten_name
+from odradek.protocol.api_keys import ApiKey
 from odradek.protocol.errors import ErrorCode
 from odradek.storage.fair_eviction import FairEvictionPolicy
 from odradek.storage.limits import ResourceLimit, TenantShares
@@ -24,6 +25,8 @@ ROUTINE_ERRORS = frozenset(
     )
 )
 """Normal steps of the protocol, which are not recorded."""
+_DESCRIBE_FALLBACK = (ApiKey.CONSUMER_GROUP_DESCRIBE, ErrorCode.GROUP_ID_NOT_FOUND)
+"""Admin clients get this error for every classic group, and then send DescribeGroups (KIP-848)."""
 
 
 class RequestError(NamedTuple):
@@ -63,7 +66,7 @@ class RequestErrorLog:
 
     def add(self, error: RequestError, tenant: str) -> None:
         """Count one occurrence of `error` for a client of `tenant`."""
-        if error.error in ROUTINE_ERRORS:
+        if error.error in ROUTINE_ERRORS or (error.api_key, error.error) == _DESCRIBE_FALLBACK:
             return
         if any(type(field) is str and is_long_name(field) for field in error):
             error = RequestError._make(shorten_name(field) if isinstance(field, str) else field for field in error)

@@ -198,7 +198,11 @@ def find_stuck(partitions: Sequence[PartitionLag]) -> list[PartitionLag]:
 
 def select_error(errors: Iterable[RecentError]) -> RecentError | None:
     """Return the most conclusive of `errors`, and among equals the most frequent."""
-    return max(errors, key=lambda error: (error.is_conclusive, not error.is_transient, error.total), default=None)
+    return max(
+        errors,
+        key=lambda error: (error.is_conclusive, error.total >= MIN_REPETITIONS, not error.is_transient, error.total),
+        default=None,
+    )
 
 
 def check_consumption(consumption: Consumption) -> Finding | None:
@@ -423,7 +427,8 @@ def _explain_stuck(consumption: Consumption, stuck: PartitionLag) -> Explanation
     is_committing = stuck.commit_age_ms is not None and stuck.commit_age_ms < STUCK_MS
     if (error := consumption.error) is not None:
         failure = _explain_error(error, stuck.owner)
-        if error.is_conclusive or error.is_transient or not (consumption.is_rebalancing or is_committing):
+        has_other_cause = consumption.is_rebalancing or (is_committing and error.api == "Fetch")
+        if error.is_conclusive or error.is_transient or not has_other_cause:
             return failure
         # A pending rebalance and repeated commits are facts, whichever client has received the error.
         explanation = _explain_stuck(consumption._replace(error=None), stuck)

@@ -62,6 +62,13 @@ class Problem(Enum):
         unknown("It may be down, overloaded or starting, run another version, or have its console disabled."),
         "Check that it is running, and open its console.",
     )
+    CLUSTER_SHRANK = ProblemType(
+        _WARNING,
+        "ClusterShrank",
+        "It has lost its session without a shutdown.",
+        "Start it. If it is running, check its log and its access to PostgreSQL and the object store. If you have "
+        "removed it on purpose, unregister it with kafka-cluster.sh.",
+    )
 
     # Storage
     LOG_DIR_OFFLINE = ProblemType(
@@ -462,13 +469,6 @@ class Problem(Enum):
         "PartitionsNotOpening",
         unknown("The previous leader may be unable to offload its last records, or this broker to download them."),
         "Check the object store from both brokers.",
-    )
-    CLUSTER_SHRANK = ProblemType(
-        _WARNING,
-        "ClusterShrank",
-        "It has lost its session without a shutdown.",
-        "Start it. If it is running, check its log and its access to PostgreSQL and the object store. If you have "
-        "removed it on purpose, unregister it with kafka-cluster.sh.",
     )
     BROKER_FENCED = ProblemType(
         _WARNING,

@@ -5,6 +5,7 @@ from __future__ import annotations
 from odradek.broker.runtime import request_errors
 from odradek.broker.runtime.names import looks_shortened
 from odradek.broker.runtime.request_errors import RETENTION_MS, RequestError, RequestErrorLog
+from odradek.protocol.api_keys import ApiKey
 from odradek.protocol.errors import ErrorCode
 
 ERROR = RequestError(0, 3, "t", "", "app", "10.0.0.1", "User:a")
@@ -40,3 +41,10 @@ def test_heaviest_of_many_tenants_loses_its_errors() -> None:
     for index, tenant in enumerate((*light[:100], *["heavy"] * 1_000, *light[100:])):
         log.add(ERROR._replace(host=tenant, client_id=str(index)), tenant)
     assert {error.host for error, _ in log.newest_first()} == {*light, "heavy"}
+
+
+def test_describing_a_classic_group_is_not_an_error() -> None:
+    log = RequestErrorLog(lambda: 0)
+    for api_key in (ApiKey.CONSUMER_GROUP_DESCRIBE, ApiKey.DESCRIBE_GROUPS):
+        log.add(ERROR._replace(api_key=int(api_key), error=int(ErrorCode.GROUP_ID_NOT_FOUND)), "a")
+    assert [error.api_key for error, _ in log.newest_first()] == [ApiKey.DESCRIBE_GROUPS]

@@ -70,6 +70,11 @@ CASES: dict[str, tuple[dict[str, Any], dict[str, Any], str | None]] = {
     ),
     "same commit and errors": ({**STUCK, "commit_age_ms": 0}, {"error": ERROR}, "keeps AUTHORIZATION"),
     "rebalancing and errors": (STUCK, {"is_rebalancing": True, "error": ERROR}, "rebalancing AUTHORIZATION"),
+    "commits begin to fail": (
+        {**STUCK, "commit_age_ms": MINUTE},
+        {"error": ERROR._replace(api="OffsetCommit")},
+        "known",
+    ),
     "off by one": ({**STUCK, "lag": 1}, {}, "GROUP_STUCK adding"),
     "rebalancing": (STUCK, {"is_rebalancing": True}, "GROUP_STUCK rebalancing"),
     "unassigned": (STUCK, {"is_unassigned": True}, "GROUP_STUCK assigned"),
@@ -140,3 +145,8 @@ def test_error_of_a_member_outranks_a_more_frequent_one() -> None:
     conclusive = ERROR._replace(api="OffsetCommit", error="OFFSET_METADATA_TOO_LARGE", total=3)
     assert select_error([ERROR, conclusive]) == conclusive
     assert select_error([conclusive._replace(total=1), ERROR]) == ERROR
+
+
+def test_repeated_transient_error_outranks_a_single_error() -> None:
+    transient = ERROR._replace(is_transient=True)
+    assert select_error([ERROR._replace(total=1), transient]) == transient
