@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import re
 from collections import Counter
 from collections.abc import Mapping
@@ -149,7 +150,7 @@ class StatusHarness:
         self.recovery = LogRecoveryManager(self.host.logs, unused, unused, 1, lambda: 0)
         self.context = MonitoredComponents(
             executors=self.host.executors,
-            get_static_config=lambda key: 1_000,  # only durations are read
+            get_static_config=lambda key: math.inf if "stall" in key else 1_000,  # stalls are measured in real time
             stats=self.stats,
             lifecycle=cast(Any, self.phase),
             socket_server=cast(Any, SimpleNamespace(connection_count=3, bound_listeners=lambda: (listener,))),

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
@@ -112,7 +113,7 @@ class MetricsHarness:
         fsync_stats.register_dirs(log_dir.path for log_dir in host.logs.dirs)
         components = MonitoredComponents(
             executors=host.executors,
-            get_static_config=lambda key: 5_000,  # only the stall timeout is read
+            get_static_config=lambda key: math.inf,  # only the stall timeout is read
             stats=self.stats,
             lifecycle=self.phase,
             socket_server=connections,
