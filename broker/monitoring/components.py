@@ -53,9 +53,9 @@ from odradek.storage.limits import ResourceLimit, TenantShares
 
 if TYPE_CHECKING:
     from odradek.broker.api.forwarding import RequestForwarder
-    from odradek.broker.background.mirror.manager import MirrorManager
-    from odradek.broker.background.mirror.mirror import Mirror
     from odradek.broker.coordinator.schema.store import SchemaStore
+    from odradek.broker.mirror.manager import MirrorManager
+    from odradek.broker.mirror.mirror import Mirror
     from odradek.broker.monitoring.cluster import ClusterMonitor
     from odradek.broker.monitoring.remote import RemoteProblem, RemoteTierMonitor
     from odradek.broker.remote.timestamps import RemoteTimestampSearch

@@ -15,10 +15,10 @@ from odradek.broker.server.coordinators import CoordinatorComponents
 from odradek.broker.server.mode import BrokerMode
 
 if TYPE_CHECKING:
-    from odradek.broker.background.mirror.manager import MirrorManager
+    from odradek.broker.mirror.manager import MirrorManager
 
 MIRROR_EXECUTOR = "mirrors"
-MANAGER_MODULE = "odradek.broker.background.mirror.manager"
+MANAGER_MODULE = "odradek.broker.mirror.manager"
 
 
 class MirrorComponents:
@@ -74,11 +74,11 @@ class MirrorComponents:
         return self.manager
 
     def _create_manager(self, coordinators: CoordinatorComponents) -> MirrorManager:
-        from odradek.broker.background.mirror.context import MirrorContext
-        from odradek.broker.background.mirror.groups import GroupSynchronizer
-        from odradek.broker.background.mirror.log import MirrorLogs
-        from odradek.broker.background.mirror.manager import MirrorManager
-        from odradek.broker.background.mirror.source import SourceCluster
+        from odradek.broker.mirror.context import MirrorContext
+        from odradek.broker.mirror.groups import GroupSynchronizer
+        from odradek.broker.mirror.log import MirrorLogs
+        from odradek.broker.mirror.manager import MirrorManager
+        from odradek.broker.mirror.source import SourceCluster
 
         runtime, controller, partitions = self._runtime, self._mode.controller, self._mode.storage.partitions
 

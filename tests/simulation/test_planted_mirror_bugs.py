@@ -11,11 +11,11 @@ from typing import Any
 
 import pytest
 
-from odradek.broker.background.mirror import groups, log, manager
-from odradek.broker.background.mirror.coordinator import MirrorCoordinator
-from odradek.broker.background.mirror.model import MirrorState
-from odradek.broker.background.mirror.partition import MirrorPartition, Phase
 from odradek.broker.coordinator.group.records import OffsetKey, offset_tombstone
+from odradek.broker.mirror import groups, log, manager
+from odradek.broker.mirror.coordinator import MirrorCoordinator
+from odradek.broker.mirror.model import MirrorState
+from odradek.broker.mirror.partition import MirrorPartition, Phase
 from odradek.protocol.messages.alter_mirror import MirrorOperation
 from tests.simulation.mirroring.source import ACTIVE_GROUP, PLAIN
 from tests.simulation.runner import REAL_TIMEOUT_S, Runner

@@ -5,7 +5,7 @@ from __future__ import annotations
 from types import SimpleNamespace
 from typing import Any
 
-from odradek.broker.background.mirror.model import FailureKind, MirrorState, MirrorTopic, PartitionFailure
+from odradek.broker.mirror.model import FailureKind, MirrorState, MirrorTopic, PartitionFailure
 from odradek.protocol.messages.describe_mirrors import MirrorPartitionStatus
 
 

@@ -23,7 +23,7 @@ from odradek.protocol.errors import ErrorCode
 from odradek.protocol.messages import RESPONSES
 
 if TYPE_CHECKING:
-    from odradek.broker.background.mirror.manager import MirrorManager
+    from odradek.broker.mirror.manager import MirrorManager
     from odradek.protocol.messages.alter_mirror import AlterMirrorRequest
     from odradek.protocol.messages.describe_mirrors import DescribeMirrorsRequest, MirrorDescription
     from odradek.protocol.messages.run_mirror_step import RunMirrorStepRequest

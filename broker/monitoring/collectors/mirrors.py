@@ -69,7 +69,7 @@ states.gauge("odradek_mirror_partitions", "Unpromoted mirror partitions led by t
 
 def _count_failures(broker: MonitoredComponents) -> Rows[int]:
     for name, mirror in broker.list_mirrors():
-        from odradek.broker.background.mirror.model import FailureKind
+        from odradek.broker.mirror.model import FailureKind
 
         counts: Counter[FailureKind] = Counter()
         for position, status in enumerate(mirror.iter_statuses()):

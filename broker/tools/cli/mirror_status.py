@@ -9,10 +9,10 @@ from itertools import groupby
 from operator import attrgetter
 from typing import Any
 
-from odradek.broker.background.mirror.model import MirrorState
 from odradek.broker.client.client import ClusterClient
 from odradek.broker.client.errors import BrokerConnectionError, ResponseError, is_retriable
 from odradek.broker.client.mirrors import describe_mirror
+from odradek.broker.mirror.model import MirrorState
 from odradek.broker.tools.cli.errors import CommandError
 from odradek.broker.tools.cli.output import Column, format_table
 from odradek.broker.tools.cli.progress import ProgressBar

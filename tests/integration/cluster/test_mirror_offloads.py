@@ -4,10 +4,10 @@ from dataclasses import replace
 
 import pytest
 
-from odradek.broker.background.mirror.log import MirrorLogs
 from odradek.broker.cluster.catalog.compaction import CompactionUploader
 from odradek.broker.cluster.catalog.hydration import LogHydrator
 from odradek.broker.cluster.catalog.merge import SegmentMerger
+from odradek.broker.mirror.log import MirrorLogs
 from odradek.storage.log.hydration import needs_hydration
 from tests.integration.cluster.test_offloads import CACHE, TakeOver, object_wal, take_over
 from tests.support.mirror_batches import sparse_log

@@ -38,7 +38,7 @@ LAZY_MODULES = (
     "odradek.broker.api.produce.schema_id_cache",
     "odradek.broker.schemas.process",
     # Loaded for the first mirror.
-    "odradek.broker.background.mirror",
+    "odradek.broker.mirror",
     "odradek.protocol.messages.alter_mirror",
     # Only the C extension is loaded, without its package.
     "crc32c",

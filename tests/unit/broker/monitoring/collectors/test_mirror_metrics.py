@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from odradek.broker.background.mirror.model import MirrorState
+from odradek.broker.mirror.model import MirrorState
 from tests.support.metrics import MetricsHarness
 
 

@@ -6,9 +6,9 @@ from contextlib import closing
 
 import pytest
 
-from odradek.broker.background.mirror import source as source_module
-from odradek.broker.background.mirror.source import MAX_RESPONSE_BYTES, SourceCluster
 from odradek.broker.client.errors import ClientError
+from odradek.broker.mirror import source as source_module
+from odradek.broker.mirror.source import MAX_RESPONSE_BYTES, SourceCluster
 from odradek.broker.security.jaas import OAUTHBEARER_LOGIN_MODULE
 from odradek.config.errors import InvalidConfig
 from odradek.config.mirror import ALLOWED_URLS_KEY, parse_mirror_config, redact_mirror_configs

@@ -4,10 +4,10 @@ from types import SimpleNamespace as Fields
 
 import pytest
 
-from odradek.broker.background.mirror import acls
-from odradek.broker.background.mirror.model import MirrorState, MirrorTopic
 from odradek.broker.client.errors import ClientError
 from odradek.broker.metadata.image import MIRROR_TOPIC_RESOURCE
+from odradek.broker.mirror import acls
+from odradek.broker.mirror.model import MirrorState, MirrorTopic
 from odradek.broker.security.acl import Acl, AclOperation, AclPermissionType, PatternType, ResourceType
 from odradek.config.mirror import parse_mirror_config
 from odradek.protocol.messages.list_groups import ListedGroup

@@ -11,8 +11,8 @@ from enum import Enum, auto
 from math import inf
 from typing import TYPE_CHECKING, Final
 
-from odradek.broker.background.mirror.log import MAX_OFFSET, build_abort_markers, list_open_transactions
-from odradek.broker.background.mirror.model import FailureKind, MirrorTopic, PartitionFailure
+from odradek.broker.mirror.log import MAX_OFFSET, build_abort_markers, list_open_transactions
+from odradek.broker.mirror.model import FailureKind, MirrorTopic, PartitionFailure
 from odradek.broker.partition.errors import HighWatermarkBehind
 from odradek.broker.partition.partition import Partition
 from odradek.broker.runtime.backoff import Backoff

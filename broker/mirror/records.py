@@ -9,14 +9,6 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 
-from odradek.broker.background.mirror.model import (
-    MirrorDefinition,
-    MirrorState,
-    MirrorTopic,
-    PartitionFailure,
-    find_mirror,
-    find_mirror_topic,
-)
 from odradek.broker.metadata.controller.producer_ids import plan_allocate_block
 from odradek.broker.metadata.controller.result import ControllerResult
 from odradek.broker.metadata.errors import DuplicateResource, InvalidRequest, ResourceNotFound
@@ -30,6 +22,14 @@ from odradek.broker.metadata.image import (
 )
 from odradek.broker.metadata.snapshot import config_records, partition_record
 from odradek.broker.metadata.usage import UNLIMITED_BUDGET, MetadataBudget, measure_configs
+from odradek.broker.mirror.model import (
+    MirrorDefinition,
+    MirrorState,
+    MirrorTopic,
+    PartitionFailure,
+    find_mirror,
+    find_mirror_topic,
+)
 from odradek.config.constants import MIRROR_NAME_CONFIG, MIRROR_PROMOTION_EPOCH_CONFIG
 from odradek.protocol.uuids import ZERO_UUID
 from odradek.storage.limits import UNKNOWN_TENANT

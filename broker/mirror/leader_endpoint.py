@@ -4,7 +4,6 @@ from collections.abc import Awaitable, Callable, Iterable
 from itertools import groupby
 from typing import Any, NamedTuple
 
-from odradek.broker.background.mirror.partition import MirrorPartition
 from odradek.broker.client.async_connection import AsyncConnection
 from odradek.broker.client.errors import (
     BrokerConnectionError,
@@ -13,6 +12,7 @@ from odradek.broker.client.errors import (
     raise_for_error,
     single_result,
 )
+from odradek.broker.mirror.partition import MirrorPartition
 from odradek.broker.runtime.timeouts import timeout
 from odradek.protocol.api_keys import ApiKey
 from odradek.protocol.fast.fetch import DEBUGGING_REPLICA_ID

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 
-from odradek.broker.background.mirror.context import Findings, MirrorContext, limit_messages
-from odradek.broker.background.mirror.fetcher import MirrorFetcher
-from odradek.broker.background.mirror.model import MirrorDefinition, MirrorState, MirrorTopic
 from odradek.broker.client.errors import ClientError, format_error_code
 from odradek.broker.client.peers import PeerUnavailable
+from odradek.broker.mirror.context import Findings, MirrorContext, limit_messages
+from odradek.broker.mirror.fetcher import MirrorFetcher
+from odradek.broker.mirror.model import MirrorDefinition, MirrorState, MirrorTopic
 from odradek.broker.partition.partition import Partition
 from odradek.broker.runtime.slicing import collect, gather_sliced, sliced
 from odradek.broker.runtime.tasks import TaskOwner

@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 
-from odradek.broker.background.mirror.partition import MAX_FETCH_BYTES
+from odradek.broker.mirror.partition import MAX_FETCH_BYTES
 from odradek.broker.runtime.timeouts import loop_time_s
 
 MAX_BUFFERED_BYTES = 4 * MAX_FETCH_BYTES

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Collection, Container, Sequence
 from typing import NamedTuple
 
-from odradek.broker.background.mirror.source import SourceCluster, for_each_broker
 from odradek.broker.client.errors import ClientError, raise_for_error
 from odradek.broker.client.requests import MAX_OFFSET_FETCH_VERSION
+from odradek.broker.mirror.source import SourceCluster, for_each_broker
 from odradek.broker.runtime.slicing import TimeSlice, sliced
 from odradek.config.mirror import MirrorConfig
 from odradek.protocol.errors import ErrorCode

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from odradek.broker.background.mirror.context import Findings, MirrorContext
-from odradek.broker.background.mirror.mirror import ask_peer
-from odradek.broker.background.mirror.model import MirrorDefinition, find_mirror
-from odradek.broker.background.mirror.source import SourceCluster
-from odradek.broker.background.mirror.topics import TopicSynchronizer
 from odradek.broker.client.errors import BrokerConnectionError, ClientError
+from odradek.broker.mirror.context import Findings, MirrorContext
+from odradek.broker.mirror.mirror import ask_peer
+from odradek.broker.mirror.model import MirrorDefinition, find_mirror
+from odradek.broker.mirror.source import SourceCluster
+from odradek.broker.mirror.topics import TopicSynchronizer
 from odradek.broker.runtime.slicing import gather_sliced, sliced
 from odradek.broker.security.acl import AclOperation
 from odradek.config.mirror import MirrorConfig

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from odradek.broker.background.mirror import log as mirror_log
-from odradek.broker.background.mirror.log import MirrorLogs, ReservationNeeded
+from odradek.broker.mirror import log as mirror_log
+from odradek.broker.mirror.log import MirrorLogs, ReservationNeeded
 from odradek.broker.partition.errors import NotLeader
 from odradek.broker.partition.partition import TransactionMarker
 from odradek.broker.partition.transactions import append_marker

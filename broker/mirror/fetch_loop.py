@@ -6,14 +6,14 @@ from contextlib import closing
 from itertools import islice
 from typing import Final, Protocol
 
-from odradek.broker.background.mirror.fetch_limits import FetchLimits
-from odradek.broker.background.mirror.fetch_session import FetchSessionHandler
-from odradek.broker.background.mirror.leader_endpoint import FetchRoute, LeaderEndpoint
-from odradek.broker.background.mirror.log import MirrorLogs
-from odradek.broker.background.mirror.model import FailureKind
-from odradek.broker.background.mirror.partition import Divergence, MirrorPartition, Phase, is_same_batch, lost_marker
-from odradek.broker.background.mirror.source import SourceCluster
 from odradek.broker.client.errors import BrokerConnectionError, ClientError, ResponseError, raise_for_error
+from odradek.broker.mirror.fetch_limits import FetchLimits
+from odradek.broker.mirror.fetch_session import FetchSessionHandler
+from odradek.broker.mirror.leader_endpoint import FetchRoute, LeaderEndpoint
+from odradek.broker.mirror.log import MirrorLogs
+from odradek.broker.mirror.model import FailureKind
+from odradek.broker.mirror.partition import Divergence, MirrorPartition, Phase, is_same_batch, lost_marker
+from odradek.broker.mirror.source import SourceCluster
 from odradek.broker.runtime.slicing import TimeSlice, sliced
 from odradek.broker.runtime.tasks import TaskOwner
 from odradek.broker.runtime.timeouts import loop_time_s, timeout_at

@@ -6,11 +6,6 @@ from unittest.mock import AsyncMock, Mock, patch
 
 import pytest
 
-from odradek.broker.background.mirror import coordinator, manager, mirror
-from odradek.broker.background.mirror.context import limit_messages
-from odradek.broker.background.mirror.manager import MirrorManager
-from odradek.broker.background.mirror.model import MirrorDefinition, MirrorState, MirrorTopic
-from odradek.broker.background.mirror.records import MAX_MIRRORS
 from odradek.broker.client.peers import MAX_MIRROR_STEP_CONNECTIONS
 from odradek.broker.metadata.builder import MetadataImageBuilder
 from odradek.broker.metadata.image import (
@@ -21,6 +16,11 @@ from odradek.broker.metadata.image import (
     PartitionImage,
     TopicImage,
 )
+from odradek.broker.mirror import coordinator, manager, mirror
+from odradek.broker.mirror.context import limit_messages
+from odradek.broker.mirror.manager import MirrorManager
+from odradek.broker.mirror.model import MirrorDefinition, MirrorState, MirrorTopic
+from odradek.broker.mirror.records import MAX_MIRRORS
 from odradek.protocol.messages.alter_mirror import AlterMirrorRequest, MirrorOperation
 from odradek.protocol.messages.describe_mirrors import MirrorPartitionStatus
 from odradek.protocol.messages.run_mirror_step import RunMirrorStepResponse

@@ -7,15 +7,6 @@ from dataclasses import replace
 from functools import partial
 from typing import NamedTuple, TypeVar
 
-from odradek.broker.background.mirror.context import Findings, MirrorContext
-from odradek.broker.background.mirror.model import (
-    MirrorDefinition,
-    MirrorTopic,
-    find_mirror,
-    find_mirror_topic,
-)
-from odradek.broker.background.mirror.records import replace_configs, store_topic
-from odradek.broker.background.mirror.source import SourceCluster
 from odradek.broker.metadata.controller.partitions import NewPartitions, plan_create_partitions
 from odradek.broker.metadata.controller.result import ControllerResult
 from odradek.broker.metadata.controller.topics import NewTopic, TopicControlContext, plan_create_topics
@@ -24,6 +15,15 @@ from odradek.broker.metadata.image import TOPIC_RESOURCE, MetadataImage
 from odradek.broker.metadata.snapshot import config_records
 from odradek.broker.metadata.topic_names import TOPIC_PROTECTIONS, protected_topics
 from odradek.broker.metadata.usage import MetadataBudget
+from odradek.broker.mirror.context import Findings, MirrorContext
+from odradek.broker.mirror.model import (
+    MirrorDefinition,
+    MirrorTopic,
+    find_mirror,
+    find_mirror_topic,
+)
+from odradek.broker.mirror.records import replace_configs, store_topic
+from odradek.broker.mirror.source import SourceCluster
 from odradek.broker.runtime.slicing import sliced
 from odradek.broker.security.acl import AclOperation
 from odradek.config.constants import MIRROR_NAME_CONFIG

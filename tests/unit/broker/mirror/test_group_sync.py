@@ -5,12 +5,12 @@ from types import SimpleNamespace as Fields
 
 import pytest
 
-from odradek.broker.background.mirror.groups import MAX_REPORTED, GroupSynchronizer
-from odradek.broker.background.mirror.model import MirrorState, MirrorTopic
 from odradek.broker.client.errors import BrokerConnectionError
 from odradek.broker.coordinator.errors import CoordinatorLoadInProgress
 from odradek.broker.coordinator.group.shard import CommitRequest, OffsetCommitEntry
 from odradek.broker.metadata.image import MIRROR_TOPIC_RESOURCE, TOPIC_RESOURCE
+from odradek.broker.mirror.groups import MAX_REPORTED, GroupSynchronizer
+from odradek.broker.mirror.model import MirrorState, MirrorTopic
 from odradek.config.mirror import parse_mirror_config
 from odradek.protocol.api_keys import ApiKey
 from odradek.protocol.errors import ErrorCode

@@ -6,11 +6,11 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, NamedTuple
 
-from odradek.broker.background.mirror.groups import GroupSynchronizer
-from odradek.broker.background.mirror.log import MirrorLogs
-from odradek.broker.background.mirror.source import SourceCluster, to_printable
 from odradek.broker.client.peers import Peers
 from odradek.broker.metadata.controller.base import Controller
+from odradek.broker.mirror.groups import GroupSynchronizer
+from odradek.broker.mirror.log import MirrorLogs
+from odradek.broker.mirror.source import SourceCluster, to_printable
 from odradek.broker.partition.manager import PartitionManager
 from odradek.config.resolver import ConfigResolver
 from odradek.storage.env.clock import Clock, Rng

@@ -15,15 +15,6 @@ from itertools import groupby
 from typing import TYPE_CHECKING, NamedTuple
 from weakref import WeakKeyDictionary
 
-from odradek.broker.background.mirror.model import MirrorState, MirrorTopic, find_mirror_topic
-from odradek.broker.background.mirror.source import SourceCluster, for_each_broker, split, to_printable
-from odradek.broker.background.mirror.source_groups import (
-    Position,
-    SourceGroup,
-    fetch_offsets,
-    find_groups,
-    list_groups,
-)
 from odradek.broker.client.errors import ClientError, format_error_code
 from odradek.broker.coordinator.errors import CoordinatorError, CoordinatorLoadInProgress, CoordinatorNotAvailable
 from odradek.broker.coordinator.group.coordinator import NO_LEADER_EPOCH, GroupCoordinator
@@ -37,6 +28,15 @@ from odradek.broker.coordinator.group.shard import (
 )
 from odradek.broker.coordinator.runtime.interfaces import CoordinatorRecord, CoordinatorResult
 from odradek.broker.metadata.controller.base import Controller
+from odradek.broker.mirror.model import MirrorState, MirrorTopic, find_mirror_topic
+from odradek.broker.mirror.source import SourceCluster, for_each_broker, split, to_printable
+from odradek.broker.mirror.source_groups import (
+    Position,
+    SourceGroup,
+    fetch_offsets,
+    find_groups,
+    list_groups,
+)
 from odradek.broker.partition.errors import PartitionError
 from odradek.broker.partition.manager import PartitionManager
 from odradek.broker.runtime.slicing import TimeSlice, gather_sliced, sliced
@@ -46,7 +46,7 @@ from odradek.protocol.messages.run_mirror_step import RunMirrorStepResponse
 from odradek.storage.types import TopicPartition
 
 if TYPE_CHECKING:
-    from odradek.broker.background.mirror.log import MirrorLogs
+    from odradek.broker.mirror.log import MirrorLogs
 
 GROUPS_PER_REQUEST = 100
 OFFSETS_PER_WRITE = 500

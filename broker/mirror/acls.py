@@ -16,9 +16,6 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import NamedTuple
 
-from odradek.broker.background.mirror.model import find_mirror_topic
-from odradek.broker.background.mirror.source import SourceCluster, split
-from odradek.broker.background.mirror.source_groups import list_groups
 from odradek.broker.client.errors import ClientError, format_error_code
 from odradek.broker.metadata.access import acl_record
 from odradek.broker.metadata.controller.acls import ANY, validate_acl
@@ -26,6 +23,9 @@ from odradek.broker.metadata.controller.base import Controller
 from odradek.broker.metadata.controller.result import ControllerResult
 from odradek.broker.metadata.errors import MetadataError
 from odradek.broker.metadata.image import MetadataImage
+from odradek.broker.mirror.model import find_mirror_topic
+from odradek.broker.mirror.source import SourceCluster, split
+from odradek.broker.mirror.source_groups import list_groups
 from odradek.broker.runtime.slicing import TimeSlice, collect, sliced, sort_sliced
 from odradek.broker.security.acl import WILDCARD, Acl, AclPermissionType, PatternType, ResourceType
 from odradek.config.mirror import MirrorConfig

@@ -8,17 +8,17 @@ from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
-from odradek.broker.background.mirror.fetch_limits import FetchLimits
-from odradek.broker.background.mirror.fetch_loop import FetchLoop
-from odradek.broker.background.mirror.leader_endpoint import FetchRoute
-from odradek.broker.background.mirror.leaders import SourceLeaders
-from odradek.broker.background.mirror.log import MirrorLogs, ReservationNeeded
-from odradek.broker.background.mirror.model import MirrorState, MirrorTopic
-from odradek.broker.background.mirror.partition import Divergence, MirrorPartition
-from odradek.broker.background.mirror.records import PROMOTED_STATES, plan_failures, plan_reservation
-from odradek.broker.background.mirror.source import SourceCluster
 from odradek.broker.client.errors import ClientError
 from odradek.broker.metadata.controller.base import Controller
+from odradek.broker.mirror.fetch_limits import FetchLimits
+from odradek.broker.mirror.fetch_loop import FetchLoop
+from odradek.broker.mirror.leader_endpoint import FetchRoute
+from odradek.broker.mirror.leaders import SourceLeaders
+from odradek.broker.mirror.log import MirrorLogs, ReservationNeeded
+from odradek.broker.mirror.model import MirrorState, MirrorTopic
+from odradek.broker.mirror.partition import Divergence, MirrorPartition
+from odradek.broker.mirror.records import PROMOTED_STATES, plan_failures, plan_reservation
+from odradek.broker.mirror.source import SourceCluster
 from odradek.broker.partition.manager import PartitionManager
 from odradek.broker.partition.partition import Partition
 from odradek.broker.runtime.backoff import Backoff

@@ -9,13 +9,13 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from odradek.broker.background.mirror.fetch_limits import MAX_BUFFERED_BYTES, FetchLimits
-from odradek.broker.background.mirror.fetch_session import FetchSessionHandler
-from odradek.broker.background.mirror.fetcher import MirrorFetcher
-from odradek.broker.background.mirror.log import MirrorLogs
-from odradek.broker.background.mirror.model import MirrorState, MirrorTopic
-from odradek.broker.background.mirror.partition import Divergence, MirrorPartition
-from odradek.broker.background.mirror.source import SourceCluster
+from odradek.broker.mirror.fetch_limits import MAX_BUFFERED_BYTES, FetchLimits
+from odradek.broker.mirror.fetch_session import FetchSessionHandler
+from odradek.broker.mirror.fetcher import MirrorFetcher
+from odradek.broker.mirror.log import MirrorLogs
+from odradek.broker.mirror.model import MirrorState, MirrorTopic
+from odradek.broker.mirror.partition import Divergence, MirrorPartition
+from odradek.broker.mirror.source import SourceCluster
 from odradek.broker.runtime.tasks import TaskOwner
 from odradek.config.mirror import parse_mirror_config
 from odradek.config.views import LogConfig

@@ -8,28 +8,6 @@ from collections.abc import Iterable, Iterator, Mapping
 from contextlib import closing
 from functools import partial
 
-from odradek.broker.background.mirror.context import Findings, MirrorContext, limit_messages
-from odradek.broker.background.mirror.coordinator import MirrorCoordinator
-from odradek.broker.background.mirror.mirror import Mirror
-from odradek.broker.background.mirror.model import (
-    FailureKind,
-    MirrorDefinition,
-    MirrorState,
-    MirrorTopic,
-    find_mirror,
-    find_mirror_topic,
-)
-from odradek.broker.background.mirror.preflight import run_preflight
-from odradek.broker.background.mirror.records import (
-    PartitionId,
-    get_mirror,
-    iter_topics,
-    plan_definition,
-    plan_deletion,
-    plan_lost_topics,
-    plan_transition,
-)
-from odradek.broker.background.mirror.source import to_printable
 from odradek.broker.client.errors import ClientError
 from odradek.broker.coordinator.runtime.regex import compile_regex
 from odradek.broker.metadata.errors import InvalidConfiguration, InvalidRequest
@@ -41,6 +19,28 @@ from odradek.broker.metadata.image import (
     MetadataImage,
 )
 from odradek.broker.metadata.usage import MetadataBudget
+from odradek.broker.mirror.context import Findings, MirrorContext, limit_messages
+from odradek.broker.mirror.coordinator import MirrorCoordinator
+from odradek.broker.mirror.mirror import Mirror
+from odradek.broker.mirror.model import (
+    FailureKind,
+    MirrorDefinition,
+    MirrorState,
+    MirrorTopic,
+    find_mirror,
+    find_mirror_topic,
+)
+from odradek.broker.mirror.preflight import run_preflight
+from odradek.broker.mirror.records import (
+    PartitionId,
+    get_mirror,
+    iter_topics,
+    plan_definition,
+    plan_deletion,
+    plan_lost_topics,
+    plan_transition,
+)
+from odradek.broker.mirror.source import to_printable
 from odradek.broker.runtime.slicing import collect, gather_sliced, sliced
 from odradek.broker.runtime.tasks import TaskOwner
 from odradek.broker.runtime.timeouts import timeout

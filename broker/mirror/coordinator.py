@@ -13,15 +13,15 @@ from contextlib import suppress
 from functools import partial
 from typing import NamedTuple
 
-from odradek.broker.background.mirror.acls import sync_acls
-from odradek.broker.background.mirror.context import Findings, MirrorContext, limit_messages
-from odradek.broker.background.mirror.mirror import Mirror
-from odradek.broker.background.mirror.model import MirrorDefinition, MirrorState, MirrorTopic
-from odradek.broker.background.mirror.records import plan_deleted_topics, plan_drained, plan_sealed
-from odradek.broker.background.mirror.topics import TopicSynchronizer, split_by_partitions
 from odradek.broker.client.errors import ClientError
 from odradek.broker.metadata.image import MIRROR_RESOURCE
 from odradek.broker.metadata.topic_names import CONSUMER_OFFSETS
+from odradek.broker.mirror.acls import sync_acls
+from odradek.broker.mirror.context import Findings, MirrorContext, limit_messages
+from odradek.broker.mirror.mirror import Mirror
+from odradek.broker.mirror.model import MirrorDefinition, MirrorState, MirrorTopic
+from odradek.broker.mirror.records import plan_deleted_topics, plan_drained, plan_sealed
+from odradek.broker.mirror.topics import TopicSynchronizer, split_by_partitions
 from odradek.broker.runtime.slicing import sliced
 from odradek.broker.runtime.tasks import TaskOwner
 from odradek.broker.runtime.timeouts import loop_time_s, timeout

@@ -6,12 +6,12 @@ if most of the brokers that are asked respond, and none of them has newer metada
 
 from collections.abc import Sequence
 
-from odradek.broker.background.mirror.leader_endpoint import FetchRoute
-from odradek.broker.background.mirror.log import MAX_LEADER_EPOCH
-from odradek.broker.background.mirror.model import FailureKind
-from odradek.broker.background.mirror.partition import Divergence, MirrorPartition
-from odradek.broker.background.mirror.source import SourceCluster
 from odradek.broker.client.errors import ClientError, ResponseError, raise_for_error
+from odradek.broker.mirror.leader_endpoint import FetchRoute
+from odradek.broker.mirror.log import MAX_LEADER_EPOCH
+from odradek.broker.mirror.model import FailureKind
+from odradek.broker.mirror.partition import Divergence, MirrorPartition
+from odradek.broker.mirror.source import SourceCluster
 from odradek.broker.runtime.slicing import gather_sliced, sliced
 from odradek.broker.runtime.timeouts import timeout
 from odradek.protocol.errors import ErrorCode

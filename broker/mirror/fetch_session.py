@@ -1,6 +1,6 @@
 """The client's side of an incremental fetch session (KIP-227), without I/O."""
 
-from odradek.broker.background.mirror.partition import MirrorPartition
+from odradek.broker.mirror.partition import MirrorPartition
 from odradek.config.constants import INT_MAX
 from odradek.protocol.messages.fetch import (
     FetchableTopicResponse,
