@@ -49,7 +49,7 @@ CLUSTER_SAMPLE := $(foreach name,aiokafka confluent_kafka java_tools java_transa
 	'tests/conformance/test_secure_clients.py::test_round_trip[franz-go-SCRAM-SHA-256]'
 # The default selection of `make test-lowest`, which uses every runtime dependency.
 LOWEST_SAMPLE := $(addprefix tests/unit/protocol/,codec/test_schema.py records/test_compression.py records/test_crc.py) \
-	tests/unit/protocol/schemas \
+	tests/unit/broker/schemas/formats \
 	$(addprefix tests/unit/broker/,api/telemetry/test_otlp.py api/telemetry/test_subscriptions.py \
 		coordinator/group/consumer/test_metadata_hash.py monitoring/metrics/test_exposition.py \
 		security/test_oauth.py security/test_principal.py security/test_tls.py tools/cli/test_progress.py) \

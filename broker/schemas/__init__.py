@@ -1,1 +1,1 @@
-"""Schema registry clients, and the child processes that parse schemas and decode records."""
+"""Schema formats, the child processes that parse schemas and decode records, and schema registry clients."""

@@ -8,6 +8,8 @@ from typing import Any, cast
 
 from odradek.broker.schemas import operations
 from odradek.broker.schemas.client import RegistryClient, RegistryRequestError
+from odradek.broker.schemas.formats.framing import HEADER_BYTES, add_header, read_schema_id
+from odradek.broker.schemas.formats.model import SchemaError, SchemaSource
 from odradek.broker.schemas.interfaces import (
     RestRequest,
     RestResponse,
@@ -17,8 +19,6 @@ from odradek.broker.schemas.interfaces import (
 )
 from odradek.broker.schemas.process import SchemaProcess
 from odradek.broker.schemas.transport import HttpTransport
-from odradek.protocol.schemas.framing import HEADER_BYTES, add_header, read_schema_id
-from odradek.protocol.schemas.model import SchemaError, SchemaSource
 
 MAX_CACHED_SCHEMAS = 64
 _SCHEMA_STATUSES = (403, 404, 422)

@@ -11,9 +11,15 @@ from collections.abc import Awaitable, Callable
 from typing import Any
 from urllib.parse import quote
 
+from odradek.broker.schemas.formats.framing import MAX_SCHEMA_ID
+from odradek.broker.schemas.formats.model import (
+    MAX_DEPENDENCIES,
+    MAX_SOURCE_LENGTH,
+    InvalidSchema,
+    SchemaError,
+    SchemaSource,
+)
 from odradek.broker.schemas.interfaces import RestRequest, RestResponse, T
-from odradek.protocol.schemas.framing import MAX_SCHEMA_ID
-from odradek.protocol.schemas.model import MAX_DEPENDENCIES, MAX_SOURCE_LENGTH, InvalidSchema, SchemaError, SchemaSource
 from odradek.protocol.stored.schema_registry import SchemaDefinition, SchemaVersion, parse_definition
 
 MAX_MESSAGE_CHARS = 4000

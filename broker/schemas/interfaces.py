@@ -3,7 +3,7 @@
 from collections.abc import Callable
 from typing import NamedTuple, ParamSpec, Protocol, TypeVar
 
-from odradek.protocol.schemas.model import SchemaError
+from odradek.broker.schemas.formats.model import SchemaError
 
 P = ParamSpec("P")
 T = TypeVar("T")

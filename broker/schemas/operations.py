@@ -8,11 +8,19 @@ from functools import lru_cache
 from typing import TYPE_CHECKING, NamedTuple, cast
 
 from odradek._extras import require_extras
-from odradek.protocol.schemas.model import AVRO, JSON, PROTOBUF, InvalidSchema, InvalidValue, ParsedSchema, SchemaSource
+from odradek.broker.schemas.formats.model import (
+    AVRO,
+    JSON,
+    PROTOBUF,
+    InvalidSchema,
+    InvalidValue,
+    ParsedSchema,
+    SchemaSource,
+)
 from odradek.protocol.stored.schema_registry import encode_json
 
 if TYPE_CHECKING:
-    from odradek.protocol.schemas.protobuf import ProtobufSchema
+    from odradek.broker.schemas.formats.protobuf import ProtobufSchema
 
 
 class SchemaTexts(NamedTuple):
@@ -27,16 +35,16 @@ class SchemaTexts(NamedTuple):
 def _parse(source: SchemaSource) -> ParsedSchema:
     require_extras(schemas="schemas")  # otherwise a tool with an old library would report valid records as undecodable
     if source.schema_type == AVRO:
-        from odradek.protocol.schemas.avro import AvroSchema
+        from odradek.broker.schemas.formats.avro import AvroSchema
 
         return AvroSchema(source)
     if source.schema_type == JSON:
-        from odradek.protocol.schemas.json_schema import JsonSchema
+        from odradek.broker.schemas.formats.json_schema import JsonSchema
 
         return JsonSchema(source)
     if source.schema_type == PROTOBUF:
+        from odradek.broker.schemas.formats.protobuf import ProtobufSchema
         from odradek.broker.schemas.protoc import run_protoc
-        from odradek.protocol.schemas.protobuf import ProtobufSchema
 
         return ProtobufSchema(source, run_protoc)
     raise InvalidSchema(f"unknown schema type {source.schema_type[:100]}")

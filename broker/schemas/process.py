@@ -24,8 +24,8 @@ from typing import Any, NamedTuple, cast
 from odradek import _platform
 from odradek._extras import MissingExtra, describe_missing_extras
 from odradek.broker.runtime.child_process import configure_child, spawn_child
+from odradek.broker.schemas.formats.model import SchemaError
 from odradek.broker.schemas.interfaces import P, SchemaLimitExceeded, SchemaProcessUnavailable, T
-from odradek.protocol.schemas.model import SchemaError
 
 COMMAND = (sys.executable, "-P", "-c", f"from {__name__} import main; main()")
 INHERITED_VARIABLES = ("LD_LIBRARY_PATH", "PYTHONDONTWRITEBYTECODE", "PYTHONHOME", "PYTHONPYCACHEPREFIX", "TMPDIR")

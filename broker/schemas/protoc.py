@@ -20,7 +20,7 @@ from google.type import date_pb2  # type: ignore[import-untyped]
 from grpc_tools import protoc
 
 from odradek._platform import memory_file
-from odradek.protocol.schemas.model import InvalidSchema
+from odradek.broker.schemas.formats.model import InvalidSchema
 
 _STDERR = 2
 _MAX_ERRORS = 3

@@ -9,6 +9,7 @@ from odradek.broker.coordinator.group.coordinator import GroupCoordinator
 from odradek.broker.coordinator.schema.store import SchemaStore
 from odradek.broker.monitoring.components import MonitoredComponents
 from odradek.broker.runtime.lifecycle import LifecycleStep
+from odradek.broker.schemas.formats.model import SchemaError
 from odradek.broker.schemas.interfaces import SchemaServices
 from odradek.broker.server.components import RuntimeComponents
 from odradek.broker.server.mode import BrokerMode
@@ -16,7 +17,6 @@ from odradek.broker.web.registry.server import RegistryServer
 from odradek.broker.web.registry.service import RegistryService
 from odradek.broker.web.server import HttpGate
 from odradek.config.errors import InvalidConfig
-from odradek.protocol.schemas.model import SchemaError
 from odradek.storage.limits import ResourceLimit
 
 LOG_CHECK_INTERVAL_MS = 5_000

@@ -29,7 +29,7 @@ _MODULES = {
         "_properties",
     ),
     "remote": ("storage.remote", "stored.framing", "tiered.plan"),
-    "schema": ("protocol.schemas",),
+    "schema": ("broker.schemas.formats",),
     "sasl": ("security.sasl", "security.mechanisms", "security.scram", "security.oauth", "protocol.headers"),
     "partition": ("storage.segment", "storage.log", "storage.producers", "tools.verify"),
 }

@@ -3,7 +3,7 @@
 from collections.abc import Iterator
 
 from odradek.broker.schemas import operations
-from odradek.protocol.schemas.model import AVRO, JSON, PROTOBUF, SchemaError, SchemaSource
+from odradek.broker.schemas.formats.model import AVRO, JSON, PROTOBUF, SchemaError, SchemaSource
 
 _AVRO = """{"type":"record","name":"n.R","aliases":["S"],"fields":[
 {"name":"a","type":{"type":"array","items":["null","float","string","E","R"]},"default":[]},

@@ -17,11 +17,11 @@ from urllib.request import Request, urlopen
 
 from tqdm import tqdm
 
+from odradek.broker.schemas.formats.framing import add_header
 from odradek.broker.security.acl import TOPIC_WRITE, AclOperation
 from odradek.broker.web.console import FormPath
 from odradek.broker.web.console.records.query import RecordQuery
 from odradek.broker.web.registry.api import ROUTES as REGISTRY_ROUTES
-from odradek.protocol.schemas.framing import add_header
 from odradek.testing.certificates import CertificateAuthority
 from tests.fuzz.generator import mutate
 from tests.fuzz.live import HANG_TIMEOUT_S

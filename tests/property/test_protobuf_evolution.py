@@ -5,9 +5,9 @@ from typing import NamedTuple
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from odradek.broker.schemas.formats.model import PROTOBUF, SchemaSource
+from odradek.broker.schemas.formats.protobuf import ProtobufSchema
 from odradek.broker.schemas.protoc import run_protoc
-from odradek.protocol.schemas.model import PROTOBUF, SchemaSource
-from odradek.protocol.schemas.protobuf import ProtobufSchema
 from tests.support.sweeps import sized
 
 # One value in the JSON form of each type. It fits all of them, because narrowing is a documented exception.

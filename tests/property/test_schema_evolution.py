@@ -15,9 +15,9 @@ import jsonschema
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from odradek.protocol.schemas.avro import AvroSchema
-from odradek.protocol.schemas.json_schema import JsonSchema
-from odradek.protocol.schemas.model import AVRO, JSON, SchemaSource
+from odradek.broker.schemas.formats.avro import AvroSchema
+from odradek.broker.schemas.formats.json_schema import JsonSchema
+from odradek.broker.schemas.formats.model import AVRO, JSON, SchemaSource
 from tests.support.sweeps import sized
 
 EXAMPLES = sized(50, full=400)

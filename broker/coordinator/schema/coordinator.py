@@ -17,8 +17,8 @@ from odradek.broker.runtime.slicing import sliced
 from odradek.broker.schemas import operations
 from odradek.broker.schemas.errors import RegistryError
 from odradek.broker.schemas.errors import RegistryErrorCode as Code
+from odradek.broker.schemas.formats.model import AVRO, InvalidSchema, SchemaSource
 from odradek.broker.schemas.interfaces import SchemaProcessor
-from odradek.protocol.schemas.model import AVRO, InvalidSchema, SchemaSource
 from odradek.protocol.stored.schema_registry import (
     CONFIG,
     MAX_ID,

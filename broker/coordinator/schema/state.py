@@ -6,8 +6,8 @@ from collections.abc import Callable, Iterator
 from typing import Any, TypeVar
 
 from odradek.broker.schemas.errors import RegistryError, RegistryErrorCode
+from odradek.broker.schemas.formats.model import MAX_DEPENDENCIES, MAX_SOURCE_LENGTH, SchemaSource
 from odradek.config.constants import COMPATIBILITY_LEVELS
-from odradek.protocol.schemas.model import MAX_DEPENDENCIES, MAX_SOURCE_LENGTH, SchemaSource
 from odradek.protocol.stored.schema_registry import (
     CLEAR_SUBJECT,
     CONFIG,

@@ -32,6 +32,7 @@ from odradek.broker.client.consumer import (
 )
 from odradek.broker.client.errors import ClientError
 from odradek.broker.client.requests import READ_COMMITTED, READ_UNCOMMITTED
+from odradek.broker.schemas.formats.framing import read_schema_id
 from odradek.broker.tools.cli.client_options import (
     add_connection_options,
     load_client_properties,
@@ -45,7 +46,6 @@ from odradek.broker.tools.cli.schema_options import add_registry_option, format_
 from odradek.config.regex import InvalidRegularExpression, compile_pattern
 from odradek.protocol.messages.list_offsets import EARLIEST, LATEST
 from odradek.protocol.records.batch import TimestampType
-from odradek.protocol.schemas.framing import read_schema_id
 
 if TYPE_CHECKING:
     from odradek.broker.schemas.blocking import SchemaCodec

@@ -22,6 +22,7 @@ from odradek.broker.client.config import ClientConfig
 from odradek.broker.client.errors import ClientError
 from odradek.broker.client.producer import ProducerRecord, TopicProducer, TopicProducerConfig
 from odradek.broker.client.requests import ACKS_ALL, TOPIC_RESOURCE, build_describe_configs
+from odradek.broker.schemas.formats.model import SchemaError
 from odradek.broker.tools.cli.client_options import (
     add_connection_options,
     load_client_properties,
@@ -34,7 +35,6 @@ from odradek.broker.tools.cli.output import print_json
 from odradek.broker.tools.cli.progress import ProgressBar
 from odradek.broker.tools.cli.schema_options import add_encoding_options, create_encoders, format_reason, open_codec
 from odradek.protocol.records.compression import CompressionType
-from odradek.protocol.schemas.model import SchemaError
 
 MAX_TIMESTAMP_MS = (1 << 63) - 1
 DELIVERY_MODE_CONFIG = "delivery.mode"

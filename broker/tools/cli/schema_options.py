@@ -10,9 +10,9 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from odradek.broker.schemas.formats.model import AVRO, JSON, PROTOBUF, SchemaError
 from odradek.broker.tools.cli.errors import CommandError
 from odradek.broker.tools.cli.options import CommandParser, check_required, parse_key_values, parse_non_negative_int
-from odradek.protocol.schemas.model import AVRO, JSON, PROTOBUF, SchemaError
 
 if TYPE_CHECKING:
     from odradek.broker.schemas.blocking import SchemaCodec

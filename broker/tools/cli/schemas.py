@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 from odradek.broker.schemas.blocking import run_blocking
 from odradek.broker.schemas.client import RegistryClient, RegistryRequestError, get_member
 from odradek.broker.schemas.errors import RegistryErrorCode
+from odradek.broker.schemas.formats.model import SCHEMA_TYPES
 from odradek.broker.tools.cli.client_options import load_client_properties
 from odradek.broker.tools.cli.options import CommandParser, check_allowed_options, check_required, require_one_action
 from odradek.broker.tools.cli.output import print_json, print_lines
@@ -20,7 +21,6 @@ from odradek.broker.tools.cli.schema_options import (
     open_codec,
     read_schema,
 )
-from odradek.protocol.schemas.model import SCHEMA_TYPES
 
 ALLOWED_ACTIONS = {
     "subject": ("describe", "register", "check", "set-compatibility", "delete"),

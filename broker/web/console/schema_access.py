@@ -8,10 +8,10 @@ from contextlib import suppress
 
 from odradek.broker.runtime.timeouts import loop_time_s, timeout
 from odradek.broker.schemas.client import RegistryClient, RegistryRequestError
+from odradek.broker.schemas.formats.model import SchemaError
 from odradek.broker.schemas.interfaces import P, RestRequest, RestResponse, SchemaLimitExceeded, SchemaServices, T
 from odradek.broker.web.console.context import PageContext
 from odradek.broker.web.server import HttpUser
-from odradek.protocol.schemas.model import SchemaError
 
 REGISTRY_TIME_S = 5.0
 """For all registry requests of one page together."""

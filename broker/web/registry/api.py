@@ -16,6 +16,7 @@ from odradek.broker.coordinator.schema.state import (
 from odradek.broker.runtime.slicing import TimeSlice, sliced, sort_sliced
 from odradek.broker.schemas.errors import RegistryError
 from odradek.broker.schemas.errors import RegistryErrorCode as Code
+from odradek.broker.schemas.formats.model import MAX_DEPENDENCIES, PROTOBUF, SCHEMA_TYPES, InvalidSchema
 from odradek.broker.schemas.interfaces import RestRequest
 from odradek.broker.schemas.subjects import acl_resource_name
 from odradek.broker.security.acl import (
@@ -29,7 +30,6 @@ from odradek.broker.security.acl import (
 )
 from odradek.broker.web.server import HttpUser
 from odradek.config.constants import COMPATIBILITY_LEVELS
-from odradek.protocol.schemas.model import MAX_DEPENDENCIES, PROTOBUF, SCHEMA_TYPES, InvalidSchema
 from odradek.protocol.stored.schema_registry import (
     CONFIG,
     CONTEXT_PREFIX,

@@ -24,6 +24,7 @@ from odradek.broker.metadata.image import NO_LEADER
 from odradek.broker.runtime.timeouts import loop_time_s, timeout
 from odradek.broker.schemas.errors import RegistryError, error_response
 from odradek.broker.schemas.errors import RegistryErrorCode as Code
+from odradek.broker.schemas.formats.model import SchemaError
 from odradek.broker.schemas.interfaces import RestRequest, RestResponse, SchemaProcessor, SchemaProcessUnavailable
 from odradek.broker.security.acl import ANONYMOUS_PRINCIPAL
 from odradek.broker.security.authorizer import StandardAuthorizer
@@ -32,7 +33,6 @@ from odradek.broker.web.server import MAX_BODY_BYTES, HttpUser
 from odradek.config.views import BrokerConfig
 from odradek.protocol.errors import KafkaError
 from odradek.protocol.records.errors import RecordsError
-from odradek.protocol.schemas.model import SchemaError
 from odradek.protocol.stored.schema_registry import encode_json
 from odradek.storage.env.log_rate_limiter import LogRateLimiter
 from odradek.storage.errors import RecordListTooLarge, RecordTooLarge

@@ -9,8 +9,8 @@ from contextlib import contextmanager
 from typing import Any
 
 from odradek.broker.schemas.blocking import SchemaCodec, run_blocking
+from odradek.broker.schemas.formats.model import SchemaError
 from odradek.broker.schemas.transport import HttpTransport
-from odradek.protocol.schemas.model import SchemaError
 from odradek.protocol.stored.schema_registry import SchemaDefinition, SchemaReference
 from odradek.testing._messages import BrokerFailed
 

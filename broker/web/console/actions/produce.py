@@ -9,6 +9,8 @@ from functools import partial
 from odradek.broker.client.requests import build_produce, parse_produce
 from odradek.broker.metadata.image import TopicImage
 from odradek.broker.schemas import operations
+from odradek.broker.schemas.formats.framing import add_header
+from odradek.broker.schemas.formats.model import SchemaError
 from odradek.broker.security.acl import TOPIC_READ, TOPIC_WRITE
 from odradek.broker.web.console.actions.forms import (
     REQUEST_TIMEOUT_MS,
@@ -28,8 +30,6 @@ from odradek.broker.web.console.schema_access import SchemaAccess, find_subjects
 from odradek.broker.web.server import MAX_BODY_BYTES, HttpResponse
 from odradek.protocol.records.builder import build_batch
 from odradek.protocol.records.partitioner import partition_for_key
-from odradek.protocol.schemas.framing import add_header
-from odradek.protocol.schemas.model import SchemaError
 
 MAX_HEADERS = 1000
 MAX_ERROR_BYTES = 1000

@@ -7,7 +7,7 @@ import json
 import re
 from typing import NamedTuple
 
-from odradek.protocol.schemas.framing import HEADER_BYTES, read_schema_id
+from odradek.broker.schemas.formats.framing import HEADER_BYTES, read_schema_id
 
 MAX_PREVIEW_BYTES = 240
 MAX_TEXT_BYTES = 256 * 1024

@@ -8,6 +8,8 @@ from collections.abc import Iterable
 from odradek.broker.runtime.slicing import sliced
 from odradek.broker.runtime.timeouts import loop_time_s
 from odradek.broker.schemas.client import RegistryRequestError
+from odradek.broker.schemas.formats.framing import read_schema_id
+from odradek.broker.schemas.formats.model import SchemaError, SchemaSource
 from odradek.broker.web.console.records.content import format_error, guess_schema_id
 from odradek.broker.web.console.records.matching import (
     NOT_DECODED,
@@ -17,8 +19,6 @@ from odradek.broker.web.console.records.matching import (
     decode_for_display,
 )
 from odradek.broker.web.console.schema_access import SchemaAccess
-from odradek.protocol.schemas.framing import read_schema_id
-from odradek.protocol.schemas.model import SchemaError, SchemaSource
 
 MAX_ENCODED_BYTES = 1 << 20
 CALL_BYTES, CALL_ITEMS = 256 << 10, 1000

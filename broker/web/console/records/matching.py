@@ -8,6 +8,8 @@ from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 from odradek.broker.schemas import operations
+from odradek.broker.schemas.formats.framing import HEADER_BYTES, read_schema_id
+from odradek.broker.schemas.formats.model import InvalidValue, SchemaSource
 from odradek.broker.web.console.records.content import (
     MAX_TEXT_BYTES,
     Preview,
@@ -16,8 +18,6 @@ from odradek.broker.web.console.records.content import (
     preview_content,
     remove_schema_id,
 )
-from odradek.protocol.schemas.framing import HEADER_BYTES, read_schema_id
-from odradek.protocol.schemas.model import InvalidValue, SchemaSource
 
 _DECODER = json.JSONDecoder(parse_int=str, parse_float=str, parse_constant=str)
 """Numbers are compared as they are written."""

@@ -15,6 +15,7 @@ from odradek.broker.api.share_fetch.dead_letter_records import (
 )
 from odradek.broker.runtime.fair_semaphore import FairSemaphore
 from odradek.broker.runtime.slicing import sliced
+from odradek.broker.schemas.formats.model import SchemaError
 from odradek.broker.security.acl import TOPIC_ALTER_CONFIGS, TOPIC_DESCRIBE, TOPIC_READ
 from odradek.broker.web.console.context import PageContext, PageRenderers
 from odradek.broker.web.console.pagination import parse_params
@@ -41,7 +42,6 @@ from odradek.protocol.records.batch import BatchHeader, TimestampType
 from odradek.protocol.records.compression import CompressionType
 from odradek.protocol.records.errors import InvalidBatch
 from odradek.protocol.records.view import RecordView
-from odradek.protocol.schemas.model import SchemaError
 from odradek.storage.fair_eviction import FairEvictionPolicy
 from odradek.storage.limits import ResourceLimit
 

@@ -27,6 +27,7 @@ from typing import NamedTuple
 from odradek.broker.runtime.executors import RunInExecutor
 from odradek.broker.runtime.slicing import collect
 from odradek.broker.runtime.threads import current_threads
+from odradek.broker.schemas.formats.framing import HEADER_BYTES, read_schema_id
 from odradek.broker.web.console.client import QuotaExceeded
 from odradek.broker.web.console.records.client import PartitionUnavailable, TopicClient
 from odradek.broker.web.console.records.content import (
@@ -47,7 +48,6 @@ from odradek.protocol.records.compression import decompress
 from odradek.protocol.records.control import AbortedBatchTracker, ControlRecordType, parse_control_type
 from odradek.protocol.records.errors import CorruptBatch, InlineLimitExceeded, RecordsError
 from odradek.protocol.records.view import RecordView, view_records
-from odradek.protocol.schemas.framing import HEADER_BYTES, read_schema_id
 
 PAGE_SIZE = 50
 REQUEST_TIME_S = 1.0

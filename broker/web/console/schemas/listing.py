@@ -9,8 +9,8 @@ from difflib import unified_diff
 from itertools import islice
 from typing import NamedTuple
 
+from odradek.broker.schemas.formats.model import PROTOBUF, SchemaError
 from odradek.broker.web.console.records.content import MAX_TEXT_BYTES, indent_json, to_text
-from odradek.protocol.schemas.model import PROTOBUF, SchemaError
 from odradek.protocol.stored.schema_registry import SchemaDefinition
 
 MAX_COMPARED_LINES = 10_000

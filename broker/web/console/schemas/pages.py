@@ -8,6 +8,7 @@ from contextlib import contextmanager
 
 from odradek.broker.runtime.slicing import sliced
 from odradek.broker.schemas.client import RegistryClient, RegistryRequestError, expect, get_member
+from odradek.broker.schemas.formats.model import SchemaError
 from odradek.broker.schemas.subjects import acl_resource_name
 from odradek.broker.security.acl import TOPIC_DESCRIBE
 from odradek.broker.web.console.client import UNAVAILABLE
@@ -18,7 +19,6 @@ from odradek.broker.web.console.schema_access import open_schemas
 from odradek.broker.web.console.schemas.listing import compare_schemas, format_schema
 from odradek.broker.web.policy import require_data_access
 from odradek.broker.web.server import HttpError
-from odradek.protocol.schemas.model import SchemaError
 from odradek.protocol.stored.schema_registry import SchemaVersion
 
 NEARBY_VERSIONS = 10

@@ -14,10 +14,10 @@ import pytest
 from odradek.broker.runtime.executors import Executors
 from odradek.broker.runtime.limits import ResourceLimits
 from odradek.broker.schemas import operations
+from odradek.broker.schemas.formats.model import InvalidSchema, SchemaError, SchemaSource
 from odradek.broker.schemas.interfaces import SchemaLimitExceeded, SchemaProcessUnavailable
 from odradek.broker.schemas.pool import SchemaProcessPool
 from odradek.broker.schemas.process import NICENESS, ProcessLimits, SchemaProcess
-from odradek.protocol.schemas.model import InvalidSchema, SchemaError, SchemaSource
 from tests.support.waiting import wait_until
 
 

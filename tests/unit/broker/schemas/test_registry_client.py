@@ -17,11 +17,11 @@ import pytest
 from odradek.broker.schemas.blocking import SchemaCodec
 from odradek.broker.schemas.client import RegistryClient, RegistryRequestError
 from odradek.broker.schemas.external import ExternalRegistry
+from odradek.broker.schemas.formats.model import InvalidSchema
 from odradek.broker.schemas.interfaces import RestRequest, RestResponse, SchemaLimitExceeded
 from odradek.broker.schemas.process import SchemaProcess
 from odradek.broker.schemas.transport import HttpTransport
 from odradek.broker.security.acl import TOPIC_DESCRIBE
-from odradek.protocol.schemas.model import InvalidSchema
 from odradek.protocol.stored.schema_registry import decode_object
 from odradek.storage.limits import ResourceLimit
 from tests.support.waiting import wait_until

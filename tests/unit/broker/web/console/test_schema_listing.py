@@ -2,9 +2,9 @@
 
 import pytest
 
+from odradek.broker.schemas.formats.model import SchemaError
 from odradek.broker.web.console.records.content import MAX_TEXT_BYTES
 from odradek.broker.web.console.schemas.listing import MAX_COMPARED_LINES, compare_schemas, format_schema
-from odradek.protocol.schemas.model import SchemaError
 from odradek.protocol.stored.schema_registry import SchemaDefinition, SchemaReference
 
 

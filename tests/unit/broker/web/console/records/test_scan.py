@@ -10,6 +10,7 @@ from unittest import mock
 
 import pytest
 
+from odradek.broker.schemas.formats.framing import add_header
 from odradek.broker.schemas.interfaces import RestRequest, RestResponse
 from odradek.broker.web.console import schema_access
 from odradek.broker.web.console.client import QuotaExceeded
@@ -20,7 +21,6 @@ from odradek.broker.web.server import HttpUser
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.messages.fetch import PartitionData
 from odradek.protocol.messages.list_offsets import EARLIEST
-from odradek.protocol.schemas.framing import add_header
 from tests.support import batches
 from tests.support.batches import Record
 from tests.support.bombs import build_bomb

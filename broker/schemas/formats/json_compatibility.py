@@ -12,7 +12,7 @@ from typing import Any
 
 from jsonschema import Draft202012Validator, ValidationError, validators
 
-from odradek.protocol.schemas.text import MAX_REASONS, dump_json, limit_reasons
+from odradek.broker.schemas.formats.text import MAX_REASONS, dump_json, limit_reasons
 
 
 class Node(dict[str, Any]):

@@ -11,7 +11,7 @@ from referencing import Registry, Resource
 from referencing.exceptions import Unresolvable
 from referencing.jsonschema import specification_with
 
-from odradek.protocol.schemas.json_compatibility import (
+from odradek.broker.schemas.formats.json_compatibility import (
     ANYTHING,
     NOTHING,
     SCHEMA_KEYWORDS,
@@ -21,8 +21,8 @@ from odradek.protocol.schemas.json_compatibility import (
     NodeValidator,
     find_incompatibilities,
 )
-from odradek.protocol.schemas.model import InvalidSchema, InvalidValue, SchemaSource
-from odradek.protocol.schemas.text import dump_json, load_json, report_as
+from odradek.broker.schemas.formats.model import InvalidSchema, InvalidValue, SchemaSource
+from odradek.broker.schemas.formats.text import dump_json, load_json, report_as
 
 _DRAFTS = {
     "draft-04": jsonschema.Draft4Validator,

@@ -16,11 +16,11 @@ from google.protobuf.descriptor_pool import DescriptorPool
 from google.protobuf.message import Message
 from google.protobuf.message_factory import GetMessageClass
 
+from odradek.broker.schemas.formats.model import InvalidSchema, InvalidValue, SchemaSource
+from odradek.broker.schemas.formats.protobuf_compatibility import iter_incompatibilities
+from odradek.broker.schemas.formats.protobuf_printer import ProtoPrinter, is_in_oneof, iter_messages
+from odradek.broker.schemas.formats.text import limit_reasons, report_as
 from odradek.protocol.records.varint import encode_varint, read_varint
-from odradek.protocol.schemas.model import InvalidSchema, InvalidValue, SchemaSource
-from odradek.protocol.schemas.protobuf_compatibility import iter_incompatibilities
-from odradek.protocol.schemas.protobuf_printer import ProtoPrinter, is_in_oneof, iter_messages
-from odradek.protocol.schemas.text import limit_reasons, report_as
 
 RunProtoc = Callable[[str | FileDescriptorProto, Mapping[str, FileDescriptorProto]], list[FileDescriptorProto]]
 """See `odradek.broker.schemas.protoc.run_protoc`."""

@@ -18,7 +18,7 @@ from avro.schema import Field, Schema
 from fastavro.io.binary_decoder import BinaryDecoder
 from fastavro.io.binary_encoder import BinaryEncoder
 
-from odradek.protocol.schemas.model import InvalidValue
+from odradek.broker.schemas.formats.model import InvalidValue
 
 # Nulls and records occupy no bytes, so a short payload can declare any number of them.
 _MAX_VALUES_PER_BYTE, _MAX_EXTRA_VALUES = 16, 10_000

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from typing import Any
 
-from odradek.protocol.schemas.model import SchemaError
+from odradek.broker.schemas.formats.model import SchemaError
 
 MAX_REASONS = 20
 MAX_MESSAGE_LENGTH = 400

@@ -4,9 +4,9 @@ import json
 
 import pytest
 
-from odradek.protocol.schemas.json_schema import JsonSchema
-from odradek.protocol.schemas.model import JSON, InvalidSchema, InvalidValue, SchemaSource
-from odradek.protocol.schemas.text import MAX_MESSAGE_LENGTH, MAX_REASONS
+from odradek.broker.schemas.formats.json_schema import JsonSchema
+from odradek.broker.schemas.formats.model import JSON, InvalidSchema, InvalidValue, SchemaSource
+from odradek.broker.schemas.formats.text import MAX_MESSAGE_LENGTH, MAX_REASONS
 
 STRING, INTEGER, NUMBER, NULL = ({"type": name} for name in ("string", "integer", "number", "null"))
 DRAFT_4 = {"$schema": "http://json-schema.org/draft-04/schema#"}

@@ -12,9 +12,9 @@ from avro.constants import NAMED_TYPES, PRIMITIVE_TYPES
 from avro.name import Names
 from avro.schema import NamedSchema, RecordSchema, Schema, make_avsc_object
 
-from odradek.protocol.schemas.avro_values import decode_value, encode_value, get_type_name, has_valid_default
-from odradek.protocol.schemas.model import InvalidSchema, InvalidValue, SchemaSource
-from odradek.protocol.schemas.text import dump_json, limit_reasons, load_json, parse_finite, report_as
+from odradek.broker.schemas.formats.avro_values import decode_value, encode_value, get_type_name, has_valid_default
+from odradek.broker.schemas.formats.model import InvalidSchema, InvalidValue, SchemaSource
+from odradek.broker.schemas.formats.text import dump_json, limit_reasons, load_json, parse_finite, report_as
 
 # Java prints these attributes first, then custom properties, then the aliases of a type.
 _TYPE_ATTRIBUTES = ("type", "name", "namespace", "doc", "fields", "symbols", "items", "values", "size", "default")

@@ -8,9 +8,9 @@ from decimal import Decimal
 import fastavro
 import pytest
 
-from odradek.protocol.schemas.avro import AvroSchema
-from odradek.protocol.schemas.model import AVRO, InvalidSchema, InvalidValue, SchemaSource
-from odradek.protocol.schemas.text import MAX_MESSAGE_LENGTH, MAX_REASONS
+from odradek.broker.schemas.formats.avro import AvroSchema
+from odradek.broker.schemas.formats.model import AVRO, InvalidSchema, InvalidValue, SchemaSource
+from odradek.broker.schemas.formats.text import MAX_MESSAGE_LENGTH, MAX_REASONS
 
 
 def parse(schema, *dependencies):

@@ -14,10 +14,10 @@ from google.protobuf.descriptor_pb2 import FileDescriptorProto, FileDescriptorSe
 from google.rpc import error_details_pb2
 from grpc_tools import protoc
 
+from odradek.broker.schemas.formats.model import PROTOBUF, InvalidSchema, InvalidValue, SchemaSource
+from odradek.broker.schemas.formats.protobuf import ProtobufSchema
+from odradek.broker.schemas.formats.text import MAX_MESSAGE_LENGTH, MAX_REASONS
 from odradek.broker.schemas.protoc import run_protoc
-from odradek.protocol.schemas.model import PROTOBUF, InvalidSchema, InvalidValue, SchemaSource
-from odradek.protocol.schemas.protobuf import ProtobufSchema
-from odradek.protocol.schemas.text import MAX_MESSAGE_LENGTH, MAX_REASONS
 from tests.support.sweeps import sampled
 
 P2, P3, EDITION = 'syntax = "proto2";', 'syntax = "proto3";', 'edition = "2023";'

@@ -8,7 +8,7 @@ from collections.abc import Iterator, Mapping
 from google.protobuf.descriptor import Descriptor, FieldDescriptor, FileDescriptor
 from google.protobuf.descriptor_pb2 import DescriptorProto
 
-from odradek.protocol.schemas.protobuf_printer import get_scalar_name, is_in_oneof
+from odradek.broker.schemas.formats.protobuf_printer import get_scalar_name, is_in_oneof
 
 _SAME_ENCODING_AS = {
     **dict.fromkeys(("int32", "uint32", "uint64", "bool", "enum"), "int64"),
