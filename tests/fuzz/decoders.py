@@ -18,7 +18,7 @@ from odradek.broker.coordinator.group import consumer_protocol
 from odradek.broker.coordinator.group import records as group_records
 from odradek.broker.coordinator.schema.state import RegistryState
 from odradek.broker.coordinator.transaction import records as transaction_records
-from odradek.broker.tools.offline.dump.decoders import (
+from odradek.broker.tools.dump.decoders import (
     group_record_types,
     share_state_record_types,
     transaction_record_types,

@@ -4,8 +4,8 @@ import json
 from collections.abc import Iterator
 from contextlib import suppress
 
-from odradek.broker.tools.tiered.inventory import StoredSegment
-from odradek.broker.tools.tiered.plan import plan_partition
+from odradek.broker.tools.inventory import StoredSegment
+from odradek.broker.tools.restore.plan import plan_partition
 from odradek.protocol.records.batch import patch_offset_and_epoch
 from odradek.protocol.records.crc import crc32c
 from odradek.storage.errors import CorruptCatalog, CorruptRemoteObject, ForeignCatalog

@@ -18,9 +18,9 @@ from odradek.broker.cluster.controller import load_image
 from odradek.broker.cluster.database import ClusterDatabase
 from odradek.broker.remote.backend import StoreAccessDenied
 from odradek.broker.tools.cli.progress import ProgressBar
-from odradek.broker.tools.migration.repairer import ClusterRepairer
-from odradek.broker.tools.migration.session import MigrationError, connect
-from odradek.broker.tools.migration.verifier import ClusterVerifier, select_partitions
+from odradek.broker.tools.cluster.repairer import ClusterRepairer
+from odradek.broker.tools.cluster.session import MigrationError, connect
+from odradek.broker.tools.cluster.verifier import ClusterVerifier, select_partitions
 from odradek.broker.tools.repair.plan import Change
 from odradek.config.loader import load_config
 from odradek.storage.errors import RemoteStorageError

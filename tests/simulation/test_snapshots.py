@@ -9,7 +9,7 @@ from unittest import mock
 import pytest
 
 from odradek.broker.remote.backend import ObjectInfo
-from odradek.broker.tools.migration.session import MigrationError
+from odradek.broker.tools.cluster.session import MigrationError
 from odradek.storage.errors import RemoteStorageError
 from tests.simulation.checks.snapshots import destroy_and_restore
 from tests.simulation.client import Client

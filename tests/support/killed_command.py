@@ -19,8 +19,8 @@ from typing import Any
 from odradek.broker.cluster.connection import DatabaseConnection
 from odradek.broker.remote.store import ObjectStore
 from odradek.broker.tools.cli import main
-from odradek.broker.tools.migration import exporter, importer, source
-from odradek.broker.tools.tiered import directories
+from odradek.broker.tools.cluster import exporter, importer, source
+from odradek.broker.tools.restore import directories
 
 STOPPED = 77
 FIRST_KILL_STEP = 9

@@ -48,8 +48,8 @@ async def _verify(resolver: ConfigResolver, options: Namespace) -> int:
     # Imported here, because asyncpg is optional.
     from odradek.broker.cluster.controller import load_image
     from odradek.broker.cluster.snapshots.generations import check_database_is_current
-    from odradek.broker.tools.migration.session import connect, read_complete_cluster
-    from odradek.broker.tools.migration.verifier import ClusterVerifier, check_latest_snapshot, select_partitions
+    from odradek.broker.tools.cluster.session import connect, read_complete_cluster
+    from odradek.broker.tools.cluster.verifier import ClusterVerifier, check_latest_snapshot, select_partitions
 
     async with connect(resolver) as context:
         cluster, mismatch = await read_complete_cluster(context), ""
@@ -85,8 +85,8 @@ async def _verify(resolver: ConfigResolver, options: Namespace) -> int:
 
 
 async def _repair(resolver: ConfigResolver, options: Namespace) -> int:
-    from odradek.broker.tools.migration.repairer import ClusterRepairer
-    from odradek.broker.tools.migration.session import connect
+    from odradek.broker.tools.cluster.repairer import ClusterRepairer
+    from odradek.broker.tools.cluster.session import connect
 
     changes: list[Change] = []
 

@@ -51,8 +51,8 @@ def run(action: str, arguments: Sequence[str]) -> int:
 
 async def _list(resolver: ConfigResolver, options: argparse.Namespace) -> int:
     # Imported here, because asyncpg is optional.
-    from odradek.broker.tools.migration.restorer import read_cluster_id
-    from odradek.broker.tools.migration.session import connect
+    from odradek.broker.tools.cluster.restorer import read_cluster_id
+    from odradek.broker.tools.cluster.session import connect
 
     async with connect(resolver) as context:
         await read_cluster_id(context.store)
@@ -67,8 +67,8 @@ async def _list(resolver: ConfigResolver, options: argparse.Namespace) -> int:
 
 
 async def _restore(resolver: ConfigResolver, options: argparse.Namespace) -> int:
-    from odradek.broker.tools.migration.restorer import DatabaseRestore
-    from odradek.broker.tools.migration.session import connect
+    from odradek.broker.tools.cluster.restorer import DatabaseRestore
+    from odradek.broker.tools.cluster.session import connect
 
     async with connect(resolver) as context:
         snapshot, image, missing_count = await DatabaseRestore(

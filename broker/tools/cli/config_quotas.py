@@ -16,7 +16,7 @@ from odradek.broker.security.scram import MIN_ITERATIONS, SCRAM_MECHANISMS, get_
 from odradek.broker.tools.cli.config_entities import CLIENTS, DEFAULT_ENTITY_NAME, IPS, USERS, ConfigEntity
 from odradek.broker.tools.cli.errors import CommandError
 from odradek.broker.tools.cli.output import print_json
-from odradek.broker.tools.offline.dump.json_converter import format_java_double
+from odradek.broker.tools.dump.json_converter import format_java_double
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.messages.alter_client_quotas import (
     AlterClientQuotasRequest,

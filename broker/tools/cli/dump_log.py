@@ -15,7 +15,7 @@ from io import TextIOWrapper
 from odradek.broker.tools.cli.errors import CommandError
 from odradek.broker.tools.cli.options import CommandParser
 from odradek.broker.tools.cli.progress import ProgressBar
-from odradek.broker.tools.offline.dump.decoders import (
+from odradek.broker.tools.dump.decoders import (
     RecordDecoder,
     cluster_metadata_decoder,
     offsets_decoder,
@@ -24,9 +24,9 @@ from odradek.broker.tools.offline.dump.decoders import (
     share_group_state_decoder,
     transaction_log_decoder,
 )
-from odradek.broker.tools.offline.dump.dumper import DumpOptions, dump_files
-from odradek.broker.tools.offline.dump.printers import DumpPrinter, JsonPrinter, TextPrinter
-from odradek.broker.tools.offline.readers import SizeLimitedFileSystem
+from odradek.broker.tools.dump.dumper import DumpOptions, dump_files
+from odradek.broker.tools.dump.printers import DumpPrinter, JsonPrinter, TextPrinter
+from odradek.broker.tools.files import SizeLimitedFileSystem
 
 DESCRIPTION = (
     "Print the contents of files in a log directory: .log, .index, .timeindex, .txnindex, .snapshot, .checkpoint, "

@@ -19,7 +19,7 @@ from odradek.broker.tools.cli.output import print_json, print_lines
 from odradek.broker.tools.cli.progress import ProgressBar, format_si
 from odradek.broker.tools.cli.repair import EXIT_DAMAGE_REMAINS, print_changes
 from odradek.broker.tools.repair.plan import Change
-from odradek.broker.tools.tiered.plan import RestoreError
+from odradek.broker.tools.restore.plan import RestoreError
 from odradek.broker.tools.verify.verifier import VerificationError
 from odradek.config.errors import InvalidConfig
 from odradek.config.resolver import ConfigResolver
@@ -74,7 +74,7 @@ def translate_errors() -> Iterator[None]:
     """Raise CommandError for the failures of a command that uses the database and the object store."""
     fail = partial(CommandError, status=EXIT_CANNOT_MIGRATE)
     require_extras(cluster="cluster mode")
-    from odradek.broker.tools.migration.session import MigrationError
+    from odradek.broker.tools.cluster.session import MigrationError
 
     try:
         yield
@@ -88,9 +88,9 @@ def translate_errors() -> Iterator[None]:
 
 def _migrate(action: str, resolver: ConfigResolver) -> tuple[str, dict[str, object], Sequence[Change]]:
     """Return the summary as text and as fields, and the changes to damaged partitions."""
-    from odradek.broker.tools.migration.exporter import ClusterExport
-    from odradek.broker.tools.migration.importer import ClusterImport
-    from odradek.broker.tools.migration.session import activate
+    from odradek.broker.tools.cluster.exporter import ClusterExport
+    from odradek.broker.tools.cluster.importer import ClusterImport
+    from odradek.broker.tools.cluster.session import activate
 
     if action == "activate":
         cluster_id = asyncio.run(activate(resolver))

@@ -12,7 +12,7 @@ from odradek.broker.tools.cli.options import CommandParser
 from odradek.broker.tools.cli.output import print_json, print_lines
 from odradek.broker.tools.cli.progress import ProgressBar
 from odradek.broker.tools.cli.verify import load_optional_config, warn_about_missing_topics
-from odradek.broker.tools.offline.readers import SizeLimitedFileSystem
+from odradek.broker.tools.files import SizeLimitedFileSystem
 from odradek.broker.tools.repair.plan import Change, RepairError
 from odradek.broker.tools.repair.repairer import LogDirRepairer, lock_log_dirs
 from odradek.broker.tools.verify.verifier import LogDirVerifier, VerificationError, VerificationReport

@@ -15,9 +15,9 @@ from odradek.broker.tools.cli.options import CommandParser
 from odradek.broker.tools.cli.output import print_json, print_lines
 from odradek.broker.tools.cli.progress import ProgressBar, format_si
 from odradek.broker.tools.cli.repair import print_changes
-from odradek.broker.tools.tiered.catalog_rebuild import CatalogRebuild
-from odradek.broker.tools.tiered.plan import DAMAGED, RestoreError
-from odradek.broker.tools.tiered.restore import ClusterRestore
+from odradek.broker.tools.restore.catalog_rebuild import CatalogRebuild
+from odradek.broker.tools.restore.plan import DAMAGED, RestoreError
+from odradek.broker.tools.restore.restorer import ClusterRestore
 from odradek.config.builders import build_broker_config
 from odradek.config.errors import InvalidConfig
 from odradek.storage.env.posix import PosixFileSystem

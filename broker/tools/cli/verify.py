@@ -18,7 +18,7 @@ from odradek.broker.tools.cli.errors import CommandError
 from odradek.broker.tools.cli.options import CommandParser
 from odradek.broker.tools.cli.output import print_json, print_lines
 from odradek.broker.tools.cli.progress import ProgressBar, format_si
-from odradek.broker.tools.offline.readers import SizeLimitedFileSystem
+from odradek.broker.tools.files import SizeLimitedFileSystem
 from odradek.broker.tools.verify.findings import FindingCollector
 from odradek.broker.tools.verify.verifier import LogDirVerifier, VerificationError, VerificationReport
 from odradek.config.resolver import ConfigResolver
@@ -117,7 +117,7 @@ def _verify_object_store(options: Namespace, report: VerificationReport) -> dict
             sys.stderr.write(f"odradek: warning: the object store was not checked: {reason}\n")
         return {}
     from odradek.broker.remote.store import ObjectStore
-    from odradek.broker.tools.tiered.verify import ObjectStoreVerifier
+    from odradek.broker.tools.verify.object_store import ObjectStoreVerifier
 
     findings = FindingCollector()
     try:

@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterator, Set
 from contextlib import closing, suppress
 from typing import NamedTuple
 
-from odradek.broker.tools.offline.readers import FileBatch, list_files, open_segment
+from odradek.broker.tools.files import FileBatch, list_files, open_segment
 from odradek.broker.tools.repair.plan import Change, RepairError, save_original
 from odradek.broker.tools.verify.context import LogCheckContext, LogContentType
 from odradek.broker.tools.verify.findings import FindingCollector

@@ -38,7 +38,7 @@ from odradek.broker.security.acl import (
     PatternType,
     ResourceType,
 )
-from odradek.broker.tools.offline.readers import list_files, open_segment
+from odradek.broker.tools.files import list_files, open_segment
 from odradek.broker.tools.repair.log import LogRepair
 from odradek.broker.tools.repair.plan import Change, RepairError
 from odradek.broker.tools.verify.context import COMPACTED_TOPICS

@@ -6,7 +6,7 @@ from collections import deque
 from contextlib import closing
 from typing import NamedTuple
 
-from odradek.broker.tools.offline.readers import list_files, open_segment, read_batch
+from odradek.broker.tools.files import list_files, open_segment, read_batch
 from odradek.broker.tools.verify.context import LogCheckContext
 from odradek.broker.tools.verify.findings import FindingCollector
 from odradek.broker.tools.verify.startup import load_log

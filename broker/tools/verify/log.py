@@ -13,7 +13,7 @@ from collections.abc import Callable
 from contextlib import closing, suppress
 from typing import NamedTuple
 
-from odradek.broker.tools.offline.readers import open_segment, read_batch
+from odradek.broker.tools.files import open_segment, read_batch
 from odradek.broker.tools.verify.context import LogCheckContext, LogCheckResult, LogContentType
 from odradek.broker.tools.verify.findings import Finding, FindingCollector, StartupAction
 from odradek.broker.tools.verify.indexes import IndexToCheck, OffsetIndexChecker, TimeIndexChecker

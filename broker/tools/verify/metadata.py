@@ -10,7 +10,7 @@ from odradek.broker.metadata.builder import MetadataImageBuilder
 from odradek.broker.metadata.errors import CorruptMetadata
 from odradek.broker.metadata.image import MetadataImage
 from odradek.broker.metadata.log import read_quorum_state
-from odradek.broker.tools.offline.readers import METADATA_SNAPSHOT_NAME_PATTERN, open_segment, read_batch
+from odradek.broker.tools.files import METADATA_SNAPSHOT_NAME_PATTERN, open_segment, read_batch
 from odradek.broker.tools.verify.context import LogContentType
 from odradek.broker.tools.verify.findings import FindingCollector
 from odradek.broker.tools.verify.log import describe_damage

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterable
 from functools import partial
 
-from odradek.broker.tools.offline.dump.decoders import (
+from odradek.broker.tools.dump.decoders import (
     decode_kraft_control_value,
 )
-from odradek.broker.tools.offline.readers import KRAFT_CONTROL_TYPES, MAX_BUFFERED_BYTES, TXN_MARKER_TYPES, FileBatch
+from odradek.broker.tools.files import KRAFT_CONTROL_TYPES, MAX_BUFFERED_BYTES, TXN_MARKER_TYPES, FileBatch
 from odradek.broker.tools.verify.context import LogContentType
 from odradek.broker.tools.verify.findings import FindingCollector
 from odradek.protocol.errors import ProtocolError

@@ -18,7 +18,7 @@ from typing import NamedTuple
 from odradek.broker.metadata.errors import MetadataError
 from odradek.broker.metadata.image import MetadataImage
 from odradek.broker.metadata.loader import METADATA_LOG_KIND, metadata_log_path, open_metadata_log
-from odradek.broker.tools.offline.readers import list_files
+from odradek.broker.tools.files import list_files
 from odradek.broker.tools.verify.context import LogCheckContext
 from odradek.broker.tools.verify.findings import StartupAction
 from odradek.broker.tools.verify.overlay import OverlayFileSystem

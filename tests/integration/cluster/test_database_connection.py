@@ -19,7 +19,7 @@ from odradek.broker.cluster.errors import ClusterError, DatabaseUnavailable
 from odradek.broker.cluster.schema import ensure_schema
 from odradek.broker.cluster.writer import Writer
 from odradek.broker.runtime import addresses
-from odradek.broker.tools.migration.session import TOOL_NODE_ID, begin_import, complete_import
+from odradek.broker.tools.cluster.session import TOOL_NODE_ID, begin_import, complete_import
 from odradek.testing.postgres import USER
 from tests.support.history.nemesis import ReplicatedPostgres
 from tests.support.postgres import Postgres

@@ -23,7 +23,7 @@ from odradek.broker.cluster.errors import ClusterError
 from odradek.broker.cluster.schema import FIRST_VERSION, SCHEMA_VERSION, migrate, read_version
 from odradek.broker.cluster.startup import open_cluster
 from odradek.broker.cluster.writer import Writer
-from odradek.broker.tools.migration.session import read_cluster
+from odradek.broker.tools.cluster.session import read_cluster
 from tests.support import cli
 from tests.support.broker import ROOT
 from tests.support.client_host import ClientHost

@@ -13,8 +13,8 @@ from crc32c import crc32c
 
 from odradek.broker.remote.store import ObjectStore
 from odradek.broker.tools.cli.progress import ProgressBar
-from odradek.broker.tools.tiered.catalog_rebuild import CatalogRebuild
-from odradek.broker.tools.tiered.restore import ClusterRestore
+from odradek.broker.tools.restore.catalog_rebuild import CatalogRebuild
+from odradek.broker.tools.restore.restorer import ClusterRestore
 from odradek.config.loader import load_config
 from odradek.protocol.uuids import format_uuid
 from odradek.storage.checkpoints.checkpoint_file import read_leader_epochs

@@ -9,8 +9,8 @@ from unittest import mock
 import zstandard
 
 from odradek.broker.tools.cli.progress import ProgressBar
-from odradek.broker.tools.migration.restorer import DatabaseRestore
-from odradek.broker.tools.migration.session import connect
+from odradek.broker.tools.cluster.restorer import DatabaseRestore
+from odradek.broker.tools.cluster.session import connect
 from odradek.config.loader import load_config
 from tests.simulation.plugins import Check
 from tests.simulation.runtime.kernel import Violation

@@ -7,8 +7,8 @@ from collections.abc import Collection
 
 import pytest
 
-from odradek.broker.tools.migration.lost_markers import OffloadedTransactions, WalTransactions
-from odradek.broker.tools.migration.salvage import Batch, split_batches
+from odradek.broker.tools.cluster.lost_markers import OffloadedTransactions, WalTransactions
+from odradek.broker.tools.cluster.salvage import Batch, split_batches
 from odradek.protocol.records.builder import build_batch
 from odradek.protocol.records.control import build_marker, parse_marker
 from odradek.storage.log.cluster_state import StoredState

@@ -27,8 +27,8 @@ from odradek.broker.metadata.snapshot import (
 )
 from odradek.broker.security.acl import Acl
 from odradek.broker.security.scram import ScramCredential
-from odradek.broker.tools.tiered.directories import TargetDirs
-from odradek.broker.tools.tiered.restore import write_metadata_log
+from odradek.broker.tools.restore.directories import TargetDirs
+from odradek.broker.tools.restore.restorer import write_metadata_log
 from odradek.config.views import BrokerConfig
 from odradek.protocol.records.batch import iter_batches
 from odradek.protocol.stored.cluster import ConfigRecord, DelegationTokenRecord, FeatureLevelRecord

@@ -10,7 +10,7 @@ from odradek.broker.tools.cli.config_entities import BROKERS, ConfigEntity
 from odradek.broker.tools.cli.config_resources import alter
 from odradek.broker.tools.cli.configs import parse_configs
 from odradek.broker.tools.cli.errors import CommandError
-from odradek.broker.tools.offline.dump.json_converter import format_java_double
+from odradek.broker.tools.dump.json_converter import format_java_double
 from tests.support import cli
 
 

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from odradek.broker.tools.offline.readers import SizeLimitedFileSystem
+from odradek.broker.tools.files import SizeLimitedFileSystem
 from odradek.broker.tools.verify.directory import is_locked, read_log_dir
 from odradek.broker.tools.verify.findings import FindingCollector
 from odradek.storage.env.posix import PosixFileSystem

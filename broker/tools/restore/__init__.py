@@ -1,0 +1,1 @@
+"""`odradek restore`: rebuilds log directories from the object store, which it only reads."""
