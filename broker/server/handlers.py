@@ -169,8 +169,8 @@ def _create_share_fetch_api(
 ) -> ShareFetchHandler:
     from odradek.broker.api.share_fetch.dead_letters import DeadLetterWriter
     from odradek.broker.api.share_fetch.handler import ShareFetchApi
-    from odradek.broker.api.share_fetch.partition import ShareServices
     from odradek.broker.api.share_fetch.sessions import ShareSessionCache
+    from odradek.broker.share.partition import ShareServices
     from odradek.config.share_groups import build_share_group_config
 
     config = DynamicConfigCache(runtime.dynamic_config, lambda: coordinators.image, build_share_group_config)

@@ -1,4 +1,4 @@
-"""ShareFetch and ShareAcknowledge (KIP-932), and the state that a partition's leader keeps for share groups.
+"""ShareFetch and ShareAcknowledge (KIP-932), and their sessions.
 
 Only `routes` is imported at startup.
 """

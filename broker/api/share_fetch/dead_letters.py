@@ -21,13 +21,6 @@ from itertools import islice, repeat
 from typing import Any, Final
 
 from odradek.broker.api.fetch.handler import FetchApi, require_remote_reader
-from odradek.broker.api.share_fetch.dead_letter_records import (
-    DeadLetterBatch,
-    DeadLetters,
-    build_dead_letter_batch,
-    find_originals,
-)
-from odradek.broker.api.share_fetch.partition import DeadLetterError, SharePartition
 from odradek.broker.client.peers import MAX_PRODUCE_CONNECTIONS, Peers, PeerUnavailable
 from odradek.broker.metadata.controller.base import Controller
 from odradek.broker.metadata.controller.topics import NewTopic
@@ -42,6 +35,13 @@ from odradek.broker.runtime.executors import Executors
 from odradek.broker.runtime.fair_semaphore import FairSemaphore
 from odradek.broker.runtime.instruments import ShareStats
 from odradek.broker.runtime.timeouts import loop_time_s, timeout
+from odradek.broker.share.dead_letter_records import (
+    DeadLetterBatch,
+    DeadLetters,
+    build_dead_letter_batch,
+    find_originals,
+)
+from odradek.broker.share.partition import DeadLetterError, SharePartition
 from odradek.config.share_groups import (
     DEAD_LETTER_ENABLE_KEY,
     DeadLetterQueue,

@@ -22,8 +22,6 @@ from typing import Any, Final
 
 from odradek.broker.api.errors import to_error_code
 from odradek.broker.api.fetch.handler import REDUCED_FETCH_BYTES, FetchApi
-from odradek.broker.api.share_fetch.in_flight import MAX_STEP_RANGES, ShareError, validate_acknowledgements
-from odradek.broker.api.share_fetch.partition import SharePartition, ShareServices
 from odradek.broker.api.share_fetch.reader import ShareLogReader, ShareRead
 from odradek.broker.api.share_fetch.sessions import (
     FINAL_EPOCH,
@@ -50,6 +48,8 @@ from odradek.broker.partition.purgatory import DelayedOperation
 from odradek.broker.runtime.executors import Executors
 from odradek.broker.runtime.slicing import TimeSlice, sliced
 from odradek.broker.security.acl import GROUP_READ, TOPIC_READ
+from odradek.broker.share.in_flight import MAX_STEP_RANGES, ShareError, validate_acknowledgements
+from odradek.broker.share.partition import SharePartition, ShareServices
 from odradek.config.share_groups import ShareGroupConfig
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.messages import share_acknowledge

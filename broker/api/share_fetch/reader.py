@@ -17,11 +17,11 @@ from typing import Final, NamedTuple
 
 from odradek._platform import is_resident, read_resident
 from odradek.broker.api.fetch.handler import REDUCED_FETCH_BYTES, FetchApi, require_remote_reader
-from odradek.broker.api.share_fetch.in_flight import MAX_STEP_RANGES, Span
-from odradek.broker.api.share_fetch.partition import SharePartition
 from odradek.broker.network.prefetch import PageCacheLoader
 from odradek.broker.runtime.executors import Executors
 from odradek.broker.runtime.tasks import TaskOwner
+from odradek.broker.share.in_flight import MAX_STEP_RANGES, Span
+from odradek.broker.share.partition import SharePartition
 from odradek.protocol.messages.share_fetch import AcquiredRecords
 from odradek.protocol.records.batch import (
     CONTROL_BIT,

@@ -14,13 +14,13 @@ import asyncio
 from collections.abc import Callable, Collection, Mapping
 from typing import Final
 
-from odradek.broker.api.share_fetch.in_flight import ShareError
-from odradek.broker.api.share_fetch.partition import ShareFetchWaiter, SharePartition, ShareServices
 from odradek.broker.coordinator.share.state import SharePartitionKey
 from odradek.broker.network.memory import Holders
 from odradek.broker.partition.partition import Partition
 from odradek.broker.runtime.slicing import TimeSlice
 from odradek.broker.runtime.tasks import start_inline
+from odradek.broker.share.in_flight import ShareError
+from odradek.broker.share.partition import ShareFetchWaiter, SharePartition, ShareServices
 from odradek.config.share_groups import PerShareGroupConfig, ShareGroupConfig
 from odradek.protocol.errors import ErrorCode
 from odradek.storage.limits import ResourceLimit

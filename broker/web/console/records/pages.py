@@ -7,16 +7,16 @@ import secrets
 from collections.abc import Callable, Hashable, Mapping, Sequence
 from typing import NamedTuple
 
-from odradek.broker.api.share_fetch.dead_letter_records import (
+from odradek.broker.runtime.fair_semaphore import FairSemaphore
+from odradek.broker.runtime.slicing import sliced
+from odradek.broker.schemas.formats.model import SchemaError
+from odradek.broker.security.acl import TOPIC_ALTER_CONFIGS, TOPIC_DESCRIBE, TOPIC_READ
+from odradek.broker.share.dead_letter_records import (
     GROUP_HEADER,
     OFFSET_HEADER,
     PARTITION_HEADER,
     TOPIC_HEADER,
 )
-from odradek.broker.runtime.fair_semaphore import FairSemaphore
-from odradek.broker.runtime.slicing import sliced
-from odradek.broker.schemas.formats.model import SchemaError
-from odradek.broker.security.acl import TOPIC_ALTER_CONFIGS, TOPIC_DESCRIBE, TOPIC_READ
 from odradek.broker.web.console.context import PageContext, PageRenderers
 from odradek.broker.web.console.pagination import parse_params
 from odradek.broker.web.console.records.client import TopicClient

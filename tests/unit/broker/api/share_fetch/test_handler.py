@@ -15,21 +15,6 @@ from odradek.broker.api.fetch.sessions import FetchSessionCache
 from odradek.broker.api.leader_hints import LeaderHints
 from odradek.broker.api.share_fetch import reader
 from odradek.broker.api.share_fetch.handler import MAX_FETCH_READS, MAX_FETCH_RECORDS, ShareFetchApi
-from odradek.broker.api.share_fetch.in_flight import (
-    ACCEPT,
-    MAX_EXCESS_LOCKS,
-    MAX_STEP_RANGES,
-    REJECT,
-    RELEASE,
-    RENEW,
-    ShareError,
-)
-from odradek.broker.api.share_fetch.partition import (
-    MAX_DEAD_LETTER_BACKOFF_S,
-    RETRY_BACKOFF_S,
-    DeadLetterError,
-    ShareServices,
-)
 from odradek.broker.api.share_fetch.sessions import MAX_SESSION_PARTITIONS, ShareSessionCache
 from odradek.broker.coordinator.share.state import ARCHIVING, MAX_WRITE_BATCHES, SharePartitionKey, ShareState
 from odradek.broker.metadata.features import SHARE_VERSION
@@ -39,6 +24,21 @@ from odradek.broker.runtime import slicing
 from odradek.broker.runtime.instruments import ShareStats
 from odradek.broker.runtime.scheduler import Scheduler
 from odradek.broker.runtime.tasks import TaskOwner
+from odradek.broker.share.in_flight import (
+    ACCEPT,
+    MAX_EXCESS_LOCKS,
+    MAX_STEP_RANGES,
+    REJECT,
+    RELEASE,
+    RENEW,
+    ShareError,
+)
+from odradek.broker.share.partition import (
+    MAX_DEAD_LETTER_BACKOFF_S,
+    RETRY_BACKOFF_S,
+    DeadLetterError,
+    ShareServices,
+)
 from odradek.config.share_groups import DeadLetterQueue, ShareGroupConfig
 from odradek.config.views import LogConfig
 from odradek.protocol.api_keys import ApiKey

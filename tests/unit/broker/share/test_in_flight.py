@@ -6,9 +6,9 @@ import random
 
 import pytest
 
-from odradek.broker.api.share_fetch.in_flight import ACCEPT, RELEASE, RENEW, InFlightRecords, ShareError
 from odradek.broker.coordinator.share.state import AVAILABLE, combine_batches
 from odradek.broker.runtime.instruments import ShareStats
+from odradek.broker.share.in_flight import ACCEPT, RELEASE, RENEW, InFlightRecords, ShareError
 from odradek.config.share_groups import PerShareGroupConfig
 from odradek.protocol.messages.share_acknowledge import AcknowledgementBatch
 

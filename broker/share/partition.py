@@ -19,8 +19,6 @@ from collections.abc import Awaitable, Callable, Coroutine, Hashable, Sequence
 from functools import partial
 from typing import Any, Final, NamedTuple, Protocol
 
-from odradek.broker.api.share_fetch.dead_letter_records import DeadLetters
-from odradek.broker.api.share_fetch.in_flight import InFlightRecords, ShareError
 from odradek.broker.coordinator.share.persister import Persister, ShareStateError
 from odradek.broker.coordinator.share.state import MAX_WRITE_BATCHES, UNINITIALIZED, SharePartitionKey, ShareState
 from odradek.broker.partition.errors import NotLeader, PartitionError
@@ -29,6 +27,8 @@ from odradek.broker.runtime.backoff import Backoff
 from odradek.broker.runtime.instruments import BlockedDeadLetters, ShareStats
 from odradek.broker.runtime.scheduler import Scheduler
 from odradek.broker.runtime.tasks import TaskOwner, start_inline
+from odradek.broker.share.dead_letter_records import DeadLetters
+from odradek.broker.share.in_flight import InFlightRecords, ShareError
 from odradek.config.share_groups import DeadLetterQueue, PerShareGroupConfig
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.messages.list_offsets import EARLIEST, LATEST

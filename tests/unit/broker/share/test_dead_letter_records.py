@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from odradek.broker.api.share_fetch.dead_letter_records import find_originals
+from odradek.broker.share.dead_letter_records import find_originals
 from odradek.protocol.records.builder import build_batch
 from odradek.protocol.records.errors import PoolLimitExceeded
 from tests.support import batches

@@ -18,10 +18,10 @@ from itertools import groupby, islice
 from operator import attrgetter
 from typing import Final, NamedTuple
 
-from odradek.broker.api.share_fetch.dead_letter_records import DeadLetters
 from odradek.broker.coordinator.errors import ApiError
 from odradek.broker.coordinator.share.state import ACKNOWLEDGED, ARCHIVED, ARCHIVING, AVAILABLE, StateBatch
 from odradek.broker.runtime.instruments import ShareStats
+from odradek.broker.share.dead_letter_records import DeadLetters
 from odradek.config.share_groups import PerShareGroupConfig
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.messages.share_acknowledge import AcknowledgementBatch
