@@ -282,11 +282,11 @@ build/kafka-%-classpath.txt: tests/support/jvm/pom.xml
 		-Dkafka.version=$* -Dstorage.classifier=test
 
 compare-kafka: $(if $(KAFKA),build/kafka-$(KAFKA)-classpath.txt,$(CLASSPATH)) dev
-	@ODRADEK_PURE=1 $(BIN)/python -m tests.support.kafka_definitions $<
+	@ODRADEK_PURE=1 $(BIN)/python -m tests.support.checkers.kafka_definitions $<
 
 # A class data sharing archive halves JVM startup time. It is optional, because old JVMs cannot create one.
 $(JVM_CLASSES): $(CLASSPATH) $(DEV_STAMP)
-	@$(BIN)/python -m tests.support.java_archive >/dev/null 2>&1 || true
+	@$(BIN)/python -m tests.support.services.java_archive >/dev/null 2>&1 || true
 
 jvm: $(CLASSPATH) $(PREVIOUS_CLASSPATH) $(REGISTRY_CLASSPATH) $(JVM_CLASSES)
 

@@ -16,14 +16,15 @@ import thread_ownership
 from hypothesis import is_hypothesis_test, settings
 
 from odradek import _compiled
-from tests.support import java, sweeps
-from tests.support.broker import ROOT, BrokerFactory, BrokerProcess, broker_class, is_reference_run
-from tests.support.cluster import ClusterFactory, open_cluster_factory
-from tests.support.cpu_profile import CpuProfile
-from tests.support.postgres import Postgres
-from tests.support.prerequisites import is_ci, require_program
-from tests.support.proxies import HttpProxy
-from tests.support.seaweedfs import S3Location, SeaweedFS
+from tests.support.brokers.cluster import ClusterFactory, open_cluster_factory
+from tests.support.brokers.process import ROOT, BrokerFactory, BrokerProcess, broker_class, is_reference_run
+from tests.support.faults.proxies import HttpProxy
+from tests.support.runner import sweeps
+from tests.support.runner.cpu_profile import CpuProfile
+from tests.support.runner.prerequisites import is_ci, require_program
+from tests.support.services import java
+from tests.support.services.postgres import Postgres
+from tests.support.services.seaweedfs import S3Location, SeaweedFS
 
 # Slow suites run first and small files last, so that all workers finish at about the same time.
 SUITE_ORDER = ("crash", "conformance", "integration", "property", "unit")
@@ -89,7 +90,7 @@ def pytest_itemcollected(item: pytest.Function) -> None:
 @pytest.hookimpl(optionalhook=True)
 def pytest_xdist_make_scheduler(config: pytest.Config, log: Any) -> Any:
     """Distribute tests across pytest-xdist workers by file."""
-    from tests.support.xdist_scheduler import FileScheduling
+    from tests.support.runner.xdist_scheduler import FileScheduling
 
     return FileScheduling(config, log)
 

@@ -42,14 +42,14 @@ from tests.bench.harness.report import log, percentile
 from tests.bench.harness.requests import MIB, now_ms
 from tests.bench.harness.saturation import MAX_JIT_CORES
 from tests.bench.harness.services import run_postgres, run_seaweedfs
-from tests.support import batches
-from tests.support.broker import BrokerProcess, start_kafka_cluster
-from tests.support.cluster import DEFAULT_PROPERTIES, Cluster
-from tests.support.metrics_scraper import scrape
-from tests.support.postgres import Postgres
-from tests.support.raw_client import eventually, fetch_row, fetch_values, produce_values
-from tests.support.routing_client import LEADER_ERRORS
-from tests.support.seaweedfs import SeaweedFS
+from tests.support.brokers.cluster import DEFAULT_PROPERTIES, Cluster
+from tests.support.brokers.process import BrokerProcess, start_kafka_cluster
+from tests.support.clients.metrics_scraper import scrape
+from tests.support.clients.raw_client import eventually, fetch_row, fetch_values, produce_values
+from tests.support.clients.routing_client import LEADER_ERRORS
+from tests.support.formats import batches
+from tests.support.services.postgres import Postgres
+from tests.support.services.seaweedfs import SeaweedFS
 
 NODE_IDS = (1, 2, 3)
 ODRADEK, FLUSHING_KAFKA, DEFAULT_KAFKA = "Odradek", "flushing Kafka", "default Kafka"

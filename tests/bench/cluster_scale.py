@@ -24,10 +24,10 @@ from tests.bench.harness.bench import Bench
 from tests.bench.harness.brokers import connect
 from tests.bench.harness.report import log
 from tests.bench.harness.requests import now_ms
-from tests.support import batches
-from tests.support.broker import BrokerProcess
-from tests.support.cluster import Cluster
-from tests.support.raw_client import eventually, produce_values
+from tests.support.brokers.cluster import Cluster
+from tests.support.brokers.process import BrokerProcess
+from tests.support.clients.raw_client import eventually, produce_values
+from tests.support.formats import batches
 
 __all__ = ["PARTS", "add_options", "run"]
 

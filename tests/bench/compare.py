@@ -23,9 +23,9 @@ from tests.bench.harness.report import log
 from tests.bench.harness.services import run_postgres
 from tests.bench.harness.workloads import FULL_BATCH, SINGLE_RECORD, Preparation, Workload, produce_load
 from tests.bench.micro.footprint import start_and_idle
-from tests.support import batches
-from tests.support.cluster import Cluster
-from tests.support.raw_client import RawClient, fetch_row, fetch_values, produce_values
+from tests.support.brokers.cluster import Cluster
+from tests.support.clients.raw_client import RawClient, fetch_row, fetch_values, produce_values
+from tests.support.formats import batches
 
 PAIRS_PER_ROUND = 2
 SAMPLES = 5

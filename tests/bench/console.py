@@ -18,8 +18,8 @@ from tests.bench.harness.bench import Bench
 from tests.bench.harness.brokers import Broker, time_http_get
 from tests.bench.harness.report import percentile
 from tests.bench.micro.scrape import PARTITIONS, commit_offsets
-from tests.support import batches
-from tests.support.raw_client import RawClient
+from tests.support.clients.raw_client import RawClient
+from tests.support.formats import batches
 
 SEARCH_RECORDS = 1_000_000
 SEARCH_PARTITIONS = 6

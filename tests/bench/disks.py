@@ -12,8 +12,8 @@ from typing import NamedTuple
 
 from tests.bench.harness import generators, process
 from tests.bench.harness.bench import Bench, Turn, take_turns
-from tests.support import log_dirs
-from tests.support.broker import BrokerProcess
+from tests.support.brokers import log_dirs
+from tests.support.brokers.process import BrokerProcess
 
 ROUND_S = 0.4
 PROPERTIES = {"log.segment.delete.delay.ms": "0", "log.initial.task.delay.ms": "0"}

@@ -30,10 +30,10 @@ from tests.bench.harness.bench import Bench, take_turns
 from tests.bench.harness.brokers import IMMEDIATE_DELETION, JVM_OPTIONS, KAFKA, SINGLE_NODE, Broker
 from tests.bench.harness.generators import start_loadgen
 from tests.bench.harness.report import log
-from tests.support import java
-from tests.support.mirror_workload import TIMEOUT_S, create_mirror, promote
-from tests.support.offsets import commit, fetch_committed
-from tests.support.raw_client import eventually
+from tests.support.clients.mirror_workload import TIMEOUT_S, create_mirror, promote
+from tests.support.clients.offsets import commit, fetch_committed
+from tests.support.clients.raw_client import eventually
+from tests.support.services import java
 
 MIRROR, MIRROR_MAKER = SIDES = ("mirror", "mirror-maker")
 BACKLOG_PARTITIONS, BACKLOG_RECORDS, BATCH_BYTES = 12, 1_000_000, 16 * 1024

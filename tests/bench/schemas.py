@@ -24,7 +24,7 @@ from tests.bench.harness.report import log
 from tests.bench.harness.saturation import wait_until_idle
 from tests.bench.harness.workloads import prepare_produce
 from tests.bench.micro.footprint import start_and_idle
-from tests.support import batches
+from tests.support.formats import batches
 
 LOADED_SCHEMAS = 10_000
 LOOKUP_SCHEMAS = 100

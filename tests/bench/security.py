@@ -27,7 +27,7 @@ from tests.bench.harness.brokers import (
     prepare_checkout,
 )
 from tests.bench.harness.generators import LOADGEN, RDKAFKA, RECORDS, Generator
-from tests.support.ports import free_port
+from tests.support.runner.ports import free_port
 
 PARTITIONS = 12
 ROUND_S = 0.3

@@ -24,9 +24,9 @@ from tests.bench.harness.brokers import SIDES, SINGLE_NODE
 from tests.bench.harness.generators import Generator, start_loadgen
 from tests.bench.harness.report import log
 from tests.bench.harness.requests import MIB
-from tests.support import java
-from tests.support.broker import BrokerProcess
-from tests.support.share_queue import join_share_group, set_group_configs
+from tests.support.brokers.process import BrokerProcess
+from tests.support.clients.share_queue import join_share_group, set_group_configs
+from tests.support.services import java
 
 TOPIC = "jobs"
 BATCH_BYTES = 16 * 1024

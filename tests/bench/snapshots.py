@@ -17,9 +17,9 @@ from tests.bench.cluster import Testbed, create_load, kill, wait_for_offloads
 from tests.bench.harness import process
 from tests.bench.harness.bench import Bench, take_turns
 from tests.bench.harness.report import log
-from tests.support.cluster import Cluster
-from tests.support.postgres import find_program
-from tests.support.raw_client import eventually
+from tests.support.brokers.cluster import Cluster
+from tests.support.clients.raw_client import eventually
+from tests.support.services.postgres import find_program
 
 INTERVAL_KEY = "odradek.cluster.snapshot.interval.ms"
 DEFAULT_INTERVAL_S = 240

@@ -15,10 +15,11 @@ from tests.bench.harness import process
 from tests.bench.harness.bench import Bench
 from tests.bench.harness.report import Table
 from tests.bench.harness.requests import now_ms
-from tests.support import batches, cli
-from tests.support.broker import BrokerProcess
-from tests.support.raw_client import RawClient, eventually, fetch_row, fetch_values, produce_values
-from tests.support.wire import Struct
+from tests.support.brokers.process import BrokerProcess
+from tests.support.clients import cli
+from tests.support.clients.raw_client import RawClient, eventually, fetch_row, fetch_values, produce_values
+from tests.support.clients.wire import Struct
+from tests.support.formats import batches
 
 TOLERANCES = {"RSS MB": 2.0, "descriptors": 5, "threads": 2}
 PROPERTIES = {

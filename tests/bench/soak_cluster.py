@@ -18,10 +18,10 @@ from pathlib import Path
 from tests.bench.harness.bench import Bench
 from tests.bench.harness.report import log
 from tests.bench.harness.services import run_seaweedfs
-from tests.support.cluster import Cluster
-from tests.support.history.cluster_workload import create_expiring_topic, run_round
-from tests.support.history.nemesis import FAULT_KINDS, Fault, Nemesis, open_nemesis, plan_steps
-from tests.support.raw_client import eventually
+from tests.support.brokers.cluster import Cluster
+from tests.support.checkers.history.cluster_workload import create_expiring_topic, run_round
+from tests.support.checkers.history.nemesis import FAULT_KINDS, Fault, Nemesis, open_nemesis, plan_steps
+from tests.support.clients.raw_client import eventually
 
 LIMITS = {"database_mb": 32, "wal_rows": 100, "partitions": 9, "segments": 100, "objects": 200, "rss_mb": 150}
 """The usage to which the cluster must return after each round, however many there have been."""

@@ -23,10 +23,10 @@ from tests.bench.harness.bench import Bench, take_turns
 from tests.bench.harness.brokers import SIDES, SINGLE_NODE, Broker
 from tests.bench.harness.connection_pool import ConnectionPool, open_pool
 from tests.bench.harness.report import log
-from tests.support.admin import alter_configs, describe_configs
-from tests.support.groups import find_coordinator
-from tests.support.raw_client import RawClient, eventually
-from tests.support.streams_groups import (
+from tests.support.clients.admin import alter_configs, describe_configs
+from tests.support.clients.groups import find_coordinator
+from tests.support.clients.raw_client import RawClient, eventually
+from tests.support.clients.streams_groups import (
     IMMEDIATE_ASSIGNMENT,
     Fields,
     RawStreamsMember,

@@ -25,12 +25,13 @@ from tests.bench.harness.generators import LOADGEN, Generator
 from tests.bench.harness.report import log
 from tests.bench.harness.requests import MIB
 from tests.bench.harness.services import run_seaweedfs
-from tests.support import batches, catalog
-from tests.support.admin import set_configs
-from tests.support.broker import BrokerProcess
-from tests.support.raw_client import RawClient, eventually
-from tests.support.seaweedfs import S3Location, SeaweedFS
-from tests.support.tiered import local_base_offsets, tiered_properties
+from tests.support.brokers.process import BrokerProcess
+from tests.support.brokers.tiered import local_base_offsets, tiered_properties
+from tests.support.clients.admin import set_configs
+from tests.support.clients.raw_client import RawClient, eventually
+from tests.support.formats import batches
+from tests.support.harnesses import catalog
+from tests.support.services.seaweedfs import S3Location, SeaweedFS
 
 VOLUME_BYTES = 10 * 1024 * MIB
 PARTITIONS = 4

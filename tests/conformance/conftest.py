@@ -8,19 +8,19 @@ from pathlib import Path
 
 import pytest
 
-from tests.support import java
-from tests.support.broker import BROKER_CLASSES, BrokerProcess, BrokerSwitcher, KafkaProcess, is_cluster_run
-from tests.support.broker_pair import BrokerPair
-from tests.support.client_host import ClientHost
-from tests.support.clustered_broker import ClusteredBroker, SecureClusteredBroker
-from tests.support.log_dirs import log_dirs, new_directories
-from tests.support.postgres import Postgres
-from tests.support.prerequisites import is_ci
-from tests.support.sample_data import PROPERTIES as FILLED_PROPERTIES
-from tests.support.sample_data import populate
-from tests.support.seaweedfs import SeaweedFS
-from tests.support.secure_broker import PASSWORDS, SecureBroker
-from tests.support.tool_host import KafkaTools, ToolHost, shared_host
+from tests.support.brokers.clustered_broker import ClusteredBroker, SecureClusteredBroker
+from tests.support.brokers.log_dirs import log_dirs, new_directories
+from tests.support.brokers.pair import BrokerPair
+from tests.support.brokers.process import BROKER_CLASSES, BrokerProcess, BrokerSwitcher, KafkaProcess, is_cluster_run
+from tests.support.brokers.sample_data import PROPERTIES as FILLED_PROPERTIES
+from tests.support.brokers.sample_data import populate
+from tests.support.brokers.secure_broker import PASSWORDS, SecureBroker
+from tests.support.clients.client_host import ClientHost
+from tests.support.clients.tool_host import KafkaTools, ToolHost, shared_host
+from tests.support.runner.prerequisites import is_ci
+from tests.support.services import java
+from tests.support.services.postgres import Postgres
+from tests.support.services.seaweedfs import SeaweedFS
 
 BROKER_FIXTURES = {
     *("shared_broker", "broker_factory", "secure_broker", "dedicated_broker", "fast_heartbeat_broker", "scenario")

@@ -7,13 +7,13 @@ from collections.abc import Iterator
 import pytest
 
 from odradek.protocol.errors import ErrorCode
-from tests.support.acl_matrix.node import MatrixNode
-from tests.support.acl_matrix.principals import DESCRIBE_ONLY, EVERYTHING, NOBODY, ROUTES, build_principals
-from tests.support.acl_matrix.requests import TOPIC
-from tests.support.broker import BrokerProcess, KafkaProcess
-from tests.support.broker_pair import differences
-from tests.support.raw_client import RawClient, eventually
-from tests.support.streams_groups import (
+from tests.support.brokers.pair import differences
+from tests.support.brokers.process import BrokerProcess, KafkaProcess
+from tests.support.checkers.acl_matrix.node import MatrixNode
+from tests.support.checkers.acl_matrix.principals import DESCRIBE_ONLY, EVERYTHING, NOBODY, ROUTES, build_principals
+from tests.support.checkers.acl_matrix.requests import TOPIC
+from tests.support.clients.raw_client import RawClient, eventually
+from tests.support.clients.streams_groups import (
     MISSING_INTERNAL_TOPICS,
     RawStreamsMember,
     internal_topic,

@@ -18,9 +18,9 @@ from tests.conformance.samples import (
     TIMESTAMP_STEP_MS,
     Sample,
 )
-from tests.support.broker import BrokerProcess
-from tests.support.segment_files import CODECS, used_codecs
-from tests.support.waiting import wait_until
+from tests.support.brokers.process import BrokerProcess
+from tests.support.formats.segment_files import CODECS, used_codecs
+from tests.support.runner.waiting import wait_until
 
 MakeConsumer = Callable[..., Awaitable[AIOKafkaConsumer]]
 

@@ -9,9 +9,9 @@ import pytest
 from kafka import KafkaAdminClient, KafkaConsumer, KafkaProducer, TopicPartition
 from kafka.errors import LogDirNotFoundError, NoError
 
-from tests.support.broker import BrokerFactory, BrokerProcess
-from tests.support.log_dirs import create_in, log_dirs, new_directories
-from tests.support.raw_client import RawClient, eventually
+from tests.support.brokers.log_dirs import create_in, log_dirs, new_directories
+from tests.support.brokers.process import BrokerFactory, BrokerProcess
+from tests.support.clients.raw_client import RawClient, eventually
 
 pytestmark = pytest.mark.single_node("moves partitions between the log directories of one node")
 

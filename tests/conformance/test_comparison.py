@@ -8,7 +8,7 @@ import pytest
 
 from tests.bench.harness.brokers import SIDES
 from tests.bench.kafka import results
-from tests.support.broker import ROOT
+from tests.support.brokers.process import ROOT
 
 pytestmark = [pytest.mark.full, pytest.mark.jvm]
 

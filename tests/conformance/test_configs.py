@@ -11,9 +11,9 @@ import kafka.admin as kafka_python
 import pytest
 from confluent_kafka import KafkaException
 
-from tests.support import tool_host
-from tests.support.broker import BrokerProcess, broker_class
-from tests.support.raw_client import eventually
+from tests.support.brokers.process import BrokerProcess, broker_class
+from tests.support.clients import tool_host
+from tests.support.clients.raw_client import eventually
 
 TOPIC_SOURCE, BROKER_SOURCE, CLUSTER_DEFAULT_SOURCE, STATIC_SOURCE, BUILT_IN_SOURCE = 1, 2, 3, 4, 5
 

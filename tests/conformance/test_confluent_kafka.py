@@ -17,9 +17,9 @@ from tests.conformance.samples import (
     TIMESTAMP_STEP_MS,
     Sample,
 )
-from tests.support.broker import BrokerProcess
-from tests.support.raw_client import eventually
-from tests.support.segment_files import CODECS, used_codecs
+from tests.support.brokers.process import BrokerProcess
+from tests.support.clients.raw_client import eventually
+from tests.support.formats.segment_files import CODECS, used_codecs
 
 MakeConsumer = Callable[..., Consumer]
 

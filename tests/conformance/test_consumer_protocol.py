@@ -7,10 +7,10 @@ from collections.abc import Iterator
 import pytest
 from confluent_kafka import Producer
 
-from tests.support import tool_host
-from tests.support.broker import BrokerProcess, broker_class
-from tests.support.clients.librdkafka import GroupMember
-from tests.support.raw_client import eventually
+from tests.support.brokers.process import BrokerProcess, broker_class
+from tests.support.clients import tool_host
+from tests.support.clients.raw_client import eventually
+from tests.support.clients.stock.librdkafka import GroupMember
 
 PROPERTIES = {
     "group.consumer.min.heartbeat.interval.ms": "300",

@@ -10,9 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.broker import ROOT
-from tests.support.postgres import find_program
-from tests.support.pytest_subprocess import run_pytest
+from tests.support.brokers.process import ROOT
+from tests.support.runner.pytest_subprocess import run_pytest
+from tests.support.services.postgres import find_program
 
 PAGES = "".join((ROOT / "docs" / name).read_text() for name in ("tutorial/quickstart.md", "how-to/testing.md"))
 QUICKSTART_EXAMPLE, FIXTURE_EXAMPLE, CONFTEST_EXAMPLE, *HELPER_EXAMPLES, EMBEDDED_BROKER_EXAMPLE, SECURE_EXAMPLE = (

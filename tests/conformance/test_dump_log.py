@@ -8,10 +8,10 @@ from pathlib import Path
 import pytest
 from confluent_kafka import Consumer, Producer, TopicPartition
 
-from tests.support import tool_host
-from tests.support.broker import BrokerProcess, broker_class
-from tests.support.raw_client import RawClient, eventually
-from tests.support.segment_files import CODECS
+from tests.support.brokers.process import BrokerProcess, broker_class
+from tests.support.clients import tool_host
+from tests.support.clients.raw_client import RawClient, eventually
+from tests.support.formats.segment_files import CODECS
 
 pytestmark = pytest.mark.jvm
 

@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from odradek.broker.tools.cli import main
-from tests.support.legacy_message_sets import BASE_OFFSET, GOLDEN
-from tests.support.tool_host import ToolHost
+from tests.support.clients.tool_host import ToolHost
+from tests.support.formats.legacy_message_sets import BASE_OFFSET, GOLDEN
 
 DECODERS = {
     "__consumer_offsets": "--offsets-decoder",

@@ -19,10 +19,10 @@ import pytest
 from kafka import KafkaConsumer, KafkaProducer
 
 from odradek.testing import BrokerFailed, EmbeddedBroker
-from tests.support.broker import ROOT
-from tests.support.groups import RawClassicMember, find_coordinator
-from tests.support.process_exit import wait_for_exit
-from tests.support.raw_client import RawClient
+from tests.support.brokers.process import ROOT
+from tests.support.clients.groups import RawClassicMember, find_coordinator
+from tests.support.clients.raw_client import RawClient
+from tests.support.runner.process_exit import wait_for_exit
 
 pytestmark = pytest.mark.sampled(one_in=2)
 

@@ -9,7 +9,7 @@ from aiokafka.errors import TopicAuthorizationFailedError
 from kafka import KafkaProducer
 
 from odradek.testing import BrokerFailed, ClientSettings, EmbeddedBroker
-from tests.support import cli, tool_host
+from tests.support.clients import cli, tool_host
 
 pytestmark = pytest.mark.slow
 

@@ -13,10 +13,10 @@ from typing import IO
 
 import pytest
 
-from tests.support import cli
-from tests.support.broker import ROOT, BrokerFactory
-from tests.support.clients.librdkafka import LibrdkafkaProducer
-from tests.support.raw_client import eventually
+from tests.support.brokers.process import ROOT, BrokerFactory
+from tests.support.clients import cli
+from tests.support.clients.raw_client import eventually
+from tests.support.clients.stock.librdkafka import LibrdkafkaProducer
 
 CODECS = ("none", "gzip", "snappy", "lz4", "zstd")
 EXIT_TIMEOUT_S = 30

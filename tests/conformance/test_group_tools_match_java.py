@@ -15,12 +15,12 @@ from confluent_kafka import Producer
 from odradek.broker.client.client import ClusterClient
 from odradek.broker.client.cluster import TopicPartition
 from odradek.broker.client.groups import commit_offsets
-from tests.support import cli
-from tests.support.broker import BrokerProcess
-from tests.support.broker_pair import BrokerPair
-from tests.support.group_members import CommittingMember, wait_until_stable
-from tests.support.raw_client import RawClient
-from tests.support.tool_host import CommandResult, KafkaTools, ToolHost
+from tests.support.brokers.pair import BrokerPair
+from tests.support.brokers.process import BrokerProcess
+from tests.support.clients import cli
+from tests.support.clients.group_members import CommittingMember, wait_until_stable
+from tests.support.clients.raw_client import RawClient
+from tests.support.clients.tool_host import CommandResult, KafkaTools, ToolHost
 
 pytestmark = pytest.mark.jvm
 

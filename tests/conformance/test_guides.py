@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.guides import Terminal, code_blocks
-from tests.support.postgres import Postgres
-from tests.support.raw_client import eventually
+from tests.support.checkers.guides import Terminal, code_blocks
+from tests.support.clients.raw_client import eventually
+from tests.support.services.postgres import Postgres
 
 pytestmark = [pytest.mark.external, pytest.mark.single_node("starts its own brokers")]
 

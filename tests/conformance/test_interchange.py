@@ -14,16 +14,17 @@ from typing import Any, NamedTuple
 
 import pytest
 
-from tests.support import batches, tool_host
-from tests.support.admin import delete_records, describe_configs, set_configs
-from tests.support.batches import Record
-from tests.support.broker import BrokerProcess, KafkaProcess
-from tests.support.broker_pair import PROPERTIES
-from tests.support.disk import active_base_offset, checkpointed_offset, wait_until_cleaned
-from tests.support.offsets import commit, fetch_committed
-from tests.support.raw_client import RawClient, eventually
-from tests.support.sample_data import NOW, START, random_batches
-from tests.support.transactions import read_committed, write_transactions
+from tests.support.brokers.pair import PROPERTIES
+from tests.support.brokers.process import BrokerProcess, KafkaProcess
+from tests.support.brokers.sample_data import NOW, START, random_batches
+from tests.support.clients import tool_host
+from tests.support.clients.admin import delete_records, describe_configs, set_configs
+from tests.support.clients.offsets import commit, fetch_committed
+from tests.support.clients.raw_client import RawClient, eventually
+from tests.support.clients.transactions import read_committed, write_transactions
+from tests.support.faults.disk import active_base_offset, checkpointed_offset, wait_until_cleaned
+from tests.support.formats import batches
+from tests.support.formats.batches import Record
 
 pytestmark = pytest.mark.jvm
 

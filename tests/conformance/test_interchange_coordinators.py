@@ -12,14 +12,14 @@ from typing import Any
 
 import pytest
 
-from tests.support import batches
-from tests.support.broker import BrokerProcess, BrokerSwitcher, KafkaProcess
-from tests.support.consumer_groups import RawConsumerMember
-from tests.support.groups import RawClassicMember, subscription
-from tests.support.log_dirs import wait_for_leaders
-from tests.support.offsets import commit
-from tests.support.raw_client import RawClient, eventually
-from tests.support.transactional_producer import RawProducer
+from tests.support.brokers.log_dirs import wait_for_leaders
+from tests.support.brokers.process import BrokerProcess, BrokerSwitcher, KafkaProcess
+from tests.support.clients.consumer_groups import RawConsumerMember
+from tests.support.clients.groups import RawClassicMember, subscription
+from tests.support.clients.offsets import commit
+from tests.support.clients.raw_client import RawClient, eventually
+from tests.support.clients.transactional_producer import RawProducer
+from tests.support.formats import batches
 
 pytestmark = pytest.mark.jvm
 

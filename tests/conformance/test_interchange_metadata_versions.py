@@ -15,13 +15,14 @@ from typing import Any
 import pytest
 
 from odradek.broker.metadata.features import METADATA_VERSION_NAMES, default_levels
-from tests.support import batches, tool_host
-from tests.support.admin import BROKER, DELETE, SET, describe_configs, incremental_alter_configs
-from tests.support.broker import BrokerProcess, BrokerSwitcher, KafkaProcess, PreviousKafkaProcess
-from tests.support.log_dirs import describe, log_dirs, new_directories, replica_locations, wait_for_leaders
-from tests.support.offsets import commit, fetch_committed
-from tests.support.raw_client import RawClient, eventually
-from tests.support.routing_client import RoutingClient
+from tests.support.brokers.log_dirs import describe, log_dirs, new_directories, replica_locations, wait_for_leaders
+from tests.support.brokers.process import BrokerProcess, BrokerSwitcher, KafkaProcess, PreviousKafkaProcess
+from tests.support.clients import tool_host
+from tests.support.clients.admin import BROKER, DELETE, SET, describe_configs, incremental_alter_configs
+from tests.support.clients.offsets import commit, fetch_committed
+from tests.support.clients.raw_client import RawClient, eventually
+from tests.support.clients.routing_client import RoutingClient
+from tests.support.formats import batches
 
 pytestmark = pytest.mark.jvm
 

@@ -9,11 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support import batches
-from tests.support.batches import Record
-from tests.support.broker import BrokerProcess, BrokerSwitcher, KafkaProcess
-from tests.support.disk import IdempotentProducer
-from tests.support.log_dirs import (
+from tests.support.brokers.log_dirs import (
     create_in,
     future_dir_names,
     future_log_in,
@@ -24,8 +20,12 @@ from tests.support.log_dirs import (
     wait_for_leaders,
     wait_until_only_in,
 )
-from tests.support.raw_client import RawClient, eventually
-from tests.support.sweeps import sampled
+from tests.support.brokers.process import BrokerProcess, BrokerSwitcher, KafkaProcess
+from tests.support.clients.raw_client import RawClient, eventually
+from tests.support.faults.disk import IdempotentProducer
+from tests.support.formats import batches
+from tests.support.formats.batches import Record
+from tests.support.runner.sweeps import sampled
 
 pytestmark = [pytest.mark.full, pytest.mark.jvm]
 

@@ -6,10 +6,11 @@ from pathlib import Path
 
 import pytest
 
-from tests.support import batches, sasl, tool_host
-from tests.support.acl_matrix.node import secured_properties
-from tests.support.broker import BrokerProcess, KafkaProcess
-from tests.support.raw_client import RawClient, eventually
+from tests.support.brokers.process import BrokerProcess, KafkaProcess
+from tests.support.checkers.acl_matrix.node import secured_properties
+from tests.support.clients import sasl, tool_host
+from tests.support.clients.raw_client import RawClient, eventually
+from tests.support.formats import batches
 
 pytestmark = [pytest.mark.full, pytest.mark.jvm]
 

@@ -7,12 +7,12 @@ from typing import Any
 import pytest
 
 from odradek.broker.tools.cli import main
-from tests.support import batches, cli
-from tests.support.broker import BrokerProcess, BrokerSwitcher, KafkaProcess
-from tests.support.history.share_checker import ACCEPT, REJECT, RELEASE
-from tests.support.history.share_client import PartitionConsumer, join_share_group, read_share_offsets
-from tests.support.raw_client import RawClient, eventually
-from tests.support.share_queue import (
+from tests.support.brokers.process import BrokerProcess, BrokerSwitcher, KafkaProcess
+from tests.support.checkers.history.share_checker import ACCEPT, REJECT, RELEASE
+from tests.support.checkers.history.share_client import PartitionConsumer, join_share_group, read_share_offsets
+from tests.support.clients import cli
+from tests.support.clients.raw_client import RawClient, eventually
+from tests.support.clients.share_queue import (
     DEAD_LETTER_TOPIC,
     ShareQueue,
     ShareSessionClient,
@@ -20,8 +20,9 @@ from tests.support.share_queue import (
     read_dead_letters,
     set_group_configs,
 )
-from tests.support.share_state import STATE_TOPIC, call_state_api, read_share_state, state_batches
-from tests.support.tool_host import ToolHost
+from tests.support.clients.share_state import STATE_TOPIC, call_state_api, read_share_state, state_batches
+from tests.support.clients.tool_host import ToolHost
+from tests.support.formats import batches
 
 pytestmark = [pytest.mark.full, pytest.mark.jvm]
 

@@ -9,9 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.support import batches, java
-from tests.support.broker import BrokerProcess, BrokerSwitcher, KafkaProcess
-from tests.support.counting_streams import (
+from tests.support.brokers.process import BrokerProcess, BrokerSwitcher, KafkaProcess
+from tests.support.clients.counting_streams import (
     JOIN_TOPIC_SUFFIXES,
     PARTITIONS,
     SOURCE,
@@ -21,10 +20,10 @@ from tests.support.counting_streams import (
     feed_joins,
     wait_until_processed,
 )
-from tests.support.groups import find_coordinator
-from tests.support.raw_client import RawClient, eventually
-from tests.support.share_queue import set_group_configs
-from tests.support.streams_groups import (
+from tests.support.clients.groups import find_coordinator
+from tests.support.clients.raw_client import RawClient, eventually
+from tests.support.clients.share_queue import set_group_configs
+from tests.support.clients.streams_groups import (
     IMMEDIATE_ASSIGNMENT,
     RawStreamsMember,
     describe_streams_group,
@@ -35,6 +34,8 @@ from tests.support.streams_groups import (
     to_tasks,
     topology,
 )
+from tests.support.formats import batches
+from tests.support.services import java
 
 pytestmark = [pytest.mark.full, pytest.mark.jvm, pytest.mark.timeout(900)]
 

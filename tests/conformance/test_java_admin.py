@@ -6,8 +6,8 @@ import re
 
 import pytest
 
-from tests.support.broker import BrokerProcess
-from tests.support.tool_host import KafkaTools, ToolHost
+from tests.support.brokers.process import BrokerProcess
+from tests.support.clients.tool_host import KafkaTools, ToolHost
 
 pytestmark = pytest.mark.jvm
 

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from odradek.config.keys import GROUP_KEYS
-from tests.support.tool_host import KafkaTools
+from tests.support.clients.tool_host import KafkaTools
 
 pytestmark = pytest.mark.jvm
 

@@ -18,15 +18,15 @@ from typing import Any
 
 import pytest
 
-from tests.support import java
-from tests.support.broker import BrokerFactory
-from tests.support.cluster import PRODUCTION_PROPERTIES, ClusterFactory
-from tests.support.feeder import Feeder
-from tests.support.ports import free_port
-from tests.support.raw_client import eventually
-from tests.support.seaweedfs import S3Location
-from tests.support.tool_host import KafkaTools, ToolHost
-from tests.support.transactional_producer import committed_records
+from tests.support.brokers.cluster import PRODUCTION_PROPERTIES, ClusterFactory
+from tests.support.brokers.process import BrokerFactory
+from tests.support.clients.feeder import Feeder
+from tests.support.clients.raw_client import eventually
+from tests.support.clients.tool_host import KafkaTools, ToolHost
+from tests.support.clients.transactional_producer import committed_records
+from tests.support.runner.ports import free_port
+from tests.support.services import java
+from tests.support.services.seaweedfs import S3Location
 
 pytestmark = pytest.mark.jvm
 

@@ -9,10 +9,10 @@ from pathlib import Path
 import pytest
 from confluent_kafka import Consumer, Producer, TopicPartition
 
-from tests.support.broker import BrokerProcess
-from tests.support.group_members import CommittingMember
-from tests.support.raw_client import eventually
-from tests.support.tool_host import KafkaTools
+from tests.support.brokers.process import BrokerProcess
+from tests.support.clients.group_members import CommittingMember
+from tests.support.clients.raw_client import eventually
+from tests.support.clients.tool_host import KafkaTools
 
 pytestmark = pytest.mark.jvm
 

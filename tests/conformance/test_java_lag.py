@@ -8,10 +8,10 @@ from contextlib import suppress
 import pytest
 from confluent_kafka import Consumer, Producer, TopicPartition
 
-from tests.support.broker import BrokerProcess, is_reference_run
-from tests.support.metrics_scraper import scrape
-from tests.support.raw_client import eventually
-from tests.support.tool_host import KafkaTools
+from tests.support.brokers.process import BrokerProcess, is_reference_run
+from tests.support.clients.metrics_scraper import scrape
+from tests.support.clients.raw_client import eventually
+from tests.support.clients.tool_host import KafkaTools
 
 pytestmark = pytest.mark.jvm
 

@@ -10,11 +10,7 @@ from typing import Any
 
 import pytest
 
-from tests.support import batches, java, tool_host
-from tests.support.admin import BROKER, DEFAULT_SOURCE, describe_configs
-from tests.support.batches import Record
-from tests.support.broker import BrokerFactory, BrokerProcess
-from tests.support.log_dirs import (
+from tests.support.brokers.log_dirs import (
     THROTTLE,
     create_in,
     future_log_in,
@@ -24,7 +20,13 @@ from tests.support.log_dirs import (
     replica_locations,
     wait_until_only_in,
 )
-from tests.support.raw_client import RawClient, eventually
+from tests.support.brokers.process import BrokerFactory, BrokerProcess
+from tests.support.clients import tool_host
+from tests.support.clients.admin import BROKER, DEFAULT_SOURCE, describe_configs
+from tests.support.clients.raw_client import RawClient, eventually
+from tests.support.formats import batches
+from tests.support.formats.batches import Record
+from tests.support.services import java
 
 pytestmark = [pytest.mark.jvm, pytest.mark.single_node("moves partitions between the log directories of one node")]
 

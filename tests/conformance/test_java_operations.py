@@ -8,11 +8,11 @@ from pathlib import Path
 
 import pytest
 
-from tests.support import batches
-from tests.support.broker import BrokerFactory, BrokerProcess, is_cluster_run
-from tests.support.raw_client import eventually
-from tests.support.tool_host import KafkaTools, ToolHost
-from tests.support.transactional_producer import RawProducer
+from tests.support.brokers.process import BrokerFactory, BrokerProcess, is_cluster_run
+from tests.support.clients.raw_client import eventually
+from tests.support.clients.tool_host import KafkaTools, ToolHost
+from tests.support.clients.transactional_producer import RawProducer
+from tests.support.formats import batches
 
 pytestmark = pytest.mark.jvm
 

@@ -6,8 +6,8 @@ import re
 
 import pytest
 
-from tests.support import tool_host
-from tests.support.broker import BrokerFactory, BrokerProcess
+from tests.support.brokers.process import BrokerFactory, BrokerProcess
+from tests.support.clients import tool_host
 
 pytestmark = pytest.mark.jvm
 

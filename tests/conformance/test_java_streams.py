@@ -12,10 +12,9 @@ from pathlib import Path
 import pytest
 from confluent_kafka import Producer
 
-from tests.support import batches
-from tests.support.broker import BrokerFactory
-from tests.support.cluster import PRODUCTION_PROPERTIES, ClusterFactory
-from tests.support.counting_streams import (
+from tests.support.brokers.cluster import PRODUCTION_PROPERTIES, ClusterFactory
+from tests.support.brokers.process import BrokerFactory
+from tests.support.clients.counting_streams import (
     PARTITIONS,
     TIMEOUT_S,
     Application,
@@ -25,11 +24,12 @@ from tests.support.counting_streams import (
     read_results,
     wait_until_processed,
 )
-from tests.support.feeder import Feeder
-from tests.support.raw_client import eventually
-from tests.support.seaweedfs import S3Location
-from tests.support.tool_host import KafkaTools, ToolHost
-from tests.support.transactional_producer import wait_for_markers
+from tests.support.clients.feeder import Feeder
+from tests.support.clients.raw_client import eventually
+from tests.support.clients.tool_host import KafkaTools, ToolHost
+from tests.support.clients.transactional_producer import wait_for_markers
+from tests.support.formats import batches
+from tests.support.services.seaweedfs import S3Location
 
 pytestmark = pytest.mark.jvm
 

@@ -10,10 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.support import batches
-from tests.support.broker import BrokerFactory, BrokerProcess
-from tests.support.cluster import PRODUCTION_PROPERTIES, Cluster, ClusterFactory
-from tests.support.counting_streams import (
+from tests.support.brokers.cluster import PRODUCTION_PROPERTIES, Cluster, ClusterFactory
+from tests.support.brokers.process import BrokerFactory, BrokerProcess
+from tests.support.clients.counting_streams import (
     JOIN_TOPIC_SUFFIXES,
     PARTITIONS,
     TIMEOUT_S,
@@ -23,12 +22,13 @@ from tests.support.counting_streams import (
     feed_joins,
     wait_until_processed,
 )
-from tests.support.groups import find_coordinator
-from tests.support.raw_client import RawClient, eventually
-from tests.support.seaweedfs import S3Location
-from tests.support.streams_groups import RawStreamsMember, subtopology, topology
-from tests.support.sweeps import sized
-from tests.support.tool_host import KafkaTools
+from tests.support.clients.groups import find_coordinator
+from tests.support.clients.raw_client import RawClient, eventually
+from tests.support.clients.streams_groups import RawStreamsMember, subtopology, topology
+from tests.support.clients.tool_host import KafkaTools
+from tests.support.formats import batches
+from tests.support.runner.sweeps import sized
+from tests.support.services.seaweedfs import S3Location
 
 pytestmark = pytest.mark.jvm
 

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.broker import BrokerProcess
-from tests.support.tool_host import KafkaTools
+from tests.support.brokers.process import BrokerProcess
+from tests.support.clients.tool_host import KafkaTools
 
 pytestmark = pytest.mark.jvm
 

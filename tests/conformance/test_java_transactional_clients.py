@@ -11,12 +11,13 @@ from pathlib import Path
 
 import pytest
 
-from tests.support import batches, java
-from tests.support.broker import BrokerFactory, BrokerProcess
-from tests.support.raw_client import eventually
-from tests.support.tool_host import KafkaTools
-from tests.support.transactional_producer import committed_records, wait_for_markers
-from tests.support.transactions import is_abort
+from tests.support.brokers.process import BrokerFactory, BrokerProcess
+from tests.support.clients.raw_client import eventually
+from tests.support.clients.tool_host import KafkaTools
+from tests.support.clients.transactional_producer import committed_records, wait_for_markers
+from tests.support.clients.transactions import is_abort
+from tests.support.formats import batches
+from tests.support.services import java
 
 pytestmark = pytest.mark.jvm
 

@@ -7,13 +7,13 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.support import batches
-from tests.support.broker import BrokerProcess
-from tests.support.raw_client import RawClient, eventually
-from tests.support.routing_client import TRANSACTION_KEY
-from tests.support.tool_host import KafkaTools
-from tests.support.transactional_producer import RawProducer, wait_for_markers
-from tests.support.transactions import is_abort
+from tests.support.brokers.process import BrokerProcess
+from tests.support.clients.raw_client import RawClient, eventually
+from tests.support.clients.routing_client import TRANSACTION_KEY
+from tests.support.clients.tool_host import KafkaTools
+from tests.support.clients.transactional_producer import RawProducer, wait_for_markers
+from tests.support.clients.transactions import is_abort
+from tests.support.formats import batches
 
 pytestmark = pytest.mark.jvm
 

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.support import java
-from tests.support.kafka_definitions import (
+from tests.support.checkers.kafka_definitions import (
     Definitions,
     Difference,
     compare,
@@ -14,6 +13,7 @@ from tests.support.kafka_definitions import (
     read_listed_differences,
     read_odradek_definitions,
 )
+from tests.support.services import java
 
 pytestmark = pytest.mark.jvm
 

@@ -9,10 +9,10 @@ from functools import partial
 
 import pytest
 
-from tests.support.broker import BrokerProcess
-from tests.support.clients.kcat import KcatProcess, run_kcat
-from tests.support.raw_client import eventually
-from tests.support.segment_files import CODECS, used_codecs
+from tests.support.brokers.process import BrokerProcess
+from tests.support.clients.raw_client import eventually
+from tests.support.clients.stock.kcat import KcatProcess, run_kcat
+from tests.support.formats.segment_files import CODECS, used_codecs
 
 RECORDS = [(f"key-{i}", f"value-{i} " + "x" * (200 + i)) for i in range(100)]
 

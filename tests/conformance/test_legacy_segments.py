@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import pytest
 
-from tests.support.batches import from_values
-from tests.support.broker import BrokerFactory, BrokerProcess
-from tests.support.clients.kafka_python import KafkaPythonConsumer
-from tests.support.clients.librdkafka import LibrdkafkaConsumer
-from tests.support.disk import partition_dir
-from tests.support.legacy_message_sets import APPEND_TIME_MS, BASE_OFFSET, GOLDEN, RECORDS, TIMESTAMPS
-from tests.support.raw_client import RawClient
+from tests.support.brokers.process import BrokerFactory, BrokerProcess
+from tests.support.clients.raw_client import RawClient
+from tests.support.clients.stock.kafka_python import KafkaPythonConsumer
+from tests.support.clients.stock.librdkafka import LibrdkafkaConsumer
+from tests.support.faults.disk import partition_dir
+from tests.support.formats.batches import from_values
+from tests.support.formats.legacy_message_sets import APPEND_TIME_MS, BASE_OFFSET, GOLDEN, RECORDS, TIMESTAMPS
 
 pytestmark = pytest.mark.single_node("puts segment files into the log directory of one node")
 

@@ -7,10 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.support import batches
-from tests.support.broker import BrokerProcess, BrokerStartupError, KafkaProcess
-from tests.support.disk import fetch_record_values
-from tests.support.raw_client import RawClient
+from tests.support.brokers.process import BrokerProcess, BrokerStartupError, KafkaProcess
+from tests.support.clients.raw_client import RawClient
+from tests.support.faults.disk import fetch_record_values
+from tests.support.formats import batches
 
 pytestmark = [pytest.mark.full, pytest.mark.jvm]
 

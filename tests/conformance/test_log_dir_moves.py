@@ -9,8 +9,7 @@ import pytest
 
 from odradek.protocol.records.batch import iter_batches
 from odradek.protocol.records.record import iter_records
-from tests.support.broker import BrokerFactory, BrokerProcess
-from tests.support.log_dirs import (
+from tests.support.brokers.log_dirs import (
     checkpointed_offsets,
     future_dir_names,
     future_log_in,
@@ -22,8 +21,9 @@ from tests.support.log_dirs import (
     set_move_throttle,
     wait_until_only_in,
 )
-from tests.support.raw_client import RawClient, eventually
-from tests.support.traffic import traffic
+from tests.support.brokers.process import BrokerFactory, BrokerProcess
+from tests.support.clients.raw_client import RawClient, eventually
+from tests.support.clients.traffic import traffic
 
 pytestmark = pytest.mark.single_node("moves partitions between the log directories of one node")
 

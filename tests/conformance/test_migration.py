@@ -10,15 +10,17 @@ from pathlib import Path
 import pytest
 from confluent_kafka import Producer
 
-from tests.support import batches, java, tool_host
-from tests.support.admin import BROKER, SET, describe_configs, incremental_alter_configs, set_configs
-from tests.support.batches import Record
-from tests.support.broker import BrokerProcess, BrokerSwitcher, KafkaProcess
-from tests.support.consumer_groups import RawConsumerMember
-from tests.support.groups import RawClassicMember, find_coordinator
-from tests.support.guides import Terminal, code_blocks
-from tests.support.offsets import commit, fetch_committed
-from tests.support.raw_client import RawClient, eventually
+from tests.support.brokers.process import BrokerProcess, BrokerSwitcher, KafkaProcess
+from tests.support.checkers.guides import Terminal, code_blocks
+from tests.support.clients import tool_host
+from tests.support.clients.admin import BROKER, SET, describe_configs, incremental_alter_configs, set_configs
+from tests.support.clients.consumer_groups import RawConsumerMember
+from tests.support.clients.groups import RawClassicMember, find_coordinator
+from tests.support.clients.offsets import commit, fetch_committed
+from tests.support.clients.raw_client import RawClient, eventually
+from tests.support.formats import batches
+from tests.support.formats.batches import Record
+from tests.support.services import java
 
 pytestmark = pytest.mark.jvm
 

@@ -9,10 +9,11 @@ from pathlib import Path
 
 import pytest
 
-from tests.support import batches, cli
-from tests.support.broker import ROOT, BrokerProcess
-from tests.support.offsets import commit, fetch_committed
-from tests.support.secure_broker import SecureBroker
+from tests.support.brokers.process import ROOT, BrokerProcess
+from tests.support.brokers.secure_broker import SecureBroker
+from tests.support.clients import cli
+from tests.support.clients.offsets import commit, fetch_committed
+from tests.support.formats import batches
 
 pytestmark = pytest.mark.slow
 

@@ -9,18 +9,15 @@ from pathlib import Path
 
 import pytest
 
-from tests.support import batches, cli
-from tests.support.admin import describe_configs, set_configs
-from tests.support.broker import BrokerProcess, KafkaProcess, start_kafka_cluster
-from tests.support.client_host import ClientHost
-from tests.support.clients import librdkafka, stock_clients
-from tests.support.clients.base import EARLIEST, StockClient
-from tests.support.clients.librdkafka import create_producer
-from tests.support.cluster import PRODUCTION_PROPERTIES, Cluster, ClusterFactory
-from tests.support.counting_streams import PARTITIONS as STREAMS_PARTITIONS
-from tests.support.counting_streams import Application, assert_exact, wait_until_processed
-from tests.support.feeder import Feeder
-from tests.support.mirror_workload import (
+from tests.support.brokers.cluster import PRODUCTION_PROPERTIES, Cluster, ClusterFactory
+from tests.support.brokers.process import BrokerProcess, KafkaProcess, start_kafka_cluster
+from tests.support.clients import cli
+from tests.support.clients.admin import describe_configs, set_configs
+from tests.support.clients.client_host import ClientHost
+from tests.support.clients.counting_streams import PARTITIONS as STREAMS_PARTITIONS
+from tests.support.clients.counting_streams import Application, assert_exact, wait_until_processed
+from tests.support.clients.feeder import Feeder
+from tests.support.clients.mirror_workload import (
     FAST_RECONNECT,
     PARTITIONS,
     TIMEOUT_S,
@@ -29,10 +26,14 @@ from tests.support.mirror_workload import (
     promote,
     read_values,
 )
-from tests.support.raw_client import eventually
-from tests.support.routing_client import RoutingClient
-from tests.support.sweeps import sized
-from tests.support.transactional_producer import wait_for_markers
+from tests.support.clients.raw_client import eventually
+from tests.support.clients.routing_client import RoutingClient
+from tests.support.clients.stock import librdkafka, stock_clients
+from tests.support.clients.stock.base import EARLIEST, StockClient
+from tests.support.clients.stock.librdkafka import create_producer
+from tests.support.clients.transactional_producer import wait_for_markers
+from tests.support.formats import batches
+from tests.support.runner.sweeps import sized
 
 pytestmark = [pytest.mark.full, pytest.mark.jvm, pytest.mark.timeout(900)]
 

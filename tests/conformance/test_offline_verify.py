@@ -11,9 +11,9 @@ from typing import Any
 import pytest
 
 from odradek.broker.tools.cli import main
-from tests.support.corruption import FAULTS, Fault, batch_positions, files, find_partition_dir
-from tests.support.damage import read_image, repair
-from tests.support.sweeps import sampled, sized
+from tests.support.faults.corruption import FAULTS, Fault, batch_positions, files, find_partition_dir
+from tests.support.faults.damage import read_image, repair
+from tests.support.runner.sweeps import sampled, sized
 
 pytestmark = pytest.mark.slow
 

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.pytest_subprocess import run_pytest
+from tests.support.runner.pytest_subprocess import run_pytest
 
 pytestmark = pytest.mark.slow
 

@@ -7,9 +7,9 @@ import time
 import pytest
 from confluent_kafka.admin import AdminClient, NewTopic
 
-from tests.support.broker import BrokerFactory, BrokerProcess
-from tests.support.clients import PYTHON_CLIENTS
-from tests.support.quotas import set_quota
+from tests.support.brokers.process import BrokerFactory, BrokerProcess
+from tests.support.clients.quotas import set_quota
+from tests.support.clients.stock import PYTHON_CLIENTS
 
 QUOTA_BYTES_PER_S = 100_000
 PROPERTIES = {"quota.window.num": "3"}

@@ -9,12 +9,13 @@ from pathlib import Path
 
 import pytest
 
-from tests.support import batches, cli
-from tests.support.batches import Record
-from tests.support.broker import BrokerFactory, BrokerProcess
-from tests.support.log_dirs import create_in, log_dirs, new_directories, wait_until_only_in
-from tests.support.raw_client import RawClient, eventually
-from tests.support.tool_host import CommandResult, KafkaTools, ToolHost
+from tests.support.brokers.log_dirs import create_in, log_dirs, new_directories, wait_until_only_in
+from tests.support.brokers.process import BrokerFactory, BrokerProcess
+from tests.support.clients import cli
+from tests.support.clients.raw_client import RawClient, eventually
+from tests.support.clients.tool_host import CommandResult, KafkaTools, ToolHost
+from tests.support.formats import batches
+from tests.support.formats.batches import Record
 
 pytestmark = [pytest.mark.jvm, pytest.mark.single_node("moves partitions between the log directories of one node")]
 

@@ -10,13 +10,13 @@ from contextlib import ExitStack
 
 import pytest
 
-from tests.support.client_host import ClientHost
-from tests.support.clients import producer_factories
-from tests.support.clients.base import Producer
-from tests.support.cluster import PRODUCTION_PROPERTIES, TIMEOUT_S, ClusterFactory
-from tests.support.consumers import ConsumerSpec, RecordingConsumer, consumer_factories, now_ms
-from tests.support.raw_client import eventually
-from tests.support.seaweedfs import S3Location
+from tests.support.brokers.cluster import PRODUCTION_PROPERTIES, TIMEOUT_S, ClusterFactory
+from tests.support.clients.client_host import ClientHost
+from tests.support.clients.consumers import ConsumerSpec, RecordingConsumer, consumer_factories, now_ms
+from tests.support.clients.raw_client import eventually
+from tests.support.clients.stock import producer_factories
+from tests.support.clients.stock.base import Producer
+from tests.support.services.seaweedfs import S3Location
 
 pytestmark = [pytest.mark.full, pytest.mark.jvm]
 

@@ -10,11 +10,11 @@ import pytest
 from odradek.broker.security.jaas import OAUTHBEARER_LOGIN_MODULE, SCRAM_LOGIN_MODULE
 from odradek.broker.security.sasl_config import UNSECURED_HANDLER
 from odradek.broker.tools.cli import main
-from tests.support import tool_host, wire
-from tests.support.broker import BrokerProcess, KafkaProcess
-from tests.support.raw_client import ConnectionClosed, RawClient, produce_values
-from tests.support.sasl import LoginFailed, bearer_token, connect, plain_token, sasl_properties
-from tests.support.sasl_session import request_frame
+from tests.support.brokers.process import BrokerProcess, KafkaProcess
+from tests.support.clients import tool_host, wire
+from tests.support.clients.raw_client import ConnectionClosed, RawClient, produce_values
+from tests.support.clients.sasl import LoginFailed, bearer_token, connect, plain_token, sasl_properties
+from tests.support.harnesses.sasl_session import request_frame
 
 MECHANISMS = ["OAUTHBEARER", "PLAIN", "SCRAM-SHA-256"]
 PREFIX = "listener.name.plaintext."

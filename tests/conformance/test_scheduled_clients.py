@@ -19,18 +19,18 @@ from confluent_kafka import TopicPartition as ConfluentPartition
 from confluent_kafka.admin import AdminClient, OffsetSpec
 from kafka import KafkaConsumer, TopicPartition
 
-from tests.support import batches
-from tests.support.admin import set_configs
-from tests.support.broker import BrokerProcess, is_reference_run
-from tests.support.client_host import ClientHost
-from tests.support.clients import producer_factories
-from tests.support.clients.base import Producer, ProduceRejectedError
-from tests.support.clients.java import JavaProducer
-from tests.support.clients.kcat import run_kcat
-from tests.support.consumers import ConsumerSpec, RecordingConsumer, consumer_factories, now_ms
-from tests.support.metrics_scraper import scrape
-from tests.support.raw_client import eventually
-from tests.support.transactional_producer import committed_records
+from tests.support.brokers.process import BrokerProcess, is_reference_run
+from tests.support.clients.admin import set_configs
+from tests.support.clients.client_host import ClientHost
+from tests.support.clients.consumers import ConsumerSpec, RecordingConsumer, consumer_factories, now_ms
+from tests.support.clients.metrics_scraper import scrape
+from tests.support.clients.raw_client import eventually
+from tests.support.clients.stock import producer_factories
+from tests.support.clients.stock.base import Producer, ProduceRejectedError
+from tests.support.clients.stock.java import JavaProducer
+from tests.support.clients.stock.kcat import run_kcat
+from tests.support.clients.transactional_producer import committed_records
+from tests.support.formats import batches
 
 pytestmark = pytest.mark.skipif(is_reference_run(), reason="Apache Kafka has no scheduled topics")
 

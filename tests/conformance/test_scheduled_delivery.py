@@ -12,13 +12,8 @@ from contextlib import suppress
 
 import pytest
 
-from tests.support import batches
-from tests.support.broker import BrokerProcess, broker_class, is_reference_run
-from tests.support.client_host import ClientHost
-from tests.support.clients import producer_factories
-from tests.support.clients.base import LATEST, Producer
-from tests.support.consumers import ConsumerSpec, RecordingConsumer, consumer_factories, now_ms
-from tests.support.delivery_checks import (
+from tests.support.brokers.process import BrokerProcess, broker_class, is_reference_run
+from tests.support.checkers.delivery_checks import (
     UNCERTAINTY_MS,
     ExpectedDeliveries,
     check_never_early,
@@ -27,8 +22,13 @@ from tests.support.delivery_checks import (
     lateness_ms,
     merge_received,
 )
-from tests.support.offsets import commit
-from tests.support.raw_client import RawClient, eventually
+from tests.support.clients.client_host import ClientHost
+from tests.support.clients.consumers import ConsumerSpec, RecordingConsumer, consumer_factories, now_ms
+from tests.support.clients.offsets import commit
+from tests.support.clients.raw_client import RawClient, eventually
+from tests.support.clients.stock import producer_factories
+from tests.support.clients.stock.base import LATEST, Producer
+from tests.support.formats import batches
 
 pytestmark = pytest.mark.skipif(is_reference_run(), reason="Apache Kafka has no scheduled topics")
 

@@ -7,10 +7,10 @@ from typing import Any
 
 import pytest
 
-from tests.support import batches
-from tests.support.broker import ROOT, BrokerProcess
-from tests.support.clients import PYTHON_CLIENTS
-from tests.support.tool_host import KafkaTools
+from tests.support.brokers.process import ROOT, BrokerProcess
+from tests.support.clients.stock import PYTHON_CLIENTS
+from tests.support.clients.tool_host import KafkaTools
+from tests.support.formats import batches
 
 PAGE = (ROOT / "docs" / "how-to" / "schedule-records.md").read_text()
 TABLE = PAGE.partition("## Set the delivery time\n")[2].partition("\n**")[0]

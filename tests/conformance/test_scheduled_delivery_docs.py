@@ -22,10 +22,11 @@ from kafka.admin import KafkaAdminClient, MemberToRemove
 
 from odradek.protocol.records.batch import iter_batches, parse_header
 from odradek.protocol.records.record import Record, iter_records
-from tests.support import cli, java
-from tests.support.broker import ROOT, BrokerFactory, BrokerProcess, is_reference_run
-from tests.support.pytest_subprocess import run_pytest
-from tests.support.raw_client import eventually
+from tests.support.brokers.process import ROOT, BrokerFactory, BrokerProcess, is_reference_run
+from tests.support.clients import cli
+from tests.support.clients.raw_client import eventually
+from tests.support.runner.pytest_subprocess import run_pytest
+from tests.support.services import java
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(is_reference_run(), reason="Apache Kafka has no scheduled topics")]
 

@@ -8,10 +8,11 @@ from pathlib import Path
 
 import pytest
 
-from tests.support import batches, java
-from tests.support.broker import BrokerProcess, is_reference_run
-from tests.support.consumers import now_ms
-from tests.support.raw_client import eventually
+from tests.support.brokers.process import BrokerProcess, is_reference_run
+from tests.support.clients.consumers import now_ms
+from tests.support.clients.raw_client import eventually
+from tests.support.formats import batches
+from tests.support.services import java
 
 pytestmark = [
     pytest.mark.jvm,

@@ -14,7 +14,8 @@ from confluent_kafka import admin as confluent
 from kafka.errors import InvalidConfigurationError
 
 from odradek.protocol.errors import ErrorCode
-from tests.support.admin import (
+from tests.support.brokers.process import BrokerProcess, broker_class, is_reference_run
+from tests.support.clients.admin import (
     BROKER,
     DEFAULT_SOURCE,
     SET,
@@ -24,9 +25,8 @@ from tests.support.admin import (
     alter_configs,
     incremental_alter_configs,
 )
-from tests.support.broker import BrokerProcess, broker_class, is_reference_run
-from tests.support.raw_client import RawClient
-from tests.support.tool_host import KafkaTools, ToolHost
+from tests.support.clients.raw_client import RawClient
+from tests.support.clients.tool_host import KafkaTools, ToolHost
 
 pytestmark = pytest.mark.skipif(is_reference_run(), reason="Apache Kafka has no scheduled delivery configs")
 

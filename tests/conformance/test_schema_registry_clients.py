@@ -20,10 +20,10 @@ from confluent_kafka.schema_registry.protobuf import ProtobufDeserializer, Proto
 from confluent_kafka.serialization import MessageField, SerializationContext
 from google.protobuf import descriptor_pb2, json_format, message_factory
 
-from tests.support import java
-from tests.support.broker import ROOT, BrokerProcess
-from tests.support.clustered_broker import CLUSTER_PROPERTIES
-from tests.support.prerequisites import require_program
+from tests.support.brokers.clustered_broker import CLUSTER_PROPERTIES
+from tests.support.brokers.process import ROOT, BrokerProcess
+from tests.support.runner.prerequisites import require_program
+from tests.support.services import java
 
 SUPPORT = ROOT / "tests" / "support"
 VERSIONS = {
@@ -169,7 +169,7 @@ def schemas(request: pytest.FixtureRequest, unique: str, tmp_path: Path) -> Form
 def franz_go(tmp_path_factory: pytest.TempPathFactory) -> str:
     go, program = require_program("go", package="golang-go"), str(tmp_path_factory.mktemp("franz") / "registry")
     build = ["env", "CGO_ENABLED=0", go, "build", "-buildvcs=false", "-o", program, "./registry"]
-    subprocess.run(build, cwd=SUPPORT / "franz", check=True)
+    subprocess.run(build, cwd=SUPPORT / "clients" / "franz", check=True)
     return program
 
 

@@ -8,10 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from tests.support.clients import PYTHON_CLIENTS, java
-from tests.support.clients.base import StockClient
-from tests.support.clients.franz_go import FranzGo
-from tests.support.secure_broker import (
+from tests.support.brokers.secure_broker import (
     MUTUAL_TLS,
     PASSWORD_MECHANISMS,
     SASL_MECHANISMS,
@@ -20,6 +17,9 @@ from tests.support.secure_broker import (
     Login,
     SecureBroker,
 )
+from tests.support.clients.stock import PYTHON_CLIENTS, java
+from tests.support.clients.stock.base import StockClient
+from tests.support.clients.stock.franz_go import FranzGo
 
 pytestmark = pytest.mark.slow
 

@@ -18,9 +18,15 @@ from odradek.broker.client.client import RetryBackoff
 from odradek.broker.security.jaas import PLAIN_LOGIN_MODULE
 from odradek.broker.tools.cli.commands import HELP_SECTIONS
 from odradek.testing.certificates import CertificateAuthority
-from tests.support import cli
-from tests.support.secure_broker import MUTUAL_TLS, PASSWORD_MECHANISMS, SASL_MECHANISMS, SPECIAL_USERS, SecureBroker
-from tests.support.tool_host import CommandResult
+from tests.support.brokers.secure_broker import (
+    MUTUAL_TLS,
+    PASSWORD_MECHANISMS,
+    SASL_MECHANISMS,
+    SPECIAL_USERS,
+    SecureBroker,
+)
+from tests.support.clients import cli
+from tests.support.clients.tool_host import CommandResult
 
 pytestmark = pytest.mark.slow
 

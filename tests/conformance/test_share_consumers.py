@@ -10,11 +10,12 @@ from pathlib import Path
 import pytest
 from confluent_kafka import AcknowledgeType, ShareConsumer
 
-from tests.support import batches, java
-from tests.support.broker import BrokerProcess
-from tests.support.prerequisites import require_program
-from tests.support.share_queue import ShareSessionClient, set_group_configs
-from tests.support.transactional_producer import RawProducer
+from tests.support.brokers.process import BrokerProcess
+from tests.support.clients.share_queue import ShareSessionClient, set_group_configs
+from tests.support.clients.transactional_producer import RawProducer
+from tests.support.formats import batches
+from tests.support.runner.prerequisites import require_program
+from tests.support.services import java
 
 SUPPORT = Path(__file__).resolve().parents[1] / "support"
 
@@ -63,7 +64,7 @@ def worker(request: pytest.FixtureRequest, tmp_path: Path) -> Worker:
     else:
         go, command = require_program("go", package="golang-go"), [str(tmp_path / "share")]
         build = ["env", "CGO_ENABLED=0", go, "build", "-buildvcs=false", "-o", *command, "./share"]
-        subprocess.run(build, cwd=SUPPORT / "franz", check=True)
+        subprocess.run(build, cwd=SUPPORT / "clients" / "franz", check=True)
     return lambda *arguments: run_program(command, *arguments)
 
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from confluent_kafka import Producer
 
-from tests.support import cli
-from tests.support.broker import BrokerProcess
-from tests.support.raw_client import eventually
+from tests.support.brokers.process import BrokerProcess
+from tests.support.clients import cli
+from tests.support.clients.raw_client import eventually
 
 PARTITIONS = 6
 

@@ -10,15 +10,15 @@ from pathlib import Path
 
 import pytest
 
-from tests.support import cli
-from tests.support.broker import BrokerProcess
-from tests.support.broker_pair import BrokerPair
-from tests.support.offsets import commit
-from tests.support.raw_client import eventually
-from tests.support.routing_client import RoutingClient
-from tests.support.streams_application import COMMITTED, PARTITIONS, RECORDS, StreamsApplication
-from tests.support.sweeps import sized
-from tests.support.tool_host import CommandResult, ToolHost
+from tests.support.brokers.pair import BrokerPair
+from tests.support.brokers.process import BrokerProcess
+from tests.support.clients import cli
+from tests.support.clients.offsets import commit
+from tests.support.clients.raw_client import eventually
+from tests.support.clients.routing_client import RoutingClient
+from tests.support.clients.streams_application import COMMITTED, PARTITIONS, RECORDS, StreamsApplication
+from tests.support.clients.tool_host import CommandResult, ToolHost
+from tests.support.runner.sweeps import sized
 
 pytestmark = pytest.mark.full
 

@@ -18,17 +18,26 @@ from odradek.protocol.errors import ErrorCode
 from odradek.protocol.stored.framing import encode_metadata_record
 from odradek.protocol.stored.remote_log import RemotePartitionDeleteMetadataRecord
 from odradek.storage.remote import layout
-from tests.support import batches, cli, log_dirs
-from tests.support.admin import DELETE, SET, delete_records, describe_configs, incremental_alter_configs, set_configs
-from tests.support.batches import Record
-from tests.support.broker import BrokerProcess, BrokerStartupError, KafkaProcess
-from tests.support.broker_pair import PROPERTIES, BrokerPair
-from tests.support.catalog import PARTITION, generate_catalog
-from tests.support.raw_client import RawClient, eventually
-from tests.support.tiered import local_base_offsets, remote_objects, tiered_properties
-from tests.support.tool_host import ToolHost
-from tests.support.transactional_producer import RawProducer, wait_for_markers
-from tests.support.transactions import read_committed
+from tests.support.brokers import log_dirs
+from tests.support.brokers.pair import PROPERTIES, BrokerPair
+from tests.support.brokers.process import BrokerProcess, BrokerStartupError, KafkaProcess
+from tests.support.brokers.tiered import local_base_offsets, remote_objects, tiered_properties
+from tests.support.clients import cli
+from tests.support.clients.admin import (
+    DELETE,
+    SET,
+    delete_records,
+    describe_configs,
+    incremental_alter_configs,
+    set_configs,
+)
+from tests.support.clients.raw_client import RawClient, eventually
+from tests.support.clients.tool_host import ToolHost
+from tests.support.clients.transactional_producer import RawProducer, wait_for_markers
+from tests.support.clients.transactions import read_committed
+from tests.support.formats import batches
+from tests.support.formats.batches import Record
+from tests.support.harnesses.catalog import PARTITION, generate_catalog
 
 pytestmark = [pytest.mark.full, pytest.mark.jvm]
 

@@ -13,13 +13,14 @@ from odradek.broker.tools.cli import main
 from odradek.config.keys.security import STANDARD_AUTHORIZER
 from odradek.protocol.errors import ErrorCode
 from odradek.testing.certificates import CertificateAuthority
-from tests.support import java, wire
-from tests.support.broker import BrokerProcess, KafkaProcess
-from tests.support.ports import free_port
-from tests.support.raw_client import eventually
-from tests.support.sasl_session import request_frame
-from tests.support.tls import PROVIDERS
-from tests.support.tls_matrix import ANONYMOUS, REJECTED, UNUSABLE, Properties, TlsMatrix
+from tests.support.brokers.process import BrokerProcess, KafkaProcess
+from tests.support.clients import wire
+from tests.support.clients.raw_client import eventually
+from tests.support.clients.tls import PROVIDERS
+from tests.support.clients.tls_matrix import ANONYMOUS, REJECTED, UNUSABLE, Properties, TlsMatrix
+from tests.support.harnesses.sasl_session import request_frame
+from tests.support.runner.ports import free_port
+from tests.support.services import java
 
 pytestmark = [pytest.mark.full, pytest.mark.jvm, pytest.mark.filterwarnings("ignore:Parsed a serial number")]
 

@@ -16,11 +16,11 @@ import pytest
 
 from odradek.protocol.records.batch import iter_batches
 from odradek.protocol.records.record import Headers, iter_records
-from tests.support import cli
-from tests.support.broker import BrokerFactory, BrokerProcess, KafkaProcess
-from tests.support.broker_pair import BrokerPair
-from tests.support.raw_client import RawClient
-from tests.support.tool_host import CommandResult, KafkaTools, ToolHost
+from tests.support.brokers.pair import BrokerPair
+from tests.support.brokers.process import BrokerFactory, BrokerProcess, KafkaProcess
+from tests.support.clients import cli
+from tests.support.clients.raw_client import RawClient
+from tests.support.clients.tool_host import CommandResult, KafkaTools, ToolHost
 
 pytestmark = pytest.mark.jvm
 

@@ -13,8 +13,8 @@ from typing import Any
 import pytest
 
 from tests.conformance.samples import PARTITIONS
-from tests.support import java
-from tests.support.raw_client import eventually
+from tests.support.clients.raw_client import eventually
+from tests.support.services import java
 
 pytestmark = pytest.mark.jvm
 

@@ -11,9 +11,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.support import cli
-from tests.support.guides import code_blocks
-from tests.support.raw_client import eventually
+from tests.support.checkers.guides import code_blocks
+from tests.support.clients import cli
+from tests.support.clients.raw_client import eventually
 
 GUIDE = "how-to/work-queue"
 PROPERTIES = {

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.damage import Image, create_images
+from tests.support.faults.damage import Image, create_images
 
 TMPFS = Path("/dev/shm")
 MIN_FREE_BYTES = 256 << 20

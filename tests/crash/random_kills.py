@@ -6,8 +6,8 @@ import random
 import threading
 from typing import NamedTuple
 
-from tests.support.broker import BrokerProcess
-from tests.support.raw_client import RawClient
+from tests.support.brokers.process import BrokerProcess
+from tests.support.clients.raw_client import RawClient
 
 
 def connect(broker: BrokerProcess) -> RawClient:

@@ -12,8 +12,8 @@ from typing import NamedTuple
 from confluent_kafka import Consumer, KafkaError, KafkaException, Message, Producer, TopicPartition
 
 from tests.crash.workloads import RECONNECT_CONFIG, Workload, create_consumer
-from tests.support.broker import BrokerProcess
-from tests.support.clocks import now_ms
+from tests.support.brokers.process import BrokerProcess
+from tests.support.harnesses.clocks import now_ms
 
 # Exceeds the in-flight request limit, but is small enough to be acknowledged before the records are due.
 IN_FLIGHT_RECORDS = 10

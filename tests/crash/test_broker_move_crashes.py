@@ -25,7 +25,8 @@ from pathlib import Path
 import pytest
 
 from odradek.protocol.records.control import build_marker
-from tests.support.clocks import NOW_MS
+from tests.support.harnesses.clocks import NOW_MS
+from tests.support.runner.sweeps import sized
 from tests.support.sim.crash_fs import CrashFS, SimulatedCrash
 from tests.support.sim.log_model import StoredBatch
 from tests.support.sim.moving_broker import (
@@ -37,7 +38,6 @@ from tests.support.sim.moving_broker import (
     MovingBroker,
     PartitionHistory,
 )
-from tests.support.sweeps import sized
 
 CHECKPOINTS = ("recovery-point-offset-checkpoint", "log-start-offset-checkpoint", "replication-offset-checkpoint")
 STRIDE = sized(53, full=17)

@@ -16,7 +16,7 @@ import pytest
 from odradek.broker.remote import topic_catalog
 from odradek.storage.remote import catalog_log
 from odradek.storage.remote.metadata import RemoteSegment
-from tests.support.catalog import PARTITION, CatalogHarness
+from tests.support.harnesses.catalog import PARTITION, CatalogHarness
 from tests.support.sim.crash_fs import CrashFS, SimulatedCrash
 
 State = tuple[list[RemoteSegment], set[bytes]]

@@ -18,8 +18,9 @@ from odradek.storage.env.clock import SystemClock
 from odradek.storage.env.posix import PosixFileSystem
 from odradek.storage.log.partition_log import PartitionLog
 from odradek.testing._server import load_embedded_config
-from tests.support import batches, cli, tool_host
-from tests.support.damage import (
+from tests.support.clients import cli, tool_host
+from tests.support.clients.transactions import without_aborted
+from tests.support.faults.damage import (
     EVENTS,
     LOG_START_OFFSET,
     LOGS,
@@ -36,9 +37,9 @@ from tests.support.damage import (
     reported_offsets,
     write_image,
 )
+from tests.support.formats import batches
+from tests.support.runner.sweeps import sampled, sized
 from tests.support.sim.rng import SeededRng
-from tests.support.sweeps import sampled, sized
-from tests.support.transactions import without_aborted
 
 pytestmark = pytest.mark.slow
 

@@ -21,14 +21,16 @@ from tests.crash.disk_faults.harness import (
     TOPIC,
     DiskFaultHarness,
 )
-from tests.support import batches, log_dirs, offsets
-from tests.support.admin import set_configs
-from tests.support.broker import is_reference_run
-from tests.support.injected_disk import InjectedDisk
-from tests.support.mounts import MIB
-from tests.support.raw_client import RawClient, connections, eventually
-from tests.support.sweeps import sampled
-from tests.support.transactional_producer import RawProducer
+from tests.support.brokers import log_dirs
+from tests.support.brokers.process import is_reference_run
+from tests.support.clients import offsets
+from tests.support.clients.admin import set_configs
+from tests.support.clients.raw_client import RawClient, connections, eventually
+from tests.support.clients.transactional_producer import RawProducer
+from tests.support.faults.injected_disk import InjectedDisk
+from tests.support.faults.mounts import MIB
+from tests.support.formats import batches
+from tests.support.runner.sweeps import sampled
 
 pytestmark = [
     pytest.mark.sampled(one_in=2),

@@ -16,7 +16,8 @@ import pytest
 from odradek.config.views import LogConfig
 from odradek.storage.env.posix import PosixFileSystem
 from odradek.storage.log.partition_log import PartitionLog
-from tests.support.clocks import ManualClock
+from tests.support.harnesses.clocks import ManualClock
+from tests.support.runner.sweeps import SEED, sized
 from tests.support.sim.crash_fs import CrashFS, SimulatedCrash
 from tests.support.sim.logs import (
     NOW,
@@ -30,7 +31,6 @@ from tests.support.sim.logs import (
     read_base_offsets,
 )
 from tests.support.sim.rng import SeededRng
-from tests.support.sweeps import SEED, sized
 
 pytestmark = pytest.mark.usefixtures("no_fsync")
 

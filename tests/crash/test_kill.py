@@ -17,10 +17,10 @@ from tests.crash.workloads import (
     committed_offset,
     create_consumer,
 )
-from tests.support import batches
-from tests.support.broker import BrokerFactory, BrokerProcess
-from tests.support.raw_client import eventually
-from tests.support.sweeps import sized
+from tests.support.brokers.process import BrokerFactory, BrokerProcess
+from tests.support.clients.raw_client import eventually
+from tests.support.formats import batches
+from tests.support.runner.sweeps import sized
 
 # About one startup in five is killed during recovery.
 KILLS = KillSchedule(uptime_range_s=(0, 0.8), max_startup_s=0.4, startup_kill_probability=0.2)

@@ -11,12 +11,12 @@ from pathlib import Path
 import pytest
 
 from tests.crash.random_kills import connect
-from tests.support import batches
-from tests.support.batches import Record
-from tests.support.broker import BrokerFactory, BrokerProcess
-from tests.support.disk import active_base_offset, checkpointed_offset, partition_dir, wait_until_cleaned
-from tests.support.process_exit import wait_for_exit
-from tests.support.raw_client import RawClient, eventually
+from tests.support.brokers.process import BrokerFactory, BrokerProcess
+from tests.support.clients.raw_client import RawClient, eventually
+from tests.support.faults.disk import active_base_offset, checkpointed_offset, partition_dir, wait_until_cleaned
+from tests.support.formats import batches
+from tests.support.formats.batches import Record
+from tests.support.runner.process_exit import wait_for_exit
 
 ROUNDS = 10
 TOPIC = "compacted"

@@ -18,8 +18,8 @@ from tests.crash.scheduled_workloads import (
     ScheduledTransactions,
 )
 from tests.crash.workloads import Workload, apply_to_all
-from tests.support.broker import BrokerFactory, is_reference_run
-from tests.support.raw_client import eventually
+from tests.support.brokers.process import BrokerFactory, is_reference_run
+from tests.support.clients.raw_client import eventually
 
 pytestmark = pytest.mark.skipif(is_reference_run(), reason="Apache Kafka has no scheduled topics")
 

@@ -22,11 +22,11 @@ from odradek.storage.checkpoints.checkpoint_file import read_offsets, write_offs
 from odradek.storage.env.posix import PosixFileSystem
 from odradek.storage.log.deletion_queue import unlink_files
 from odradek.storage.log.partition_log import PartitionLog
-from tests.support.clocks import ManualClock
+from tests.support.harnesses.clocks import ManualClock
+from tests.support.runner.sweeps import SEED, sampled
 from tests.support.sim.crash_fs import CrashFS, SimulatedCrash
 from tests.support.sim.logs import NOW, TP, append, batch, batch_headers, offset_for_timestamp, read_all
 from tests.support.sim.rng import SeededRng
-from tests.support.sweeps import SEED, sampled
 
 pytestmark = pytest.mark.usefixtures("no_fsync")
 

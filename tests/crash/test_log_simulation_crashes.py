@@ -17,11 +17,11 @@ from typing import Any
 
 import pytest
 
+from tests.support.runner.sweeps import sampled
 from tests.support.sim import log_cleaning, log_moves, log_restarts, log_steps, log_tiering
 from tests.support.sim.crash_fs import SimulatedCrash
 from tests.support.sim.log_checks import check_log
 from tests.support.sim.log_simulation import CONFIG, LogSimulation
-from tests.support.sweeps import sampled
 
 pytestmark = pytest.mark.usefixtures("no_fsync")
 

@@ -21,10 +21,10 @@ from odradek.protocol.stored.cluster import TopicRecord
 from odradek.storage.env.posix import PosixFileSystem
 from odradek.storage.log.partition_log import PartitionLog
 from odradek.storage.types import TopicPartition
-from tests.support.clocks import ManualClock
+from tests.support.harnesses.clocks import ManualClock
+from tests.support.runner.sweeps import SEED, sampled
 from tests.support.sim.crash_fs import CrashFS, SimulatedCrash
 from tests.support.sim.rng import SeededRng
-from tests.support.sweeps import SEED, sampled
 
 pytestmark = pytest.mark.usefixtures("no_fsync")
 

@@ -30,12 +30,12 @@ from odradek.storage.segment.names import (
     RECOVERY_POINT_CHECKPOINT,
 )
 from odradek.storage.types import TopicPartition
-from tests.support.clocks import ManualClock
+from tests.support.harnesses.clocks import ManualClock
+from tests.support.runner.sweeps import sampled
 from tests.support.sim.crash_fs import CrashFS, SimulatedCrash
 from tests.support.sim.logs import append, batch, batch_headers, purge_deleted_logs
 from tests.support.sim.moves import begin_move, catch_up
 from tests.support.sim.rng import SeededRng
-from tests.support.sweeps import sampled
 
 pytestmark = pytest.mark.usefixtures("no_fsync")
 

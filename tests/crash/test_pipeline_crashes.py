@@ -8,11 +8,11 @@ from pathlib import Path
 import pytest
 
 from odradek.config.views import LogConfig
-from tests.support.gated_io import GatedExecutors
-from tests.support.partition_host import PartitionHost
-from tests.support.produce_pipeline import ProduceServer, produce, read_values
+from tests.support.harnesses.gated_io import GatedExecutors
+from tests.support.harnesses.partition_host import PartitionHost
+from tests.support.harnesses.produce_pipeline import ProduceServer, produce, read_values
+from tests.support.runner.sweeps import sized
 from tests.support.sim.crash_fs import CrashFS
-from tests.support.sweeps import sized
 
 VALUES = [b"%03d" % number * 100 for number in range(30)]
 

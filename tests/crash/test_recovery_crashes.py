@@ -22,11 +22,11 @@ from odradek.protocol.records.control import build_marker
 from odradek.storage.env.fs import FileSystem
 from odradek.storage.env.posix import PosixFileSystem
 from odradek.storage.log.partition_log import PartitionLog
-from tests.support.clocks import ManualClock
+from tests.support.harnesses.clocks import ManualClock
+from tests.support.runner.sweeps import sampled
 from tests.support.sim.crash_fs import CrashFS, SimulatedCrash
 from tests.support.sim.logs import NOW, TP, append, append_marker, batch, read_all, segment_base_offsets
 from tests.support.sim.rng import SeededRng
-from tests.support.sweeps import sampled
 
 pytestmark = pytest.mark.usefixtures("no_fsync")
 

@@ -48,15 +48,15 @@ from odradek.storage.remote.layout import (
 )
 from odradek.storage.segment.names import LOG_START_CHECKPOINT
 from tests.crash.remote_steps import KILL_STEP_ENV, STEPS, watch_steps
-from tests.support import batches
-from tests.support.admin import delete_records, set_configs
-from tests.support.broker import BrokerProcess
-from tests.support.raw_client import ConnectionClosed, RawClient, eventually
-from tests.support.segment_files import segment_paths
+from tests.support.brokers.process import BrokerProcess
+from tests.support.brokers.tiered import append_numbered, create_tiered_topic, read_numbered, tiered_properties
+from tests.support.clients.admin import delete_records, set_configs
+from tests.support.clients.raw_client import ConnectionClosed, RawClient, eventually
+from tests.support.clients.transactional_producer import RawProducer
+from tests.support.formats import batches
+from tests.support.formats.segment_files import segment_paths
+from tests.support.runner.sweeps import sampled, sized
 from tests.support.sim.crash_fs import CrashFS
-from tests.support.sweeps import sampled, sized
-from tests.support.tiered import append_numbered, create_tiered_topic, read_numbered, tiered_properties
-from tests.support.transactional_producer import RawProducer
 
 pytestmark = pytest.mark.slow
 

@@ -7,10 +7,10 @@ from pathlib import Path
 
 from odradek.broker.security.acl import AclOperation, AclPermissionType, PatternType, ResourceType
 from odradek.config.keys.security import STANDARD_AUTHORIZER
-from tests.support import cli
-from tests.support.broker import BrokerProcess
-from tests.support.damage import METADATA, repair
-from tests.support.sample_data import connect
+from tests.support.brokers.process import BrokerProcess
+from tests.support.brokers.sample_data import connect
+from tests.support.clients import cli
+from tests.support.faults.damage import METADATA, repair
 
 
 def test_repair_that_loses_a_deny_rule_locks_out_clients_until_a_super_user_checks(tmp_path: Path) -> None:

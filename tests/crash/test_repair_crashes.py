@@ -24,10 +24,13 @@ from odradek.storage.errors import CorruptCheckpoint
 from odradek.storage.log.partition_log import PartitionLog
 from odradek.storage.segment.quarantine import mark_damaged
 from odradek.storage.types import TopicPartition
-from tests.support import batches, cli
-from tests.support.broker import BrokerProcess, KafkaProcess
-from tests.support.corruption import patch_batch
-from tests.support.damage import (
+from tests.support.brokers.process import BrokerProcess, KafkaProcess
+from tests.support.brokers.sample_data import connect
+from tests.support.clients import cli
+from tests.support.clients.offsets import fetch_committed
+from tests.support.clients.transactions import is_abort, marker, read_committed
+from tests.support.faults.corruption import patch_batch
+from tests.support.faults.damage import (
     EVENTS,
     LOG_START_OFFSET,
     METADATA,
@@ -44,12 +47,10 @@ from tests.support.damage import (
     reported_offsets,
     write_image,
 )
-from tests.support.offsets import fetch_committed
-from tests.support.sample_data import connect
+from tests.support.formats import batches
+from tests.support.runner.sweeps import sized
 from tests.support.sim.crash_fs import CrashFS, SimulatedCrash
 from tests.support.sim.logs import append, append_marker
-from tests.support.sweeps import sized
-from tests.support.transactions import is_abort, marker, read_committed
 
 pytestmark = pytest.mark.slow
 

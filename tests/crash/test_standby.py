@@ -6,10 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.support import batches
-from tests.support.broker import BrokerFactory, BrokerProcess
-from tests.support.feeder import Feeder
-from tests.support.mirror_workload import (
+from tests.support.brokers.process import BrokerFactory, BrokerProcess
+from tests.support.clients.feeder import Feeder
+from tests.support.clients.mirror_workload import (
     PARTITIONS,
     TIMEOUT_S,
     TransactionWriter,
@@ -17,9 +16,10 @@ from tests.support.mirror_workload import (
     promote,
     read_values,
 )
-from tests.support.raw_client import eventually
-from tests.support.sweeps import sized
-from tests.support.transactional_producer import committed_records, is_abort
+from tests.support.clients.raw_client import eventually
+from tests.support.clients.transactional_producer import committed_records, is_abort
+from tests.support.formats import batches
+from tests.support.runner.sweeps import sized
 
 pytestmark = pytest.mark.slow
 

@@ -19,12 +19,12 @@ from odradek.storage.compaction.task import CleaningResult
 from odradek.storage.env.posix import PosixFileSystem
 from odradek.storage.log.partition_log import PartitionLog
 from odradek.storage.log.swap import remove_temp_files
-from tests.support.clocks import ManualClock
+from tests.support.harnesses.clocks import ManualClock
+from tests.support.runner.sweeps import SEED, sampled
 from tests.support.sim.compaction import clean, plan_cleaning, run_cleaning, stored_batches, stored_records
 from tests.support.sim.crash_fs import CrashFS, SimulatedCrash
 from tests.support.sim.logs import NOW, TP, append_marker, read_all
 from tests.support.sim.rng import SeededRng
-from tests.support.sweeps import SEED, sampled
 
 pytestmark = pytest.mark.usefixtures("no_fsync")
 

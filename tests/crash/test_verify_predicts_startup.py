@@ -27,10 +27,11 @@ from odradek.storage.errors import StorageError
 from odradek.storage.segment.indexes import OFFSET_ENTRY, TIME_ENTRY
 from odradek.storage.segment.names import LOG_START_CHECKPOINT
 from odradek.testing._server import load_embedded_config
-from tests.support import batches, cli, log_dirs
-from tests.support.broker import BrokerProcess
-from tests.support.corruption import batch_positions, flip_bits, patch_batch
-from tests.support.damage import (
+from tests.support.brokers import log_dirs
+from tests.support.brokers.process import BrokerProcess
+from tests.support.clients import cli
+from tests.support.faults.corruption import batch_positions, flip_bits, patch_batch
+from tests.support.faults.damage import (
     EVENTS,
     LOGS,
     METADATA,
@@ -44,6 +45,7 @@ from tests.support.damage import (
     reported_offsets,
     write_image,
 )
+from tests.support.formats import batches
 from tests.support.sim.rng import SeededRng
 
 pytestmark = pytest.mark.slow

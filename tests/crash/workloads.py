@@ -8,9 +8,9 @@ from typing import Any
 
 from confluent_kafka import Consumer, KafkaError, KafkaException, Message, Producer, TopicPartition
 
-from tests.support import batches
-from tests.support.broker import BrokerProcess
-from tests.support.raw_client import ConnectionClosed, RawClient, eventually
+from tests.support.brokers.process import BrokerProcess
+from tests.support.clients.raw_client import ConnectionClosed, RawClient, eventually
+from tests.support.formats import batches
 
 # Keeps a batch or two in flight, while keeping each round's data quick to verify.
 IN_FLIGHT_RECORDS = 400

@@ -15,7 +15,7 @@ from tqdm import tqdm
 
 from tests.fuzz import live, web
 from tests.fuzz.decoders import TARGETS
-from tests.support.broker import ROOT
+from tests.support.brokers.process import ROOT
 
 OUTPUT = ROOT / "build" / "fuzz"
 

@@ -52,7 +52,7 @@ from tests.fuzz.generator import METRICS, MessageGenerator
 from tests.fuzz.remote import fuzz_remote, remote_seeds
 from tests.fuzz.sasl import fuzz_sasl, sasl_seeds
 from tests.fuzz.schemas import fuzz_schema, schema_seeds
-from tests.support import batches
+from tests.support.formats import batches
 from tests.support.sim import compaction, logs
 from tests.support.sim.logs import NOW, offset_for_timestamp, offset_of_max_timestamp
 from tests.support.sim.rng import SeededRng

@@ -15,7 +15,7 @@ from odradek.protocol.codec.primitives import ArrayType, WireType
 from odradek.protocol.codec.schema import field_specs
 from odradek.protocol.records.builder import encode_record
 from odradek.protocol.records.compression import compress
-from tests.support import batches, otlp
+from tests.support.formats import batches, otlp
 
 TOPICS = ["plain", "compacted", "scheduled", "recompressed"]
 THROTTLED_CLIENT = "throttled"

@@ -16,9 +16,10 @@ from odradek.protocol.headers import encode_request_header, encode_response_head
 from odradek.protocol.messages import REQUESTS, RESPONSES
 from odradek.protocol.streams import Subtopology, TopicInfo, Topology
 from tests.fuzz.generator import THROTTLED_CLIENT, TOPICS, MessageGenerator, mutate
-from tests.support import batches, cli
-from tests.support.broker import BrokerProcess
-from tests.support.raw_client import ConnectionClosed, RawClient
+from tests.support.brokers.process import BrokerProcess
+from tests.support.clients import cli
+from tests.support.clients.raw_client import ConnectionClosed, RawClient
+from tests.support.formats import batches
 
 REQUESTS_PER_BROKER = 10_000
 HANG_TIMEOUT_S = 60

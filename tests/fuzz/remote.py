@@ -15,7 +15,7 @@ from odradek.storage.remote.chunks import BatchTable, SegmentIndex
 from odradek.storage.remote.metadata import RemoteSegment, TopicIdPartition
 from odradek.storage.remote.read_index import Chunk, ChunkLocation, ReadIndex, encode_read_index
 from odradek.storage.segment.txn_index import AbortedTxn, encode_aborted_txns
-from tests.support import batches
+from tests.support.formats import batches
 
 PARTITION = TopicIdPartition(b"t" * 16, "t", 0)
 SEGMENT = RemoteSegment(PARTITION, layout.make_segment_id(1, 1), 0, 2, 5, ((0, 0),), 200, 0, 100)

@@ -16,8 +16,14 @@ from odradek.broker.security.jwks import VerificationKey
 from odradek.broker.security.oauth import JwtValidator
 from odradek.broker.security.sasl import State
 from odradek.broker.security.scram import SCRAM_MECHANISMS, ScramClient
-from tests.support.sasl import bearer_token, plain_token
-from tests.support.sasl_session import SERVER_NONCE, SaslSession, create_verifier, request_frame, scram_credentials
+from tests.support.clients.sasl import bearer_token, plain_token
+from tests.support.harnesses.sasl_session import (
+    SERVER_NONCE,
+    SaslSession,
+    create_verifier,
+    request_frame,
+    scram_credentials,
+)
 
 _KEY = Ed25519PrivateKey.from_private_bytes(bytes(32))
 _LIFETIME_MS = 3_000

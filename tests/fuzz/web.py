@@ -25,16 +25,16 @@ from odradek.broker.web.registry.api import ROUTES as REGISTRY_ROUTES
 from odradek.testing.certificates import CertificateAuthority
 from tests.fuzz.generator import mutate
 from tests.fuzz.live import HANG_TIMEOUT_S
-from tests.support import batches
-from tests.support.broker import BrokerProcess
-from tests.support.http_client import HTTP_ROUTES, basic
-from tests.support.offsets import commit
-from tests.support.ports import free_port
-from tests.support.raw_client import eventually
-from tests.support.sasl import plain_jaas_config
-from tests.support.tenant_attacks.deployment import create_tls_context, get_registry_port
-from tests.support.tls import store_properties
-from tests.support.tokens import TokenIssuer
+from tests.support.brokers.process import BrokerProcess
+from tests.support.clients.http_client import HTTP_ROUTES, basic
+from tests.support.clients.offsets import commit
+from tests.support.clients.raw_client import eventually
+from tests.support.clients.sasl import plain_jaas_config
+from tests.support.clients.tls import store_properties
+from tests.support.faults.tenant_attacks.deployment import create_tls_context, get_registry_port
+from tests.support.formats import batches
+from tests.support.runner.ports import free_port
+from tests.support.services.tokens import TokenIssuer
 
 NAME = "fuzzed"
 """Of the topic, the group, the subject and a SCRAM user."""

@@ -10,9 +10,9 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
-from tests.support import batches
-from tests.support.broker import BrokerProcess, broker_class, is_reference_run
-from tests.support.raw_client import RawClient
+from tests.support.brokers.process import BrokerProcess, broker_class, is_reference_run
+from tests.support.clients.raw_client import RawClient
+from tests.support.formats import batches
 
 # Used when the tests run against Apache Kafka, the reference broker. After a kill, Kafka waits for the previous broker
 # session to expire, which takes 9 s by default.

@@ -26,15 +26,16 @@ from odradek.protocol.messages.delete_topics import DeleteTopicState
 from odradek.protocol.messages.metadata import MetadataRequestTopic
 from odradek.protocol.messages.offset_fetch import OffsetFetchRequestGroup
 from tests.fuzz.generator import TOPICS, MessageGenerator
-from tests.support import batches, sasl
-from tests.support.acl_matrix.node import AUTHORIZATION_ERRORS
-from tests.support.admin import describe_configs
-from tests.support.broker import BrokerProcess, is_reference_run
-from tests.support.consumer_groups import RawConsumerMember
-from tests.support.groups import RawClassicMember, find_coordinator
-from tests.support.offsets import commit
-from tests.support.ports import free_port
-from tests.support.raw_client import RawClient, eventually, fetch_row, fetch_values
+from tests.support.brokers.process import BrokerProcess, is_reference_run
+from tests.support.checkers.acl_matrix.node import AUTHORIZATION_ERRORS
+from tests.support.clients import sasl
+from tests.support.clients.admin import describe_configs
+from tests.support.clients.consumer_groups import RawConsumerMember
+from tests.support.clients.groups import RawClassicMember, find_coordinator
+from tests.support.clients.offsets import commit
+from tests.support.clients.raw_client import RawClient, eventually, fetch_row, fetch_values
+from tests.support.formats import batches
+from tests.support.runner.ports import free_port
 
 pytestmark = [
     pytest.mark.slow,

@@ -8,11 +8,11 @@ from typing import Any
 import pytest
 
 from odradek.broker.security.acl import CLUSTER_ACTION, TOPIC_CREATE, TOPIC_DESCRIBE_CONFIGS, TOPIC_READ
-from tests.support.acl_matrix.node import AUTHORIZATION_ERRORS, MatrixNode, iter_error_codes
-from tests.support.acl_matrix.principals import DESCRIBE_ONLY, EVERYTHING, MINIMAL, NOBODY, ROUTES, format_user
-from tests.support.acl_matrix.requests import MISSING, SCRATCH, TOPIC
-from tests.support.admin import BROKER, SET, incremental_alter_configs
-from tests.support.broker import BrokerProcess
+from tests.support.brokers.process import BrokerProcess
+from tests.support.checkers.acl_matrix.node import AUTHORIZATION_ERRORS, MatrixNode, iter_error_codes
+from tests.support.checkers.acl_matrix.principals import DESCRIBE_ONLY, EVERYTHING, MINIMAL, NOBODY, ROUTES, format_user
+from tests.support.checkers.acl_matrix.requests import MISSING, SCRATCH, TOPIC
+from tests.support.clients.admin import BROKER, SET, incremental_alter_configs
 
 
 @pytest.fixture(scope="module")

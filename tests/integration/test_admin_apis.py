@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 import pytest
 
-from tests.support.admin import (
+from tests.support.clients.admin import (
     APPEND,
     DEFAULT_SOURCE,
     DELETE,
@@ -18,7 +18,7 @@ from tests.support.admin import (
     describe_configs,
     incremental_alter_configs,
 )
-from tests.support.raw_client import RawClient, eventually
+from tests.support.clients.raw_client import RawClient, eventually
 
 INVALID_CONFIG, UNSUPPORTED_VERSION, INVALID_REQUEST, SECURITY_DISABLED, NOT_NEEDED = 40, 35, 42, 54, 84
 BROKER, BROKER_LOGGER, CLIENT_METRICS, GROUP = 4, 8, 16, 32

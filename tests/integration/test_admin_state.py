@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Any
 
-from tests.support.admin import SET, describe_configs, incremental_alter_configs
-from tests.support.broker import BrokerFactory
-from tests.support.raw_client import RawClient, eventually
+from tests.support.brokers.process import BrokerFactory
+from tests.support.clients.admin import SET, describe_configs, incremental_alter_configs
+from tests.support.clients.raw_client import RawClient, eventually
 
 CLIENT_METRICS, GROUP = 16, 32
 AUTHORIZER = {

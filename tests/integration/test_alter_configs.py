@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from tests.integration.conftest import address
-from tests.support import batches
-from tests.support.admin import (
+from tests.support.brokers.process import BrokerProcess
+from tests.support.clients.admin import (
     DEFAULT_SOURCE,
     DELETE,
     SET,
@@ -18,10 +18,10 @@ from tests.support.admin import (
     describe_configs,
     incremental_alter_configs,
 )
-from tests.support.batches import Record
-from tests.support.broker import BrokerProcess
-from tests.support.disk import START, partition_dir
-from tests.support.raw_client import RawClient, eventually
+from tests.support.clients.raw_client import RawClient, eventually
+from tests.support.faults.disk import START, partition_dir
+from tests.support.formats import batches
+from tests.support.formats.batches import Record
 
 INVALID_CONFIG, INVALID_REQUEST = 40, 42
 

@@ -19,8 +19,8 @@ from packaging.requirements import Requirement
 from odradek._extras import EXTRAS
 from odradek.protocol.errors import ErrorCode
 from odradek.testing.certificates import CertificateAuthority
-from tests.support.broker import ROOT, BrokerProcess
-from tests.support.raw_client import eventually
+from tests.support.brokers.process import ROOT, BrokerProcess
+from tests.support.clients.raw_client import eventually
 
 pytestmark = pytest.mark.slow
 

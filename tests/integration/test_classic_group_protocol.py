@@ -8,12 +8,13 @@ import pytest
 from confluent_kafka import Consumer, KafkaError, KafkaException
 
 from tests.integration.conftest import address
-from tests.support import batches, tool_host
-from tests.support.broker import BrokerProcess
-from tests.support.groups import RawClassicMember, describe, find_coordinator, list_group_states
-from tests.support.line_process import LineProcess
-from tests.support.offsets import commit, fetch_committed
-from tests.support.raw_client import RawClient, eventually
+from tests.support.brokers.process import BrokerProcess
+from tests.support.clients import tool_host
+from tests.support.clients.groups import RawClassicMember, describe, find_coordinator, list_group_states
+from tests.support.clients.offsets import commit, fetch_committed
+from tests.support.clients.raw_client import RawClient, eventually
+from tests.support.formats import batches
+from tests.support.runner.line_process import LineProcess
 
 PROPERTIES = {"offsets.topic.num.partitions": "5"}
 UUID = r"[0-9A-Za-z_-]{22}|[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}"

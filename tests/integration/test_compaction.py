@@ -6,14 +6,14 @@ import time
 import pytest
 
 from tests.integration.conftest import address
-from tests.support import batches
-from tests.support.admin import set_configs
-from tests.support.batches import Batch, Record
-from tests.support.broker import BrokerProcess
-from tests.support.clients import PYTHON_CLIENTS
-from tests.support.clients.librdkafka import read_to_end
-from tests.support.disk import active_base_offset, wait_until_cleaned
-from tests.support.raw_client import RawClient, eventually, fetch_row, fetch_values, produce_values
+from tests.support.brokers.process import BrokerProcess
+from tests.support.clients.admin import set_configs
+from tests.support.clients.raw_client import RawClient, eventually, fetch_row, fetch_values, produce_values
+from tests.support.clients.stock import PYTHON_CLIENTS
+from tests.support.clients.stock.librdkafka import read_to_end
+from tests.support.faults.disk import active_base_offset, wait_until_cleaned
+from tests.support.formats import batches
+from tests.support.formats.batches import Batch, Record
 
 PROPERTIES = {
     "log.cleaner.backoff.ms": "100",

@@ -5,12 +5,12 @@ import time
 
 import pytest
 
-from tests.support import batches
-from tests.support.admin import delete_records, set_configs
-from tests.support.batches import Record
-from tests.support.broker import BrokerProcess
-from tests.support.disk import START, active_base_offset, partition_dir, wait_until_cleaned
-from tests.support.raw_client import RawClient, eventually
+from tests.support.brokers.process import BrokerProcess
+from tests.support.clients.admin import delete_records, set_configs
+from tests.support.clients.raw_client import RawClient, eventually
+from tests.support.faults.disk import START, active_base_offset, partition_dir, wait_until_cleaned
+from tests.support.formats import batches
+from tests.support.formats.batches import Record
 
 pytestmark = pytest.mark.slow
 

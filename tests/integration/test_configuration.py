@@ -7,10 +7,10 @@ from pathlib import Path
 import pytest
 
 from tests.integration.conftest import address
-from tests.support import batches
-from tests.support.broker import BrokerProcess, BrokerStartupError
-from tests.support.ports import free_port
-from tests.support.raw_client import RawClient, Struct
+from tests.support.brokers.process import BrokerProcess, BrokerStartupError
+from tests.support.clients.raw_client import RawClient, Struct
+from tests.support.formats import batches
+from tests.support.runner.ports import free_port
 
 EXIT_WITHIN_S = 15
 

@@ -13,11 +13,11 @@ from contextlib import ExitStack, contextmanager
 import pytest
 
 from tests.integration.conftest import address
-from tests.support import batches
-from tests.support.broker import BrokerFactory, BrokerProcess
-from tests.support.groups import RawClassicMember, find_coordinator, subscription
-from tests.support.raw_client import RawClient, eventually, fetch_row, fetch_values
-from tests.support.sweeps import sized
+from tests.support.brokers.process import BrokerFactory, BrokerProcess
+from tests.support.clients.groups import RawClassicMember, find_coordinator, subscription
+from tests.support.clients.raw_client import RawClient, eventually, fetch_row, fetch_values
+from tests.support.formats import batches
+from tests.support.runner.sweeps import sized
 
 RESET = struct.pack("ii", 1, 0)
 """SO_LINGER value that closes with RST instead of FIN."""

@@ -8,10 +8,10 @@ import pytest
 
 from tests.integration.test_connection_limits import RESET, count_descriptors, wait_for_descriptor_count
 from tests.integration.test_tls import TlsBroker
-from tests.support import batches
-from tests.support.broker import is_reference_run
-from tests.support.raw_client import RawClient, eventually, fetch_row, fetch_values
-from tests.support.sasl_session import request_frame
+from tests.support.brokers.process import is_reference_run
+from tests.support.clients.raw_client import RawClient, eventually, fetch_row, fetch_values
+from tests.support.formats import batches
+from tests.support.harnesses.sasl_session import request_frame
 
 pytestmark = pytest.mark.skipif(is_reference_run(), reason="Kafka does not read while a request is pending")
 

@@ -14,9 +14,10 @@ from aiokafka.admin import AIOKafkaAdminClient
 from confluent_kafka.admin import AdminClient
 from kafka import KafkaAdminClient
 
-from tests.support import batches, wire
-from tests.support.broker import BrokerProcess
-from tests.support.raw_client import ConnectionClosed, RawClient, eventually, produce_values
+from tests.support.brokers.process import BrokerProcess
+from tests.support.clients import wire
+from tests.support.clients.raw_client import ConnectionClosed, RawClient, eventually, produce_values
+from tests.support.formats import batches
 
 MEBIBYTE = 1 << 20
 # Allocating the declared number of elements would take minutes.

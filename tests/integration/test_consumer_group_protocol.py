@@ -10,13 +10,13 @@ from typing import Any
 import pytest
 from confluent_kafka import Consumer, TopicPartition
 
-from tests.support import batches
-from tests.support.broker import BrokerProcess
-from tests.support.clients.librdkafka import GroupMember
-from tests.support.consumer_groups import RawConsumerMember
-from tests.support.groups import find_coordinator
-from tests.support.raw_client import RawClient, eventually
-from tests.support.transactional_producer import RawProducer
+from tests.support.brokers.process import BrokerProcess
+from tests.support.clients.consumer_groups import RawConsumerMember
+from tests.support.clients.groups import find_coordinator
+from tests.support.clients.raw_client import RawClient, eventually
+from tests.support.clients.stock.librdkafka import GroupMember
+from tests.support.clients.transactional_producer import RawProducer
+from tests.support.formats import batches
 
 PROPERTIES = {
     "offsets.topic.num.partitions": "1",

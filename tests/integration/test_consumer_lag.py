@@ -10,10 +10,10 @@ from confluent_kafka import Consumer
 from kafka import KafkaConsumer, KafkaProducer
 from kafka.structs import TopicPartition
 
-from tests.support.broker import BrokerProcess, is_reference_run
-from tests.support.metrics_scraper import scrape
-from tests.support.offsets import commit
-from tests.support.raw_client import RawClient, eventually
+from tests.support.brokers.process import BrokerProcess, is_reference_run
+from tests.support.clients.metrics_scraper import scrape
+from tests.support.clients.offsets import commit
+from tests.support.clients.raw_client import RawClient, eventually
 
 pytestmark = pytest.mark.skipif(is_reference_run(), reason="requires Odradek's metrics endpoint")
 

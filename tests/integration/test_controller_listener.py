@@ -6,10 +6,10 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.support import tool_host
-from tests.support.broker import BrokerFactory, BrokerProcess, is_reference_run
-from tests.support.ports import free_port
-from tests.support.raw_client import ConnectionClosed, RawClient
+from tests.support.brokers.process import BrokerFactory, BrokerProcess, is_reference_run
+from tests.support.clients import tool_host
+from tests.support.clients.raw_client import ConnectionClosed, RawClient
+from tests.support.runner.ports import free_port
 
 MISMATCHED_ENDPOINT_TYPE = 114
 BROKERS, CONTROLLERS = 1, 2

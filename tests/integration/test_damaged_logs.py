@@ -12,14 +12,16 @@ import pytest
 from odradek.storage.checkpoints.flush_state import read_flushed_offset
 from odradek.storage.env.posix import PosixFileSystem
 from odradek.storage.segment.names import FIRST_FLUSHES_FILE
-from tests.support import batches, cli, log_dirs
-from tests.support.broker import BrokerProcess, KafkaProcess, is_reference_run
-from tests.support.corruption import batch_positions, flip_bits, patch_batch
-from tests.support.disk import checkpointed_offset, fetch_record_values, newest_file, partition_dir, start
-from tests.support.injected_disk import InjectedDisk
-from tests.support.offsets import commit, fetch_committed
-from tests.support.raw_client import RawClient, eventually
-from tests.support.transactional_producer import RawProducer, wait_for_markers
+from tests.support.brokers import log_dirs
+from tests.support.brokers.process import BrokerProcess, KafkaProcess, is_reference_run
+from tests.support.clients import cli
+from tests.support.clients.offsets import commit, fetch_committed
+from tests.support.clients.raw_client import RawClient, eventually
+from tests.support.clients.transactional_producer import RawProducer, wait_for_markers
+from tests.support.faults.corruption import batch_positions, flip_bits, patch_batch
+from tests.support.faults.disk import checkpointed_offset, fetch_record_values, newest_file, partition_dir, start
+from tests.support.faults.injected_disk import InjectedDisk
+from tests.support.formats import batches
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(is_reference_run(), reason="Kafka does not report damage")]
 

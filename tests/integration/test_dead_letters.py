@@ -7,14 +7,21 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.support import batches, cli
-from tests.support.admin import set_configs
-from tests.support.batches import Record
-from tests.support.broker import BrokerProcess
-from tests.support.history.share_client import read_share_offsets
-from tests.support.raw_client import eventually
-from tests.support.share_queue import DEAD_LETTER_TOPIC, REJECT, ShareQueue, read_dead_letters, set_group_configs
-from tests.support.tiered import TIERED_TOPIC, tiered_properties, wait_until_remote_only
+from tests.support.brokers.process import BrokerProcess
+from tests.support.brokers.tiered import TIERED_TOPIC, tiered_properties, wait_until_remote_only
+from tests.support.checkers.history.share_client import read_share_offsets
+from tests.support.clients import cli
+from tests.support.clients.admin import set_configs
+from tests.support.clients.raw_client import eventually
+from tests.support.clients.share_queue import (
+    DEAD_LETTER_TOPIC,
+    REJECT,
+    ShareQueue,
+    read_dead_letters,
+    set_group_configs,
+)
+from tests.support.formats import batches
+from tests.support.formats.batches import Record
 
 
 @pytest.fixture(scope="module")

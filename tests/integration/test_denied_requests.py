@@ -35,12 +35,13 @@ from odradek.broker.server.handlers import build_routes
 from odradek.broker.web.console import FormPath, PagePath, pages
 from odradek.config.keys.security import STANDARD_AUTHORIZER
 from odradek.testing import EmbeddedBroker
-from tests.support import batches, sasl, wire
-from tests.support.acl_matrix import requests
-from tests.support.acl_matrix.requests import MISSING, OTHER, SCRATCH, TOPIC
-from tests.support.http_client import basic
-from tests.support.offsets import commit
-from tests.support.raw_client import RawClient, eventually
+from tests.support.checkers.acl_matrix import requests
+from tests.support.checkers.acl_matrix.requests import MISSING, OTHER, SCRATCH, TOPIC
+from tests.support.clients import sasl, wire
+from tests.support.clients.http_client import basic
+from tests.support.clients.offsets import commit
+from tests.support.clients.raw_client import RawClient, eventually
+from tests.support.formats import batches
 
 pytestmark = pytest.mark.slow
 

@@ -14,11 +14,11 @@ from odradek.storage.env.posix import PosixFileSystem
 from odradek.storage.log.partition_log import PartitionLog
 from odradek.storage.types import TopicPartition
 from tests.integration.conftest import address
-from tests.support import batches
-from tests.support.admin import BROKER, DELETE, SET, TOPIC, describe_configs, incremental_alter_configs
-from tests.support.broker import BrokerProcess
-from tests.support.disk import partition_dir
-from tests.support.raw_client import ConnectionClosed, RawClient, eventually
+from tests.support.brokers.process import BrokerProcess
+from tests.support.clients.admin import BROKER, DELETE, SET, TOPIC, describe_configs, incremental_alter_configs
+from tests.support.clients.raw_client import ConnectionClosed, RawClient, eventually
+from tests.support.faults.disk import partition_dir
+from tests.support.formats import batches
 from tests.support.sim.rng import SeededRng
 
 MESSAGE_TOO_LARGE = 10

@@ -17,8 +17,14 @@ from confluent_kafka.admin import AdminClient, NewPartitions, NewTopic
 from kafka import KafkaProducer
 
 from odradek.testing import BrokerFailed, EmbeddedBroker, EmbeddedCluster, EmbeddedKafka, GroupMember, Record, Topic
-from tests.support.raw_client import RawClient, eventually
-from tests.support.streams_groups import IMMEDIATE_ASSIGNMENT, RawStreamsMember, internal_topic, subtopology, topology
+from tests.support.clients.raw_client import RawClient, eventually
+from tests.support.clients.streams_groups import (
+    IMMEDIATE_ASSIGNMENT,
+    RawStreamsMember,
+    internal_topic,
+    subtopology,
+    topology,
+)
 
 TIMEOUT_S = 60
 HOUR_MS = 3_600_000

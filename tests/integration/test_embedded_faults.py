@@ -19,8 +19,8 @@ from odradek.protocol.errors import ErrorCode
 from odradek.protocol.messages import REQUESTS
 from odradek.testing import BrokerFailed, EmbeddedBroker, Record
 from odradek.testing._error_responses import PARTITION_APIS, TOPIC_APIS, supports_errors, supports_groups
-from tests.support import batches
-from tests.support.raw_client import RawClient, fetch_row, fetch_values, produce_values
+from tests.support.clients.raw_client import RawClient, fetch_row, fetch_values, produce_values
+from tests.support.formats import batches
 
 TIMEOUT_S = 30
 TOPIC_FIELDS = ("topics", "topic_data", "v3_and_below_topics")

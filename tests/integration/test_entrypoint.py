@@ -16,11 +16,11 @@ from pathlib import Path
 
 import pytest
 
-from tests.support import batches
-from tests.support.broker import BrokerStartupError, is_reference_run
-from tests.support.entry_point import HEALTHCHECK, SCRIPT, WITHOUT_PRIVILEGES, EntryPointBroker, env_var_name
-from tests.support.ports import free_port
-from tests.support.raw_client import RawClient
+from tests.support.brokers.entry_point import HEALTHCHECK, SCRIPT, WITHOUT_PRIVILEGES, EntryPointBroker, env_var_name
+from tests.support.brokers.process import BrokerStartupError, is_reference_run
+from tests.support.clients.raw_client import RawClient
+from tests.support.formats import batches
+from tests.support.runner.ports import free_port
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(is_reference_run(), reason="tests Odradek's container entrypoint")]
 

@@ -8,12 +8,12 @@ from typing import Any
 
 import pytest
 
-from tests.support import batches
-from tests.support.broker import is_reference_run
-from tests.support.groups import find_coordinator
-from tests.support.raw_client import RawClient, produce_values
-from tests.support.transactional_producer import find_transaction_coordinator
-from tests.support.wire import Struct
+from tests.support.brokers.process import is_reference_run
+from tests.support.clients.groups import find_coordinator
+from tests.support.clients.raw_client import RawClient, produce_values
+from tests.support.clients.transactional_producer import find_transaction_coordinator
+from tests.support.clients.wire import Struct
+from tests.support.formats import batches
 
 pytestmark = pytest.mark.skipif(is_reference_run(), reason="Kafka omits some error messages")
 

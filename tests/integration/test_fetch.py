@@ -6,9 +6,9 @@ import time
 
 import pytest
 
-from tests.support import batches
-from tests.support.batches import Record
-from tests.support.raw_client import RawClient, fetch_row, fetch_values, produce_values
+from tests.support.clients.raw_client import RawClient, fetch_row, fetch_values, produce_values
+from tests.support.formats import batches
+from tests.support.formats.batches import Record
 
 
 def _fetch(client: RawClient, rows: dict[str, list[dict]], version: int = 11, **options):

@@ -6,9 +6,9 @@ import time
 import pytest
 
 from tests.integration.conftest import address
-from tests.support import batches
-from tests.support.broker import BrokerProcess
-from tests.support.raw_client import RawClient, fetch_row, fetch_values, produce_values
+from tests.support.brokers.process import BrokerProcess
+from tests.support.clients.raw_client import RawClient, fetch_row, fetch_values, produce_values
+from tests.support.formats import batches
 
 PROPERTIES = {"message.max.bytes": "2000000"}
 

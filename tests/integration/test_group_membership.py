@@ -7,9 +7,9 @@ from collections.abc import Callable
 import pytest
 
 from tests.integration.conftest import address
-from tests.support.broker import BrokerProcess
-from tests.support.groups import RawClassicMember, describe, find_coordinator, list_group_states, subscription
-from tests.support.raw_client import RawClient, eventually
+from tests.support.brokers.process import BrokerProcess
+from tests.support.clients.groups import RawClassicMember, describe, find_coordinator, list_group_states, subscription
+from tests.support.clients.raw_client import RawClient, eventually
 
 JOIN_VERSIONS = range(10)
 

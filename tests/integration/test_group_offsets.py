@@ -5,11 +5,11 @@ from collections.abc import Callable
 import pytest
 
 from tests.integration.conftest import address
-from tests.support import batches
-from tests.support.broker import BrokerProcess
-from tests.support.groups import RawClassicMember, describe, find_coordinator, list_group_states
-from tests.support.offsets import commit, fetch_committed
-from tests.support.raw_client import RawClient, eventually
+from tests.support.brokers.process import BrokerProcess
+from tests.support.clients.groups import RawClassicMember, describe, find_coordinator, list_group_states
+from tests.support.clients.offsets import commit, fetch_committed
+from tests.support.clients.raw_client import RawClient, eventually
+from tests.support.formats import batches
 
 PROPERTIES = {"offsets.topic.num.partitions": "5"}
 NO_COMMIT = (-1, -1, "")

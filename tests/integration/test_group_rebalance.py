@@ -9,16 +9,16 @@ from collections.abc import Iterator
 import pytest
 
 from tests.integration.conftest import address
-from tests.support import batches
-from tests.support.broker import BrokerProcess
-from tests.support.groups import describe, find_coordinator
-from tests.support.line_process import LineProcess
-from tests.support.raw_client import RawClient, eventually
-from tests.support.sweeps import sized
+from tests.support.brokers.process import BrokerProcess
+from tests.support.clients.groups import describe, find_coordinator
+from tests.support.clients.raw_client import RawClient, eventually
+from tests.support.formats import batches
+from tests.support.runner.line_process import LineProcess
+from tests.support.runner.sweeps import sized
 
 PROPERTIES = {"offsets.topic.num.partitions": "1"}
 PARTITIONS = 12
-CONSUMER_MODULE = "tests.support.consumer_process"
+CONSUMER_MODULE = "tests.support.clients.consumer_process"
 
 
 class ConsumerProcess(LineProcess):

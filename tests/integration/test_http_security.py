@@ -24,14 +24,14 @@ from odradek.broker.security.acl import (
 )
 from odradek.testing.certificates import CertificateAuthority, Identity
 from tests.integration.metrics.test_dashboards import NAME
-from tests.support import grafana
-from tests.support.broker import BrokerProcess, is_reference_run
-from tests.support.http_client import HttpResult, basic, http_get
-from tests.support.ports import free_port
-from tests.support.raw_client import RawClient, eventually
-from tests.support.sasl import plain_jaas_config
-from tests.support.tls_records import RecordEncoder
-from tests.support.tokens import TokenIssuer
+from tests.support.brokers.process import BrokerProcess, is_reference_run
+from tests.support.clients.http_client import HttpResult, basic, http_get
+from tests.support.clients.raw_client import RawClient, eventually
+from tests.support.clients.sasl import plain_jaas_config
+from tests.support.faults.tls_records import RecordEncoder
+from tests.support.runner.ports import free_port
+from tests.support.services import grafana
+from tests.support.services.tokens import TokenIssuer
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(is_reference_run(), reason="Apache Kafka has no HTTP server")]
 

@@ -6,10 +6,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.support import batches
-from tests.support.broker import BrokerFactory, is_reference_run
-from tests.support.hanging_file import RESPONDS_MARKER, environment_hanging_on
-from tests.support.raw_client import eventually
+from tests.support.brokers.process import BrokerFactory, is_reference_run
+from tests.support.clients.raw_client import eventually
+from tests.support.faults.hanging_file import RESPONDS_MARKER, environment_hanging_on
+from tests.support.formats import batches
 
 pytestmark = pytest.mark.skipif(is_reference_run(), reason="tests Odradek-specific process behaviour")
 

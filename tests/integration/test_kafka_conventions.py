@@ -16,12 +16,13 @@ from odradek.config.loader import load_config
 from odradek.storage.checkpoints.metadata_files import MetaProperties, read_meta_properties, write_meta_properties
 from odradek.storage.env.posix import PosixFileSystem
 from tests.integration.conftest import address
-from tests.support import batches, groups
-from tests.support.batches import Record
-from tests.support.broker import BrokerProcess, is_reference_run
-from tests.support.consumer_groups import RawConsumerMember
-from tests.support.metrics_scraper import scrape
-from tests.support.raw_client import RawClient, eventually
+from tests.support.brokers.process import BrokerProcess, is_reference_run
+from tests.support.clients import groups
+from tests.support.clients.consumer_groups import RawConsumerMember
+from tests.support.clients.metrics_scraper import scrape
+from tests.support.clients.raw_client import RawClient, eventually
+from tests.support.formats import batches
+from tests.support.formats.batches import Record
 
 pytestmark = pytest.mark.skipif(is_reference_run(), reason="uses Odradek's configs, log and tools")
 

@@ -9,10 +9,10 @@ import pytest
 from odradek.broker.api.dispatcher import MAX_INLINE_ELEMENTS
 from odradek.protocol.api_keys import ApiKey
 from odradek.protocol.messages import REQUESTS
-from tests.support import batches
-from tests.support.broker import BrokerFactory, BrokerProcess, is_reference_run
-from tests.support.large_requests import array_paths, build_request, counts_along, exchange, to_frame
-from tests.support.raw_client import RawClient, eventually
+from tests.support.brokers.process import BrokerFactory, BrokerProcess, is_reference_run
+from tests.support.clients.raw_client import RawClient, eventually
+from tests.support.faults.large_requests import array_paths, build_request, counts_along, exchange, to_frame
+from tests.support.formats import batches
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(is_reference_run(), reason="Kafka has no such limits")]
 

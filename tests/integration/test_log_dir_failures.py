@@ -9,12 +9,12 @@ from pathlib import Path
 
 import pytest
 
-from tests.support import batches
-from tests.support.broker import BrokerProcess, is_reference_run
-from tests.support.groups import find_coordinator
-from tests.support.log_dirs import remove_while_in_use
-from tests.support.raw_client import ConnectionClosed, RawClient, eventually, fetch_row, fetch_values
-from tests.support.transactional_producer import RawProducer
+from tests.support.brokers.log_dirs import remove_while_in_use
+from tests.support.brokers.process import BrokerProcess, is_reference_run
+from tests.support.clients.groups import find_coordinator
+from tests.support.clients.raw_client import ConnectionClosed, RawClient, eventually, fetch_row, fetch_values
+from tests.support.clients.transactional_producer import RawProducer
+from tests.support.formats import batches
 
 pytestmark = [
     pytest.mark.slow,

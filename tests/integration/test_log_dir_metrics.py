@@ -8,10 +8,7 @@ from pathlib import Path
 import pytest
 
 from tests.integration.conftest import address
-from tests.support import batches
-from tests.support.batches import Record
-from tests.support.broker import BrokerFactory, BrokerProcess, is_reference_run
-from tests.support.log_dirs import (
+from tests.support.brokers.log_dirs import (
     create_in,
     describe,
     future_log_in,
@@ -22,8 +19,11 @@ from tests.support.log_dirs import (
     set_move_throttle,
     wait_until_only_in,
 )
-from tests.support.metrics_scraper import Labels, scrape
-from tests.support.raw_client import RawClient, eventually
+from tests.support.brokers.process import BrokerFactory, BrokerProcess, is_reference_run
+from tests.support.clients.metrics_scraper import Labels, scrape
+from tests.support.clients.raw_client import RawClient, eventually
+from tests.support.formats import batches
+from tests.support.formats.batches import Record
 
 pytestmark = pytest.mark.skipif(is_reference_run(), reason="requires Odradek's metrics endpoint")
 

@@ -7,12 +7,7 @@ from pathlib import Path
 import pytest
 
 from tests.integration.conftest import REFERENCE_PROPERTIES, address, check_health
-from tests.support import batches
-from tests.support.admin import delete_records, set_configs
-from tests.support.batches import Record
-from tests.support.broker import BrokerFactory, BrokerProcess, is_reference_run
-from tests.support.disk import newest_file
-from tests.support.log_dirs import (
+from tests.support.brokers.log_dirs import (
     INVALID_TOPIC_EXCEPTION,
     LOG_DIR_NOT_FOUND,
     UNKNOWN_TOPIC_OR_PARTITION,
@@ -33,8 +28,13 @@ from tests.support.log_dirs import (
     wait_for_leaders,
     wait_until_only_in,
 )
-from tests.support.raw_client import RawClient, eventually
-from tests.support.traffic import traffic
+from tests.support.brokers.process import BrokerFactory, BrokerProcess, is_reference_run
+from tests.support.clients.admin import delete_records, set_configs
+from tests.support.clients.raw_client import RawClient, eventually
+from tests.support.clients.traffic import traffic
+from tests.support.faults.disk import newest_file
+from tests.support.formats import batches
+from tests.support.formats.batches import Record
 
 pytestmark = pytest.mark.slow
 

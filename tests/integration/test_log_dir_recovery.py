@@ -10,10 +10,10 @@ import pytest
 from confluent_kafka import Producer
 
 from tests.integration.conftest import address, check_health
-from tests.support import batches
-from tests.support.broker import BrokerProcess
-from tests.support.disk import START, fetch_record_values, newest_file, partition_dir, start
-from tests.support.raw_client import RawClient, eventually
+from tests.support.brokers.process import BrokerProcess
+from tests.support.clients.raw_client import RawClient, eventually
+from tests.support.faults.disk import START, fetch_record_values, newest_file, partition_dir, start
+from tests.support.formats import batches
 
 ROOT_CHECKPOINTS = [
     "recovery-point-offset-checkpoint",

@@ -7,10 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from tests.support import admin, batches
-from tests.support.broker import BrokerProcess, broker_class
-from tests.support.raw_client import RawClient, eventually
-from tests.support.wire import Struct
+from tests.support.brokers.process import BrokerProcess, broker_class
+from tests.support.clients import admin
+from tests.support.clients.raw_client import RawClient, eventually
+from tests.support.clients.wire import Struct
+from tests.support.formats import batches
 
 CORDONED = "cordoned.log.dirs"
 RATE = "replica.alter.log.dirs.io.max.bytes.per.second"

@@ -9,11 +9,11 @@ from pathlib import Path
 import pytest
 
 from tests.integration.conftest import address
-from tests.support import batches
-from tests.support.broker import BrokerProcess, is_reference_run
-from tests.support.disk import START, IdempotentProducer, fetch_record_values, newest_file, partition_dir, start
-from tests.support.offsets import commit, fetch_committed
-from tests.support.raw_client import RawClient
+from tests.support.brokers.process import BrokerProcess, is_reference_run
+from tests.support.clients.offsets import commit, fetch_committed
+from tests.support.clients.raw_client import RawClient
+from tests.support.faults.disk import START, IdempotentProducer, fetch_record_values, newest_file, partition_dir, start
+from tests.support.formats import batches
 
 PROPERTIES = {"offsets.topic.num.partitions": "3"}
 

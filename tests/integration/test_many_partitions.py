@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.support import batches
-from tests.support.broker import BrokerProcess, is_reference_run
-from tests.support.raw_client import RawClient, fetch_row, fetch_values, produce_values
+from tests.support.brokers.process import BrokerProcess, is_reference_run
+from tests.support.clients.raw_client import RawClient, fetch_row, fetch_values, produce_values
+from tests.support.formats import batches
 
 pytestmark = pytest.mark.skipif(is_reference_run(), reason="tests Odradek-specific process behaviour")
 

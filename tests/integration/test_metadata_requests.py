@@ -7,13 +7,13 @@ from collections.abc import Callable
 import pytest
 
 from tests.integration.conftest import address
-from tests.support import batches
-from tests.support.broker import BrokerProcess
-from tests.support.clients import PYTHON_CLIENTS
-from tests.support.clients.base import ProducerRecord
-from tests.support.clients.librdkafka import LibrdkafkaConsumer, LibrdkafkaProducer
-from tests.support.ports import free_port
-from tests.support.raw_client import RawClient, eventually, fetch_row, fetch_values
+from tests.support.brokers.process import BrokerProcess
+from tests.support.clients.raw_client import RawClient, eventually, fetch_row, fetch_values
+from tests.support.clients.stock import PYTHON_CLIENTS
+from tests.support.clients.stock.base import ProducerRecord
+from tests.support.clients.stock.librdkafka import LibrdkafkaConsumer, LibrdkafkaProducer
+from tests.support.formats import batches
+from tests.support.runner.ports import free_port
 
 PROPERTIES = {"num.partitions": "3"}
 

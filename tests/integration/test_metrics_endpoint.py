@@ -14,12 +14,12 @@ from prometheus_client.openmetrics.parser import text_string_to_metric_families 
 from prometheus_client.parser import text_string_to_metric_families as parse_plain
 
 from tests.integration.conftest import address
-from tests.support import batches
-from tests.support.batches import Record
-from tests.support.broker import BrokerProcess, is_reference_run
-from tests.support.prometheus_server import promtool
-from tests.support.quotas import set_quota
-from tests.support.raw_client import RawClient, eventually
+from tests.support.brokers.process import BrokerProcess, is_reference_run
+from tests.support.clients.quotas import set_quota
+from tests.support.clients.raw_client import RawClient, eventually
+from tests.support.formats import batches
+from tests.support.formats.batches import Record
+from tests.support.services.prometheus_server import promtool
 
 pytestmark = pytest.mark.skipif(is_reference_run(), reason="requires Odradek's metrics endpoint")
 

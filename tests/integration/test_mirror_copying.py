@@ -6,13 +6,13 @@ from collections.abc import Callable, Iterator
 import pytest
 
 from odradek.protocol.messages.alter_mirror import MirrorOperation
-from tests.support import batches
-from tests.support.admin import delete_records
-from tests.support.broker import BrokerProcess, is_reference_run
-from tests.support.clocks import now_ms
-from tests.support.mirrors import MirrorAdmin
-from tests.support.raw_client import RawClient, eventually
-from tests.support.transactional_producer import RawProducer, committed_records, stable_offset, wait_for_markers
+from tests.support.brokers.mirrors import MirrorAdmin
+from tests.support.brokers.process import BrokerProcess, is_reference_run
+from tests.support.clients.admin import delete_records
+from tests.support.clients.raw_client import RawClient, eventually
+from tests.support.clients.transactional_producer import RawProducer, committed_records, stable_offset, wait_for_markers
+from tests.support.formats import batches
+from tests.support.harnesses.clocks import now_ms
 
 pytestmark = pytest.mark.skipif(is_reference_run(), reason="Apache Kafka has no mirrors")
 

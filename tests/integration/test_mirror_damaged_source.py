@@ -8,13 +8,13 @@ from pathlib import Path
 import pytest
 
 from odradek.protocol.messages.alter_mirror import MirrorOperation
-from tests.support import batches
-from tests.support.broker import BrokerProcess, is_reference_run
-from tests.support.fake_source import FakeSource, FakeTopic
-from tests.support.mirrors import MirrorAdmin
-from tests.support.offsets import commit
-from tests.support.raw_client import eventually
-from tests.support.transactional_producer import fetch_offset
+from tests.support.brokers.fake_source import FakeSource, FakeTopic
+from tests.support.brokers.mirrors import MirrorAdmin
+from tests.support.brokers.process import BrokerProcess, is_reference_run
+from tests.support.clients.offsets import commit
+from tests.support.clients.raw_client import eventually
+from tests.support.clients.transactional_producer import fetch_offset
+from tests.support.formats import batches
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(is_reference_run(), reason="Apache Kafka has no mirrors")]
 

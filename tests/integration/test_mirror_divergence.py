@@ -12,12 +12,12 @@ import pytest
 from odradek.protocol.api_keys import ApiKey
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.messages.alter_mirror import MirrorOperation
-from tests.support.broker import BrokerProcess, is_reference_run
-from tests.support.fake_source import FakeSource, FakeTopic
-from tests.support.mirrors import MirrorAdmin
-from tests.support.raw_client import RawClient, eventually
-from tests.support.scripted_broker import NO_RESPONSE, RawResponse
-from tests.support.transactional_producer import stable_offset
+from tests.support.brokers.fake_source import FakeSource, FakeTopic
+from tests.support.brokers.mirrors import MirrorAdmin
+from tests.support.brokers.process import BrokerProcess, is_reference_run
+from tests.support.brokers.scripted_broker import NO_RESPONSE, RawResponse
+from tests.support.clients.raw_client import RawClient, eventually
+from tests.support.clients.transactional_producer import stable_offset
 
 pytestmark = pytest.mark.skipif(is_reference_run(), reason="Apache Kafka has no mirrors")
 

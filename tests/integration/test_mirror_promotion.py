@@ -16,9 +16,9 @@ from confluent_kafka.admin import (
 from odradek.broker.client.mirrors import AlterMirrorError
 from odradek.protocol.messages.alter_mirror import MirrorOperation
 from odradek.testing import BrokerFailed, EmbeddedBroker, Record
-from tests.support.clocks import now_ms
-from tests.support.mirrors import MirrorAdmin
-from tests.support.raw_client import eventually
+from tests.support.brokers.mirrors import MirrorAdmin
+from tests.support.clients.raw_client import eventually
+from tests.support.harnesses.clocks import now_ms
 
 pytestmark = pytest.mark.slow
 

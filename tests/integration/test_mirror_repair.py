@@ -3,17 +3,18 @@
 import pytest
 
 from odradek.protocol.messages.alter_mirror import MirrorOperation
-from tests.support import batches, cli
-from tests.support.broker import BrokerFactory, is_reference_run
-from tests.support.clocks import now_ms
-from tests.support.cluster import ClusterFactory
-from tests.support.damage import METADATA, repair
-from tests.support.fake_source import FakeSource, FakeTopic
-from tests.support.mirror_batches import TRANSACTIONAL
-from tests.support.mirrors import MirrorAdmin
-from tests.support.raw_client import eventually
-from tests.support.sweeps import sized
-from tests.support.transactional_producer import RawProducer, committed_records
+from tests.support.brokers.cluster import ClusterFactory
+from tests.support.brokers.fake_source import FakeSource, FakeTopic
+from tests.support.brokers.mirrors import MirrorAdmin
+from tests.support.brokers.process import BrokerFactory, is_reference_run
+from tests.support.clients import cli
+from tests.support.clients.raw_client import eventually
+from tests.support.clients.transactional_producer import RawProducer, committed_records
+from tests.support.faults.damage import METADATA, repair
+from tests.support.formats import batches
+from tests.support.formats.mirror_batches import TRANSACTIONAL
+from tests.support.harnesses.clocks import now_ms
+from tests.support.runner.sweeps import sized
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(is_reference_run(), reason="Apache Kafka has no mirrors")]
 

@@ -5,13 +5,14 @@ import pytest
 from odradek.broker.metadata.image import MIRROR_RESOURCE
 from odradek.config.keys.security import STANDARD_AUTHORIZER
 from odradek.testing.security import write_properties
-from tests.support import batches, cli
-from tests.support.broker import BrokerProcess, is_reference_run
-from tests.support.consumer_groups import RawConsumerMember
-from tests.support.offsets import commit, fetch_committed
-from tests.support.raw_client import eventually
-from tests.support.secure_broker import MUTUAL_TLS, PASSWORDS, SecureBroker
-from tests.support.streams_groups import RawStreamsMember, subtopology, topology
+from tests.support.brokers.process import BrokerProcess, is_reference_run
+from tests.support.brokers.secure_broker import MUTUAL_TLS, PASSWORDS, SecureBroker
+from tests.support.clients import cli
+from tests.support.clients.consumer_groups import RawConsumerMember
+from tests.support.clients.offsets import commit, fetch_committed
+from tests.support.clients.raw_client import eventually
+from tests.support.clients.streams_groups import RawStreamsMember, subtopology, topology
+from tests.support.formats import batches
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(is_reference_run(), reason="Kafka has no mirrors")]
 

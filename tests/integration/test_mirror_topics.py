@@ -9,15 +9,17 @@ import pytest
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.messages.alter_mirror import MirrorOperation
 from tests.integration.cluster.test_migration import migrate
-from tests.support import admin, batches, cli, log_dirs
-from tests.support.broker import BrokerProcess
-from tests.support.clocks import now_ms
-from tests.support.mirror_batches import TRANSACTIONAL, data_batch, marker_batch, producer_batch
-from tests.support.mirrors import MirrorAdmin
-from tests.support.raw_client import RawClient, eventually
-from tests.support.share_queue import ACCEPT, ShareSessionClient, join_share_group, set_group_configs
-from tests.support.tiered import tiered_properties, wait_until_remote_only
-from tests.support.transactional_producer import RawProducer, stable_offset, write_marker
+from tests.support.brokers import log_dirs
+from tests.support.brokers.mirrors import MirrorAdmin
+from tests.support.brokers.process import BrokerProcess
+from tests.support.brokers.tiered import tiered_properties, wait_until_remote_only
+from tests.support.clients import admin, cli
+from tests.support.clients.raw_client import RawClient, eventually
+from tests.support.clients.share_queue import ACCEPT, ShareSessionClient, join_share_group, set_group_configs
+from tests.support.clients.transactional_producer import RawProducer, stable_offset, write_marker
+from tests.support.formats import batches
+from tests.support.formats.mirror_batches import TRANSACTIONAL, data_batch, marker_batch, producer_batch
+from tests.support.harnesses.clocks import now_ms
 
 SETTINGS = {"log.retention.ms": "-1", "transaction.state.log.num.partitions": "1", "offsets.topic.num.partitions": "1"}
 FIRST, LAST = 2**33, 2**40

@@ -10,10 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.integration.conftest import REFERENCE_PROPERTIES, address, check_health
-from tests.support import batches
-from tests.support.batches import Record
-from tests.support.broker import BrokerFactory, BrokerProcess, is_reference_run
-from tests.support.log_dirs import (
+from tests.support.brokers.log_dirs import (
     KAFKA_STORAGE_ERROR,
     REPLICA_NOT_AVAILABLE,
     ReplicaInfo,
@@ -28,8 +25,11 @@ from tests.support.log_dirs import (
     snapshot_tree,
     wait_for_leaders,
 )
-from tests.support.prerequisites import skip_or_fail
-from tests.support.raw_client import RawClient, eventually
+from tests.support.brokers.process import BrokerFactory, BrokerProcess, is_reference_run
+from tests.support.clients.raw_client import RawClient, eventually
+from tests.support.formats import batches
+from tests.support.formats.batches import Record
+from tests.support.runner.prerequisites import skip_or_fail
 
 PROPERTIES = {
     "log.flush.offset.checkpoint.interval.ms": "500",

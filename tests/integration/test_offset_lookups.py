@@ -3,12 +3,12 @@
 import pytest
 
 from tests.integration.conftest import address
-from tests.support import batches
-from tests.support.batches import Record
-from tests.support.broker import BrokerProcess
-from tests.support.clients import PYTHON_CLIENTS
-from tests.support.raw_client import RawClient
-from tests.support.transactional_producer import RawProducer, wait_for_markers
+from tests.support.brokers.process import BrokerProcess
+from tests.support.clients.raw_client import RawClient
+from tests.support.clients.stock import PYTHON_CLIENTS
+from tests.support.clients.transactional_producer import RawProducer, wait_for_markers
+from tests.support.formats import batches
+from tests.support.formats.batches import Record
 
 NONE = (-1, -1)
 TIMESTAMP_BY_OFFSET = {0: 2000, 1: 4000, 2: 6000, 3: 8000, 4: 1000, 5: 9500, 6: 10000, 7: 30000, 8: 20000}

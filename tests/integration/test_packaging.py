@@ -12,8 +12,8 @@ from pathlib import Path
 import pytest
 from scripts.build_dist import PACKAGES, build, build_wheel, check_wheel, copy_sources
 
-from tests.support.broker import ROOT
-from tests.support.sweeps import sized
+from tests.support.brokers.process import ROOT
+from tests.support.runner.sweeps import sized
 
 
 @pytest.fixture

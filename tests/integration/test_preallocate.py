@@ -6,13 +6,13 @@ from pathlib import Path
 import pytest
 
 from tests.integration.conftest import address
-from tests.support import batches
-from tests.support.admin import set_configs
-from tests.support.broker import BrokerProcess, is_reference_run
-from tests.support.clients import librdkafka
-from tests.support.clients.base import ProducerRecord
-from tests.support.disk import newest_file, partition_dir, start
-from tests.support.raw_client import RawClient
+from tests.support.brokers.process import BrokerProcess, is_reference_run
+from tests.support.clients.admin import set_configs
+from tests.support.clients.raw_client import RawClient
+from tests.support.clients.stock import librdkafka
+from tests.support.clients.stock.base import ProducerRecord
+from tests.support.faults.disk import newest_file, partition_dir, start
+from tests.support.formats import batches
 
 SEGMENT_BYTES = 1 << 20
 TOPIC = "preallocated"

@@ -10,9 +10,9 @@ from pathlib import Path
 import pytest
 
 from odradek.broker.server.main import DUPLICATE_SIGNAL_WINDOW_S
-from tests.support import batches
-from tests.support.broker import ROOT, BrokerFactory, BrokerProcess, is_reference_run
-from tests.support.raw_client import ConnectionClosed, RawClient, eventually, fetch_row, fetch_values
+from tests.support.brokers.process import ROOT, BrokerFactory, BrokerProcess, is_reference_run
+from tests.support.clients.raw_client import ConnectionClosed, RawClient, eventually, fetch_row, fetch_values
+from tests.support.formats import batches
 
 pytestmark = pytest.mark.skipif(is_reference_run(), reason="tests Odradek-specific process behaviour")
 

@@ -5,10 +5,11 @@ import time
 import pytest
 
 from tests.integration.conftest import address
-from tests.support import batches, tool_host
-from tests.support.batches import Record
-from tests.support.broker import BrokerProcess
-from tests.support.raw_client import RawClient, eventually, produce_values
+from tests.support.brokers.process import BrokerProcess
+from tests.support.clients import tool_host
+from tests.support.clients.raw_client import RawClient, eventually, produce_values
+from tests.support.formats import batches
+from tests.support.formats.batches import Record
 
 NOW = int(time.time() * 1000)
 HOUR_MS = 3_600_000

@@ -5,11 +5,11 @@ from collections.abc import Callable
 
 import pytest
 
-from tests.support import batches
-from tests.support.admin import BROKER, DELETE, SET, incremental_alter_configs
-from tests.support.batches import Record
-from tests.support.raw_client import RawClient, eventually
-from tests.support.wire import Struct
+from tests.support.clients.admin import BROKER, DELETE, SET, incremental_alter_configs
+from tests.support.clients.raw_client import RawClient, eventually
+from tests.support.clients.wire import Struct
+from tests.support.formats import batches
+from tests.support.formats.batches import Record
 
 HOUR_MS = 3_600_000
 MESSAGE_TOO_LARGE, INVALID_TIMESTAMP, INVALID_RECORD = 10, 32, 87

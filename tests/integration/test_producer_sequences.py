@@ -8,11 +8,11 @@ from collections.abc import Callable, Iterator
 import pytest
 
 from tests.integration.conftest import address
-from tests.support import batches
-from tests.support.admin import delete_records
-from tests.support.broker import BrokerProcess
-from tests.support.raw_client import RawClient
-from tests.support.wire import Struct
+from tests.support.brokers.process import BrokerProcess
+from tests.support.clients.admin import delete_records
+from tests.support.clients.raw_client import RawClient
+from tests.support.clients.wire import Struct
+from tests.support.formats import batches
 
 OUT_OF_ORDER = 45
 RECORDS_PER_BATCH = 5

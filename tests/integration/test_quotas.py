@@ -6,13 +6,20 @@ import time
 
 import pytest
 
-from tests.support import batches
-from tests.support.admin import BROKER, DELETE, SET, incremental_alter_configs
-from tests.support.batches import Record
-from tests.support.broker import BrokerFactory, BrokerProcess, is_reference_run
-from tests.support.metrics_scraper import scrape
-from tests.support.quotas import set_quota
-from tests.support.raw_client import ConnectionClosed, RawClient, eventually, fetch_row, fetch_values, produce_values
+from tests.support.brokers.process import BrokerFactory, BrokerProcess, is_reference_run
+from tests.support.clients.admin import BROKER, DELETE, SET, incremental_alter_configs
+from tests.support.clients.metrics_scraper import scrape
+from tests.support.clients.quotas import set_quota
+from tests.support.clients.raw_client import (
+    ConnectionClosed,
+    RawClient,
+    eventually,
+    fetch_row,
+    fetch_values,
+    produce_values,
+)
+from tests.support.formats import batches
+from tests.support.formats.batches import Record
 
 pytestmark = pytest.mark.slow
 

@@ -7,11 +7,11 @@ from collections.abc import Iterable
 
 import pytest
 
-from tests.support import batches
-from tests.support.batches import Record
-from tests.support.broker import BrokerProcess
-from tests.support.clients import PYTHON_CLIENTS
-from tests.support.raw_client import RawClient, produce_values
+from tests.support.brokers.process import BrokerProcess
+from tests.support.clients.raw_client import RawClient, produce_values
+from tests.support.clients.stock import PYTHON_CLIENTS
+from tests.support.formats import batches
+from tests.support.formats.batches import Record
 
 NOW = int(time.time() * 1000)
 THREE_RECORDS = [Record(b"one", timestamp=NOW), Record(b"two", timestamp=NOW + 1), Record(b"three", timestamp=NOW + 2)]

@@ -16,8 +16,8 @@ from odradek.protocol.api_keys import ApiKey
 from odradek.protocol.messages import REQUESTS
 from odradek.testing import EmbeddedBroker
 from tests.bench import soak
-from tests.support.large_requests import array_paths, build_request, counts_along, exchange, to_frame
-from tests.support.raw_client import RawClient, eventually
+from tests.support.clients.raw_client import RawClient, eventually
+from tests.support.faults.large_requests import array_paths, build_request, counts_along, exchange, to_frame
 
 pytestmark = pytest.mark.slow
 

@@ -9,13 +9,13 @@ import pytest
 
 from odradek.broker.tools.cli import groups as groups_command
 from odradek.protocol.errors import ErrorCode
-from tests.support import batches
-from tests.support.admin import BROKER, alter_configs
-from tests.support.broker import is_reference_run
-from tests.support.groups import RawClassicMember, find_coordinator
-from tests.support.raw_client import RawClient, eventually, produce_values
-from tests.support.share_queue import join_share_group
-from tests.support.transactional_producer import RawProducer, fetch_offset, init_producer_id, write_marker
+from tests.support.brokers.process import is_reference_run
+from tests.support.clients.admin import BROKER, alter_configs
+from tests.support.clients.groups import RawClassicMember, find_coordinator
+from tests.support.clients.raw_client import RawClient, eventually, produce_values
+from tests.support.clients.share_queue import join_share_group
+from tests.support.clients.transactional_producer import RawProducer, fetch_offset, init_producer_id, write_marker
+from tests.support.formats import batches
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(is_reference_run(), reason="Kafka has no such limits")]
 

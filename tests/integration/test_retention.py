@@ -7,13 +7,13 @@ import pytest
 from confluent_kafka import Consumer
 
 from tests.integration.conftest import address
-from tests.support import batches
-from tests.support.admin import delete_records, set_configs
-from tests.support.batches import Record
-from tests.support.broker import BrokerProcess
-from tests.support.disk import START, partition_dir
-from tests.support.offsets import commit
-from tests.support.raw_client import RawClient, eventually
+from tests.support.brokers.process import BrokerProcess
+from tests.support.clients.admin import delete_records, set_configs
+from tests.support.clients.offsets import commit
+from tests.support.clients.raw_client import RawClient, eventually
+from tests.support.faults.disk import START, partition_dir
+from tests.support.formats import batches
+from tests.support.formats.batches import Record
 
 PROPERTIES = {
     "log.initial.task.delay.ms": "100",

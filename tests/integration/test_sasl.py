@@ -12,13 +12,13 @@ import pytest
 from odradek.broker.security.jaas import PLAIN_LOGIN_MODULE
 from odradek.broker.tools.cli import main
 from odradek.config.keys.security import STANDARD_AUTHORIZER
-from tests.support import batches
-from tests.support.broker import BrokerFactory, BrokerProcess, BrokerStartupError
-from tests.support.ports import free_port
-from tests.support.quotas import set_quota
-from tests.support.raw_client import ConnectionClosed, RawClient, connections, eventually, produce_values
-from tests.support.sasl import LoginFailed, connect, login, plain_token, sasl_properties
-from tests.support.tokens import TokenIssuer
+from tests.support.brokers.process import BrokerFactory, BrokerProcess, BrokerStartupError
+from tests.support.clients.quotas import set_quota
+from tests.support.clients.raw_client import ConnectionClosed, RawClient, connections, eventually, produce_values
+from tests.support.clients.sasl import LoginFailed, connect, login, plain_token, sasl_properties
+from tests.support.formats import batches
+from tests.support.runner.ports import free_port
+from tests.support.services.tokens import TokenIssuer
 
 ISSUER = TokenIssuer()
 HOUR_MS = "3600000"

@@ -7,11 +7,11 @@ from typing import Any
 import pytest
 
 from tests.integration.conftest import address
-from tests.support import batches
-from tests.support.admin import set_configs
-from tests.support.broker import BrokerProcess
-from tests.support.clocks import now_ms
-from tests.support.raw_client import RawClient, fetch_row, fetch_values
+from tests.support.brokers.process import BrokerProcess
+from tests.support.clients.admin import set_configs
+from tests.support.clients.raw_client import RawClient, fetch_row, fetch_values
+from tests.support.formats import batches
+from tests.support.harnesses.clocks import now_ms
 
 CLOCK_UNCERTAINTY_MS = 250
 MAX_WAIT_MS = 30_000

@@ -9,11 +9,12 @@ from pathlib import Path
 import pytest
 
 from tests.integration.conftest import address
-from tests.support import batches, log_dirs
-from tests.support.admin import delete_records
-from tests.support.broker import BrokerProcess, is_reference_run
-from tests.support.clocks import ShiftedClock, now_ms
-from tests.support.raw_client import RawClient, eventually, fetch_row, fetch_values
+from tests.support.brokers import log_dirs
+from tests.support.brokers.process import BrokerProcess, is_reference_run
+from tests.support.clients.admin import delete_records
+from tests.support.clients.raw_client import RawClient, eventually, fetch_row, fetch_values
+from tests.support.formats import batches
+from tests.support.harnesses.clocks import ShiftedClock, now_ms
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(is_reference_run(), reason="Apache Kafka has no scheduled topics")]
 

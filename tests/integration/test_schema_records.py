@@ -20,10 +20,10 @@ from confluent_kafka.serialization import SerializationContext
 from opentelemetry.proto.common.v1.common_pb2 import InstrumentationScope
 
 from odradek.testing import BrokerFailed, EmbeddedBroker, Record
-from tests.support import cli
-from tests.support.broker import ROOT
-from tests.support.ports import free_port
-from tests.support.pytest_subprocess import run_pytest
+from tests.support.brokers.process import ROOT
+from tests.support.clients import cli
+from tests.support.runner.ports import free_port
+from tests.support.runner.pytest_subprocess import run_pytest
 
 pytestmark = pytest.mark.slow
 

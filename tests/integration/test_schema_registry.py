@@ -16,9 +16,10 @@ import pytest
 
 from odradek.broker.web.registry.api import ROUTES
 from odradek.testing import ClientSettings, EmbeddedBroker, Record, Topic
-from tests.support import batches, cli
-from tests.support.http_client import basic
-from tests.support.raw_client import RawClient
+from tests.support.clients import cli
+from tests.support.clients.http_client import basic
+from tests.support.clients.raw_client import RawClient
+from tests.support.formats import batches
 
 SCHEMAS = Topic("_schemas", 1, config={"cleanup.policy": "compact"})
 

@@ -7,8 +7,8 @@ import pytest
 from confluent_kafka import KafkaError, Producer
 from confluent_kafka.schema_registry import Schema, SchemaRegistryClient
 
-from tests.support import batches
-from tests.support.ports import free_port
+from tests.support.formats import batches
+from tests.support.runner.ports import free_port
 
 LISTENER = "odradek.schema.registry.listener"
 

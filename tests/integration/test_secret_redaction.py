@@ -9,11 +9,11 @@ import pytest
 from odradek.config.keys import BROKER_KEYS
 from odradek.config.keys.security import STANDARD_AUTHORIZER
 from odradek.testing.certificates import CertificateAuthority
-from tests.support import cli, sasl
-from tests.support.admin import BROKER, SET, incremental_alter_configs
-from tests.support.broker import BrokerFactory, BrokerProcess, BrokerStartupError
-from tests.support.http_client import basic, http_get
-from tests.support.ports import free_port
+from tests.support.brokers.process import BrokerFactory, BrokerProcess, BrokerStartupError
+from tests.support.clients import cli, sasl
+from tests.support.clients.admin import BROKER, SET, incremental_alter_configs
+from tests.support.clients.http_client import basic, http_get
+from tests.support.runner.ports import free_port
 
 pytestmark = pytest.mark.slow
 

@@ -6,16 +6,16 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.support import batches
-from tests.support.admin import set_configs
-from tests.support.batches import Record
-from tests.support.broker import BrokerProcess
-from tests.support.disk import wait_until_cleaned
-from tests.support.quotas import set_quota
-from tests.support.raw_client import eventually
-from tests.support.share_queue import ACCEPT, RELEASE, ShareQueue, ShareSessionClient
-from tests.support.tiered import TIERED_TOPIC, tiered_properties, wait_until_remote_only
-from tests.support.transactional_producer import RawProducer, wait_for_markers
+from tests.support.brokers.process import BrokerProcess
+from tests.support.brokers.tiered import TIERED_TOPIC, tiered_properties, wait_until_remote_only
+from tests.support.clients.admin import set_configs
+from tests.support.clients.quotas import set_quota
+from tests.support.clients.raw_client import eventually
+from tests.support.clients.share_queue import ACCEPT, RELEASE, ShareQueue, ShareSessionClient
+from tests.support.clients.transactional_producer import RawProducer, wait_for_markers
+from tests.support.faults.disk import wait_until_cleaned
+from tests.support.formats import batches
+from tests.support.formats.batches import Record
 
 START_MS = 1_700_000_000_000
 

@@ -7,12 +7,13 @@ import shutil
 
 import pytest
 
-from tests.support import batches, cli
-from tests.support.broker import BrokerFactory
-from tests.support.disk import newest_file, partition_dir
-from tests.support.raw_client import eventually
-from tests.support.share_queue import ACCEPT, ShareQueue, ShareSessionClient
-from tests.support.share_state import STATE_TOPIC, call_state_api, state_batches
+from tests.support.brokers.process import BrokerFactory
+from tests.support.clients import cli
+from tests.support.clients.raw_client import eventually
+from tests.support.clients.share_queue import ACCEPT, ShareQueue, ShareSessionClient
+from tests.support.clients.share_state import STATE_TOPIC, call_state_api, state_batches
+from tests.support.faults.disk import newest_file, partition_dir
+from tests.support.formats import batches
 
 pytestmark = pytest.mark.slow
 

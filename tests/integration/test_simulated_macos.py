@@ -11,11 +11,11 @@ from pathlib import Path
 import pytest
 from kafka import KafkaConsumer, KafkaProducer
 
-from tests.support.broker import BrokerProcess
-from tests.support.disk import active_base_offset, wait_until_cleaned
-from tests.support.ports import free_port
-from tests.support.raw_client import RawClient
-from tests.support.simulated_macos import SimulatedMacOS
+from tests.support.brokers.process import BrokerProcess
+from tests.support.clients.raw_client import RawClient
+from tests.support.faults.disk import active_base_offset, wait_until_cleaned
+from tests.support.faults.simulated_macos import SimulatedMacOS
+from tests.support.runner.ports import free_port
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(sys.platform != "linux", reason="the simulation runs on Linux")]
 

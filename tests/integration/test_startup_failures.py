@@ -14,9 +14,9 @@ from odradek.broker.metadata.serde import build_data_batch
 from odradek.protocol.stored.cluster import FeatureLevelRecord
 from odradek.storage.segment.names import SNAPSHOT_SUFFIX
 from tests.integration.conftest import address
-from tests.support import batches
-from tests.support.broker import BrokerFactory, BrokerProcess, is_reference_run
-from tests.support.raw_client import RawClient
+from tests.support.brokers.process import BrokerFactory, BrokerProcess, is_reference_run
+from tests.support.clients.raw_client import RawClient
+from tests.support.formats import batches
 
 pytestmark = pytest.mark.skipif(is_reference_run(), reason="Kafka does not guarantee this")
 

@@ -24,7 +24,7 @@ from odradek.protocol.stored.framing import encode_metadata_record
 from odradek.storage.env.posix import PosixFileSystem
 from odradek.storage.errors import StorageError
 from tests.integration.test_startup_failures import FIRST_LOG, METADATA, read_files
-from tests.support import cli
+from tests.support.clients import cli
 
 pytestmark = pytest.mark.slow
 

@@ -1,7 +1,7 @@
 """One tenant exhausts each limit or floods each route, while a new tenant uses every kind of client and the console.
 
-The cases are generated from tests/support/tenant_attacks/ and the route tables. test_limit_coverage.py checks that
-every limit has an attack.
+The cases are generated from tests/support/faults/tenant_attacks/ and the route tables. test_limit_coverage.py
+checks that every limit has an attack.
 """
 
 from collections.abc import Callable, Iterator
@@ -11,14 +11,14 @@ from functools import lru_cache, partial
 import pytest
 
 from odradek._platform import raise_fd_limit
-from tests.support import sweeps
-from tests.support.broker import BrokerProcess, is_reference_run
-from tests.support.cluster import Cluster
-from tests.support.raw_client import eventually
-from tests.support.tenant_attacks import floods
-from tests.support.tenant_attacks.deployment import Deployment
-from tests.support.tenant_attacks.neighbour import work_as_neighbour
-from tests.support.tenant_attacks.registry import Area, load_areas
+from tests.support.brokers.cluster import Cluster
+from tests.support.brokers.process import BrokerProcess, is_reference_run
+from tests.support.clients.raw_client import eventually
+from tests.support.faults.tenant_attacks import floods
+from tests.support.faults.tenant_attacks.deployment import Deployment
+from tests.support.faults.tenant_attacks.neighbour import work_as_neighbour
+from tests.support.faults.tenant_attacks.registry import Area, load_areas
+from tests.support.runner import sweeps
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(is_reference_run(), reason="Kafka has no such limits")]
 

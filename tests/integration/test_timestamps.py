@@ -4,12 +4,12 @@ import time
 
 import pytest
 
-from tests.support import batches
-from tests.support.admin import set_configs
-from tests.support.batches import Record
-from tests.support.broker import BrokerProcess
-from tests.support.clients import PYTHON_CLIENTS
-from tests.support.raw_client import RawClient, eventually, produce_values
+from tests.support.brokers.process import BrokerProcess
+from tests.support.clients.admin import set_configs
+from tests.support.clients.raw_client import RawClient, eventually, produce_values
+from tests.support.clients.stock import PYTHON_CLIENTS
+from tests.support.formats import batches
+from tests.support.formats.batches import Record
 
 HOUR_MS = 3_600_000
 INVALID_TIMESTAMP = 32

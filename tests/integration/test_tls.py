@@ -13,12 +13,13 @@ from cryptography import x509
 
 from odradek import _platform
 from odradek.testing.certificates import CertificateAuthority, Identity
-from tests.support import batches, sasl, wire
-from tests.support.broker import BrokerProcess, BrokerStartupError, is_reference_run
-from tests.support.ports import free_port
-from tests.support.raw_client import ConnectionClosed, RawClient, connections, eventually
-from tests.support.sasl_session import request_frame
-from tests.support.tls import connect_tls, store_properties
+from tests.support.brokers.process import BrokerProcess, BrokerStartupError, is_reference_run
+from tests.support.clients import sasl, wire
+from tests.support.clients.raw_client import ConnectionClosed, RawClient, connections, eventually
+from tests.support.clients.tls import connect_tls, store_properties
+from tests.support.formats import batches
+from tests.support.harnesses.sasl_session import request_frame
+from tests.support.runner.ports import free_port
 
 pytestmark = pytest.mark.skipif(is_reference_run(), reason="uses Odradek's own settings and audit log")
 

@@ -13,9 +13,9 @@ import pytest
 
 from odradek.protocol.records.batch import iter_batches, parse_header
 from odradek.protocol.records.record import Record, iter_records
-from tests.support import cli
-from tests.support.broker import BrokerFactory, BrokerProcess
-from tests.support.raw_client import RawClient, eventually
+from tests.support.brokers.process import BrokerFactory, BrokerProcess
+from tests.support.clients import cli
+from tests.support.clients.raw_client import RawClient, eventually
 
 
 def produce(bootstrap: str, lines: bytes, *arguments: str) -> subprocess.CompletedProcess[bytes]:

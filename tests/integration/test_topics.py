@@ -5,9 +5,10 @@ import os
 import pytest
 
 from tests.integration.conftest import address
-from tests.support import batches, tool_host
-from tests.support.broker import BrokerProcess
-from tests.support.raw_client import RawClient, eventually, fetch_row, fetch_values
+from tests.support.brokers.process import BrokerProcess
+from tests.support.clients import tool_host
+from tests.support.clients.raw_client import RawClient, eventually, fetch_row, fetch_values
+from tests.support.formats import batches
 
 NO_OPERATIONS = -2147483648
 

@@ -8,10 +8,10 @@ import pytest
 from confluent_kafka import Producer
 
 from tests.integration.conftest import address
-from tests.support.broker import BrokerProcess
-from tests.support.clients.librdkafka import read_to_end
-from tests.support.raw_client import RawClient, eventually
-from tests.support.transactional_producer import (
+from tests.support.brokers.process import BrokerProcess
+from tests.support.clients.raw_client import RawClient, eventually
+from tests.support.clients.stock.librdkafka import read_to_end
+from tests.support.clients.transactional_producer import (
     RawProducer,
     describe_producers,
     fetch_markers,
@@ -20,8 +20,8 @@ from tests.support.transactional_producer import (
     stable_offset,
     wait_for_markers,
 )
-from tests.support.transactions import read_committed
-from tests.support.wire import Struct
+from tests.support.clients.transactions import read_committed
+from tests.support.clients.wire import Struct
 
 PROPERTIES = {"transaction.state.log.num.partitions": "1", "offsets.topic.num.partitions": "1"}
 UNKNOWN_PARTITION, INVALID_TXN_STATE, CONCURRENT, NOT_ATTEMPTED, NO_SUCH_ID = 3, 48, 51, 55, 105

@@ -12,13 +12,13 @@ from contextlib import ExitStack, contextmanager
 import pytest
 
 from tests.integration.conftest import address
-from tests.support import batches
-from tests.support.broker import BrokerProcess
-from tests.support.clients import PYTHON_CLIENTS
-from tests.support.consumers import ConsumerSpec, RecordingConsumer, StockConsumer
-from tests.support.raw_client import RawClient, eventually
-from tests.support.segment_files import stored_batches
-from tests.support.transactional_producer import RawProducer, stable_offset, wait_for_markers
+from tests.support.brokers.process import BrokerProcess
+from tests.support.clients.consumers import ConsumerSpec, RecordingConsumer, StockConsumer
+from tests.support.clients.raw_client import RawClient, eventually
+from tests.support.clients.stock import PYTHON_CLIENTS
+from tests.support.clients.transactional_producer import RawProducer, stable_offset, wait_for_markers
+from tests.support.formats import batches
+from tests.support.formats.segment_files import stored_batches
 
 PROPERTIES = {"transaction.state.log.num.partitions": "1", "offsets.topic.num.partitions": "1"}
 TRANSACTIONS = 30

@@ -7,12 +7,19 @@ from pathlib import Path
 import pytest
 
 from tests.integration.conftest import REFERENCE_PROPERTIES, address
-from tests.support.broker import BrokerFactory, BrokerProcess, is_reference_run
-from tests.support.groups import find_coordinator
-from tests.support.log_dirs import create_in, log_dirs, move, new_directories, replica_locations, wait_for_leaders
-from tests.support.raw_client import RawClient, eventually
-from tests.support.transactional_producer import RawProducer, describe_producers, fetch_offset, wait_for_markers
-from tests.support.transactions import read_committed
+from tests.support.brokers.log_dirs import (
+    create_in,
+    log_dirs,
+    move,
+    new_directories,
+    replica_locations,
+    wait_for_leaders,
+)
+from tests.support.brokers.process import BrokerFactory, BrokerProcess, is_reference_run
+from tests.support.clients.groups import find_coordinator
+from tests.support.clients.raw_client import RawClient, eventually
+from tests.support.clients.transactional_producer import RawProducer, describe_producers, fetch_offset, wait_for_markers
+from tests.support.clients.transactions import read_committed
 
 PROPERTIES = {
     "offsets.topic.num.partitions": "1",

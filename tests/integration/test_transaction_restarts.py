@@ -7,16 +7,16 @@ from collections.abc import Callable
 import pytest
 
 from tests.integration.conftest import address
-from tests.support.broker import BrokerProcess
-from tests.support.raw_client import RawClient
-from tests.support.transactional_producer import (
+from tests.support.brokers.process import BrokerProcess
+from tests.support.clients.raw_client import RawClient
+from tests.support.clients.transactional_producer import (
     RawProducer,
     fetch_markers,
     find_transaction_coordinator,
     stable_offset,
     wait_for_markers,
 )
-from tests.support.transactions import read_committed
+from tests.support.clients.transactions import read_committed
 
 PROPERTIES = {"transaction.state.log.num.partitions": "1", "offsets.topic.num.partitions": "1"}
 PARTITIONS = (0, 1, 2)

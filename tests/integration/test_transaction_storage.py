@@ -10,14 +10,14 @@ import time
 import pytest
 
 from tests.integration.conftest import address
-from tests.support import batches
-from tests.support.admin import set_configs
-from tests.support.batches import Record
-from tests.support.broker import BrokerProcess
-from tests.support.clients.librdkafka import read_to_end
-from tests.support.disk import partition_dir, replace_log, start, wait_until_cleaned
-from tests.support.raw_client import RawClient, eventually
-from tests.support.transactions import TransactionalLog, read_committed
+from tests.support.brokers.process import BrokerProcess
+from tests.support.clients.admin import set_configs
+from tests.support.clients.raw_client import RawClient, eventually
+from tests.support.clients.stock.librdkafka import read_to_end
+from tests.support.clients.transactions import TransactionalLog, read_committed
+from tests.support.faults.disk import partition_dir, replace_log, start, wait_until_cleaned
+from tests.support.formats import batches
+from tests.support.formats.batches import Record
 
 PROPERTIES = {
     "log.cleaner.backoff.ms": "100",

@@ -7,11 +7,11 @@ from collections.abc import Callable
 import pytest
 
 from tests.integration.conftest import address
-from tests.support.broker import BrokerProcess
-from tests.support.groups import find_coordinator
-from tests.support.offsets import commit, fetch_committed
-from tests.support.raw_client import RawClient, eventually
-from tests.support.transactional_producer import RawProducer, fetch_offset, find_transaction_coordinator
+from tests.support.brokers.process import BrokerProcess
+from tests.support.clients.groups import find_coordinator
+from tests.support.clients.offsets import commit, fetch_committed
+from tests.support.clients.raw_client import RawClient, eventually
+from tests.support.clients.transactional_producer import RawProducer, fetch_offset, find_transaction_coordinator
 
 PROPERTIES = {
     "transaction.state.log.num.partitions": "1",

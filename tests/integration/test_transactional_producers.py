@@ -8,11 +8,10 @@ import pytest
 from confluent_kafka import KafkaError, KafkaException, Producer
 
 from tests.integration.conftest import address
-from tests.support import batches
-from tests.support.broker import BrokerProcess
-from tests.support.groups import find_coordinator
-from tests.support.raw_client import RawClient, eventually
-from tests.support.transactional_producer import (
+from tests.support.brokers.process import BrokerProcess
+from tests.support.clients.groups import find_coordinator
+from tests.support.clients.raw_client import RawClient, eventually
+from tests.support.clients.transactional_producer import (
     RawProducer,
     fetch_markers,
     find_transaction_coordinator,
@@ -20,7 +19,8 @@ from tests.support.transactional_producer import (
     stable_offset,
     wait_for_markers,
 )
-from tests.support.transactions import read_committed
+from tests.support.clients.transactions import read_committed
+from tests.support.formats import batches
 
 PROPERTIES = {
     "transaction.state.log.num.partitions": "1",

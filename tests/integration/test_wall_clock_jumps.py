@@ -10,14 +10,14 @@ from pathlib import Path
 import pytest
 
 from tests.integration.conftest import address, check_health
-from tests.support import batches
-from tests.support.broker import BrokerProcess, is_reference_run
-from tests.support.clocks import ShiftedClock
-from tests.support.groups import RawClassicMember, describe, find_coordinator, subscription
-from tests.support.offsets import fetch_committed
-from tests.support.raw_client import RawClient
-from tests.support.transactional_producer import RawProducer, find_transaction_coordinator, wait_for_markers
-from tests.support.transactions import read_committed
+from tests.support.brokers.process import BrokerProcess, is_reference_run
+from tests.support.clients.groups import RawClassicMember, describe, find_coordinator, subscription
+from tests.support.clients.offsets import fetch_committed
+from tests.support.clients.raw_client import RawClient
+from tests.support.clients.transactional_producer import RawProducer, find_transaction_coordinator, wait_for_markers
+from tests.support.clients.transactions import read_committed
+from tests.support.formats import batches
+from tests.support.harnesses.clocks import ShiftedClock
 
 pytestmark = pytest.mark.skipif(is_reference_run(), reason="shifts the clock of a Python process")
 

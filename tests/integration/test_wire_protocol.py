@@ -7,10 +7,11 @@ import time
 import pytest
 
 from tests.integration.conftest import address
-from tests.support import batches, tool_host, wire
-from tests.support.broker import BrokerProcess
-from tests.support.clients.kcat import run_kcat
-from tests.support.raw_client import RawClient, fetch_row, fetch_values, produce_values
+from tests.support.brokers.process import BrokerProcess
+from tests.support.clients import tool_host, wire
+from tests.support.clients.raw_client import RawClient, fetch_row, fetch_values, produce_values
+from tests.support.clients.stock.kcat import run_kcat
+from tests.support.formats import batches
 
 REMOVED_KEYS = {4, 5, 6, 7}
 CONTROLLER_ONLY_KEYS = {52, 53, 54, 56, 58, 59, 62, 63, 67, 70, 73, 82}

@@ -27,11 +27,11 @@ from odradek.protocol.records.record import Record, iter_records
 from odradek.storage.compaction.offset_map import SLOT_BYTES
 from odradek.storage.env.posix import PosixFileSystem
 from odradek.storage.log.partition_log import PartitionLog
-from tests.support.clocks import ManualClock
+from tests.support.harnesses.clocks import ManualClock
+from tests.support.runner.sweeps import sized
 from tests.support.sim.compaction import SMALL_CLEANER_CONFIG, clean
 from tests.support.sim.logs import TP, append_marker, offset_for_timestamp, read_all
 from tests.support.sim.rng import SeededRng
-from tests.support.sweeps import sized
 
 DELETE_RETENTION_MS = 1000
 PRODUCERS = (1, 2)

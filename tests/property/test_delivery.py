@@ -26,11 +26,11 @@ from odradek.storage.delivery.search import PendingBatchSearch
 from odradek.storage.errors import InvalidTimestamp
 from odradek.storage.log.partition_log import PartitionLog
 from odradek.storage.types import AppendOrigin
-from tests.support.clocks import ManualClock
+from tests.support.harnesses.clocks import ManualClock
+from tests.support.runner.sweeps import sized
 from tests.support.sim.crash_fs import CrashFS
 from tests.support.sim.logs import TP, batch
 from tests.support.sim.rng import SeededRng
-from tests.support.sweeps import sized
 
 UNCERTAINTIES = (1, 250, 5000)
 MAX_DELAY_MS = 20_000

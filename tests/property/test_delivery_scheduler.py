@@ -14,8 +14,8 @@ from odradek.broker.partition.delivery import MAX_SLEEP_MS
 from odradek.broker.partition.partition import Partition
 from odradek.config.views import LogConfig
 from odradek.protocol.records.builder import build_batch
-from tests.support.partition_host import NODE_ID, OTHER_ID, PartitionHost
-from tests.support.scheduled_topic import CLOCK_UNCERTAINTY_MS, SCHEDULED
+from tests.support.harnesses.partition_host import NODE_ID, OTHER_ID, PartitionHost
+from tests.support.harnesses.scheduled_topic import CLOCK_UNCERTAINTY_MS, SCHEDULED
 
 TOPICS = ("a", "b")
 IMMEDIATE = LogConfig(message_timestamp_after_max_ms=1 << 60)

@@ -34,7 +34,7 @@ from odradek.protocol.messages.fetch import (
     ReplicaState,
 )
 from odradek.storage.segment.region import MemoryRegion
-from tests.support.sweeps import sized
+from tests.support.runner.sweeps import sized
 
 versions = st.integers(4, 18)
 names = st.text(max_size=200)

@@ -21,7 +21,7 @@ from odradek.protocol.messages import RESPONSES
 from odradek.protocol.messages.alter_replica_log_dirs import AlterReplicaLogDirsRequest
 from odradek.protocol.messages.describe_log_dirs import DescribeLogDirsRequest
 from odradek.storage.types import TopicPartition
-from tests.support.partition_host import PartitionHost, request_context
+from tests.support.harnesses.partition_host import PartitionHost, request_context
 
 Strategy = Callable[..., st.SearchStrategy[Any]]
 FEW_EXAMPLES = settings(max_examples=60, suppress_health_check=[HealthCheck.function_scoped_fixture])

@@ -14,7 +14,7 @@ from odradek.protocol.codec.interpreter import decode_interpreted, encode_interp
 from odradek.protocol.codec.serde import decode, encode_bytes
 from odradek.protocol.errors import ProtocolError
 from odradek.protocol.messages import REQUESTS, RESPONSES
-from tests.support.sweeps import sampled, sized
+from tests.support.runner.sweeps import sampled, sized
 
 Strategy = Callable[..., st.SearchStrategy[Any]]
 

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from odradek.protocol.api_keys import ApiKey
 from odradek.protocol.codec.serde import decode, encode_bytes
 from odradek.protocol.messages import REQUESTS, RESPONSES
-from tests.support.sweeps import sampled, sized
+from tests.support.runner.sweeps import sampled, sized
 
 Strategy = Callable[..., st.SearchStrategy[Any]]
 Atoms = dict[str, st.SearchStrategy[Any]]

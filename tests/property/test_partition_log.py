@@ -17,8 +17,8 @@ from hypothesis import strategies as st
 
 from odradek.storage.env.posix import PosixFileSystem
 from odradek.storage.segment.indexes import OffsetIndex
+from tests.support.runner.sweeps import sized
 from tests.support.sim.log_runner import simulate_log, simulate_moving_log, simulate_scheduled_log, simulate_tiered_log
-from tests.support.sweeps import sized
 
 STEPS = 120
 

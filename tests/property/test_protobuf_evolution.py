@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 from odradek.broker.schemas.formats.model import PROTOBUF, SchemaSource
 from odradek.broker.schemas.formats.protobuf import ProtobufSchema
 from odradek.broker.schemas.protoc import run_protoc
-from tests.support.sweeps import sized
+from tests.support.runner.sweeps import sized
 
 # One value in the JSON form of each type. It fits all of them, because narrowing is a documented exception.
 VALUES = {

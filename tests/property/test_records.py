@@ -15,7 +15,7 @@ from odradek.protocol.records.errors import RecordsError
 from odradek.protocol.records.record import find_by_timestamp, iter_records, iter_uncompressed_records
 from odradek.protocol.records.scan import max_record_body_size, scan_records
 from odradek.protocol.records.varint import encode_varint, read_varint, read_varlong
-from tests.support.sweeps import sized
+from tests.support.runner.sweeps import sized
 
 TIME = 1700000000000
 

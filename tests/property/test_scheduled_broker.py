@@ -9,8 +9,8 @@ import os
 
 import pytest
 
+from tests.support.runner.sweeps import sized
 from tests.support.sim.scheduled_broker import simulate_broker
-from tests.support.sweeps import sized
 
 EVENTS = 150
 FIRST_SEED = int(os.environ.get("SEED", "0"))

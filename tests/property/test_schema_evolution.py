@@ -18,7 +18,7 @@ from hypothesis import strategies as st
 from odradek.broker.schemas.formats.avro import AvroSchema
 from odradek.broker.schemas.formats.json_schema import JsonSchema
 from odradek.broker.schemas.formats.model import AVRO, JSON, SchemaSource
-from tests.support.sweeps import sized
+from tests.support.runner.sweeps import sized
 
 EXAMPLES = sized(50, full=400)
 

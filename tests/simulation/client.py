@@ -1,4 +1,4 @@
-"""A Kafka client for simulated time. It shares no code with the broker: the messages come from `tests.support.wire`."""
+"""A Kafka client for simulated time. It uses the tests' own codec and shares no code with the broker."""
 
 from __future__ import annotations
 
@@ -15,9 +15,9 @@ from tests.simulation.node import PORT
 from tests.simulation.runtime.kernel import Violation
 from tests.simulation.runtime.network import Socket
 from tests.simulation.simulation import CLIENTS_HOST, Simulation
-from tests.support import wire
-from tests.support.history.model import Partition
-from tests.support.wire import Struct
+from tests.support.checkers.history.model import Partition
+from tests.support.clients import wire
+from tests.support.clients.wire import Struct
 
 T = TypeVar("T")
 

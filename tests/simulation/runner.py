@@ -27,7 +27,7 @@ from odradek.protocol.codec import serde
 from tests.simulation.runtime.database import SERVER_SETTINGS
 from tests.simulation.runtime.timeline import Event
 from tests.simulation.simulation import Simulation
-from tests.support.postgres import Postgres
+from tests.support.services.postgres import Postgres
 
 REAL_TIMEOUT_S = 600.0
 """Ends a simulation that hangs. A large one needs 30 CPU seconds, and may get a tenth of a core in a test run."""

@@ -14,7 +14,7 @@ from tests.simulation.runner import Result
 from tests.simulation.simulation import Simulation
 from tests.simulation.workloads.ledger import LATEST, Ledger
 from tests.simulation.workloads.records import fetch
-from tests.support.batches import Record
+from tests.support.formats.batches import Record
 
 pytestmark = pytest.mark.external
 

@@ -17,7 +17,7 @@ from tests.simulation.runtime import disk as disk_module
 from tests.simulation.simulation import Simulation
 from tests.simulation.workloads.producer import Producer
 from tests.simulation.workloads.records import read_log
-from tests.support.batches import Record
+from tests.support.formats.batches import Record
 
 pytestmark = pytest.mark.external
 

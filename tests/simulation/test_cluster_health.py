@@ -20,9 +20,9 @@ from tests.simulation.runner import Result
 from tests.simulation.runtime.store import STORE_HOST
 from tests.simulation.simulation import Simulation
 from tests.simulation.workloads.records import read_log
-from tests.support import batches
-from tests.support.raw_client import produce_values
-from tests.support.wire import Struct
+from tests.support.clients.raw_client import produce_values
+from tests.support.clients.wire import Struct
+from tests.support.formats import batches
 
 pytestmark = [pytest.mark.sampled(one_in=3), pytest.mark.external]
 

@@ -15,7 +15,7 @@ from tests.simulation.faults.services import Route, find_sockets
 from tests.simulation.runner import Result
 from tests.simulation.simulation import Simulation
 from tests.simulation.workloads.producer import Producer
-from tests.support.batches import Record
+from tests.support.formats.batches import Record
 
 pytestmark = pytest.mark.external
 

@@ -17,8 +17,8 @@ from tests.simulation.workloads.ledger import Ledger
 from tests.simulation.workloads.producer import Producer
 from tests.simulation.workloads.records import read_log
 from tests.simulation.workloads.share_state import STATE_TOPIC
-from tests.support.batches import Record
-from tests.support.share_queue import GROUP_RESOURCE, REJECT, source_offset
+from tests.support.clients.share_queue import GROUP_RESOURCE, REJECT, source_offset
+from tests.support.formats.batches import Record
 
 GROUP_ID, SOURCE = "workers", ("jobs", 0)
 ONE_COORDINATOR = {"share.coordinator.state.topic.num.partitions": "1", "offsets.topic.num.partitions": "1"}

@@ -10,7 +10,7 @@ import pytest
 
 from tests.simulation.diagnosis.deployment import Deployment
 from tests.simulation.runner import REAL_TIMEOUT_S, Result
-from tests.support.sweeps import SEED, sized
+from tests.support.runner.sweeps import SEED, sized
 
 ALL_DEPLOYMENTS = (
     *((3, "loss"), (2, "kill"), (2, "restart")),

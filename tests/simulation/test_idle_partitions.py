@@ -17,8 +17,8 @@ from tests.simulation.runner import Result
 from tests.simulation.simulation import Simulation
 from tests.simulation.workloads.producer import Producer
 from tests.simulation.workloads.records import fetch, list_offset, read_log
-from tests.support.batches import Record
-from tests.support.raw_client import fetch_row, fetch_values
+from tests.support.clients.raw_client import fetch_row, fetch_values
+from tests.support.formats.batches import Record
 
 pytestmark = pytest.mark.external
 

@@ -24,7 +24,7 @@ from tests.simulation.runner import Result
 from tests.simulation.runtime.kernel import NS_PER_S
 from tests.simulation.simulation import Simulation
 from tests.simulation.workloads.records import produce
-from tests.support import batches
+from tests.support.formats import batches
 
 pytestmark = pytest.mark.full
 

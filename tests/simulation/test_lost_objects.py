@@ -31,7 +31,7 @@ from tests.simulation.simulation import CLIENTS_HOST, Simulation
 from tests.simulation.workloads.producer import Producer
 from tests.simulation.workloads.records import read_log
 from tests.simulation.workloads.transactional_producer import TransactionalId, TransactionalProducer
-from tests.support.batches import Record
+from tests.support.formats.batches import Record
 
 pytestmark = [pytest.mark.sampled(one_in=2), pytest.mark.external]
 

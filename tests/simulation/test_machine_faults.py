@@ -12,7 +12,7 @@ from tests.simulation.faults.machines import crash_at_file_operation
 from tests.simulation.runner import Result
 from tests.simulation.simulation import Simulation
 from tests.simulation.workloads.records import produce, read_log
-from tests.support import batches
+from tests.support.formats import batches
 
 PARTITION = ("t", 0)
 FLUSH_INTERVAL_S = 2

@@ -17,7 +17,7 @@ from tests.simulation.runtime import disk
 from tests.simulation.settings import shrink_constants
 from tests.simulation.simulation import COMMON_PROPERTIES, SOURCE_HOST, SOURCE_SUBNET, Simulation
 from tests.simulation.workloads.ledger import EARLIEST, Ledger
-from tests.support.batches import Record
+from tests.support.formats.batches import Record
 
 PROPERTIES = {"offsets.topic.num.partitions": "1", "log.index.size.max.bytes": "1024"}
 

@@ -20,7 +20,7 @@ from tests.simulation.runtime.store import StoreBackend
 from tests.simulation.simulation import Simulation
 from tests.simulation.workloads.producer import Producer
 from tests.simulation.workloads.records import read_log
-from tests.support.batches import Record
+from tests.support.formats.batches import Record
 
 pytestmark = [pytest.mark.sampled(one_in=3), pytest.mark.external]
 

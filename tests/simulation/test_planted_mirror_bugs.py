@@ -21,8 +21,8 @@ from tests.simulation.mirroring.source import ACTIVE_GROUP, PLAIN
 from tests.simulation.runner import REAL_TIMEOUT_S, Runner
 from tests.simulation.scenario import Options, Scenario
 from tests.simulation.simulation import Simulation
-from tests.support import batches
-from tests.support.sweeps import sized
+from tests.support.formats import batches
+from tests.support.runner.sweeps import sized
 
 pytestmark = [pytest.mark.external, pytest.mark.pure, pytest.mark.timeout(REAL_TIMEOUT_S + 120)]
 

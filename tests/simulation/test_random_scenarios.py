@@ -12,8 +12,8 @@ import pytest
 from tests.simulation.runner import REAL_TIMEOUT_S, Result
 from tests.simulation.scenario import Options, Scenario
 from tests.simulation.simulation import Simulation
-from tests.support.postgres import find_program
-from tests.support.sweeps import sized
+from tests.support.runner.sweeps import sized
+from tests.support.services.postgres import find_program
 
 pytestmark = pytest.mark.timeout(REAL_TIMEOUT_S + 120)  # the simulator's own timeout reports where it hangs
 

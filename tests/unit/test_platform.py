@@ -13,7 +13,7 @@ from unittest.mock import Mock
 import pytest
 
 from odradek import _platform
-from tests.support.simulated_macos import F_FULLFSYNC, missing_attributes
+from tests.support.faults.simulated_macos import F_FULLFSYNC, missing_attributes
 
 MACOS_INFINITY = 2**63 - 1
 

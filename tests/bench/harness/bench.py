@@ -10,7 +10,7 @@ from typing import Any, NamedTuple, Self, TypeVar
 
 from tests.bench.harness.brokers import ODRADEK, Broker, create_broker
 from tests.bench.harness.report import Report, log
-from tests.support.raw_client import RawClient
+from tests.support.clients.raw_client import RawClient
 
 _T = TypeVar("_T")
 

@@ -14,10 +14,11 @@ from typing import Any
 from tests.bench.harness import machine
 from tests.bench.harness.report import log
 from tests.bench.harness.requests import now_ms
-from tests.support import batches, java
-from tests.support.broker import ROOT, BrokerProcess, KafkaProcess
-from tests.support.metrics_scraper import scrape
-from tests.support.raw_client import ConnectionClosed, RawClient
+from tests.support.brokers.process import ROOT, BrokerProcess, KafkaProcess
+from tests.support.clients.metrics_scraper import scrape
+from tests.support.clients.raw_client import ConnectionClosed, RawClient
+from tests.support.formats import batches
+from tests.support.services import java
 
 ODRADEK = "odradek"
 KAFKA = "kafka"

@@ -12,8 +12,8 @@ from pathlib import Path
 from typing import IO, Any
 
 from tests.bench.harness.requests import now_ms
-from tests.support import batches
-from tests.support.broker import ROOT, BrokerProcess
+from tests.support.brokers.process import ROOT, BrokerProcess
+from tests.support.formats import batches
 
 LOADGEN = ROOT / "build" / "bench" / "loadgen"
 RDKAFKA = LOADGEN.with_name("rdkafka-produce")

@@ -6,9 +6,9 @@ from collections.abc import Sequence
 
 from odradek.protocol.records.builder import build_batch
 from tests.bench.harness.requests import Request, now_ms, produce, produce_frame, send_pipelined
-from tests.support.admin import set_configs
-from tests.support.broker import BrokerProcess
-from tests.support.raw_client import RawClient, eventually
+from tests.support.brokers.process import BrokerProcess
+from tests.support.clients.admin import set_configs
+from tests.support.clients.raw_client import RawClient, eventually
 
 BATCH_RECORDS = 900
 CLEANER_PROPERTIES = {"log.cleaner.backoff.ms": "100"}

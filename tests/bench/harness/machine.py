@@ -11,8 +11,8 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from odradek import _compiled
-from tests.support.broker import ROOT
-from tests.support.java import CLASSPATH_FILE
+from tests.support.brokers.process import ROOT
+from tests.support.services.java import CLASSPATH_FILE
 
 _CORES = sorted(os.sched_getaffinity(0))
 

@@ -6,7 +6,7 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 
-from tests.support.batches import Record
+from tests.support.formats.batches import Record
 
 SEED = 17
 FILE_RECORDS = 1 << 17

@@ -13,8 +13,9 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple, TypeVar
 
 from odradek.broker.security.acl import AclOperation, AclPermissionType
-from tests.support import batches, wire
-from tests.support.raw_client import RawClient, produce_values
+from tests.support.clients import wire
+from tests.support.clients.raw_client import RawClient, produce_values
+from tests.support.formats import batches
 
 MIB = 1 << 20
 PRODUCE_VERSION, FETCH_VERSION = 9, 11

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from tests.bench.harness import process
 from tests.bench.harness.report import log
-from tests.support.broker import BrokerProcess
+from tests.support.brokers.process import BrokerProcess
 
 CLIENT, BROKER, MACHINE, DISK, NONE = "client", "broker", "machine", "disk", "none"
 PROCESS_THRESHOLD = 0.85

@@ -5,8 +5,8 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 
 from tests.bench.harness.report import log
-from tests.support.postgres import Postgres
-from tests.support.seaweedfs import SeaweedFS
+from tests.support.services.postgres import Postgres
+from tests.support.services.seaweedfs import SeaweedFS
 
 
 @contextlib.contextmanager

@@ -9,9 +9,9 @@ from typing import NamedTuple
 from tests.bench.harness import baseline, requests
 from tests.bench.harness.bench import Bench, take_turns
 from tests.bench.harness.requests import FETCH_VERSION, MIB, Request, now_ms, send_pipelined
-from tests.support import batches
-from tests.support.broker import BrokerProcess
-from tests.support.raw_client import RawClient, fetch_row, fetch_values
+from tests.support.brokers.process import BrokerProcess
+from tests.support.clients.raw_client import RawClient, fetch_row, fetch_values
+from tests.support.formats import batches
 
 BATCH_BYTES = 16 * 1024
 READ_TOPIC, READ_PARTITIONS = "read", 16

@@ -6,10 +6,10 @@ from typing import Any
 from tests.bench.harness import process
 from tests.bench.harness.requests import now_ms
 from tests.bench.isolation.run import Run
-from tests.support import batches
-from tests.support.bombs import SHAPES, build_bomb
-from tests.support.raw_client import eventually, produce_values
-from tests.support.wire import Struct
+from tests.support.clients.raw_client import eventually, produce_values
+from tests.support.clients.wire import Struct
+from tests.support.faults.bombs import SHAPES, build_bomb
+from tests.support.formats import batches
 
 PROPERTIES = {"message.max.bytes": str(16 << 20), "log.cleaner.backoff.ms": "200"}
 """The higher size limit lets every codec reach the decompression limit."""

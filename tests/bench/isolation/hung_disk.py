@@ -5,9 +5,11 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 
 from tests.bench.isolation.run import Run
-from tests.support import batches, log_dirs, mounts
-from tests.support.injected_disk import InjectedDisk
-from tests.support.raw_client import produce_values
+from tests.support.brokers import log_dirs
+from tests.support.clients.raw_client import produce_values
+from tests.support.faults import mounts
+from tests.support.faults.injected_disk import InjectedDisk
+from tests.support.formats import batches
 
 HANG_S = 10
 

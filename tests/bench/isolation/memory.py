@@ -10,11 +10,11 @@ from typing import Any
 from odradek.protocol.errors import ErrorCode
 from tests.bench.harness.requests import MIB, commit_values
 from tests.bench.isolation.run import Run
-from tests.support import batches
-from tests.support.groups import RawClassicMember, find_coordinator
-from tests.support.raw_client import RawClient, fetch_row, fetch_values, produce_values
-from tests.support.transactional_producer import RawProducer
-from tests.support.wire import decode_response
+from tests.support.clients.groups import RawClassicMember, find_coordinator
+from tests.support.clients.raw_client import RawClient, fetch_row, fetch_values, produce_values
+from tests.support.clients.transactional_producer import RawProducer
+from tests.support.clients.wire import decode_response
+from tests.support.formats import batches
 
 PLACEHOLDER = "########"
 

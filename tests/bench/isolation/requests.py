@@ -13,8 +13,8 @@ from odradek.protocol.headers import encode_response_header
 from odradek.protocol.messages import REQUESTS, RESPONSES
 from tests.bench.harness.requests import now_ms
 from tests.bench.isolation.run import Run
-from tests.support import batches
-from tests.support.large_requests import array_paths, build_request, counts_along, exchange, to_frame
+from tests.support.faults.large_requests import array_paths, build_request, counts_along, exchange, to_frame
+from tests.support.formats import batches
 
 MAX_ELEMENTS = 120_000
 """The default of odradek.request.max.elements."""

@@ -11,8 +11,8 @@ from tests.bench.harness import process, requests
 from tests.bench.harness.bench import Bench
 from tests.bench.harness.brokers import Broker
 from tests.bench.harness.report import Table
-from tests.support import batches
-from tests.support.raw_client import RawClient
+from tests.support.clients.raw_client import RawClient
+from tests.support.formats import batches
 
 MAX_WAIT_MS = 100
 MAX_RSS_MB = 400

@@ -5,8 +5,8 @@ from functools import partial
 from odradek.broker.coordinator.group.streams.topology import MAX_INPUT_PARTITIONS, MAX_TOPOLOGY_ENTRIES
 from tests.bench.isolation.requests import start_coordinators
 from tests.bench.isolation.run import Run
-from tests.support.raw_client import eventually
-from tests.support.streams_groups import (
+from tests.support.clients.raw_client import eventually
+from tests.support.clients.streams_groups import (
     IMMEDIATE_ASSIGNMENT,
     Fields,
     RawStreamsMember,

@@ -1,4 +1,4 @@
-"""The attacks of tests/support/tenant_attacks/ against the default limits, and three attacks on the HTTP port.
+"""The attacks of tests/support/faults/tenant_attacks/ against the default limits, and three attacks on the HTTP port.
 
 The probe is another tenant. It produces, fetches and commits in turn. After each measurement, while the attack
 continues, a new tenant must be able to use every kind of client and the console.
@@ -15,16 +15,16 @@ from odradek.testing.certificates import CertificateAuthority
 from tests.bench.harness.bench import Bench
 from tests.bench.harness.services import run_postgres
 from tests.bench.isolation.run import Run
-from tests.support.cluster import Cluster
-from tests.support.groups import RawClassicMember, subscription
-from tests.support.http_client import basic
-from tests.support.quotas import set_quota
-from tests.support.tenant_attacks import floods
-from tests.support.tenant_attacks.deployment import TOPIC, Deployment, create_tls_context
-from tests.support.tenant_attacks.neighbour import build_batch, work_as_neighbour
-from tests.support.tenant_attacks.registry import Area, Attack, load_areas
-from tests.support.tls import store_properties
-from tests.support.tls_records import RecordEncoder
+from tests.support.brokers.cluster import Cluster
+from tests.support.clients.groups import RawClassicMember, subscription
+from tests.support.clients.http_client import basic
+from tests.support.clients.quotas import set_quota
+from tests.support.clients.tls import store_properties
+from tests.support.faults.tenant_attacks import floods
+from tests.support.faults.tenant_attacks.deployment import TOPIC, Deployment, create_tls_context
+from tests.support.faults.tenant_attacks.neighbour import build_batch, work_as_neighbour
+from tests.support.faults.tenant_attacks.registry import Area, Attack, load_areas
+from tests.support.faults.tls_records import RecordEncoder
 
 ATTACK_S = 1.0
 """How long an attack continues after it has exhausted its limit."""

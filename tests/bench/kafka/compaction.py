@@ -10,7 +10,7 @@ from tests.bench.harness import logs
 from tests.bench.harness.records import generate_tuples
 from tests.bench.harness.requests import MIB, now_ms
 from tests.bench.kafka.session import Session
-from tests.support.raw_client import eventually
+from tests.support.clients.raw_client import eventually
 
 LOG_BYTES = 256 * MIB
 RECORDS_PER_KEY = 8

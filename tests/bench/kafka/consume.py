@@ -7,7 +7,7 @@ from pathlib import Path
 from tests.bench.harness import process
 from tests.bench.kafka import produce
 from tests.bench.kafka.session import Session
-from tests.support.raw_client import eventually
+from tests.support.clients.raw_client import eventually
 
 PASSES = 3
 GROUPS = 10

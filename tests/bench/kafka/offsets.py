@@ -7,7 +7,7 @@ from tests.bench.harness.brokers import REQUEST_TIMEOUT_S, START_TIMEOUT_S, time
 from tests.bench.harness.requests import commit_values, count_records, decode_response, frame
 from tests.bench.kafka import partitions
 from tests.bench.kafka.session import Session
-from tests.support.raw_client import RawClient, connections, eventually
+from tests.support.clients.raw_client import RawClient, connections, eventually
 
 GROUPS = [f"group-{number}" for number in range(100)]
 PARTITIONS = 100

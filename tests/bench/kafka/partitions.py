@@ -6,7 +6,7 @@ import time
 from odradek.protocol.records.builder import build_batch
 from tests.bench.harness import process, requests
 from tests.bench.kafka.session import Session
-from tests.support.raw_client import RawClient, eventually
+from tests.support.clients.raw_client import RawClient, eventually
 
 METADATA_REQUESTS = 20
 CREATE_VERSION = 7

@@ -3,9 +3,9 @@
 import struct
 
 from tests.bench.harness.requests import FETCH_VERSION, frame, now_ms
-from tests.support import batches
-from tests.support.batches import Record
-from tests.support.raw_client import fetch_row, fetch_values
+from tests.support.clients.raw_client import fetch_row, fetch_values
+from tests.support.formats import batches
+from tests.support.formats.batches import Record
 
 RECORD_BYTES = 100
 _OFFSET_PLACEHOLDER = 0x1122334455667788

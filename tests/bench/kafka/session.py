@@ -14,7 +14,7 @@ from tests.bench.harness.brokers import KAFKA, ODRADEK, REQUEST_TIMEOUT_S, SINGL
 from tests.bench.harness.report import percentile
 from tests.bench.kafka.results import CPU_KEY_SUFFIX, Results
 from tests.bench.kafka.tools import PerfTools
-from tests.support.raw_client import RawClient, eventually
+from tests.support.clients.raw_client import RawClient, eventually
 
 _TUNED_BOTH = {"socket.send.buffer.bytes": "1048576", "socket.receive.buffer.bytes": "1048576"}
 TUNED_PROPERTIES = {

@@ -26,8 +26,8 @@ from tests.bench.kafka.results import Measurement, Results
 from tests.bench.kafka.session import Session, open_session
 from tests.bench.kafka.workloads import BARE, PAIRED_SESSION_TYPES, SESSION_TYPES, SessionType, Workload
 from tests.bench.micro import throughput
-from tests.support import java
-from tests.support.broker import ROOT
+from tests.support.brokers.process import ROOT
+from tests.support.services import java
 
 PARTS, GROUPS = workloads.NAMES, workloads.GROUPS
 RESULTS = ROOT / "build" / "bench-kafka.json"

@@ -8,7 +8,7 @@ import re
 from collections.abc import Mapping
 from typing import NamedTuple
 
-from tests.support.tool_host import CommandResult, ToolHost
+from tests.support.clients.tool_host import CommandResult, ToolHost
 
 # The JVM options of Kafka's scripts, with a heap that is large enough for ten consumers.
 JVM_OPTIONS = ("-Xmx1G", "-server", "-XX:+UseG1GC", "-XX:MaxGCPauseMillis=20", "-Xshare:auto")

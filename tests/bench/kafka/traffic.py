@@ -15,7 +15,7 @@ from tests.bench.harness.requests import MIB, count_records
 from tests.bench.kafka import partitions
 from tests.bench.kafka.results import Results
 from tests.bench.kafka.session import Session
-from tests.support.raw_client import eventually
+from tests.support.clients.raw_client import eventually
 
 FRANZ_GO, LIBRDKAFKA, SARAMA = "franz-go", "librdkafka", "sarama"
 COMMANDS = {FRANZ_GO: [LOADGEN, "produce"], LIBRDKAFKA: [RDKAFKA], SARAMA: [LOADGEN, "sarama"]}

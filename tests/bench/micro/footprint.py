@@ -5,7 +5,7 @@ import time
 from tests.bench.harness import process
 from tests.bench.harness.bench import Bench
 from tests.bench.harness.brokers import Broker, time_first_record
-from tests.support.raw_client import connections
+from tests.support.clients.raw_client import connections
 
 CONNECTIONS = 1000
 IDLE_S = 1.0

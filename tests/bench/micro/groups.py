@@ -18,8 +18,8 @@ from tests.bench.micro.members import (
     ClassicMembers,
     ConsumerMembers,
 )
-from tests.support.groups import find_coordinator
-from tests.support.raw_client import RawClient, eventually
+from tests.support.clients.groups import find_coordinator
+from tests.support.clients.raw_client import RawClient, eventually
 
 GROUPS = 1_000
 MEMBERS = 5

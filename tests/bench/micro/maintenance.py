@@ -12,8 +12,8 @@ from tests.bench.harness.bench import Bench
 from tests.bench.harness.brokers import REQUEST_TIMEOUT_S, read_metric
 from tests.bench.harness.report import percentile
 from tests.bench.harness.requests import MIB
-from tests.support import log_dirs
-from tests.support.raw_client import RawClient, eventually
+from tests.support.brokers import log_dirs
+from tests.support.clients.raw_client import RawClient, eventually
 
 LOG_BYTES = 1024 * MIB
 DISTINCT_BATCHES = 128

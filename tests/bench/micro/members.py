@@ -7,8 +7,8 @@ from typing import Any
 
 from tests.bench.harness.connection_pool import ConnectionPool
 from tests.bench.harness.requests import decode_response, frame
-from tests.support.groups import subscription
-from tests.support.raw_client import RawClient
+from tests.support.clients.groups import subscription
+from tests.support.clients.raw_client import RawClient
 
 JOIN_VERSION, SYNC_VERSION, HEARTBEAT_VERSION, CONSUMER_HEARTBEAT_VERSION = 3, 3, 4, 1
 """JoinGroup v3 does not require a member id."""

@@ -5,7 +5,7 @@ import time
 from tests.bench.harness import process, requests
 from tests.bench.harness.bench import Bench
 from tests.bench.harness.brokers import read_logged_startup_s
-from tests.support import batches
+from tests.support.formats import batches
 
 PARTITIONS = 2_000
 BATCHES_PER_PARTITION = 20

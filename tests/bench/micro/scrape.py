@@ -10,8 +10,8 @@ import time
 from tests.bench.harness import process, requests
 from tests.bench.harness.bench import Bench
 from tests.bench.harness.brokers import Broker, read_metric, time_http_get
-from tests.support import batches
-from tests.support.raw_client import RawClient, eventually
+from tests.support.clients.raw_client import RawClient, eventually
+from tests.support.formats import batches
 
 TOPICS = [f"t{number}" for number in range(20)]
 GROUPS = [f"group{number}" for number in range(20)]

@@ -8,8 +8,8 @@ from tests.bench.harness import records, workloads
 from tests.bench.harness.bench import Bench
 from tests.bench.harness.requests import MIB, build_record_batch, now_ms
 from tests.bench.harness.workloads import BATCH_BYTES
-from tests.support import batches
-from tests.support.batches import Record
+from tests.support.formats import batches
+from tests.support.formats.batches import Record
 
 SMALL_REQUESTS = 60_000
 LARGE_BYTES = 256 * MIB

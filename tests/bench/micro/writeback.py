@@ -14,7 +14,7 @@ from tests.bench.harness import requests
 from tests.bench.harness.bench import Bench
 from tests.bench.harness.brokers import read_metric
 from tests.bench.harness.report import percentile
-from tests.support import batches
+from tests.support.formats import batches
 
 TOTAL_BYTES = 4096 * requests.MIB
 BATCH_BYTES = 256 * 1024

@@ -17,18 +17,19 @@ from tests.bench.harness.bench import Bench
 from tests.bench.harness.brokers import Broker
 from tests.bench.harness.requests import FETCH_VERSION, PRODUCE_VERSION
 from tests.bench.scheduled.topics import SCHEDULER_WAKEUPS
-from tests.support import batches, java
-from tests.support.client_host import ClientHost
-from tests.support.consumers import ConsumerFactory, ConsumerSpec, RecordingConsumer, consumer_factories, now_ms
-from tests.support.delivery_checks import (
+from tests.support.checkers.delivery_checks import (
     UNCERTAINTY_MS,
     PartitionOffset,
     check_never_early,
     check_once_in_order,
     lateness_ms,
 )
-from tests.support.metrics_scraper import scrape
-from tests.support.raw_client import RawClient, eventually, fetch_row, fetch_values, produce_values
+from tests.support.clients.client_host import ClientHost
+from tests.support.clients.consumers import ConsumerFactory, ConsumerSpec, RecordingConsumer, consumer_factories, now_ms
+from tests.support.clients.metrics_scraper import scrape
+from tests.support.clients.raw_client import RawClient, eventually, fetch_row, fetch_values, produce_values
+from tests.support.formats import batches
+from tests.support.services import java
 
 RECORDS_PER_S = 10_000 / 60
 PARTITIONS = 4

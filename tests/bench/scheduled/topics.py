@@ -10,8 +10,8 @@ from tests.bench.harness.bench import Bench
 from tests.bench.harness.brokers import Broker, read_logged_startup_s, time_startup
 from tests.bench.harness.connection_pool import ConnectionPool
 from tests.bench.harness.requests import FETCH_VERSION, MIB, now_ms
-from tests.support.delivery_checks import UNCERTAINTY_MS
-from tests.support.raw_client import RawClient, eventually, fetch_row, fetch_values
+from tests.support.checkers.delivery_checks import UNCERTAINTY_MS
+from tests.support.clients.raw_client import RawClient, eventually, fetch_row, fetch_values
 
 TOPIC = "t"
 DAY_MS = 86_400_000

@@ -14,10 +14,10 @@ import pytest
 
 from tests.conformance.admin.scenarios import SCENARIOS
 from tests.conformance.admin.step import Step
-from tests.support.broker import BrokerProcess
-from tests.support.broker_pair import BrokerPair
-from tests.support.raw_client import RawClient, eventually
-from tests.support.wire import Struct
+from tests.support.brokers.pair import BrokerPair
+from tests.support.brokers.process import BrokerProcess
+from tests.support.clients.raw_client import RawClient, eventually
+from tests.support.clients.wire import Struct
 
 pytestmark = pytest.mark.jvm
 

@@ -7,10 +7,10 @@ from typing import Any
 import pytest
 
 from odradek.protocol.errors import ErrorCode
-from tests.support.broker import BrokerProcess
-from tests.support.broker_pair import BrokerPair
-from tests.support.raw_client import RawClient
-from tests.support.wire import API_KEYS
+from tests.support.brokers.pair import BrokerPair
+from tests.support.brokers.process import BrokerProcess
+from tests.support.clients.raw_client import RawClient
+from tests.support.clients.wire import API_KEYS
 
 pytestmark = pytest.mark.jvm
 

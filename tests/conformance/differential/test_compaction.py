@@ -12,14 +12,14 @@ from typing import Any
 
 import pytest
 
-from tests.support import batches
-from tests.support.admin import set_configs
-from tests.support.batches import Batch, Record
-from tests.support.broker import BrokerProcess
-from tests.support.broker_pair import DELETE_HORIZON, BrokerPair, batch_layout, consumer_view, segment_names
-from tests.support.disk import active_base_offset, wait_until_cleaned
-from tests.support.raw_client import RawClient, eventually
-from tests.support.segment_files import stored_batches
+from tests.support.brokers.pair import DELETE_HORIZON, BrokerPair, batch_layout, consumer_view, segment_names
+from tests.support.brokers.process import BrokerProcess
+from tests.support.clients.admin import set_configs
+from tests.support.clients.raw_client import RawClient, eventually
+from tests.support.faults.disk import active_base_offset, wait_until_cleaned
+from tests.support.formats import batches
+from tests.support.formats.batches import Batch, Record
+from tests.support.formats.segment_files import stored_batches
 
 pytestmark = pytest.mark.jvm
 

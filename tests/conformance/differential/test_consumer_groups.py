@@ -11,11 +11,11 @@ import pytest
 from odradek.broker.coordinator.group.consumer.metadata_hash import topic_hash
 from odradek.broker.metadata.image import PartitionImage, TopicImage
 from odradek.protocol.codec.schema import field_specs
-from tests.support.broker import BrokerProcess
-from tests.support.broker_pair import BrokerPair
-from tests.support.consumer_groups import RawConsumerMember, stored_group_records
-from tests.support.groups import RawClassicMember, find_coordinator, subscription
-from tests.support.raw_client import RawClient, eventually
+from tests.support.brokers.pair import BrokerPair
+from tests.support.brokers.process import BrokerProcess
+from tests.support.clients.consumer_groups import RawConsumerMember, stored_group_records
+from tests.support.clients.groups import RawClassicMember, find_coordinator, subscription
+from tests.support.clients.raw_client import RawClient, eventually
 
 pytestmark = pytest.mark.jvm
 

@@ -8,12 +8,7 @@ from typing import Any
 
 import pytest
 
-from tests.support import batches
-from tests.support.admin import BROKER, DELETE, SET, describe_configs, incremental_alter_configs
-from tests.support.batches import Record
-from tests.support.broker import BrokerProcess
-from tests.support.broker_pair import BrokerPair, normalize_log_dirs_response
-from tests.support.log_dirs import (
+from tests.support.brokers.log_dirs import (
     UNKNOWN_TOPIC_OR_PARTITION,
     create_in,
     describe,
@@ -23,7 +18,12 @@ from tests.support.log_dirs import (
     set_move_throttle,
     wait_until_only_in,
 )
-from tests.support.raw_client import RawClient, eventually
+from tests.support.brokers.pair import BrokerPair, normalize_log_dirs_response
+from tests.support.brokers.process import BrokerProcess
+from tests.support.clients.admin import BROKER, DELETE, SET, describe_configs, incremental_alter_configs
+from tests.support.clients.raw_client import RawClient, eventually
+from tests.support.formats import batches
+from tests.support.formats.batches import Record
 
 pytestmark = [pytest.mark.full, pytest.mark.jvm]
 

@@ -12,12 +12,12 @@ from typing import Any
 
 import pytest
 
-from tests.support import batches
-from tests.support.broker import BrokerProcess
-from tests.support.broker_pair import BrokerPair, normalize_log_dirs_response
-from tests.support.log_dirs import KAFKA_STORAGE_ERROR, REPLICA_NOT_AVAILABLE, create_in, describe, move
-from tests.support.raw_client import RawClient, eventually
-from tests.support.wire import Struct
+from tests.support.brokers.log_dirs import KAFKA_STORAGE_ERROR, REPLICA_NOT_AVAILABLE, create_in, describe, move
+from tests.support.brokers.pair import BrokerPair, normalize_log_dirs_response
+from tests.support.brokers.process import BrokerProcess
+from tests.support.clients.raw_client import RawClient, eventually
+from tests.support.clients.wire import Struct
+from tests.support.formats import batches
 
 pytestmark = [pytest.mark.full, pytest.mark.jvm]
 

@@ -8,14 +8,14 @@ from typing import Any
 
 import pytest
 
-from tests.support import batches
-from tests.support.admin import delete_records, set_configs
-from tests.support.batches import Record
-from tests.support.broker import BrokerProcess
-from tests.support.broker_pair import BrokerPair
-from tests.support.disk import active_base_offset, wait_until_cleaned
-from tests.support.raw_client import RawClient, eventually
-from tests.support.sweeps import sampled
+from tests.support.brokers.pair import BrokerPair
+from tests.support.brokers.process import BrokerProcess
+from tests.support.clients.admin import delete_records, set_configs
+from tests.support.clients.raw_client import RawClient, eventually
+from tests.support.faults.disk import active_base_offset, wait_until_cleaned
+from tests.support.formats import batches
+from tests.support.formats.batches import Record
+from tests.support.runner.sweeps import sampled
 
 pytestmark = pytest.mark.jvm
 

@@ -15,11 +15,11 @@ from typing import Any
 
 import pytest
 
-from tests.support import batches
-from tests.support.broker import BrokerProcess
-from tests.support.broker_pair import BrokerPair
-from tests.support.groups import subscription
-from tests.support.raw_client import RawClient, eventually, fetch_row, fetch_values
+from tests.support.brokers.pair import BrokerPair
+from tests.support.brokers.process import BrokerProcess
+from tests.support.clients.groups import subscription
+from tests.support.clients.raw_client import RawClient, eventually, fetch_row, fetch_values
+from tests.support.formats import batches
 
 pytestmark = [pytest.mark.full, pytest.mark.jvm]
 

@@ -9,12 +9,19 @@ from typing import Any
 
 import pytest
 
-from tests.support import batches
-from tests.support.batches import Record
-from tests.support.broker import BrokerProcess
-from tests.support.broker_pair import BrokerPair
-from tests.support.quotas import Entity, set_quota
-from tests.support.raw_client import ConnectionClosed, RawClient, eventually, fetch_row, fetch_values, produce_values
+from tests.support.brokers.pair import BrokerPair
+from tests.support.brokers.process import BrokerProcess
+from tests.support.clients.quotas import Entity, set_quota
+from tests.support.clients.raw_client import (
+    ConnectionClosed,
+    RawClient,
+    eventually,
+    fetch_row,
+    fetch_values,
+    produce_values,
+)
+from tests.support.formats import batches
+from tests.support.formats.batches import Record
 
 pytestmark = pytest.mark.jvm
 

@@ -7,12 +7,12 @@ from typing import Any
 
 import pytest
 
-from tests.support import batches
-from tests.support.admin import delete_records, set_configs
-from tests.support.batches import Record
-from tests.support.broker import BrokerProcess
-from tests.support.broker_pair import BrokerPair, consumer_view, segment_names
-from tests.support.raw_client import RawClient, eventually
+from tests.support.brokers.pair import BrokerPair, consumer_view, segment_names
+from tests.support.brokers.process import BrokerProcess
+from tests.support.clients.admin import delete_records, set_configs
+from tests.support.clients.raw_client import RawClient, eventually
+from tests.support.formats import batches
+from tests.support.formats.batches import Record
 
 pytestmark = pytest.mark.jvm
 

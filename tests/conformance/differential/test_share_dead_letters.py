@@ -6,14 +6,12 @@ from typing import Any
 
 import pytest
 
-from tests.support import batches
-from tests.support.admin import DELETE, SET, delete_records, describe_configs, incremental_alter_configs
-from tests.support.batches import Record
-from tests.support.broker import BrokerProcess
-from tests.support.broker_pair import BrokerPair
-from tests.support.history.share_client import read_share_offsets
-from tests.support.raw_client import RawClient, eventually
-from tests.support.share_queue import (
+from tests.support.brokers.pair import BrokerPair
+from tests.support.brokers.process import BrokerProcess
+from tests.support.checkers.history.share_client import read_share_offsets
+from tests.support.clients.admin import DELETE, SET, delete_records, describe_configs, incremental_alter_configs
+from tests.support.clients.raw_client import RawClient, eventually
+from tests.support.clients.share_queue import (
     ACCEPT,
     DEAD_LETTER_TOPIC,
     GAP,
@@ -24,6 +22,8 @@ from tests.support.share_queue import (
     enable_dead_letter_queues,
     read_dead_letters,
 )
+from tests.support.formats import batches
+from tests.support.formats.batches import Record
 
 pytestmark = pytest.mark.jvm
 

@@ -8,12 +8,21 @@ from typing import Any
 
 import pytest
 
-from tests.support.admin import delete_records
-from tests.support.broker import BrokerProcess
-from tests.support.broker_pair import BrokerPair
-from tests.support.raw_client import RawClient, eventually
-from tests.support.share_queue import ACCEPT, GAP, REJECT, RELEASE, RENEW, ShareQueue, ShareResult, ShareSessionClient
-from tests.support.transactional_producer import RawProducer, wait_for_markers
+from tests.support.brokers.pair import BrokerPair
+from tests.support.brokers.process import BrokerProcess
+from tests.support.clients.admin import delete_records
+from tests.support.clients.raw_client import RawClient, eventually
+from tests.support.clients.share_queue import (
+    ACCEPT,
+    GAP,
+    REJECT,
+    RELEASE,
+    RENEW,
+    ShareQueue,
+    ShareResult,
+    ShareSessionClient,
+)
+from tests.support.clients.transactional_producer import RawProducer, wait_for_markers
 
 pytestmark = pytest.mark.jvm
 

@@ -11,16 +11,17 @@ import pytest
 
 from odradek.protocol.codec.schema import field_specs
 from odradek.protocol.stored.coordinator import decode_coordinator_record, group_record_types
-from tests.support import batches, cli, tool_host
-from tests.support.broker import BrokerProcess
-from tests.support.broker_pair import BrokerPair
-from tests.support.groups import RawClassicMember, find_coordinator
-from tests.support.offsets import commit
-from tests.support.raw_client import RawClient, eventually
-from tests.support.segment_files import stored_batches
-from tests.support.share_queue import join_share_group
-from tests.support.share_state import call_state_api
-from tests.support.wire import Struct
+from tests.support.brokers.pair import BrokerPair
+from tests.support.brokers.process import BrokerProcess
+from tests.support.clients import cli, tool_host
+from tests.support.clients.groups import RawClassicMember, find_coordinator
+from tests.support.clients.offsets import commit
+from tests.support.clients.raw_client import RawClient, eventually
+from tests.support.clients.share_queue import join_share_group
+from tests.support.clients.share_state import call_state_api
+from tests.support.clients.wire import Struct
+from tests.support.formats import batches
+from tests.support.formats.segment_files import stored_batches
 
 pytestmark = [pytest.mark.jvm, pytest.mark.single_node("compares the files of one broker")]
 

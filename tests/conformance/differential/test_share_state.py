@@ -6,11 +6,11 @@ from typing import Any
 
 import pytest
 
-from tests.support.admin import describe_configs
-from tests.support.broker import BrokerProcess
-from tests.support.broker_pair import BrokerPair
-from tests.support.raw_client import RawClient
-from tests.support.share_state import STATE_TOPIC, call_state_api, find_share_coordinator, state_batches
+from tests.support.brokers.pair import BrokerPair
+from tests.support.brokers.process import BrokerProcess
+from tests.support.clients.admin import describe_configs
+from tests.support.clients.raw_client import RawClient
+from tests.support.clients.share_state import STATE_TOPIC, call_state_api, find_share_coordinator, state_batches
 
 pytestmark = pytest.mark.jvm
 

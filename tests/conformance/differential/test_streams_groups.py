@@ -16,13 +16,13 @@ import pytest
 from odradek.broker.metadata.image import GROUP_RESOURCE
 from odradek.protocol.codec.schema import field_specs
 from odradek.protocol.errors import ErrorCode
-from tests.support.admin import SET, describe_configs, incremental_alter_configs
-from tests.support.broker import BrokerProcess, KafkaProcess
-from tests.support.broker_pair import BrokerPair, differences
-from tests.support.consumer_groups import RawConsumerMember, stored_group_records
-from tests.support.groups import RawClassicMember, find_coordinator
-from tests.support.raw_client import RawClient, eventually
-from tests.support.streams_groups import (
+from tests.support.brokers.pair import BrokerPair, differences
+from tests.support.brokers.process import BrokerProcess, KafkaProcess
+from tests.support.clients.admin import SET, describe_configs, incremental_alter_configs
+from tests.support.clients.consumer_groups import RawConsumerMember, stored_group_records
+from tests.support.clients.groups import RawClassicMember, find_coordinator
+from tests.support.clients.raw_client import RawClient, eventually
+from tests.support.clients.streams_groups import (
     ASSIGNMENT_DELAYED,
     MISSING_INTERNAL_TOPICS,
     Fields,
@@ -35,8 +35,8 @@ from tests.support.streams_groups import (
     subtopology,
     topology,
 )
-from tests.support.transactional_producer import RawProducer
-from tests.support.wire import Struct
+from tests.support.clients.transactional_producer import RawProducer
+from tests.support.clients.wire import Struct
 
 pytestmark = pytest.mark.jvm
 

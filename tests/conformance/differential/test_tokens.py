@@ -7,11 +7,11 @@ import pytest
 
 from odradek.broker.security.jaas import OAUTHBEARER_LOGIN_MODULE
 from odradek.broker.security.sasl_config import JWT_HANDLER
-from tests.support.broker import BrokerProcess, KafkaProcess
-from tests.support.identity_providers import CLOCK_SKEW_S, Login, Provider, build_providers
-from tests.support.ports import free_port
-from tests.support.raw_client import RawClient
-from tests.support.sasl import bearer_token
+from tests.support.brokers.process import BrokerProcess, KafkaProcess
+from tests.support.clients.raw_client import RawClient
+from tests.support.clients.sasl import bearer_token
+from tests.support.runner.ports import free_port
+from tests.support.services.identity_providers import CLOCK_SKEW_S, Login, Provider, build_providers
 
 pytestmark = pytest.mark.full
 

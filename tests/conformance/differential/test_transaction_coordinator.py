@@ -8,12 +8,12 @@ from typing import Any
 import pytest
 
 from odradek.broker.coordinator.transaction.records import parse_key, parse_value
-from tests.support.broker import BrokerProcess
-from tests.support.broker_pair import BrokerPair
-from tests.support.raw_client import RawClient, eventually
-from tests.support.segment_files import stored_batches
-from tests.support.transactional_producer import RETRIABLE_TXN_ERRORS, RawProducer
-from tests.support.wire import Struct
+from tests.support.brokers.pair import BrokerPair
+from tests.support.brokers.process import BrokerProcess
+from tests.support.clients.raw_client import RawClient, eventually
+from tests.support.clients.transactional_producer import RETRIABLE_TXN_ERRORS, RawProducer
+from tests.support.clients.wire import Struct
+from tests.support.formats.segment_files import stored_batches
 
 pytestmark = pytest.mark.jvm
 

@@ -6,18 +6,18 @@ from typing import Any
 
 import pytest
 
-from tests.support.broker import BrokerProcess
-from tests.support.broker_pair import BrokerPair
-from tests.support.groups import find_coordinator
-from tests.support.raw_client import RawClient, eventually
-from tests.support.transactional_producer import (
+from tests.support.brokers.pair import BrokerPair
+from tests.support.brokers.process import BrokerProcess
+from tests.support.clients.groups import find_coordinator
+from tests.support.clients.raw_client import RawClient, eventually
+from tests.support.clients.transactional_producer import (
     RawProducer,
     describe_producers,
     fetch_offset,
     wait_for_markers,
     write_marker,
 )
-from tests.support.wire import Struct
+from tests.support.clients.wire import Struct
 
 pytestmark = pytest.mark.jvm
 

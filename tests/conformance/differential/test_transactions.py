@@ -7,15 +7,15 @@ from typing import Any
 
 import pytest
 
-from tests.support import batches
-from tests.support.admin import set_configs
-from tests.support.batches import Record
-from tests.support.broker import BrokerProcess
-from tests.support.broker_pair import DELETE_HORIZON, BrokerPair, batch_layout, consumer_view, segment_names
-from tests.support.disk import active_base_offset, partition_dir, replace_log, wait_until_cleaned
-from tests.support.raw_client import RawClient, eventually
-from tests.support.segment_files import segment_paths, stored_batches
-from tests.support.transactions import aborted_entries, read_committed, write_transactions
+from tests.support.brokers.pair import DELETE_HORIZON, BrokerPair, batch_layout, consumer_view, segment_names
+from tests.support.brokers.process import BrokerProcess
+from tests.support.clients.admin import set_configs
+from tests.support.clients.raw_client import RawClient, eventually
+from tests.support.clients.transactions import aborted_entries, read_committed, write_transactions
+from tests.support.faults.disk import active_base_offset, partition_dir, replace_log, wait_until_cleaned
+from tests.support.formats import batches
+from tests.support.formats.batches import Record
+from tests.support.formats.segment_files import segment_paths, stored_batches
 
 pytestmark = pytest.mark.jvm
 

@@ -7,12 +7,12 @@ from typing import Any
 import pytest
 
 from odradek.protocol.errors import ErrorCode
-from tests.support.broker import BrokerProcess
-from tests.support.broker_pair import BrokerPair
-from tests.support.consumer_groups import RawConsumerMember
-from tests.support.groups import find_coordinator
-from tests.support.raw_client import RawClient, eventually
-from tests.support.transactional_producer import RawProducer
+from tests.support.brokers.pair import BrokerPair
+from tests.support.brokers.process import BrokerProcess
+from tests.support.clients.consumer_groups import RawConsumerMember
+from tests.support.clients.groups import find_coordinator
+from tests.support.clients.raw_client import RawClient, eventually
+from tests.support.clients.transactional_producer import RawProducer
 
 pytestmark = pytest.mark.jvm
 

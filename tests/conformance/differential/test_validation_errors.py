@@ -8,8 +8,9 @@ from typing import Any
 
 import pytest
 
-from tests.support import batches
-from tests.support.admin import (
+from tests.support.brokers.pair import BrokerPair
+from tests.support.brokers.process import BrokerProcess
+from tests.support.clients.admin import (
     APPEND,
     BROKER,
     DELETE,
@@ -21,10 +22,9 @@ from tests.support.admin import (
     incremental_alter_configs,
     set_configs,
 )
-from tests.support.batches import Record
-from tests.support.broker import BrokerProcess
-from tests.support.broker_pair import BrokerPair
-from tests.support.raw_client import RawClient, eventually, produce_values
+from tests.support.clients.raw_client import RawClient, eventually, produce_values
+from tests.support.formats import batches
+from tests.support.formats.batches import Record
 
 pytestmark = pytest.mark.jvm
 

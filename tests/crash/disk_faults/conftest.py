@@ -8,10 +8,10 @@ from pathlib import Path
 import pytest
 
 from tests.crash.disk_faults.harness import DiskFaultHarness
-from tests.support import mounts
-from tests.support.broker import is_reference_run
-from tests.support.mounts import LoopDisk
-from tests.support.prerequisites import skip_or_fail
+from tests.support.brokers.process import is_reference_run
+from tests.support.faults import mounts
+from tests.support.faults.mounts import LoopDisk
+from tests.support.runner.prerequisites import skip_or_fail
 
 
 @pytest.fixture(scope="session", autouse=True)

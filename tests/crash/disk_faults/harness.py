@@ -7,13 +7,13 @@ import sys
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
-from tests.support import batches
-from tests.support.batches import Record
-from tests.support.broker import BrokerProcess
-from tests.support.injected_disk import InjectedDisk
-from tests.support.mounts import LoopDisk
-from tests.support.raw_client import RawClient, eventually
-from tests.support.wire import Struct
+from tests.support.brokers.process import BrokerProcess
+from tests.support.clients.raw_client import RawClient, eventually
+from tests.support.clients.wire import Struct
+from tests.support.faults.injected_disk import InjectedDisk
+from tests.support.faults.mounts import LoopDisk
+from tests.support.formats import batches
+from tests.support.formats.batches import Record
 
 TOPIC = "t"
 PARTITIONS = 4  # two per directory

@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 
 from tests.crash.disk_faults.harness import NOT_LEADER_OR_FOLLOWER, DiskFaultHarness
-from tests.support.disk import newest_file
-from tests.support.log_dirs import remove_while_in_use
-from tests.support.mounts import MIB
-from tests.support.raw_client import ConnectionClosed
+from tests.support.brokers.log_dirs import remove_while_in_use
+from tests.support.clients.raw_client import ConnectionClosed
+from tests.support.faults.disk import newest_file
+from tests.support.faults.mounts import MIB
 
 READ_ONLY = "Read-only file system"
 IO_ERROR = "Input/output error"

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.crash.disk_faults.harness import KAFKA_STORAGE_ERROR, NOT_LEADER_OR_FOLLOWER, DiskFaultHarness
-from tests.support.mounts import MIB
+from tests.support.faults.mounts import MIB
 
 
 @pytest.mark.parametrize("preallocate", ["false", "true"])

@@ -5,10 +5,11 @@ from __future__ import annotations
 import pytest
 
 from tests.crash.disk_faults.harness import HIGH_WATERMARKS, RECOVERY_POINTS, TOPIC, DiskFaultHarness
-from tests.support import batches, log_dirs
-from tests.support.admin import set_configs
-from tests.support.mounts import MIB
-from tests.support.raw_client import eventually
+from tests.support.brokers import log_dirs
+from tests.support.clients.admin import set_configs
+from tests.support.clients.raw_client import eventually
+from tests.support.faults.mounts import MIB
+from tests.support.formats import batches
 
 NO_RESERVE = {"odradek.log.dir.min.free.bytes": "0"}
 

@@ -9,10 +9,10 @@ from pathlib import Path
 import pytest
 
 from tests.crash.disk_faults.harness import CLEAN_SHUTDOWN_FILE, NO_PERIODIC_CHECKPOINTS
-from tests.support import batches
-from tests.support.broker import BrokerProcess
-from tests.support.mounts import LoopDisk
-from tests.support.raw_client import ConnectionClosed, RawClient
+from tests.support.brokers.process import BrokerProcess
+from tests.support.clients.raw_client import ConnectionClosed, RawClient
+from tests.support.faults.mounts import LoopDisk
+from tests.support.formats import batches
 
 NOT_CONTROLLER = 41
 

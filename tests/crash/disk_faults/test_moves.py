@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 
 from tests.crash.disk_faults.harness import KAFKA_STORAGE_ERROR, TOPIC, DiskFaultHarness, TrackingProducer
-from tests.support import log_dirs
-from tests.support.mounts import MIB
-from tests.support.raw_client import eventually
+from tests.support.brokers import log_dirs
+from tests.support.clients.raw_client import eventually
+from tests.support.faults.mounts import MIB
 
 pytestmark = pytest.mark.full
 

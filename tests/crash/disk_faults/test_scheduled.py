@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 
 from tests.crash.disk_faults.harness import TOPIC, DiskFaultHarness
-from tests.support import batches
-from tests.support.clocks import now_ms
-from tests.support.raw_client import eventually
+from tests.support.clients.raw_client import eventually
+from tests.support.formats import batches
+from tests.support.harnesses.clocks import now_ms
 
 FLUSHED = {"log.flush.interval.messages": "1", "odradek.log.delivery.clock.uncertainty.ms": "50"}
 DELAY_MS = 1500

@@ -8,9 +8,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from tests.support.history.checker import RULES, AnomalyKind, find_anomalies
-from tests.support.history.generator import INJECTORS, generate_valid_history
-from tests.support.history.model import (
+from tests.support.checkers.history.checker import RULES, AnomalyKind, find_anomalies
+from tests.support.checkers.history.generator import INJECTORS, generate_valid_history
+from tests.support.checkers.history.model import (
     FinalLog,
     History,
     Partition,

@@ -11,15 +11,15 @@ from pathlib import Path
 
 import pytest
 
-from tests.support import batches
-from tests.support.cluster import TIMEOUT_S, ClusterFactory
-from tests.support.history.checker import AnomalyKind, find_anomalies
-from tests.support.history.cluster_workload import create_expiring_topic, run_round
-from tests.support.history.journal import Journal, load_history
-from tests.support.history.logs import read_final_logs
-from tests.support.history.nemesis import FAULT_KINDS, open_nemesis, plan_steps
-from tests.support.raw_client import ConnectionClosed, RawClient, eventually
-from tests.support.seaweedfs import S3Location
+from tests.support.brokers.cluster import TIMEOUT_S, ClusterFactory
+from tests.support.checkers.history.checker import AnomalyKind, find_anomalies
+from tests.support.checkers.history.cluster_workload import create_expiring_topic, run_round
+from tests.support.checkers.history.journal import Journal, load_history
+from tests.support.checkers.history.logs import read_final_logs
+from tests.support.checkers.history.nemesis import FAULT_KINDS, open_nemesis, plan_steps
+from tests.support.clients.raw_client import ConnectionClosed, RawClient, eventually
+from tests.support.formats import batches
+from tests.support.services.seaweedfs import S3Location
 
 DISABLE_FENCING = "CREATE OR REPLACE FUNCTION odradek.lock_writer(writer bigint) RETURNS void LANGUAGE sql AS ''"
 BLOCK_HEARTBEATS = """

@@ -7,10 +7,10 @@ from typing import Any
 
 import pytest
 
-from tests.support.history.checker import AnomalyKind, find_anomalies
-from tests.support.history.epoch_bumps import EpochBumpDetector
-from tests.support.history.journal import Journal, load_history
-from tests.support.history.model import FinalLog
+from tests.support.checkers.history.checker import AnomalyKind, find_anomalies
+from tests.support.checkers.history.epoch_bumps import EpochBumpDetector
+from tests.support.checkers.history.journal import Journal, load_history
+from tests.support.checkers.history.model import FinalLog
 
 PARTITION, NEW_EPOCH = ("t", 0), (7, 1)
 BUMPED = "DRAIN [p] [thrd:main]: All partitions drained, bumped epoch to PID{Id:7,Epoch:1}"

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from tests.support.history.journal import Journal, load_history
-from tests.support.history.model import Producer, Session, TransactionOutcome, WriteOutcome
+from tests.support.checkers.history.journal import Journal, load_history
+from tests.support.checkers.history.model import Producer, Session, TransactionOutcome, WriteOutcome
 
 PARTITION = ("t", 0)
 

@@ -22,12 +22,12 @@ import pytest
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.records.builder import build_batch
 from tests.crash.faulty_disk_broker import FAIL_SYNC, FAIL_WRITE, SEGMENT, STALL_SYNC, SYNCED_SIZES, TOPIC
-from tests.support import batches
-from tests.support.broker import BrokerProcess, is_reference_run
-from tests.support.history.checker import find_anomalies
-from tests.support.history.model import FinalLog, History, Producer, Read, Session, Write, WriteOutcome
-from tests.support.metrics_scraper import scrape
-from tests.support.raw_client import ConnectionClosed, RawClient, eventually, produce_values
+from tests.support.brokers.process import BrokerProcess, is_reference_run
+from tests.support.checkers.history.checker import find_anomalies
+from tests.support.checkers.history.model import FinalLog, History, Producer, Read, Session, Write, WriteOutcome
+from tests.support.clients.metrics_scraper import scrape
+from tests.support.clients.raw_client import ConnectionClosed, RawClient, eventually, produce_values
+from tests.support.formats import batches
 
 pytestmark = pytest.mark.skipif(is_reference_run(), reason="requires fault injection inside the Odradek process")
 

@@ -19,26 +19,26 @@ from pathlib import Path
 
 import pytest
 
-from tests.support import java
-from tests.support.broker import ROOT
-from tests.support.clients.base import ConsumerRecord
-from tests.support.clients.librdkafka import read_partitions
-from tests.support.cluster import TIMEOUT_S, Cluster
-from tests.support.history.actors.counters import NUMBERS_PARTITION_COUNT, NUMBERS_TOPIC, read_counters
-from tests.support.history.checker import find_anomalies
-from tests.support.history.cluster_workload import PROGRESS_TIMEOUT_S, ClusterWorkload, create_expiring_topic
-from tests.support.history.journal import Journal, load_history, offset_counter
-from tests.support.history.logs import read_final_logs
-from tests.support.history.model import FinalLog
-from tests.support.history.nemesis import PROPERTIES, Nemesis, open_nemesis
-from tests.support.history.prefix import cut_journals
-from tests.support.history.transform_driver import exactly_once_violations
-from tests.support.history.txn_v2_producer import TxnV2Producer
-from tests.support.history.workload import ActorSpec
-from tests.support.metrics_scraper import scrape
-from tests.support.raw_client import eventually
-from tests.support.seaweedfs import S3Location
-from tests.support.sweeps import sized
+from tests.support.brokers.cluster import TIMEOUT_S, Cluster
+from tests.support.brokers.process import ROOT
+from tests.support.checkers.history.actors.counters import NUMBERS_PARTITION_COUNT, NUMBERS_TOPIC, read_counters
+from tests.support.checkers.history.checker import find_anomalies
+from tests.support.checkers.history.cluster_workload import PROGRESS_TIMEOUT_S, ClusterWorkload, create_expiring_topic
+from tests.support.checkers.history.journal import Journal, load_history, offset_counter
+from tests.support.checkers.history.logs import read_final_logs
+from tests.support.checkers.history.model import FinalLog
+from tests.support.checkers.history.nemesis import PROPERTIES, Nemesis, open_nemesis
+from tests.support.checkers.history.prefix import cut_journals
+from tests.support.checkers.history.transform_driver import exactly_once_violations
+from tests.support.checkers.history.txn_v2_producer import TxnV2Producer
+from tests.support.checkers.history.workload import ActorSpec
+from tests.support.clients.metrics_scraper import scrape
+from tests.support.clients.raw_client import eventually
+from tests.support.clients.stock.base import ConsumerRecord
+from tests.support.clients.stock.librdkafka import read_partitions
+from tests.support.runner.sweeps import sized
+from tests.support.services import java
+from tests.support.services.seaweedfs import S3Location
 
 RESTORE_COUNT = int(os.environ.get("RESTORES") or sized(1, full=3))
 RESTORE_PROPERTIES = PROPERTIES | {

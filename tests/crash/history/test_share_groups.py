@@ -10,12 +10,20 @@ from pprint import pformat
 
 import pytest
 
-from tests.support.broker import BrokerFactory
-from tests.support.cluster import ClusterFactory
-from tests.support.history.share_checker import ACCEPT, REJECT, RELEASE, Delivery, Rules, Violation, find_violations
-from tests.support.history.share_workload import PROPERTIES, TOPIC, ShareWorkload
-from tests.support.share_state import STATE_TOPIC
-from tests.support.sweeps import sized
+from tests.support.brokers.cluster import ClusterFactory
+from tests.support.brokers.process import BrokerFactory
+from tests.support.checkers.history.share_checker import (
+    ACCEPT,
+    REJECT,
+    RELEASE,
+    Delivery,
+    Rules,
+    Violation,
+    find_violations,
+)
+from tests.support.checkers.history.share_workload import PROPERTIES, TOPIC, ShareWorkload
+from tests.support.clients.share_state import STATE_TOPIC
+from tests.support.runner.sweeps import sized
 
 KILL_COUNT = sized(5, full=10)
 RULES = Rules(delivery_limit=3, lock_duration_s=30, outages=[(100, 110)])

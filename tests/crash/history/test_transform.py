@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.broker import BrokerFactory
-from tests.support.history.transform_driver import BREAKPOINT_PHASES, TransformDriver, TransformScenario
-from tests.support.sweeps import sized
+from tests.support.brokers.process import BrokerFactory
+from tests.support.checkers.history.transform_driver import BREAKPOINT_PHASES, TransformDriver, TransformScenario
+from tests.support.runner.sweeps import sized
 
 ROUNDS = sized(2, full=3)
 

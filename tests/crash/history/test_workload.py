@@ -9,11 +9,11 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.broker import BrokerFactory, BrokerProcess, is_reference_run
-from tests.support.history.workload import SHORT_GROUP_TIMEOUTS, ActorSpec, BrokerWorkload
-from tests.support.injected_disk import InjectedDisk
-from tests.support.log_dirs import KAFKA_STORAGE_ERROR
-from tests.support.sweeps import sampled, sized
+from tests.support.brokers.log_dirs import KAFKA_STORAGE_ERROR
+from tests.support.brokers.process import BrokerFactory, BrokerProcess, is_reference_run
+from tests.support.checkers.history.workload import SHORT_GROUP_TIMEOUTS, ActorSpec, BrokerWorkload
+from tests.support.faults.injected_disk import InjectedDisk
+from tests.support.runner.sweeps import sampled, sized
 
 FAULT_COUNT = sized(3, full=6)
 TOPICS = {"a": 2, "b": 1, "c": 3}

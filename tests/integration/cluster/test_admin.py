@@ -12,10 +12,11 @@ import pytest
 
 from odradek.broker.metadata.features import ELR_VERSION, default_levels
 from odradek.protocol.errors import ErrorCode
-from tests.support import batches, cli, tool_host
-from tests.support.admin import BROKER, SET, describe_configs, incremental_alter_configs, set_configs
-from tests.support.cluster import TIMEOUT_S, Cluster, ClusterFactory
-from tests.support.raw_client import RawClient, eventually, produce_values
+from tests.support.brokers.cluster import TIMEOUT_S, Cluster, ClusterFactory
+from tests.support.clients import cli, tool_host
+from tests.support.clients.admin import BROKER, SET, describe_configs, incremental_alter_configs, set_configs
+from tests.support.clients.raw_client import RawClient, eventually, produce_values
+from tests.support.formats import batches
 
 Clients = dict[int, RawClient]
 RACKS = {1: "a", 2: "a", 3: "b"}

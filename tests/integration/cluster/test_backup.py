@@ -13,12 +13,13 @@ import pytest
 from odradek.broker.cluster.controller import read_image
 from odradek.broker.cluster.schema import list_tables, migrate
 from odradek.protocol.errors import ErrorCode
-from tests.support import batches, offsets
-from tests.support.broker import BrokerStartupError
-from tests.support.cluster import TIMEOUT_S, Cluster, ClusterFactory
-from tests.support.postgres import Postgres
-from tests.support.raw_client import eventually
-from tests.support.transactional_producer import RawProducer
+from tests.support.brokers.cluster import TIMEOUT_S, Cluster, ClusterFactory
+from tests.support.brokers.process import BrokerStartupError
+from tests.support.clients import offsets
+from tests.support.clients.raw_client import eventually
+from tests.support.clients.transactional_producer import RawProducer
+from tests.support.formats import batches
+from tests.support.services.postgres import Postgres
 
 URL_KEY = "odradek.cluster.postgres.url"
 PROPERTIES = {

@@ -24,6 +24,8 @@ from odradek.storage.log.partition_log import PartitionLog
 from odradek.storage.remote.chunks import SegmentIndex
 from odradek.storage.types import AppendOrigin, TopicPartition
 from tests.integration.cluster.test_offloads import CACHE, Node, TakeOver, take_over
+from tests.support.runner.sweeps import sized
+from tests.support.runner.waiting import wait_until
 from tests.support.sim.compaction import clean, plan_cleaning, stored_batches
 from tests.support.sim.logs import (
     NOW,
@@ -34,8 +36,6 @@ from tests.support.sim.logs import (
     run_retention,
     search_until_caught_up,
 )
-from tests.support.sweeps import sized
-from tests.support.waiting import wait_until
 
 __all__ = ["take_over"]
 

@@ -11,9 +11,9 @@ from pathlib import Path
 import pytest
 
 from odradek.protocol.records.builder import build_batch
-from tests.support import cli
-from tests.support.cluster import TIMEOUT_S, Cluster, ClusterFactory
-from tests.support.raw_client import eventually
+from tests.support.brokers.cluster import TIMEOUT_S, Cluster, ClusterFactory
+from tests.support.clients import cli
+from tests.support.clients.raw_client import eventually
 
 PROPERTIES = {
     "auto.leader.rebalance.enable": "false",

@@ -8,12 +8,12 @@ from pathlib import Path
 
 import pytest
 
-from tests.support import batches
-from tests.support.broker import READY_LINE, BrokerFactory, BrokerProcess
-from tests.support.cluster import TIMEOUT_S, Cluster, ClusterFactory
-from tests.support.http_client import http_get
-from tests.support.proxies import TcpProxy
-from tests.support.raw_client import RawClient, eventually
+from tests.support.brokers.cluster import TIMEOUT_S, Cluster, ClusterFactory
+from tests.support.brokers.process import READY_LINE, BrokerFactory, BrokerProcess
+from tests.support.clients.http_client import http_get
+from tests.support.clients.raw_client import RawClient, eventually
+from tests.support.faults.proxies import TcpProxy
+from tests.support.formats import batches
 
 POSTGRES_URL = "odradek.cluster.postgres.url"
 STORE_URL = "odradek.object.store.url"

@@ -8,11 +8,12 @@ import time
 import pytest
 from confluent_kafka import Producer
 
-from tests.support import batches, offsets
-from tests.support.clients.librdkafka import read_to_end
-from tests.support.clocks import now_ms
-from tests.support.cluster import TIMEOUT_S, Cluster, ClusterFactory
-from tests.support.raw_client import RawClient, eventually
+from tests.support.brokers.cluster import TIMEOUT_S, Cluster, ClusterFactory
+from tests.support.clients import offsets
+from tests.support.clients.raw_client import RawClient, eventually
+from tests.support.clients.stock.librdkafka import read_to_end
+from tests.support.formats import batches
+from tests.support.harnesses.clocks import now_ms
 
 PROPERTIES = {
     "odradek.cluster.checkpoint.interval.ms": "200",

@@ -15,10 +15,10 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from tests.support import batches
-from tests.support.admin import set_configs
-from tests.support.cluster import TIMEOUT_S, ClusterFactory
-from tests.support.raw_client import RawClient, eventually
+from tests.support.brokers.cluster import TIMEOUT_S, ClusterFactory
+from tests.support.clients.admin import set_configs
+from tests.support.clients.raw_client import RawClient, eventually
+from tests.support.formats import batches
 
 PHASE_S = float(os.environ.get("ADMINISTRATION_SECONDS", "0"))
 MIN_ROUNDS = 5

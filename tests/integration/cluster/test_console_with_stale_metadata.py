@@ -8,9 +8,9 @@ from urllib.request import Request, urlopen
 
 import pytest
 
-from tests.support import batches
-from tests.support.cluster import TIMEOUT_S, ClusterFactory
-from tests.support.proxies import TcpProxy
+from tests.support.brokers.cluster import TIMEOUT_S, ClusterFactory
+from tests.support.faults.proxies import TcpProxy
+from tests.support.formats import batches
 
 
 @pytest.mark.full

@@ -13,14 +13,14 @@ from confluent_kafka import Consumer, Message, Producer, TopicPartition
 
 from odradek.protocol.errors import ErrorCode
 from odradek.testing.certificates import CertificateAuthority
-from tests.support.clients.librdkafka import read_partitions
-from tests.support.cluster import TIMEOUT_S, Cluster, ClusterFactory, open_cluster_factory
-from tests.support.ports import free_port
-from tests.support.postgres import Postgres
-from tests.support.raw_client import eventually
-from tests.support.sasl import plain_jaas_config
-from tests.support.tls import store_properties
-from tests.support.transactional_producer import RawProducer, committed_records, wait_for_markers
+from tests.support.brokers.cluster import TIMEOUT_S, Cluster, ClusterFactory, open_cluster_factory
+from tests.support.clients.raw_client import eventually
+from tests.support.clients.sasl import plain_jaas_config
+from tests.support.clients.stock.librdkafka import read_partitions
+from tests.support.clients.tls import store_properties
+from tests.support.clients.transactional_producer import RawProducer, committed_records, wait_for_markers
+from tests.support.runner.ports import free_port
+from tests.support.services.postgres import Postgres
 
 pytestmark = pytest.mark.external
 

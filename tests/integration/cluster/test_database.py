@@ -27,8 +27,8 @@ from odradek.broker.cluster.wal.reader import find_idle_partitions
 from odradek.broker.cluster.writer import NewObject, Writer
 from odradek.storage.remote import metadata
 from odradek.storage.remote.metadata import RemoteSegment, TopicIdPartition
-from tests.support.postgres import Postgres
-from tests.support.waiting import wait_until
+from tests.support.runner.waiting import wait_until
+from tests.support.services.postgres import Postgres
 
 PARTITION = TopicIdPartition(b"t" * 16, "orders", 0)
 Join = Callable[[int], Awaitable[ClusterDatabase]]

@@ -21,9 +21,9 @@ from odradek.broker.cluster.writer import Writer
 from odradek.broker.runtime import addresses
 from odradek.broker.tools.cluster.session import TOOL_NODE_ID, begin_import, complete_import
 from odradek.testing.postgres import USER
-from tests.support.history.nemesis import ReplicatedPostgres
-from tests.support.postgres import Postgres
-from tests.support.proxies import TcpProxy
+from tests.support.checkers.history.nemesis import ReplicatedPostgres
+from tests.support.faults.proxies import TcpProxy
+from tests.support.services.postgres import Postgres
 
 
 @pytest.mark.parametrize(

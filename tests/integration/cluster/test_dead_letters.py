@@ -4,13 +4,18 @@ from __future__ import annotations
 
 import pytest
 
-from tests.support import batches
-from tests.support.admin import SET, incremental_alter_configs
-from tests.support.cluster import ClusterFactory
-from tests.support.history.share_checker import REJECT
-from tests.support.history.share_client import GROUP_RESOURCE, PartitionConsumer, join_share_group, read_share_offsets
-from tests.support.raw_client import eventually
-from tests.support.share_queue import DEAD_LETTER_TOPIC, source_offset
+from tests.support.brokers.cluster import ClusterFactory
+from tests.support.checkers.history.share_checker import REJECT
+from tests.support.checkers.history.share_client import (
+    GROUP_RESOURCE,
+    PartitionConsumer,
+    join_share_group,
+    read_share_offsets,
+)
+from tests.support.clients.admin import SET, incremental_alter_configs
+from tests.support.clients.raw_client import eventually
+from tests.support.clients.share_queue import DEAD_LETTER_TOPIC, source_offset
+from tests.support.formats import batches
 
 pytestmark = pytest.mark.external
 

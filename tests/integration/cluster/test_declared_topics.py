@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from odradek.testing import EmbeddedBroker, Record, Topic
-from tests.support.cluster import ClusterFactory
+from tests.support.brokers.cluster import ClusterFactory
 
 
 def test_first_broker_of_a_cluster_creates_usable_topics(cluster_factory: ClusterFactory) -> None:

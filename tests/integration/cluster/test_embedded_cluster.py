@@ -17,8 +17,8 @@ from kafka import KafkaProducer
 from kafka.errors import InvalidRecordError
 
 from odradek.testing import BrokerFailed, EmbeddedCluster, Record, Topic, _client, _database
-from tests.support.postgres import Postgres
-from tests.support.raw_client import eventually
+from tests.support.clients.raw_client import eventually
+from tests.support.services.postgres import Postgres
 
 pytestmark = [pytest.mark.external, pytest.mark.timeout(400)]
 

@@ -14,18 +14,18 @@ import pytest
 from confluent_kafka import Consumer, KafkaError, Message, Producer
 
 from odradek.testing.postgres import USER
-from tests.support import batches
-from tests.support.broker import READY_LINE
-from tests.support.clients.base import ProducerRecord
-from tests.support.clients.librdkafka import LibrdkafkaProducer
-from tests.support.cluster import SESSION_TIMEOUT_MS, TIMEOUT_S, Cluster, ClusterFactory, open_cluster_factory
-from tests.support.history.nemesis import ReplicatedPostgres
-from tests.support.http_client import http_get
-from tests.support.network_namespace import run_in_private_network
-from tests.support.postgres import find_program
-from tests.support.proxies import TcpProxy
-from tests.support.raw_client import ConnectionClosed, eventually, produce_values
-from tests.support.seaweedfs import SeaweedFS, require_weed
+from tests.support.brokers.cluster import SESSION_TIMEOUT_MS, TIMEOUT_S, Cluster, ClusterFactory, open_cluster_factory
+from tests.support.brokers.process import READY_LINE
+from tests.support.checkers.history.nemesis import ReplicatedPostgres
+from tests.support.clients.http_client import http_get
+from tests.support.clients.raw_client import ConnectionClosed, eventually, produce_values
+from tests.support.clients.stock.base import ProducerRecord
+from tests.support.clients.stock.librdkafka import LibrdkafkaProducer
+from tests.support.faults.network_namespace import run_in_private_network
+from tests.support.faults.proxies import TcpProxy
+from tests.support.formats import batches
+from tests.support.services.postgres import find_program
+from tests.support.services.seaweedfs import SeaweedFS, require_weed
 
 PARTITION_COUNT = 6
 

@@ -9,9 +9,9 @@ import pytest
 
 from odradek.broker.server import cluster as cluster_mode
 from odradek.testing import EmbeddedBroker
-from tests.support import batches
-from tests.support.cluster import TIMEOUT_S, Cluster, ClusterFactory
-from tests.support.raw_client import RawClient, eventually, produce_values
+from tests.support.brokers.cluster import TIMEOUT_S, Cluster, ClusterFactory
+from tests.support.clients.raw_client import RawClient, eventually, produce_values
+from tests.support.formats import batches
 
 
 def connect(broker: EmbeddedBroker) -> RawClient:

@@ -10,22 +10,23 @@ from pathlib import Path
 
 import pytest
 
-from tests.support import admin, batches, cli, offsets
-from tests.support.batches import Record
-from tests.support.broker import ROOT, BrokerFactory, BrokerProcess, BrokerStartupError
-from tests.support.cluster import Cluster, ClusterFactory
-from tests.support.killed_command import STOPPED
-from tests.support.raw_client import RawClient, eventually
-from tests.support.share_state import call_state_api, read_share_state
-from tests.support.tiered import (
+from tests.support.brokers.cluster import Cluster, ClusterFactory
+from tests.support.brokers.process import ROOT, BrokerFactory, BrokerProcess, BrokerStartupError
+from tests.support.brokers.tiered import (
     append_numbered,
     create_tiered_topic,
     read_numbered,
     tiered_properties,
     wait_until_remote_only,
 )
-from tests.support.transactional_producer import RawProducer
-from tests.support.transactions import read_committed
+from tests.support.clients import admin, cli, offsets
+from tests.support.clients.raw_client import RawClient, eventually
+from tests.support.clients.share_state import call_state_api, read_share_state
+from tests.support.clients.transactional_producer import RawProducer
+from tests.support.clients.transactions import read_committed
+from tests.support.faults.killed_command import STOPPED
+from tests.support.formats import batches
+from tests.support.formats.batches import Record
 
 COMMON = {
     "offsets.topic.num.partitions": "2",
@@ -45,7 +46,15 @@ def migrate(
 ) -> subprocess.CompletedProcess:
     broker.prepare()
     urls = ("odradek.cluster.postgres.url", "odradek.object.store.url")
-    command = [sys.executable, "-m", "tests.support.killed_command", kill, "cluster", action, broker.properties_path]
+    command = [
+        sys.executable,
+        "-m",
+        "tests.support.faults.killed_command",
+        kill,
+        "cluster",
+        action,
+        broker.properties_path,
+    ]
     command += [f"--override={key}={cluster.properties[key]}" for key in urls]
     return subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=240, check=False)
 

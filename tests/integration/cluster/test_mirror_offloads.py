@@ -10,11 +10,11 @@ from odradek.broker.cluster.catalog.merge import SegmentMerger
 from odradek.broker.mirror.log import MirrorLogs
 from odradek.storage.log.hydration import needs_hydration
 from tests.integration.cluster.test_offloads import CACHE, TakeOver, object_wal, take_over
-from tests.support.mirror_batches import sparse_log
-from tests.support.partition_host import NODE_ID
+from tests.support.formats.mirror_batches import sparse_log
+from tests.support.harnesses.partition_host import NODE_ID
+from tests.support.runner.sweeps import sized
 from tests.support.sim.compaction import clean
 from tests.support.sim.logs import read_all
-from tests.support.sweeps import sized
 
 __all__ = ["object_wal", "take_over"]
 

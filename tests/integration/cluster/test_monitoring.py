@@ -12,12 +12,12 @@ import pytest
 
 from odradek.broker.monitoring.collectors.registry import list_metrics
 from odradek.protocol.records.builder import build_batch
-from tests.support import grafana
-from tests.support.cluster import TIMEOUT_S, Cluster, ClusterFactory
-from tests.support.metrics_scraper import scrape
-from tests.support.offsets import commit
-from tests.support.prometheus_server import Prometheus, promtool
-from tests.support.raw_client import eventually
+from tests.support.brokers.cluster import TIMEOUT_S, Cluster, ClusterFactory
+from tests.support.clients.metrics_scraper import scrape
+from tests.support.clients.offsets import commit
+from tests.support.clients.raw_client import eventually
+from tests.support.services import grafana
+from tests.support.services.prometheus_server import Prometheus, promtool
 
 PROPERTIES = {
     "auto.leader.rebalance.enable": "false",

@@ -7,10 +7,11 @@ from contextlib import closing
 import pytest
 from confluent_kafka import Consumer, TopicPartition
 
-from tests.support import batches, cli, tool_host
-from tests.support.cluster import TIMEOUT_S, ClusterFactory
-from tests.support.http_client import http_get
-from tests.support.raw_client import eventually, produce_values
+from tests.support.brokers.cluster import TIMEOUT_S, ClusterFactory
+from tests.support.clients import cli, tool_host
+from tests.support.clients.http_client import http_get
+from tests.support.clients.raw_client import eventually, produce_values
+from tests.support.formats import batches
 
 
 @pytest.mark.jvm

@@ -34,9 +34,11 @@ from odradek.storage.log.partition_log import PartitionLog
 from odradek.storage.log.upload import MemoryUpload, OffsetRange
 from odradek.storage.remote.metadata import ObjectRange, TopicIdPartition
 from odradek.storage.types import AppendOrigin
-from tests.support.partition_host import NODE_ID, PartitionHost, topic_id_for
-from tests.support.postgres import Postgres
-from tests.support.remote_reader import TieredHost
+from tests.support.harnesses.partition_host import NODE_ID, PartitionHost, topic_id_for
+from tests.support.harnesses.remote_reader import TieredHost
+from tests.support.runner.sweeps import sized
+from tests.support.runner.waiting import wait_until
+from tests.support.services.postgres import Postgres
 from tests.support.sim.logs import (
     NOW,
     TP,
@@ -48,8 +50,6 @@ from tests.support.sim.logs import (
     run_retention,
 )
 from tests.support.sim.rng import SeededRng
-from tests.support.sweeps import sized
-from tests.support.waiting import wait_until
 
 CACHE = LogConfig(is_cache=True, segment_bytes=1000, index_interval_bytes=100, retention_ms=-1, local_retention_bytes=0)
 

@@ -16,14 +16,14 @@ from confluent_kafka import Producer
 
 from odradek.protocol.errors import ErrorCode
 from tests.crash import faulty_disk_broker
-from tests.support import batches
-from tests.support.admin import delete_records, set_configs
-from tests.support.cluster import TIMEOUT_S, Cluster, ClusterFactory
-from tests.support.postgres import Postgres
-from tests.support.proxies import TcpProxy
-from tests.support.raw_client import RawClient, eventually, fetch_row, fetch_values, produce_values
-from tests.support.transactional_producer import describe_producers, write_marker
-from tests.support.wire import Struct
+from tests.support.brokers.cluster import TIMEOUT_S, Cluster, ClusterFactory
+from tests.support.clients.admin import delete_records, set_configs
+from tests.support.clients.raw_client import RawClient, eventually, fetch_row, fetch_values, produce_values
+from tests.support.clients.transactional_producer import describe_producers, write_marker
+from tests.support.clients.wire import Struct
+from tests.support.faults.proxies import TcpProxy
+from tests.support.formats import batches
+from tests.support.services.postgres import Postgres
 
 NOT_LEADER = ErrorCode.NOT_LEADER_OR_FOLLOWER
 PROPERTIES = {

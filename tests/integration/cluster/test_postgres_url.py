@@ -18,7 +18,7 @@ from odradek.broker.cluster.connection import DatabaseConnection
 from odradek.broker.cluster.connector import Connector
 from odradek.broker.cluster.errors import ClusterError, DatabaseUnavailable
 from odradek.testing.certificates import CertificateAuthority
-from tests.support.postgres import Postgres, find_program
+from tests.support.services.postgres import Postgres, find_program
 
 pytestmark = pytest.mark.external
 

@@ -5,12 +5,13 @@ from __future__ import annotations
 import json
 from pathlib import Path
 
-from tests.support import batches, cli
-from tests.support.broker import BrokerFactory
-from tests.support.cluster import TIMEOUT_S, ClusterFactory
-from tests.support.http_client import http_get
-from tests.support.offsets import commit, fetch_committed
-from tests.support.raw_client import RawClient, eventually
+from tests.support.brokers.cluster import TIMEOUT_S, ClusterFactory
+from tests.support.brokers.process import BrokerFactory
+from tests.support.clients import cli
+from tests.support.clients.http_client import http_get
+from tests.support.clients.offsets import commit, fetch_committed
+from tests.support.clients.raw_client import RawClient, eventually
+from tests.support.formats import batches
 
 
 def test_damaged_cluster_is_exported_and_repaired(

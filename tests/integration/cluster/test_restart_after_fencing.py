@@ -8,9 +8,9 @@ import threading
 
 from odradek.broker.server.broker import Broker
 from odradek.testing import EmbeddedBroker
-from tests.support import batches
-from tests.support.cluster import TIMEOUT_S, ClusterFactory
-from tests.support.raw_client import RawClient, eventually
+from tests.support.brokers.cluster import TIMEOUT_S, ClusterFactory
+from tests.support.clients.raw_client import RawClient, eventually
+from tests.support.formats import batches
 
 RESTART_COUNT = 4
 

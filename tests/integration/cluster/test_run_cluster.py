@@ -12,11 +12,11 @@ from pathlib import Path
 
 import pytest
 
-from tests.support import cli
-from tests.support.broker import ROOT
-from tests.support.ports import free_port
-from tests.support.postgres import find_program
-from tests.support.raw_client import eventually
+from tests.support.brokers.process import ROOT
+from tests.support.clients import cli
+from tests.support.clients.raw_client import eventually
+from tests.support.runner.ports import free_port
+from tests.support.services.postgres import find_program
 
 SCRIPT = ROOT / "scripts" / "run_cluster.py"
 

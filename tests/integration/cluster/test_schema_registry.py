@@ -14,12 +14,12 @@ from typing import Any
 import pytest
 
 from odradek.broker.security.acl import TOPIC_WRITE
-from tests.support.cluster import PRODUCTION_PROPERTIES, TIMEOUT_S, Cluster, ClusterFactory
-from tests.support.groups import RawClassicMember, find_coordinator
-from tests.support.http_client import basic
-from tests.support.ports import free_port
-from tests.support.raw_client import eventually
-from tests.support.sasl import plain_jaas_config
+from tests.support.brokers.cluster import PRODUCTION_PROPERTIES, TIMEOUT_S, Cluster, ClusterFactory
+from tests.support.clients.groups import RawClassicMember, find_coordinator
+from tests.support.clients.http_client import basic
+from tests.support.clients.raw_client import eventually
+from tests.support.clients.sasl import plain_jaas_config
+from tests.support.runner.ports import free_port
 
 pytestmark = pytest.mark.full
 

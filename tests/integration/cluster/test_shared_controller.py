@@ -35,8 +35,8 @@ from odradek.config.sources import SourcedValue
 from odradek.config.views import BrokerConfig, GroupCoordinatorConfig
 from odradek.protocol.stored.cluster import RemoveTopicRecord
 from odradek.storage.env.clock import SystemClock, SystemRng
-from tests.support.postgres import Postgres
-from tests.support.waiting import wait_until
+from tests.support.runner.waiting import wait_until
+from tests.support.services.postgres import Postgres
 
 SCRAM_USER = "SCRAM-SHA-256=[name=alice,password=secret]"
 

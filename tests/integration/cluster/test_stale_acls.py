@@ -7,10 +7,10 @@ from contextlib import ExitStack
 import pytest
 
 from odradek.testing import EmbeddedBroker
-from tests.support import batches
-from tests.support.cluster import TIMEOUT_S, ClusterFactory
-from tests.support.proxies import TcpProxy
-from tests.support.raw_client import ConnectionClosed, RawClient, eventually
+from tests.support.brokers.cluster import TIMEOUT_S, ClusterFactory
+from tests.support.clients.raw_client import ConnectionClosed, RawClient, eventually
+from tests.support.faults.proxies import TcpProxy
+from tests.support.formats import batches
 
 AUTHORIZER = {
     "authorizer.class.name": "org.apache.kafka.metadata.authorizer.StandardAuthorizer",

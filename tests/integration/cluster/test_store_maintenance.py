@@ -32,13 +32,13 @@ from odradek.storage.remote.layout import INDEXES_SUFFIX, LOG_SUFFIX, MANIFEST_S
 from odradek.storage.segment_limit import SegmentLimit
 from odradek.storage.types import AppendOrigin
 from tests.integration.cluster.test_offloads import CACHE, Node, TakeOver, take_over
-from tests.support.clocks import ManualClock
-from tests.support.cluster import ClusterFactory
-from tests.support.partition_host import NODE_ID
-from tests.support.raw_client import eventually
+from tests.support.brokers.cluster import ClusterFactory
+from tests.support.brokers.tiered import append_numbered, read_numbered
+from tests.support.clients.raw_client import eventually
+from tests.support.harnesses.clocks import ManualClock
+from tests.support.harnesses.partition_host import NODE_ID
 from tests.support.sim.logs import NOW, TP, batch, batch_headers, read_all, remote_segment, run_retention
 from tests.support.sim.rng import SeededRng
-from tests.support.tiered import append_numbered, read_numbered
 
 __all__ = ["take_over"]
 

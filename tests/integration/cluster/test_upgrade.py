@@ -24,16 +24,16 @@ from odradek.broker.cluster.schema import FIRST_VERSION, SCHEMA_VERSION, migrate
 from odradek.broker.cluster.startup import open_cluster
 from odradek.broker.cluster.writer import Writer
 from odradek.broker.tools.cluster.session import read_cluster
-from tests.support import cli
-from tests.support.broker import ROOT
-from tests.support.client_host import ClientHost
-from tests.support.clients import stock_clients
-from tests.support.cluster import PRODUCTION_PROPERTIES, TIMEOUT_S, Cluster, ClusterFactory
-from tests.support.history.nemesis import ReplicatedPostgres
-from tests.support.postgres import Postgres
-from tests.support.proxies import TcpProxy
-from tests.support.seaweedfs import S3Location
-from tests.support.upgrade_workload import UpgradeWorkload
+from tests.support.brokers.cluster import PRODUCTION_PROPERTIES, TIMEOUT_S, Cluster, ClusterFactory
+from tests.support.brokers.process import ROOT
+from tests.support.checkers.history.nemesis import ReplicatedPostgres
+from tests.support.clients import cli
+from tests.support.clients.client_host import ClientHost
+from tests.support.clients.stock import stock_clients
+from tests.support.clients.upgrade_workload import UpgradeWorkload
+from tests.support.faults.proxies import TcpProxy
+from tests.support.services.postgres import Postgres
+from tests.support.services.seaweedfs import S3Location
 
 PREVIOUS_RELEASE = "cd47170e"
 PROPERTIES = {

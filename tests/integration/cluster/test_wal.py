@@ -32,13 +32,13 @@ from odradek.protocol.errors import ErrorCode
 from odradek.storage.errors import RemoteStorageError
 from odradek.storage.remote.metadata import ObjectRange, TopicIdPartition
 from odradek.storage.types import AppendOrigin
-from tests.support import batches
-from tests.support.partition_host import OTHER_ID, PartitionHost
-from tests.support.postgres import Postgres
-from tests.support.produce_pipeline import ProducePeer, ProduceServer, produce, read_values
-from tests.support.proxies import TcpProxy
+from tests.support.faults.proxies import TcpProxy
+from tests.support.formats import batches
+from tests.support.harnesses.partition_host import OTHER_ID, PartitionHost
+from tests.support.harnesses.produce_pipeline import ProducePeer, ProduceServer, produce, read_values
+from tests.support.runner.waiting import wait_until
+from tests.support.services.postgres import Postgres
 from tests.support.sim.logs import read_all
-from tests.support.waiting import wait_until
 
 
 class GatedStore(ObjectStore):

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from confluent_kafka import Producer
 
-from tests.support import batches
-from tests.support.cluster import TIMEOUT_S, Cluster, ClusterFactory
-from tests.support.raw_client import eventually
-from tests.support.transactions import read_committed
+from tests.support.brokers.cluster import TIMEOUT_S, Cluster, ClusterFactory
+from tests.support.clients.raw_client import eventually
+from tests.support.clients.transactions import read_committed
+from tests.support.formats import batches
 
 TIMESTAMP = 1_700_000_000_000
 MAX_TIMESTAMP, EARLIEST_LOCAL = -3, -4

@@ -8,8 +8,8 @@ from concurrent.futures import ThreadPoolExecutor
 
 from confluent_kafka import Producer
 
-from tests.support.cluster import TIMEOUT_S, ClusterFactory
-from tests.support.raw_client import eventually
+from tests.support.brokers.cluster import TIMEOUT_S, ClusterFactory
+from tests.support.clients.raw_client import eventually
 
 
 def test_a_rolling_restart_does_not_duplicate_records_without_idempotence(cluster_factory: ClusterFactory) -> None:

@@ -12,10 +12,10 @@ from confluent_kafka.admin import AdminClient, NewTopic
 from playwright.sync_api import Browser, Page, expect, sync_playwright
 
 from tests.integration.console.deployments import Deployment, secure
-from tests.support.broker import BrokerProcess, is_reference_run
-from tests.support.cluster import open_cluster_factory
-from tests.support.prerequisites import require_program
-from tests.support.sweeps import sized
+from tests.support.brokers.cluster import open_cluster_factory
+from tests.support.brokers.process import BrokerProcess, is_reference_run
+from tests.support.runner.prerequisites import require_program
+from tests.support.runner.sweeps import sized
 
 HOSTILE_GROUP = "</a><script>document.title='hacked'</script>\"'&"
 RECORDS = {"orders": 120, "payments.settled": 40, "clicks": 300}

@@ -7,11 +7,11 @@ from dataclasses import dataclass
 
 from odradek.broker.security.acl import Permission
 from odradek.broker.security.jaas import PLAIN_LOGIN_MODULE
-from tests.support.broker import BrokerProcess
-from tests.support.http_client import basic
-from tests.support.ports import free_port
-from tests.support.raw_client import eventually
-from tests.support.routing_client import RoutingClient
+from tests.support.brokers.process import BrokerProcess
+from tests.support.clients.http_client import basic
+from tests.support.clients.raw_client import eventually
+from tests.support.clients.routing_client import RoutingClient
+from tests.support.runner.ports import free_port
 
 USER = "alice"
 """The restricted user. She has only the permissions that `Deployment.allow` has granted."""

@@ -8,11 +8,12 @@ from urllib.request import Request, urlopen
 
 from odradek.broker.web.console import FormPath, PagePath
 from tests.integration.console.deployments import Deployment
-from tests.support import batches, cli
-from tests.support.offsets import commit
-from tests.support.raw_client import eventually
-from tests.support.routing_client import RoutingClient
-from tests.support.streams_application import StreamsApplication
+from tests.support.clients import cli
+from tests.support.clients.offsets import commit
+from tests.support.clients.raw_client import eventually
+from tests.support.clients.routing_client import RoutingClient
+from tests.support.clients.streams_application import StreamsApplication
+from tests.support.formats import batches
 
 UUID = "3f2b8c1e-7a4d-4e9b-b6f0-5d1c9a8e2f47"
 APPLICATION = "com.example.payments.fraud-detection-enrichment-v2"

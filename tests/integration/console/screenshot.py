@@ -18,9 +18,9 @@ from confluent_kafka import Consumer, Producer, TopicPartition
 from playwright.sync_api import sync_playwright
 
 from tests.integration.console.conftest import base_url
-from tests.support.broker import BrokerProcess
-from tests.support.prerequisites import require_program
-from tests.support.raw_client import eventually
+from tests.support.brokers.process import BrokerProcess
+from tests.support.clients.raw_client import eventually
+from tests.support.runner.prerequisites import require_program
 
 TARGET = Path(__file__).parents[3] / "docs" / "console.webp"
 TOPICS_BY_GROUP = {"billing": "orders", "ledger": "payments", "analytics": "clicks"}

@@ -11,9 +11,9 @@ from playwright.sync_api import Page, expect
 from odradek.broker.security.scram import SCRAM_MECHANISMS
 from tests.integration.console.deployments import Deployment
 from tests.integration.console.test_actions import submit
-from tests.support import cli, sasl
-from tests.support.http_client import basic
-from tests.support.sweeps import sized
+from tests.support.clients import cli, sasl
+from tests.support.clients.http_client import basic
+from tests.support.runner.sweeps import sized
 
 pytestmark = pytest.mark.parametrize(
     "deployment", ["secured_cluster", *sized([], full=["secured_node"])], indirect=True

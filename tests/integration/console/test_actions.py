@@ -14,11 +14,11 @@ from playwright.sync_api import Page, expect
 from odradek.broker.security import acl
 from odradek.protocol.api_keys import ApiKey
 from tests.integration.console.deployments import Deployment
-from tests.support import batches
-from tests.support.broker import BrokerProcess
-from tests.support.http_client import HTTP_ROUTES
-from tests.support.offsets import commit
-from tests.support.raw_client import RawClient, eventually
+from tests.support.brokers.process import BrokerProcess
+from tests.support.clients.http_client import HTTP_ROUTES
+from tests.support.clients.offsets import commit
+from tests.support.clients.raw_client import RawClient, eventually
+from tests.support.formats import batches
 
 MARKUP = "</textarea><img src=x onerror=alert(1)>\"'&/?#"
 TOPIC_PERMISSIONS = (acl.TOPIC_CREATE, acl.TOPIC_DELETE, acl.TOPIC_READ, acl.TOPIC_WRITE, acl.TOPIC_ALTER_CONFIGS)

@@ -25,18 +25,18 @@ from odradek.broker.web.console.pagination import ROWS_PER_PAGE, encode_path_seg
 from odradek.broker.web.console.truncation import MAX_TEXT_LENGTH
 from tests.integration.console.conftest import SHARED_PROPERTIES
 from tests.integration.console.deployments import PASSWORD, secure
-from tests.support import batches
-from tests.support.admin import SET, delete_records, incremental_alter_configs
-from tests.support.broker import BrokerProcess
-from tests.support.cluster import open_cluster_factory
-from tests.support.consumer_groups import RawConsumerMember
-from tests.support.groups import RawClassicMember, subscription
-from tests.support.http_client import basic
-from tests.support.offsets import commit
-from tests.support.raw_client import RawClient, eventually
-from tests.support.routing_client import RoutingClient
-from tests.support.share_queue import join_share_group
-from tests.support.transactional_producer import RawProducer
+from tests.support.brokers.cluster import open_cluster_factory
+from tests.support.brokers.process import BrokerProcess
+from tests.support.clients.admin import SET, delete_records, incremental_alter_configs
+from tests.support.clients.consumer_groups import RawConsumerMember
+from tests.support.clients.groups import RawClassicMember, subscription
+from tests.support.clients.http_client import basic
+from tests.support.clients.offsets import commit
+from tests.support.clients.raw_client import RawClient, eventually
+from tests.support.clients.routing_client import RoutingClient
+from tests.support.clients.share_queue import join_share_group
+from tests.support.clients.transactional_producer import RawProducer
+from tests.support.formats import batches
 
 pytestmark = pytest.mark.slow
 

@@ -24,12 +24,12 @@ from tests.integration.console.dom_queries import (
     table,
     text,
 )
-from tests.support import cli
-from tests.support.broker import BrokerProcess, is_reference_run
-from tests.support.failed_mirror import run_mirror
-from tests.support.hanging_file import environment_hanging_on
-from tests.support.raw_client import RawClient, eventually
-from tests.support.tiered import create_tiered_topic, tiered_properties
+from tests.support.brokers.failed_mirror import run_mirror
+from tests.support.brokers.process import BrokerProcess, is_reference_run
+from tests.support.brokers.tiered import create_tiered_topic, tiered_properties
+from tests.support.clients import cli
+from tests.support.clients.raw_client import RawClient, eventually
+from tests.support.faults.hanging_file import environment_hanging_on
 
 pytestmark = pytest.mark.browser
 

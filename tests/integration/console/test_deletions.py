@@ -13,11 +13,11 @@ from tests.integration.console.deployments import Deployment
 from tests.integration.console.dom_queries import table
 from tests.integration.console.test_actions import MARKUP, active_member, submit
 from tests.integration.console.test_browser import reload_until
-from tests.support import batches
-from tests.support.offsets import commit
-from tests.support.raw_client import RawClient, eventually
-from tests.support.streams_application import StreamsApplication
-from tests.support.sweeps import sized
+from tests.support.clients.offsets import commit
+from tests.support.clients.raw_client import RawClient, eventually
+from tests.support.clients.streams_application import StreamsApplication
+from tests.support.formats import batches
+from tests.support.runner.sweeps import sized
 
 pytestmark = pytest.mark.parametrize(
     "deployment", ["secured_cluster", *sized([], full=["unsecured_node"])], indirect=True

@@ -20,23 +20,23 @@ from odradek.testing.certificates import CertificateAuthority
 from tests.integration.console.conftest import SHARED_PROPERTIES, TIMEOUT_S
 from tests.integration.console.deployments import Deployment, secure
 from tests.integration.console.dom_queries import OVERFLOWING, text
-from tests.support import batches
-from tests.support.admin import delete_records
-from tests.support.broker import BrokerProcess
-from tests.support.clocks import ShiftedClock
-from tests.support.cluster import open_cluster_factory
-from tests.support.consumer_groups import RawConsumerMember
-from tests.support.corruption import flip_bits
-from tests.support.groups import RawClassicMember, subscription
-from tests.support.offsets import commit
-from tests.support.ports import free_port
-from tests.support.raw_client import RawClient, eventually
-from tests.support.routing_client import RoutingClient
-from tests.support.share_queue import ACCEPT, ShareSessionClient, join_share_group, set_group_configs
-from tests.support.tiered import create_tiered_topic, fill_segments, tiered_properties
-from tests.support.tls import store_properties
-from tests.support.transactional_producer import RawProducer, write_marker
-from tests.support.wire import Struct
+from tests.support.brokers.cluster import open_cluster_factory
+from tests.support.brokers.process import BrokerProcess
+from tests.support.brokers.tiered import create_tiered_topic, fill_segments, tiered_properties
+from tests.support.clients.admin import delete_records
+from tests.support.clients.consumer_groups import RawConsumerMember
+from tests.support.clients.groups import RawClassicMember, subscription
+from tests.support.clients.offsets import commit
+from tests.support.clients.raw_client import RawClient, eventually
+from tests.support.clients.routing_client import RoutingClient
+from tests.support.clients.share_queue import ACCEPT, ShareSessionClient, join_share_group, set_group_configs
+from tests.support.clients.tls import store_properties
+from tests.support.clients.transactional_producer import RawProducer, write_marker
+from tests.support.clients.wire import Struct
+from tests.support.faults.corruption import flip_bits
+from tests.support.formats import batches
+from tests.support.harnesses.clocks import ShiftedClock
+from tests.support.runner.ports import free_port
 
 pytestmark = pytest.mark.browser
 

@@ -9,7 +9,7 @@ from tests.integration.console.conftest import SHARED_PROPERTIES
 from tests.integration.console.deployments import Deployment, secure
 from tests.integration.console.dom_queries import CLIPPED_TABLES, OVERFLOWING, SPLIT_WORDS
 from tests.integration.console.test_browser import PHONE, REFRESH_NOW, reload_until
-from tests.support.broker import BrokerProcess
+from tests.support.brokers.process import BrokerProcess
 
 LAPTOP = {"width": 1360, "height": 768}
 MISLABELLED_CELLS = """[...document.querySelectorAll('.stacked td:not(.row-action)')].filter(cell => !cell.dataset.label

@@ -10,18 +10,18 @@ from playwright.sync_api import Browser, Locator, Page, expect
 
 from odradek.broker.security.acl import TOPIC_ALTER_CONFIGS, TOPIC_DESCRIBE, TOPIC_READ
 from tests.integration.console.deployments import Deployment
-from tests.support import batches
-from tests.support.batches import Record
-from tests.support.broker import BrokerProcess
-from tests.support.http_client import http_get
-from tests.support.raw_client import eventually
-from tests.support.tiered import (
+from tests.support.brokers.process import BrokerProcess
+from tests.support.brokers.tiered import (
     create_tiered_topic,
     fill_segments,
     tiered_properties,
     wait_until_remote_only,
 )
-from tests.support.transactional_producer import RawProducer, wait_for_markers
+from tests.support.clients.http_client import http_get
+from tests.support.clients.raw_client import eventually
+from tests.support.clients.transactional_producer import RawProducer, wait_for_markers
+from tests.support.formats import batches
+from tests.support.formats.batches import Record
 
 MARKUP = "</code><script>document.title='hacked'</script>"
 

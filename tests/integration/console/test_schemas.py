@@ -21,10 +21,10 @@ from odradek.broker.security.acl import TOPIC_READ
 from tests.integration.console.deployments import USER, Deployment, secure
 from tests.integration.console.dom_queries import OVERFLOWING
 from tests.integration.console.test_browser import PHONE, check_text_contrast_in_light_and_dark_mode
-from tests.support import batches
-from tests.support.batches import Record
-from tests.support.broker import BrokerProcess, is_reference_run
-from tests.support.http_client import decode_page
+from tests.support.brokers.process import BrokerProcess, is_reference_run
+from tests.support.clients.http_client import decode_page
+from tests.support.formats import batches
+from tests.support.formats.batches import Record
 
 pytestmark = pytest.mark.slow
 

@@ -14,9 +14,9 @@ from playwright.sync_api import Page, expect
 from odradek.broker.security.acl import GROUP_DESCRIBE, GROUP_READ, TOPIC_DESCRIBE, TOPIC_DESCRIBE_CONFIGS, TOPIC_READ
 from tests.integration.console.conftest import TIMEOUT_S, base_url
 from tests.integration.console.deployments import Deployment
-from tests.support.raw_client import eventually
-from tests.support.share_queue import ShareQueue
-from tests.support.streams_application import COMMITTED, RECORDS, StreamsApplication
+from tests.support.clients.raw_client import eventually
+from tests.support.clients.share_queue import ShareQueue
+from tests.support.clients.streams_application import COMMITTED, RECORDS, StreamsApplication
 
 TOPIC, DESCRIBE_ONLY, HIDDEN = "pages-orders", "pages-plain", "hidden-pages"
 GROUPS = {"pages-a": "classic", "pages-b": "consumer"}

@@ -11,11 +11,11 @@ import javaproperties
 import pytest
 
 from tests.integration.container.test_manifests import DOCKER, read
-from tests.support.broker import ROOT
-from tests.support.helm import CHART, EXAMPLES, HelmError, Manifests, render, run_helm
-from tests.support.kubernetes import ZONE_LABEL, run_control_plane
-from tests.support.raw_client import eventually
-from tests.support.sweeps import sampled
+from tests.support.brokers.helm import CHART, EXAMPLES, HelmError, Manifests, render, run_helm
+from tests.support.brokers.process import ROOT
+from tests.support.clients.raw_client import eventually
+from tests.support.runner.sweeps import sampled
+from tests.support.services.kubernetes import ZONE_LABEL, run_control_plane
 
 pytestmark = pytest.mark.external
 

@@ -12,12 +12,12 @@ from docker.models.containers import Container
 
 from odradek.testing.certificates import CertificateAuthority
 from odradek.testing.postgres import USER
-from tests.support.helm import GUIDE, render
-from tests.support.kubernetes import Node
-from tests.support.podman import TIMEOUT_S, Podman, run_podman
-from tests.support.postgres import Postgres
-from tests.support.raw_client import eventually
-from tests.support.sweeps import sized
+from tests.support.brokers.helm import GUIDE, render
+from tests.support.clients.raw_client import eventually
+from tests.support.runner.sweeps import sized
+from tests.support.services.kubernetes import Node
+from tests.support.services.podman import TIMEOUT_S, Podman, run_podman
+from tests.support.services.postgres import Postgres
 
 pytestmark = [pytest.mark.image, pytest.mark.timeout(1200), pytest.mark.usefixtures("kcat")]
 

@@ -5,11 +5,11 @@ from contextlib import ExitStack
 from pathlib import Path
 
 from tests.integration.container.test_manifests import DOCKER, read
-from tests.support import cli
-from tests.support.entry_point import EntryPointBroker
-from tests.support.ports import free_port
-from tests.support.postgres import Postgres
-from tests.support.raw_client import eventually
+from tests.support.brokers.entry_point import EntryPointBroker
+from tests.support.clients import cli
+from tests.support.clients.raw_client import eventually
+from tests.support.runner.ports import free_port
+from tests.support.services.postgres import Postgres
 
 SERVICES = read(DOCKER / "cluster" / "compose.yaml")["services"]
 

@@ -15,18 +15,18 @@ import pytest
 from confluent_kafka.schema_registry import Schema, SchemaRegistryClient
 
 from odradek.broker.tools.cli.commands import COMMANDS
-from tests.support import container_image
-from tests.support.clients import PYTHON_CLIENTS
-from tests.support.clients.base import StockClient
-from tests.support.clients.kcat import run_kcat
-from tests.support.container_image import Container
-from tests.support.entry_point import to_env_vars
-from tests.support.ports import free_port
-from tests.support.postgres import Postgres
-from tests.support.prerequisites import is_ci
-from tests.support.raw_client import RawClient, eventually
-from tests.support.seaweedfs import S3Location
-from tests.support.tiered import create_tiered_topic, fill_segments, tiered_properties
+from tests.support.brokers import container_image
+from tests.support.brokers.container_image import Container
+from tests.support.brokers.entry_point import to_env_vars
+from tests.support.brokers.tiered import create_tiered_topic, fill_segments, tiered_properties
+from tests.support.clients.raw_client import RawClient, eventually
+from tests.support.clients.stock import PYTHON_CLIENTS
+from tests.support.clients.stock.base import StockClient
+from tests.support.clients.stock.kcat import run_kcat
+from tests.support.runner.ports import free_port
+from tests.support.runner.prerequisites import is_ci
+from tests.support.services.postgres import Postgres
+from tests.support.services.seaweedfs import S3Location
 
 pytestmark = [
     pytest.mark.image,

@@ -10,8 +10,8 @@ import pytest
 
 from odradek.config.builders import build_broker_config, build_network_config
 from odradek.config.loader import LoadedConfig, load_config
-from tests.support.broker import ROOT
-from tests.support.prerequisites import is_ci
+from tests.support.brokers.process import ROOT
+from tests.support.runner.prerequisites import is_ci
 
 if not is_ci():
     pytest.importorskip("yaml")

@@ -16,12 +16,12 @@ from cryptography.hazmat.primitives.serialization import BestAvailableEncryption
 
 from odradek.testing.certificates import CertificateAuthority
 from tests.integration.container.test_manifests import DOCKER, read
-from tests.support.broker import is_reference_run
-from tests.support.entry_point import HEALTHCHECK, SCRIPT, EntryPointBroker
-from tests.support.http_client import basic, http_get
-from tests.support.ports import free_port
-from tests.support.prerequisites import require_program
-from tests.support.sasl import plain_jaas_config
+from tests.support.brokers.entry_point import HEALTHCHECK, SCRIPT, EntryPointBroker
+from tests.support.brokers.process import is_reference_run
+from tests.support.clients.http_client import basic, http_get
+from tests.support.clients.sasl import plain_jaas_config
+from tests.support.runner.ports import free_port
+from tests.support.runner.prerequisites import require_program
 
 pytestmark = pytest.mark.skipif(is_reference_run(), reason="tests Odradek's container entrypoint")
 

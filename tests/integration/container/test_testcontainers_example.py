@@ -4,9 +4,9 @@ import sys
 
 import pytest
 
-from tests.support.broker import ROOT
-from tests.support.podman import run_podman
-from tests.support.sweeps import sized
+from tests.support.brokers.process import ROOT
+from tests.support.runner.sweeps import sized
+from tests.support.services.podman import run_podman
 
 EXAMPLE = ROOT / "examples" / "containers" / "test_kafka_container.py"
 

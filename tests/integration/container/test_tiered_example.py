@@ -9,12 +9,12 @@ from pathlib import Path
 import pytest
 
 from tests.integration.container.test_manifests import DOCKER, read
-from tests.support.broker import ROOT
-from tests.support.entry_point import EntryPointBroker
-from tests.support.ports import free_port
-from tests.support.raw_client import RawClient, eventually
-from tests.support.seaweedfs import SeaweedFS, require_weed
-from tests.support.tiered import create_tiered_topic, fill_segments, tiered_properties, wait_until_remote_only
+from tests.support.brokers.entry_point import EntryPointBroker
+from tests.support.brokers.process import ROOT
+from tests.support.brokers.tiered import create_tiered_topic, fill_segments, tiered_properties, wait_until_remote_only
+from tests.support.clients.raw_client import RawClient, eventually
+from tests.support.runner.ports import free_port
+from tests.support.services.seaweedfs import SeaweedFS, require_weed
 
 SERVICES = read(DOCKER / "tiered" / "compose.yaml")["services"]
 

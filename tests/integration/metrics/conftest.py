@@ -14,10 +14,10 @@ from typing import NamedTuple
 import pytest
 from kafka import KafkaConsumer, KafkaProducer
 
-from tests.support.broker import BrokerProcess, is_reference_run
-from tests.support.prometheus_server import SCRAPE_INTERVAL_MS, Prometheus, require_tool
-from tests.support.quotas import set_quota
-from tests.support.raw_client import RawClient, eventually
+from tests.support.brokers.process import BrokerProcess, is_reference_run
+from tests.support.clients.quotas import set_quota
+from tests.support.clients.raw_client import RawClient, eventually
+from tests.support.services.prometheus_server import SCRAPE_INTERVAL_MS, Prometheus, require_tool
 
 ROOT = Path(__file__).resolve().parents[3]
 RULES = ROOT / "docker" / "prometheus" / "alerts.yml"

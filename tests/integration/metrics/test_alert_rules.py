@@ -13,7 +13,7 @@ import pytest
 from odradek.broker.cluster.host import MAX_OPENING_S
 from odradek.broker.cluster.membership.health import MAX_COMMIT_S, REPORT_INTERVAL_S
 from tests.integration.metrics.rule_cases import CASES, DURATION_MINUTES, HEALTHY, Case
-from tests.support.prometheus_server import promtool
+from tests.support.services.prometheus_server import promtool
 
 ROOT = Path(__file__).resolve().parents[3]
 DIRECTORY = ROOT / "docker" / "prometheus"

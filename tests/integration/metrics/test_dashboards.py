@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from odradek.broker.monitoring.collectors.registry import list_metrics
-from tests.support import grafana
+from tests.support.services import grafana
 
 DASHBOARDS = grafana.dashboards()
 COLUMNS = 24

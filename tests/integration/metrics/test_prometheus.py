@@ -11,14 +11,14 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from tests.integration.metrics.conftest import GROUP, RULES, MonitoredBroker, strip_for_clauses
 from tests.integration.metrics.public_dashboards import NAMES, PublicName
-from tests.support import grafana
-from tests.support.broker import BrokerProcess, is_reference_run
-from tests.support.failed_mirror import run_mirror
-from tests.support.grafana import PanelQuery
-from tests.support.log_dirs import create_in, log_dirs, new_directories
-from tests.support.prometheus_server import Prometheus, promtool
-from tests.support.raw_client import RawClient, eventually
-from tests.support.tiered import create_tiered_topic, tiered_properties
+from tests.support.brokers.failed_mirror import run_mirror
+from tests.support.brokers.log_dirs import create_in, log_dirs, new_directories
+from tests.support.brokers.process import BrokerProcess, is_reference_run
+from tests.support.brokers.tiered import create_tiered_topic, tiered_properties
+from tests.support.clients.raw_client import RawClient, eventually
+from tests.support.services import grafana
+from tests.support.services.grafana import PanelQuery
+from tests.support.services.prometheus_server import Prometheus, promtool
 
 pytestmark = [
     pytest.mark.external,

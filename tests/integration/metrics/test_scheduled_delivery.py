@@ -9,10 +9,10 @@ from pathlib import Path
 import pytest
 
 from odradek.protocol.records.builder import build_batch
-from tests.support.broker import BrokerProcess, is_reference_run
-from tests.support.clocks import ShiftedClock
-from tests.support.metrics_scraper import scrape
-from tests.support.raw_client import RawClient, eventually
+from tests.support.brokers.process import BrokerProcess, is_reference_run
+from tests.support.clients.metrics_scraper import scrape
+from tests.support.clients.raw_client import RawClient, eventually
+from tests.support.harnesses.clocks import ShiftedClock
 
 pytestmark = pytest.mark.skipif(is_reference_run(), reason="Kafka has no scheduled topics")
 

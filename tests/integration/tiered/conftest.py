@@ -1,11 +1,11 @@
-"""The fixtures of the parent package, with a broker that has a `file://` store. See tests/support/tiered.py."""
+"""The fixtures of the parent package, with a broker that has a `file://` store. See tests/support/brokers/tiered.py."""
 
 from collections.abc import Iterator
 
 import pytest
 
-from tests.support.broker import BrokerProcess
-from tests.support.tiered import tiered_properties
+from tests.support.brokers.process import BrokerProcess
+from tests.support.brokers.tiered import tiered_properties
 
 
 @pytest.fixture(scope="module")

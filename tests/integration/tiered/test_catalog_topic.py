@@ -10,11 +10,9 @@ import pytest
 
 from odradek.broker.metadata.topic_names import REMOTE_LOG_METADATA as CATALOG
 from odradek.protocol.errors import ErrorCode
-from tests.support import admin, batches, cli, log_dirs
-from tests.support.broker import BrokerFactory, BrokerProcess
-from tests.support.injected_disk import InjectedDisk
-from tests.support.raw_client import RawClient, eventually
-from tests.support.tiered import (
+from tests.support.brokers import log_dirs
+from tests.support.brokers.process import BrokerFactory, BrokerProcess
+from tests.support.brokers.tiered import (
     TIERED_TOPIC,
     create_tiered_topic,
     fill_segments,
@@ -23,6 +21,10 @@ from tests.support.tiered import (
     tiered_properties,
     wait_until_remote_only,
 )
+from tests.support.clients import admin, cli
+from tests.support.clients.raw_client import RawClient, eventually
+from tests.support.faults.injected_disk import InjectedDisk
+from tests.support.formats import batches
 
 pytestmark = pytest.mark.slow
 

@@ -7,9 +7,9 @@ from pathlib import Path
 import pytest
 
 from odradek.testing import EmbeddedBroker
-from tests.support import batches
-from tests.support.raw_client import RawClient, eventually
-from tests.support.tiered import create_tiered_topic, fill_segments
+from tests.support.brokers.tiered import create_tiered_topic, fill_segments
+from tests.support.clients.raw_client import RawClient, eventually
+from tests.support.formats import batches
 
 
 def test_records_move_to_a_temporary_store_that_survives_a_restart() -> None:

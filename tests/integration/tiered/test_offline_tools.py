@@ -21,12 +21,8 @@ from odradek.storage.checkpoints.checkpoint_file import read_leader_epochs
 from odradek.storage.env.posix import PosixFileSystem
 from odradek.storage.remote import layout
 from odradek.storage.remote.read_index import decode_read_index, encode_read_index
-from tests.support import batches, cli, log_dirs
-from tests.support.admin import delete_records, describe_configs
-from tests.support.broker import BrokerFactory, BrokerProcess, BrokerStartupError
-from tests.support.clients.librdkafka import read_to_end
-from tests.support.corruption import flip_bits
-from tests.support.lost_broker import (
+from tests.support.brokers import log_dirs
+from tests.support.brokers.lost_broker import (
     Original,
     copy_broker,
     create_original,
@@ -39,18 +35,24 @@ from tests.support.lost_broker import (
     verify,
     write_with_stock_clients,
 )
-from tests.support.raw_client import RawClient, eventually
-from tests.support.seaweedfs import S3Location, use_environment
-from tests.support.sim.crash_fs import CrashFS, SimulatedCrash
-from tests.support.sweeps import sized
-from tests.support.tiered import (
+from tests.support.brokers.process import BrokerFactory, BrokerProcess, BrokerStartupError
+from tests.support.brokers.tiered import (
     local_base_offsets,
     remote_base_offsets,
     remote_objects,
     store_directory,
     wait_until_remote_only,
 )
-from tests.support.transactional_producer import stable_offset
+from tests.support.clients import cli
+from tests.support.clients.admin import delete_records, describe_configs
+from tests.support.clients.raw_client import RawClient, eventually
+from tests.support.clients.stock.librdkafka import read_to_end
+from tests.support.clients.transactional_producer import stable_offset
+from tests.support.faults.corruption import flip_bits
+from tests.support.formats import batches
+from tests.support.runner.sweeps import sized
+from tests.support.services.seaweedfs import S3Location, use_environment
+from tests.support.sim.crash_fs import CrashFS, SimulatedCrash
 
 pytestmark = [pytest.mark.sampled(one_in=3), pytest.mark.slow]
 

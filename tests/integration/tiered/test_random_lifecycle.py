@@ -10,12 +10,10 @@ from pathlib import Path
 import pytest
 
 from odradek.storage.remote.layout import decode_topic_descriptor
-from tests.support import batches, log_dirs
-from tests.support.admin import delete_records, set_configs
-from tests.support.broker import BrokerFactory, BrokerProcess
-from tests.support.lost_broker import PROPERTIES, restore, verify
-from tests.support.raw_client import RawClient, eventually
-from tests.support.tiered import (
+from tests.support.brokers import log_dirs
+from tests.support.brokers.lost_broker import PROPERTIES, restore, verify
+from tests.support.brokers.process import BrokerFactory, BrokerProcess
+from tests.support.brokers.tiered import (
     create_tiered_topic,
     local_base_offsets,
     remote_objects,
@@ -23,7 +21,10 @@ from tests.support.tiered import (
     tiered_properties,
     wait_until_remote_only,
 )
-from tests.support.transactional_producer import RawProducer, wait_for_markers
+from tests.support.clients.admin import delete_records, set_configs
+from tests.support.clients.raw_client import RawClient, eventually
+from tests.support.clients.transactional_producer import RawProducer, wait_for_markers
+from tests.support.formats import batches
 
 TOPICS = ("a", "b")
 

@@ -10,11 +10,11 @@ from odradek.broker.security.acl import ANONYMOUS_PRINCIPAL, AclOperation, AclPe
 from odradek.config.keys.security import STANDARD_AUTHORIZER
 from odradek.protocol.errors import ErrorCode
 from odradek.storage.segment.names import REMOTE_INDEX_CACHE_DIR, REMOTE_LOG_METADATA_TOPIC
-from tests.support import batches
-from tests.support.broker import BrokerProcess
-from tests.support.quotas import set_quota
-from tests.support.raw_client import RawClient, eventually, fetch_row, fetch_values
-from tests.support.tiered import BATCH_BYTES, create_tiered_topic, fill_segments, wait_until_remote_only
+from tests.support.brokers.process import BrokerProcess
+from tests.support.brokers.tiered import BATCH_BYTES, create_tiered_topic, fill_segments, wait_until_remote_only
+from tests.support.clients.quotas import set_quota
+from tests.support.clients.raw_client import RawClient, eventually, fetch_row, fetch_values
+from tests.support.formats import batches
 
 PROPERTIES = {"authorizer.class.name": STANDARD_AUTHORIZER, "allow.everyone.if.no.acl.found": "true"}
 DENIED = ErrorCode.TOPIC_AUTHORIZATION_FAILED

@@ -18,12 +18,10 @@ from odradek.storage.remote.layout import (
     encode_topic_descriptor,
     topic_prefix,
 )
-from tests.support import batches, cli, log_dirs
-from tests.support.admin import BROKER, DELETE, SET, delete_records, incremental_alter_configs, set_configs
-from tests.support.broker import BrokerFactory, BrokerProcess
-from tests.support.lost_broker import restore
-from tests.support.raw_client import RawClient, eventually
-from tests.support.tiered import (
+from tests.support.brokers import log_dirs
+from tests.support.brokers.lost_broker import restore
+from tests.support.brokers.process import BrokerFactory, BrokerProcess
+from tests.support.brokers.tiered import (
     BATCH_BYTES,
     append_numbered,
     create_tiered_topic,
@@ -36,6 +34,10 @@ from tests.support.tiered import (
     tiered_properties,
     wait_until_remote_only,
 )
+from tests.support.clients import cli
+from tests.support.clients.admin import BROKER, DELETE, SET, delete_records, incremental_alter_configs, set_configs
+from tests.support.clients.raw_client import RawClient, eventually
+from tests.support.formats import batches
 
 pytestmark = pytest.mark.slow
 

@@ -5,11 +5,12 @@ from __future__ import annotations
 import time
 from pathlib import Path
 
-from tests.support import batches, log_dirs
-from tests.support.admin import set_configs
-from tests.support.broker import BrokerFactory
-from tests.support.raw_client import RawClient, eventually
-from tests.support.tiered import local_base_offsets, remote_objects, tiered_properties, wait_until_remote_only
+from tests.support.brokers import log_dirs
+from tests.support.brokers.process import BrokerFactory
+from tests.support.brokers.tiered import local_base_offsets, remote_objects, tiered_properties, wait_until_remote_only
+from tests.support.clients.admin import set_configs
+from tests.support.clients.raw_client import RawClient, eventually
+from tests.support.formats import batches
 
 TOPIC_CONFIGS = {"remote_storage_enable": "true", "local_retention_ms": "1"}
 

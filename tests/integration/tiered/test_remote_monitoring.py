@@ -7,9 +7,8 @@ from pathlib import Path
 
 from prometheus_client.parser import text_string_to_metric_families
 
-from tests.support.broker import BrokerFactory, BrokerProcess
-from tests.support.raw_client import RawClient, eventually
-from tests.support.tiered import (
+from tests.support.brokers.process import BrokerFactory, BrokerProcess
+from tests.support.brokers.tiered import (
     create_tiered_topic,
     fill_segments,
     remote_objects,
@@ -17,6 +16,7 @@ from tests.support.tiered import (
     tiered_properties,
     wait_until_remote_only,
 )
+from tests.support.clients.raw_client import RawClient, eventually
 
 EXPECTED_ERRORS = ("remote segment is missing or corrupt",)
 KAFKA = "kafka_server_brokertopicmetrics_remote"

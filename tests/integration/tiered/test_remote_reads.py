@@ -11,18 +11,8 @@ import pytest
 
 from odradek.protocol.errors import ErrorCode
 from odradek.testing.certificates import CertificateAuthority
-from tests.support import admin, batches, cli, java, offsets
-from tests.support.broker import BrokerFactory, BrokerProcess
-from tests.support.client_host import ClientHost
-from tests.support.clients import PYTHON_CLIENTS
-from tests.support.consumers import ConsumerFactory, ConsumerSpec, consumer_factories
-from tests.support.metrics_scraper import scrape
-from tests.support.ports import free_port
-from tests.support.prerequisites import skip_or_fail
-from tests.support.proxies import Fault, HttpProxy
-from tests.support.raw_client import RawClient, eventually
-from tests.support.seaweedfs import S3Location
-from tests.support.tiered import (
+from tests.support.brokers.process import BrokerFactory, BrokerProcess
+from tests.support.brokers.tiered import (
     BATCH_BYTES,
     create_tiered_topic,
     fill_segments,
@@ -30,8 +20,20 @@ from tests.support.tiered import (
     tiered_properties,
     wait_until_remote_only,
 )
-from tests.support.tls import connect_tls, store_properties
-from tests.support.transactional_producer import RawProducer, wait_for_markers
+from tests.support.clients import admin, cli, offsets
+from tests.support.clients.client_host import ClientHost
+from tests.support.clients.consumers import ConsumerFactory, ConsumerSpec, consumer_factories
+from tests.support.clients.metrics_scraper import scrape
+from tests.support.clients.raw_client import RawClient, eventually
+from tests.support.clients.stock import PYTHON_CLIENTS
+from tests.support.clients.tls import connect_tls, store_properties
+from tests.support.clients.transactional_producer import RawProducer, wait_for_markers
+from tests.support.faults.proxies import Fault, HttpProxy
+from tests.support.formats import batches
+from tests.support.runner.ports import free_port
+from tests.support.runner.prerequisites import skip_or_fail
+from tests.support.services import java
+from tests.support.services.seaweedfs import S3Location
 
 PROPERTIES = {"remote.fetch.max.wait.ms": "100"}
 EXPECTED_ERRORS = ("remote segment is missing or corrupt",)

@@ -8,18 +8,18 @@ import pytest
 
 from odradek.protocol.errors import ErrorCode
 from odradek.storage.remote.layout import CLAIMS_PREFIX, CLUSTER_KEY, parse_segment_key
-from tests.support import batches
-from tests.support.broker import BrokerProcess
-from tests.support.proxies import Fault, HttpProxy
-from tests.support.raw_client import RawClient, eventually
-from tests.support.seaweedfs import SECRET_KEY, S3Location
-from tests.support.tiered import (
+from tests.support.brokers.process import BrokerProcess
+from tests.support.brokers.tiered import (
     BATCH_BYTES,
     create_tiered_topic,
     local_base_offsets,
     tiered_properties,
     wait_until_remote_only,
 )
+from tests.support.clients.raw_client import RawClient, eventually
+from tests.support.faults.proxies import Fault, HttpProxy
+from tests.support.formats import batches
+from tests.support.services.seaweedfs import SECRET_KEY, S3Location
 
 TIMEOUT_S = 120
 

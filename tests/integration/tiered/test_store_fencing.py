@@ -9,12 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.admin import delete_records
-from tests.support.broker import BrokerProcess
-from tests.support.lost_broker import read_tree, restore
-from tests.support.metrics_scraper import scrape
-from tests.support.raw_client import RawClient, eventually
-from tests.support.tiered import (
+from tests.support.brokers.lost_broker import read_tree, restore
+from tests.support.brokers.process import BrokerProcess
+from tests.support.brokers.tiered import (
     append_numbered,
     create_tiered_topic,
     local_base_offsets,
@@ -24,6 +21,9 @@ from tests.support.tiered import (
     tiered_properties,
     wait_until_remote_only,
 )
+from tests.support.clients.admin import delete_records
+from tests.support.clients.metrics_scraper import scrape
+from tests.support.clients.raw_client import RawClient, eventually
 
 pytestmark = pytest.mark.slow
 

@@ -5,17 +5,17 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.broker import BrokerFactory, BrokerProcess, BrokerStartupError
-from tests.support.proxies import Fault, HttpProxy
-from tests.support.raw_client import RawClient, eventually
-from tests.support.seaweedfs import SECRET_KEY, S3Location
-from tests.support.tiered import (
+from tests.support.brokers.process import BrokerFactory, BrokerProcess, BrokerStartupError
+from tests.support.brokers.tiered import (
     create_tiered_topic,
     fill_segments,
     store_directory,
     tiered_properties,
     wait_until_remote_only,
 )
+from tests.support.clients.raw_client import RawClient, eventually
+from tests.support.faults.proxies import Fault, HttpProxy
+from tests.support.services.seaweedfs import SECRET_KEY, S3Location
 
 WRONG_SECRET = "wrong-secret-key"
 READY = "object store ready"

@@ -5,10 +5,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.support import batches
-from tests.support.broker import BrokerFactory
-from tests.support.raw_client import RawClient
-from tests.support.tiered import tiered_properties
+from tests.support.brokers.process import BrokerFactory
+from tests.support.brokers.tiered import tiered_properties
+from tests.support.clients.raw_client import RawClient
+from tests.support.formats import batches
 
 TIERING_MODULES = re.compile(
     r"^import '(obstore|odradek\.broker\.(?:remote|server\.remote|monitoring\.[a-z.]*remote|background\.tiering))", re.M

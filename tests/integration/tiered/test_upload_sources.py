@@ -7,13 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.support import batches, log_dirs
-from tests.support.admin import set_configs
-from tests.support.broker import BrokerFactory, BrokerProcess
-from tests.support.injected_disk import InjectedDisk
-from tests.support.lost_broker import verify
-from tests.support.raw_client import RawClient, eventually
-from tests.support.tiered import (
+from tests.support.brokers import log_dirs
+from tests.support.brokers.lost_broker import verify
+from tests.support.brokers.process import BrokerFactory, BrokerProcess
+from tests.support.brokers.tiered import (
     TIERED_TOPIC,
     append_numbered,
     local_base_offsets,
@@ -22,6 +19,10 @@ from tests.support.tiered import (
     tiered_properties,
     wait_until_remote_only,
 )
+from tests.support.clients.admin import set_configs
+from tests.support.clients.raw_client import RawClient, eventually
+from tests.support.faults.injected_disk import InjectedDisk
+from tests.support.formats import batches
 
 pytestmark = pytest.mark.slow
 

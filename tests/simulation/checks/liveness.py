@@ -38,9 +38,9 @@ from tests.simulation.node import Node
 from tests.simulation.plugins import Check, Fault, Service
 from tests.simulation.runtime.kernel import Violation
 from tests.simulation.simulation import Simulation
-from tests.support import batches
-from tests.support.raw_client import produce_values
-from tests.support.wire import Struct
+from tests.support.clients.raw_client import produce_values
+from tests.support.clients.wire import Struct
+from tests.support.formats import batches
 
 TOPIC = "liveness"
 PROBER_HOST = "10.0.9.2"

@@ -17,7 +17,7 @@ from tests.simulation.simulation import Simulation
 from tests.simulation.workloads.group_members import ClassicMember, ConsumerMember, Group, Member
 from tests.simulation.workloads.records import fetch
 from tests.simulation.workloads.transactional_producer import TransactionalId, TransactionalProducer
-from tests.support.batches import Record
+from tests.support.formats.batches import Record
 
 TICK_S = 10
 PROBLEM_S = 520

@@ -19,7 +19,7 @@ from tests.simulation.node import Node
 from tests.simulation.simulation import CLIENTS_HOST, Simulation
 from tests.simulation.workloads import group_members
 from tests.simulation.workloads.producer import Producer, ProducerBatch
-from tests.support.batches import Record
+from tests.support.formats.batches import Record
 
 DURATION_S = 720
 SESSION_TIMEOUT_MS = 30_000

@@ -8,10 +8,10 @@ from operator import attrgetter
 from typing import NamedTuple
 
 from tests.simulation.runtime.kernel import Violation
-from tests.support import batches
-from tests.support.batches import Batch, Record
-from tests.support.history.model import Partition
-from tests.support.transactions import is_abort
+from tests.support.checkers.history.model import Partition
+from tests.support.clients.transactions import is_abort
+from tests.support.formats import batches
+from tests.support.formats.batches import Batch, Record
 
 LOCAL_PREFIX = b"local"
 """Begins the value of each record that is produced to the destination."""

@@ -16,9 +16,9 @@ from tests.simulation.workloads.committed_offsets import RETRIABLE_ERRORS
 from tests.simulation.workloads.coordinators import TOPIC_RESOURCE
 from tests.simulation.workloads.ledger import EARLIEST
 from tests.simulation.workloads.records import fetch, list_offset
-from tests.support import batches
-from tests.support.batches import Batch
-from tests.support.history.model import Partition
+from tests.support.checkers.history.model import Partition
+from tests.support.formats import batches
+from tests.support.formats.batches import Batch
 
 MIRROR = "standby"
 ADMIN_ERRORS = LEADER_ERRORS | {ErrorCode.NOT_CONTROLLER}

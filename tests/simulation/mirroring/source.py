@@ -14,9 +14,9 @@ from tests.simulation.simulation import Simulation
 from tests.simulation.workloads.ledger import Ledger
 from tests.simulation.workloads.producer import Producer, Rejected
 from tests.simulation.workloads.transactional_producer import TransactionalId, TransactionalProducer
-from tests.support import batches
-from tests.support.batches import Batch, Record
-from tests.support.history.model import Partition
+from tests.support.checkers.history.model import Partition
+from tests.support.formats import batches
+from tests.support.formats.batches import Batch, Record
 
 APPLICATIONS_HOST = "10.0.9.4"
 PLAIN, TRANSACTIONAL, COMPACTED, TRIMMED = ("plain", 0), ("transactional", 0), ("keyed", 0), ("trimmed", 0)

@@ -17,9 +17,9 @@ from odradek.protocol.errors import ErrorCode
 from tests.simulation.client import LEADER_ERRORS, Client, Retriable, check_error
 from tests.simulation.plugins import Workload
 from tests.simulation.runtime.kernel import Violation
-from tests.support import batches
-from tests.support.admin import SET, TOPIC
-from tests.support.wire import Struct
+from tests.support.clients.admin import SET, TOPIC
+from tests.support.clients.wire import Struct
+from tests.support.formats import batches
 
 T = TypeVar("T")
 Operation = Callable[[Client], Awaitable[None]]

@@ -17,8 +17,8 @@ from tests.simulation.runtime.kernel import Violation
 from tests.simulation.workloads.producer import Producer, Rejected
 from tests.simulation.workloads.records import fetch
 from tests.simulation.workloads.transactional_producer import TransactionalId, TransactionalProducer
-from tests.support import batches
-from tests.support.batches import Record
+from tests.support.formats import batches
+from tests.support.formats.batches import Record
 
 TOPIC = "compacted"
 PARTITION = (TOPIC, 0)

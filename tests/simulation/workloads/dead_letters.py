@@ -9,7 +9,7 @@ from tests.simulation.client import Client, Retriable
 from tests.simulation.runtime.kernel import Violation
 from tests.simulation.workloads.ledger import Ledger
 from tests.simulation.workloads.records import read_log
-from tests.support.history.share_checker import ACCEPT, REJECT
+from tests.support.checkers.history.share_checker import ACCEPT, REJECT
 
 TOPIC = "dlq.queue"
 ENABLE_KEY = "errors.deadletterqueue.group.enable"

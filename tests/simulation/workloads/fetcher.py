@@ -10,8 +10,8 @@ from typing import NamedTuple
 from odradek.protocol.errors import ErrorCode
 from tests.simulation.client import LEADER_ERRORS, Client, Connection, Retriable, check_error
 from tests.simulation.workloads.records import Fetched, parse_fetched
-from tests.support.history.model import Partition
-from tests.support.raw_client import fetch_row, fetch_values
+from tests.support.checkers.history.model import Partition
+from tests.support.clients.raw_client import fetch_row, fetch_values
 
 SESSION_ERRORS = (ErrorCode.FETCH_SESSION_ID_NOT_FOUND, ErrorCode.INVALID_FETCH_SESSION_EPOCH)
 

@@ -19,7 +19,7 @@ from tests.simulation.runtime.kernel import Violation
 from tests.simulation.settings import MIB
 from tests.simulation.workloads.records import produce
 from tests.simulation.workloads.streams_members import TASK_FIELDS
-from tests.support import batches
+from tests.support.formats import batches
 
 HOST = "10.0.9.3"
 LIMITS = {

@@ -12,7 +12,7 @@ from typing import Any
 from odradek.protocol.errors import ErrorCode
 from tests.simulation.client import COORDINATOR_ERRORS, GROUP, REQUEST_TIMEOUT_S, Client, check_error
 from tests.simulation.runtime.kernel import Violation
-from tests.support.wire import Struct
+from tests.support.clients.wire import Struct
 
 SESSION_TIMEOUT_MS = 8_000
 REBALANCE_TIMEOUTS_MS = (5_000, 15_000)

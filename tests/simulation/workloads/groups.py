@@ -29,8 +29,8 @@ from tests.simulation.workloads.recorder import Recorder, identify
 from tests.simulation.workloads.records import fetch
 from tests.simulation.workloads.transactional_producer import TransactionalId, TransactionalProducer
 from tests.simulation.workloads.transactions import recover, transact
-from tests.support.batches import Record
-from tests.support.history.model import Partition, TransactionOutcome
+from tests.support.checkers.history.model import Partition, TransactionOutcome
+from tests.support.formats.batches import Record
 
 CONVERGENCE_TIMEOUT_S = 200.0
 PROBE_TIMEOUT_S = 3.0

@@ -13,8 +13,8 @@ from tests.simulation.plugins import Workload
 from tests.simulation.runtime.kernel import Violation
 from tests.simulation.workloads.producer import MAX_IN_FLIGHT, Producer, ProducerBatch
 from tests.simulation.workloads.recorder import Recorder
-from tests.support.history.model import Partition
-from tests.support.raw_client import fetch_row, fetch_values
+from tests.support.checkers.history.model import Partition
+from tests.support.clients.raw_client import fetch_row, fetch_values
 
 LATEST_TIMESTAMP = -1
 PROBE_TIMEOUT_S = 3.0

@@ -10,9 +10,9 @@ from tests.simulation.runtime.kernel import Violation
 from tests.simulation.simulation import Simulation
 from tests.simulation.workloads.producer import Producer
 from tests.simulation.workloads.records import list_offset
-from tests.support import batches
-from tests.support.batches import Record
-from tests.support.history.model import Partition
+from tests.support.checkers.history.model import Partition
+from tests.support.formats import batches
+from tests.support.formats.batches import Record
 
 LATEST, EARLIEST = -1, -2
 

@@ -36,9 +36,9 @@ from tests.simulation.simulation import COMMON_PROPERTIES, SOURCE_HOST, SOURCE_S
 from tests.simulation.workloads.ledger import EARLIEST
 from tests.simulation.workloads.producer import Producer
 from tests.simulation.workloads.records import fetch, produce, read_log
-from tests.support import batches
-from tests.support.batches import Batch, Record
-from tests.support.history.model import Partition
+from tests.support.checkers.history.model import Partition
+from tests.support.formats import batches
+from tests.support.formats.batches import Batch, Record
 
 LATEST = -1
 PROGRESS_TIMEOUT_S = 120.0

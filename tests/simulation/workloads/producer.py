@@ -12,10 +12,10 @@ from operator import attrgetter
 from odradek.protocol.errors import ErrorCode
 from tests.simulation.client import COORDINATOR_ERRORS, LEADER_ERRORS, Client, Connection, Retriable, check_error
 from tests.simulation.workloads.records import fetch
-from tests.support import batches
-from tests.support.batches import Record
-from tests.support.history.model import Partition
-from tests.support.wire import Struct
+from tests.support.checkers.history.model import Partition
+from tests.support.clients.wire import Struct
+from tests.support.formats import batches
+from tests.support.formats.batches import Record
 
 MAX_IN_FLIGHT = 5
 """The number of batches of each producer that a partition must recognize as duplicates."""

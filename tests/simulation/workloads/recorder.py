@@ -12,11 +12,11 @@ from tests.simulation.workloads.durability import find_durable_end_offset
 from tests.simulation.workloads.fetcher import Fetcher
 from tests.simulation.workloads.producer import Producer, ProducerBatch
 from tests.simulation.workloads.records import read_log
-from tests.support import batches
-from tests.support.batches import Record
-from tests.support.history import model
-from tests.support.history.checker import find_anomalies
-from tests.support.history.model import FinalLog, History, Partition, Read, Session, Write, WriteOutcome
+from tests.support.checkers.history import model
+from tests.support.checkers.history.checker import find_anomalies
+from tests.support.checkers.history.model import FinalLog, History, Partition, Read, Session, Write, WriteOutcome
+from tests.support.formats import batches
+from tests.support.formats.batches import Record
 
 LARGE_VALUE_SIZES = (5_000, 70_000, 300_000)
 DURABILITY_CHECK_PROBABILITY = 0.3

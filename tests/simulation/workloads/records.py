@@ -6,12 +6,12 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from tests.simulation.client import LEADER_ERRORS, Client, check_error
-from tests.support import batches
-from tests.support.batches import Record
-from tests.support.history.model import Partition
-from tests.support.raw_client import fetch_row, fetch_values, produce_values
-from tests.support.transactions import without_aborted
-from tests.support.wire import Struct
+from tests.support.checkers.history.model import Partition
+from tests.support.clients.raw_client import fetch_row, fetch_values, produce_values
+from tests.support.clients.transactions import without_aborted
+from tests.support.clients.wire import Struct
+from tests.support.formats import batches
+from tests.support.formats.batches import Record
 
 
 class Fetched(NamedTuple):

@@ -11,7 +11,7 @@ from tests.simulation.plugins import Workload
 from tests.simulation.runtime.kernel import Violation
 from tests.simulation.workloads.ledger import EARLIEST, Ledger
 from tests.simulation.workloads.records import fetch
-from tests.support.batches import Record
+from tests.support.formats.batches import Record
 
 TOPIC = "retained"
 EXPIRY_TIMEOUT_S = 200

@@ -10,7 +10,7 @@ from tests.simulation.plugins import Workload
 from tests.simulation.runtime.kernel import Violation
 from tests.simulation.workloads.ledger import LATEST, Ledger
 from tests.simulation.workloads.records import fetch
-from tests.support.batches import Record
+from tests.support.formats.batches import Record
 
 TOPIC = "scheduled"
 CLOCK_UNCERTAINTY_MS = 250

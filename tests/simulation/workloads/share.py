@@ -21,11 +21,11 @@ from tests.simulation.runtime.kernel import Violation
 from tests.simulation.workloads.dead_letters import DeadLetterQueue
 from tests.simulation.workloads.ledger import Ledger
 from tests.simulation.workloads.share_state import ShareStateLog
-from tests.support import batches
-from tests.support.history import share_checker
-from tests.support.history.share_checker import ACCEPT, REJECT, RELEASE, Delivery, Rules, find_violations
-from tests.support.history.share_client import GROUP_RESOURCE, OFFSET_RESET
-from tests.support.wire import Struct
+from tests.support.checkers.history import share_checker
+from tests.support.checkers.history.share_checker import ACCEPT, REJECT, RELEASE, Delivery, Rules, find_violations
+from tests.support.checkers.history.share_client import GROUP_RESOURCE, OFFSET_RESET
+from tests.support.clients.wire import Struct
+from tests.support.formats import batches
 
 TOPIC = GROUP_ID = "queue"
 LOCK_DURATION_MS = 3_000

@@ -19,7 +19,7 @@ from tests.simulation.workloads.streams_members import (
     StreamsMember,
     Topology,
 )
-from tests.support.history.model import Partition
+from tests.support.checkers.history.model import Partition
 
 THREADS_PER_PROCESS = 2
 FIXED_PARTITION_COUNT = 2

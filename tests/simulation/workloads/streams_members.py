@@ -20,8 +20,8 @@ from odradek.protocol.errors import ErrorCode
 from tests.simulation.client import Client
 from tests.simulation.runtime.kernel import Violation
 from tests.simulation.workloads.group_members import Group, IncrementalMember, MemberFailed
-from tests.support.history.model import Partition
-from tests.support.wire import Struct
+from tests.support.checkers.history.model import Partition
+from tests.support.clients.wire import Struct
 
 TASKS_PER_SUBTOPOLOGY = 100
 VARIABLE_SUBTOPOLOGY = 1

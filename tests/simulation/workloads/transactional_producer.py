@@ -12,10 +12,10 @@ from odradek.protocol.errors import ErrorCode
 from tests.simulation.client import COORDINATOR_ERRORS, GROUP, LEADER_ERRORS, TRANSACTION, Client, check_error
 from tests.simulation.runtime.kernel import Violation
 from tests.simulation.workloads.producer import Producer, ProducerBatch, Rejected
-from tests.support import batches
-from tests.support.batches import Record
-from tests.support.history.model import Partition
-from tests.support.wire import Struct
+from tests.support.checkers.history.model import Partition
+from tests.support.clients.wire import Struct
+from tests.support.formats import batches
+from tests.support.formats.batches import Record
 
 RETRIABLE_ERRORS = COORDINATOR_ERRORS | {ErrorCode.CONCURRENT_TRANSACTIONS, ErrorCode.UNKNOWN_TOPIC_OR_PARTITION}
 FENCING_ERRORS = frozenset(

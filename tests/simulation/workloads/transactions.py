@@ -14,7 +14,7 @@ from tests.simulation.workloads.coordinators import CoordinatorWorkload
 from tests.simulation.workloads.producer import Producer, Rejected
 from tests.simulation.workloads.recorder import Recorder
 from tests.simulation.workloads.transactional_producer import FENCING_ERRORS, TransactionalId, TransactionalProducer
-from tests.support.history.model import Transaction, TransactionOutcome
+from tests.support.checkers.history.model import Transaction, TransactionOutcome
 
 TIMEOUTS_MS = (4_000, 30_000, 30_000)
 TIERED_CONFIGS = {"remote.storage.enable": "true", "local.retention.bytes": 1, "segment.ms": 3_000}

@@ -9,7 +9,7 @@ import org.apache.kafka.clients.consumer.KafkaShareConsumer;
 import org.apache.kafka.common.serialization.StringDeserializer;
 
 /**
- * A share consumer that behaves like tests/support/franz/share, but first renews the lock of each record.
+ * A share consumer that behaves like tests/support/clients/franz/share, but first renews the lock of each record.
  *
  * Arguments: broker address, topic and group name, number of deliveries.
  */

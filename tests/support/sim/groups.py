@@ -36,9 +36,9 @@ from odradek.protocol.records.control import build_marker
 from odradek.protocol.records.record import Record, iter_records
 from odradek.storage.producers.verification import VerificationGuard
 from odradek.storage.types import TopicPartition
-from tests.support.clocks import ManualClock, ManualTimers
-from tests.support.fake_persister import FakePersister
-from tests.support.waiting import settle
+from tests.support.harnesses.clocks import ManualClock, ManualTimers
+from tests.support.harnesses.fake_persister import FakePersister
+from tests.support.runner.waiting import settle
 
 LISTENER = ListenerConfig("PLAINTEXT", "PLAINTEXT", "0.0.0.0", 9092, "broker.example", 19092)
 NODE_ID = 7

@@ -18,7 +18,7 @@ from odradek.protocol.records.builder import build_batch
 from odradek.storage.dirs.manager import LogManager
 from odradek.storage.log.retention import SegmentDeletion
 from odradek.storage.types import AppendOrigin
-from tests.support.clocks import ManualClock
+from tests.support.harnesses.clocks import ManualClock
 from tests.support.sim.crash_fs import CrashFS
 from tests.support.sim.log_model import LogModel, StoredBatch, replay, stored_batches
 from tests.support.sim.logs import TP

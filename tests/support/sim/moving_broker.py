@@ -17,12 +17,12 @@ from odradek.protocol.records.builder import build_batch
 from odradek.storage.checkpoints.checkpoint_file import replace_file
 from odradek.storage.producers.verification import VERIFICATION_DISABLED
 from odradek.storage.types import AppendOrigin, TopicPartition
-from tests.support.clocks import NOW_MS
-from tests.support.log_dir_moves import LogDirMoveHarness
+from tests.support.harnesses.clocks import NOW_MS
+from tests.support.harnesses.log_dir_moves import LogDirMoveHarness
+from tests.support.runner.waiting import settle
 from tests.support.sim.crash_fs import CrashFS, SimulatedCrash
 from tests.support.sim.log_model import StoredBatch, stored_batches
 from tests.support.sim.logs import read_all
-from tests.support.waiting import settle
 
 TOPIC = "t"
 TP = TopicPartition(TOPIC, 0)

@@ -28,9 +28,9 @@ from odradek.storage.errors import LogClosed
 from odradek.storage.log.append import AppendResult
 from odradek.storage.producers.verification import VERIFICATION_DISABLED
 from odradek.storage.types import AppendOrigin, TopicPartition
-from tests.support.log_dir_moves import LogDirMoveHarness
+from tests.support.harnesses.log_dir_moves import LogDirMoveHarness
+from tests.support.runner.waiting import settle
 from tests.support.sim.faulty_fs import FaultyFS
-from tests.support.waiting import settle
 
 DIRECTORIES = ("a", "b", "c")
 CONFIG = LogConfig(

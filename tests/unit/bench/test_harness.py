@@ -7,7 +7,7 @@ import pytest
 from tests.bench.__main__ import SUITES, main
 from tests.bench.harness.bench import take_turns
 from tests.bench.harness.report import Row
-from tests.support.broker import ROOT
+from tests.support.brokers.process import ROOT
 
 
 @pytest.mark.parametrize("name", SUITES)

@@ -6,7 +6,7 @@ import pytest
 
 from tests.bench.harness.requests import frame
 from tests.bench.kafka.raw_clients import FETCH_VERSION, TailReader, check_produced
-from tests.support.raw_client import fetch_row, fetch_values
+from tests.support.clients.raw_client import fetch_row, fetch_values
 
 TOPIC = "tail"
 SESSION = 77

@@ -27,7 +27,7 @@ from odradek.storage.env.clock import Clock, SystemClock
 from odradek.storage.env.posix import PosixFileSystem
 from odradek.storage.log.partition_log import PartitionLog
 from odradek.storage.types import TopicPartition
-from tests.support.metrics import MetricsHarness, build_metrics_harness
+from tests.support.harnesses.metrics import MetricsHarness, build_metrics_harness
 from tests.support.sim.rng import SeededRng
 
 NODE_ID = 1

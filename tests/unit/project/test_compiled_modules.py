@@ -13,8 +13,8 @@ import pytest
 
 from odradek import _compiled
 from odradek._compiled import MODULES, PURE_ENV_VAR, source_path
-from tests.support.broker import ROOT, BrokerProcess
-from tests.support.prerequisites import is_ci
+from tests.support.brokers.process import ROOT, BrokerProcess
+from tests.support.runner.prerequisites import is_ci
 
 pytestmark = pytest.mark.slow
 

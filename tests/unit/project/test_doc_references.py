@@ -20,9 +20,9 @@ from odradek.broker.tools.cli.options import CommandParser
 from odradek.config.keys import CLIENT_METRICS_KEYS, GROUP_KEYS, TOPIC_KEYS, find_broker_key
 from odradek.config.mirror import MIRROR_KEYS
 from odradek.testing import pytest_plugin
-from tests.support import cli
-from tests.support.broker import ROOT
-from tests.support.guides import CLIENT_COMMANDS, parse_blocks
+from tests.support.brokers.process import ROOT
+from tests.support.checkers.guides import CLIENT_COMMANDS, parse_blocks
+from tests.support.clients import cli
 
 PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]
 DOTTED_NAME = r"[a-z][a-z0-9]*(?:\.[a-z][a-z0-9]*)+"

@@ -13,7 +13,7 @@ from odradek.broker.api.routes import ROUTES
 from odradek.broker.monitoring.collectors.docs import render_metrics
 from odradek.protocol.codec.serde import decode
 from odradek.protocol.messages.api_versions import ApiVersionsResponse
-from tests.support.broker import BrokerProcess
+from tests.support.brokers.process import BrokerProcess
 
 ROOT = Path(__file__).resolve().parents[3]
 

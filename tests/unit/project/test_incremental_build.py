@@ -10,8 +10,8 @@ from types import SimpleNamespace
 import pytest
 
 from odradek import _compiled
-from tests.support.broker import ROOT
-from tests.support.prerequisites import require_program
+from tests.support.brokers.process import ROOT
+from tests.support.runner.prerequisites import require_program
 
 build = SimpleNamespace(**runpy.run_path(str(ROOT / "setup.py")))
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.support import ports
+from tests.support.runner import ports
 
 
 def allocate_ports(worker: str | None, count: int, monkeypatch: pytest.MonkeyPatch) -> set[int]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.support import sweeps
+from tests.support.runner import sweeps
 
 SUITE = """
 import pytest

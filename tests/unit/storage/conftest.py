@@ -7,7 +7,7 @@ import pytest
 from odradek.config.views import LogConfig
 from odradek.storage.env.posix import PosixFileSystem
 from odradek.storage.log.partition_log import PartitionLog
-from tests.support.clocks import ManualClock
+from tests.support.harnesses.clocks import ManualClock
 from tests.support.sim.logs import TP
 from tests.support.sim.rng import SeededRng
 

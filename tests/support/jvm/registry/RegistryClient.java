@@ -10,7 +10,7 @@ import org.apache.flink.avro.shaded.com.fasterxml.jackson.databind.ObjectMapper;
 
 /**
  * Takes an Avro subject through its life cycle with Confluent's client, and fails at the first unexpected response.
- * The argument is the same as that of tests/support/franz/registry.
+ * The argument is the same as that of tests/support/clients/franz/registry.
  */
 public class RegistryClient {
     private static final ObjectMapper JSON = new ObjectMapper();

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.partition_host import PartitionHost
+from tests.support.harnesses.partition_host import PartitionHost
 
 
 @pytest.fixture

@@ -34,9 +34,9 @@ from odradek.protocol.messages.join_group import JoinGroupRequest
 from odradek.protocol.messages.list_groups import ListedGroup, ListGroupsRequest, ListGroupsResponse
 from odradek.protocol.messages.sync_group import SyncGroupRequest
 from odradek.protocol.messages.write_txn_markers import WriteTxnMarkersResponse
-from tests.support.large_requests import build_request, to_frame
-from tests.support.partition_host import LISTENER
-from tests.support.waiting import wait_until
+from tests.support.faults.large_requests import build_request, to_frame
+from tests.support.harnesses.partition_host import LISTENER
+from tests.support.runner.waiting import wait_until
 
 LIST_GROUPS_V0 = bytes.fromhex("0010 0000 0000002a 0003 617070")
 """Key 16, version 0, correlation id 42, client id "app"."""

@@ -21,7 +21,7 @@ from odradek.config.views import AuthorizerConfig, ListenerConfig
 from odradek.protocol.api_keys import ApiKey
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.messages.envelope import EnvelopeRequest, EnvelopeResponse
-from tests.support.waiting import wait_until
+from tests.support.runner.waiting import wait_until
 
 INTERNAL = ListenerConfig("INTERNAL", "PLAINTEXT", "", 1, "", 1)
 LITERAL, ALLOW = 3, 3

@@ -15,7 +15,7 @@ from odradek.protocol.api_keys import CONTROLLER_ONLY_APIS, ApiKey
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.messages import REQUESTS
 from odradek.storage import errors as storage_errors
-from tests.support.partition_host import request_context
+from tests.support.harnesses.partition_host import request_context
 
 
 async def _handler(request: Any, context: Any) -> None: ...

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.gated_io import GatedProduceHarness
+from tests.support.harnesses.gated_io import GatedProduceHarness
 
 
 @pytest.fixture

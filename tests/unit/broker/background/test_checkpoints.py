@@ -19,8 +19,8 @@ from odradek.storage.dirs.renames import LogPurge, PurgeResult
 from odradek.storage.env.posix import PosixFileSystem
 from odradek.storage.errors import StorageFailure
 from odradek.storage.log.durability import FlushPlan
-from tests.support.clocks import NOW_MS
-from tests.support.partition_host import PartitionHost
+from tests.support.harnesses.clocks import NOW_MS
+from tests.support.harnesses.partition_host import PartitionHost
 
 
 class CheckpointHarness:

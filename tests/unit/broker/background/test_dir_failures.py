@@ -27,11 +27,11 @@ from odradek.protocol.messages.list_offsets import ListOffsetsPartition, ListOff
 from odradek.protocol.records.builder import build_batch
 from odradek.storage.errors import StorageFailure
 from odradek.storage.producers.verification import VERIFICATION_DISABLED
-from tests.support.clocks import NOW_MS
-from tests.support.log_cleaner import COMPACT, CleanerHarness
-from tests.support.partition_host import PartitionHost, request_context, topic_id_for
-from tests.support.prerequisites import skip_if_in_memory
-from tests.support.recording_watcher import RecordingWatcher
+from tests.support.harnesses.clocks import NOW_MS
+from tests.support.harnesses.log_cleaner import COMPACT, CleanerHarness
+from tests.support.harnesses.partition_host import PartitionHost, request_context, topic_id_for
+from tests.support.harnesses.recording_watcher import RecordingWatcher
+from tests.support.runner.prerequisites import skip_if_in_memory
 from tests.support.sim.faulty_fs import FaultyFS
 from tests.support.sim.logs import append_marker
 from tests.unit.broker.api.fetch.test_handler import Consumer

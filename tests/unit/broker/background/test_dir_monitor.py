@@ -13,7 +13,7 @@ from odradek.broker.runtime.executors import Executors
 from odradek.storage.dirs.log_dir import LogDir
 from odradek.storage.env.fs import DiskSpace
 from odradek.storage.env.posix import PosixFileSystem
-from tests.support.partition_host import NODE_ID, PartitionHost
+from tests.support.harnesses.partition_host import NODE_ID, PartitionHost
 from tests.support.sim.rng import SeededRng
 
 

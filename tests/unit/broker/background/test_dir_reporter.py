@@ -15,7 +15,7 @@ from odradek.broker.metadata.errors import ControllerClosed
 from odradek.broker.metadata.image import BROKER_RESOURCE, MetadataDelta, iter_partition_deltas
 from odradek.storage.errors import StorageFailure
 from odradek.storage.types import TopicPartition
-from tests.support.partition_host import PartitionHost
+from tests.support.harnesses.partition_host import PartitionHost
 
 
 class FakeController:

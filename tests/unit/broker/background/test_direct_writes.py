@@ -20,11 +20,11 @@ from odradek.protocol.records.builder import build_batch
 from odradek.protocol.records.compression import CompressionType
 from odradek.storage.errors import StorageFailure
 from odradek.storage.log.direct_writes import DirectWritePlan
-from tests.support.clocks import NOW_MS
-from tests.support.gated_io import GatedProduceHarness
-from tests.support.recording_watcher import RecordingWatcher
+from tests.support.harnesses.clocks import NOW_MS
+from tests.support.harnesses.gated_io import GatedProduceHarness
+from tests.support.harnesses.recording_watcher import RecordingWatcher
+from tests.support.runner.waiting import settle
 from tests.support.sim.logs import batch_headers, read_all
-from tests.support.waiting import settle
 
 DIRECT = LogConfig(preallocate=True, segment_bytes=1 << 20)
 

@@ -18,10 +18,10 @@ from odradek.protocol.errors import ErrorCode
 from odradek.protocol.records.builder import build_batch
 from odradek.storage.errors import StorageFailure
 from odradek.storage.log.durability import FlushPlan
-from tests.support.clocks import NOW_MS
-from tests.support.gated_io import GatedProduceHarness
-from tests.support.recording_watcher import RecordingWatcher
-from tests.support.waiting import settle
+from tests.support.harnesses.clocks import NOW_MS
+from tests.support.harnesses.gated_io import GatedProduceHarness
+from tests.support.harnesses.recording_watcher import RecordingWatcher
+from tests.support.runner.waiting import settle
 
 ON_APPEND = LogConfig(flush_on_append=True)
 

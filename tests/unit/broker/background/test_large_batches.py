@@ -20,10 +20,10 @@ from odradek.storage.errors import DiskFull
 from odradek.storage.log import direct_writes
 from odradek.storage.log.partition_log import PartitionLog
 from odradek.storage.segment.direct_io import MAX_COPIED_BYTES
-from tests.support.clocks import NOW_MS
-from tests.support.gated_io import GatedProduceHarness
+from tests.support.harnesses.clocks import NOW_MS
+from tests.support.harnesses.gated_io import GatedProduceHarness
+from tests.support.runner.waiting import settle
 from tests.support.sim.logs import batch_headers, read_all
-from tests.support.waiting import settle
 
 LARGE = 1000
 

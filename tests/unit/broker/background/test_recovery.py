@@ -16,7 +16,7 @@ from odradek.storage.dirs.manager import LogManager
 from odradek.storage.env.posix import PosixFileSystem
 from odradek.storage.log.partition_log import PartitionLog
 from odradek.storage.types import TopicPartition
-from tests.support.clocks import ManualClock
+from tests.support.harnesses.clocks import ManualClock
 from tests.support.sim.groups import run_inline
 from tests.support.sim.logs import append, batch
 from tests.support.sim.rng import SeededRng

@@ -19,9 +19,9 @@ from odradek.protocol.records.builder import build_batch
 from odradek.storage.env.posix import PosixFileSystem
 from odradek.storage.errors import StorageFailure
 from odradek.storage.types import TopicPartition
-from tests.support.clocks import NOW_MS
-from tests.support.partition_host import PartitionHost
-from tests.support.recording_watcher import RecordingWatcher
+from tests.support.harnesses.clocks import NOW_MS
+from tests.support.harnesses.partition_host import PartitionHost
+from tests.support.harnesses.recording_watcher import RecordingWatcher
 
 RETENTION_MS = 1000
 DELAY_MS = 500

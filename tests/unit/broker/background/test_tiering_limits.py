@@ -5,7 +5,7 @@ import asyncio
 from odradek.broker.background.tiering.limits import ResizableSemaphore
 from odradek.config.builders import build_remote_log_manager_config
 from odradek.config.resolver import ConfigResolver
-from tests.support.waiting import settle
+from tests.support.runner.waiting import settle
 
 
 async def test_slots_are_granted_in_order_up_to_the_current_size():

@@ -17,9 +17,9 @@ from odradek.protocol.errors import ErrorCode
 from odradek.protocol.records.builder import build_batch
 from odradek.storage.errors import StorageFailure
 from odradek.storage.log.durability import WritebackPlan
-from tests.support.clocks import NOW_MS
-from tests.support.gated_io import GatedProduceHarness
-from tests.support.waiting import settle
+from tests.support.harnesses.clocks import NOW_MS
+from tests.support.harnesses.gated_io import GatedProduceHarness
+from tests.support.runner.waiting import settle
 
 BATCH_BYTES = len(build_batch([(b"k", b"v" * 20)], timestamp=NOW_MS))
 TWO_BATCH_WINDOW = LogConfig(writeback_window_bytes=2 * BATCH_BYTES)

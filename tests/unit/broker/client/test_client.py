@@ -33,7 +33,7 @@ from odradek.protocol.messages.list_offsets import (
     ListOffsetsTopicResponse,
 )
 from odradek.protocol.messages.metadata import MetadataResponseBroker, MetadataResponsePartition, MetadataResponseTopic
-from tests.support.scripted_broker import DISCONNECT, NO_RESPONSE, RawResponse, ScriptedBroker
+from tests.support.brokers.scripted_broker import DISCONNECT, NO_RESPONSE, RawResponse, ScriptedBroker
 
 T0 = TopicPartition("t", 0)
 

@@ -15,7 +15,7 @@ from odradek.protocol.messages.metadata import MetadataResponsePartition, Metada
 from odradek.protocol.messages.produce import PartitionProduceResponse, ProduceResponse, TopicProduceResponse
 from odradek.protocol.records.batch import parse_header
 from odradek.protocol.records.record import iter_records
-from tests.support.scripted_broker import DISCONNECT, NO_RESPONSE, ScriptedBroker
+from tests.support.brokers.scripted_broker import DISCONNECT, NO_RESPONSE, ScriptedBroker
 
 SMALL_BATCH_CONFIG = TopicProducerConfig(batch_size_bytes=60, now_ms=lambda: 1000)
 

@@ -17,7 +17,7 @@ from odradek.protocol.api_keys import ApiKey
 from odradek.protocol.messages.describe_cluster import DescribeClusterRequest, DescribeClusterResponse
 from odradek.protocol.messages.sasl_authenticate import SaslAuthenticateResponse
 from odradek.protocol.messages.sasl_handshake import SaslHandshakeResponse
-from tests.support.scripted_broker import ScriptedBroker
+from tests.support.brokers.scripted_broker import ScriptedBroker
 
 
 def test_reauthentication_uses_a_new_token_and_keeps_pipelined_responses(tmp_path: Path):

@@ -7,7 +7,7 @@ from hashlib import sha256
 from pathlib import Path
 
 from odradek.broker.cluster.schema import FIRST_VERSION, MIGRATIONS, SCHEMA_VERSION
-from tests.support.broker import ROOT
+from tests.support.brokers.process import ROOT
 
 CHECKSUMS = Path(__file__).with_name("migrations.sha256")
 DDL = re.compile(r"\b(CREATE|ALTER|DROP) (OR REPLACE |UNIQUE |UNLOGGED )?(TABLE|INDEX|FUNCTION|VIEW|TYPE|TRIGGER)\b")

@@ -16,10 +16,10 @@ from odradek.protocol.errors import ErrorCode
 from odradek.protocol.messages.find_coordinator import FindCoordinatorRequest
 from odradek.protocol.messages.list_groups import ListGroupsRequest
 from odradek.storage.types import TopicPartition
+from tests.support.runner.waiting import settle
 from tests.support.sim.groups import GroupRig
 from tests.support.sim.members import heartbeat_request, join_request, sync_request
 from tests.support.sim.transactions import TransactionRig
-from tests.support.waiting import settle
 
 
 async def test_outage_gives_retriable_errors_and_restarts_session_timeouts() -> None:

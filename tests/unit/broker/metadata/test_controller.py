@@ -25,7 +25,7 @@ from odradek.protocol.stored.cluster import PartitionChangeRecord
 from odradek.storage.env.posix import PosixFile
 from odradek.storage.errors import StorageFailure
 from odradek.storage.types import TopicPartition
-from tests.support.waiting import settle
+from tests.support.runner.waiting import settle
 from tests.unit.broker.conftest import DIRECTORY_ID, Node
 
 

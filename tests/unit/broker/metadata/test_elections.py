@@ -23,7 +23,7 @@ from odradek.broker.metadata.errors import (
 )
 from odradek.broker.metadata.image import NO_LEADER, MetadataImage, PartitionImage, TopicImage
 from odradek.storage.types import TopicPartition
-from tests.support.partition_host import broker_image
+from tests.support.harnesses.partition_host import broker_image
 
 ID = bytes([5]) * 16
 DIRS = {broker: bytes([broker]) * 16 for broker in (1, 2)}

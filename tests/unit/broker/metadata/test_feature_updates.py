@@ -18,7 +18,7 @@ from odradek.protocol.stored.cluster import FeatureLevelRecord
 from odradek.storage.env.clock import SystemClock
 from odradek.storage.env.posix import PosixFileSystem
 from odradek.storage.errors import DiskFull, StorageFailure
-from tests.support.partition_host import broker_image
+from tests.support.harnesses.partition_host import broker_image
 from tests.unit.broker.conftest import Node
 
 UP, SAFE, UNSAFE = UpgradeType

@@ -11,7 +11,7 @@ from odradek.broker.metadata.errors import CorruptMetadata
 from odradek.broker.metadata.loader import check_log_not_lost, verify_and_check_has_records
 from odradek.storage.checkpoints.flush_state import FlushedOffset, write_flushed_offset
 from odradek.storage.env.posix import PosixFileSystem
-from tests.support import batches
+from tests.support.formats import batches
 from tests.unit.broker.conftest import Node
 
 FS = PosixFileSystem()

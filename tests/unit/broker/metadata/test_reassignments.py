@@ -18,7 +18,7 @@ from odradek.broker.metadata.errors import (
     UnknownTopicOrPartition,
 )
 from odradek.broker.metadata.image import MetadataImage, PartitionImage, TopicImage
-from tests.support.partition_host import broker_image
+from tests.support.harnesses.partition_host import broker_image
 
 ID = bytes([5]) * 16
 DIRS = {broker: bytes([broker]) * 16 for broker in (1, 2, 3)}

@@ -13,8 +13,8 @@ from odradek.broker.metadata.controller.topics import NewTopic, TopicToDelete
 from odradek.broker.metadata.errors import CorruptMetadata
 from odradek.broker.metadata.image import MetadataImage
 from odradek.broker.metadata.snapshot import MetadataRetention, SnapshotFile, SnapshotId, snapshot_deletion_reason
-from tests.support.clocks import ManualClock
-from tests.support.corruption import flip_bits
+from tests.support.faults.corruption import flip_bits
+from tests.support.harnesses.clocks import ManualClock
 from tests.unit.broker.conftest import Node
 
 FIRST, SECOND = SnapshotFile(SnapshotId(0, 0), 10, 1_000), SnapshotFile(SnapshotId(50, 1), 20, 5_000)

@@ -16,7 +16,7 @@ from odradek.broker.metadata.errors import (
 )
 from odradek.broker.metadata.image import NO_LEADER, MetadataImage, PartitionImage, TopicImage
 from odradek.protocol.stored.cluster import RegisterControllerRecord
-from tests.support.partition_host import broker_image
+from tests.support.harnesses.partition_host import broker_image
 
 ID = bytes([5]) * 16
 

@@ -23,11 +23,11 @@ from odradek.protocol.errors import ErrorCode
 from odradek.protocol.messages.fetch import FetchRequest, FetchResponse
 from odradek.protocol.records.batch import parse_header
 from odradek.storage.errors import RemoteStorageError
-from tests.support.fake_source import FakeSource, FakeTopic
-from tests.support.mirror_batches import data_batch
-from tests.support.partition_host import PartitionHost
-from tests.support.raw_client import eventually
-from tests.support.remote_reader import open_tiered_host
+from tests.support.brokers.fake_source import FakeSource, FakeTopic
+from tests.support.clients.raw_client import eventually
+from tests.support.formats.mirror_batches import data_batch
+from tests.support.harnesses.partition_host import PartitionHost
+from tests.support.harnesses.remote_reader import open_tiered_host
 
 
 def create_partition(host: PartitionHost, name: str, source_topic_id: bytes = bytes(16)) -> MirrorPartition:

@@ -17,8 +17,8 @@ from odradek.protocol.errors import ErrorCode
 from odradek.protocol.messages.join_group import JoinGroupRequest, JoinGroupRequestProtocol
 from odradek.protocol.messages.list_groups import ListedGroup
 from odradek.storage.types import TopicPartition
+from tests.support.runner.waiting import settle
 from tests.support.sim.groups import GroupRig, StorageDown
-from tests.support.waiting import settle
 
 CONFIG = parse_mirror_config({"bootstrap.servers": "s", "mirror.topics.include": "t", "mirror.groups.include": "g.*"})
 TP = TopicPartition("t", 0)

@@ -23,8 +23,8 @@ from odradek.storage.log.tiering import rebuild_snapshot
 from odradek.storage.producers.snapshot import decode_snapshot
 from odradek.storage.remote.metadata import RemoteLog
 from odradek.storage.segment_limit import SegmentLimit
-from tests.support import batches
-from tests.support.mirror_batches import (
+from tests.support.formats import batches
+from tests.support.formats.mirror_batches import (
     CONTROL,
     PRODUCER_ID,
     TRANSACTIONAL,
@@ -33,12 +33,12 @@ from tests.support.mirror_batches import (
     producer_batch,
     sparse_log,
 )
-from tests.support.partition_host import NODE_ID, PartitionHost
+from tests.support.harnesses.partition_host import NODE_ID, PartitionHost
+from tests.support.runner.sweeps import sized
 from tests.support.sim.compaction import clean
 from tests.support.sim.crash_fs import CrashFS
 from tests.support.sim.logs import NOW, read_all, run_retention, upload
 from tests.support.sim.rng import SeededRng
-from tests.support.sweeps import sized
 
 EPOCH = 5
 MIRRORED = LogConfig(mirror_name="m", segment_bytes=1000, max_message_bytes=500, index_interval_bytes=100)

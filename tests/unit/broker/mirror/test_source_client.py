@@ -14,8 +14,8 @@ from odradek.config.errors import InvalidConfig
 from odradek.config.mirror import ALLOWED_URLS_KEY, parse_mirror_config, redact_mirror_configs
 from odradek.protocol.api_keys import ApiKey
 from odradek.protocol.messages.list_groups import ListedGroup, ListGroupsRequest, ListGroupsResponse
-from tests.support.scripted_broker import DISCONNECT, NO_RESPONSE, RawResponse, ScriptedBroker
-from tests.support.waiting import wait_until
+from tests.support.brokers.scripted_broker import DISCONNECT, NO_RESPONSE, RawResponse, ScriptedBroker
+from tests.support.runner.waiting import wait_until
 
 REQUIRED = {"bootstrap.servers": "s:1", "mirror.topics.include": ".*"}
 ALLOWED_URL = "https://127.0.0.1/token"

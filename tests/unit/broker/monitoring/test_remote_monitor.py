@@ -15,12 +15,12 @@ from odradek.config.views import LogConfig
 from odradek.protocol.records.builder import build_batch
 from odradek.storage.errors import RemoteStorageError
 from odradek.storage.remote.metadata import RemoteLog, RemoteSegment, TopicIdPartition
-from tests.support.clocks import NOW_MS
-from tests.support.console import StatusHarness
-from tests.support.metrics import build_metrics_harness
-from tests.support.monitored_remote import fake_remote_monitor
-from tests.support.monitored_security import FakeSecurity, create_acl
-from tests.support.partition_host import PartitionHost
+from tests.support.harnesses.clocks import NOW_MS
+from tests.support.harnesses.console import StatusHarness
+from tests.support.harnesses.metrics import build_metrics_harness
+from tests.support.harnesses.monitored_remote import fake_remote_monitor
+from tests.support.harnesses.monitored_security import FakeSecurity, create_acl
+from tests.support.harnesses.partition_host import PartitionHost
 
 KAFKA = "kafka_server_brokertopicmetrics_remote"
 BATCH = build_batch([(None, bytes(600))], timestamp=NOW_MS)

@@ -30,7 +30,7 @@ from odradek.broker.network.transport import PlaintextTransport
 from odradek.broker.runtime.tasks import TaskOwner, start_inline
 from odradek.config.views import ListenerConfig
 from odradek.storage.limits import ResourceLimit
-from tests.support.waiting import settle, wait_until
+from tests.support.runner.waiting import settle, wait_until
 
 LISTENER = ListenerConfig("PLAINTEXT", "PLAINTEXT", "127.0.0.1", 9092, "127.0.0.1", 9092)
 MAX_FRAME_BYTES = POOLED_BUFFER_BYTES + 1024

@@ -20,9 +20,9 @@ from odradek.broker.network.connection import (
 from odradek.broker.network.memory import RequestMemory, ResponseMemory
 from odradek.broker.network.route import TIME_SLICE_NS, RequestContext
 from odradek.storage.limits import ResourceLimit
-from tests.support.clocks import advance_loop_time
-from tests.support.socket_peer import SocketPeer, create_resources
-from tests.support.sweeps import sized
+from tests.support.harnesses.clocks import advance_loop_time
+from tests.support.harnesses.socket_peer import SocketPeer, create_resources
+from tests.support.runner.sweeps import sized
 
 PIPELINED_API, OTHER_API = 0, 1
 SUSPENDS, IS_DELAYED, IS_SILENT, MUTES = 1, 2, 4, 8

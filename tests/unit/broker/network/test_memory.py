@@ -7,8 +7,8 @@ import pytest
 from odradek.broker.network.connection import PendingRequest
 from odradek.broker.network.memory import RequestMemory, ResponseMemory
 from odradek.storage.limits import ResourceLimit
-from tests.support.socket_peer import SocketPeer, create_resources
-from tests.support.waiting import settle
+from tests.support.harnesses.socket_peer import SocketPeer, create_resources
+from tests.support.runner.waiting import settle
 
 MIB = 1 << 20
 TIMEOUT_S = 3_600

@@ -10,8 +10,8 @@ from odradek.broker.network.connection import SMALL_REQUEST_BYTES
 from odradek.broker.network.route import TIME_SLICE_NS
 from odradek.broker.network.run_queue import MAX_OVERRUN_NS, UNCHECKED_REQUESTS, RunQueue
 from odradek.broker.runtime import slicing
-from tests.support.socket_peer import SocketPeer, create_resources
-from tests.support.waiting import wait_until
+from tests.support.harnesses.socket_peer import SocketPeer, create_resources
+from tests.support.runner.waiting import wait_until
 
 
 @pytest.mark.parametrize(("other_slices", "expected"), [(0, ".a.b.c.a.b.c."), (2, ".ab.ca.bc."), (50, ".abc.abc.")])

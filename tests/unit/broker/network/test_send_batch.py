@@ -9,8 +9,8 @@ import pytest
 
 from odradek.broker.network.connection import SHARED_BUFFER_BYTES, SMALL_REQUEST_BYTES
 from odradek.broker.network.send_batch import BACKOFF_RESPONSES, MAX_DELAY_NS, MIN_USEFUL_SIZE, SendBatch
-from tests.support.socket_peer import SocketPeer, create_resources
-from tests.support.waiting import settle
+from tests.support.harnesses.socket_peer import SocketPeer, create_resources
+from tests.support.runner.waiting import settle
 
 ECHOED_BYTES = 16
 

@@ -23,7 +23,7 @@ from odradek.broker.network.transport import PlaintextTransport
 from odradek.storage.env.posix import PosixFileSystem
 from odradek.storage.env.threads import SYSTEM_THREADS
 from odradek.storage.segment.region import FileRegion, MemoryRegion
-from tests.support.prerequisites import skip_if_in_memory
+from tests.support.runner.prerequisites import skip_if_in_memory
 
 MIB = 1 << 20
 

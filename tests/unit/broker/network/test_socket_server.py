@@ -24,7 +24,7 @@ from odradek.broker.runtime.scheduler import Scheduler
 from odradek.config.views import ConnectionLimits, ListenerConfig, ListenerLimits, NetworkConfig
 from odradek.storage.env.posix import PosixFileSystem
 from odradek.storage.segment.region import FileRegion
-from tests.support.waiting import wait_until
+from tests.support.runner.waiting import wait_until
 
 
 def listener(name: str = "PLAINTEXT", host: str = "127.0.0.1", port: int = 0, advertised: int = 0) -> ListenerConfig:

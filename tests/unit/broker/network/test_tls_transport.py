@@ -30,8 +30,8 @@ from odradek.broker.security.tls_server import ServerContext, TlsSession, create
 from odradek.config.views import ListenerConfig
 from odradek.storage.limits import ResourceLimit
 from odradek.testing.certificates import CertificateAuthority
-from tests.support.tls_records import RecordEncoder
-from tests.support.waiting import settle, wait_until
+from tests.support.faults.tls_records import RecordEncoder
+from tests.support.runner.waiting import settle, wait_until
 from tests.unit.broker.network.test_connection import EchoDispatcher, FakePageLoader, frame
 
 LISTENER = ListenerConfig("SSL", "SSL", "127.0.0.1", 9093, "127.0.0.1", 9093)

@@ -15,9 +15,15 @@ import pytest
 from odradek.broker.partition.delivery import CLOCK_ROUNDING_MS, STALE_HEAP_ENTRY_ALLOWANCE
 from odradek.protocol.records.builder import build_batch
 from odradek.storage.errors import StorageFailure
-from tests.support.delivery_scheduler import DeliverySchedulerHarness
-from tests.support.partition_host import NODE_ID, OTHER_ID
-from tests.support.scheduled_topic import CLOCK_UNCERTAINTY_MS, FOREVER, SCHEDULED, TOPIC, ScheduledTopicHarness
+from tests.support.harnesses.delivery_scheduler import DeliverySchedulerHarness
+from tests.support.harnesses.partition_host import NODE_ID, OTHER_ID
+from tests.support.harnesses.scheduled_topic import (
+    CLOCK_UNCERTAINTY_MS,
+    FOREVER,
+    SCHEDULED,
+    TOPIC,
+    ScheduledTopicHarness,
+)
 
 HOUR_MS = 3_600_000
 

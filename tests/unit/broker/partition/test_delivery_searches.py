@@ -13,9 +13,9 @@ import pytest
 
 from odradek.broker.partition.delivery import MAX_CONCURRENT_SEARCHES, MAX_SEARCH_ATTEMPTS
 from odradek.storage.errors import StorageFailure
-from tests.support.delivery_scheduler import DeliverySchedulerHarness
-from tests.support.scheduled_topic import CLOCK_UNCERTAINTY_MS, ScheduledTopicHarness
-from tests.support.waiting import wait_until
+from tests.support.harnesses.delivery_scheduler import DeliverySchedulerHarness
+from tests.support.harnesses.scheduled_topic import CLOCK_UNCERTAINTY_MS, ScheduledTopicHarness
+from tests.support.runner.waiting import wait_until
 
 
 async def test_awaited_search_runs_first() -> None:

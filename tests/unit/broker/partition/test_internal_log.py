@@ -11,9 +11,9 @@ from odradek.broker.partition.errors import NotLeader, PartitionOffline
 from odradek.broker.partition.internal_log import InternalTopicLog
 from odradek.config.views import LogConfig
 from odradek.protocol.records.builder import build_batch
-from tests.support.clocks import NOW_MS
-from tests.support.partition_host import NODE_ID, PartitionHost
-from tests.support.waiting import settle
+from tests.support.harnesses.clocks import NOW_MS
+from tests.support.harnesses.partition_host import NODE_ID, PartitionHost
+from tests.support.runner.waiting import settle
 
 
 async def open_log(hosted: PartitionHost) -> InternalTopicLog:

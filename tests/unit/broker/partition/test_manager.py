@@ -27,9 +27,9 @@ from odradek.protocol.records.builder import build_batch
 from odradek.storage.errors import DiskBusy, StorageFailure
 from odradek.storage.segment.txn_index import AbortedTxn
 from odradek.storage.types import TopicPartition
-from tests.support.clocks import NOW_MS
-from tests.support.partition_host import NODE_ID, OTHER_ID, PartitionHost, topic_id_for
-from tests.support.recording_watcher import RecordingWatcher
+from tests.support.harnesses.clocks import NOW_MS
+from tests.support.harnesses.partition_host import NODE_ID, OTHER_ID, PartitionHost, topic_id_for
+from tests.support.harnesses.recording_watcher import RecordingWatcher
 from tests.support.sim.logs import purge_deleted_logs
 from tests.support.sim.moves import begin_move, catch_up
 

@@ -17,10 +17,10 @@ from odradek.protocol.records.control import parse_marker
 from odradek.storage.errors import InvalidProducerEpoch, InvalidTxnState, TransactionCoordinatorFenced
 from odradek.storage.producers.verification import VERIFICATION_DISABLED
 from odradek.storage.types import TopicPartition
-from tests.support.clocks import NOW_MS
-from tests.support.partition_host import OTHER_ID, PartitionHost
-from tests.support.recording_watcher import RecordingWatcher
-from tests.support.waiting import settle
+from tests.support.harnesses.clocks import NOW_MS
+from tests.support.harnesses.partition_host import OTHER_ID, PartitionHost
+from tests.support.harnesses.recording_watcher import RecordingWatcher
+from tests.support.runner.waiting import settle
 
 PID = 7
 T0 = TopicPartition("t", 0)

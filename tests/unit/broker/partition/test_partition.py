@@ -20,9 +20,9 @@ from odradek.config.views import LogConfig
 from odradek.protocol.records.builder import build_batch
 from odradek.storage.errors import StorageFailure
 from odradek.storage.types import AppendOrigin
-from tests.support.clocks import NOW_MS
-from tests.support.partition_host import NODE_ID, OTHER_ID, PartitionHost
-from tests.support.recording_watcher import RecordingWatcher
+from tests.support.harnesses.clocks import NOW_MS
+from tests.support.harnesses.partition_host import NODE_ID, OTHER_ID, PartitionHost
+from tests.support.harnesses.recording_watcher import RecordingWatcher
 
 
 def batch(value: bytes = b"v", **options: Any) -> bytearray:

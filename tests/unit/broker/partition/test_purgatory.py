@@ -13,7 +13,7 @@ from odradek.broker.partition.purgatory import (
     DelayedOperation,
     Purgatory,
 )
-from tests.support.waiting import wait_until
+from tests.support.runner.waiting import wait_until
 
 
 class RecordingOperation(DelayedOperation):

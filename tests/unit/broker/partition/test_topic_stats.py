@@ -20,8 +20,8 @@ from odradek.storage.errors import (
     RecordError,
     RecordTooLarge,
 )
-from tests.support.clocks import NOW_MS
-from tests.support.partition_host import PartitionHost
+from tests.support.harnesses.clocks import NOW_MS
+from tests.support.harnesses.partition_host import PartitionHost
 
 
 def test_deleted_topic_stays_in_total_and_recreated_topic_starts_at_zero(tmp_path: Path) -> None:

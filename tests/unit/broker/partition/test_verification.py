@@ -11,9 +11,9 @@ from odradek.protocol.errors import ErrorCode
 from odradek.protocol.records.builder import build_batch
 from odradek.storage.producers.verification import VERIFICATION_DISABLED, VerificationGuard
 from odradek.storage.types import TopicPartition
-from tests.support.clocks import NOW_MS
-from tests.support.partition_host import OTHER_ID, PartitionHost
-from tests.support.transaction_verifier import ScriptedVerifier, VerificationCall
+from tests.support.harnesses.clocks import NOW_MS
+from tests.support.harnesses.partition_host import OTHER_ID, PartitionHost
+from tests.support.harnesses.transaction_verifier import ScriptedVerifier, VerificationCall
 
 T0, T1 = TopicPartition("t", 0), TopicPartition("t", 1)
 ALL_OPERATIONS = list(TransactionSupportedOperation)

@@ -15,7 +15,7 @@ from odradek.broker.remote.store import ObjectStore
 from odradek.storage.env.clock import SystemRng
 from odradek.storage.env.posix import PosixFileSystem
 from odradek.storage.errors import RemoteStorageError
-from tests.support.waiting import wait_until
+from tests.support.runner.waiting import wait_until
 
 
 @pytest.fixture

@@ -20,10 +20,10 @@ from odradek.broker.remote.store import ObjectStore
 from odradek.config.errors import InvalidConfig
 from odradek.storage.errors import RemoteStorageError
 from odradek.storage.remote.metadata import ObjectRange
-from tests.support.ports import free_port
-from tests.support.proxies import Fault, HttpProxy
-from tests.support.raw_client import eventually
-from tests.support.seaweedfs import S3Location, use_environment
+from tests.support.clients.raw_client import eventually
+from tests.support.faults.proxies import Fault, HttpProxy
+from tests.support.runner.ports import free_port
+from tests.support.services.seaweedfs import S3Location, use_environment
 
 SECRET = "hunter2"
 URL = "s3://bucket/prefix"

@@ -13,7 +13,7 @@ from odradek.broker.remote.store import MAX_LARGE_UPLOADS, SMALL_UPLOAD_BYTES, O
 from odradek.storage.errors import CorruptRemoteObject, RemoteObjectMissing, RemoteStorageError
 from odradek.storage.remote.layout import CLUSTER_KEY
 from odradek.storage.remote.metadata import ObjectRange
-from tests.support.seaweedfs import use_environment
+from tests.support.services.seaweedfs import use_environment
 
 MIB = 1 << 20
 

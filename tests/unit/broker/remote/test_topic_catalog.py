@@ -16,11 +16,11 @@ from odradek.storage.errors import RemoteStorageError
 from odradek.storage.remote import catalog_log
 from odradek.storage.remote.catalog_log import CATALOG_PARTITION
 from odradek.storage.remote.layout import make_segment_id, split_segment_id
-from tests.support.batches import parse
-from tests.support.catalog import PARTITION, SEGMENT_RECORDS, CatalogHarness
-from tests.support.segment_files import segment_paths
+from tests.support.formats.batches import parse
+from tests.support.formats.segment_files import segment_paths
+from tests.support.harnesses.catalog import PARTITION, SEGMENT_RECORDS, CatalogHarness
+from tests.support.runner.waiting import settle
 from tests.support.sim.logs import read_all
-from tests.support.waiting import settle
 
 Start = Callable[[], Awaitable[CatalogHarness]]
 

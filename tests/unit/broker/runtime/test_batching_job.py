@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Sequence
 
 from odradek.broker.runtime.batching import BatchingJob
-from tests.support.waiting import settle
+from tests.support.runner.waiting import settle
 
 
 class Job:

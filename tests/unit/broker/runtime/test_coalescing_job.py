@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from odradek.broker.runtime.batching import CoalescingJob
-from tests.support.waiting import settle
+from tests.support.runner.waiting import settle
 
 
 class Job:

@@ -12,7 +12,7 @@ import pytest
 from odradek.broker.runtime.executors import Executors, bind_to_event_loop
 from odradek.broker.runtime.tasks import start_inline
 from odradek.storage.errors import StorageFailure
-from tests.support.waiting import settle
+from tests.support.runner.waiting import settle
 
 
 async def test_cancellation_waits_for_running_call() -> None:

@@ -3,8 +3,8 @@
 import re
 
 from odradek.broker.runtime.limits import ResourceLimits
-from tests.support.broker import ROOT
-from tests.support.tenant_attacks.registry import Evidence, load_areas
+from tests.support.brokers.process import ROOT
+from tests.support.faults.tenant_attacks.registry import Evidence, load_areas
 
 WITHOUT_USAGE = {
     "file.descriptors": "reports a shortage in the process; clients reach the limits on connections and files first",
@@ -39,7 +39,7 @@ OUTSIDE_THE_TABLE = {
     "network/tls_transport.py:steps": THREADS,
     "runtime/executors.py:_cpu_slots": THREADS,
     "runtime/executors.py:_serial_slots": THREADS,
-    "background/mirror/source.py:_large_responses": "per mirror, whose creator has Alter on the cluster",
+    "mirror/source.py:_large_responses": "per mirror, whose creator has Alter on the cluster",
     "background/moves/manager.py:_swap_slots": BACKGROUND,
     "background/tiering/copier.py:_slots": BACKGROUND,
     "background/tiering/deletion.py:_slots": BACKGROUND,

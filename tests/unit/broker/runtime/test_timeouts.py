@@ -7,7 +7,7 @@ import pytest
 
 from odradek.broker.runtime.tasks import start_inline
 from odradek.broker.runtime.timeouts import timeout
-from tests.support.broker import ROOT
+from tests.support.brokers.process import ROOT
 
 
 async def time_out() -> str:

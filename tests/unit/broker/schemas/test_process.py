@@ -18,7 +18,7 @@ from odradek.broker.schemas.formats.model import InvalidSchema, SchemaError, Sch
 from odradek.broker.schemas.interfaces import SchemaLimitExceeded, SchemaProcessUnavailable
 from odradek.broker.schemas.pool import SchemaProcessPool
 from odradek.broker.schemas.process import NICENESS, ProcessLimits, SchemaProcess
-from tests.support.waiting import wait_until
+from tests.support.runner.waiting import wait_until
 
 
 def is_running(pid: int) -> bool:

@@ -24,7 +24,7 @@ from odradek.broker.schemas.transport import HttpTransport
 from odradek.broker.security.acl import TOPIC_DESCRIBE
 from odradek.protocol.stored.schema_registry import decode_object
 from odradek.storage.limits import ResourceLimit
-from tests.support.waiting import wait_until
+from tests.support.runner.waiting import wait_until
 
 LIST_SUBJECTS = RestRequest("GET", "/subjects")
 NEGATIVE_CHUNK = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n-1\r\n"

@@ -24,7 +24,7 @@ from odradek.broker.security.credentials import AuthenticationError
 from odradek.broker.security.jwks import MAX_JWKS_BYTES, JwksCache, JwksError, load_keys
 from odradek.broker.security.oauth import MAX_EXPIRY_S, JwtValidator, UnsecuredJwtValidator
 from odradek.testing.certificates import CertificateAuthority
-from tests.support.waiting import wait_until
+from tests.support.runner.waiting import wait_until
 
 KEY, NEW_KEY = (ec.generate_private_key(ec.SECP256R1()) for _ in range(2))
 RSA_KEY = rsa.generate_private_key(65537, 2048)

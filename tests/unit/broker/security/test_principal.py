@@ -12,7 +12,7 @@ from cryptography.x509.oid import NameOID
 from odradek.broker.security.keystores import InvalidSslConfig
 from odradek.broker.security.principal import NoMatchingRule, SslPrincipalMapper, format_subject
 from odradek.testing.certificates import CertificateAuthority
-from tests.support import java
+from tests.support.services import java
 
 PROGRAM = Path(java.__file__).with_name("jvm") / "Principals.java"
 CA = CertificateAuthority()

@@ -10,9 +10,9 @@ from odradek.broker.security.credentials import AuthenticationError, Identity
 from odradek.broker.security.sasl import MAX_API_VERSIONS_REQUESTS, State
 from odradek.broker.security.scram import SCRAM_MECHANISMS, ScramClient, ScramError, ScramServer
 from tests.fuzz.sasl import fuzz_sasl, sasl_seeds
-from tests.support.clocks import NOW_MS
-from tests.support.sasl import LoginFailed, bearer_token, login, plain_token
-from tests.support.sasl_session import (
+from tests.support.clients.sasl import LoginFailed, bearer_token, login, plain_token
+from tests.support.harnesses.clocks import NOW_MS
+from tests.support.harnesses.sasl_session import (
     MECHANISMS,
     SaslSession,
     create_verifier,

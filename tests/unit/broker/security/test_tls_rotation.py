@@ -14,7 +14,7 @@ from odradek.config.loader import load_config
 from odradek.config.resolver import ConfigSource
 from odradek.config.validation import validate_broker_configs
 from odradek.testing.certificates import CertificateAuthority, Identity
-from tests.support.tls import PROVIDERS
+from tests.support.clients.tls import PROVIDERS
 
 KEYS = ("ssl.keystore.key", "ssl.keystore.certificate.chain", "ssl.truststore.certificates")
 SOURCES = {

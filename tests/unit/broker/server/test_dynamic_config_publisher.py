@@ -18,7 +18,7 @@ from odradek.config.resolver import ConfigResolver
 from odradek.config.sources import SourcedValue
 from odradek.config.views import AlterLogDirsConfig, MetricsConfig
 from odradek.storage.errors import StorageFailure
-from tests.support.partition_host import NODE_ID, PartitionHost
+from tests.support.harnesses.partition_host import NODE_ID, PartitionHost
 
 
 class Harness:

@@ -7,7 +7,7 @@ import pytest
 from odradek.broker.share.dead_letter_records import find_originals
 from odradek.protocol.records.builder import build_batch
 from odradek.protocol.records.errors import PoolLimitExceeded
-from tests.support import batches
+from tests.support.formats import batches
 
 
 def find_values(data: bytes, *offsets: int) -> list[bytes | None]:

@@ -18,7 +18,7 @@ from odradek.broker.security.oauth import UnsecuredJwtValidator
 from odradek.broker.web.access import HttpAccessControl
 from odradek.broker.web.server import HttpError, HttpPeer
 from odradek.config.views import ConnectionLimits, HttpSecurityConfig
-from tests.support.http_client import basic
+from tests.support.clients.http_client import basic
 
 ANN, WRONG = basic("ann", "p:ä"), basic("ann", "wrong")
 LOOPBACK, REMOTE, REMOTE_TLS = HttpPeer("127.0.0.1"), HttpPeer("10.0.0.1"), HttpPeer("10.0.0.1", is_tls=True)

@@ -6,7 +6,7 @@ from unittest import mock
 from odradek.broker.runtime.instruments import BrokerStats
 from odradek.broker.web import monitoring
 from odradek.broker.web.health import PROBE_PATHS
-from tests.support.http_client import HTTP_ROUTES
+from tests.support.clients.http_client import HTTP_ROUTES
 
 
 def test_every_route_is_fuzzed_and_leaves_connections_for_the_probes() -> None:

@@ -11,7 +11,7 @@ from odradek.storage.compaction.batches import UNCHANGED
 from odradek.storage.compaction.legacy import filter_legacy
 from odradek.storage.env.posix import PosixFileSystem
 from odradek.storage.segment.log_file import LogFile, has_valid_crc, parse_header_any_magic
-from tests.support import batches
+from tests.support.formats import batches
 from tests.support.sim.compaction import clean
 from tests.unit.storage.compaction.conftest import COMPACT
 

@@ -6,7 +6,7 @@ from odradek.protocol.records.builder import build_batch
 from odradek.protocol.records.errors import CorruptBatch
 from odradek.storage.compaction.source import SourceSegmentReader
 from odradek.storage.compaction.task import SourceSegment
-from tests.support.batches import legacy_message
+from tests.support.formats.batches import legacy_message
 
 
 @pytest.fixture

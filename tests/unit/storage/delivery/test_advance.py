@@ -17,7 +17,7 @@ from odradek.storage.errors import LogClosed, StorageFailure
 from odradek.storage.log.partition_log import PartitionLog
 from odradek.storage.segment.segment import LogSegment
 from odradek.storage.types import AppendOrigin
-from tests.support.batches import legacy_message
+from tests.support.formats.batches import legacy_message
 from tests.support.sim.faulty_fs import FaultyFS
 from tests.support.sim.logs import NOW, append, batch, delivery_state, fill, search_until_caught_up
 

@@ -15,8 +15,8 @@ from odradek.storage.errors import (
     StorageFailure,
 )
 from odradek.storage.types import AppendOrigin
-from tests.support import batches
-from tests.support.batches import Record
+from tests.support.formats import batches
+from tests.support.formats.batches import Record
 from tests.support.sim.faulty_fs import FaultyFS
 from tests.support.sim.logs import NOW, append, append_marker, batch, delivery_state, fill, run_retention
 

@@ -7,7 +7,7 @@ import pytest
 
 from odradek._platform import is_resident, read_resident
 from odradek.storage.env.page_cache import FADVISE_CHUNK_BYTES, advise_will_need, load, read_ahead_end
-from tests.support.prerequisites import skip_if_in_memory
+from tests.support.runner.prerequisites import skip_if_in_memory
 
 MIB = 1 << 20
 

@@ -14,8 +14,8 @@ from odradek.storage.log import copier as log_copier
 from odradek.storage.log.copier import CopyStep, LogCopier
 from odradek.storage.log.partition_log import PartitionLog
 from odradek.storage.types import AppendOrigin
-from tests.support.batches import legacy_message
-from tests.support.legacy_message_sets import GOLDEN
+from tests.support.formats.batches import legacy_message
+from tests.support.formats.legacy_message_sets import GOLDEN
 from tests.support.sim.faulty_fs import FaultyFS
 from tests.support.sim.logs import (
     NOW,

@@ -16,7 +16,7 @@ from odradek.storage.log.partition_log import PartitionLog
 from odradek.storage.producers.snapshot import encode_snapshot
 from odradek.storage.stats import StorageStats
 from odradek.storage.types import AppendOrigin
-from tests.support.corruption import batch_positions, flip_bits, patch_batch
+from tests.support.faults.corruption import batch_positions, flip_bits, patch_batch
 from tests.support.sim.faulty_fs import FaultyFS
 from tests.support.sim.logs import (
     NOW,

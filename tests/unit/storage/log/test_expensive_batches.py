@@ -12,8 +12,8 @@ from odradek.protocol.records.compression import compress, decompress
 from odradek.protocol.records.errors import PoolLimitExceeded
 from odradek.storage.errors import InvalidTimestamp
 from odradek.storage.log.validator import validate
-from tests.support.batches import GZIP, LZ4, SNAPPY, ZSTD
-from tests.support.bombs import build_bomb
+from tests.support.faults.bombs import build_bomb
+from tests.support.formats.batches import GZIP, LZ4, SNAPPY, ZSTD
 from tests.support.sim.compaction import clean
 
 SIZE = 200_000

@@ -17,8 +17,8 @@ from odradek.protocol.records.legacy import decode_legacy_records
 from odradek.storage.errors import CorruptRecord
 from odradek.storage.log.partition_log import PartitionLog
 from odradek.storage.segment.log_file import parse_header_any_magic
-from tests.support.batches import legacy_message
-from tests.support.legacy_message_sets import APPEND_TIME_MS, BASE_OFFSET, GOLDEN, RECORDS, TIMESTAMPS
+from tests.support.formats.batches import legacy_message
+from tests.support.formats.legacy_message_sets import APPEND_TIME_MS, BASE_OFFSET, GOLDEN, RECORDS, TIMESTAMPS
 from tests.support.sim.logs import NOW, TP, append, batch_headers, offset_for_timestamp, offset_of_max_timestamp
 
 

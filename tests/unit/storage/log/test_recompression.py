@@ -13,8 +13,8 @@ from odradek.config.views import LogConfig
 from odradek.protocol.records.builder import build_batch
 from odradek.storage.errors import CorruptRecord, InvalidRecord, RecordTooLarge
 from odradek.storage.log.append import AppendResult
-from tests.support import batches
-from tests.support.batches import CODECS, Record
+from tests.support.formats import batches
+from tests.support.formats.batches import CODECS, Record
 from tests.support.sim.logs import NOW, read_all
 
 NAMES = {number: name for name, number in CODECS.items()}

@@ -20,6 +20,7 @@ from odradek.storage.log.upload import OffsetRange, SegmentUpload
 from odradek.storage.producers.snapshot import read_snapshot, snapshot_path
 from odradek.storage.remote.metadata import RemoteLog, TopicIdPartition
 from odradek.storage.segment_limit import SegmentLimit
+from tests.support.runner.sweeps import sampled
 from tests.support.sim.compaction import plan_cleaning, run_cleaning
 from tests.support.sim.crash_fs import CrashFS, SimulatedCrash
 from tests.support.sim.logs import (
@@ -36,7 +37,6 @@ from tests.support.sim.logs import (
     search_until_caught_up,
     upload,
 )
-from tests.support.sweeps import sampled
 
 pytestmark = pytest.mark.usefixtures("no_fsync")
 

@@ -11,7 +11,7 @@ from odradek.protocol.records.batch import parse_header, patch_offset_and_epoch
 from odradek.storage.errors import CorruptCatalog, ForeignCatalog
 from odradek.storage.remote.catalog_log import COPY_FINISHED, CatalogEncoder, CatalogReplay
 from odradek.storage.remote.layout import make_segment_id
-from tests.support.catalog import PARTITION, generate_catalog, make_segment
+from tests.support.harnesses.catalog import PARTITION, generate_catalog, make_segment
 
 ENCODER = CatalogEncoder(1, 5)
 

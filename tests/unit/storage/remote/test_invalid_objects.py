@@ -12,7 +12,7 @@ from odradek.storage.remote import layout
 from odradek.storage.remote.chunks import BatchTable, SegmentIndex
 from odradek.storage.remote.read_index import Chunk, ChunkLocation, ReadIndex, encode_read_index
 from tests.fuzz.remote import DESCRIPTOR, MANIFEST, SEGMENT
-from tests.support import batches
+from tests.support.formats import batches
 
 
 def replace_field(document: bytes, path: str, value: object) -> bytes:

@@ -10,8 +10,8 @@ from odradek.protocol.records.errors import RecordsError
 from odradek.storage.segment.damage import UNUSED_SPACE, DamagedRange, iter_segment
 from odradek.storage.segment.log_file import LogFile
 from odradek.storage.segment.quarantine import quarantine
-from tests.support import batches
-from tests.support.corruption import patch_batch
+from tests.support.faults.corruption import patch_batch
+from tests.support.formats import batches
 
 
 @pytest.fixture

@@ -16,7 +16,7 @@ from odradek.protocol.messages.alter_replica_log_dirs import (
     AlterReplicaLogDirTopic,
 )
 from odradek.storage.types import TopicPartition
-from tests.support.partition_host import request_context
+from tests.support.harnesses.partition_host import request_context
 
 
 class FakeMoveManager:

@@ -14,9 +14,9 @@ from odradek.protocol.errors import ErrorCode
 from odradek.protocol.messages.delete_records import DeleteRecordsPartition, DeleteRecordsRequest, DeleteRecordsTopic
 from odradek.protocol.records.builder import build_batch
 from odradek.storage.errors import StorageFailure
-from tests.support.clocks import NOW_MS
-from tests.support.partition_host import OTHER_ID, PartitionHost, request_context
-from tests.support.recording_watcher import RecordingWatcher
+from tests.support.harnesses.clocks import NOW_MS
+from tests.support.harnesses.partition_host import OTHER_ID, PartitionHost, request_context
+from tests.support.harnesses.recording_watcher import RecordingWatcher
 
 
 class DeleteRecordsHarness:

@@ -11,7 +11,7 @@ from odradek.config.keys import TOPIC_KEYS
 from odradek.config.resolver import ConfigResolver
 from odradek.protocol.messages.describe_configs import DescribeConfigsRequest, DescribeConfigsResource
 from odradek.protocol.messages.list_config_resources import ListConfigResourcesRequest
-from tests.support.partition_host import LISTENER, broker_image
+from tests.support.harnesses.partition_host import LISTENER, broker_image
 from tests.unit.broker.conftest import SendRequest
 
 TOPIC, BROKER, LOGGER, CLIENT_METRICS, GROUP = 2, 4, 8, 16, 32

@@ -22,8 +22,8 @@ from odradek.protocol.records.builder import build_batch
 from odradek.storage.env.fs import DiskSpace
 from odradek.storage.errors import StorageFailure
 from odradek.storage.types import TopicPartition
-from tests.support.clocks import NOW_MS
-from tests.support.partition_host import PartitionHost, request_context
+from tests.support.harnesses.clocks import NOW_MS
+from tests.support.harnesses.partition_host import PartitionHost, request_context
 from tests.support.sim.moves import begin_move
 
 T0, T1, T2 = (TopicPartition("t", number) for number in range(3))

@@ -25,10 +25,10 @@ from odradek.protocol.codec.serde import encode_bytes
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.fast.fetch import decode_fetch_request
 from odradek.protocol.messages.fetch import FetchRequest, FetchResponse, ReplicaState
-from tests.support.clocks import NOW_MS
-from tests.support.handlers import await_operation
-from tests.support.partition_host import PartitionHost, request_context
-from tests.support.waiting import wait_until
+from tests.support.harnesses.clocks import NOW_MS
+from tests.support.harnesses.handlers import await_operation
+from tests.support.harnesses.partition_host import PartitionHost, request_context
+from tests.support.runner.waiting import wait_until
 from tests.unit.broker.api.fetch.test_delayed_fetch import fetch_partition, fetch_topic, slow_reads  # noqa: F401
 from tests.unit.broker.api.fetch.test_handler import (
     BATCH_BYTES,

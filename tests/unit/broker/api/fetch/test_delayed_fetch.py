@@ -19,10 +19,10 @@ from odradek.config.views import LogConfig
 from odradek.protocol.messages.fetch import FetchPartition, FetchRequest, FetchResponse, FetchTopic, ForgottenTopic
 from odradek.storage.env.threads import SYSTEM_THREADS
 from odradek.storage.segment.region import FileRegion
-from tests.support.clocks import NOW_MS
-from tests.support.partition_host import NODE_ID, OTHER_ID, PartitionHost, topic_id_for
-from tests.support.scheduled_topic import CLOCK_UNCERTAINTY_MS, SCHEDULED
-from tests.support.waiting import wait_until
+from tests.support.harnesses.clocks import NOW_MS
+from tests.support.harnesses.partition_host import NODE_ID, OTHER_ID, PartitionHost, topic_id_for
+from tests.support.harnesses.scheduled_topic import CLOCK_UNCERTAINTY_MS, SCHEDULED
+from tests.support.runner.waiting import wait_until
 from tests.unit.broker.api.fetch.test_handler import (
     BATCH_BYTES,
     Consumer,

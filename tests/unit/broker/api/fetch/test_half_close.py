@@ -21,7 +21,7 @@ from odradek.protocol.codec.serde import encode_bytes
 from odradek.protocol.headers import encode_request_header
 from odradek.protocol.messages.fetch import FetchPartition, FetchRequest, FetchTopic
 from odradek.storage.env.threads import SYSTEM_THREADS
-from tests.support.socket_peer import SocketPeer, create_resources
+from tests.support.harnesses.socket_peer import SocketPeer, create_resources
 
 VERSION = 11
 PARTITION_COUNT = 5 * READS_PER_CLOCK_CHECK

@@ -32,10 +32,10 @@ from odradek.protocol.messages.fetch import (
 from odradek.protocol.records.builder import build_batch
 from odradek.storage.errors import StorageFailure
 from odradek.storage.segment.region import FileRegion, Region
-from tests.support.clocks import NOW_MS
-from tests.support.handlers import await_operation
-from tests.support.partition_host import NODE_ID, OTHER_ID, PartitionHost, request_context, topic_id_for
-from tests.support.waiting import settle, wait_until
+from tests.support.harnesses.clocks import NOW_MS
+from tests.support.harnesses.handlers import await_operation
+from tests.support.harnesses.partition_host import NODE_ID, OTHER_ID, PartitionHost, request_context, topic_id_for
+from tests.support.runner.waiting import settle, wait_until
 
 TOPIC_NAME_VERSION = 12
 TOPIC_ID_VERSION = 13

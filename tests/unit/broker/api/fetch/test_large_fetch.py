@@ -18,9 +18,9 @@ from odradek.protocol.api_keys import ApiKey
 from odradek.protocol.codec.serde import decode
 from odradek.protocol.messages.fetch import FetchPartition, FetchRequest, FetchResponse, FetchTopic
 from odradek.storage.env.threads import SYSTEM_THREADS
-from tests.support.large_requests import to_frame
-from tests.support.partition_host import request_context
-from tests.support.waiting import settle
+from tests.support.faults.large_requests import to_frame
+from tests.support.harnesses.partition_host import request_context
+from tests.support.runner.waiting import settle
 
 VERSION = 11
 INDEXES = range(PARTITIONS_PER_STEP + 10)

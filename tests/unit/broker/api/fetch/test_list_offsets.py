@@ -34,8 +34,8 @@ from odradek.protocol.messages.offset_for_leader_epoch import (
 from odradek.protocol.records.builder import build_batch
 from odradek.storage.errors import StorageFailure
 from odradek.storage.log.timestamp_search import TimestampAndOffset, TimestampSearch
-from tests.support.clocks import NOW_MS
-from tests.support.partition_host import NODE_ID, OTHER_ID, PartitionHost, request_context
+from tests.support.harnesses.clocks import NOW_MS
+from tests.support.harnesses.partition_host import NODE_ID, OTHER_ID, PartitionHost, request_context
 
 LATEST_VERSION = 11
 NOT_FOUND = (0, -1, -1, -1)

@@ -10,8 +10,8 @@ from odradek.protocol.api_keys import ApiKey
 from odradek.protocol.messages.fetch import PartitionData
 from odradek.protocol.messages.list_offsets import ListOffsetsPartition, ListOffsetsRequest, ListOffsetsTopic
 from odradek.storage.producers.verification import VERIFICATION_DISABLED
-from tests.support.partition_host import PartitionHost, request_context
-from tests.support.waiting import settle
+from tests.support.harnesses.partition_host import PartitionHost, request_context
+from tests.support.runner.waiting import settle
 from tests.unit.broker.api.fetch.test_handler import BATCH_BYTES, Consumer, batch, offsets, partition_responses
 
 ONE_BATCH_LIMIT_BYTES = BATCH_BYTES + 10

@@ -19,11 +19,11 @@ from odradek.storage.env.posix import PosixFile
 from odradek.storage.errors import RemoteStorageError, StorageFailure
 from odradek.storage.remote.layout import data_range, read_index_range
 from odradek.storage.remote.metadata import RemoteLog, RemoteSegment
-from tests.support import batches
-from tests.support.clocks import NOW_MS
-from tests.support.partition_host import PartitionHost
-from tests.support.remote_reader import TIERED, TieredHost, open_tiered_host
-from tests.support.waiting import wait_until
+from tests.support.formats import batches
+from tests.support.harnesses.clocks import NOW_MS
+from tests.support.harnesses.partition_host import PartitionHost
+from tests.support.harnesses.remote_reader import TIERED, TieredHost, open_tiered_host
+from tests.support.runner.waiting import wait_until
 from tests.unit.broker.api.fetch.test_handler import (
     BATCH_BYTES,
     MAX_BYTES,

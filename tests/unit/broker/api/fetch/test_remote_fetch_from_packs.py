@@ -11,9 +11,9 @@ from odradek.broker.partition.partition import Partition
 from odradek.broker.remote import cache, downloads
 from odradek.storage.errors import CorruptRemoteObject, RemoteStorageError
 from odradek.storage.remote.layout import data_range, read_index_range
-from tests.support.remote_reader import TieredHost
+from tests.support.harnesses.remote_reader import TieredHost
+from tests.support.runner.waiting import wait_until
 from tests.support.sim.logs import batch_headers
-from tests.support.waiting import wait_until
 from tests.unit.broker.api.fetch.test_handler import batch
 from tests.unit.broker.api.fetch.test_remote_fetch import tiered
 

@@ -22,11 +22,11 @@ from odradek.protocol.messages.list_offsets import (
     MAX_TIMESTAMP,
 )
 from odradek.storage.remote.layout import data_range
-from tests.support import batches
-from tests.support.clocks import NOW_MS
-from tests.support.partition_host import NODE_ID, PartitionHost
-from tests.support.remote_reader import TieredHost, open_tiered_host
-from tests.support.waiting import wait_until
+from tests.support.formats import batches
+from tests.support.harnesses.clocks import NOW_MS
+from tests.support.harnesses.partition_host import NODE_ID, PartitionHost
+from tests.support.harnesses.remote_reader import TieredHost, open_tiered_host
+from tests.support.runner.waiting import wait_until
 from tests.unit.broker.api.fetch.test_handler import Consumer
 from tests.unit.broker.api.fetch.test_list_offsets import NOT_FOUND, list_offsets
 from tests.unit.broker.api.fetch.test_read_committed import begin_transaction

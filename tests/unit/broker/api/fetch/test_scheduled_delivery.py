@@ -16,8 +16,8 @@ import pytest
 from odradek.broker.partition.partition import READ_COMMITTED
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.messages.list_offsets import EARLIEST, LATEST, MAX_TIMESTAMP
-from tests.support.scheduled_topic import CLOCK_UNCERTAINTY_MS, FOREVER, TOPIC, ScheduledTopicHarness
-from tests.support.waiting import settle, wait_until
+from tests.support.harnesses.scheduled_topic import CLOCK_UNCERTAINTY_MS, FOREVER, TOPIC, ScheduledTopicHarness
+from tests.support.runner.waiting import settle, wait_until
 from tests.unit.broker.api.fetch.test_handler import Consumer, offsets
 from tests.unit.broker.api.fetch.test_read_committed import aborted, begin_transaction, end_transaction
 

@@ -21,9 +21,9 @@ from odradek.protocol.records.builder import build_batch
 from odradek.storage.delivery import search
 from odradek.storage.delivery.timestamp_scan import STEPS_PER_READ
 from odradek.storage.delivery.watermark import MAX_STEPS, MIN_STEPS
-from tests.support.scheduled_topic import CLOCK_UNCERTAINTY_MS, TOPIC, ScheduledTopicHarness
+from tests.support.harnesses.scheduled_topic import CLOCK_UNCERTAINTY_MS, TOPIC, ScheduledTopicHarness
+from tests.support.runner.waiting import wait_until
 from tests.support.sim.faulty_fs import FaultyFS
-from tests.support.waiting import wait_until
 from tests.unit.broker.api.fetch.test_handler import Consumer
 from tests.unit.broker.api.fetch.test_scheduled_delivery import fetch_offsets, poll, wait_for_delayed_fetches
 

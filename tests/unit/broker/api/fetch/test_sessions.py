@@ -18,7 +18,7 @@ from odradek.protocol.codec.serde import encode_bytes
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.fast.fetch import PartitionResult, decode_fetch_request
 from odradek.protocol.messages.fetch import FetchPartition, FetchRequest, FetchTopic, ForgottenTopic
-from tests.support.clocks import ManualClock
+from tests.support.harnesses.clocks import ManualClock
 
 TOPIC_NAME_VERSION = 12
 TOPIC_ID_VERSION = 13

@@ -12,10 +12,10 @@ from odradek.protocol.messages.delete_groups import DeleteGroupsRequest
 from odradek.protocol.messages.describe_groups import DescribeGroupsRequest
 from odradek.protocol.messages.find_coordinator import FindCoordinatorRequest
 from odradek.protocol.messages.list_groups import ListGroupsRequest
+from tests.support.runner.waiting import settle
 from tests.support.sim.consumer_members import SimConsumer
 from tests.support.sim.groups import NODE_ID, GroupRig, StorageDown
 from tests.support.sim.members import join_request, leave_request, sync_request
-from tests.support.waiting import settle
 
 E = ErrorCode
 METADATA = b"\x00\x01\xfe\xff"

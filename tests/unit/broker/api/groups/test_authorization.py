@@ -10,9 +10,9 @@ from odradek.broker.metadata.topic_names import CONSUMER_OFFSETS
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.messages.consumer_group_describe import ConsumerGroupDescribeRequest
 from odradek.protocol.messages.find_coordinator import FindCoordinatorRequest
+from tests.support.runner.waiting import settle
 from tests.support.sim.consumer_members import SimConsumer
 from tests.support.sim.groups import GroupRig
-from tests.support.waiting import settle
 from tests.unit.broker.coordinator.group.consumer.test_manager import make_rig
 from tests.unit.broker.security.test_authorizer import create_authorizer, parse_acls
 

@@ -10,9 +10,9 @@ from odradek.broker.network.route import RequestContext
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.messages.leave_group import LeaveGroupRequest, MemberIdentity
 from odradek.protocol.messages.list_groups import ListGroupsRequest
+from tests.support.runner.waiting import settle
 from tests.support.sim.groups import LISTENER, GroupRig, StorageDown
 from tests.support.sim.members import heartbeat_request, join_request, leave_request, sync_request
-from tests.support.waiting import settle
 
 E = ErrorCode
 

@@ -12,9 +12,9 @@ from odradek.protocol.messages.offset_delete import (
     OffsetDeleteRequestPartition,
     OffsetDeleteRequestTopic,
 )
+from tests.support.runner.waiting import settle
 from tests.support.sim.groups import GroupRig
 from tests.support.sim.members import join_request, subscription, sync_request
-from tests.support.waiting import settle
 
 E = ErrorCode
 

@@ -17,9 +17,9 @@ from odradek.protocol.messages.offset_fetch import (
     OffsetFetchRequestTopic,
     OffsetFetchRequestTopics,
 )
+from tests.support.runner.waiting import settle
 from tests.support.sim.groups import GroupRig, StorageDown
 from tests.support.sim.members import join_request, sync_request
-from tests.support.waiting import settle
 
 E = ErrorCode
 UNKNOWN_ID = b"\xee" * 16

@@ -3,9 +3,9 @@
 import pytest
 
 from odradek.protocol.errors import ErrorCode
+from tests.support.runner.waiting import settle
 from tests.support.sim.groups import GroupRig, StorageDown
 from tests.support.sim.members import heartbeat_request, join_request, sync_request
-from tests.support.waiting import settle
 from tests.unit.broker.api.groups.test_classic import complete_join, join_and_sync
 
 E = ErrorCode

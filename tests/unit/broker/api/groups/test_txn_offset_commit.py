@@ -26,9 +26,9 @@ from odradek.protocol.messages.txn_offset_commit import (
 )
 from odradek.protocol.records.batch import parse_header
 from odradek.storage.types import TopicPartition
+from tests.support.runner.waiting import settle
 from tests.support.sim.groups import GroupRig, StorageDown
 from tests.support.sim.members import join_request, sync_request
-from tests.support.waiting import settle
 
 E = ErrorCode
 PRODUCER_ID, EPOCH = 7, 3

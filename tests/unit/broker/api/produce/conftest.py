@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.gated_io import GatedExecutors
-from tests.support.partition_host import PartitionHost
-from tests.support.produce_pipeline import ProducePeer, ProduceServer
+from tests.support.harnesses.gated_io import GatedExecutors
+from tests.support.harnesses.partition_host import PartitionHost
+from tests.support.harnesses.produce_pipeline import ProducePeer, ProduceServer
 
 
 @pytest.fixture

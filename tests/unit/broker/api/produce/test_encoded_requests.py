@@ -36,9 +36,9 @@ from odradek.protocol.messages.produce import (
 from odradek.protocol.records.batch import LOG_APPEND_TIME_BIT, parse_header, patch_timestamps
 from odradek.protocol.records.builder import build_batch
 from odradek.protocol.records.compression import CompressionType
-from tests.support.clocks import NOW_MS
-from tests.support.partition_host import LISTENER, NODE_ID, OTHER_ID, PartitionHost, topic_id_for
-from tests.support.transaction_verifier import ScriptedVerifier
+from tests.support.harnesses.clocks import NOW_MS
+from tests.support.harnesses.partition_host import LISTENER, NODE_ID, OTHER_ID, PartitionHost, topic_id_for
+from tests.support.harnesses.transaction_verifier import ScriptedVerifier
 
 CLIENT = "test"
 

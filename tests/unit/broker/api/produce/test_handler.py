@@ -25,10 +25,10 @@ from odradek.protocol.messages.produce import (
 )
 from odradek.protocol.records.builder import build_batch
 from odradek.protocol.records.record import iter_records
-from tests.support.clocks import NOW_MS
-from tests.support.handlers import call_handler
-from tests.support.partition_host import NODE_ID, OTHER_ID, PartitionHost, request_context, topic_id_for
-from tests.support.transaction_verifier import ScriptedVerifier
+from tests.support.harnesses.clocks import NOW_MS
+from tests.support.harnesses.handlers import call_handler
+from tests.support.harnesses.partition_host import NODE_ID, OTHER_ID, PartitionHost, request_context, topic_id_for
+from tests.support.harnesses.transaction_verifier import ScriptedVerifier
 
 TOPIC_NAME_VERSION = 12
 TOPIC_ID_VERSION = 13

@@ -22,11 +22,11 @@ from odradek.protocol.api_keys import ApiKey
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.headers import encode_request_header
 from odradek.storage.limits import DEFAULT_SHARE_PERCENT, ResourceLimit
-from tests.support.clocks import NOW_MS, advance_loop_time
-from tests.support.log_dir_moves import LogDirMoveHarness
-from tests.support.partition_host import NODE_ID, OTHER_ID
-from tests.support.produce_pipeline import ProduceServer, produce, read_values
-from tests.support.waiting import settle
+from tests.support.harnesses.clocks import NOW_MS, advance_loop_time
+from tests.support.harnesses.log_dir_moves import LogDirMoveHarness
+from tests.support.harnesses.partition_host import NODE_ID, OTHER_ID
+from tests.support.harnesses.produce_pipeline import ProduceServer, produce, read_values
+from tests.support.runner.waiting import settle
 
 FLUSHED = LogConfig(flush_messages=1)
 IDEMPOTENT = {"producer_id": 7, "producer_epoch": 0, "base_sequence": 0}

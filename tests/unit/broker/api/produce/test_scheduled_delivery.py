@@ -16,7 +16,7 @@ from odradek.broker.partition.partition import READ_COMMITTED
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.records.builder import build_batch
 from odradek.protocol.records.crc import crc32c
-from tests.support.scheduled_topic import CLOCK_UNCERTAINTY_MS, FOREVER, ScheduledTopicHarness
+from tests.support.harnesses.scheduled_topic import CLOCK_UNCERTAINTY_MS, FOREVER, ScheduledTopicHarness
 
 INVALID_TIMESTAMP = ErrorCode.INVALID_TIMESTAMP
 MAX_DELAY_MS = 1000

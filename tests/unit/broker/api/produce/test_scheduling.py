@@ -13,7 +13,7 @@ from odradek.broker.network.run_queue import MAX_OVERRUN_NS
 from odradek.config.views import LogConfig
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.records.compression import CompressionType
-from tests.support.produce_pipeline import produce, read_values
+from tests.support.harnesses.produce_pipeline import produce, read_values
 
 RECOMPRESSED = LogConfig(compression_type="lz4")
 CODECS = [CompressionType.GZIP, CompressionType.SNAPPY, CompressionType.LZ4, CompressionType.ZSTD]

@@ -20,11 +20,11 @@ from odradek.protocol.messages.produce import PartitionProduceData, ProduceReque
 from odradek.protocol.records.builder import build_batch
 from odradek.protocol.records.scan import MAX_SCHEMA_IDS
 from odradek.storage.limits import TenantShares
-from tests.support.clocks import NOW_MS, advance_loop_time
-from tests.support.handlers import call_handler
-from tests.support.partition_host import PartitionHost, request_context
-from tests.support.transaction_verifier import ScriptedVerifier
-from tests.support.waiting import wait_until
+from tests.support.harnesses.clocks import NOW_MS, advance_loop_time
+from tests.support.harnesses.handlers import call_handler
+from tests.support.harnesses.partition_host import PartitionHost, request_context
+from tests.support.harnesses.transaction_verifier import ScriptedVerifier
+from tests.support.runner.waiting import wait_until
 
 INVALID, RETRY = ErrorCode.INVALID_RECORD, ErrorCode.NOT_ENOUGH_REPLICAS
 UNAVAILABLE = RestResponse(503, b"{}")

@@ -53,11 +53,11 @@ from odradek.protocol.messages.share_fetch import ForgottenTopic, ShareFetchRequ
 from odradek.storage.fair_eviction import FairEvictionPolicy
 from odradek.storage.limits import ResourceLimit
 from odradek.storage.types import AppendOrigin
-from tests.support import batches
-from tests.support.clocks import NOW_MS, advance_loop_time
-from tests.support.fake_persister import FakePersister
-from tests.support.partition_host import NODE_ID, OTHER_ID, PartitionHost, request_context, topic_id_for
-from tests.support.waiting import settle
+from tests.support.formats import batches
+from tests.support.harnesses.clocks import NOW_MS, advance_loop_time
+from tests.support.harnesses.fake_persister import FakePersister
+from tests.support.harnesses.partition_host import NODE_ID, OTHER_ID, PartitionHost, request_context, topic_id_for
+from tests.support.runner.waiting import settle
 
 TOPIC_ID = topic_id_for("jobs")
 KEY = SharePartitionKey("workers", TOPIC_ID, 0)

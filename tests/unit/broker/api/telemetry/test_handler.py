@@ -17,7 +17,7 @@ from odradek.protocol.messages.get_telemetry_subscriptions import GetTelemetrySu
 from odradek.protocol.messages.push_telemetry import PushTelemetryRequest
 from odradek.protocol.records.compression import compress
 from odradek.protocol.uuids import format_uuid
-from tests.support.otlp import gauge, metrics_data, point
+from tests.support.formats.otlp import gauge, metrics_data, point
 from tests.unit.broker.conftest import SendRequest
 
 ID = b"c" * 16

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from odradek.broker.api.telemetry import otlp
 from odradek.broker.api.telemetry.otlp import DataPoint, MalformedMetricsError, decode_data_points
-from tests.support.otlp import gauge, message, metrics_data, point, sum_metric, varint
+from tests.support.formats.otlp import gauge, message, metrics_data, point, sum_metric, varint
 
 
 def test_gauges_and_sums_of_both_number_types_with_their_attributes() -> None:

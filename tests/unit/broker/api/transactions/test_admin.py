@@ -7,9 +7,9 @@ import pytest
 from odradek.protocol.errors import ErrorCode as E
 from odradek.protocol.messages.describe_transactions import DescribeTransactionsRequest
 from odradek.protocol.messages.list_transactions import ListTransactionsRequest
+from tests.support.runner.waiting import settle
 from tests.support.sim.groups import START_MS
 from tests.support.sim.transactions import TransactionRig
-from tests.support.waiting import settle
 
 
 async def test_an_open_transaction_is_described_with_its_partitions() -> None:

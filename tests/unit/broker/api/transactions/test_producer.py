@@ -16,9 +16,9 @@ from odradek.protocol.messages.end_txn import EndTxnRequest
 from odradek.protocol.messages.find_coordinator import FindCoordinatorRequest
 from odradek.protocol.messages.init_producer_id import InitProducerIdRequest
 from odradek.storage.types import TopicPartition
+from tests.support.runner.waiting import settle
 from tests.support.sim.groups import NODE_ID
 from tests.support.sim.transactions import TransactionRig
-from tests.support.waiting import settle
 
 S = TransactionState
 

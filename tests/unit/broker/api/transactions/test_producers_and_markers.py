@@ -29,10 +29,10 @@ from odradek.protocol.messages.write_txn_markers import (
 from odradek.protocol.records.builder import build_batch
 from odradek.storage.errors import TooManyProducers
 from odradek.storage.producers.verification import VERIFICATION_DISABLED
-from tests.support.clocks import NOW_MS
-from tests.support.partition_host import OTHER_ID, PartitionHost, request_context
+from tests.support.harnesses.clocks import NOW_MS
+from tests.support.harnesses.partition_host import OTHER_ID, PartitionHost, request_context
+from tests.support.runner.waiting import settle
 from tests.support.sim.rng import SeededRng
-from tests.support.waiting import settle
 
 E = ErrorCode
 PRODUCER_ID = 7

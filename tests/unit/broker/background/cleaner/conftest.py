@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.log_cleaner import CleanerHarness
-from tests.support.partition_host import PartitionHost
+from tests.support.harnesses.log_cleaner import CleanerHarness
+from tests.support.harnesses.partition_host import PartitionHost
 
 
 @pytest.fixture

@@ -9,8 +9,8 @@ import pytest
 from odradek.broker.metadata.image import TOPIC_RESOURCE, MetadataDelta
 from odradek.config.views import LogConfig
 from odradek.storage.compaction.task import CleaningProgress
-from tests.support.log_cleaner import CleanerHarness
-from tests.support.waiting import settle
+from tests.support.harnesses.log_cleaner import CleanerHarness
+from tests.support.runner.waiting import settle
 from tests.unit.broker.background.cleaner.test_log_cleaner import SCHEDULED, block_workers, checkpoint_lines
 
 

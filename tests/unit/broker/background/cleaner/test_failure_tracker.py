@@ -11,7 +11,7 @@ import pytest
 from odradek.broker.background.cleaner.state import MAX_RETRY_BACKOFF_MS, RETRY_JITTER_FRACTION, CleanerFailureTracker
 from odradek.config.views import LogConfig
 from odradek.storage.log.partition_log import PartitionLog
-from tests.support.partition_host import PartitionHost
+from tests.support.harnesses.partition_host import PartitionHost
 from tests.support.sim.rng import SeededRng
 
 COMPACT = LogConfig(cleanup_policy=frozenset({"compact"}))

@@ -18,9 +18,9 @@ from odradek.storage.compaction.offset_map import SLOT_BYTES
 from odradek.storage.compaction.task import CleaningProgress
 from odradek.storage.errors import StorageFailure
 from odradek.storage.log.swap import SegmentSwap
-from tests.support.clocks import NOW_MS
-from tests.support.log_cleaner import COMPACT, CleanerHarness
-from tests.support.waiting import settle
+from tests.support.harnesses.clocks import NOW_MS
+from tests.support.harnesses.log_cleaner import COMPACT, CleanerHarness
+from tests.support.runner.waiting import settle
 
 SCHEDULED = replace(COMPACT, delivery_mode="scheduled")
 """Rejected by config validation but possible in stored metadata. A scheduled topic is never compacted."""

@@ -23,10 +23,10 @@ from odradek.broker.background.cleaner.child import CleanerProcess, CleanerProce
 from odradek.broker.background.cleaner.ipc import CleanFailureKind, CleanRequest
 from odradek.broker.runtime.child_process import NICENESS
 from odradek.storage.compaction.task import CleaningProgress
-from tests.support.log_cleaner import COMPACT, CleanerHarness
-from tests.support.partition_host import PartitionHost
-from tests.support.process_exit import wait_for_exit
-from tests.support.waiting import settle
+from tests.support.harnesses.log_cleaner import COMPACT, CleanerHarness
+from tests.support.harnesses.partition_host import PartitionHost
+from tests.support.runner.process_exit import wait_for_exit
+from tests.support.runner.waiting import settle
 
 pytestmark = pytest.mark.slow
 

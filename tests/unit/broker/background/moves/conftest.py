@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.log_dir_moves import LogDirMoveHarness
+from tests.support.harnesses.log_dir_moves import LogDirMoveHarness
 
 
 @pytest.fixture

@@ -12,14 +12,14 @@ import pytest
 
 from odradek.broker.partition.errors import UnknownPartition
 from odradek.broker.partition.internal_log import InternalTopicLog
-from tests.support.log_dir_moves import (
+from tests.support.harnesses.log_dir_moves import (
     CONFIG,
     LogDirMoveHarness,
     cleaner_pause_count,
     normalized_dir_names,
     read_log_bytes,
 )
-from tests.support.waiting import settle
+from tests.support.runner.waiting import settle
 
 
 async def test_topic_deletion_aborts_move(harness: LogDirMoveHarness, paths: list[Path]) -> None:

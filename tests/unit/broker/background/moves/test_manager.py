@@ -16,15 +16,15 @@ from odradek.broker.background.moves.worker import worker_index
 from odradek.config.views import LogConfig
 from odradek.protocol.records.builder import build_batch
 from odradek.storage.types import TopicPartition
-from tests.support.clocks import NOW_MS
-from tests.support.log_dir_moves import (
+from tests.support.harnesses.clocks import NOW_MS
+from tests.support.harnesses.log_dir_moves import (
     CONFIG,
     LogDirMoveHarness,
     cleaner_pause_count,
     normalized_dir_names,
     read_log_bytes,
 )
-from tests.support.waiting import settle
+from tests.support.runner.waiting import settle
 
 
 async def test_move_preserves_data_and_offsets(harness: LogDirMoveHarness, paths: list[Path]) -> None:

@@ -21,8 +21,8 @@ from odradek.broker.partition.errors import (
 from odradek.storage.env.posix import PosixFileSystem
 from odradek.storage.errors import StorageFailure
 from odradek.storage.types import TopicPartition
-from tests.support.log_dir_moves import CONFIG, LogDirMoveHarness, cleaner_pause_count, normalized_dir_names
-from tests.support.waiting import settle
+from tests.support.harnesses.log_dir_moves import CONFIG, LogDirMoveHarness, cleaner_pause_count, normalized_dir_names
+from tests.support.runner.waiting import settle
 
 
 async def test_repeated_request_is_idempotent(harness: LogDirMoveHarness, paths: list[Path]) -> None:

@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from odradek.config.views import LogConfig
-from tests.support.log_dir_moves import CONFIG, LogDirMoveHarness, cleaner_pause_count, read_log_bytes
-from tests.support.waiting import settle
+from tests.support.harnesses.log_dir_moves import CONFIG, LogDirMoveHarness, cleaner_pause_count, read_log_bytes
+from tests.support.runner.waiting import settle
 
 
 async def test_move_resumes_after_restart(paths: list[Path]) -> None:

@@ -36,12 +36,12 @@ from odradek.protocol.messages.list_groups import ListGroupsRequest
 from odradek.protocol.messages.produce import PartitionProduceData, ProduceRequest, TopicProduceData
 from odradek.testing import EmbeddedBroker
 from odradek.testing.certificates import CertificateAuthority
-from tests.support import batches
-from tests.support.proxies import TcpProxy
-from tests.support.quotas import set_quota
-from tests.support.raw_client import RawClient
-from tests.support.sasl import sasl_properties
-from tests.support.tls import store_properties
+from tests.support.clients.quotas import set_quota
+from tests.support.clients.raw_client import RawClient
+from tests.support.clients.sasl import sasl_properties
+from tests.support.clients.tls import store_properties
+from tests.support.faults.proxies import TcpProxy
+from tests.support.formats import batches
 
 MECHANISM = "sasl.mechanism.inter.broker.protocol"
 PLAIN_JAAS = "listener.name.plaintext.plain.sasl.jaas.config"

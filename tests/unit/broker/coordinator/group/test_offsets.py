@@ -9,9 +9,9 @@ from odradek.broker.coordinator.group.records import CommittedOffset, OffsetKey
 from odradek.broker.coordinator.group.shard import GroupCoordinatorShard
 from odradek.broker.coordinator.runtime.interfaces import CoordinatorResult
 from odradek.protocol.uuids import ZERO_UUID
+from tests.support.runner.waiting import settle
 from tests.support.sim.groups import GroupRig
 from tests.support.sim.members import SimMember
-from tests.support.waiting import settle
 
 
 async def test_simple_group_expires_with_its_last_offset() -> None:

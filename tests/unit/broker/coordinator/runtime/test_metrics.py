@@ -10,10 +10,10 @@ from odradek.config.views import ConsumerGroupConfig, PerGroupConfig
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.records.builder import build_batch
 from odradek.storage.segment.names import CONSUMER_OFFSETS_TOPIC
+from tests.support.runner.waiting import settle
 from tests.support.sim.consumer_members import SimConsumer
 from tests.support.sim.groups import NODE_ID, GroupRig, MemoryLog, topic_image
 from tests.support.sim.members import join_request
-from tests.support.waiting import settle
 
 
 def make_rig() -> GroupRig:

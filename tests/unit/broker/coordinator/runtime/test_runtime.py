@@ -11,8 +11,8 @@ from odradek.broker.coordinator.runtime.runtime import LINGER_BACKOFF_WRITES, Co
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.records.builder import build_batch
 from odradek.storage.errors import StorageFailure
+from tests.support.runner.waiting import settle
 from tests.support.sim.groups import BatchTooLarge, FakeTaskSpawner, MemoryLog, StorageDown
-from tests.support.waiting import settle
 
 
 class ListShard:

@@ -16,8 +16,8 @@ from odradek.broker.coordinator.runtime.interfaces import CoordinatorRecord, Coo
 from odradek.broker.coordinator.runtime.runtime import CoordinatorRuntime, TransactionalWrite
 from odradek.broker.partition.partition import TransactionMarker
 from odradek.protocol.errors import ErrorCode
+from tests.support.runner.waiting import settle
 from tests.support.sim.groups import FakeTaskSpawner, MemoryLog, StorageDown
-from tests.support.waiting import settle
 
 
 class RecordingShard:

@@ -7,7 +7,7 @@ from odradek.broker.coordinator.schema.store import SchemaStore
 from odradek.broker.runtime.executors import Executors
 from odradek.config.views import LogConfig
 from odradek.storage.limits import ResourceLimit
-from tests.support.partition_host import PartitionHost
+from tests.support.harnesses.partition_host import PartitionHost
 
 
 async def test_change_does_not_wait_for_the_whole_queue_of_another_tenant(tmp_path: Path) -> None:

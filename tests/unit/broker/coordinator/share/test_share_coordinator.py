@@ -36,8 +36,8 @@ from odradek.config.views import ShareCoordinatorConfig
 from odradek.protocol.codec.serde import decode, encode_bytes
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.messages import write_share_group_state
+from tests.support.runner.waiting import settle
 from tests.support.sim.groups import LISTENER, NODE_ID, MemoryLog, SimTime, StorageDown, topic_image
-from tests.support.waiting import settle
 
 TOPIC = topic_image("t", b"\x01" * 16, 2)
 KEY, OTHER_KEY = (SharePartitionKey("g:1", TOPIC.topic_id, partition) for partition in range(2))

@@ -28,9 +28,9 @@ from odradek.broker.coordinator.transaction.errors import (
 from odradek.broker.coordinator.transaction.state import ProducerIdAndEpoch, TransactionState
 from odradek.protocol.errors import ErrorCode
 from odradek.storage.types import TopicPartition
+from tests.support.runner.waiting import settle
 from tests.support.sim.groups import StorageDown
 from tests.support.sim.transactions import TransactionRig, WrittenMarker
-from tests.support.waiting import settle
 
 S = TransactionState
 T0, T1, U0 = ("t", 0), ("t", 1), ("u", 0)

@@ -24,9 +24,9 @@ from odradek.broker.coordinator.transaction.state import (
     TransactionState,
 )
 from odradek.storage.types import TopicPartition
+from tests.support.runner.waiting import settle
 from tests.support.sim.groups import StorageDown
 from tests.support.sim.transactions import TransactionRig, WrittenData
-from tests.support.waiting import settle
 
 IDS = ("x", "y")
 TIMEOUT_MS = 2_000

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from odradek._version import VERSION
-from tests.support.metrics import MetricsHarness
+from tests.support.harnesses.metrics import MetricsHarness
 
 CONTROLLER = "kafka_controller_kafkacontroller"
 

@@ -10,9 +10,9 @@ import pytest
 
 from odradek.config.views import LogConfig, MetricsConfig
 from odradek.storage.errors import StorageFailure
-from tests.support.clocks import NOW_MS
-from tests.support.metrics import MetricsHarness
-from tests.support.partition_host import OTHER_ID
+from tests.support.harnesses.clocks import NOW_MS
+from tests.support.harnesses.metrics import MetricsHarness
+from tests.support.harnesses.partition_host import OTHER_ID
 
 CLOCK_UNCERTAINTY_MS = LogConfig().delivery_clock_uncertainty_ms
 PARTITION_METRICS = (

@@ -6,8 +6,8 @@ import re
 
 from prometheus_client.exposition import generate_latest
 
-from tests.support.clocks import NOW_MS
-from tests.support.metrics import MetricsHarness
+from tests.support.harnesses.clocks import NOW_MS
+from tests.support.harnesses.metrics import MetricsHarness
 
 
 def test_group_metrics_come_from_latest_snapshot(exported: MetricsHarness) -> None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from odradek.broker.mirror.model import MirrorState
-from tests.support.metrics import MetricsHarness
+from tests.support.harnesses.metrics import MetricsHarness
 
 
 def test_totals_ignore_unknown_lags_and_only_copying_partitions_can_be_late(exported: MetricsHarness) -> None:

@@ -19,7 +19,7 @@ from odradek.config.keys.extensions import METRIC_FAMILIES
 from odradek.config.views import MetricsConfig
 from odradek.storage.errors import StorageFailure
 from odradek.storage.remote.metadata import RemoteLog
-from tests.support.metrics import MetricsHarness
+from tests.support.harnesses.metrics import MetricsHarness
 
 
 def test_every_metric_exported_once_with_type_labels_and_help(exported: MetricsHarness) -> None:

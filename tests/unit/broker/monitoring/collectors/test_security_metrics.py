@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from odradek.broker.security.acl import TOPIC_READ
-from tests.support.metrics import MetricsHarness
-from tests.support.monitored_security import CERTIFICATE_EXPIRY_MS, create_acl
+from tests.support.harnesses.metrics import MetricsHarness
+from tests.support.harnesses.monitored_security import CERTIFICATE_EXPIRY_MS, create_acl
 
 
 def test_logins_are_counted_by_listener_mechanism_and_result(exported: MetricsHarness) -> None:

@@ -19,7 +19,7 @@ from odradek.broker.monitoring.lag.peers import PeerOffsets
 from odradek.broker.monitoring.lag.snapshot import LagSnapshot
 from odradek.broker.runtime.executors import Executors
 from odradek.protocol.records.builder import build_batch
-from tests.support.partition_host import PartitionHost
+from tests.support.harnesses.partition_host import PartitionHost
 
 N = TypeVar("N")
 

@@ -13,8 +13,8 @@ from odradek.broker.partition.partition import TransactionMarker
 from odradek.config.views import LogConfig
 from odradek.protocol.records.builder import build_batch
 from odradek.storage.producers.verification import VERIFICATION_DISABLED
-from tests.support.clocks import NOW_MS
-from tests.support.partition_host import OTHER_ID
+from tests.support.harnesses.clocks import NOW_MS
+from tests.support.harnesses.partition_host import OTHER_ID
 from tests.unit.broker.monitoring.lag.conftest import LagHarness
 
 LABELS = ("g", "t", "0")

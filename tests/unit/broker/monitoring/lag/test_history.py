@@ -11,8 +11,8 @@ from odradek.broker.coordinator.group.consumer.member import ConsumerGroupMember
 from odradek.broker.monitoring.lag import history
 from odradek.broker.monitoring.lag.history import MAX_SAMPLES, LagSample, Stall
 from odradek.protocol.records.builder import build_batch
-from tests.support.clocks import NOW_MS
-from tests.support.console import StatusHarness
+from tests.support.harnesses.clocks import NOW_MS
+from tests.support.harnesses.console import StatusHarness
 
 
 @pytest.fixture

@@ -11,9 +11,9 @@ from odradek.broker.monitoring.lag.peers import PeerOffsets
 from odradek.broker.remote import timestamps
 from odradek.protocol.records.batch import HEADER_SIZE
 from odradek.protocol.records.builder import build_batch
-from tests.support.clocks import NOW_MS
-from tests.support.remote_reader import TieredHost, open_tiered_host
-from tests.support.waiting import wait_until
+from tests.support.harnesses.clocks import NOW_MS
+from tests.support.harnesses.remote_reader import TieredHost, open_tiered_host
+from tests.support.runner.waiting import wait_until
 from tests.unit.broker.monitoring.lag.conftest import LagHarness
 
 

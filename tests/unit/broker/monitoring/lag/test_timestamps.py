@@ -14,7 +14,7 @@ from odradek.broker.monitoring.lag import timestamps as timestamps_module
 from odradek.broker.monitoring.lag.timestamps import TIMESTAMP_UNAVAILABLE, PartitionTimestamps, RecordTimestampCache
 from odradek.broker.runtime.executors import Executors
 from odradek.storage.errors import StorageFailure
-from tests.support.clocks import NOW_MS
+from tests.support.harnesses.clocks import NOW_MS
 from tests.unit.broker.monitoring.lag.conftest import LagHarness
 
 

@@ -26,8 +26,8 @@ from odradek.broker.monitoring.metrics.table import Metric, MetricSource, Metric
 from odradek.broker.runtime.instruments import Histogram
 from odradek.config.views import MetricsConfig
 from odradek.storage.limits import ResourceLimit
-from tests.support.metrics import MetricsHarness
-from tests.support.prometheus import build_registry
+from tests.support.checkers.prometheus import build_registry
+from tests.support.harnesses.metrics import MetricsHarness
 
 CONFIG = MetricsConfig()
 COUNTER = Metric("odradek_c", MetricType.COUNTER, 'A "help" with \\ and \n in it', ("a", "b"), lambda value: value)

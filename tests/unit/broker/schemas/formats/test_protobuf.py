@@ -18,7 +18,7 @@ from odradek.broker.schemas.formats.model import PROTOBUF, InvalidSchema, Invali
 from odradek.broker.schemas.formats.protobuf import ProtobufSchema
 from odradek.broker.schemas.formats.text import MAX_MESSAGE_LENGTH, MAX_REASONS
 from odradek.broker.schemas.protoc import run_protoc
-from tests.support.sweeps import sampled
+from tests.support.runner.sweeps import sampled
 
 P2, P3, EDITION = 'syntax = "proto2";', 'syntax = "proto3";', 'edition = "2023";'
 ROOTS = (Path(protoc.__file__).parent / "_proto", Path(error_details_pb2.__file__).parents[2])

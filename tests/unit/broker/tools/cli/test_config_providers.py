@@ -6,7 +6,7 @@ import pytest
 
 from odradek._properties import format_properties
 from odradek.broker.tools.cli import main
-from tests.support.tls import PROVIDERS
+from tests.support.clients.tls import PROVIDERS
 
 
 @pytest.mark.parametrize(

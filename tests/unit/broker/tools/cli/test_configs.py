@@ -11,7 +11,7 @@ from odradek.broker.tools.cli.config_resources import alter
 from odradek.broker.tools.cli.configs import parse_configs
 from odradek.broker.tools.cli.errors import CommandError
 from odradek.broker.tools.dump.json_converter import format_java_double
-from tests.support import cli
+from tests.support.clients import cli
 
 
 @pytest.mark.parametrize(

@@ -10,7 +10,7 @@ from odradek.broker.tools.cli.consume import run as run_consume
 from odradek.broker.tools.cli.errors import CommandError
 from odradek.broker.tools.cli.groups import parse_options as parse_groups
 from odradek.protocol.messages.list_offsets import EARLIEST, LATEST
-from tests.support.scripted_broker import ScriptedBroker
+from tests.support.brokers.scripted_broker import ScriptedBroker
 
 
 @pytest.mark.parametrize(

@@ -14,8 +14,8 @@ from odradek.protocol.api_keys import ApiKey
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.messages.alter_mirror import AlterMirrorResponse, MirrorOperation
 from odradek.protocol.messages.describe_mirrors import DescribeMirrorsResponse, MirrorDescription, MirrorPartitionStatus
-from tests.support import cli
-from tests.support.scripted_broker import DISCONNECT, ScriptedBroker
+from tests.support.brokers.scripted_broker import DISCONNECT, ScriptedBroker
+from tests.support.clients import cli
 
 
 @pytest.fixture

@@ -11,7 +11,7 @@ from odradek.broker.tools.cli import main
 from odradek.broker.tools.cli.verify import EXIT_CANNOT_VERIFY
 from odradek.protocol.records.builder import build_batch
 from odradek.storage.env.posix import PosixFileSystem
-from tests.support import batches
+from tests.support.formats import batches
 
 TIMESTAMP_MS = 1_700_000_000_000
 

@@ -28,8 +28,8 @@ from odradek.protocol.messages.list_partition_reassignments import (
     OngoingTopicReassignment,
 )
 from odradek.protocol.messages.metadata import MetadataResponseBroker, MetadataResponsePartition, MetadataResponseTopic
-from tests.support import cli
-from tests.support.scripted_broker import ScriptedBroker
+from tests.support.brokers.scripted_broker import ScriptedBroker
+from tests.support.clients import cli
 
 
 @pytest.mark.parametrize(

@@ -10,8 +10,8 @@ from odradek.broker.tools import files as readers
 from odradek.broker.tools.dump.reader import BatchFileReader
 from odradek.broker.tools.files import FileBatch
 from odradek.storage.env.posix import PosixFileSystem
-from tests.support import batches
-from tests.support.legacy_message_sets import GOLDEN
+from tests.support.formats import batches
+from tests.support.formats.legacy_message_sets import GOLDEN
 
 SMALL_BATCHES = b"".join(batches.from_values("a" * 10, "b", base_offset=2 * number) for number in range(50))
 

@@ -19,7 +19,7 @@ from odradek.protocol.stored.group import (
     MemberMetadata,
     OffsetCommitKey,
 )
-from tests.support.groups import subscription
+from tests.support.clients.groups import subscription
 
 
 def record(key: bytes | None, value: bytes | None) -> Record:

@@ -15,8 +15,8 @@ from odradek.broker.tools.dump.dumper import DumpOptions, dump_files
 from odradek.broker.tools.dump.printers import JsonPrinter, TextPrinter, decode_utf8_like_java
 from odradek.broker.tools.files import MAX_BUFFERED_BYTES
 from odradek.storage.env.posix import PosixFileSystem
-from tests.support import batches
-from tests.support.batches import Record
+from tests.support.formats import batches
+from tests.support.formats.batches import Record
 
 TIMESTAMP_MS = 1_700_000_000_000
 

@@ -8,7 +8,7 @@ from odradek.broker.tools.verify.findings import FindingCollector
 from odradek.broker.tools.verify.indexes import IndexToCheck, OffsetIndexChecker, TimeIndexChecker
 from odradek.protocol.records.batch import parse_header
 from odradek.storage.segment.indexes import OFFSET_ENTRY, TIME_ENTRY
-from tests.support import batches
+from tests.support.formats import batches
 
 BASE_OFFSET = 100
 # (position, header): ten batches of two records each, from offset 100 on, at times 1000, 1010, …

@@ -14,7 +14,7 @@ from odradek.broker.tools.verify.context import LogCheckContext, LogCheckResult
 from odradek.broker.tools.verify.verifier import WorkerDiedError, check_logs
 from odradek.storage.env.posix import PosixFileSystem
 from odradek.storage.types import TopicPartition
-from tests.support import batches
+from tests.support.formats import batches
 
 
 def create_logs(directory: Path, count: int) -> list[LogCheckContext]:

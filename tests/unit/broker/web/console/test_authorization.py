@@ -29,11 +29,11 @@ from odradek.config.views import LogConfig
 from odradek.protocol.records.builder import build_batch
 from odradek.storage.errors import StorageFailure
 from odradek.storage.types import TopicPartition
-from tests.support.clocks import NOW_MS
-from tests.support.console import StatusHarness, fake_move
-from tests.support.http_client import decode_page
-from tests.support.monitored_security import CERTIFICATE_EXPIRY_MS, FakeSecurity, create_acl
-from tests.support.partition_host import topic_id_for
+from tests.support.clients.http_client import decode_page
+from tests.support.harnesses.clocks import NOW_MS
+from tests.support.harnesses.console import StatusHarness, fake_move
+from tests.support.harnesses.monitored_security import CERTIFICATE_EXPIRY_MS, FakeSecurity, create_acl
+from tests.support.harnesses.partition_host import topic_id_for
 
 OWN_RESOURCES = (create_acl(TOPIC_READ, "own*"), create_acl(GROUP_DESCRIBE, "own"))
 CLUSTER = create_acl(CLUSTER_DESCRIBE, CLUSTER_RESOURCE_NAME)

@@ -20,10 +20,10 @@ from odradek.broker.web.server import HttpError, HttpRequest, HttpUser
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.messages.describe_mirrors import DescribeMirrorsResponse, MirrorDescription, MirrorPartitionStatus
 from odradek.protocol.records.builder import build_batch
-from tests.support.clocks import NOW_MS
-from tests.support.console import StatusHarness
-from tests.support.monitored_mirrors import fake_mirror_manager
-from tests.support.monitored_security import FakeSecurity
+from tests.support.harnesses.clocks import NOW_MS
+from tests.support.harnesses.console import StatusHarness
+from tests.support.harnesses.monitored_mirrors import fake_mirror_manager
+from tests.support.harnesses.monitored_security import FakeSecurity
 
 
 @pytest.fixture

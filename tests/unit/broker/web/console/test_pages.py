@@ -21,10 +21,10 @@ from odradek.broker.web.server import HttpError, HttpRequest, HttpResponse
 from odradek.config.views import LogConfig
 from odradek.protocol.records.builder import build_batch
 from odradek.storage.errors import StorageFailure
-from tests.support.clocks import NOW_MS
-from tests.support.console import StatusHarness, fake_move
-from tests.support.http_client import decode_page
-from tests.support.partition_host import OTHER_ID
+from tests.support.clients.http_client import decode_page
+from tests.support.harnesses.clocks import NOW_MS
+from tests.support.harnesses.console import StatusHarness, fake_move
+from tests.support.harnesses.partition_host import OTHER_ID
 
 XSS_PAYLOAD = "</td><script>alert('x')</script><img src=x onerror=alert(1)>\"&"
 VOID_ELEMENTS = {"meta", "link", "input", "img"}

@@ -28,9 +28,9 @@ from odradek.broker.web.console.truncation import truncate_view
 from odradek.broker.web.server import HttpError, HttpRequest, HttpUser
 from odradek.protocol.messages.list_offsets import ListOffsetsRequest
 from odradek.protocol.records.builder import build_batch
-from tests.support.clocks import NOW_MS
-from tests.support.console import StatusHarness
-from tests.support.partition_host import broker_image
+from tests.support.harnesses.clocks import NOW_MS
+from tests.support.harnesses.console import StatusHarness
+from tests.support.harnesses.partition_host import broker_image
 
 
 @pytest.fixture

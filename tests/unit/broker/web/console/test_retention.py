@@ -17,8 +17,8 @@ from odradek.broker.web.server import HttpError, HttpRequest, HttpUser
 from odradek.config.views import LogConfig
 from odradek.protocol.records.builder import build_batch
 from odradek.storage.remote.metadata import RemoteLog, RemoteSegment, TopicIdPartition
-from tests.support.clocks import NOW_MS
-from tests.support.console import StatusHarness
+from tests.support.harnesses.clocks import NOW_MS
+from tests.support.harnesses.console import StatusHarness
 
 SECOND = 1_000
 """Also the interval of the harness's periodic tasks."""

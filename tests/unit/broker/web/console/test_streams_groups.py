@@ -21,9 +21,9 @@ from odradek.broker.web.console.readers.streams_groups import MAX_SHOWN_TASKS, M
 from odradek.broker.web.server import HttpUser
 from odradek.protocol.records.builder import build_batch
 from odradek.protocol.streams import Subtopology, TopicInfo
-from tests.support.clocks import NOW_MS
-from tests.support.console import StatusHarness
-from tests.support.monitored_security import FakeSecurity, create_acl
+from tests.support.harnesses.clocks import NOW_MS
+from tests.support.harnesses.console import StatusHarness
+from tests.support.harnesses.monitored_security import FakeSecurity, create_acl
 
 ACTIVE, STANDBY = TaskRole.ACTIVE, TaskRole.STANDBY
 

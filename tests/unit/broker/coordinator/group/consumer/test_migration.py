@@ -26,9 +26,9 @@ from odradek.protocol.stored.consumer_protocol import (
     ConsumerProtocolSubscriptionTopicPartition,
 )
 from odradek.protocol.stored.framing import encode_versioned
+from tests.support.runner.waiting import settle
 from tests.support.sim.consumer_members import SimConsumer
 from tests.support.sim.groups import GroupRig
-from tests.support.waiting import settle
 
 CONFIG = ConsumerGroupConfig(defaults=PerGroupConfig(45_000, 5_000, 0))
 

@@ -9,9 +9,9 @@ import pytest
 from odradek.broker.coordinator.group.consumer import target_assignment
 from odradek.broker.coordinator.group.consumer.group import ConsumerGroup
 from odradek.config.views import ConsumerGroupConfig, PerGroupConfig
+from tests.support.runner.waiting import settle
 from tests.support.sim.consumer_members import SimConsumer
 from tests.support.sim.groups import GroupRig
-from tests.support.waiting import settle
 
 
 class ManualExecutor:

@@ -19,8 +19,8 @@ from odradek.protocol.messages.delete_groups import DeleteGroupsRequest
 from odradek.protocol.messages.list_groups import ListGroupsRequest
 from odradek.protocol.messages.share_group_describe import ShareGroupDescribeRequest
 from odradek.protocol.messages.share_group_heartbeat import ShareGroupHeartbeatRequest
+from tests.support.runner.waiting import settle
 from tests.support.sim.groups import GroupRig, StorageDown, topic_image
-from tests.support.waiting import settle
 
 
 class Member:

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from odradek.broker.coordinator.group.consumer.member import MemberAssignment, with_epoch
 from odradek.broker.coordinator.group.streams.assignor import TaskAssignorMember, assign_sticky
 from odradek.broker.coordinator.group.streams.tasks import TaskRole, parse_task_key
-from tests.support.sweeps import sized
+from tests.support.runner.sweeps import sized
 
 Assignments = dict[str, MemberAssignment]
 

@@ -38,9 +38,9 @@ from odradek.protocol.streams import (
     TopicInfo,
     Topology,
 )
+from tests.support.runner.sweeps import sized
+from tests.support.runner.waiting import settle
 from tests.support.sim.groups import GroupRig, StorageDown
-from tests.support.sweeps import sized
-from tests.support.waiting import settle
 
 LITERAL, ALLOW = 3, 3
 ROLES = ("active_tasks", "standby_tasks", "warmup_tasks")

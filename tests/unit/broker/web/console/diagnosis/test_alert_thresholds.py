@@ -11,7 +11,7 @@ from odradek.broker.monitoring import health_sampling as sampling
 from odradek.broker.web.console.diagnosis import groups, trends
 from odradek.broker.web.console.diagnosis.problems import UNDECIDABLE_ALERTS
 from odradek.broker.web.console.readers import diagnosis, health
-from tests.support.broker import ROOT
+from tests.support.brokers.process import ROOT
 
 ALERTS = dict(
     re.findall(r"- alert: Odradek(\w+)(.*?)labels:", (ROOT / "docker/prometheus/alerts.yml").read_text(), re.DOTALL)

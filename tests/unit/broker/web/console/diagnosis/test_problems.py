@@ -19,9 +19,9 @@ from odradek.broker.web.console.diagnosis.problems import (
 )
 from odradek.broker.web.console.model import Visibility
 from odradek.broker.web.console.readers.request_errors import read_request_errors
-from tests.support.broker import ROOT
-from tests.support.console import StatusHarness
-from tests.support.monitored_security import FakeSecurity, create_acl
+from tests.support.brokers.process import ROOT
+from tests.support.harnesses.console import StatusHarness
+from tests.support.harnesses.monitored_security import FakeSecurity, create_acl
 
 OWN = (create_acl(TOPIC_DESCRIBE, "own"), create_acl(GROUP_DESCRIBE, "own"))
 

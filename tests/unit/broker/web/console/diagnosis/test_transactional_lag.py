@@ -20,8 +20,8 @@ from odradek.protocol.records.control import build_marker
 from odradek.storage.log.next_record import NextRecordLookup
 from odradek.storage.producers.verification import VERIFICATION_DISABLED
 from odradek.storage.types import AppendOrigin
-from tests.support.clocks import NOW_MS
-from tests.support.console import StatusHarness
+from tests.support.harnesses.clocks import NOW_MS
+from tests.support.harnesses.console import StatusHarness
 
 
 @pytest.mark.parametrize(

@@ -12,8 +12,8 @@ from odradek.broker.web.console.diagnosis.groups import STUCK_MS
 from odradek.broker.web.console.readers.diagnosis import diagnose
 from odradek.broker.web.server import HttpUser
 from odradek.protocol.records.builder import build_batch
-from tests.support.clocks import NOW_MS
-from tests.support.console import StatusHarness
+from tests.support.harnesses.clocks import NOW_MS
+from tests.support.harnesses.console import StatusHarness
 
 
 @pytest.mark.parametrize(("group_id", "expected"), [("g", [("g", "t")]), ("console-consumer-7", [])])

@@ -10,7 +10,7 @@ import pytest
 
 from odradek.broker.web.console.model import BackgroundJobRow, LogDirMoveRow
 from odradek.broker.web.console.readers.activity import MAX_SHOWN_LOG_DIR_MOVES, read_jobs, read_log_dir_moves
-from tests.support.console import StatusHarness, fake_move
+from tests.support.harnesses.console import StatusHarness, fake_move
 
 
 @pytest.fixture

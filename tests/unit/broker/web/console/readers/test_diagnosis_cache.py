@@ -13,7 +13,7 @@ from odradek.broker.web.console.diagnosis.problems import Finding, Problem
 from odradek.broker.web.console.lazy import LazyConsolePages
 from odradek.broker.web.console.readers import diagnosis
 from odradek.broker.web.server import HttpUser
-from tests.support.console import StatusHarness
+from tests.support.harnesses.console import StatusHarness
 
 
 @pytest.mark.parametrize(

@@ -28,10 +28,10 @@ from odradek.broker.web.console.readers.groups import (
 from odradek.broker.web.server import HttpUser
 from odradek.config.views import LogConfig
 from odradek.protocol.records.builder import build_batch
-from tests.support.clocks import NOW_MS
-from tests.support.console import StatusHarness
-from tests.support.groups import subscription
-from tests.support.partition_host import OTHER_ID, topic_id_for
+from tests.support.clients.groups import subscription
+from tests.support.harnesses.clocks import NOW_MS
+from tests.support.harnesses.console import StatusHarness
+from tests.support.harnesses.partition_host import OTHER_ID, topic_id_for
 
 
 @pytest.fixture

@@ -21,8 +21,8 @@ from odradek.protocol.records.builder import build_batch
 from odradek.storage.env.fs import DiskSpace
 from odradek.storage.errors import StorageFailure
 from odradek.storage.types import TopicPartition
-from tests.support.clocks import NOW_MS
-from tests.support.console import StatusHarness, fake_move
+from tests.support.harnesses.clocks import NOW_MS
+from tests.support.harnesses.console import StatusHarness, fake_move
 
 SCHEDULED = LogConfig(delivery_mode="scheduled")
 CLOCK_UNCERTAINTY_MS = SCHEDULED.delivery_clock_uncertainty_ms

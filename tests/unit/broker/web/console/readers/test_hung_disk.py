@@ -20,8 +20,8 @@ from odradek.broker.web.console.readers import disk, groups
 from odradek.broker.web.server import HttpUser
 from odradek.protocol.records.builder import build_batch
 from odradek.storage.errors import CorruptRecord
-from tests.support.clocks import NOW_MS
-from tests.support.console import StatusHarness
+from tests.support.harnesses.clocks import NOW_MS
+from tests.support.harnesses.console import StatusHarness
 
 
 @pytest.mark.parametrize(

@@ -13,9 +13,9 @@ from odradek.config.views import LogConfig
 from odradek.protocol.records.builder import build_batch
 from odradek.storage.env.fs import DiskSpace
 from odradek.storage.errors import StorageFailure
-from tests.support.clocks import NOW_MS
-from tests.support.console import StatusHarness, fake_move
-from tests.support.partition_host import OTHER_ID
+from tests.support.harnesses.clocks import NOW_MS
+from tests.support.harnesses.console import StatusHarness, fake_move
+from tests.support.harnesses.partition_host import OTHER_ID
 
 SCHEDULED = LogConfig(delivery_mode="scheduled")
 CLOCK_UNCERTAINTY_MS = SCHEDULED.delivery_clock_uncertainty_ms

@@ -21,9 +21,9 @@ from odradek.broker.web.server import HttpUser
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.messages.fetch import PartitionData
 from odradek.protocol.messages.list_offsets import EARLIEST
-from tests.support import batches
-from tests.support.batches import Record
-from tests.support.bombs import build_bomb
+from tests.support.faults.bombs import build_bomb
+from tests.support.formats import batches
+from tests.support.formats.batches import Record
 
 
 class FakeTopic:

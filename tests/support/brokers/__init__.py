@@ -1,0 +1,1 @@
+"""Starts and prepares brokers: processes, clusters, containers and scripted stand-ins."""

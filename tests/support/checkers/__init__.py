@@ -1,0 +1,1 @@
+"""Oracles that decide whether a broker, or its documentation, is correct."""

@@ -1,0 +1,1 @@
+"""Injects faults into disks, files, networks and requests."""

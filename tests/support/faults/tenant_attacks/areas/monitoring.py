@@ -1,0 +1,38 @@
+"""Attacks on client telemetry and on the console's record searches."""
+
+from odradek.broker.api.telemetry.store import MAX_SERIES_PER_CLIENT
+from odradek.protocol.uuids import ZERO_UUID
+from tests.support.faults.tenant_attacks.deployment import Tenant
+from tests.support.faults.tenant_attacks.registry import Area, Evidence
+from tests.support.formats import batches, otlp
+
+AREA = Area()
+PIPELINED_REQUESTS = 500
+
+
+@AREA.attack("telemetry.series")
+def push_many_series(attacker: Tenant, maximum: int) -> None:
+    client = attacker.connect()
+    metrics = otlp.metrics_data(*(otlp.gauge(f"m{index}", otlp.point(1)) for index in range(MAX_SERIES_PER_CLIENT)))
+    for _ in range(maximum // MAX_SERIES_PER_CLIENT + 1):
+        instance = client.request("get_telemetry_subscriptions", 0, client_instance_id=ZERO_UUID)
+        ids = {"client_instance_id": instance.client_instance_id, "subscription_id": instance.subscription_id}
+        client.request("push_telemetry", 0, metrics=metrics, **ids)
+
+
+@AREA.attack("telemetry.instances")
+def create_client_instances(attacker: Tenant, maximum: int) -> None:
+    client = attacker.connect()
+    _, frame = client.frame("get_telemetry_subscriptions", 0, client_instance_id=ZERO_UUID)
+    for _ in range(maximum // PIPELINED_REQUESTS + 1):
+        client.socket.sendall(frame * PIPELINED_REQUESTS)
+        for _ in range(PIPELINED_REQUESTS):
+            client.receive_frame()
+
+
+@AREA.attack("console.scans", evidence=Evidence.SLOTS)
+def search_records(attacker: Tenant, maximum: int) -> None:
+    client, topic, batch = attacker.connect(), attacker.create_topic(1), batches.from_values(*["x"] * 5_000)
+    for _ in range(10):
+        client.append(topic, batch)
+    attacker.repeat(lambda: attacker.http(f"/topics/{topic}/records?key=x&key_match=contains"), maximum + 1)

@@ -1,0 +1,1 @@
+"""Builders and parsers of binary formats, independent of the broker's own."""

@@ -1,0 +1,101 @@
+"""Executors that block disk calls until the test releases them, then run them on the event loop."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any, TypeVar
+
+from odradek.broker.api.leader_hints import LeaderHints
+from odradek.broker.api.produce.handler import ProduceApi
+from odradek.broker.background.durability import DurabilityManager
+from odradek.broker.runtime.executors import Executors
+from odradek.broker.runtime.fair_semaphore import FairSemaphore
+from odradek.protocol.api_keys import ApiKey
+from odradek.protocol.messages.produce import PartitionProduceData, ProduceRequest, TopicProduceData
+from odradek.protocol.records.builder import build_batch
+from odradek.storage.limits import ResourceLimit
+from tests.support.harnesses.clocks import NOW_MS
+from tests.support.harnesses.handlers import call_handler
+from tests.support.harnesses.partition_host import PartitionHost, request_context
+from tests.support.harnesses.transaction_verifier import ScriptedVerifier
+
+T = TypeVar("T")
+
+
+class GatedExecutors(Executors):
+    """Blocks each call until the test calls `release` or `open`."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.is_open = False
+        self.waiting: list[tuple[str, asyncio.Future[None]]] = []  # (pool, release future)
+        self.executed: list[str] = []  # pool name of each executed call
+
+    async def run_io(self, log_dir: str, call: Callable[[], T]) -> T:
+        if not self.is_open:
+            released: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+            self.waiting.append((log_dir, released))
+            await released
+        self.executed.append(log_dir)
+        return call()
+
+    def release(self, count: int = 1) -> None:
+        """Release the `count` oldest blocked calls."""
+        for _ in range(count):
+            self.waiting.pop(0)[1].set_result(None)
+
+    def open(self) -> None:
+        """Release all blocked calls and stop blocking new ones."""
+        self.is_open = True
+        self.release(len(self.waiting))
+
+
+class GatedProduceHarness:
+    """A Produce handler over real log directories whose disk I/O the test controls."""
+
+    def __init__(self, *directories: Path) -> None:
+        self.executors = GatedExecutors()
+        self.host = PartitionHost(*directories, executors=self.executors, page_cache_bytes=0)
+        assert self.host.disk is not None
+        self.disk: DurabilityManager = self.host.disk
+        self.recompressions = ResourceLimit("", 1)
+        self.api = ProduceApi(
+            self.host.manager,
+            self.host.image,
+            LeaderHints(self.host.image),
+            self.executors,
+            ScriptedVerifier(self.host.manager),
+            frozenset(),
+            self.host.clock,
+            recompression_slots=FairSemaphore(self.recompressions),
+        )
+
+    def send(
+        self, *topics: str, size: int = 20, acks: int = -1, batch: bytes | None = None
+    ) -> asyncio.Task[list[tuple[int, int]]]:
+        """Start producing one batch per topic. The task returns (error code, base offset) for each."""
+        batch = build_batch([(b"k", b"v" * size)], timestamp=NOW_MS) if batch is None else batch
+        return asyncio.get_running_loop().create_task(self._send(topics, batch, acks))
+
+    async def _send(self, topics: tuple[str, ...], batch: bytes, acks: int) -> list[tuple[int, int]]:
+        request = ProduceRequest(
+            acks=acks,
+            timeout_ms=60_000,
+            transactional_id=None,
+            topic_data=[
+                TopicProduceData(
+                    name=name, partition_data=[PartitionProduceData(index=0, records=memoryview(bytearray(batch)))]
+                )
+                for name in topics
+            ],
+        )
+        response: Any = await call_handler(self.api, request, request_context(ApiKey.PRODUCE, 9))
+        if response is None:
+            return []
+        return [
+            (partition_response.error_code, partition_response.base_offset)
+            for topic in response.responses
+            for partition_response in topic.partition_responses
+        ]

@@ -1,0 +1,1 @@
+"""Test selection, scheduling, prerequisites, ports and waiting."""

@@ -1,0 +1,19 @@
+"""Waits for processes that are not children of the test."""
+
+from pathlib import Path
+
+from tests.support.clients.raw_client import eventually
+
+
+def wait_for_exit(pid: int, timeout_s: float) -> bool:
+    """Return True once the process has exited, or fail the test after `timeout_s` seconds."""
+    return eventually(lambda: _has_exited(pid), timeout_s=timeout_s, interval_s=0.005, what=f"process {pid} to exit")
+
+
+def _has_exited(pid: int) -> bool:
+    """Read the state from /proc, because some Python builds lack os.pidfd_open."""
+    try:
+        status = Path(f"/proc/{pid}/status").read_text()
+    except (FileNotFoundError, ProcessLookupError):
+        return True
+    return "State:\tZ" in status and "Threads:\t1\n" in status

@@ -1,0 +1,1 @@
+"""The external programs that tests need, such as PostgreSQL, SeaweedFS and the JVM."""
