@@ -107,7 +107,7 @@ help:
 # --- set-up ---------------------------------------------------------------------------------------------------------
 
 # Recreate the environment when a lock file changes, so that no unpinned package remains.
-$(RUNTIME_STAMP): requirements.lock requirements-build.lock
+$(RUNTIME_STAMP): requirements/runtime.lock requirements/build.lock
 	@test -n "$(PYTHON)" || { echo "Python 3.11 or newer not found; use make PYTHON=/path/to/python3" >&2; exit 1; }
 	@echo "creating $(VENV)"
 	@rm -rf $(VENV)
@@ -118,7 +118,7 @@ $(RUNTIME_STAMP): requirements.lock requirements-build.lock
 		rm -rf $(VENV); \
 		echo "$(PYTHON) cannot create a virtual environment with pip:" \
 			"install its venv package (Debian: python3-venv)" >&2; exit 1; }
-	@$(PIP) install --quiet --no-deps -r requirements.lock
+	@$(PIP) install --quiet --no-deps -r requirements/runtime.lock
 	@touch $@
 
 # editable_mode=compat installs a .pth file instead of an import hook, which would slow down startup.
@@ -128,16 +128,16 @@ $(PROJECT_STAMP): $(RUNTIME_STAMP) pyproject.toml
 	@touch $@
 
 # Most modules of the tools are never imported, so their bytecode is created on demand.
-$(DEV_STAMP): $(PROJECT_STAMP) requirements-dev.lock
-	@$(PIP) install --quiet --no-deps --no-compile -r requirements-dev.lock
+$(DEV_STAMP): $(PROJECT_STAMP) requirements/dev.lock
+	@$(PIP) install --quiet --no-deps --no-compile -r requirements/dev.lock
 	@touch $@
 
-$(BENCH_STAMP): requirements-bench.lock | dev
-	@$(PIP) install --quiet --no-deps -r requirements-bench.lock
+$(BENCH_STAMP): requirements/bench.lock | dev
+	@$(PIP) install --quiet --no-deps -r requirements/bench.lock
 	@touch $@
 
-$(FUZZ_STAMP): requirements-fuzz.lock | dev
-	@$(PIP) install --quiet --no-deps -r requirements-fuzz.lock
+$(FUZZ_STAMP): requirements/fuzz.lock | dev
+	@$(PIP) install --quiet --no-deps -r requirements/fuzz.lock
 	@touch $@
 
 # $(call read_pyproject,KEY...) prints the list at a path of keys, one item per line.
@@ -162,7 +162,7 @@ $(UV): | $(RUNTIME_STAMP)
 
 # The image's lock files add hashes to the pinned versions. Other installations do not check hashes, because their
 # platform may need wheels from another source. Only Windows needs colorama.
-COMPILE_LOCK = $(UV) pip compile - --quiet --universal --python-version 3.11 --constraints requirements-build.lock \
+COMPILE_LOCK = $(UV) pip compile - --quiet --universal --python-version 3.11 --constraints requirements/build.lock \
 	--only-binary :all: --generate-hashes --no-annotate --no-emit-package colorama --custom-compile-command 'make lock'
 lock: $(UV)
 	$(runtime_requirements) | $(COMPILE_LOCK) --output-file docker/requirements.lock
@@ -170,7 +170,7 @@ lock: $(UV)
 
 # New tools or a new build script can generate different code from the same sources.
 $(BUILD_TOOLS_STAMP): $(RUNTIME_STAMP) setup.py src/odradek/_compiled.py | $(PROJECT_STAMP)
-	@$(PIP) install --quiet --no-deps -r requirements-build.lock
+	@$(PIP) install --quiet --no-deps -r requirements/build.lock
 	@rm -f src/odradek/_native/stamp
 	@touch $@
 

@@ -75,7 +75,7 @@ def main() -> None:
     parser.add_argument("--targets", nargs="+", choices=names, default=names)
     arguments = parser.parse_args()
     if TARGETS.keys() & arguments.targets and find_spec("atheris") is None:
-        parser.error("atheris is not installed (see requirements-fuzz.lock); only live and http are available")
+        parser.error("atheris is not installed (see requirements/fuzz.lock); only live and http are available")
     logging.disable()
     print(f"seed {arguments.seed}", flush=True)
     for name in arguments.targets:

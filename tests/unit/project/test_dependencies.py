@@ -30,7 +30,9 @@ def read_pins(*paths: str) -> set[tuple[str, str]]:
 
 
 def test_image_has_the_tested_versions() -> None:
-    assert read_pins(*IMAGE_LOCKS) == read_pins("requirements.lock", "requirements-build.lock"), "run: make lock"
+    assert read_pins(*IMAGE_LOCKS) == read_pins("requirements/runtime.lock", "requirements/build.lock"), (
+        "run: make lock"
+    )
 
 
 @pytest.mark.parametrize("path", IMAGE_LOCKS)
