@@ -32,7 +32,7 @@ TOPIC = "jobs"
 BATCH_BYTES = 16 * 1024
 CLIENTS = ("java", "franz-go", "raw")
 """The last one does not decode the records."""
-JAVA_SOURCE = Path(java.__file__).with_name("jvm") / "ShareLoad.java"
+JAVA_SOURCE = Path(java.__file__).parents[1] / "jvm" / "ShareLoad.java"
 JOIN_S, MEASURE_S, WARM_UP_S = 1.0, 1.5, 45
 PROPERTIES = {
     **SINGLE_NODE,

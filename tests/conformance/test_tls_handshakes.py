@@ -24,7 +24,7 @@ from tests.support.services import java
 
 pytestmark = [pytest.mark.full, pytest.mark.jvm, pytest.mark.filterwarnings("ignore:Parsed a serial number")]
 
-PROGRAM = Path(java.__file__).with_name("jvm") / "TlsClient.java"
+PROGRAM = Path(java.__file__).parents[1] / "jvm" / "TlsClient.java"
 JVM_OPTIONS = (*java.TOOL_OPTIONS, "--add-exports=java.base/sun.security.tools.keytool=ALL-UNNAMED")
 ALLOW_DESCRIBE_TOPIC = {
     "resource_type": 2,

@@ -14,7 +14,7 @@ from odradek.broker.security.principal import NoMatchingRule, SslPrincipalMapper
 from odradek.testing.certificates import CertificateAuthority
 from tests.support.services import java
 
-PROGRAM = Path(java.__file__).with_name("jvm") / "Principals.java"
+PROGRAM = Path(java.__file__).parents[1] / "jvm" / "Principals.java"
 CA = CertificateAuthority()
 
 
