@@ -46,7 +46,6 @@ def test_pytest_fixture_example(tmp_path: Path, conftest: str, example: str):
     assert "1 passed" in result.stdout
 
 
-@pytest.mark.full
 @pytest.mark.slow
 def test_examples_folder_and_helper_examples(tmp_path: Path):
     shutil.copytree(ROOT / "examples", tmp_path, dirs_exist_ok=True, ignore=shutil.ignore_patterns("__pycache__"))
@@ -57,7 +56,7 @@ def test_examples_folder_and_helper_examples(tmp_path: Path):
 
 
 @pytest.mark.external
-@pytest.mark.parametrize("name", ["test_failover.py", pytest.param("test_guide.py", marks=pytest.mark.full)])
+@pytest.mark.parametrize("name", ["test_failover.py", "test_guide.py"])
 def test_failover_examples(tmp_path: Path, name: str):
     find_program("initdb")
     shutil.copytree(ROOT / "examples", tmp_path, dirs_exist_ok=True, ignore=shutil.ignore_patterns("__pycache__"))

@@ -33,7 +33,6 @@ def prepare_secure_broker(terminal: Terminal) -> str:
     return serve
 
 
-@pytest.mark.full
 def test_secure(terminal: Terminal, kcat: str):
     *_, grant, cli, librdkafka, set_password, start_open = code_blocks("how-to/secure")
     terminal.save("example.py", *code_blocks("how-to/secure", "python"))
@@ -50,7 +49,6 @@ def test_secure(terminal: Terminal, kcat: str):
         assert "orders:0:3\n" in terminal.run("odradek get-offsets --command-config admin.properties")
 
 
-@pytest.mark.full
 def test_acls(terminal: Terminal):
     with terminal.serving(prepare_secure_broker(terminal)):
         terminal.follow("how-to/acls")
@@ -59,7 +57,6 @@ def test_acls(terminal: Terminal):
     assert "10.1.0.0/16" in acls and "User:prometheus" in acls and "User:bob" not in acls
 
 
-@pytest.mark.full
 def test_sasl(terminal: Terminal):
     listener, scram_client, plain, plain_client, *_ = code_blocks("how-to/sasl", "properties")
     format_storage, add_user = code_blocks("how-to/sasl", heading="Use SCRAM")
@@ -76,7 +73,6 @@ def test_sasl(terminal: Terminal):
         terminal.run(LIST_TOPICS)
 
 
-@pytest.mark.full
 def test_tls(terminal: Terminal):
     listener, client, client_auth, _ = code_blocks("how-to/tls", "properties")
     terminal.run(
@@ -90,7 +86,6 @@ def test_tls(terminal: Terminal):
     assert "principal=User:billing" in log.read_text()
 
 
-@pytest.mark.full
 def test_quickstart_and_backup(terminal: Terminal, tmp_path: Path):
     terminal.save("example.py", *code_blocks("tutorial/quickstart", "python"))
     with terminal.serving():
@@ -109,7 +104,6 @@ def test_quickstart_and_backup(terminal: Terminal, tmp_path: Path):
         assert "4.2-IV1" in terminal.follow("how-to/backup-and-upgrade", "Change feature levels")
 
 
-@pytest.mark.full
 def test_guides_that_change_configs(terminal: Terminal):
     serve, *commands = code_blocks("how-to/configure")
     terminal.save("server.properties", code_blocks("how-to/configure", "properties")[0])
@@ -122,7 +116,6 @@ def test_guides_that_change_configs(terminal: Terminal):
         assert terminal.run("odradek get-offsets --topic orders --time earliest") == "orders:0:42\n"
 
 
-@pytest.mark.full
 def test_limits(terminal: Terminal):
     terminal.save("server.properties", *code_blocks("how-to/limits", "properties"))
     with terminal.serving(SERVE):
@@ -136,7 +129,6 @@ def test_limits(terminal: Terminal):
         assert not terminal.run("odradek groups --list").strip()
 
 
-@pytest.mark.full
 def test_unblock_scheduled_partition(terminal: Terminal):
     page = "how-to/unblock-scheduled-partition"
     terminal.save("offsets.json", *code_blocks(page, ""))
@@ -150,7 +142,6 @@ def test_unblock_scheduled_partition(terminal: Terminal):
         assert terminal.run("odradek consume --topic reminders --group reminders-worker --max-messages 1") == "next\n"
 
 
-@pytest.mark.full
 def test_schemas(terminal: Terminal):
     registry, records = "how-to/schema-registry", "how-to/schema-records"
     terminal.save("example.py", code_blocks(registry, "python")[0])
@@ -169,7 +160,6 @@ def test_schemas(terminal: Terminal):
         assert code_blocks("how-to/enforce-schemas", "")[0].splitlines()[0] in error
 
 
-@pytest.mark.full
 def test_move_and_repair(terminal: Terminal, tmp_path: Path):
     terminal.save("moves.json", code_blocks("how-to/log-directories", "json")[0].replace(": 3,", ": 0,"))
     with terminal.serving(SERVE_TWO_DISKS):
@@ -187,7 +177,6 @@ def test_move_and_repair(terminal: Terminal, tmp_path: Path):
     terminal.run(repair, verify)
 
 
-@pytest.mark.full
 def test_lost_disk(terminal: Terminal, tmp_path: Path):
     with terminal.serving(SERVE_TWO_DISKS):
         terminal.run(PRODUCE_ORDERS)
@@ -200,7 +189,6 @@ def test_lost_disk(terminal: Terminal, tmp_path: Path):
         assert not terminal.follow("how-to/disk-failure", "Identify an offline directory")
 
 
-@pytest.mark.full
 def test_tiered_storage_and_restore(terminal: Terminal):
     tiered, restore = "how-to/tiered-storage", "how-to/restore"
     config = code_blocks(tiered, "properties")[0].replace("s3://my-bucket", "file:///var/lib")
@@ -223,7 +211,6 @@ def test_tiered_storage_and_restore(terminal: Terminal):
         terminal.follow(tiered, "Disable tiered storage")
 
 
-@pytest.mark.full
 def test_cluster_migration_and_backup(terminal: Terminal, postgres: Postgres):
     database, new_database = (postgres.url(postgres.create_database()) for _ in range(2))
     store = "file:///var/lib/store"

@@ -136,7 +136,7 @@ def test_round_trip_preserves_metadata_version(
     broker.stop()
 
 
-@pytest.mark.full
+@pytest.mark.sampled(one_in=2)
 @pytest.mark.parametrize(
     ("odradek", "kafka", "level", "versions"),
     [

@@ -25,9 +25,9 @@ from tests.support.clients.raw_client import RawClient, eventually
 from tests.support.faults.disk import IdempotentProducer
 from tests.support.formats import batches
 from tests.support.formats.batches import Record
-from tests.support.runner.sweeps import sampled
+from tests.support.runner.sweeps import sized
 
-pytestmark = [pytest.mark.full, pytest.mark.jvm]
+pytestmark = pytest.mark.jvm
 
 MIB = 1 << 20
 SIZE_MIB = 8
@@ -74,11 +74,12 @@ def assert_move_completed(broker: BrokerProcess, data: bytes, producer: Idempote
 
 
 def with_broker_pairs(*cases: object) -> list[tuple[object, ...]]:
-    """Combine cases with the first and second broker. The sample has every case and every pair."""
-    pairs = [("Kafka", "Odradek"), ("Odradek", "Kafka"), ("Odradek", "Odradek")]
-    return sampled(((*pair, case) for case in cases for pair in pairs), one_in=2)
+    """Combine cases with the first and second broker. Without FULL=1, Kafka is always the first."""
+    pairs = [("Kafka", "Odradek"), *sized([], full=[("Odradek", "Kafka"), ("Odradek", "Odradek")])]
+    return [(*pair, case) for case in cases for pair in pairs]
 
 
+@pytest.mark.sampled(one_in=2)
 @pytest.mark.parametrize(("first", "second", "clean"), with_broker_pairs(True, False))
 def test_interrupted_move_completes_after_broker_switch(
     switch_broker: BrokerSwitcher, first: str, second: str, clean: bool
@@ -121,6 +122,7 @@ def _crash_before_renames(dir_a: Path, dir_b: Path) -> None:
     _crash_between_renames(dir_a, dir_b)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(("first", "second", "state"), with_broker_pairs(_crash_between_renames, _crash_before_renames))
 def test_interrupted_future_log_promotion_completes_after_broker_switch(
     switch_broker: BrokerSwitcher, first: str, second: str, state: Callable[[Path, Path], None]

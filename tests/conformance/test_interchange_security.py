@@ -12,7 +12,7 @@ from tests.support.clients import sasl, tool_host
 from tests.support.clients.raw_client import RawClient, eventually
 from tests.support.formats import batches
 
-pytestmark = [pytest.mark.full, pytest.mark.jvm]
+pytestmark = pytest.mark.jvm
 
 MECHANISMS = {"alice": "SCRAM-SHA-256", "bob": "SCRAM-SHA-512", "carol": "SCRAM-SHA-512"}
 TOPICS = ("orders", "orders-secret", "payments")

@@ -24,7 +24,7 @@ from tests.support.clients.share_state import STATE_TOPIC, call_state_api, read_
 from tests.support.clients.tool_host import ToolHost
 from tests.support.formats import batches
 
-pytestmark = [pytest.mark.full, pytest.mark.jvm]
+pytestmark = pytest.mark.jvm
 
 PROPERTIES = {
     "offsets.topic.num.partitions": "2",

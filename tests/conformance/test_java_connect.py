@@ -244,7 +244,6 @@ def test_distributed_worker_delivers_exactly_once_across_kills(
         assert f"PartitionCount: {partitions}\t" in described and "cleanup.policy=compact" in described
 
 
-@pytest.mark.full
 def test_distributed_source_and_sink_while_cluster_brokers_are_killed(
     cluster_factory: ClusterFactory, s3_location: S3Location, start: StartWorker, tmp_path: Path
 ) -> None:

@@ -12,9 +12,10 @@ from tests.support.clients.raw_client import RawClient
 from tests.support.faults.disk import fetch_record_values
 from tests.support.formats import batches
 
-pytestmark = [pytest.mark.full, pytest.mark.jvm]
+pytestmark = pytest.mark.jvm
 
 
+@pytest.mark.sampled(one_in=2)
 @pytest.mark.parametrize(
     ("owner_class", "contender_class", "message"),
     [(KafkaProcess, BrokerProcess, "another process"), (BrokerProcess, KafkaProcess, "Failed to acquire lock")],

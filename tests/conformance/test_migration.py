@@ -183,7 +183,6 @@ def guide_code(page: str, language: str, heading: str, old: BrokerProcess, new: 
     return [code.replace("old:9092", old.bootstrap).replace("new:9092", new.bootstrap) for code in blocks]
 
 
-@pytest.mark.full
 def test_mirror_maker_config_copies_records_and_group_offsets(
     switch_broker: BrokerSwitcher, broker_factory, tmp_path: Path, now: int
 ) -> None:
@@ -200,7 +199,6 @@ def test_mirror_maker_config_copies_records_and_group_offsets(
         assert describe_configs(target, "orders", "cleanup.policy")["cleanup.policy"][0] == "compact"
 
 
-@pytest.mark.full
 def test_live_migration_and_the_way_back(
     switch_broker: BrokerSwitcher, broker_factory, tmp_path: Path, now: int
 ) -> None:

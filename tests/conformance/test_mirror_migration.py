@@ -35,7 +35,7 @@ from tests.support.clients.transactional_producer import wait_for_markers
 from tests.support.formats import batches
 from tests.support.runner.sweeps import sized
 
-pytestmark = [pytest.mark.full, pytest.mark.jvm, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.jvm, pytest.mark.timeout(900)]
 
 CLEANER_PROPERTIES = {"log.cleaner.backoff.ms": "500", "log.initial.task.delay.ms": "100"}
 KAFKA_PROPERTIES = {

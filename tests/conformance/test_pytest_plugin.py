@@ -88,7 +88,6 @@ def test_fixtures_provide_brokers_and_failures_include_broker_log(tmp_path: Path
     assert "Kafka Server started" in report
 
 
-@pytest.mark.full
 def test_each_xdist_worker_has_its_own_broker(tmp_path: Path):
     pytest.importorskip("xdist")
     (tmp_path / "test_workers.py").write_text(TWO_WORKERS)

@@ -18,7 +18,7 @@ from tests.support.clients.stock import producer_factories
 from tests.support.clients.stock.base import Producer
 from tests.support.services.seaweedfs import S3Location
 
-pytestmark = [pytest.mark.full, pytest.mark.jvm]
+pytestmark = pytest.mark.jvm
 
 CLIENTS = ("java", "librdkafka")
 TOPIC, PARTITIONS = "events", 3

@@ -182,7 +182,6 @@ def test_quickstart_record_is_delivered_when_due(broker_factory: BrokerFactory) 
     assert start_s + 0.9 <= int(found[1]) / 1000 <= received_s - CLOCK_UNCERTAINTY_S
 
 
-@pytest.mark.full
 @pytest.mark.parametrize("language", [PYTHON, JAVA])
 def test_retry_example_retries_after_each_delay_then_dead_letters(
     broker_factory: BrokerFactory, run: Callable[..., ExampleProcess], language: str

@@ -224,7 +224,6 @@ def test_franz_go_evolves_deletes_and_imports_a_subject(registry: Registry, sche
     run_life_cycle([franz_go], registry, schemas)
 
 
-@pytest.mark.full
 @pytest.mark.jvm
 def test_java_evolves_deletes_and_imports_a_subject(registry: Registry, unique: str, tmp_path: Path) -> None:
     source = SUPPORT / "jvm" / "registry" / "RegistryClient.java"

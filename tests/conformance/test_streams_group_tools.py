@@ -20,7 +20,7 @@ from tests.support.clients.streams_application import COMMITTED, PARTITIONS, REC
 from tests.support.clients.tool_host import CommandResult, ToolHost
 from tests.support.runner.sweeps import sized
 
-pytestmark = pytest.mark.full
+pytestmark = pytest.mark.slow
 
 SCRIPTS = {"streams-groups": "kafka-streams-groups", "groups": "kafka-consumer-groups"}
 # <g> is the group, and the prefix of its topics.

@@ -39,7 +39,7 @@ from tests.support.formats import batches
 from tests.support.formats.batches import Record
 from tests.support.harnesses.catalog import PARTITION, generate_catalog
 
-pytestmark = [pytest.mark.full, pytest.mark.jvm]
+pytestmark = pytest.mark.jvm
 
 START = int(time.time() * 1000) - 3_600_000
 MINUTE_MS = 60_000

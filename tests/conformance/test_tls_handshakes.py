@@ -22,7 +22,7 @@ from tests.support.harnesses.sasl_session import request_frame
 from tests.support.runner.ports import free_port
 from tests.support.services import java
 
-pytestmark = [pytest.mark.full, pytest.mark.jvm, pytest.mark.filterwarnings("ignore:Parsed a serial number")]
+pytestmark = [pytest.mark.jvm, pytest.mark.filterwarnings("ignore:Parsed a serial number")]
 
 PROGRAM = Path(java.__file__).parents[1] / "jvm" / "TlsClient.java"
 JVM_OPTIONS = (*java.TOOL_OPTIONS, "--add-exports=java.base/sun.security.tools.keytool=ALL-UNNAMED")

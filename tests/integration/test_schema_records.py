@@ -161,7 +161,6 @@ def test_fixture_keeps_its_registry_across_a_restart(in_process: bool):
         assert broker.read_values("teams") == [{"lead": VALUE}, None]
 
 
-@pytest.mark.full
 def test_secure_registry_serves_the_tools_and_another_broker(tmp_path: Path):
     with EmbeddedBroker({"odradek.http.ssl.enable": True}, schema_registry=True, secure=True) as owner:
         owner.register_schema("users-value", USER)
@@ -200,7 +199,6 @@ def test_invalid_external_registry_fails_the_startup(url: str, is_built_in: bool
     assert "secret" not in str(failure.value)
 
 
-@pytest.mark.full
 def test_documented_pytest_examples(tmp_path: Path):
     marked, shared = re.findall(r"```python\n(.*?)```", (ROOT / "docs/how-to/schema-records.md").read_text(), re.DOTALL)
     (tmp_path / "test_marked.py").write_text(marked)

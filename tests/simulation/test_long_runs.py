@@ -26,8 +26,6 @@ from tests.simulation.simulation import Simulation
 from tests.simulation.workloads.records import produce
 from tests.support.formats import batches
 
-pytestmark = pytest.mark.full
-
 DAY_MS = 86_400_000
 BURSTS_PER_WEEK = 14
 WEEK_COUNT = 6
@@ -116,7 +114,7 @@ def measure(simulation: Simulation) -> Counter[str]:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("cluster_size", [0, pytest.param(2, marks=pytest.mark.external)])
+@pytest.mark.parametrize("cluster_size", [0, pytest.param(2, marks=[pytest.mark.external, pytest.mark.full])])
 def test_resources_stay_bounded_for_weeks(simulate: Callable[..., Result], cluster_size: int) -> None:
     async def scenario(simulation: Simulation) -> None:
         configs = {"retention.ms": 2 * DAY_MS, "segment.ms": DAY_MS // 8}

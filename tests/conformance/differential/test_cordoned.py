@@ -25,7 +25,7 @@ from tests.support.clients.raw_client import RawClient, eventually
 from tests.support.formats import batches
 from tests.support.formats.batches import Record
 
-pytestmark = [pytest.mark.full, pytest.mark.jvm]
+pytestmark = pytest.mark.jvm
 
 CORDONED = "cordoned.log.dirs"
 MIB = 1 << 20

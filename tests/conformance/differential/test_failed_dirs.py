@@ -19,7 +19,7 @@ from tests.support.clients.raw_client import RawClient, eventually
 from tests.support.clients.wire import Struct
 from tests.support.formats import batches
 
-pytestmark = [pytest.mark.full, pytest.mark.jvm]
+pytestmark = pytest.mark.jvm
 
 LONG_TOPIC = "n" * 240
 NO_LEADER = -1
@@ -59,7 +59,7 @@ def _wait_until_offline(broker: BrokerProcess, remove: bool) -> None:
         eventually(lambda: client.list_offset("t", -1).error_code == 0)
 
 
-@pytest.fixture(scope="module", params=["at startup", "at runtime"])
+@pytest.fixture(scope="module", params=[pytest.param("at startup", marks=pytest.mark.full), "at runtime"])
 def degraded_pair(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[BrokerPair]:
     """Start both brokers and take their third log directory offline."""
     broker_pair = BrokerPair(tmp_path_factory.mktemp("disks"), disks=3, properties=FREQUENT_CHECKPOINTS)

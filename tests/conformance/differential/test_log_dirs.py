@@ -26,7 +26,7 @@ from tests.support.clients.raw_client import RawClient, eventually
 from tests.support.formats import batches
 from tests.support.formats.batches import Record
 
-pytestmark = [pytest.mark.full, pytest.mark.jvm]
+pytestmark = pytest.mark.jvm
 
 DISKS = 3
 MIB = 1 << 20
@@ -64,6 +64,7 @@ def describe_partitions(client: RawClient, *topics: str, version: int = 4) -> An
     return normalize_log_dirs_response(client.request("describe_log_dirs", version, topics=query))
 
 
+@pytest.mark.sampled(one_in=3)
 @pytest.mark.parametrize("version", VERSIONS)
 def test_describe_log_dirs(three_disks: BrokerPair, unique: str, version: int) -> None:
     first, second = f"{unique}-1", f"{unique}-2"
@@ -147,6 +148,7 @@ def test_alter_replica_log_dirs_responses(three_disks: BrokerPair, unique: str, 
     three_disks.assert_same(run)
 
 
+@pytest.mark.sampled(one_in=4)
 @pytest.mark.parametrize("length", [207, 208, 209, 210, 211, 212, 213, 214, 249])
 def test_long_names_cannot_move(three_disks: BrokerPair, unique: str, length: int) -> None:
     """A future log's directory name holds the topic, partition, a 34-character id and `-future`."""

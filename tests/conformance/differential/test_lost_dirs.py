@@ -21,7 +21,7 @@ from tests.support.clients.groups import subscription
 from tests.support.clients.raw_client import RawClient, eventually, fetch_row, fetch_values
 from tests.support.formats import batches
 
-pytestmark = [pytest.mark.full, pytest.mark.jvm]
+pytestmark = pytest.mark.jvm
 
 PARTITIONS = 4
 STORAGE_ERROR, NOT_COORDINATOR, LEADER_NOT_AVAILABLE, NOT_LEADER_OR_FOLLOWER = 56, 16, 5, 6
@@ -280,6 +280,7 @@ def normalize_offline_errors(observed: Any) -> Any:
     return NOT_LEADER_OR_FOLLOWER if observed == STORAGE_ERROR else observed
 
 
+@pytest.mark.full
 def test_directory_offline_at_startup(pair: BrokerPair) -> None:
     pair.run_on_both(fill)
     renamed_dirs = {}

@@ -13,8 +13,6 @@ from tests.support.clients.sasl import bearer_token
 from tests.support.runner.ports import free_port
 from tests.support.services.identity_providers import CLOCK_SKEW_S, Login, Provider, build_providers
 
-pytestmark = pytest.mark.full
-
 # docs/how-to/sasl.md gives the reason for each difference.
 KAFKA_DIFFERENCES = {
     "custom: no kid, second key": "rejected",
@@ -53,9 +51,10 @@ def is_accepted(address: tuple[str, int], login: Login) -> bool:
         return not response.error_code and not response.auth_bytes
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("broker_class", "differences"),
-    [(BrokerProcess, {}), pytest.param(KafkaProcess, KAFKA_DIFFERENCES, marks=pytest.mark.jvm)],
+    [(BrokerProcess, {}), pytest.param(KafkaProcess, KAFKA_DIFFERENCES, marks=[pytest.mark.full, pytest.mark.jvm])],
     ids=["odradek", "kafka"],
 )
 def test_tokens(broker_class: type[BrokerProcess], differences: dict[str, str], tmp_path: Path) -> None:

@@ -9,8 +9,6 @@ from tests.support.brokers import log_dirs
 from tests.support.clients.raw_client import eventually
 from tests.support.faults.mounts import MIB
 
-pytestmark = pytest.mark.full
-
 FLUSHED = {"log.flush.interval.messages": "1"}  # acknowledged records survive a disk failure
 THROTTLE_BYTES_PER_SECOND = 100_000  # each log has about 1 MB
 
@@ -38,6 +36,7 @@ def restart_and_verify_move(harness: DiskFaultHarness, producer: TrackingProduce
     assert [name for name in names if not name.endswith("-delete")] == [f"{TOPIC}-{producer.partition}"]
 
 
+@pytest.mark.sampled(one_in=2)
 @pytest.mark.parametrize(
     ("fault", "reason"),
     [
@@ -62,6 +61,7 @@ def test_destination_failure_aborts_move_and_keeps_partition_online(
     restart_and_verify_move(harness, producer, harness.bad)
 
 
+@pytest.mark.sampled(one_in=2)
 @pytest.mark.parametrize(("fault", "repair"), [("fill", "free"), ("freeze", "thaw")])
 def test_move_continues_when_destination_recovers(harness: DiskFaultHarness, fault: str, repair: str) -> None:
     harness.start_filled({**FLUSHED, "odradek.log.dir.stall.timeout.ms": "1000"}, count=40, segment_bytes=str(MIB))

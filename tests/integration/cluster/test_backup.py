@@ -137,7 +137,6 @@ def test_a_snapshot_brings_back_a_deleted_topic_and_the_restore_can_be_undone(cl
     assert epochs[0] < epochs[1] < cluster.partitions("kept")[0].leader_epoch
 
 
-@pytest.mark.full
 def test_errors_lead_from_a_lost_database_to_an_intact_snapshot(cluster_factory: ClusterFactory) -> None:
     cluster = cluster_factory({**PROPERTIES, "odradek.cluster.checkpoint.interval.ms": "3600000"}, size=1)
     cluster.create_topic("t")

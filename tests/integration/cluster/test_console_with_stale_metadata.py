@@ -6,14 +6,11 @@ from urllib.error import HTTPError
 from urllib.parse import urlencode
 from urllib.request import Request, urlopen
 
-import pytest
-
 from tests.support.brokers.cluster import TIMEOUT_S, ClusterFactory
 from tests.support.faults.proxies import TcpProxy
 from tests.support.formats import batches
 
 
-@pytest.mark.full
 def test_stale_form_deletes_no_records_of_a_recreated_topic(cluster_factory: ClusterFactory) -> None:
     cluster = cluster_factory({"odradek.cluster.session.timeout.ms": "60000"}, size=1)
     old_id = cluster.create_topic("t")

@@ -121,7 +121,6 @@ def fill(client: RawClient, broker: BrokerProcess) -> RawProducer:
     return producer
 
 
-@pytest.mark.full
 @pytest.mark.timeout(900)  # it starts more than twenty processes
 def test_round_trip_with_kills(cluster_factory: ClusterFactory, broker_factory: BrokerFactory) -> None:
     maintenance = {"odradek.cluster.maintenance.interval.ms": "100", "odradek.cluster.object.deletion.delay.ms": "0"}

@@ -51,7 +51,6 @@ def run_cluster(directory: Path, ports: list[str]) -> Iterator[str]:
             socket.create_connection(("127.0.0.1", int(port)))
 
 
-@pytest.mark.full
 @pytest.mark.external
 @pytest.mark.timeout(400)
 def test_records_survive_a_rerun(tmp_path: Path) -> None:

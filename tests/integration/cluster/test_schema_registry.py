@@ -11,8 +11,6 @@ from contextlib import closing
 from functools import partial
 from typing import Any
 
-import pytest
-
 from odradek.broker.security.acl import TOPIC_WRITE
 from tests.support.brokers.cluster import PRODUCTION_PROPERTIES, TIMEOUT_S, Cluster, ClusterFactory
 from tests.support.clients.groups import RawClassicMember, find_coordinator
@@ -20,8 +18,6 @@ from tests.support.clients.http_client import basic
 from tests.support.clients.raw_client import eventually
 from tests.support.clients.sasl import plain_jaas_config
 from tests.support.runner.ports import free_port
-
-pytestmark = pytest.mark.full
 
 TOPIC, GROUP = "_schemas", "schema-registry"
 LISTENER = "odradek.schema.registry.listener"

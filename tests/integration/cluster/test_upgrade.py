@@ -32,6 +32,7 @@ from tests.support.clients.client_host import ClientHost
 from tests.support.clients.stock import stock_clients
 from tests.support.clients.upgrade_workload import UpgradeWorkload
 from tests.support.faults.proxies import TcpProxy
+from tests.support.runner.sweeps import IS_FULL_SIZE
 from tests.support.services.postgres import Postgres
 from tests.support.services.seaweedfs import S3Location
 
@@ -192,6 +193,17 @@ def stack() -> Iterator[ExitStack]:
         yield stack
 
 
+@pytest.fixture
+def previous_sources(tmp_path: Path) -> Path:
+    """The import path of the previous release. In a shallow clone the test is skipped, or fails with FULL=1."""
+    archive = subprocess.run(["git", "archive", "--prefix=previous/", PREVIOUS_RELEASE], cwd=ROOT, capture_output=True)
+    if archive.returncode:
+        message = f"the upgrade test needs the Git history (git fetch --unshallow): {archive.stderr.decode().strip()}"
+        (pytest.fail if IS_FULL_SIZE else pytest.skip)(message)
+    subprocess.run(["tar", "-x"], cwd=tmp_path, input=archive.stdout, check=True)
+    return tmp_path / "previous/src"
+
+
 def run_command(cluster: Cluster, name: str, *options: str) -> None:
     command = [sys.executable, "-m", "odradek", "cluster", name, cluster[1].properties_path, *options]
     subprocess.run(command, env={**os.environ, **cluster.s3.environment}, check=True)
@@ -204,21 +216,18 @@ def check_consoles(cluster: Cluster) -> None:
             urlopen(f"http://{broker.host}:{broker.http_port}{path}", timeout=TIMEOUT_S).close()
 
 
-@pytest.mark.full  # also needs the Git history
 @pytest.mark.jvm
 @pytest.mark.timeout(900)
 def test_applications_see_no_error_in_a_rolling_upgrade(
+    previous_sources: Path,
     s3_location: S3Location,
     stack: ExitStack,
     cluster_factory: ClusterFactory,
-    tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    archive = subprocess.check_output(["git", "archive", "--prefix=previous/", PREVIOUS_RELEASE], cwd=ROOT)
-    subprocess.run(["tar", "-x"], cwd=tmp_path, input=archive, check=True)
     current = {"PYTHONPATH": os.environ["PYTHONPATH"]}  # the thread ownership check describes only the current code
     monkeypatch.delenv("PYTHONPATH")
-    previous = {"PYTHONPATH": str(tmp_path / "previous/src"), "ODRADEK_PURE": "1"}
+    previous = {"PYTHONPATH": str(previous_sources), "ODRADEK_PURE": "1"}
     cluster = cluster_factory(
         PROPERTIES, postgres=ReplicatedPostgres(stack).primary, s3=s3_location, environment=previous
     )

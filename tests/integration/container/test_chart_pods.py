@@ -156,7 +156,6 @@ def test_secure_cluster_serves_internal_and_external_clients(
         assert not any(text in log for text in ("odradek: warning", *PASSWORDS.values())), log
 
 
-@pytest.mark.full
 def test_user_of_the_guide_has_only_its_acls(podman: Podman, tmp_path: Path) -> None:
     release = Release(podman, tmp_path, "secure external")
     for command in re.findall(r"^admin (.*)", GUIDE, re.MULTILINE):

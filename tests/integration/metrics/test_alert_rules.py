@@ -64,7 +64,6 @@ def test_runbook_has_no_stale_entries() -> None:
     assert set(re.findall(r"^### (\w+)$", RUNBOOK, re.MULTILINE)) == BLOCKS.keys()
 
 
-@pytest.mark.full
 @pytest.mark.external
 def test_rules_fire_only_when_expected(tmp_path: Path) -> None:
     tests = [_healthy_case(), *(_case(case) for case in CASES)]

@@ -60,7 +60,6 @@ def test_every_panel_has_data(monitored_broker: MonitoredBroker, uid: str) -> No
     wait_for_panels(monitored_broker.prometheus, uid)
 
 
-@pytest.mark.full
 def test_every_tiered_storage_panel_has_data(tmp_path: Path) -> None:
     broker = BrokerProcess(tmp_path / "broker", tiered_properties(tmp_path / "store"))
     prometheus = Prometheus(tmp_path / "prometheus", [], {"odradek": f"{broker.host}:{broker.http_port}"})
@@ -77,7 +76,6 @@ def test_every_tiered_storage_panel_has_data(tmp_path: Path) -> None:
         broker.close()
 
 
-@pytest.mark.full
 def test_every_mirror_panel_has_data_and_divergence_fires_an_alert(tmp_path: Path) -> None:
     with run_mirror(tmp_path) as broker:
         prometheus = Prometheus(tmp_path / "prometheus", [RULES], {"odradek": f"{broker.host}:{broker.http_port}"})
