@@ -61,7 +61,6 @@ def build_network_config(
     """Build the listener, socket and connection limit config.
 
     Args:
-        resolver: Source of the effective values.
         get_host_name: Returns the host name to advertise for wildcard listeners, or None if it does not resolve. The
             default blocks on DNS.
 
@@ -83,12 +82,7 @@ def build_network_config(
 
 
 def list_tls_listeners(resolver: ConfigResolver, config: NetworkConfig) -> list[ListenerConfig]:
-    """Return the listeners that use TLS, including the HTTP server's.
-
-    Args:
-        resolver: Source of the effective values.
-        config: The broker and controller listeners.
-    """
+    """Return the listeners that use TLS, including the HTTP server's."""
     listeners = [listener for listener in config.listeners + config.controller_listeners if listener.uses_tls]
     return [*listeners, HTTPS_LISTENER] if build_http_security_config(resolver).is_ssl_enabled else listeners
 
@@ -99,7 +93,6 @@ def build_tls_config(resolver: ConfigResolver, listener: ListenerConfig) -> dict
     On a SASL_SSL listener and the HTTP server, ssl.client.auth counts only if it has the prefix (KIP-684).
 
     Args:
-        resolver: Source of the effective values.
         listener: A listener that uses TLS.
     """
     config = {key: resolver.get_for_listener(key, listener.name) for key in BROKER_KEYS if key.startswith("ssl.")}
@@ -110,9 +103,6 @@ def build_tls_config(resolver: ConfigResolver, listener: ListenerConfig) -> dict
 
 def build_connection_limits(resolver: ConfigResolver) -> ConnectionLimits:
     """Build the connection count and connection creation rate limits.
-
-    Args:
-        resolver: Source of the effective broker config values.
 
     Returns:
         The broker-wide limits with their per-IP and per-listener overrides.
@@ -132,9 +122,6 @@ def _build_listener_limits(resolver: ConfigResolver) -> tuple[tuple[str, Listene
 
 def build_broker_config(resolver: ConfigResolver) -> BrokerConfig:
     """Build the general broker config.
-
-    Args:
-        resolver: Source of the effective values.
 
     Returns:
         The config, with absolute directory paths. The metadata log directory defaults to the first log directory.
@@ -158,9 +145,6 @@ def build_broker_config(resolver: ConfigResolver) -> BrokerConfig:
 def build_authorizer_config(resolver: ConfigResolver) -> AuthorizerConfig | None:
     """Build the authorizer config.
 
-    Args:
-        resolver: Source of the effective broker config values.
-
     Returns:
         The config, or None if authorizer.class.name is not set.
     """
@@ -170,11 +154,7 @@ def build_authorizer_config(resolver: ConfigResolver) -> AuthorizerConfig | None
 
 
 def build_http_security_config(resolver: ConfigResolver) -> HttpSecurityConfig:
-    """Build the config for TLS and logins on the HTTP server.
-
-    Args:
-        resolver: Source of the effective broker config values.
-    """
+    """Build the config for TLS and logins on the HTTP server."""
     return read_config(
         HttpSecurityConfig,
         resolver,
@@ -186,9 +166,6 @@ def build_http_security_config(resolver: ConfigResolver) -> HttpSecurityConfig:
 
 def build_alter_log_dirs_config(resolver: ConfigResolver) -> AlterLogDirsConfig:
     """Build the config for moving replicas between log directories (AlterReplicaLogDirs).
-
-    Args:
-        resolver: Source of the effective broker config values.
 
     Returns:
         The config. By default there is one thread per log directory and the copy rate limit is LONG_MAX (unlimited).
@@ -204,9 +181,6 @@ def build_alter_log_dirs_config(resolver: ConfigResolver) -> AlterLogDirsConfig:
 def build_group_coordinator_config(resolver: ConfigResolver) -> GroupCoordinatorConfig:
     """Build the group coordinator and offsets topic config.
 
-    Args:
-        resolver: Source of the effective broker config values.
-
     Returns:
         The config for classic groups and committed offsets, with the KIP-848 config in `consumer`.
     """
@@ -215,9 +189,6 @@ def build_group_coordinator_config(resolver: ConfigResolver) -> GroupCoordinator
 
 def build_consumer_group_config(resolver: ConfigResolver) -> ConsumerGroupConfig:
     """Build the KIP-848 consumer group config. Only the assignment interval can change without a restart.
-
-    Args:
-        resolver: Source of the effective broker config values.
 
     Returns:
         The broker-level values, including the bounds for per-group overrides.
@@ -271,11 +242,7 @@ def _resolve_log_dirs(resolver: ConfigResolver) -> tuple[str, ...]:
 
 
 def cordoned_log_dirs(resolver: ConfigResolver) -> frozenset[str]:
-    """Return the log directories that accept no new replicas, as normalized absolute paths.
-
-    Args:
-        resolver: Source of the effective broker config values.
-    """
+    """Return the log directories that accept no new replicas, as normalized absolute paths."""
     entries = resolver.get("cordoned.log.dirs")
     return frozenset(map(os.path.abspath, _configured_log_dirs(resolver) if ALL_LOG_DIRS in entries else entries))
 
@@ -293,9 +260,6 @@ def _metadata_segment_bytes(resolver: ConfigResolver) -> int:
 
 def build_resource_limits(resolver: ConfigResolver) -> dict[str, int]:
     """Build the broker-wide memory limits.
-
-    Args:
-        resolver: Source of the effective broker config values.
 
     Returns:
         The limits by config key. A negative value means no limit.

@@ -149,7 +149,6 @@ def parse_value(name: str, config_type: ConfigType, text: str) -> Any:
 
     Args:
         name: Config key, for error messages.
-        config_type: Expected type.
         text: Value in properties file syntax.
 
     Returns:

@@ -38,7 +38,6 @@ def describe_topic(
 
     Args:
         resolver: Broker config that the topic inherits from.
-        overrides: Stored topic configs.
         names: Keys to describe; None or empty means all. Unknown names are skipped.
 
     Returns:
@@ -80,7 +79,6 @@ def describe_client_metrics(
     """Describe a client metrics subscription's config.
 
     Args:
-        resolver: Broker config.
         overrides: Stored subscription configs; empty if the subscription does not exist.
         names: Keys to describe; None or empty means all.
 
@@ -94,7 +92,6 @@ def describe_broker(resolver: ConfigResolver, names: Collection[str] | None = No
     """Describe this broker's config.
 
     Args:
-        resolver: Broker config.
         names: Keys to describe; None or empty means all.
 
     Returns:
@@ -115,7 +112,6 @@ def describe_broker_defaults(resolver: ConfigResolver, names: Collection[str] | 
     """Describe the cluster-wide dynamic defaults.
 
     Args:
-        resolver: Broker config.
         names: Keys to describe; None or empty means all.
 
     Returns:

@@ -179,9 +179,6 @@ def render_reference(*, implemented: bool = True) -> str:
 def render_effective(resolver: ConfigResolver) -> str:
     """Render the effective broker config.
 
-    Args:
-        resolver: Source of the effective values.
-
     Returns:
         One `key=value  # origin` line per key, sorted by name, with passwords and unknown keys masked.
     """

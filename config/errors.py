@@ -19,8 +19,6 @@ def invalid_value(name: str, value: object, reason: str) -> InvalidConfig:
     """Create an InvalidConfig in Kafka's message format, which tools and tests match on.
 
     Args:
-        name: Config key.
         value: Rejected value. It appears in the message, so it must not be a secret.
-        reason: Why the value was rejected.
     """
     return InvalidConfig(f"Invalid value {value} for configuration {name}: {reason}")

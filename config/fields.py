@@ -56,8 +56,6 @@ def read_config(cls: type[T], resolver: ConfigResolver, **computed: Any) -> T:
     """Build a `typed_config` class from the effective values of its keys.
 
     Args:
-        cls: The class to build.
-        resolver: Source of the effective values.
         **computed: The fields that depend on several keys.
     """
     return cls(**{field: binding.read(resolver) for field, binding in _BINDINGS[cls].items()}, **computed)

@@ -68,7 +68,6 @@ def load_config(
     Blocks on disk, and on DNS if a listener has a wildcard host.
 
     Args:
-        properties_path: Path of the properties file, or None.
         environ: Environment; only KAFKA_ variables and those that a config provider reads are used.
         overrides: key=value arguments, which take precedence over all other sources.
         defaults_path: Path of a properties file with packager defaults, or None.

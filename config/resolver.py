@@ -56,13 +56,7 @@ class EffectiveValue(NamedTuple):
 
 
 class ConfigResolver:
-    """Resolves config keys against the static config and the dynamic layers.
-
-    Args:
-        static: Static values and their origins.
-        dynamic_broker: Dynamic per-broker values, if any.
-        dynamic_default: Dynamic cluster-wide defaults, if any.
-    """
+    """Resolves config keys against the static config and the dynamic layers."""
 
     def __init__(
         self,
@@ -144,9 +138,6 @@ class ConfigResolver:
     def keys_in_layer(self, source: ConfigSource) -> tuple[str, ...]:
         """Return the keys set in a layer, including unknown ones.
 
-        Args:
-            source: The layer.
-
         Returns:
             The keys, or an empty tuple if `source` is not a broker-level layer.
         """
@@ -182,7 +173,6 @@ class ConfigResolver:
 
         Args:
             name: Broker key without a prefix.
-            listener: The listener name.
             mechanism: A SASL mechanism, whose prefixed value takes precedence over the listener's.
 
         Raises:
@@ -201,7 +191,6 @@ class ConfigResolver:
         """Return a key's effective value with its source and synonyms.
 
         Args:
-            name: Config key.
             topic_overrides: Stored topic configs to resolve a topic key, or None to resolve a broker key.
 
         Returns:
@@ -221,7 +210,6 @@ class ConfigResolver:
         """Resolve a topic, group or client metrics key. A value taken from `overrides` is attributed to `source`.
 
         Args:
-            config_key: The key's definition.
             overrides: The resource's stored configs. An invalid override is logged and ignored.
             source: The source to report for an override.
 

@@ -25,8 +25,6 @@ def check_ignored_settings(configured: ConfigLayer, resolver: ConfigResolver, ne
 
     Args:
         configured: The values set by the operator, including unknown keys.
-        resolver: The static config.
-        network: The listeners.
 
     Raises:
         InvalidConfig: An ignored key was probably meant to enable a protection that is not in effect.

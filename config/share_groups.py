@@ -113,9 +113,6 @@ def build_dead_letter_policy(resolver: ConfigResolver) -> DeadLetterPolicy:
 def build_share_group_config(resolver: ConfigResolver) -> ShareGroupConfig:
     """Build the share group config. Only the assignment interval can change without a restart.
 
-    Args:
-        resolver: Source of the effective broker config values.
-
     Returns:
         The broker-level values, including the bounds for per-group overrides.
     """

@@ -52,7 +52,6 @@ def read_properties(path: str, *, trim: bool = True) -> ConfigLayer:
     """Read a Java properties file. Blocks on disk.
 
     Args:
-        path: File to read.
         trim: Whether to remove trailing whitespace from values, as Kafka does when it parses a config.
 
     Returns:

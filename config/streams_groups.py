@@ -54,9 +54,6 @@ class StreamsGroupConfig(NamedTuple):
 def build_streams_group_config(resolver: ConfigResolver) -> StreamsGroupConfig:
     """Build the streams group config. Only the assignment interval can change without a restart.
 
-    Args:
-        resolver: Source of the effective broker config values.
-
     Returns:
         The broker-level values, including the bounds for per-group overrides.
     """

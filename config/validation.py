@@ -161,7 +161,6 @@ def _check_assignment_interval(resolver: ConfigResolver, format_key: Callable[[s
     """Check that a group type's assignment interval is between the configured minimum and maximum.
 
     Args:
-        resolver: Broker config to check.
         format_key: Maps "", "min." and "max." to the names of the interval's key and of its two bounds.
     """
     interval_ms = resolver.get(format_key(""))
@@ -203,9 +202,6 @@ def is_scheduled(overrides: Overrides) -> bool:
     """Return whether a topic uses scheduled delivery, which hides records until their timestamp is reached.
 
     The broker config is not needed, because delivery.mode has no broker-level default.
-
-    Args:
-        overrides: Stored topic configs.
     """
     return overrides.get("delivery.mode", "").strip() == "scheduled"
 
@@ -221,7 +217,6 @@ def find_delivery_conflict(overrides: Overrides, resolver: ConfigResolver) -> st
     """Look for a config that is incompatible with scheduled delivery.
 
     Args:
-        overrides: Topic configs.
         resolver: Broker config that the topic inherits from.
 
     Returns:

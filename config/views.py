@@ -563,7 +563,6 @@ def build_log_config(resolver: ConfigResolver, overrides: Mapping[str, str]) -> 
 
     Args:
         resolver: Broker config that the topic inherits from.
-        overrides: Stored topic configs.
 
     Returns:
         The config, in which every key that the topic does not override has its inherited value.
@@ -584,8 +583,6 @@ def apply_topic_overrides(inherited: LogConfig, resolver: ConfigResolver, overri
 
     Args:
         inherited: LogConfig built from `resolver` with no overrides.
-        resolver: Broker config.
-        overrides: Stored topic configs.
 
     Returns:
         A new LogConfig, or `inherited` itself if no field is overridden.

@@ -42,8 +42,6 @@ class UnsupportedVersion(ProtocolError):
     """The request uses an API key or version that the schemas do not define.
 
     Args:
-        api_key: API key from the request header.
-        api_version: API version from the request header.
         correlation_id: ID from the request header, needed to respond to an unsupported ApiVersions request.
     """
 
@@ -100,10 +98,7 @@ def encode_request_header(api_key: int, version: int, correlation_id: int, clien
     """Encode a request header, without the size prefix.
 
     Args:
-        api_key: Request type.
         version: API version, which determines the header version.
-        correlation_id: ID that the broker echoes in its response.
-        client_id: Name of the client.
 
     Returns:
         A v2 header with no tagged fields for a flexible version, otherwise a v1 header.
@@ -120,9 +115,7 @@ def encode_response_header(api_key: int, version: int, correlation_id: int) -> b
     """Encode a response header, without the size prefix.
 
     Args:
-        api_key: Request type.
         version: API version, which determines the header version.
-        correlation_id: ID from the request header.
 
     Returns:
         A v1 header with no tagged fields for a flexible version, otherwise a v0 header. ApiVersions always uses v0.
@@ -137,9 +130,6 @@ def encode_response_frame(body: Any, api_key: int, version: int, correlation_id:
 
     Args:
         body: A response message, or its encoding as bytes.
-        api_key: Request type.
-        version: API version.
-        correlation_id: ID from the request header.
 
     Returns:
         The size prefix, header and body as a list of buffers. A Blob in a records field is a separate element.

@@ -41,7 +41,6 @@ class OffsetOutOfRange(StorageError, code=ErrorCode.OFFSET_OUT_OF_RANGE):
     """A fetch offset or new log start offset is outside [log_start_offset, log_end_offset].
 
     Args:
-        requested_offset: The offset that is out of range.
         log_start_offset: Lowest valid offset.
         log_end_offset: Highest valid offset.
     """
@@ -80,11 +79,7 @@ class StorageFailure(StorageError, code=ErrorCode.KAFKA_STORAGE_ERROR):
 
 
 class DirLocked(StorageError, code=ErrorCode.KAFKA_STORAGE_ERROR):
-    """Another process holds the lock of a log directory.
-
-    Args:
-        path: Path of the log directory.
-    """
+    """Another process holds the lock of a log directory."""
 
     def __init__(self, path: str) -> None:
         super().__init__(f"log directory {path} is locked by another process")
@@ -95,7 +90,6 @@ class CorruptCheckpoint(StorageError, code=ErrorCode.KAFKA_STORAGE_ERROR):
     """A checkpoint file has an unknown version, a wrong entry count or a malformed line.
 
     Args:
-        path: Path of the checkpoint file.
         reason: Description of the defect, without the path.
     """
 
@@ -109,7 +103,6 @@ class CorruptIndex(StorageError, code=ErrorCode.KAFKA_STORAGE_ERROR):
     """An index file is malformed or inconsistent with its segment and must be rebuilt.
 
     Args:
-        path: Path of the index file.
         reason: Description of the defect, without the path.
     """
 
@@ -181,12 +174,7 @@ class ChecksumMismatch(CorruptRecord):
 
 
 class RecordTooLarge(AppendRejected, code=ErrorCode.MESSAGE_TOO_LARGE):
-    """A batch is larger than max.message.bytes.
-
-    Args:
-        size_bytes: Size of the batch.
-        limit_bytes: The limit that it exceeds.
-    """
+    """A batch is larger than max.message.bytes."""
 
     def __init__(self, size_bytes: int, limit_bytes: int) -> None:
         super().__init__(
@@ -200,7 +188,6 @@ class RecordListTooLarge(AppendRejected, code=ErrorCode.RECORD_LIST_TOO_LARGE):
     """A batch does not fit into one segment.
 
     Args:
-        size_bytes: Size of the batch.
         limit_bytes: The log's segment.bytes.
     """
 

@@ -55,11 +55,7 @@ class StorageStats:
         self.observe_delivery_lateness = observe_delivery_lateness
 
     def record_load(self, progress: LoadProgress) -> None:
-        """Add the counters of a log loading thread that has finished.
-
-        Args:
-            progress: The thread's final counters.
-        """
+        """Add the counters of a log loading thread that has finished."""
         self.recovered_segments += progress.recovered_segments
         self.scanned_bytes += progress.scanned_bytes
 

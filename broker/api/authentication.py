@@ -27,10 +27,6 @@ class SaslGate:
 
     Args:
         context: The connection's first context.
-        listener: The listener's SASL settings.
-        routes: The listener's handler table.
-        clock: Times sessions.
-        audit: Records logins.
     """
 
     def __init__(

@@ -75,9 +75,6 @@ class ClusteredProduceApi:
 
     Args:
         api: Appends the batches. Its `on_rejected` must call `record_rejection`.
-        partitions: The partitions hosted by this broker.
-        hosting: Opens them.
-        image: Returns the current metadata image.
     """
 
     def __init__(
@@ -190,14 +187,7 @@ class ClusteredDeleteRecordsApi(DeleteRecordsApi):
 
 
 class ClusteredPartitionTransactionsApi(PartitionTransactionsApi):
-    """Handles DescribeProducers, and WriteTxnMarkers from operators and from other brokers.
-
-    Args:
-        partitions: The partitions hosted by this broker.
-        marker_appender: Appends commit and abort markers to partitions.
-        image: Returns the current metadata image.
-        node_id: This broker's id.
-    """
+    """Handles DescribeProducers, and WriteTxnMarkers from operators and from other brokers."""
 
     def __init__(
         self,

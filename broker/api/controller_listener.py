@@ -75,11 +75,6 @@ def build_controller_handler_table(
 ) -> dict[ApiKey, Route]:
     """Build the handler table for controller listeners.
 
-    Args:
-        broker_routes: Handler table of the broker listeners.
-        image: Returns the current metadata image.
-        node_id: This node's id.
-
     Returns:
         Routes by API key, in ascending key order.
     """

@@ -455,9 +455,6 @@ class RequestDispatcher:
 
     Args:
         routes: The handler table. It must include ApiVersions.
-        stats: Receives per-API request statistics, and provides the limits.
-        quotas: Client quotas to enforce.
-        monotonic_ns: Monotonic clock in nanoseconds.
         run_in_executor: Decodes large requests.
         authorizer: Enforces ACLs. None allows every operation.
     """

@@ -14,7 +14,6 @@ def to_error_code(failure: BaseException, context: RequestContext) -> ErrorCode:
     """Map an exception to its Kafka error code, and log the exception if the code is UNKNOWN_SERVER_ERROR.
 
     Args:
-        failure: The exception raised while handling the request.
         context: Supplies the API key and version for the log message.
 
     Returns:

@@ -63,7 +63,6 @@ class RequestForwarder:
 
     Args:
         socket_server: Serves the requests for this broker.
-        peers: Reaches the other brokers.
         read_console: Given a call, a principal and a host, runs a console reader and returns the encoded reply.
         limits: Provides the slots for the requests that this broker executes.
         serve_registry: Like `read_console`, for the schema registry.

@@ -11,11 +11,7 @@ from odradek.broker.partition.errors import FencedLeaderEpoch, NotLeader
 
 
 class LeaderHints:
-    """Supplies the `current_leader` and `node_endpoints` fields of Produce and Fetch responses.
-
-    Args:
-        image: Returns the current metadata image.
-    """
+    """Supplies the `current_leader` and `node_endpoints` fields of Produce and Fetch responses."""
 
     def __init__(self, image: Callable[[], MetadataImage]) -> None:
         self._image = image
@@ -25,8 +21,6 @@ class LeaderHints:
 
         Args:
             topic: Topic name, or None if the request used an unknown topic id.
-            partition: Partition index.
-            failure: The error raised for the partition.
 
         Returns:
             (leader id, leader epoch), or None if the partition is unknown or the error was not caused by stale leader

@@ -316,12 +316,7 @@ def _build_invalid_cursor_response(names: list[str]) -> DescribeTopicPartitionsR
 
 
 class MetadataApi:
-    """Handles Metadata (including topic auto-creation), DescribeCluster and DescribeTopicPartitions.
-
-    Args:
-        controller: Provides the metadata image and auto-creates topics.
-        config: Provides the node id, the auto-creation flag and the page size limit.
-    """
+    """Handles Metadata (including topic auto-creation), DescribeCluster and DescribeTopicPartitions."""
 
     def __init__(self, controller: Controller, config: BrokerConfig) -> None:
         self._controller = controller
@@ -582,11 +577,6 @@ def _build_invalid_request_entry(topic: MetadataRequestTopic) -> MetadataRespons
 
 def build_endpoint_type_error(requested_type: int, actual_type: int, version: int) -> DescribeClusterResponse:
     """Build the DescribeCluster error for a mismatched or unknown endpoint type (INVALID_REQUEST in v0).
-
-    Args:
-        requested_type: Endpoint type in the request.
-        actual_type: Endpoint type of the listener that received it.
-        version: Request version.
 
     Returns:
         A response without brokers.

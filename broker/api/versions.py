@@ -46,7 +46,6 @@ class ApiVersionsApi:
     Args:
         get_handler_table: Returns the handler table to report. The table itself cannot be passed, because it includes
             this handler and is therefore built later.
-        image: Returns the current metadata image.
         node_id: This broker's id, or None if the listener does not check the ids in a request.
     """
 

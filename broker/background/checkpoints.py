@@ -59,12 +59,7 @@ class CheckpointScheduler:
     """Schedules checkpoint writes, delayed file deletion and producer expiration.
 
     Args:
-        logs: Log manager that writes the checkpoint files.
         partitions: Hosted partitions; notified when a log directory fails.
-        flusher: Flushes logs before their recovery points are written.
-        executors: Executors for disk I/O.
-        clock: Time source for deletion delays and producer expiration.
-        config: Task intervals.
     """
 
     def __init__(
@@ -93,11 +88,7 @@ class CheckpointScheduler:
         self._has_moved_logs = False
 
     def start(self, scheduler: Scheduler) -> None:
-        """Register the periodic checkpoint and flush tasks.
-
-        Args:
-            scheduler: Runs the tasks until shutdown.
-        """
+        """Register the periodic checkpoint and flush tasks."""
         if not all(log_dir.had_clean_shutdown or log_dir.is_new for log_dir in self._logs.dirs):
             self.on_log_moved()  # A crash right after a log directory move may have left stale checkpoint entries.
         config = self._config

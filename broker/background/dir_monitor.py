@@ -62,9 +62,6 @@ class LogDirReporter:
     """Reports log directory events to the controller and shuts the broker down on fatal failures.
 
     Args:
-        logs: Log manager that owns the directories.
-        hosting: Provides the directory of each replica.
-        controller: Records the reported events in the cluster metadata.
         is_metadata_dir: Returns whether a directory holds the cluster metadata log.
         on_fatal_error: Called with an error message to shut the broker down.
         timeout_ms: Deadline for reporting a failure (log.dir.failure.timeout.ms).
@@ -90,12 +87,7 @@ class LogDirReporter:
         self._offline_dir_ids: set[bytes] = set()
 
     def on_metadata_update(self, delta: MetadataDelta, image: MetadataImage) -> None:
-        """Report the directories chosen for new replicas and the current set of cordoned directories.
-
-        Args:
-            delta: The committed metadata change.
-            image: The metadata after the change.
-        """
+        """Report the directories chosen for new replicas and the current set of cordoned directories."""
         self.report_assignments(self._hosting.new_directory_assignments(delta))
         cordoned_may_have_changed = delta.features_changed or any(
             kind == BROKER_RESOURCE for kind, _ in delta.changed_configs
@@ -117,7 +109,6 @@ class LogDirReporter:
 
         Args:
             log_dir: The directory, already offline. It is not reported if it never had a directory ID.
-            failure: The error that caused it.
         """
         if self._is_metadata_dir(log_dir):
             self._controller.fail(failure)
@@ -166,9 +157,7 @@ class LogDirMonitor:
     although the data is lost. Each directory is checked in its own executor, so a hung disk does not delay the others.
 
     Args:
-        logs: Log manager that owns the directories.
         partitions: Takes a directory offline when its check fails.
-        executors: Executors for disk I/O.
         min_free_bytes: The free space below which a directory is full, or -1 for the default.
     """
 
@@ -185,7 +174,6 @@ class LogDirMonitor:
         """Schedule periodic checks of every online log directory and of `metadata_dir`.
 
         Args:
-            scheduler: Runs the checks until shutdown.
             metadata_dir: Directory of the cluster metadata log, which may also be in `log.dirs`.
         """
         for log_dir in dict.fromkeys((*self._logs.dirs, metadata_dir)):
@@ -264,7 +252,6 @@ class DiskStallMonitor:
     """Runs the I/O queues of the isolated disks, and marks a disk as stalled while an operation on it is overdue.
 
     Args:
-        logs: Log manager that owns the directories.
         partitions: Notified when a disk's state changes.
         executors: Stop waiting for a stalled disk at shutdown.
         config: Provides the ages at which an operation is overdue, and at which startup abandons its directory.

@@ -90,7 +90,6 @@ class IoPlanRunner:
         Args:
             partition: Its log directory is failed after an I/O error, unless the log was closed or moved meanwhile.
             log: The log that created the plan. A log directory move may replace `partition.log` in the meantime.
-            plan: The file operations.
             latency: Receives the duration of a successful run, in seconds.
 
         Returns:
@@ -528,11 +527,8 @@ class DurabilityManager:
     """Runs direct writes, flushes, writebacks and page cache evictions for all partitions. Implements `PartitionIo`.
 
     Args:
-        executors: Executors for disk I/O.
-        clock: Time source for flush.ms and latency metrics.
         page_cache: Broker-wide limit on written data kept in the page cache.
         drop_cached: Evicts a (path, position, size) range from the page cache.
-        on_flushed: Called after each flush.
         tail_caches: Broker-wide limit on the tail caches of preallocated logs.
         find_tenant: Returns the tenant that a topic's tail caches count towards.
     """
@@ -563,11 +559,7 @@ class DurabilityManager:
         return self.direct_writes.append_queues.get(disk)
 
     async def drain(self, partition: Partition) -> None:
-        """Wait until a log has no direct write, writeback or flush in flight.
-
-        Args:
-            partition: Owner of the log.
-        """
+        """Wait until a log has no direct write, writeback or flush in flight."""
         while any(
             [
                 await scheduler.drain(partition)
@@ -585,11 +577,7 @@ class DurabilityManager:
 
 
 class FsyncMetrics:
-    """Measures the latency of every fsync and fdatasync, per log directory. Thread-safe.
-
-    Args:
-        monotonic_ns: Monotonic clock.
-    """
+    """Measures the latency of every fsync and fdatasync, per log directory. Thread-safe."""
 
     def __init__(self, monotonic_ns: Callable[[], int]) -> None:
         self._monotonic_ns = monotonic_ns
@@ -610,7 +598,6 @@ class FsyncMetrics:
 
         Args:
             sync: os.fsync or os.fdatasync.
-            fd: File or directory descriptor.
             path: Path of `fd`, which selects the histogram.
         """
         started_ns = self._monotonic_ns()

@@ -33,11 +33,7 @@ class LogRecoveryManager:
     """Runs the LogDirLoader and LogDirCloser of each log directory in executors.
 
     Args:
-        logs: Log manager whose logs are loaded and closed.
-        executors: Executors for disk I/O.
-        scheduler: Schedules the progress reports.
         thread_count: Threads per log directory.
-        monotonic_ns: Monotonic clock.
     """
 
     def __init__(
@@ -78,7 +74,6 @@ class LogRecoveryManager:
         """Load the logs of all directories. An I/O error takes the affected directory offline.
 
         Args:
-            config_for: Returns the log config of a partition.
             run_step: Runs the blocking steps that span all directories.
 
         Raises:

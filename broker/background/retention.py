@@ -41,10 +41,6 @@ class RetentionManager:
     """Enforces retention on all hosted partitions.
 
     Args:
-        partitions: Hosted partitions.
-        executors: Executors for disk I/O.
-        clock: Time source for retention.ms.
-        config: Check interval and initial delay.
         checkpoints: Called after each check to unlink the deleted files whose delay has expired.
         is_cleaning: Returns whether a partition is being compacted and must be skipped.
     """
@@ -109,9 +105,6 @@ class RetentionManager:
 
         An I/O error takes the log directory offline. Other storage errors are logged and affect only this log.
 
-        Args:
-            partition: The partition whose log is checked.
-
         Returns:
             The number of segments deleted.
         """
@@ -135,11 +128,7 @@ class RetentionManager:
         return deleted_count
 
     def is_renaming(self, tp: TopicPartition) -> bool:
-        """Return whether an executor is renaming files in a partition's directory.
-
-        Args:
-            tp: The partition.
-        """
+        """Return whether an executor is renaming files in a partition's directory."""
         return any(log.tp == tp for log in self._renaming_logs)
 
     async def _rename(self, log: PartitionLog, deletion: SegmentDeletion) -> None:

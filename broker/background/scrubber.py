@@ -27,14 +27,7 @@ logger = logging.getLogger(__name__)
 
 
 class LogScrubber:
-    """Runs the segment checks of all hosted partitions, independently for each log directory.
-
-    Args:
-        logs: The broker's logs.
-        partitions: The hosted partitions.
-        executors: Run the reads.
-        config: Supplies the rate limit and the delay before the first pass.
-    """
+    """Runs the segment checks of all hosted partitions, independently for each log directory."""
 
     def __init__(
         self, logs: LogManager, partitions: PartitionManager, executors: Executors, config: LogManagerConfig

@@ -120,9 +120,6 @@ class AsyncConnection:
         """Connect to any address of a host, negotiate API versions and log in.
 
         Args:
-            host: Broker host name or IP address.
-            port: Broker port.
-            config: Client id, size limit and security settings.
             run_in_executor: Runs the steps of the SASL login.
             name: The broker's name in error messages.
             decode_in_executor: Decodes large responses. None decodes all responses on the event loop.
@@ -164,8 +161,6 @@ class AsyncConnection:
         """Send a request and return its response.
 
         Args:
-            message: The request.
-            version: Its API version.
             reserve: Awaited with the size of the response before memory is allocated for it.
         """
         frame, in_flight = self._state.encode_frame(message, version)

@@ -48,7 +48,6 @@ class RetryBackoff:
     """Exponential backoff with a deadline for the retries of one call.
 
     Args:
-        config: Provides the clock and sleep function.
         total_timeout_s: Seconds from now until retries stop.
     """
 
@@ -77,7 +76,6 @@ class ClusterClient:
 
     Args:
         bootstrap_servers: Comma-separated `host:port` addresses.
-        config: Client configuration. None uses the defaults.
 
     Raises:
         ClientError: The bootstrap addresses are malformed.
@@ -116,7 +114,6 @@ class ClusterClient:
         """Send a request and wait for the response. Resend it once if the broker had closed the connection.
 
         Args:
-            message: The request.
             broker: Target broker id. None means any broker.
             max_version: Highest API version to use. None means the latest common version.
             timeout_s: Response timeout. None uses the configured request timeout.
@@ -150,9 +147,7 @@ class ClusterClient:
         UNKNOWN_TOPIC_OR_PARTITION is not retried, so that a command for a nonexistent topic fails immediately.
 
         Args:
-            message: The request.
             broker: Target broker id. None means any broker.
-            get_error_codes: Extracts the error codes from a response.
 
         Returns:
             The last response, which may still contain errors.
@@ -250,7 +245,6 @@ class ClusterClient:
         """Send one request per partition leader, retrying partitions with retriable errors.
 
         Args:
-            partitions: The partitions to query.
             build_request: Builds the request for one leader's partitions.
             parse_response: Extracts the per-partition results from a response.
             wait_if_offline: Whether to retry partitions that have no leader or are in a failed log directory.
@@ -305,10 +299,7 @@ class ClusterClient:
         """Send a request to a coordinator, retrying if it has moved or is still loading.
 
         Args:
-            key_type: FindCoordinator key type.
             key: Group id or transactional id.
-            message: The request.
-            get_error_codes: Extracts the error codes from a response.
             max_version: Highest API version to use. None means the latest common version.
 
         Returns:

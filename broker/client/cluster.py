@@ -72,11 +72,7 @@ class ClusterMetadata:
         return ResponseError(code, f"Topic {topic}: {format_error_code(code)}")
 
     def partition(self, partition: TopicPartition) -> MetadataResponsePartition | None:
-        """Return a partition's metadata, or None if the topic or partition is unknown.
-
-        Args:
-            partition: Partition to look up.
-        """
+        """Return a partition's metadata, or None if the topic or partition is unknown."""
         topic = self.topics.get(partition.topic)
         if topic is None:
             return None
@@ -112,11 +108,7 @@ class ClusterMetadata:
         return by_leader, errors
 
     def partitions_for_topic(self, topic: str) -> list[TopicPartition]:
-        """Return a topic's partitions in order, or an empty list if the topic is unknown.
-
-        Args:
-            topic: Topic name.
-        """
+        """Return a topic's partitions in order, or an empty list if the topic is unknown."""
         metadata = self.topics.get(topic)
         indexes = sorted(part.partition_index for part in metadata.partitions) if metadata is not None else []
         return [TopicPartition(topic, index) for index in indexes]

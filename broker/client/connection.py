@@ -36,11 +36,6 @@ class BrokerConnection:
 
     The constructor blocks until version negotiation and authentication complete.
 
-    Args:
-        host: Broker host name or IP address.
-        port: Broker port.
-        config: Client id, timeouts, size limits and security settings.
-
     Raises:
         BrokerConnectionError: Connecting or negotiating versions failed.
         AuthenticationError: A certificate or the SASL credentials were rejected.
@@ -88,7 +83,6 @@ class BrokerConnection:
         """Send a request without waiting for its response. Re-authenticates first if the SASL session is about to end.
 
         Args:
-            message: The request.
             max_version: Highest API version to use. None means the latest common version.
             expect_response: False for Produce with acks=0.
 

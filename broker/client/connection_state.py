@@ -88,7 +88,6 @@ class ConnectionState:
 
     Args:
         name: The broker's name in error messages, such as its address.
-        config: Provides the client id and the size limit of a response.
 
     Attributes:
         api_versions: The broker's lowest and highest version by API key. None until `negotiate_versions` completes.

@@ -90,7 +90,6 @@ def fetch(
     """Send one Fetch request to each partition leader.
 
     Args:
-        client: Cluster client.
         positions: Fetch offset by partition.
         max_wait_ms: Maximum time the broker waits for new records.
         isolation_level: READ_UNCOMMITTED or READ_COMMITTED.
@@ -162,12 +161,6 @@ class MembershipManager:
 
     If a heartbeat response revokes partitions, the next heartbeat gives them up. The caller must commit their offsets
     before sending that next heartbeat.
-
-    Args:
-        client: Cluster client.
-        group_id: The group to join.
-        topic: Topic to subscribe to, or None.
-        regex: Topic pattern to subscribe to, or None.
     """
 
     def __init__(self, client: ClusterClient, group_id: str, *, topic: str | None, regex: str | None) -> None:
@@ -277,9 +270,7 @@ class TopicSubscription:
     """All partitions of one topic, or of all non-internal topics that match a filter.
 
     Args:
-        client: Client used to fetch metadata.
         topic: Topic name, or None to use `topic_filter`.
-        topic_filter: Predicate on topic names.
     """
 
     def __init__(self, client: ClusterClient, topic: str | None, topic_filter: Callable[[str], bool]) -> None:
@@ -324,7 +315,6 @@ class SimpleConsumer:
     """Consumes records, optionally as a group member. Not thread-safe.
 
     Args:
-        client: Cluster client.
         partition_source: Partitions to consume if `membership` is None.
         start_position: Position for partitions without a committed offset.
         isolation_level: READ_UNCOMMITTED or READ_COMMITTED.
@@ -364,9 +354,6 @@ class SimpleConsumer:
 
         The caller must have finished processing the previous result. After the first successful poll, connection errors
         are retried instead of raised.
-
-        Args:
-            timeout_s: Maximum time to wait for records.
 
         Returns:
             The records. May be empty even before the timeout expires.

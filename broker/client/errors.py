@@ -38,7 +38,6 @@ class ResponseError(ClientError):
     """A broker responded with an error code.
 
     Args:
-        code: Kafka error code.
         message: Error message. None uses the default message for the code.
     """
 
@@ -54,9 +53,6 @@ class UnknownPartitionError(ResponseError):
 def format_error_code(code: int) -> str:
     """Return the default message and the name of a Kafka error code.
 
-    Args:
-        code: Error code from a response.
-
     Returns:
         "message (NAME)", or a generic message for an unknown code.
     """
@@ -69,9 +65,6 @@ def format_error_code(code: int) -> str:
 def is_retriable(code: int) -> bool:
     """Return whether a Kafka error code is retriable.
 
-    Args:
-        code: Error code from a response.
-
     Returns:
         True if a retry may succeed. False for an unknown code.
     """
@@ -83,7 +76,6 @@ def raise_for_error(code: int, message: str | None = None) -> None:
     """Raise an exception for a non-zero error code.
 
     Args:
-        code: Kafka error code.
         message: The broker's error message. None uses the default message for the code.
 
     Raises:
@@ -95,9 +87,6 @@ def raise_for_error(code: int, message: str | None = None) -> None:
 
 def single_result(results: Sequence[Result]) -> Result:
     """Return the only result in the response to a single-item request.
-
-    Args:
-        results: The response's array of results.
 
     Raises:
         ClientError: There is not exactly one result.

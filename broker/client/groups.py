@@ -96,7 +96,6 @@ def list_groups(
     """List the groups on all brokers.
 
     Args:
-        client: Cluster client.
         states: Group states to include. Empty means all.
         types: Group types to include. Empty means all.
         protocol_types: Protocol types to include, or None for all. The default selects consumer groups.
@@ -129,10 +128,6 @@ def list_groups(
 def describe_group(client: ClusterClient, group_id: str) -> ConsumerGroupDescription:
     """Return the description of a consumer group of either protocol.
 
-    Args:
-        client: Cluster client.
-        group_id: The group to describe.
-
     Raises:
         ResponseError: The coordinator returned an error, or the group is not a consumer group.
     """
@@ -150,10 +145,6 @@ def describe_group(client: ClusterClient, group_id: str) -> ConsumerGroupDescrip
 
 def fetch_committed_offsets(client: ClusterClient, group_id: str) -> dict[TopicPartition, OffsetAndMetadata]:
     """Return a group's committed offsets, sorted by partition.
-
-    Args:
-        client: Cluster client.
-        group_id: Group id.
 
     Raises:
         ResponseError: The coordinator returned a group-level error.
@@ -181,8 +172,6 @@ def commit_offsets(
     """Commit offsets for a group.
 
     Args:
-        client: Cluster client.
-        group_id: Group id.
         offsets: Next offset to consume, by partition.
         member_id: Id of the committing member. Empty for a group without members.
         member_epoch: Epoch of the committing member. -1 for a group without members.
@@ -205,11 +194,6 @@ def delete_offsets(
     client: ClusterClient, group_id: str, partitions: Iterable[TopicPartition]
 ) -> dict[TopicPartition, int]:
     """Delete committed offsets.
-
-    Args:
-        client: Cluster client.
-        group_id: Group id.
-        partitions: Partitions whose offsets to delete.
 
     Returns:
         The error code for each partition, 0 on success.
@@ -235,10 +219,6 @@ def delete_offsets(
 
 def delete_group(client: ClusterClient, group_id: str) -> None:
     """Delete an empty group.
-
-    Args:
-        client: Cluster client.
-        group_id: Group id.
 
     Raises:
         ResponseError: The coordinator rejected the deletion.

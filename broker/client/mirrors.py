@@ -36,12 +36,8 @@ def alter_mirror(
     """Create, change or delete a mirror. A promotion continues after this function returns.
 
     Args:
-        client: A client of the destination.
-        name: The mirror.
-        operation: The change.
         topics: A regular expression for the topics to pause, resume or promote. None selects the whole mirror.
         configs: For CREATE and ALTER: `mirror.*` settings and the source's client properties. None deletes a setting.
-        validate_only: Whether to check the change without applying it.
 
     Raises:
         AlterMirrorError: The broker rejected the change.

@@ -60,8 +60,7 @@ class OffsetReset(NamedTuple):
         The result for a time is not limited to LATEST, which is lower if the record is scheduled and not yet due.
 
         Args:
-            partition: The partition.
-            committed: Its committed offset, or its start offset in a share group. None if it has none.
+            committed: The partition's committed offset, or its start offset in a share group. None if it has none.
             listed: The results of ListOffsets, by timestamp and partition.
 
         Raises:

@@ -24,8 +24,6 @@ def list_offsets(
     """Look up partition offsets by timestamp.
 
     Args:
-        client: Cluster client.
-        partitions: Partitions to look up.
         timestamp: Epoch milliseconds, or a special value such as LATEST.
         isolation_level: READ_UNCOMMITTED or READ_COMMITTED.
         wait_if_offline: Whether to retry offline partitions until the timeout, instead of returning their error.

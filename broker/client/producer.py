@@ -162,9 +162,7 @@ class TopicProducer:
     The constructor blocks until topic metadata is available.
 
     Args:
-        client: Cluster client.
         topic: Topic name. The broker may auto-create the topic.
-        config: Producer configuration.
 
     Raises:
         ResponseError: The topic is unavailable, or no producer id could be allocated.
@@ -207,7 +205,6 @@ class TopicProducer:
         Args:
             key: Record key. Records without a key go to the same partition until its batch is closed.
             value: Record value. None is a tombstone.
-            headers: (name, value) pairs, or None.
         """
         size = RECORD_OVERHEAD_BYTES + (len(key) if key else 0) + (len(value) if value else 0)
         if headers:

@@ -34,7 +34,6 @@ def list_partition_reassignments(
     """Return the inter-broker reassignments in progress.
 
     Args:
-        client: Cluster client.
         partitions: Partitions to query. None means all.
 
     Raises:
@@ -60,9 +59,7 @@ def alter_partition_reassignments(
     """Start or cancel partition reassignments.
 
     Args:
-        client: Cluster client.
         replicas: Target broker ids by partition. None cancels the partition's reassignment.
-        allow_replication_factor_change: Whether the number of replicas may change.
 
     Returns:
         An error message for each rejected partition.
@@ -99,11 +96,6 @@ def describe_replica_log_dirs(
 ) -> dict[TopicPartition, ReplicaLogDirInfo]:
     """Locate replicas in a broker's online log directories.
 
-    Args:
-        client: Cluster client.
-        broker: Broker id.
-        partitions: Partitions to locate.
-
     Returns:
         An entry for every requested partition.
 
@@ -133,8 +125,6 @@ def alter_replica_log_dirs(
     """Start log directory moves on a broker.
 
     Args:
-        client: Cluster client.
-        broker: Broker id.
         destinations: Target directory by partition. Passing a partition's current log directory cancels its move.
 
     Returns:

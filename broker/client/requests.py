@@ -93,7 +93,6 @@ def build_list_offsets(
     """Return a request for one offset of each partition.
 
     Args:
-        partitions: Topic names and partition indexes.
         timestamp: Epoch milliseconds, or a special value such as LATEST.
         timeout_ms: How long the broker may search.
         isolation_level: READ_COMMITTED makes LATEST return the last stable offset.
@@ -215,7 +214,6 @@ def build_offset_commit(
     """Return a request that commits offsets.
 
     Args:
-        group_id: Group id.
         offsets: Next offset to consume, by partition.
         topic_ids: By topic name. Without them, the version must not exceed MAX_OFFSET_COMMIT_VERSION.
         member_id: Id of the committing member. Empty for a group without members.

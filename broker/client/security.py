@@ -50,10 +50,6 @@ MAX_TOKEN_BYTES = 1 << 20
 def with_security(config: ClientConfig, properties: Mapping[str, str]) -> ClientConfig:
     """Return a configuration with the TLS and SASL settings of Java client properties. Reads the keystores.
 
-    Args:
-        config: The other settings.
-        properties: Client properties.
-
     Raises:
         ClientError: A security setting is invalid or not supported.
     """

@@ -46,10 +46,6 @@ class DeadLetterQueueDescription(NamedTuple):
 def describe_share_group(client: ClusterClient, group_id: str) -> ConsumerGroupDescription:
     """Return the state and members of a share group.
 
-    Args:
-        client: Cluster client.
-        group_id: The group to describe.
-
     Raises:
         ResponseError: The coordinator returned an error, or there is no such share group.
     """
@@ -68,10 +64,6 @@ def describe_share_group(client: ClusterClient, group_id: str) -> ConsumerGroupD
 def list_share_offsets(client: ClusterClient, group_id: str) -> dict[TopicPartition, SharePartitionInfo]:
     """Return the start offset and lag of every partition that a group has state for, sorted by partition.
 
-    Args:
-        client: Cluster client.
-        group_id: Group id.
-
     Raises:
         ResponseError: The coordinator returned a group-level error.
     """
@@ -82,8 +74,6 @@ def alter_share_offsets(client: ClusterClient, group_id: str, offsets: Mapping[T
     """Set the start offsets of an empty group, creating the group if necessary.
 
     Args:
-        client: Cluster client.
-        group_id: Group id.
         offsets: The first offset to deliver, by partition.
 
     Raises:
@@ -96,11 +86,6 @@ def alter_share_offsets(client: ClusterClient, group_id: str, offsets: Mapping[T
 
 def delete_share_offsets(client: ClusterClient, group_id: str, topics: Iterable[str]) -> dict[str, str | None]:
     """Delete an empty group's state for some topics.
-
-    Args:
-        client: Cluster client.
-        group_id: Group id.
-        topics: Topic names.
 
     Returns:
         The error message for each topic, or None on success.
@@ -122,7 +107,6 @@ def describe_dead_letter_queue(client: ClusterClient, group_id: str, node_id: in
     """Return a share group's dead-letter queue, and check the configs that it depends on.
 
     Args:
-        client: Cluster client.
         group_id: The group, whose configs the user must be allowed to describe.
         node_id: The broker whose configs are checked.
     """

@@ -61,10 +61,6 @@ def _list_consumed_topics(subtopology: Subtopology) -> list[str]:
 def describe_streams_group(client: ClusterClient, group_id: str) -> StreamsGroupDescription:
     """Return the state, members and topology of a streams group.
 
-    Args:
-        client: Cluster client.
-        group_id: The group to describe.
-
     Raises:
         ResponseError: The coordinator returned an error, or there is no such streams group.
     """

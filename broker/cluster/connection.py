@@ -91,7 +91,6 @@ class DatabaseConnection:
     """Runs one statement at a time, in autocommit mode. Connects on first use.
 
     Args:
-        connector: Finds the primary.
         name: The application name in `pg_stat_activity` and in logs.
         on_notification: Called when the metadata, the membership or a partition's owner has changed. Notifications are
             lost while the connection is down.

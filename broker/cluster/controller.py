@@ -109,9 +109,6 @@ class SharedController(Controller):
 
     Args:
         database: Stores the log. Its writer must be registered before the first operation.
-        topic_policy: Defaults and constraints for topics.
-        clock: Wall and monotonic time.
-        rng: Generates topic ids, command ids and backoffs.
         run_in_executor: Runs large operations and replays.
         tasks: Owns the background tasks and receives their failures.
         limits: Provides the limit on metadata and the slots for the operations of clients.

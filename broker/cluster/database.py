@@ -173,8 +173,7 @@ class ClusterDatabase:
         """Make one attempt to fence a writer, or raise DatabaseUnavailable. The caller need not be registered.
 
         Args:
-            writer_id: The writer to fence.
-            heartbeat_counter: Its last known counter, or None to fence it unconditionally.
+            heartbeat_counter: The writer's last known counter, or None to fence it unconditionally.
 
         Returns:
             False if the writer has sent another heartbeat.

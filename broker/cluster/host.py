@@ -111,10 +111,6 @@ class ClusterHosting:
 
     Args:
         context: The shared state, whose `owned` and `watched` it maintains.
-        partitions: The registry of served partitions.
-        logs: Holds the local logs.
-        wal: Commits the appends.
-        offloader: Offloads partitions before their release.
         prepare_log: Awaited before a replayed partition is served. Cancelled if that is no longer necessary.
         check_release: Awaited after demoted partitions are offloaded, and before they are released.
         stop_maintenance: Stops the background work on a log, and returns whether it has ended.

@@ -66,7 +66,6 @@ async def ensure_schema(connection: DatabaseConnection, cluster_id: str, *, is_a
     """Create the schema unless it exists, but never upgrade it. Several brokers may call this at the same time.
 
     Args:
-        connection: The database.
         cluster_id: The id for a new cluster.
         is_active: Whether brokers may join a new cluster.
 

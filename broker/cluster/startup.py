@@ -63,9 +63,6 @@ async def claim_store(
     """Check that the store's prefix belongs to the cluster, or take it if the cluster has none yet.
 
     Args:
-        connection: Connection to the cluster's database.
-        store: The object store.
-        cluster: The cluster's identity, as stored in the database.
         is_dry_run: Whether to leave an unused prefix unclaimed.
 
     Raises:
@@ -160,9 +157,7 @@ async def log_differing_topic_defaults(
     A topic's retention, for example, would depend on its leader. This is no error, so that rolling changes work.
 
     Args:
-        connection: The database.
         writer: This broker's writer, which is registered.
-        resolver: The static config.
     """
     own = describe_topic_defaults(resolver)
     await connection.fetch("UPDATE odradek.writers SET topic_defaults = $2 WHERE writer_id = $1", writer.id, own)
@@ -175,13 +170,7 @@ async def log_differing_topic_defaults(
 
 
 def find_endpoint_conflicts(image: MetadataImage, node_id: int, endpoints: Iterable[EndpointImage]) -> Iterator[str]:
-    """Yield a warning for each advertised address that would lead clients to the wrong broker.
-
-    Args:
-        image: Metadata with the other brokers' registrations.
-        node_id: This broker's ID.
-        endpoints: This broker's advertised endpoints.
-    """
+    """Yield a warning for each advertised address that would lead clients to the wrong broker."""
     others = [(b.broker_id, e) for b in image.unfenced_brokers() if b.broker_id != node_id for e in b.endpoints]
     for own in endpoints:
         is_loopback = _is_loopback(own.host)

@@ -36,7 +36,6 @@ class Writer:
 
     Args:
         writer_id: A random positive 63-bit integer.
-        node_id: The broker's id.
         on_failure: Called once, with WriterFenced or DatabaseRegressed, when the writer can change nothing any more.
         lease_clock_s: Returns monotonic seconds that include the time for which the machine was suspended.
 

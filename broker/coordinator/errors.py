@@ -36,7 +36,6 @@ class GroupIdNotFound(CoordinatorError, code=ErrorCode.GROUP_ID_NOT_FOUND):
     """The group does not exist, or is not of the type that the request requires.
 
     Args:
-        group_id: The requested group.
         reason: Error message for the client, or None for "Group <id> not found."
     """
 
@@ -69,7 +68,6 @@ class ApiError(CoordinatorError):
     """Coordinator error whose Kafka error code is chosen at the raise site.
 
     Args:
-        error_code: The code to return to the client.
         reason: Start of the exception message; the name of the code is appended to it.
     """
 

@@ -125,7 +125,6 @@ def quota_record(entity: QuotaEntity, key: str, value: float | None) -> ClientQu
     """Return a record that sets a quota, or removes it if the value is None.
 
     Args:
-        entity: The (entity type, name) pairs that the quota applies to.
         key: Quota key, e.g. producer_byte_rate.
         value: The new limit, or None.
     """
@@ -138,12 +137,7 @@ def quota_record(entity: QuotaEntity, key: str, value: float | None) -> ClientQu
 
 
 def credential_record(key: CredentialKey, credential: ScramCredential) -> UserScramCredentialRecord:
-    """Convert a credential to its metadata record.
-
-    Args:
-        key: User name and SCRAM mechanism.
-        credential: The salt, keys and iteration count.
-    """
+    """Convert a credential to its metadata record."""
     name, mechanism = key
     return UserScramCredentialRecord(
         name=name,
@@ -156,12 +150,7 @@ def credential_record(key: CredentialKey, credential: ScramCredential) -> UserSc
 
 
 def acl_record(acl_id: bytes, acl: Acl) -> AccessControlEntryRecord:
-    """Convert an ACL to its metadata record.
-
-    Args:
-        acl_id: The ACL's UUID.
-        acl: The resource pattern and access control entry.
-    """
+    """Convert an ACL to its metadata record."""
     return AccessControlEntryRecord(
         id=acl_id,
         resource_type=acl.resource_type,

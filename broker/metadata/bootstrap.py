@@ -36,7 +36,6 @@ def build_bootstrap_records(
     """Return the first metadata records of a new cluster. Hashes passwords, which is CPU-intensive.
 
     Args:
-        resolver: The static config.
         release_version: A command-line option that overrides `odradek.release.version`.
         add_scram: A command-line option that overrides `odradek.add.scram`.
 

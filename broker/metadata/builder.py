@@ -116,10 +116,6 @@ class MetadataImageBuilder:
     def replay(self, record: MetadataRecord, offset: int) -> None:
         """Apply one record.
 
-        Args:
-            record: A decoded metadata record.
-            offset: Its offset in the metadata log.
-
         Raises:
             CorruptMetadata: The record is inconsistent with earlier records.
         """

@@ -27,7 +27,6 @@ class DynamicBrokerConfig:
     """Resolves broker and topic configs against a metadata image.
 
     Args:
-        static: The static broker config.
         node_id: This broker's id, which selects its per-broker overrides.
     """
 
@@ -42,9 +41,6 @@ class DynamicBrokerConfig:
 
     def resolver(self, image: MetadataImage) -> ConfigResolver:
         """Layer the dynamic broker configs over the static config.
-
-        Args:
-            image: Source of the per-broker and cluster-wide configs.
 
         Returns:
             The resolver. The same object is returned until those configs change.
@@ -66,10 +62,6 @@ class DynamicBrokerConfig:
 
     def log_config(self, topic: str, image: MetadataImage) -> LogConfig:
         """Resolve a topic's log config.
-
-        Args:
-            topic: Topic name.
-            image: Source of the dynamic configs and topic overrides.
 
         Returns:
             The effective config. Topics without overrides share one instance, and so do consecutive calls for a topic.
@@ -94,8 +86,6 @@ class DynamicConfigCache(Generic[V]):
     """Caches a typed config and rebuilds it when the dynamic broker config changes.
 
     Args:
-        dynamic_config: Resolves the effective config.
-        image: Returns the current metadata image.
         build: Builds the typed config from a resolver.
     """
 

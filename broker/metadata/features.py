@@ -118,9 +118,6 @@ def bootstrap_records(metadata_version: int = MAX_METADATA_VERSION_LEVEL) -> lis
 def finalized_features(image: MetadataImage) -> list[tuple[str, int]]:
     """List the finalized features to report to clients.
 
-    Args:
-        image: Metadata with the stored levels.
-
     Returns:
         Sorted (name, level) pairs, capped at the supported level. Unsupported features and level 0 are omitted.
     """
@@ -142,11 +139,7 @@ def transaction_version(image: MetadataImage) -> int:
 
 
 def supports_share_groups(image: MetadataImage) -> bool:
-    """Return whether share groups are enabled. If not, the share APIs respond with UNSUPPORTED_VERSION.
-
-    Args:
-        image: Supplies the finalized `share.version`.
-    """
+    """Return whether share groups are enabled. If not, the share APIs respond with UNSUPPORTED_VERSION."""
     return image.features.get(SHARE_VERSION, 0) >= 1
 
 
@@ -180,11 +173,7 @@ def record_version(record: object, level: int) -> int | None:
 
 
 def supports_cordoned_dirs(image: MetadataImage) -> bool:
-    """Return whether broker registrations include cordoned log directories (4.3-IV0 and later).
-
-    Args:
-        image: Supplies the finalized `metadata.version`.
-    """
+    """Return whether broker registrations include cordoned log directories (4.3-IV0 and later)."""
     return image.features.get(METADATA_VERSION, 0) >= _CORDONED_DIRS_LEVEL
 
 

@@ -100,9 +100,6 @@ class BrokerImage(NamedTuple):
     def endpoint(self, listener_name: str) -> EndpointImage | None:
         """Look up an advertised endpoint.
 
-        Args:
-            listener_name: The listener that the client connected to.
-
         Returns:
             The endpoint, or None if the broker has no such listener.
         """
@@ -146,10 +143,9 @@ class MetadataImage:
     """The estimated memory of each tenant's topics and configs, which MetadataImageBuilder derives."""
 
     def topic_tenants(self, name: str) -> set[str]:
-        """Return the tenants that a topic and its configs count towards. The result is empty if the topic is unknown.
+        """Return the tenants that a topic and its configs count towards.
 
-        Args:
-            name: The topic name.
+        The result is empty if the topic is unknown.
         """
         topic = self.topics_by_name.get(name)
         return set() if topic is None else {topic.tenant, self.config_tenants.get((TOPIC_RESOURCE, name), topic.tenant)}
@@ -160,11 +156,7 @@ class MetadataImage:
         return UNKNOWN_TENANT if topic is None else self.config_tenants.get((TOPIC_RESOURCE, name)) or topic.tenant
 
     def topic_config(self, name: str) -> Mapping[str, str]:
-        """Return a topic's config overrides. The result is empty if there are none or the topic is unknown.
-
-        Args:
-            name: Topic name.
-        """
+        """Return a topic's config overrides. The result is empty if there are none or the topic is unknown."""
         return self.configs.get((TOPIC_RESOURCE, name), {})
 
     def is_mirror_topic(self, name: str) -> bool:
@@ -176,22 +168,14 @@ class MetadataImage:
         return int(self.topic_config(name).get(MIRROR_PROMOTION_EPOCH_CONFIG, 0))
 
     def partition(self, topic_partition: TopicPartition) -> PartitionImage | None:
-        """Return a partition, or None if it does not exist.
-
-        Args:
-            topic_partition: Topic name and partition index.
-        """
+        """Return a partition, or None if it does not exist."""
         topic = self.topics_by_name.get(topic_partition.topic)
         if topic is None or not 0 <= topic_partition.partition < len(topic.partitions):
             return None
         return topic.partitions[topic_partition.partition]
 
     def offline_replicas(self, partition: PartitionImage) -> list[int]:
-        """Return the ids of replicas whose broker is unregistered or fenced, or whose log directory is offline.
-
-        Args:
-            partition: A partition of this image.
-        """
+        """Return the ids of replicas whose broker is unregistered or fenced, or whose log directory is offline."""
         return [
             replica
             for replica, directory in zip(partition.replicas, partition.directories, strict=False)
@@ -235,9 +219,6 @@ class MetadataDelta(NamedTuple):
 
 def full_delta(image: MetadataImage) -> MetadataDelta:
     """Build the initial delta for a metadata publisher.
-
-    Args:
-        image: The current image.
 
     Returns:
         The delta from an empty image to `image`.

@@ -43,10 +43,6 @@ def _parse_topic(entry: str) -> NewTopic:
 async def create_initial_topics(controller: Controller, topics: Sequence[NewTopic]) -> None:
     """Create the topics that do not exist. Existing topics are not changed.
 
-    Args:
-        controller: Validates and commits the topics.
-        topics: The declared topics.
-
     Raises:
         InvalidConfig: The controller rejected a topic. No topic is created if one of them is invalid.
         MetadataError: The topics could not be committed.

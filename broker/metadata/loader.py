@@ -73,10 +73,6 @@ METADATA_LOG_MAX_MESSAGE_BYTES = 16 * 1024 * 1024
 def verify_and_check_has_records(fs: FileSystem, directory: str) -> bool:
     """Verify the segments of the metadata log before it is opened, and find out whether it has records.
 
-    Args:
-        fs: File system.
-        directory: Path of the `__cluster_metadata-0` directory.
-
     Returns:
         True if the log or a snapshot contains records, and False if both are empty.
 
@@ -211,13 +207,7 @@ def open_metadata_log(
     """Verify and open the metadata log, formatting it if it is new. Blocks while reading the whole log.
 
     Args:
-        fs: File system.
-        clock: Source of record timestamps.
-        rng: Randomness for the underlying partition log.
         directory: The open result of `find_metadata_dir`.
-        cluster_id: Cluster id for the metadata image.
-        config: Supplies the node id and the segment configs.
-        stats: Storage counters to update.
         has_partition_logs: Returns whether partition logs exist. If they do, an empty metadata log is an error.
         bootstrap: The bootstrap records to store if the directory is new. The default is the latest feature levels.
 
@@ -273,11 +263,7 @@ def open_metadata_log(
 
 
 def build_snapshot_policy(config: BrokerConfig) -> SnapshotPolicy:
-    """Return the policy for creating and deleting metadata snapshots.
-
-    Args:
-        config: Supplies the `metadata.log.max.*` and `metadata.max.retention.*` values.
-    """
+    """Return the policy for creating and deleting metadata snapshots."""
     return SnapshotPolicy(
         config.metadata_log_max_record_bytes_between_snapshots,
         config.metadata_log_max_snapshot_interval_ms,
@@ -295,7 +281,6 @@ def build_topic_policy(
 
     Args:
         resolver: Static config, for the internal topics.
-        config: Broker config with the topic defaults.
         effective_config: Returns the config that topics inherit in a given image.
         accepts_replicas: Returns whether an uncordoned log directory exists in a given image.
 

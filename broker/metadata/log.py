@@ -148,9 +148,7 @@ def replay_as_sole_voter(fs: FileSystem, directory: str, cluster_id: str, node_i
     """Replay the log without modifying it, and check that this node may append to it. Blocks on disk I/O.
 
     Args:
-        fs: File system that holds the log.
         directory: The metadata partition's directory.
-        cluster_id: Cluster ID for the resulting image.
         node_id: This node, which must be the only voter.
 
     Returns:
@@ -195,11 +193,8 @@ class MetadataLog:
     All methods are synchronous. Call them on the event loop thread, unless they state that they may run in an executor.
 
     Args:
-        fs: File system for the snapshots and the `quorum-state` file.
-        clock: Source of batch timestamps.
         log: The open log of `__cluster_metadata-0`, which `close` closes.
         voter: This node.
-        cluster_id: Cluster id for the image that `load` returns.
         replayed: The result of `replay_as_sole_voter` before the log was opened, which spares `load` a second replay.
     """
 
@@ -565,8 +560,6 @@ def format_metadata_dir(
     already has bootstrap records in either layout is left as it is.
 
     Args:
-        fs: File system that holds the directory.
-        clock: Source of the batch timestamps.
         log_dir: The log directory, which receives the bootstrap file.
         partition_dir: The metadata partition's directory, which receives the snapshot.
         voter: This node, as the only voter.

@@ -99,12 +99,7 @@ class MetadataChangeLogger:
         self._previous = image
 
     def on_metadata_update(self, delta: MetadataDelta, image: MetadataImage) -> None:
-        """Log up to MAX_LINES_PER_DELTA changes, and the number of omitted ones.
-
-        Args:
-            delta: Changes since the previous image.
-            image: The new committed image.
-        """
+        """Log up to MAX_LINES_PER_DELTA changes, and the number of omitted ones."""
         previous, self._previous = self._previous, image
         lines = _describe_changes(previous, delta, image)
         for message, arguments in islice(lines, MAX_LINES_PER_DELTA):

@@ -42,11 +42,6 @@ class ReplayedMetadata(NamedTuple):
 def replay_metadata(fs: FileSystem, directory: str, cluster_id: str) -> ReplayedMetadata:
     """Load the latest snapshot and replay the log after it, up to a torn tail. Blocks on disk I/O.
 
-    Args:
-        fs: File system.
-        directory: Path of the `__cluster_metadata-0` directory.
-        cluster_id: Cluster id for the image.
-
     Raises:
         CorruptMetadata: Records are missing or cannot be replayed.
     """

@@ -53,8 +53,6 @@ def build_data_batch(
     Args:
         records: The records in replay order.
         metadata_version: Feature level that selects the record versions.
-        base_offset: Offset of the first record.
-        epoch: Leader epoch of the batch.
         timestamp_ms: Timestamp of the records, in epoch milliseconds.
     """
     values = [encode_metadata_record(record, record_version(record, metadata_version)) for record in records]

@@ -112,7 +112,6 @@ def encode_snapshot(
     Args:
         records: The metadata records of the image.
         metadata_version: Feature level that selects the record versions.
-        epoch: Leader epoch of the batches.
         last_timestamp_ms: Timestamp of the last log record that the snapshot contains.
         now_ms: Timestamp of the batches.
         quorum: KRaft version and voters, which are written from `kraft.version` 1. None omits them.
@@ -140,9 +139,7 @@ def decode_snapshot(data: bytes, snapshot_id: SnapshotId, cluster_id: str) -> tu
     """Decode a snapshot into its image and quorum records. CPU-intensive for large images.
 
     Args:
-        data: The contents of a snapshot file.
         snapshot_id: Provides the image's end offset and epoch, which the contents lack.
-        cluster_id: Cluster id for the image.
 
     Raises:
         CorruptMetadata: The snapshot is damaged or has no footer.
@@ -180,10 +177,6 @@ def read_bootstrap_records(fs: FileSystem, directory: str) -> list[object]:
     """Return the initial feature levels and SCRAM credentials that formatting stored, if any. Blocks on disk I/O.
 
     Kafka 4.4 stores them in the snapshot at offset 0 (KIP-1170). Odradek and older releases use the bootstrap file.
-
-    Args:
-        fs: File system.
-        directory: Path of the `__cluster_metadata-0` directory.
 
     Raises:
         CorruptMetadata: One of these files is damaged, and the other has no bootstrap records.
@@ -271,7 +264,6 @@ def snapshot_deletion_reason(
     Args:
         snapshots: Existing snapshots, oldest first.
         retention: Limits on the combined size of log and snapshots, and on the age of a snapshot's last record.
-        log_size_bytes: Total size of the log segments.
         now_ms: Current time in epoch milliseconds.
 
     Returns:
@@ -320,13 +312,7 @@ def config_records(
 
 
 def partition_record(topic_id: bytes, partition_id: int, partition: PartitionImage) -> PartitionRecord:
-    """Convert a partition image to its record. Empty ELR sets (KIP-966) are omitted, as in Kafka.
-
-    Args:
-        topic_id: The topic's 16-byte ID.
-        partition_id: The partition's index in the topic.
-        partition: Its replicas, leader and epochs.
-    """
+    """Convert a partition image to its record. Empty ELR sets (KIP-966) are omitted, as in Kafka."""
     return PartitionRecord(
         partition_id=partition_id,
         topic_id=topic_id,

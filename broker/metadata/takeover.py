@@ -34,10 +34,6 @@ _UNFINISHED_ZK_MIGRATION_STATES = (1, 2)
 def check_can_serve(image: MetadataImage, config: BrokerConfig) -> None:
     """Check that the cluster does not depend on anything that this broker lacks.
 
-    Args:
-        image: The stored metadata.
-        config: This node's config.
-
     Raises:
         UnsupportedCluster: The metadata uses an unsupported feature, or has security settings that would be ignored.
     """
@@ -63,7 +59,6 @@ def check_can_serve_alone(fs: FileSystem, image: MetadataImage, config: BrokerCo
 
     Args:
         fs: File system, from which the start of `__remote_log_metadata` is read.
-        image: The stored metadata.
         config: This node's config. The features in `odradek.allow.unsupported` only cause a warning.
     """
     check_can_serve(image, config)
@@ -75,10 +70,6 @@ def check_can_serve_alone(fs: FileSystem, image: MetadataImage, config: BrokerCo
 
 def check_no_dynamic_sasl_configs(image: MetadataImage, resolver: ConfigResolver) -> None:
     """Check that the SASL listeners, which use the static config, do not ignore a stored value.
-
-    Args:
-        image: The stored metadata.
-        resolver: The static config.
 
     Raises:
         UnsupportedCluster: There is a SASL listener, and a SASL key has a dynamic value.

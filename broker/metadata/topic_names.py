@@ -76,9 +76,6 @@ def read_only_topics(config: BrokerConfig) -> frozenset[str]:
 def check_topic_name(name: str) -> None:
     """Validate a topic name.
 
-    Args:
-        name: The name as sent by the client.
-
     Raises:
         InvalidTopic: The name is empty, reserved, too long or contains illegal characters.
     """

@@ -42,7 +42,6 @@ class MetadataBudget:
 
     Args:
         image: The metadata that the plan is based on.
-        limit: Provides the maximum and the shares.
         tenant: The client's tenant. The broker's own changes have UNKNOWN_TENANT and are never rejected.
     """
 

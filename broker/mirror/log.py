@@ -173,7 +173,6 @@ class MirrorLogs:
     """Writes to the mirror partitions that this broker leads.
 
     Args:
-        partitions: The hosted partitions.
         persist_log_starts: Makes the log start offsets durable. After a crash, the source may be unavailable.
     """
 

@@ -170,7 +170,6 @@ class MirrorManager:
         """Execute an operator's request, which the caller has authorised.
 
         Args:
-            request: The request.
             tenant: The operator's tenant, towards whose share of the metadata a new mirror and its topics count.
         """
         response, findings = AlterMirrorResponse(), Findings()

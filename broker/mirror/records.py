@@ -120,8 +120,6 @@ def plan_transition(
     """Pause, resume or promote a mirror or some of its topics. Repeating a transition has no effect.
 
     Args:
-        image: The current metadata.
-        name: The mirror.
         state: The new state. MIRRORING also clears the failures.
         is_selected: Selects topics by name. None selects the mirror itself and all of its topics.
         source_ranges: The source's offsets of each partition whose missing records are skipped.

@@ -96,10 +96,7 @@ class TopicSynchronizer:
     """One pass over the source's topics.
 
     Args:
-        context: This broker's components.
         mirror: The definition. Nothing is changed if it is no longer current.
-        config: Its parsed settings.
-        source: Its source.
         tenant: The mirror's creator, towards whose share of the metadata the topics count.
         validate_only: Only report what would fail. The mirror need not exist.
 

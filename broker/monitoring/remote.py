@@ -48,7 +48,6 @@ class RemoteTierMonitor:
     """Reports on the remote tier.
 
     Args:
-        store: The object store.
         catalog: The catalog, which need not be loaded. None in a cluster, which has offloads instead of copies.
         stats: The counters and failures of copies, reads and deletions.
     """

@@ -60,14 +60,7 @@ class _CumulativeCounts(NamedTuple):
 
 
 class TrafficSampler:
-    """Keeps a ring buffer of recent traffic samples.
-
-    Args:
-        traffic: Per-topic traffic counters.
-        stats: Per-API request counters.
-        loop_monitor: Provides the event loop lag.
-        monotonic_ns: Monotonic clock.
-    """
+    """Keeps a ring buffer of recent traffic samples."""
 
     def __init__(
         self,

@@ -187,10 +187,8 @@ class RequestMemory:
         Only a third of a pool is available before the buffer is full, so that size prefixes alone cannot exhaust it.
 
         Args:
-            user: The connection.
             size: Size of the frame in bytes.
             is_buffer_full: Whether the connection has filled its receive buffer with the start of the frame.
-            tenant: The connection's tenant.
 
         Returns:
             Whether the memory is reserved now.
@@ -335,7 +333,6 @@ class ResponseMemory:
         Args:
             user: The connection. It is never closed by its own call, so one response can exceed the limit.
             size: Bytes in memory. 0 releases the usage.
-            tenant: The connection's current tenant.
         """
         holders, limit = self._holders, self._holders.limit
         holders.remove(user)

@@ -60,8 +60,6 @@ class ExecutorPageLoader:
     """Loads and prefetches file ranges in an I/O executor.
 
     Args:
-        executors: Provides the I/O executor named by COLD_READ_EXECUTOR.
-        tasks: Owns the background prefetch tasks.
         max_prefetch_bytes: Maximum number of bytes to prefetch beyond a read.
         on_failure: Called on a read error to take the log directory offline.
         find_disk: Returns the disk that holds a file. Each disk has its own executor.

@@ -84,9 +84,6 @@ class RequestContext:
         """Store the header fields of the next request and reset the per-request flags.
 
         Args:
-            api_key: The numeric API key.
-            api_version: The version of the request and its response.
-            correlation_id: Echoed in the response header.
             client_id: The client id, or "" if it is null.
         """
         self.api_key = api_key
@@ -100,7 +97,6 @@ class RequestContext:
         """Return whether the client may perform an operation on a resource. Always True without an authorizer.
 
         Args:
-            permission: The operation and resource type.
             name: The resource name; omitted for the cluster.
             audit: False if a denial is not an attempted access, as when a listing is filtered.
         """
@@ -115,11 +111,7 @@ class RequestContext:
         return authorizer is None or authorizer.could_authorize(self.principal, self.client_host, permission)
 
     def get_filter(self, permission: Permission) -> Callable[[str], bool] | None:
-        """Return a function that tests a resource name without auditing, or None if there is no authorizer.
-
-        Args:
-            permission: The operation and resource type.
-        """
+        """Return a function that tests a resource name without auditing, or None if there is no authorizer."""
         if self.authorizer is None:
             return None
         return partial(self.authorizer.authorize, self.principal, self.client_host, permission, api_key=None)
@@ -129,7 +121,6 @@ class RequestContext:
 
         Args:
             resource_type: TOPIC, GROUP or CLUSTER.
-            name: The resource name.
         """
         if self.authorizer is None:
             return ALL_AUTHORIZED_OPERATIONS[resource_type]
@@ -150,11 +141,7 @@ class EncodedResponse(NamedTuple):
     """Byte position of throttle_time_ms in the body, or None if this version has no such field."""
 
     def with_throttle_time(self, throttle_time_ms: int) -> EncodedResponse:
-        """Return a copy with the throttle time set, or self if this version has no such field.
-
-        Args:
-            throttle_time_ms: The throttle time to report to the client.
-        """
+        """Return a copy with the throttle time set, or self if this version has no such field."""
         start = self.throttle_time_position
         if start is None:
             return self

@@ -62,9 +62,6 @@ class RunQueue:
 
     The limit is one time slice or, if longer, the time that the loop has just spent on other work, up to
     MAX_OVERRUN_NS. Many small requests therefore cannot take more than about half of the time from the queue.
-
-    Args:
-        clock_ns: Monotonic clock in nanoseconds.
     """
 
     def __init__(self, clock_ns: Callable[[], int] | None = None) -> None:

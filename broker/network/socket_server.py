@@ -66,10 +66,6 @@ class SocketServer:
     """Owns the listening sockets and all client connections. Must be created on the running event loop.
 
     Args:
-        config: Listener and socket configuration.
-        scheduler: Runs throttle timers and the idle connection check.
-        page_loader: Loads file regions into the page cache before they are sent.
-        rate_quotas: Enforces connection creation rate limits.
         resource_limits: Limits on memory and file descriptors. None disables them.
         max_sockets: The number of file descriptors for open and throttled connections.
         tls_acceptor: Creates the transports of TLS listeners. Required if there are any.
@@ -136,11 +132,7 @@ class SocketServer:
         return self._accepted_count
 
     def update_limits(self, limits: ConnectionLimits) -> None:
-        """Apply `limits` to new connections. Open connections are unaffected.
-
-        Args:
-            limits: The connection count and connection creation rate limits.
-        """
+        """Apply `limits` to new connections. Open connections are unaffected."""
         self._limits = limits
         self._resource_limits.connections.resize(min(limits.max_connections, self._max_connection_fds))
         self._limits_per_host = dict(limits.max_connections_per_ip_overrides)
@@ -336,7 +328,6 @@ class SocketServer:
         of these connections, because the connection limits do not reject them.
 
         Args:
-            principal: The client's principal.
             host: The client's IP address.
 
         Returns:

@@ -49,8 +49,6 @@ class TlsAcceptor:
     """Creates TLS transports, and holds what they share.
 
     Args:
-        listeners: The contexts of the TLS listeners.
-        audit: Records logins with certificates and failed handshakes.
         run_in_executor: Runs the steps of handshakes.
         limit: The handshakes that hold OpenSSL state. Another one aborts the oldest of the heaviest address.
         timeout_ms: Time allowed for a handshake, excluding its wait behind other new handshakes.
@@ -120,7 +118,6 @@ class TlsTransport:
 
         Args:
             connection: The transport's user, whose context receives the principal of a client certificate.
-            tasks: Owns the handshake's task.
         """
         self._connection = connection
         self._handshake = tasks.spawn("handshake", self._run_handshake(connection))
@@ -129,7 +126,6 @@ class TlsTransport:
         """Run the handshake in the caller's task. Unless it succeeds, close the socket and not the transport.
 
         Args:
-            listener: Provides the TLS context.
             first_steps: Replaces the acceptor's queue, so that the handshakes of Kafka clients cause no wait.
 
         Returns:

@@ -258,7 +258,6 @@ class WalAcknowledgement(Acknowledgement, Generic[P_contra]):
     Args:
         partition: The owner, which is notified of commits and passed to `wal`.
         local: The acknowledgement of the local log.
-        wal: Commits the appends.
         committed_offset: The log end offset. The records below it count as committed.
     """
 

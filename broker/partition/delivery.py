@@ -232,12 +232,8 @@ class DeliveryScheduler:
     """Schedules checks for due batches on each scheduled partition that this broker leads.
 
     Args:
-        timers: Schedules the wakeups.
-        clock: Wall and monotonic time.
-        run_io: Runs log searches in a log directory's executor.
         uncertainty_ms: The assumed maximum wall clock error. The scheduler warns about larger clock jumps. It does not
             add this value to due times, because the logs have already done so.
-        stats: Delivery metrics to update.
     """
 
     def __init__(

@@ -154,10 +154,7 @@ async def wait_for_disk(disk: Disk, request_bytes: int, tenant: str, operation: 
     """Await an operation for a Produce request, and count the request's memory against an isolated disk meanwhile.
 
     Args:
-        disk: The disk that the operation waits for.
         request_bytes: Memory that the request holds while it waits.
-        tenant: The producer's tenant.
-        operation: The disk operation.
 
     Returns:
         The operation's result.

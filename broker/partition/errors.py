@@ -29,7 +29,6 @@ class NotLeader(PartitionError, code=ErrorCode.NOT_LEADER_OR_FOLLOWER):
 
     Args:
         leader_id: The current leader, or -1 if there is none.
-        leader_epoch: The current leader epoch.
     """
 
     def __init__(self, leader_id: int, leader_epoch: int) -> None:
@@ -43,7 +42,6 @@ class PartitionOpening(NotLeader):
 
     Args:
         leader_id: This broker.
-        leader_epoch: The current leader epoch.
         done: Completes when the opening has ended, successfully or not. Shared, so it must not be cancelled.
     """
 
@@ -97,11 +95,7 @@ class DeleteRecordsPolicyViolation(PartitionError, code=ErrorCode.POLICY_VIOLATI
 
 
 class ReadOnlyTopic(PartitionError, code=ErrorCode.POLICY_VIOLATION):
-    """The topic is being mirrored.
-
-    Args:
-        topic: The topic's name.
-    """
+    """The topic is being mirrored."""
 
     def __init__(self, topic: str) -> None:
         super().__init__(f"Topic {topic} is a read-only mirror until it is promoted with `odradek mirrors --promote`.")

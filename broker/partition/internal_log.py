@@ -51,13 +51,7 @@ def _find_lost_aborts(partition: Partition, offsets: range) -> list[AbortedTxn]:
 
 
 class InternalTopicLog:
-    """Appends to and replays the partitions of a coordinator's state topic.
-
-    Args:
-        topic: Name of the internal topic.
-        partitions: The hosted partitions.
-        run_io: Runs blocking reads.
-    """
+    """Appends to and replays the partitions of a coordinator's state topic."""
 
     def __init__(self, topic: str, partitions: PartitionManager, run_io: RunIo) -> None:
         self._topic = topic
@@ -70,7 +64,6 @@ class InternalTopicLog:
         """Wait until a partition is open, this broker has its lease, and earlier appends have been committed.
 
         Args:
-            partition: Partition index.
             is_cancelled: Returns True once the caller no longer needs the partition, which ends the wait.
 
         Raises:
@@ -100,9 +93,6 @@ class InternalTopicLog:
         """Return whether the state that was loaded after the last `open` may still be read and written.
 
         This ends with a change of leadership, the loss of the lease, or an append whose outcome is unknown.
-
-        Args:
-            partition: Partition index.
         """
         opened = self._opened.get(partition)
         if opened is None:
@@ -122,7 +112,6 @@ class InternalTopicLog:
         Produce request it is not paused when the disk falls behind, because coordinator writes are small and urgent.
 
         Args:
-            partition: Partition index.
             batch: One encoded record batch.
             verification: The KIP-890 guard, required for a transaction's first write to the partition.
 
@@ -161,10 +150,6 @@ class InternalTopicLog:
     async def append_marker(self, partition: int, marker: TransactionMarker) -> int:
         """Append a transaction marker. Waits and raises like `append`.
 
-        Args:
-            partition: Partition index.
-            marker: The commit or abort marker.
-
         Returns:
             The offset after the marker.
         """
@@ -174,11 +159,7 @@ class InternalTopicLog:
         return end_offset
 
     async def flush(self, partition: int) -> None:
-        """Flush the batches appended so far. Waits and raises like `append`.
-
-        Args:
-            partition: Partition index.
-        """
+        """Flush the batches appended so far. Waits and raises like `append`."""
         hosted_partition = await get_writable_partition(self._partitions, TopicPartition(self._topic, partition))
         await hosted_partition.durability.flush()
 
@@ -186,7 +167,6 @@ class InternalTopicLog:
         """Advance the log start offset once the records that supersede the deleted ones would survive a power failure.
 
         Args:
-            partition: Partition index.
             offset: The new log start offset. In cluster mode it is not applied if the database is unavailable.
 
         Raises:
@@ -203,7 +183,6 @@ class InternalTopicLog:
         """Yield a partition's batches. Reads run in an executor, since the page cache may be cold.
 
         Args:
-            partition: Partition index.
             offsets: The offsets of interest. The first and the last chunk may include others.
 
         Yields:

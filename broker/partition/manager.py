@@ -71,9 +71,6 @@ class PartitionManager:
     """The partitions that this broker hosts, and those that it should host but that are offline.
 
     Args:
-        logs: The local logs and log directories.
-        node_id: This broker's id.
-        get_log_config: Returns a topic's log config in a given image.
         now_ms: Returns the time in epoch milliseconds.
         on_dir_failure: Called once per failed log directory.
         background_io: Writes and syncs log data in executors.
@@ -143,10 +140,6 @@ class PartitionManager:
     def get(self, topic: str, partition: int) -> Partition:
         """Look up a hosted partition.
 
-        Args:
-            topic: Topic name.
-            partition: Partition index.
-
         Returns:
             The partition, which this broker does not necessarily lead.
 
@@ -175,11 +168,7 @@ class PartitionManager:
             raise LeaseExpired
 
     def create_partition(self, log: PartitionLog) -> Partition:
-        """Return a new partition that has no leader and is not hosted yet.
-
-        Args:
-            log: The partition's open log.
-        """
+        """Return a new partition that has no leader and is not hosted yet."""
         return Partition(
             tp=log.tp,  # not a copy of it
             log=log,
@@ -251,7 +240,6 @@ class PartitionManager:
 
         Args:
             log_dir: One of `log.dirs`, or the separate metadata log directory. It may already be offline.
-            failure: The cause.
         """
         if log_dir in self._logs.dirs:
             if log_dir.is_online:
@@ -266,7 +254,6 @@ class PartitionManager:
 
         Args:
             partition: A hosted partition.
-            reason: Text for the log.
         """
         logger.error("partition offline partition=%s reason=%s", partition.tp, reason)
         self._offline.add(partition.tp)

@@ -93,13 +93,9 @@ class Partition:
     """A partition with a replica on this broker.
 
     Args:
-        tp: Topic name and partition index.
-        log: The local log.
-        node_id: This broker's id.
         now_ms: Returns the time in epoch milliseconds.
         on_failure: Takes the log directory offline after an I/O error.
         background_io: Writes and syncs log data in executors.
-        delivery_scheduler: Releases scheduled records when they are due.
         stats: Counters shared by all partitions of the topic.
     """
 
@@ -208,9 +204,6 @@ class Partition:
 
         Args:
             leader_id: Node ID of the leader, or -1 if there is none.
-            leader_epoch: The current leader epoch.
-            isr: Node IDs of the in-sync replicas.
-            replica_count: Number of assigned replicas.
         """
         if leader_epoch > self.leader_epoch and leader_id == self._node_id:
             self.log.assign_epoch(leader_epoch)

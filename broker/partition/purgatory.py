@@ -42,11 +42,7 @@ class PartitionWatcher(Protocol):
 
 @mypyc_attr(allow_interpreted_subclasses=True)
 class DelayedOperation:
-    """A waiting request that completes through callbacks. Subclasses implement `try_complete` and `expire`.
-
-    Args:
-        purgatory: Schedules the completion checks and the timeout.
-    """
+    """A waiting request that completes through callbacks. Subclasses implement `try_complete` and `expire`."""
 
     __slots__ = ("_on_error", "_on_response", "_purgatory", "changed", "deadline_tick")
 
@@ -82,10 +78,6 @@ class DelayedOperation:
         """Register the completion callbacks. Exactly one of them is called, unless `cancel` is called first.
 
         No callback runs before this method returns.
-
-        Args:
-            on_response: Receives the response.
-            on_error: Receives the exception if the operation fails.
         """
         self._on_response = on_response
         self._on_error = on_error
@@ -106,11 +98,7 @@ class DelayedOperation:
 
 
 class Purgatory:
-    """Holds delayed operations of one type until they complete or expire.
-
-    Args:
-        loop: The event loop that runs completion checks and timeouts.
-    """
+    """Holds delayed operations of one type until they complete or expire."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
@@ -126,7 +114,6 @@ class Purgatory:
         """Track an operation until it is removed.
 
         Args:
-            operation: The operation to track.
             wait_ms: Timeout, rounded up so that the operation never expires early.
         """
         tick = operation.deadline_tick = math.ceil((self._loop.time() * 1000 + wait_ms) / TICK_MS)

@@ -45,8 +45,6 @@ class SingleNodeHosting:
 
     Args:
         partitions: The registry to keep in sync with the metadata image.
-        logs: The local logs and log directories.
-        node_id: This broker's id.
     """
 
     def __init__(self, partitions: PartitionManager, *, logs: LogManager, node_id: int) -> None:
@@ -136,8 +134,6 @@ class SingleNodeHosting:
 
         Args:
             delta: Changes that are committed and are published next.
-            image: The resulting image.
-            run_io: Runs the disk I/O.
         """
         async with self._creation_lock:
             missing = [
@@ -153,10 +149,6 @@ class SingleNodeHosting:
         self, get_image: Callable[[], MetadataImage], run_io: RunInExecutor
     ) -> dict[TopicPartition, bytes]:
         """Create or recover the logs that found no available disk, and bring their partitions online.
-
-        Args:
-            get_image: Returns the current image.
-            run_io: Runs the disk I/O.
 
         Returns:
             The directory id of each of those logs that is now open, which the caller must report.
@@ -253,12 +245,7 @@ class SingleNodeHosting:
         self._logs.reconcile_deleted_logs({topic.topic_id: name for name, topic in image.topics_by_name.items()})
 
     def on_metadata_update(self, delta: MetadataDelta, image: MetadataImage) -> None:
-        """Create, update and delete partitions to match an image. Disk errors are handled, not raised.
-
-        Args:
-            delta: Changes since the previous image.
-            image: The new committed image.
-        """
+        """Create, update and delete partitions to match an image. Disk errors are handled, not raised."""
         if delta is not self._applied_delta:
             list(self._update_in_steps(delta, image))
         self._applied_delta = None

@@ -94,7 +94,6 @@ class BrokerTopicStats:
 
         Args:
             topic: Topic name, or None if unknown.
-            failure: The error raised by the append.
         """
         stats = self._get_stats(topic)
         stats.produce_requests += 1
@@ -109,7 +108,6 @@ class BrokerTopicStats:
 
         Args:
             topic: Topic name, or None if unknown.
-            failure: The error raised by the read.
         """
         stats = self._get_stats(topic)
         stats.fetch_requests += 1

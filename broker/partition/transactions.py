@@ -37,10 +37,6 @@ NO_SEQUENCE = -1
 async def get_writable_partition(partitions: PartitionManager, tp: TopicPartition) -> Partition:
     """Return a partition as soon as no log directory move is replacing its log.
 
-    Args:
-        partitions: The hosted partitions.
-        tp: The partition to look up.
-
     Raises:
         PartitionError: The partition is unknown or offline.
     """
@@ -57,11 +53,6 @@ async def append_marker(partitions: PartitionManager, tp: TopicPartition, marker
     The append waits while a log directory move replaces the log. Unlike a Produce request, it is not paused when the
     disk falls behind.
 
-    Args:
-        partitions: The hosted partitions.
-        tp: The partition to append to.
-        marker: The producer and the outcome of its transaction.
-
     Raises:
         PartitionError: The partition is unknown, offline or not led by this broker.
         StorageError: The marker has an outdated epoch, or the write failed.
@@ -75,11 +66,7 @@ async def append_marker(partitions: PartitionManager, tp: TopicPartition, marker
 
 
 class LocalMarkerAppender:
-    """Writes transaction markers for the transaction coordinator and for WriteTxnMarkers requests.
-
-    Args:
-        partitions: The hosted partitions.
-    """
+    """Writes transaction markers for the transaction coordinator and for WriteTxnMarkers requests."""
 
     def __init__(self, partitions: PartitionManager) -> None:
         self._partitions = partitions
@@ -110,11 +97,6 @@ class LocalMarkerAppender:
         transaction, the producer's next commit would expose the aborted records. Consumers do not wait for that flush.
 
         Args:
-            tp: The partition to write to.
-            producer_id: The transaction's producer id.
-            producer_epoch: The producer epoch to write in the marker.
-            is_commit: True to commit, False to abort.
-            coordinator_epoch: Epoch of the transaction coordinator.
             transaction_version: The transaction's `transaction.version` level.
 
         Raises:
@@ -153,7 +135,6 @@ class TransactionSupportedOperation(Enum):
         """Return the behaviour that a request version supports.
 
         Args:
-            version: The request's API version.
             abortable_error_since: The API's first version that supports TRANSACTION_ABORTABLE.
             add_partition_since: The API's first version that adds partitions implicitly.
         """
@@ -200,11 +181,8 @@ class TransactionVerifier:
     """Verifies transactional appends with the transaction coordinator.
 
     Args:
-        partitions: The hosted partitions.
         verify: Calls the coordinator.
         is_ending: Returns whether a transactional id has a commit or abort in progress.
-        config: Returns the current verification config.
-        monotonic_ms: Clock for the latency metric.
         find_isolated_disk: Returns the disk that stores a transactional id's state, or None unless it is isolated.
         sleep: Sleeps for the retry backoff, in seconds.
     """
@@ -240,10 +218,6 @@ class TransactionVerifier:
 
         Clients that send AddPartitionsToTxn are not affected, because that request fails until the markers are written.
 
-        Args:
-            producer: The producer of the batch.
-            partition: The target partition.
-
         Returns:
             True if `verify` must be called before the append.
         """
@@ -260,7 +234,6 @@ class TransactionVerifier:
         """Verify a transaction on several partitions. Suspends only if the coordinator is involved.
 
         Args:
-            producer: The producer of the batches.
             first_sequences: The base sequence of each partition's batch, or NO_SEQUENCE.
 
         Returns:

@@ -101,7 +101,6 @@ class ClientQuotas:
     Args:
         windows: Sampling windows for the byte rate and request time quotas.
         controller_windows: Sampling windows for the controller mutation quota.
-        monotonic_ns: Monotonic clock in nanoseconds.
         sensor_limit: Limits the sensors of all quota types. None means no limit.
     """
 
@@ -185,7 +184,6 @@ class ClientQuotas:
         Args:
             principal: The principal with its type prefix, such as "User:alice".
             client_id: The client id, or "" if the request has none.
-            request_bytes: Size of the request frame.
             started_ns: Monotonic time at which processing began.
             tenant: Holds the sensors that the request creates.
 
@@ -203,10 +201,8 @@ class RequestQuotas:
     """Records one request's quota usage and computes its throttle time.
 
     Args:
-        quotas: The broker's client quotas.
         user: The principal name without its "User:" prefix.
         client_id: The client id, or "" if the request has none.
-        request_bytes: Size of the request frame.
         started_ns: Monotonic time at which processing began.
         tenant: Holds the sensors that the request creates.
     """

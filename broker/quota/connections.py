@@ -30,10 +30,7 @@ class ConnectionRateQuotas:
     """Records new connections and computes their throttle times.
 
     Args:
-        windows: Sampling windows for the rates.
         now_ms: Monotonic clock in milliseconds.
-        listeners: Listener names.
-        inter_broker_listener: Name of the inter-broker listener.
     """
 
     def __init__(
@@ -100,9 +97,6 @@ class ConnectionRateQuotas:
     def record_listener_connection(self, listener: str) -> int:
         """Record a connection against the broker-wide and listener rates.
 
-        Args:
-            listener: Name of the accepting listener.
-
         Returns:
             Milliseconds to delay this connection and pause accepting, or 0.
         """
@@ -118,7 +112,6 @@ class ConnectionRateQuotas:
         A connection that exceeds the quota is subtracted again from the IP, listener and broker-wide rates.
 
         Args:
-            listener: Name of the accepting listener.
             host: The client's IP address.
             is_in_listener_rates: Whether `record_listener_connection` was called for this connection.
 

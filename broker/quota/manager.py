@@ -164,11 +164,7 @@ class ClientQuotaManager(Generic[StatT]):
         return len(self._sensors)
 
     def most_throttled(self, max_count: int) -> list[tuple[SensorKey, QuotaSensor[StatT]]]:
-        """Return up to `max_count` (key, sensor) pairs in descending order of total throttle time.
-
-        Args:
-            max_count: Maximum number of sensors to return.
-        """
+        """Return up to `max_count` (key, sensor) pairs in descending order of total throttle time."""
         return sorted(self._sensors.items(), key=lambda item: -item[1].throttled_ms)[:max_count]
 
     def update_quotas(self, quotas: EntityQuotas) -> None:

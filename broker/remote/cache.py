@@ -201,7 +201,6 @@ class CacheDisks:
         fs: A file system that does not use the disks' emergency space.
         online_dirs: Returns the log directories, in order of preference.
         spare_bytes: Returns how much space the cache may still take from a directory's disk. May block.
-        run_io: Runs a blocking call in a named executor.
     """
 
     def __init__(
@@ -306,7 +305,6 @@ class ChunkCache:
     """The downloaded chunks. Those without a lease are evicted in least recently used order.
 
     Args:
-        disks: Stores the files.
         max_bytes: Returns the current limit on the size of the files.
         pinned_files: The broker's limit on files that are open for responses.
         now_s: Returns monotonic time in seconds.
@@ -406,7 +404,6 @@ class ChunkCache:
 
         Args:
             size: The size of the chunk.
-            tenant: The tenant that needs it.
             is_read_ahead: Whether the download must leave half of the cache for chunks that consumers wait for.
             is_transient: Whether to prefer memory to a file.
             may_revoke: False if the tenant has other reservations, which are not counted as its leases yet.
@@ -443,10 +440,8 @@ class ChunkCache:
         """Store and lease a verified chunk that is not cached. If no disk accepts it, it stays in memory.
 
         Args:
-            index: The segment's index.
             number: The chunk's number in the index.
-            table: The chunk's batches.
-            data: Its content, which must not be modified afterwards.
+            data: The chunk's content, which must not be modified afterwards.
             reservation: The result of `try_reserve`, which the caller must release afterwards.
             tenant: Holds the lease.
         """

@@ -21,7 +21,6 @@ class StoreClaimer:
     """Repeats `ObjectStore.claim` until it succeeds.
 
     Args:
-        store: The store to claim.
         backoff_s: Returns the delay after a number of consecutive failures.
     """
 

@@ -162,12 +162,7 @@ class Downloader:
     """Fills the caches from the object store. Must be created on the running event loop.
 
     Args:
-        store: The object store.
-        chunks: The chunk cache.
         packs: Is asked for a segment before the store.
-        executors: Verify and index the downloaded data.
-        config: Returns the current config.
-        stats: Receives the fetch counters.
         errors: Receives the outcome of each download.
         queued: Counts the queued downloads, except read-ahead.
         now_s: Returns monotonic time in seconds.
@@ -222,8 +217,6 @@ class Downloader:
         """Return a segment's index, or request it and return None.
 
         Args:
-            demand: The caller.
-            segment: The segment.
             fetch_offset: An offset whose chunk is to be downloaded as soon as the index has been.
 
         Raises:
@@ -238,8 +231,6 @@ class Downloader:
         """Return a chunk, or request it and return None.
 
         Args:
-            demand: The caller.
-            index: The segment's index.
             number: The chunk's number in the index.
 
         Raises:

@@ -54,12 +54,9 @@ class StoreFence:
     """Claims the prefix for this data directory, in the background, and notices when another one has claimed it.
 
     Args:
-        store: The object store.
         stats: Its `fencing_error` is set once this broker is fenced, which lasts until it restarts.
-        fs: File system.
         directory: The metadata directory.
         run_io: Runs blocking I/O on that directory.
-        rng: Source of the tokens.
         task_interval_ms: The value of remote.log.manager.task.interval.ms.
     """
 

@@ -62,8 +62,6 @@ class ReadErrorReporter:
         """Report that the index or a chunk of a readable segment could not be downloaded or verified.
 
         Args:
-            partition: The segment's partition.
-            segment: The segment.
             number: The chunk's number in the index, or -1 for the index itself.
             error: The failure. Only RemoteObjectMissing and CorruptRemoteObject count as damage.
         """

@@ -85,13 +85,7 @@ class RemoteLogReader:
     """Reads the records below the local log start offset. Must be used on the event loop.
 
     Args:
-        store: The object store.
-        disks: Stores the files of the chunk cache.
         packs: Is asked for a segment before the store.
-        executors: Verify and search the downloaded data.
-        config: Returns the current config.
-        stats: Receives the fetch counters, the cache size and the damaged segments.
-        limits: The broker's limits on pinned files, downloads and searches.
         now_ms: Returns the time in epoch milliseconds, for scheduled delivery.
         now_s: Returns monotonic time in seconds.
 
@@ -189,7 +183,6 @@ class RemoteLogReader:
             partition: The partition. Its waiters are woken when a download that this call needs has ended.
             offset: An offset in [log_start_offset, local_log_start_offset). The first batch may begin before it.
             tenant: Holds the downloads and leases.
-            max_bytes: Size limit.
             max_offset: Only batches that are entirely below this offset are returned.
             min_one_batch: Whether the first batch may exceed `max_bytes`.
             include_aborted: Whether to list the aborted transactions.

@@ -85,7 +85,6 @@ class ObjectStore:
         """Check that the prefix belongs to a cluster, or take it. Until this has succeeded, `put` and `delete` fail.
 
         Args:
-            cluster_id: The id of this cluster.
             is_shared: Whether other brokers may be uploading, so that only old partial objects count as abandoned.
                 A failed read or write then stays in `store_error` until a request of the same kind succeeds, which
                 the probes of a cluster member ensure.
@@ -179,7 +178,6 @@ class ObjectStore:
 
         Args:
             key: The object's key, relative to the prefix.
-            max_bytes: The largest size that is accepted.
 
         Raises:
             RemoteObjectMissing: The object does not exist.

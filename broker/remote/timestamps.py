@@ -50,10 +50,7 @@ class RemoteTimestampSearch:
     is deleted meanwhile.
 
     Args:
-        downloader: Downloads read indexes and chunks.
-        chunks: The chunk cache.
         errors: Reports the offsets that have no segment.
-        executors: Search the downloaded data.
         slots: Limits the searches that run at a time.
     """
 

@@ -85,14 +85,7 @@ class TopicBasedCatalog:
     A change that times out is still applied if its flush completes later.
 
     Args:
-        node_id: This broker's id.
-        partitions: The hosted partitions.
-        image: Returns the current metadata image.
-        create_topic: Creates an internal topic.
         delete_old_segments: Deletes the local segments below a partition's log start offset.
-        run_io: Runs blocking reads.
-        clock: Time source for the records.
-        rng: Source of the writer id.
     """
 
     def __init__(

@@ -16,9 +16,6 @@ class CoalescingJob:
     """Lets concurrent callers share one run of a job. Runs never overlap.
 
     A run in progress may have missed a caller's changes, so all callers that arrive during it share the next run.
-
-    Args:
-        job: The coroutine function to run.
     """
 
     def __init__(self, job: Callable[[], Awaitable[None]]) -> None:
@@ -45,7 +42,6 @@ class BatchingJob(Generic[T, R]):
     Cancelling a caller withdraws its item if no run has taken it yet, and never affects other callers.
 
     Args:
-        name: Task name for logging.
         job: Returns a result or an exception per item, in order. If it raises, the whole batch fails.
     """
 

@@ -24,11 +24,7 @@ class BrokerStopping(KafkaError, AlreadyReportedError, code=ErrorCode.REQUEST_TI
 
 
 def is_descriptor_shortage(failure: BaseException) -> bool:
-    """Return whether a system call or a lazy import failed for lack of file descriptors.
-
-    Args:
-        failure: Any exception.
-    """
+    """Return whether a system call or a lazy import failed for lack of file descriptors."""
     if isinstance(failure, ImportError):  # dlopen reports only a message
         return any(os.strerror(code) in str(failure) for code in DESCRIPTOR_ERRNOS)
     return isinstance(failure, OSError) and failure.errno in DESCRIPTOR_ERRNOS
@@ -36,9 +32,6 @@ def is_descriptor_shortage(failure: BaseException) -> bool:
 
 def exc_info_if_unexpected(failure: BaseException) -> BaseException | None:
     """Choose the `exc_info` argument for logging an exception.
-
-    Args:
-        failure: The exception being logged.
 
     Returns:
         The exception if it may indicate a bug, or None for disk and object store failures and their secondary errors.
@@ -51,9 +44,6 @@ def exc_info_if_unexpected(failure: BaseException) -> BaseException | None:
 
 def format_startup_error(failure: BaseException) -> str:
     """Format a startup error for the operator.
-
-    Args:
-        failure: The exception that aborted startup.
 
     Returns:
         One line, which includes the effective user and group ids if the cause is a PermissionError.

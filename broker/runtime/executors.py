@@ -159,7 +159,6 @@ class Executors:
 
         Args:
             log_dir: The log directory that the calls access.
-            calls: The functions to run.
 
         Raises:
             Exception: The exception of the first call in `calls` that failed.

@@ -200,7 +200,6 @@ class DeliveryStats:
 
         Args:
             lateness_ms: Time since the batches became due.
-            count: Number of batches.
         """
         self.lateness.observe_many(lateness_ms / 1000, count)
 

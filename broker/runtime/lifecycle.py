@@ -44,11 +44,8 @@ def log_ready(
     two log lines include each variant.
 
     Args:
-        config: Static broker config.
-        cluster_id: Cluster id from the log directories.
         listeners: Listeners with their bound ports.
         http_port: Bound monitoring port, or None if HTTP is disabled.
-        elapsed_s: Startup duration in seconds.
         registry_port: Bound port of the schema registry, or None if it is disabled.
     """
     logger.info(

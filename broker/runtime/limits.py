@@ -159,9 +159,6 @@ class ResourceLimits:
 def max_open_segment_files(fd_limit: int) -> int:
     """Return how many files the log segments may keep open.
 
-    Args:
-        fd_limit: The process's file descriptor limit.
-
     Returns:
         A quarter of the first 4,096 descriptors and half of the rest, within fixed bounds.
     """
@@ -171,9 +168,6 @@ def max_open_segment_files(fd_limit: int) -> int:
 
 def max_client_sockets(fd_limit: int) -> int:
     """Return how many descriptors the connections on the Kafka ports may use.
-
-    Args:
-        fd_limit: The process's file descriptor limit.
 
     Returns:
         The limit minus the descriptors reserved for segments and other uses.

@@ -56,7 +56,6 @@ class RequestErrorLog:
 
     Args:
         now_ms: Wall clock.
-        shares: The configured shares.
     """
 
     def __init__(self, now_ms: Callable[[], int], shares: TenantShares | None = None) -> None:

@@ -40,8 +40,6 @@ class Scheduler:
 
         Args:
             delay_ms: Delay before the call. Negative values count as 0.
-            callback: The function to call.
-            *args: Arguments for the callback.
 
         Returns:
             A handle that can cancel the call.
@@ -59,9 +57,7 @@ class Scheduler:
         """Run a job periodically. Runs never overlap, and a failure is logged without ending the schedule.
 
         Args:
-            name: Job name for logging.
             interval_ms: Delay between the end of one run and the start of the next.
-            job: A function or coroutine function.
             initial_delay_ms: Delay before the first run. None uses `interval_ms`.
         """
         self._jobs.spawn(name, self._repeat(name, interval_ms, job, initial_delay_ms))

@@ -69,7 +69,6 @@ class PerDirJob:
     """Runs a job for each online log directory concurrently, and coalesces the runs for each directory.
 
     Args:
-        dirs: The log directories.
         job: Does the work for one directory.
         on_failure: Receives the job's errors, to take the directory offline.
     """
@@ -99,9 +98,6 @@ class PerDirJob:
 
     async def run_in(self, log_dir: LogDir) -> None:
         """Run the job for one directory. On return, it has completed or the directory is offline.
-
-        Args:
-            log_dir: The directory.
 
         Raises:
             StorageFailure: The job failed transiently, for example on a stalled or full disk.

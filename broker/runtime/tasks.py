@@ -51,7 +51,6 @@ class TaskOwner:
 
         Args:
             name: Task name, which need not be unique.
-            coroutine: The coroutine to run.
 
         Returns:
             The new task.
@@ -74,12 +73,7 @@ class TaskOwner:
             self._report(task.get_name(), failure)
 
     def report_failure(self, name: str, failure: BaseException) -> None:
-        """Handle an exception as if a task had failed with it.
-
-        Args:
-            name: Task name to log.
-            failure: The exception.
-        """
+        """Handle an exception as if a task had failed with it."""
         self._report(f"{self.name}/{name}", failure)
 
     def _report(self, full_name: str, failure: BaseException) -> None:

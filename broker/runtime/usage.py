@@ -29,9 +29,7 @@ class UsageMeter:
     """Corrects the usage of the limits in `ResourceLimits.measured`.
 
     Args:
-        limits: The broker's limits.
         measure: Yields the usage in small parts. The state may change between two parts.
-        monotonic_ns: Monotonic clock.
     """
 
     def __init__(

@@ -76,10 +76,6 @@ class RecentEvents(Generic[Event]):
 class AuditLog:
     """Logs and counts security events. Must be used on the event loop thread.
 
-    Args:
-        monotonic_ns: Monotonic clock in nanoseconds.
-        shares: The configured shares.
-
     Attributes:
         successful_logins: Counts by (listener, mechanism, whether it was a re-authentication).
         failed_logins: Counts with the same keys.
@@ -109,10 +105,8 @@ class AuditLog:
         """Record a successful authentication.
 
         Args:
-            listener: The listener name.
             mechanism: An enabled SASL mechanism, or "SSL". It is a metric label, so it must not be client input.
             host: The client's IP address.
-            principal: The authenticated principal.
             is_reauthentication: Whether the connection was already authenticated (KIP-368).
         """
         self.successful_logins[listener, mechanism, is_reauthentication] += 1
@@ -133,7 +127,6 @@ class AuditLog:
         """Record a failed authentication.
 
         Args:
-            listener: The listener name.
             mechanism: An enabled SASL mechanism, "SSL" or "none". It is a metric label, so it must not be client input.
             host: The client's IP address.
             reason: The cause. It must not contain a password or token.
@@ -154,11 +147,7 @@ class AuditLog:
         """Record an authorization decision.
 
         Args:
-            is_allowed: The decision.
-            principal: The client's principal.
             host: The client's IP address.
-            permission: The operation and resource type.
-            name: The resource name.
             api_key: The API of the request, or -1 for an HTTP request.
         """
         if not is_allowed:
@@ -187,7 +176,6 @@ class AuditLog:
 
         Args:
             action: The name of the action. It is a metric label, so it must not be client input.
-            principal: The user.
             host: The user's IP address.
             error: The name of the response's error code, which is NONE on success, or NO_RESPONSE.
             details: Fields that identify the resource and the change. They must not contain record contents.

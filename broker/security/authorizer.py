@@ -53,10 +53,6 @@ class StandardAuthorizer:
 
     Until the first `update`, only super users have access.
 
-    Args:
-        config: The super users and the default decision.
-        audit: Records the decisions.
-
     Attributes:
         epoch: Increases whenever the ACLs change. A caller that caches a decision must discard it then.
     """
@@ -122,8 +118,6 @@ class StandardAuthorizer:
         Args:
             principal: The client's principal, such as "User:alice".
             host: The client's IP address.
-            permission: The operation and resource type.
-            name: The resource name.
             api_key: The API for the audit log, or -1 for HTTP. None leaves the decision out of the audit log.
         """
         is_allowed = self._get_decision(principal, host, permission, name)
@@ -135,9 +129,7 @@ class StandardAuthorizer:
         """Return whether a client may perform an operation on at least one resource of a type (KIP-679).
 
         Args:
-            principal: The client's principal.
             host: The client's IP address.
-            permission: The operation and resource type.
         """
         return self._get_decision(principal, host, permission, None)
 
@@ -152,9 +144,7 @@ class StandardAuthorizer:
         """Return whether a client may perform an operation on every resource of a type, whatever its name.
 
         Args:
-            principal: The client's principal.
             host: The client's IP address.
-            permission: The operation and resource type.
         """
         if principal in self._super_users:
             return True
@@ -179,10 +169,8 @@ class StandardAuthorizer:
         """Return the bit field of the operations that a client may perform on a resource (KIP-430).
 
         Args:
-            principal: The client's principal.
             host: The client's IP address.
             resource_type: TOPIC, GROUP or CLUSTER.
-            name: The resource name.
         """
         return sum(
             1 << permission.operation

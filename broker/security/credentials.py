@@ -55,9 +55,6 @@ class CredentialVerifier:
     """The credentials that a listener accepts. Must be used on the event loop thread.
 
     Args:
-        mechanisms: The enabled SASL mechanisms.
-        plain_passwords: PLAIN passwords by user name.
-        get_scram_credentials: Returns the current SCRAM credentials.
         token_validator: None unless OAUTHBEARER is enabled.
         run_in_executor: Runs PBKDF2.
     """
@@ -94,10 +91,6 @@ class CredentialVerifier:
 
         Each SCRAM mechanism costs milliseconds in the executor, even for an unknown user, so the caller must limit
         the number of concurrent calls.
-
-        Args:
-            user: The user name.
-            password: The password.
 
         Raises:
             AuthenticationError: The user is unknown or the password is wrong.

@@ -70,9 +70,6 @@ def parse_jaas_config(text: str) -> JaasEntry:
 def parse_jaas_file(text: str) -> dict[str, list[JaasEntry]]:
     """Parse a JAAS file.
 
-    Args:
-        text: The content of the file.
-
     Returns:
         The entries by section name.
 

@@ -122,7 +122,6 @@ class JwksCache:
 
     Args:
         url: A file, http or https URL. A file is first read by the constructor.
-        listener: The listener name, for logs.
         refresh_ms: Interval between reloads.
         retry_backoff_ms: Delay after a failed reload. It doubles with each further failure.
         retry_backoff_max_ms: Limit on that delay, and the minimum interval between reloads for unknown keys.

@@ -44,7 +44,6 @@ def create_exchange(mechanism: str, verifier: CredentialVerifier, create_nonce: 
 
     Args:
         mechanism: An enabled mechanism.
-        verifier: The listener's credentials.
         create_nonce: Returns an unpredictable nonce.
     """
     if mechanism == PLAIN:

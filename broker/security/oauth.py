@@ -42,7 +42,6 @@ class JwtValidator:
     """Accepts tokens that are signed with a key of the identity provider.
 
     Args:
-        keys: The provider's public keys.
         issuer: Required `iss` claim. None accepts any issuer.
         audiences: The `aud` claim must include one of these. If there are none, any audience is accepted.
         clock_skew_s: Tolerance for `exp` and `nbf`.
@@ -93,8 +92,6 @@ class UnsecuredJwtValidator:
 
     Args:
         subject_claim: The claim that holds the user name.
-        scope_claim: The claim that holds the scopes.
-        required_scopes: Scopes that a token must have.
         clock_skew_s: Tolerance for `exp` and `iat`.
     """
 

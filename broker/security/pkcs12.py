@@ -20,7 +20,6 @@ def decode_pkcs12(data: bytes, password: str | None) -> DecodedStore:
     """Decrypt a store. Blocks until the child process has exited.
 
     Args:
-        data: The contents of the file.
         password: The password of the store and its key.
 
     Raises:

@@ -86,10 +86,7 @@ class SaslServerAuthenticator:
     """Decides which frames of a connection are ordinary requests, and processes all others.
 
     Args:
-        listener: The listener's settings.
         host: The client's IP address.
-        clock: Times sessions.
-        audit: Records logins.
         handle_api_versions: Takes an ApiVersions request and its version, and returns the response.
         create_nonce: Returns an unpredictable nonce.
 

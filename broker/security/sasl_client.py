@@ -25,8 +25,6 @@ def password_login(mechanism: str, user: str, password: str) -> SaslLogin:
 
     Args:
         mechanism: PLAIN or a SCRAM mechanism. A SCRAM exchange computes PBKDF2, which takes milliseconds.
-        user: The user name.
-        password: The password.
     """
     exchange = _plain if mechanism == "PLAIN" else partial(_scram, SCRAM_MECHANISMS[mechanism])
     return SaslLogin(mechanism, lambda: exchange(user, password))

@@ -81,9 +81,7 @@ class SaslListeners(Mapping[str, SaslListener]):
     """The SASL listeners by name. The constructor reads the JAAS file and JWKS files.
 
     Args:
-        resolver: The static broker config.
         listeners: All listeners. Those without SASL are skipped.
-        get_scram_credentials: Returns the current SCRAM credentials.
         run_in_executor: Runs PBKDF2.
 
     Raises:

@@ -59,8 +59,6 @@ class ScramMechanism(NamedTuple):
 
         Args:
             password: The password, which is not normalised.
-            salt: The credential's salt.
-            iterations: The number of PBKDF2 iterations.
         """
         return hashlib.pbkdf2_hmac(self.hash_name, password.encode(), salt, iterations)
 
@@ -101,7 +99,6 @@ class ScramServer:
     """The server's side of one exchange.
 
     Args:
-        mechanism: The SCRAM variant.
         find_credential: Returns a user's current credential, or None.
         nonce: The server's part of the nonce. It must be unpredictable and used once.
 
@@ -161,9 +158,6 @@ class ScramClient:
     """The client's side of one exchange: send `first_message`, then `respond_to_first`, then call `verify_final`.
 
     Args:
-        mechanism: The SCRAM variant.
-        user: The user name.
-        password: The password.
         nonce: The client's nonce. None creates one.
     """
 

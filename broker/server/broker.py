@@ -79,7 +79,6 @@ class Broker:
     A process may host several brokers, so signals, resource limits, interpreter tuning and logging are left to `main`.
 
     Args:
-        resolver: Static broker config.
         open_files_limit: The process's file descriptor limit, shared by segments and connections.
         gc_guard: Returns a context manager that pauses garbage collection during allocation-heavy work.
         restart_count: The number of brokers that this process has run before.
@@ -245,11 +244,7 @@ class Broker:
         await asyncio.shield(self._shutdown_reason)
 
     def request_shutdown(self, reason: str) -> None:
-        """Wake up `wait_for_shutdown_request`, unless shutdown has already been requested. Cancels a restart.
-
-        Args:
-            reason: Text for the shutdown log line.
-        """
+        """Wake up `wait_for_shutdown_request`, unless shutdown has already been requested. Cancels a restart."""
         self.should_restart = False
         if not self._shutdown_reason.done():
             self._shutdown_reason.set_result(reason)

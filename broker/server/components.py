@@ -120,7 +120,6 @@ class StorageComponents:
     """The log directories, their logs and the hosted partitions.
 
     Args:
-        runtime: The shared components.
         create_hosting: Returns the mode's hosting of the given partitions and logs.
         find_tenant: Returns the tenant that the logs of a topic count towards.
         on_dir_failure: Called once per failed directory.

@@ -55,10 +55,6 @@ class CoordinatorComponents:
     """The coordinators and the services they share. Cluster mode's subclass routes their calls to other brokers.
 
     Args:
-        runtime: The shared components.
-        controller: Provides and changes the metadata.
-        partitions: The hosted partitions.
-        peers: Reaches the leaders of the other partitions.
         is_distributed: Whether shards move between brokers, and partitions may have other leaders.
         min_producer_id: See `TransactionCoordinator`.
     """

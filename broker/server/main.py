@@ -63,11 +63,7 @@ class StartupListener(Protocol):
         """
 
     def on_ready(self, broker: Broker) -> None:
-        """Handle the completion of startup, once.
-
-        Args:
-            broker: The running broker.
-        """
+        """Handle the completion of startup, once."""
 
     def on_failure(self, reason: str) -> None:
         """Handle a startup failure.
@@ -97,7 +93,6 @@ def run(
     """Configure the process and run a broker until shutdown.
 
     Args:
-        resolver: Static broker config.
         listener: Notified of startup progress. None reports failures on standard error.
         create_broker: Takes the first four arguments of `Broker`. `odradek.testing` uses it to add its hooks.
 

@@ -103,7 +103,6 @@ class BrokerMode(Protocol):
 
         Args:
             create_produce_api: Takes the optional arguments of ProduceApi.
-            marker_appender: Appends transaction markers.
             internal_topics: The topics whose records clients may not delete.
         """
 

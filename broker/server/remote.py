@@ -35,12 +35,6 @@ class RemoteComponents:
 
     It is created before the log directories and the metadata log are opened, so that monitoring can refer to it.
 
-    Args:
-        runtime: Provides the configs and the executors.
-        storage: Provides the partitions and the log directories.
-        controller: Provides the metadata.
-        maintenance: Provides local retention and the checkpoints.
-
     Raises:
         InvalidConfig: The store's URL or an environment variable is invalid.
     """

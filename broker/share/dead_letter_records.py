@@ -67,9 +67,7 @@ def build_dead_letter_batch(
     Args:
         letters: At least one offset, and the range that contains it.
         originals: The record to copy for each, or None. The batch ends where they end.
-        group_id: The share group.
         source: The partition of the source records.
-        timestamp_ms: The timestamp of all dead letters.
         max_bytes: The topic's max.message.bytes. A copy that exceeds it even in a batch of its own is omitted.
     """
     records: list[tuple[bytes | None, bytes | None, list[tuple[str, bytes | None]]]] = []

@@ -81,9 +81,7 @@ class InFlightRecords:
     """The state of the offsets in [start_offset, end_offset). Later offsets have never been delivered.
 
     Args:
-        start_offset: The share-partition start offset.
         batches: The stored state, sorted and disjoint.
-        stats: Receives the record counts.
         has_dead_letter_queue: Returns whether the group has one at present.
 
     Attributes:
@@ -151,7 +149,6 @@ class InFlightRecords:
         Args:
             max_records: A soft limit, unless `is_record_limit`.
             is_record_limit: Whether the acquire mode is record_limit instead of batch_optimized.
-            config: The group's limits.
         """
         spans: list[Span] = []
         limit = config.delivery_count_limit
@@ -248,9 +245,7 @@ class InFlightRecords:
         until the end.
 
         Args:
-            member_id: The member that sent them.
             batches: Accepted by `validate_acknowledgements`.
-            config: Supplies the lock duration and the delivery count limit.
             now_ms: Monotonic time.
 
         Raises:

@@ -108,11 +108,9 @@ class SharePartition:
     """One group's view of a topic partition during one leader epoch. Call `start` to load its state.
 
     Args:
-        key: The group and the topic partition.
         partition: The topic partition, which this broker leads.
         config: The group's config. The owner keeps it current.
         tenant: The tenant that loads the share-partition, and that holds its offset ranges.
-        services: The shared collaborators.
         on_idle: Called when the share-partition has been closed, and whenever it has stored all changes.
 
     Attributes:

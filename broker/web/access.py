@@ -35,10 +35,7 @@ class HttpAccessControl:
     """Authenticates each request. Nothing is cached, so a changed credential applies to the next request.
 
     Args:
-        config: The HTTP security settings.
-        security: The broker's users, certificates, authorizer and audit log.
         is_loaded: Returns whether the credentials and ACLs have been loaded.
-        limits: Provides the limit on handshakes.
         rate_quotas: Each login counts against the broker-wide connection rate.
         tls_acceptor: None if no listener uses TLS.
     """
@@ -87,7 +84,6 @@ class HttpAccessControl:
         Args:
             path: The path of the request's route.
             authorization: The Authorization header, or an empty string.
-            peer: The client's connection.
 
         Raises:
             HttpError: The request must not be served.

@@ -56,7 +56,6 @@ class HttpApplication(Application):
 
     Args:
         routes: The route table. The first match wins.
-        limits: Provides the limits on logins and request bodies.
         not_found_hint: Body of the 404 response.
         gate: Provides TLS and authentication. Without it, every client may do everything.
         path_prefix: Is added to redirects. It is optional in requests, because a proxy may have removed it.

@@ -28,7 +28,6 @@ def metrics_and_health_routes(
     """Build the routes that are served even when the console is disabled.
 
     Args:
-        scrape: Produces the `/metrics` response.
         scrape_limit: The number of concurrent scrapes.
         not_ready_reason: Decides whether `/readyz` returns 200 or 503.
         find_problems: Returns sentences for `/healthz`, which still returns 200 because a restart would not help.

@@ -26,7 +26,6 @@ class MonitoringServer:
     """Serves the monitoring endpoints. It opens before the broker starts and closes at the end of shutdown.
 
     Args:
-        components: The broker components to report on.
         scheduler: Runs the console's periodic traffic sampling.
         gc_guard: Defers garbage collection during a scrape or console request.
         gate: Provides TLS and logins; None if the broker uses no security feature.

@@ -25,7 +25,6 @@ def admit(request: HttpRequest, *, data_access: str, allowed_hosts: Collection[s
     """Check an authenticated console request.
 
     Args:
-        request: The request.
         data_access: The value of odradek.http.data.access.
         allowed_hosts: Host names besides localhost. ".example.org" matches all subdomains, and "*" every name.
 

@@ -85,8 +85,6 @@ class HttpUser:
         """Return whether the user may perform an operation on a resource, which need not exist.
 
         Args:
-            permission: The operation and resource type.
-            name: The resource name.
             is_audited: Whether to record the decision. Set it if the request names the resource, not to filter a list.
         """
         return self.authorizer is None or self.authorizer.authorize(
@@ -304,7 +302,6 @@ class HttpServer:
 
     Args:
         load_application: Imports the protocol's implementation. It runs in a thread when the first client connects.
-        limits: Provides the limit on connections.
         connection_limit: Replaces that limit.
         response_memory: Shared with the Kafka ports.
         rate_quotas: Shared with the Kafka ports.

@@ -63,10 +63,6 @@ def _fixed_format_code(subcon: Any) -> str | None:
 def read_uvarint(buffer: Any, position: int) -> tuple[int, int]:
     """Read an unsigned 32-bit varint.
 
-    Args:
-        buffer: Bytes-like data.
-        position: Position of the varint's first byte.
-
     Returns:
         (value, next position).
 
@@ -104,7 +100,6 @@ def read_tags(buffer: Any, position: int, end: int) -> tuple[list[tuple[int, int
     """Locate tagged fields without decoding them.
 
     Args:
-        buffer: Bytes-like data.
         position: Position of the tagged field count.
         end: End position of the message, exclusive.
 

@@ -28,7 +28,6 @@ class Reader:
     therefore read from a window, a small copy of the frame at the current position.
 
     Args:
-        frame: The request.
         position: Position of the first field.
         is_flexible: Whether the version has compact lengths and tagged fields (KIP-482).
         max_elements: Limit on array elements and tagged fields, above which MessageTooLarge is raised.

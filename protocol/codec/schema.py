@@ -84,7 +84,6 @@ def field(
         nullable_since: First version that allows null; overrides `nullable`.
         tag: Tag number, or None for an untagged field.
         default: Value when the field is absent. Defaults to the type's zero value.
-        doc: Description of the field.
 
     Returns:
         A dataclass field that has the FieldSpec in its metadata.

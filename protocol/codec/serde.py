@@ -37,9 +37,6 @@ def decode(
 
     Args:
         message_type: A class declared with @message.
-        version: Schema version.
-        data: Buffer that contains the message.
-        pos: Position of the message in `data`.
         max_elements: Limit on array elements and tagged fields. The size limit is BYTES_PER_ELEMENT times as much.
 
     Returns:
@@ -72,8 +69,6 @@ def encode(message: Any, version: int, prefix: bytes = b"") -> list[bytes | byte
     """Encode a message as a list of chunks.
 
     Args:
-        message: Message to encode.
-        version: Schema version.
         prefix: Bytes to put at the start of the first chunk, such as a header.
 
     Returns:
@@ -93,7 +88,6 @@ def encode_bytes(message: Any, version: int) -> bytes:
 
     Args:
         message: Message to encode. It must not contain a Blob.
-        version: Schema version.
 
     Returns:
         The message body, without a size prefix or header.
@@ -113,7 +107,6 @@ def encode_incrementally(
 
     Args:
         message: Message to encode. It must not contain a Blob.
-        version: Schema version.
         out: Receives the encoding.
         error_counts: Incremented for each non-zero error code in the message.
         error_samples: Receives the first distinct errors, with the topic and group that each belongs to. None

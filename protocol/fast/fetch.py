@@ -164,9 +164,7 @@ def decode_fetch_request(
     """Decode a Fetch request body.
 
     Args:
-        frame: Request frame.
         position: Position of the body in `frame`.
-        version: Fetch API version.
         max_elements: Limit on array elements and tagged fields.
 
     Returns:
@@ -222,8 +220,6 @@ def encode_fetch_response(response: FetchResult, version: int, correlation_id: i
 
     Args:
         response: The response. Its regions are released if encoding fails.
-        version: Fetch API version.
-        correlation_id: ID from the request header.
 
     Returns:
         Alternating buffers and regions, in wire order.

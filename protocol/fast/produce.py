@@ -112,7 +112,6 @@ def decode_produce_request(
     Args:
         frame: The request without its size prefix.
         position: Position of the body.
-        version: API version.
         max_elements: Limit on array elements and tagged fields.
 
     Returns:
@@ -144,8 +143,6 @@ def encode_produce_response(call: ProduceCall, version: int, correlation_id: int
 
     Args:
         call: The request, with its results filled in.
-        version: API version.
-        correlation_id: ID from the request header.
 
     Returns:
         The response's buffers, including the size prefix and header.

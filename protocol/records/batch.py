@@ -150,7 +150,6 @@ def parse_header(buffer: Buffer, position: int = 0) -> BatchHeader:
 
     Args:
         buffer: Data that contains at least the header.
-        position: Position of the batch in `buffer`.
 
     Returns:
         The header. The records that it describes may extend past the end of `buffer`.
@@ -181,7 +180,6 @@ def parse_prefix(buffer: Buffer, position: int = 0) -> BatchPrefix:
 
     Args:
         buffer: Data that contains at least PREFIX_SIZE bytes of the batch.
-        position: Position of the batch in `buffer`.
 
     Returns:
         The three fields. The size includes LOG_OVERHEAD.
@@ -201,21 +199,13 @@ def compute_crc(buffer: Buffer, position: int, size_bytes: int) -> int:
     """Compute a batch's CRC-32C, from the attributes to the end, without copying.
 
     Args:
-        buffer: Data that contains the batch.
-        position: Position of the batch in `buffer`.
         size_bytes: Total size of the batch.
     """
     return crc32c(memoryview(buffer)[position + CRC_DATA_START : position + size_bytes])
 
 
 def has_valid_crc(buffer: Buffer, position: int, header: BatchHeader) -> bool:
-    """Return whether a batch is complete and its CRC matches.
-
-    Args:
-        buffer: Data that contains the batch.
-        position: Position of the batch in `buffer`.
-        header: The batch's parsed header.
-    """
+    """Return whether a batch is complete and its CRC matches."""
     end = position + header.batch_length + LOG_OVERHEAD
     return end <= len(buffer) and crc32c(memoryview(buffer)[position + CRC_DATA_START : end]) == header.crc
 
@@ -245,9 +235,6 @@ def patch_offset_and_epoch(buffer: bytearray | memoryview, position: int, base_o
 
     Args:
         buffer: Writable data that contains the batch.
-        position: Position of the batch in `buffer`.
-        base_offset: Offset to assign to the first record.
-        leader_epoch: Partition leader epoch.
     """
     _INT64.pack_into(buffer, position, base_offset)
     _INT32.pack_into(buffer, position + _LEADER_EPOCH_OFFSET, leader_epoch)
@@ -260,8 +247,6 @@ def patch_timestamps(
 
     Args:
         buffer: Writable data that contains the batch.
-        position: Position of the batch in `buffer`.
-        header: The current header.
         attributes: New attributes, including the timestamp type bit.
         max_timestamp: New max timestamp, in epoch milliseconds.
 

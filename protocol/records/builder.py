@@ -58,17 +58,13 @@ def build_batch(
 
     Args:
         records: At least one record.
-        base_offset: Offset of the first record.
         timestamp: Epoch milliseconds for records that have no timestamp.
         leader_epoch: Partition leader epoch, or -1.
         codec: CompressionType ID.
         level: Compression level, or None for Kafka's default.
-        timestamp_type: Timestamp type to store in the attributes.
         producer_id: Producer ID, or -1.
         producer_epoch: Producer epoch, or -1.
         base_sequence: Sequence number of the first record, or -1.
-        is_transactional: Whether the batch is part of a transaction.
-        is_control: Whether the records are control records.
 
     Returns:
         A writable batch, so that the log can assign its offset and epoch in place.
@@ -124,13 +120,10 @@ def build_key_value_batch(
     Args:
         records: One or more 3-tuples of a key, a value and the encoded headers with their count. Each may be None.
         timestamp: Epoch milliseconds for all records.
-        base_offset: Offset of the first record.
         leader_epoch: Partition leader epoch, or -1.
         producer_id: Producer ID, or -1.
         producer_epoch: Producer epoch, or -1.
         base_sequence: Sequence number of the first record, or -1.
-        is_transactional: Whether the batch is part of a transaction.
-        is_control: Whether the records are control records.
 
     Returns:
         A writable batch.
@@ -220,9 +213,7 @@ def encode_record(
     Args:
         offset_delta: Offset relative to the batch's base offset.
         timestamp_delta: Milliseconds relative to the batch's base timestamp.
-        key: Record key, or None.
         value: Record value, or None for a tombstone.
-        headers: (name, value) pairs, if any.
     """
     parts = [b"\x00", encode_varint(timestamp_delta), encode_varint(offset_delta)]
     _append_nullable_bytes(parts, key)

@@ -128,7 +128,6 @@ def decompress(
 
     Args:
         codec: CompressionType ID.
-        data: Compressed payload.
         max_size: Limit on the decompressed size, in bytes.
         inline: Whether the caller is the event loop.
         pooled: Whether the caller runs in a shared thread pool.
@@ -392,9 +391,6 @@ def fix_lz4_header_checksum(data: Buffer) -> bytes:
 
     Old Kafka versions wrongly included the frame magic in this checksum, so standard decoders reject it and Kafka
     ignores it. See KIP-57 and KafkaLZ4BlockInputStream.
-
-    Args:
-        data: Compressed payload.
 
     Returns:
         A corrected copy, or an unchanged copy if `data` is not an LZ4 frame.

@@ -52,9 +52,6 @@ def encode_control_key(control_type: int) -> bytes:
 def parse_control_type(key: bytes | None) -> int:
     """Return the type ID in a control record key, even if it is not a known ControlRecordType.
 
-    Args:
-        key: The record's key, or None if it is null.
-
     Raises:
         InvalidBatch: The key is null, too short or has a negative version.
     """
@@ -70,8 +67,6 @@ def parse_marker(buffer: Buffer, position: int = 0, header: BatchHeader | None =
     """Read the transaction marker in a control batch.
 
     Args:
-        buffer: Data that contains the batch.
-        position: Position of the batch in `buffer`.
         header: The batch's header, or None to parse it.
 
     Returns:
@@ -111,11 +106,6 @@ class AbortedBatchTracker:
     def is_aborted(self, buffer: Buffer, position: int, header: BatchHeader) -> bool:
         """Return whether a batch holds data of an aborted transaction. Call this for each batch, in offset order.
 
-        Args:
-            buffer: Data that contains the batch.
-            position: Position of the batch in `buffer`.
-            header: The batch's parsed header.
-
         Raises:
             RecordsError: A control batch is malformed.
         """
@@ -144,12 +134,7 @@ def build_marker(
     """Build a control batch that contains one transaction marker.
 
     Args:
-        is_abort: True for ABORT, False for COMMIT.
-        producer_id: Producer whose transaction ends.
-        producer_epoch: Epoch of that producer.
-        coordinator_epoch: Epoch of the transaction coordinator.
         timestamp: Epoch milliseconds.
-        base_offset: Offset of the marker.
         leader_epoch: Partition leader epoch, or -1.
 
     Returns:

@@ -30,9 +30,6 @@ def read_uncompressed_records(
     """Return a batch's encoded records, decompressing them if necessary.
 
     Args:
-        buffer: Data that contains the batch.
-        position: Position of the batch in `buffer`.
-        header: The batch's parsed header.
         max_size: Limit on the decompressed size, in bytes.
         pooled: Whether the caller runs in a shared thread pool.
 
@@ -63,8 +60,6 @@ def iter_records(
     Compacted batches may have offset gaps or be empty. With LogAppendTime, every record has the batch's max timestamp.
 
     Args:
-        buffer: Data that contains the batch.
-        position: Position of the batch in `buffer`.
         header: The batch's header, or None to parse it.
         max_size: Limit on the decompressed size, in bytes.
 
@@ -87,7 +82,6 @@ def iter_uncompressed_records(
     """Iterate over records that are already decompressed.
 
     Args:
-        header: Header of their batch.
         record_data: The batch's uncompressed records.
         omit_headers: Validate the record headers without returning them.
 
@@ -118,7 +112,6 @@ def find_by_timestamp(
     Skips keys, values and headers, so it is several times faster than iter_records.
 
     Args:
-        header: Header of the batch.
         record_data: The batch's uncompressed records.
         timestamp: Minimum timestamp, in epoch milliseconds.
         start_offset: Minimum offset.

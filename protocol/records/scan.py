@@ -198,7 +198,6 @@ def max_record_body_size(record_data: Buffer, count: i64) -> int:
 
     Args:
         record_data: Uncompressed records.
-        count: Number of records.
 
     Raises:
         InvalidBatch: A record length is invalid.

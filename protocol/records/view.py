@@ -119,7 +119,6 @@ def view_records(data: bytes, record_count: i64, position: i64, end: i64) -> Ite
 
     Args:
         data: Buffer that contains uncompressed records.
-        record_count: Number of records.
         position: Start of the first record.
         end: End of the last record, exclusive.
 
@@ -141,7 +140,6 @@ def read_int32(data: bytes, position: i64) -> i64:
     """Read a big-endian int32. When compiled, this is about ten times faster than `struct`.
 
     Args:
-        data: The buffer.
         position: Position of the first byte, not negative.
 
     Raises:

@@ -45,7 +45,6 @@ def decode_coordinator_record(record: Record, types: dict[int, tuple[type, type]
     """Decode a coordinator record.
 
     Args:
-        record: The stored record.
         types: Key and value classes by record type.
 
     Returns:

@@ -43,7 +43,6 @@ def decode_key(data: bytes | memoryview, key_types: Iterable[Any]) -> Any:
     """Decode a coordinator record key.
 
     Args:
-        data: Encoded key.
         key_types: Accepted key message classes.
 
     Returns:
@@ -65,7 +64,6 @@ def encode_versioned(value: Any, version: int) -> bytes:
 
     Args:
         value: A coordinator record value or consumer protocol payload.
-        version: Schema version.
 
     Returns:
         The version followed by the encoded message.
@@ -75,10 +73,6 @@ def encode_versioned(value: Any, version: int) -> bytes:
 
 def decode_versioned(value_type: type[M], data: bytes | memoryview) -> tuple[M, int]:
     """Decode a message that is prefixed with an int16 version.
-
-    Args:
-        value_type: Message class.
-        data: Encoded value.
 
     Returns:
         (message, version).
@@ -96,7 +90,6 @@ def encode_metadata_record(record: Any, version: int | None = None) -> bytes:
     """Encode a `__cluster_metadata` record value.
 
     Args:
-        record: Metadata record.
         version: Schema version, or None for the latest.
 
     Returns:
@@ -111,7 +104,6 @@ def decode_metadata_record(data: bytes | memoryview, record_classes: Mapping[int
     """Decode a `__cluster_metadata` record value.
 
     Args:
-        data: Encoded value.
         record_classes: Record classes by type ID.
 
     Returns:

@@ -55,9 +55,6 @@ def fsync(fd: int) -> None:
 
     On macOS, fsync(2) leaves data in the drive's cache, so F_FULLFSYNC is used if the file system supports it.
 
-    Args:
-        fd: Descriptor of the file or directory.
-
     Raises:
         OSError: The flush failed. Do not retry it: a retry could succeed even though data was lost.
     """
@@ -73,9 +70,6 @@ def fsync(fd: int) -> None:
 
 def fdatasync(fd: int) -> None:
     """Like `fsync`, but may skip file metadata that is not needed to read the data.
-
-    Args:
-        fd: Descriptor of the file.
 
     Raises:
         OSError: The flush failed and must not be retried.
@@ -116,9 +110,6 @@ def lock_file(fd: int) -> None:
 
 def is_file_locked(path: str) -> bool:
     """Check whether Odradek or Kafka has locked a file.
-
-    Args:
-        path: Path of the lock file.
 
     Returns:
         True if it is locked. False if it is not, if it cannot be opened, or if locks are unsupported.
@@ -216,11 +207,7 @@ def read_resident(fd: int, position: int, size: int) -> bytearray | None:
 
 
 def disable_atime(fd: int) -> None:
-    """Stop reads from updating a file's access time, if the platform and the file's owner allow it.
-
-    Args:
-        fd: An open file.
-    """
+    """Stop reads from updating a file's access time, if the platform and the file's owner allow it."""
     if sys.platform == "linux":
         with suppress(OSError):
             fcntl.fcntl(fd, fcntl.F_SETFL, fcntl.fcntl(fd, fcntl.F_GETFL) | os.O_NOATIME)
@@ -230,7 +217,6 @@ def prefetch_pages(fd: int, position: int, size: int) -> None:
     """Ask the kernel to read a file range into the page cache. Does nothing on macOS.
 
     Args:
-        fd: Descriptor of the file.
         position: Byte position at which the range starts.
         size: Length of the range in bytes. 0 extends it to the end of the file.
 
@@ -245,7 +231,6 @@ def evict_pages(fd: int, position: int, size: int) -> None:
     """Evict the clean pages of a file range from the page cache. Does nothing on macOS.
 
     Args:
-        fd: Descriptor of the file.
         position: Byte position at which the range starts.
         size: Length of the range in bytes. 0 extends it to the end of the file.
 
@@ -261,7 +246,6 @@ def advise_huge_pages(mapping: mmap.mmap, *, enabled: bool) -> None:
 
     Args:
         mapping: An anonymous memory mapping.
-        enabled: Whether to back the mapping with huge pages.
     """
     if sys.platform == "linux" and hasattr(mmap, "MADV_HUGEPAGE"):
         with suppress(OSError):
@@ -347,9 +331,6 @@ def reserve_blocks(fd: int, size: int) -> None:
 
 def get_direct_io_alignment(fd: int) -> int | None:
     """Query the alignment that O_DIRECT requires for a file.
-
-    Args:
-        fd: Descriptor of the file.
 
     Returns:
         The number of bytes of which file positions and sizes must be a multiple. None if the kernel does not report it,
@@ -513,11 +494,7 @@ _SCHED_ATTR = struct.Struct("=IIQiIQQQ")  # size, policy, flags, nice, priority,
 
 
 def set_parent_death_signal(signal_number: int) -> None:
-    """Have Linux signal this process when the thread that spawned it exits. Does nothing on macOS.
-
-    Args:
-        signal_number: The signal to receive, such as SIGKILL.
-    """
+    """Have Linux signal this process when the thread that spawned it exits. Does nothing on macOS."""
     if prctl := _linux_function("prctl"):
         prctl(_PR_SET_PDEATHSIG, signal_number)
 

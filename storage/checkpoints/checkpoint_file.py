@@ -41,11 +41,6 @@ logger = logging.getLogger(__name__)
 def read_bounded(fs: FileSystem, path: str, max_bytes: int = MAX_METADATA_FILE_BYTES) -> bytes:
     """Return the contents of a small file. Blocks on disk I/O.
 
-    Args:
-        fs: File system that holds the file.
-        path: Path of the file.
-        max_bytes: Largest accepted file size.
-
     Raises:
         CorruptCheckpoint: The file is larger than `max_bytes`.
     """
@@ -58,7 +53,6 @@ def move_aside(fs: FileSystem, directory: str, name: str) -> None:
     """Rename a directory entry that is not a regular file, so that a file with its name can be written.
 
     Args:
-        fs: The file system that holds the directory.
         directory: Path of the directory, which is not fsynced.
         name: The entry. It becomes `<name>.<number>.original`, with the lowest unused number.
 
@@ -75,9 +69,7 @@ def replace_file(fs: FileSystem, path: str, content: bytes) -> None:
     """Atomically and durably replace a file. Blocks on disk I/O.
 
     Args:
-        fs: File system that holds the file.
         path: Path of the file, which need not exist.
-        content: The new contents.
     """
     tmp_path = path + TMP_SUFFIX
     fs.write_file(tmp_path, content)
@@ -133,7 +125,6 @@ def read_leader_epochs(fs: FileSystem, path: str) -> list[tuple[int, int]]:
     """Read the `leader-epoch-checkpoint` file at `path`.
 
     Args:
-        fs: File system to read from.
         path: Path of the file in a partition directory.
 
     Returns:
@@ -165,8 +156,6 @@ def write_leader_epochs(
     """Atomically replace a leader epoch checkpoint without syncing its directory. Blocks on disk I/O.
 
     Args:
-        fs: File system to write to.
-        path: Checkpoint file path.
         entries: Ascending (epoch, start offset) pairs.
         tmp_suffix: Temporary file suffix. Concurrent callers must use different suffixes.
         should_commit: Called just before the rename; if it returns False, the write is discarded.
@@ -183,7 +172,6 @@ def read_offsets(fs: FileSystem, path: str) -> dict[TopicPartition, int]:
     """Read the offset checkpoint file at `path`.
 
     Args:
-        fs: File system to read from.
         path: Path of the file in a log directory.
 
     Returns:
@@ -206,7 +194,6 @@ def write_offsets(fs: FileSystem, path: str, offsets: Mapping[TopicPartition, in
     """Atomically and durably replace the offset checkpoint file at `path`. Blocks on disk I/O.
 
     Args:
-        fs: File system to write to.
         path: Path of the file in a log directory.
         offsets: The complete new contents; entries of other partitions are dropped.
 

@@ -95,9 +95,7 @@ def select_lost_logs(
     Call it only after an unclean shutdown. Otherwise Kafka may have used the directory since they were written.
 
     Args:
-        fs: File system.
-        log_dir: Path of the log directory.
-        names: Its subdirectories.
+        names: The subdirectories of `log_dir`.
         offsets: The entries.
     """
     lost = dict(offsets)
@@ -114,9 +112,7 @@ class MissingLogs:
     """The logs that had records according to a log directory's recovery points, but have no partition directory.
 
     Args:
-        fs: File system.
-        log_dir: Path of the log directory.
-        names: Its subdirectories.
+        names: The subdirectories of `log_dir`.
         recovery_points: The checkpoint, together with the result of `select_lost_logs`.
     """
 
@@ -158,8 +154,7 @@ class MissingLogs:
         one, a `-delete` or `-stray` directory explains the recovery point, unless one has the partition's own topic ID.
 
         Args:
-            tp: The partition.
-            topic_id: Its topic ID in the metadata.
+            topic_id: The topic ID in the metadata.
         """
         if tp not in self._missing:
             return False
@@ -179,8 +174,6 @@ class FirstFlushJournal:
     An entry is appended after the flush and is not fsynced, so it survives a process crash and is never too early.
 
     Args:
-        fs: File system.
-        log_dir: Path of the log directory.
         lock: Held while the file is written.
     """
 
@@ -207,9 +200,7 @@ class FirstFlushJournal:
         """Append an entry, unless the journal or the checkpoints already show that the log has records.
 
         Args:
-            tp: The partition.
-            offset: Its log is durable below this offset.
-            topic_id: The log's topic ID, if it has one.
+            offset: The partition's log is durable below this offset.
         """
         if not self.offsets.get(tp) and not self._is_checkpointed(tp, 1):
             self.append(tp, offset, topic_id)
@@ -218,9 +209,7 @@ class FirstFlushJournal:
         """Append an entry, which replaces any earlier one of the partition.
 
         Args:
-            tp: The partition.
-            offset: Its log is durable below this offset.
-            topic_id: The log's topic ID, or None if it has none.
+            offset: The partition's log is durable below this offset.
 
         Raises:
             OSError: The write failed.

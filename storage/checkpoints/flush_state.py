@@ -46,7 +46,6 @@ def read_flushed_offset(fs: FileSystem, directory: str) -> FlushedOffset | None:
     """Read `flushed-offset`.
 
     Args:
-        fs: File system.
         directory: The partition directory.
 
     Returns:
@@ -64,9 +63,7 @@ def write_flushed_offset(fs: FileSystem, directory: str, flushed: FlushedOffset)
     """Overwrite `flushed-offset` in place. Only a truncation is fsynced, because it lowers the offset.
 
     Args:
-        fs: The file system that holds the log.
         directory: Path of the partition directory.
-        flushed: The new content of the file.
 
     Raises:
         OSError: A file operation failed.
@@ -87,7 +84,6 @@ def create_roll_marker(fs: FileSystem, directory: str, end_offset: int) -> None:
     """Mark a rolled segment as not yet flushed. Does not fsync, and does nothing if the disk is full.
 
     Args:
-        fs: The file system that holds the log.
         directory: Path of the partition directory.
         end_offset: The offset after the segment's last batch, which names the marker.
 
@@ -102,7 +98,6 @@ def remove_roll_markers(fs: FileSystem, directory: str, end_offsets: Iterable[in
     """Remove roll markers, ignoring missing ones. Does not fsync.
 
     Args:
-        fs: The file system that holds the log.
         directory: Path of the partition directory.
         end_offsets: The offsets that were passed to `create_roll_marker`.
 

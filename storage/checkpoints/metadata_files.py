@@ -29,7 +29,6 @@ def write_clean_shutdown(fs: FileSystem, directory: str, broker_epoch: int) -> N
     """Durably write the clean shutdown file. This must be the last write to the directory.
 
     Args:
-        fs: File system to write to.
         directory: Log directory path.
         broker_epoch: Epoch to record, or -1 if unknown.
     """
@@ -41,7 +40,6 @@ def has_clean_shutdown(fs: FileSystem, directory: str) -> bool:
     """Return whether the log directory contains a clean shutdown file.
 
     Args:
-        fs: File system to read from.
         directory: Log directory path.
     """
     return fs.exists(os.path.join(directory, CLEAN_SHUTDOWN_FILE))
@@ -51,7 +49,6 @@ def remove_clean_shutdown(fs: FileSystem, directory: str) -> bool:
     """Durably remove the clean shutdown file, so that a crash during loading triggers recovery.
 
     Args:
-        fs: File system that holds the directory.
         directory: Log directory path.
 
     Returns:
@@ -80,7 +77,6 @@ def read_partition_metadata(fs: FileSystem, directory: str) -> bytes | None:
     """Read the `partition.metadata` file in `directory`.
 
     Args:
-        fs: File system to read from.
         directory: Partition directory path.
 
     Returns:
@@ -115,7 +111,6 @@ def write_partition_metadata(fs: FileSystem, directory: str, topic_id: bytes) ->
     before that flush, the log is empty and the file is missing, and both are recreated.
 
     Args:
-        fs: File system to write to.
         directory: Partition directory path.
         topic_id: The 16-byte topic ID.
     """
@@ -136,7 +131,6 @@ def read_meta_properties(fs: FileSystem, directory: str) -> MetaProperties | Non
     """Read the `meta.properties` file in `directory`.
 
     Args:
-        fs: File system to read from.
         directory: Log directory path.
 
     Returns:
@@ -164,7 +158,6 @@ def has_zookeeper_format(fs: FileSystem, directory: str) -> bool:
     """Return whether `meta.properties` has version 0, which only ZooKeeper-based brokers create.
 
     Args:
-        fs: File system to read from.
         directory: A log directory that `read_meta_properties` has accepted.
     """
     return _parse_properties(_read_if_exists(fs, os.path.join(directory, META_PROPERTIES))).get("version") == "0"
@@ -174,7 +167,6 @@ def write_meta_properties(fs: FileSystem, directory: str, properties: MetaProper
     """Atomically write a version 1 `meta.properties` file to `directory`. Blocks on disk I/O.
 
     Args:
-        fs: File system to write to.
         directory: Log directory path.
         properties: The IDs to store. `directory.id` is omitted if it is None.
 

@@ -190,7 +190,6 @@ def remove_cleaned(fs: FileSystem, directory: str) -> None:
     """Remove all `.cleaned` files that an aborted or failed cleaning pass left in `directory`.
 
     Args:
-        fs: File system that holds the log.
         directory: Partition directory path.
 
     Raises:

@@ -52,7 +52,6 @@ def compute_dirty_range(log: LocalLog, checkpoint: int | None, now_ms: int) -> D
     If a compaction lag is configured, this reads index pages and one batch header per dirty segment.
 
     Args:
-        log: The compacted log.
         checkpoint: First dirty offset from the cleaner checkpoint, or None if the log was never cleaned.
         now_ms: Wall clock time against which the compaction lags are measured.
 
@@ -139,12 +138,7 @@ def _compaction_delay_ms(dirty: Iterable[LogSegment], config: LogConfig, now_ms:
 
 
 def is_cleanable(dirty_range: DirtyRange, config: LogConfig) -> bool:
-    """Return whether a log exceeds min.cleanable.dirty.ratio or max.compaction.lag.ms.
-
-    Args:
-        dirty_range: The log's current cleanable range.
-        config: The log's config.
-    """
+    """Return whether a log exceeds min.cleanable.dirty.ratio or max.compaction.lag.ms."""
     return dirty_range.cleanable_bytes > 0 and (
         dirty_range.exceeds_max_compaction_lag or dirty_range.ratio > config.min_cleanable_dirty_ratio
     )
@@ -162,7 +156,6 @@ def create_cleaning_task(
     """Capture the inputs of a cleaning pass. Performs no I/O.
 
     Args:
-        log: The log to clean.
         dirty_range: The result of `compute_dirty_range` for the log.
         producers: The log's producer state. The last batch of each active producer is retained.
         high_watermark: The batch that ends here is retained, so that consumers can reach the end of the log.

@@ -75,9 +75,6 @@ def clean_segments(
     and must install them or call `remove_cleaned`.
 
     Args:
-        task: The segments to clean and the config to use.
-        fs: File system that holds the segments.
-        clock: Time source for the statistics.
         report: Called after each buffer read and each completed group. It may sleep to throttle the pass.
 
     Returns:

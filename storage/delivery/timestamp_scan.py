@@ -75,7 +75,6 @@ def is_time_index_inconsistent(
     Corrupt or unreadable batches do not count as a contradiction.
 
     Args:
-        log_file: The segment's `.log`.
         end_offset: Exclusive upper bound of the segment's offsets.
         last_entry: The entry's (timestamp, offset). The timestamp is -1 if the index is empty. Unless the `.log` is
             empty too, that counts as a contradiction, because the index entries may have been lost.
@@ -142,10 +141,8 @@ def scan_until_pending(
     """Scan batch headers until one has a max timestamp above the cutoff. May block on disk I/O.
 
     Args:
-        log_file: The file to scan.
         position: Position of the first batch.
         next_offset: Offset after the previous batch. A batch that ends below it is corrupt.
-        bounds: The timestamp cutoff and offset limit.
         steps: Approximate work limit, where checking one header costs one step.
         due_timestamps: If given, receives the timestamp of each due batch. Transaction markers are left out, since they
             carry the commit time and not a delivery time.

@@ -86,7 +86,6 @@ class DeliveryTracker:
     Not thread-safe; use it on the event loop thread.
 
     Args:
-        log: The log to track.
         released_offset: Offset below which all batches are already visible to consumers; 0 if unknown.
     """
 
@@ -482,9 +481,7 @@ class DeliveryTracker:
         """Track an appended batch, releasing it immediately if it is due and nothing before it is pending.
 
         Args:
-            segment: The segment that the batch was written to.
-            position: Byte position of the batch in that segment.
-            base_offset: First offset of the batch.
+            position: Byte position of the batch in `segment`.
             last_offset: Last offset of the batch, inclusive.
             max_timestamp: Delivery time of the batch in epoch milliseconds.
             now_ms: Current time in epoch milliseconds.
@@ -530,11 +527,7 @@ class DeliveryTracker:
         self._clear_cached_state()
 
     def on_log_start_incremented(self, log_start_offset: int) -> None:
-        """Raise the watermark to at least the new log start offset.
-
-        Args:
-            log_start_offset: The new log start offset.
-        """
+        """Raise the watermark to at least the new log start offset."""
         if log_start_offset > self.watermark:
             self.reset_to(log_start_offset)
         elif self._log.config.has_remote_tier:

@@ -56,8 +56,6 @@ class LogCreation:
     """A plan for creating logs.
 
     Args:
-        fs: File system that holds the logs.
-        log_factory: Opens the logs.
         new_logs: Each log with the directories that may hold it.
         log_counts: The number of logs by directory path.
         has_log: Returns whether a partition has a current or future log. Called from `run`.

@@ -123,7 +123,6 @@ class LogDirLoader:
     """Loads the logs of one directory. Its progress may be read from any thread.
 
     Args:
-        fs: File system that holds the directory.
         log_dir: The directory, already opened and locked.
         open_log: Opens and recovers one log. Called concurrently from the worker threads.
     """
@@ -377,9 +376,7 @@ class LogFactory:
 
         Args:
             log_to_load: The partition directory.
-            config: The topic's config.
             parameters: The result of `LogDirLoader.load_parameters`.
-            progress: Receives the recovery counters.
 
         Raises:
             StorageFailure: A file operation failed.
@@ -399,9 +396,6 @@ class LogFactory:
 
         Args:
             path: The partition directory. If it exists and holds only unrelated files, it is renamed as a stray first.
-            tp: The partition.
-            config: The topic's config.
-            topic_id: The topic's ID, or None if it has none.
             start_offset: The base offset of the first segment.
 
         Raises:

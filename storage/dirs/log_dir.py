@@ -69,7 +69,6 @@ class LogDir:
     """One log directory.
 
     Args:
-        fs: File system that holds the directory.
         path: Absolute path without a trailing slash.
         log_kind: The kind of logs that it holds: the data logs or the metadata log. Use `register_log_kind` if it holds
             both.
@@ -135,7 +134,6 @@ class LogDir:
         """Mark the directory as offline. Only the first failure is recorded.
 
         Args:
-            failure: The cause.
             partition_count: Number of affected partitions, for the log message.
         """
         if self.failure is None:
@@ -261,8 +259,6 @@ class LogDir:
         Nothing is written until `persist_meta_properties`, because startup validation may still fail.
 
         Args:
-            cluster_id: ID of the cluster.
-            node_id: ID of this broker.
             rng: Generates the directory ID if there is none yet.
         """
         stored = self.properties
@@ -363,7 +359,6 @@ class LogDir:
         Does nothing until all logs are loaded, because the file would be incomplete.
 
         Args:
-            name: The file name.
             offsets: The entries, to which those of the offline logs are added.
             is_removed: Selects the entries to omit. It is called last, under the lock, so that a delayed write cannot
                 restore an entry that `retain_checkpoint_entries` has removed.

@@ -80,9 +80,6 @@ class LogManager:
     """Manages all logs of one broker.
 
     Args:
-        fs: File system that holds the logs.
-        clock: Time source.
-        rng: Source of randomness, for example for directory IDs and unique names.
         dirs: The paths in `log.dirs`.
         producer_id_expiration_ms: Idle time after which producer state is removed.
         stats: Statistics shared by all logs; None creates new ones.
@@ -169,7 +166,6 @@ class LogManager:
         Args:
             node_id: ID of this broker, which must match `meta.properties`.
             new_cluster_id: Cluster ID to use if all directories are unformatted; None generates one.
-            is_cache: Whether the directories are used as a cache.
 
         Returns:
             The cluster ID.
@@ -238,9 +234,6 @@ class LogManager:
     def load_all(self, config_for: LogConfigProvider) -> None:
         """Load all logs in the calling thread. An I/O error takes the affected directory offline.
 
-        Args:
-            config_for: Returns the log config of a partition.
-
         Raises:
             DuplicateLog: Two directories hold a log of the same partition.
             CorruptRecord: A log is corrupt and cannot be recovered.
@@ -255,9 +248,6 @@ class LogManager:
 
     def begin_loading(self, config_for: LogConfigProvider) -> list[LogDirLoader]:
         """Create the loaders for parallel loading.
-
-        Args:
-            config_for: Returns the log config of a partition.
 
         Returns:
             One loader per online directory. See `load_all` for the required call order.
@@ -337,11 +327,7 @@ class LogManager:
         )
 
     def is_recovery_postponed(self, tp: TopicPartition) -> bool:
-        """Return whether a log waits for disk space to be recovered.
-
-        Args:
-            tp: The partition.
-        """
+        """Return whether a log waits for disk space to be recovered."""
         return any((log := log_dir.offline_logs.get(tp)) and log.needed_bytes is not None for log_dir in self.dirs)
 
     def has_offline_log(self, tp: TopicPartition) -> bool:
@@ -554,7 +540,6 @@ class LogManager:
         Args:
             tp: The partition, which must not have a log yet.
             topic_id: The topic ID, or None if unknown.
-            config: The log config.
             directory_id: The directory assigned by the metadata, or the zero UUID if there is none.
 
         Returns:
@@ -625,7 +610,6 @@ class LogManager:
         the log under its old name and marks it as stray. In-flight reads keep their files open and can complete.
 
         Args:
-            tp: The partition to delete.
             delay_ms: Delay before the files are unlinked.
 
         Raises:
@@ -660,8 +644,6 @@ class LogManager:
 
         Args:
             tp: The partition to move, which must not have a future log.
-            log_dir: The destination directory.
-            config: The log config.
 
         Returns:
             A plan to run in any thread. Pass its result to `finish_future_log`.
@@ -687,7 +669,6 @@ class LogManager:
         """Rename the partition's future log, if any, to `-delete` and unlink it after `delay_ms`.
 
         Args:
-            tp: The partition whose log directory move is abandoned.
             delay_ms: Delay before the files are unlinked.
 
         Raises:
@@ -762,9 +743,6 @@ class LogManager:
     def write_checkpoints(self, *names: str) -> None:
         """Write offset checkpoint files of all online directories in the calling thread.
 
-        Args:
-            *names: The file names.
-
         Raises:
             StorageFailure: The first failure, after the other directories have been written. The caller must take its
                 directory offline.
@@ -783,11 +761,7 @@ class LogManager:
             raise failures[0]
 
     def cleaner_checkpoint(self, tp: TopicPartition) -> int | None:
-        """Return a log's first dirty offset, or None if it was never cleaned.
-
-        Args:
-            tp: The log's partition.
-        """
+        """Return a log's first dirty offset, or None if it was never cleaned."""
         return self._registry.cleaner_offsets.get(tp)
 
     def set_cleaner_checkpoint(self, tp: TopicPartition, offset: int) -> None:

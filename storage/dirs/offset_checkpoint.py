@@ -31,8 +31,6 @@ class OffsetCheckpoint:
     A removed log's entry disappears with the next write.
 
     Args:
-        registry: The logs.
-        log_dir: The directory.
         name: The file name, which selects the kind of offset.
     """
 

@@ -69,12 +69,8 @@ def resolve_meta_properties(
     """Validate the directories' `meta.properties` and assign missing IDs in memory. Blocks on disk I/O.
 
     Args:
-        fs: The file system that holds the directories.
-        rng: Generates missing cluster and directory IDs.
         dirs: The directories, whose `meta.properties` have been read.
-        node_id: This broker's node.id.
         new_cluster_id: The ID to use if all directories are unformatted, or None for a random one.
-        is_cache: Whether the directories are used as a cache.
 
     Returns:
         The cluster ID.

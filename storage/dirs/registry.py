@@ -33,7 +33,6 @@ class FutureLog:
     All methods except `unlink_deleted_segments` and `record_flush` must be called on the event loop thread.
 
     Args:
-        fs: File system that holds the log.
         log: The open log in the partition's `-future` directory.
         log_dir: The destination log directory.
     """

@@ -22,11 +22,7 @@ class Clock(Protocol):
 
 
 def monotonic_ms(clock: Clock) -> int:
-    """Return the monotonic time in milliseconds, for delays that must ignore wall clock changes.
-
-    Args:
-        clock: The clock to read.
-    """
+    """Return the monotonic time in milliseconds, for delays that must ignore wall clock changes."""
     return clock.monotonic_ns() // 1_000_000
 
 
@@ -43,11 +39,7 @@ class Rng(Protocol):
         ...
 
     def random_bytes(self, count: int) -> bytes:
-        """Return `count` random bytes for identifiers.
-
-        Args:
-            count: Length of the result.
-        """
+        """Return `count` random bytes for identifiers."""
         ...
 
 
@@ -74,9 +66,5 @@ class SystemRng:
         return int.from_bytes(os.urandom(4), "big", signed=True)  # noqa: TID251
 
     def random_bytes(self, count: int) -> bytes:
-        """Return `count` random bytes.
-
-        Args:
-            count: Length of the result.
-        """
+        """Return `count` random bytes."""
         return os.urandom(count)  # noqa: TID251

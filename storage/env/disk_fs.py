@@ -23,7 +23,6 @@ def find_disk(fs: FileSystem, path: str) -> Disk:
     """Look up the disk that holds a path.
 
     Args:
-        fs: Any file system.
         path: A log directory or a path in it.
 
     Returns:
@@ -57,8 +56,6 @@ class DiskFileSystem:
     """Adds emergency space and disk isolation to the POSIX file system.
 
     Args:
-        posix: Performs the operations.
-        disks: The disks of all log directories.
         pinned_files: Counts the closed files that are still in use.
     """
 

@@ -185,7 +185,6 @@ class FileSystem(Protocol):
         """Open a regular file without truncating it.
 
         Args:
-            path: The file to open.
             create: Create a missing file instead of raising FileNotFoundError.
             writable: If False, open the file read-only.
 
@@ -195,11 +194,7 @@ class FileSystem(Protocol):
         ...
 
     def open_direct(self, path: str) -> DirectFile | None:
-        """Open an existing file with O_DIRECT; return None if the file system does not support it.
-
-        Args:
-            path: The file to open for writing.
-        """
+        """Open an existing file with O_DIRECT; return None if the file system does not support it."""
         ...
 
     def read_file(self, path: str) -> bytes:
@@ -215,7 +210,6 @@ class FileSystem(Protocol):
 
         Args:
             path: The file to write. The replacement is not atomic.
-            data: The complete new contents.
             sync: Whether to make the contents durable. A new directory entry also needs `sync_dir`.
         """
         ...
@@ -291,11 +285,7 @@ class FileSystem(Protocol):
         ...
 
     def remove_dir(self, path: str) -> None:
-        """Remove an empty directory if it exists.
-
-        Args:
-            path: The directory to remove.
-        """
+        """Remove an empty directory if it exists."""
         ...
 
     def sync_dir(self, path: str) -> None:

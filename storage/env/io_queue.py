@@ -101,7 +101,6 @@ class IoQueue:
 
     Args:
         path: The log directory.
-        threads: Provides the queue's threads and the calls that wait for them.
     """
 
     def __init__(self, path: str, threads: Threads) -> None:
@@ -336,7 +335,6 @@ class IoQueue:
 
         Args:
             callback: If it is already waiting for the same operations, only its argument is replaced.
-            argument: Passed to the callback.
         """
         (self._batches[-1] if self._batches else self._get_open_batch()).callbacks[callback] = argument
 
@@ -358,7 +356,6 @@ class IoQueue:
         """Queue a copy of `data`, merged with the file's previous write if possible.
 
         Args:
-            file: The file to write to.
             data: The bytes. The caller may reuse the buffer afterwards.
             position: Their position in the file. Only a write that continues the previous one is merged.
         """
@@ -577,7 +574,6 @@ class QueuedFile:
     """A `File` or `DirectFile` whose operations go through an IoQueue.
 
     Args:
-        queue: The queue of the file's log directory.
         path: Path of the file. Call `attach` once it is open.
         pinned_files: Counts the file while only pins keep it open.
     """

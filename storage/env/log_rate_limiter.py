@@ -24,7 +24,6 @@ class LogRateLimiter:
         """Return whether a message may be logged, and count it if so.
 
         Args:
-            now: The current time.
             key: Each key has its own limit. Keys are never forgotten, so a client must not be able to choose them.
         """
         end, count = self._windows.get(key, (now, 0))

@@ -234,7 +234,6 @@ def roll(state: LogState, new_base_offset: int, *, end_offset: int | None = None
     """Close the active segment to appends and create a new one. Blocks on file creation.
 
     Args:
-        state: The log.
         new_base_offset: Base offset of the new segment. An empty active segment with this base offset is recreated.
         end_offset: The offset after the last batch. None means the log end offset.
 

@@ -13,11 +13,7 @@ from odradek.storage.log.swap import SegmentSwap
 
 
 class LogCompaction:
-    """Compaction operations on one log.
-
-    Args:
-        state: The log's mutable state.
-    """
+    """Compaction operations on one log."""
 
     __slots__ = ("_state",)
 
@@ -57,7 +53,6 @@ class LogCompaction:
         Args:
             dirty_range: Result of `compute_dirty_range`.
             now_ms: Current time in epoch milliseconds, for delete horizons.
-            cleaner_config: Buffer sizes and thread count.
 
         Returns:
             The task, or None if the log is closed or there is nothing to clean.
@@ -101,9 +96,6 @@ class LogCompaction:
 
     def install(self, result: CleaningResult) -> bool:
         """Replace the source segments of a completed pass with their cleaned versions. Blocks on disk I/O.
-
-        Args:
-            result: The cleaned segment groups that the cleaning task produced.
 
         Returns:
             True if every group was swapped in. False if the log is closed or the sources of any group have changed.

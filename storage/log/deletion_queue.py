@@ -71,7 +71,6 @@ def unlink_files(fs: FileSystem, paths: Iterable[str]) -> None:
     """Unlink files, ignoring missing ones. Blocks on disk I/O; may run in any thread.
 
     Args:
-        fs: The file system that holds the log.
         paths: The files to unlink, usually from `FileDeletionQueue.pop_due`.
 
     Raises:
@@ -88,7 +87,6 @@ def remove_log_files(fs: FileSystem, path: str, *, keep: str | None = None) -> N
     """Remove a partition directory's files and quarantine, and the directory unless it has other subdirectories.
 
     Args:
-        fs: The file system that holds the log.
         path: The partition directory.
         keep: The name of a file to keep, together with the directory.
 

@@ -43,7 +43,6 @@ class FlushPlan:
     use, and are skipped if they have been deleted.
 
     Args:
-        state: The log.
         files: Open files of the active segment.
         paths_to_sync: Files to fsync by path: those of sealed segments and `LogState.unsynced_files`.
         directories: The partition directory and possibly its parent; empty if no directory entries changed.
@@ -225,11 +224,7 @@ class LogDurability:
         self._state.on_writeback_due = on_writeback_due
 
     def record_first_flush_in(self, journal: FirstFlushJournal) -> None:
-        """Leave evidence of flushed records outside the partition directory.
-
-        Args:
-            journal: The journal of the log's log directory.
-        """
+        """Leave evidence of flushed records outside the partition directory."""
         self._state.first_flushes = journal
 
     @property

@@ -56,8 +56,7 @@ class SegmentCheck:
     """A check of one sealed segment and its indexes. Create and apply it on the event loop thread.
 
     Args:
-        state: The log.
-        segment: One of its sealed segments.
+        segment: One of the log's sealed segments.
         expects_no_gap: Whether offsets missing at the end of the segment count as damage even if the indexes match.
     """
 

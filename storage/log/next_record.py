@@ -24,7 +24,6 @@ class NextRecordLookup:
     """Finds the first offset that is not known to hold a marker or an aborted record.
 
     Args:
-        state: The log's internal state.
         offset: An offset of the local log, at which the search starts.
     """
 

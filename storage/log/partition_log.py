@@ -118,12 +118,7 @@ class PartitionLog:
         """Load and recover a log, creating it if necessary. Blocks; recovery reads whole segments.
 
         Args:
-            fs: File system.
-            clock: Time source.
-            rng: Source of segment roll jitter.
             path: The partition directory.
-            tp: Topic and partition.
-            config: Log config.
             topic_id: Expected topic ID, or None to accept the stored one.
             recovery_point: Checkpointed offset below which the log is known to be flushed.
                 None if the checkpoint is corrupt.
@@ -568,9 +563,6 @@ class PartitionLog:
     def epoch_for_offset(self, offset: int) -> int:
         """Return the leader epoch of the record at `offset`.
 
-        Args:
-            offset: The offset to look up.
-
         Returns:
             The epoch, or -1 if it is unknown.
         """
@@ -578,9 +570,6 @@ class PartitionLog:
 
     def end_offset_for_epoch(self, epoch: int) -> tuple[int, int]:
         """Find where a leader epoch ends, for OffsetForLeaderEpoch and fetch divergence checks.
-
-        Args:
-            epoch: The requested leader epoch.
 
         Returns:
             The largest known epoch at or below `epoch`, and its exclusive end offset. If `epoch` precedes all known
@@ -617,10 +606,6 @@ class PartitionLog:
 
     def admit_producer(self, producer_id: int, tenant: str) -> None:
         """Apply the producer id limit to a marker that a client requested. Appending a marker does not check it.
-
-        Args:
-            producer_id: The marker's producer.
-            tenant: The sender of the request.
 
         Raises:
             TooManyProducers: The producer is new and the limit has been reached.
@@ -770,11 +755,8 @@ class PartitionLog:
         """Switch to the broker's counters and caches, when the log becomes a partition's current log.
 
         Args:
-            stats: The broker's storage counters.
             deletions: The broker's queue of files to unlink. The log's pending deletions are transferred to it and
                 become due immediately.
-            page_cache: The broker's limit on page cache usage.
-            open_files: The broker's limit on open segments.
         """
         state = self._state
         paths = [os.path.join(state.path, os.path.basename(path)) for path in state.deletions.pop_due(sys.maxsize)]
@@ -873,11 +855,7 @@ class PartitionLog:
         self._state.with_storage_errors("remove", lambda: remove_log_files(self._state.fs, self._state.path))
 
     def on_directory_renamed(self, path: str) -> None:
-        """Update paths after the partition directory was renamed to `path`. Open files stay open.
-
-        Args:
-            path: The new path of the partition directory.
-        """
+        """Update paths after the partition directory was renamed to `path`. Open files stay open."""
         state = self._state
         state.path = path
         state.unsynced_files = [os.path.join(path, os.path.basename(file)) for file in state.unsynced_files]

@@ -50,7 +50,6 @@ def replay_batch(producers: ProducerStateManager, header: BatchHeader, batch: Bu
 
     Args:
         producers: The state after the previous batch.
-        header: The batch's header.
         batch: The whole batch, which is read only if it is a control batch.
 
     Returns:

@@ -62,8 +62,6 @@ class SegmentRecovery:
     """The recovery of one segment during loading.
 
     Args:
-        state: The log.
-        segment: The segment to recover.
         evidence: What is known to have been flushed.
         on_lost: Called in log order with the first and end offset of each unreadable range that is kept.
     """

@@ -159,7 +159,6 @@ class SegmentDeletion:
     """The files of detached segments, to be renamed to `.deleted`.
 
     Args:
-        fs: The file system that holds the log.
         directory: Path of the partition directory.
         segments: The segments to delete, oldest first; at least one.
         retained_snapshots: Base offsets whose producer snapshots must be kept.

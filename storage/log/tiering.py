@@ -100,9 +100,7 @@ def ensure_snapshot(
     neither fsyncs the snapshot nor fails if there is no space for it.
 
     Args:
-        fs: The file system that holds the log.
         directory: Path of the partition directory, which the caller must fsync to make a new file durable.
-        tp: The partition.
         base_offsets: Base offsets of consecutive sealed segments, ascending.
         end_offset: Base offset of the segment after them.
         first_local_epoch: See `LogConfig.first_local_epoch`.
@@ -130,9 +128,7 @@ def rebuild_snapshot(
     Reads whole segments, and writes nothing.
 
     Args:
-        fs: The file system that holds the log.
         directory: Path of the partition directory.
-        tp: The partition.
         base_offsets: Base offsets of consecutive sealed segments, ascending.
         first_local_epoch: See `LogConfig.first_local_epoch`.
 

@@ -75,7 +75,6 @@ class RecordTimestampLookup:
     headers.
 
     Args:
-        state: The log's internal state.
         offsets: The offsets to look up, in any order.
     """
 
@@ -186,7 +185,6 @@ class TimestampSearch:
     """A search for a record by timestamp. It captures its inputs on creation and may run in any thread.
 
     Args:
-        state: The log's internal state.
         segments: The segments to search, oldest first.
         timestamp: Target time in epoch milliseconds, or None to find the largest timestamp.
         start_offset: Inclusive lower bound of the result.
@@ -343,11 +341,9 @@ def find_in_batch(
     """Find the first record of a batch that is at or after both a timestamp and an offset.
 
     Args:
-        header: The batch's header.
         batch: The whole batch, in any message format.
         timestamp: The lowest timestamp that matches, in epoch milliseconds.
         start_offset: The lowest offset that matches.
-        config: Provides the decompression limits.
         pooled: Whether the call runs in a shared thread pool.
 
     Returns:

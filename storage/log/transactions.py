@@ -30,16 +30,12 @@ class LogTransactions:
         """Return whether a producer has an ongoing transaction at this epoch and so needs no verification.
 
         Args:
-            producer_id: ID of the producer.
             producer_epoch: The epoch in the producer's batch.
         """
         return self._state.producers.has_ongoing_transaction(producer_id, producer_epoch)
 
     def maybe_start_verification(self, request: VerificationRequest) -> VerificationGuard | None:
         """Start verifying a transaction with the coordinator.
-
-        Args:
-            request: Producer fields of the batch to verify.
 
         Returns:
             The guard to pass to `use_guard`, or None if the transaction is already ongoing.
@@ -74,7 +70,6 @@ class LogTransactions:
         """Check the producer epoch of a transaction marker before appending it.
 
         Args:
-            producer_id: ID of the producer.
             producer_epoch: The producer epoch in the marker.
             transaction_version: The marker's transaction version. The check applies from version 2.
 
@@ -98,7 +93,6 @@ class LogTransactions:
 
         Args:
             start_offset: The fetch offset of the read.
-            fetch_data: The result of the read.
 
         Returns:
             (producer ID, first offset) pairs in offset order.
@@ -158,7 +152,6 @@ class LogTransactions:
         """Find the aborted transactions that overlap an offset range.
 
         Args:
-            start_offset: First offset of the range.
             upper_bound: End offset of the range, exclusive.
 
         Returns:

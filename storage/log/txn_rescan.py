@@ -49,7 +49,6 @@ class TxnRescan:
     """Derives the transactions of a segment that has no producer snapshot by also reading the segments before it.
 
     Args:
-        state: The log.
         segment: The segment whose transaction index is needed.
     """
 

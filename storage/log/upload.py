@@ -87,7 +87,7 @@ def find_upload_due_ms(log: PartitionLog, segment: LogSegment, *, may_block: boo
 
     Args:
         log: A tiered log.
-        segment: One of its sealed segments.
+        segment: One of the log's sealed segments.
         may_block: Whether to read the segment's age from the disk, as retention does. Otherwise an unknown age counts
             from the creation of the next segment, or from startup.
 
@@ -268,10 +268,7 @@ class FileUpload(BatchUpload):
     """The batches of a whole file, such as an output of the cleaner.
 
     Args:
-        fs: The file system.
-        path: The file.
-        size: Its size in bytes.
-        offsets: A range that contains its batches.
+        offsets: A range that contains the file's batches.
         epochs: (leader epoch, start offset) pairs, ascending.
         index_interval_bytes: The density of the offset and time indexes.
         start_position: The position of the first batch to upload.
@@ -332,7 +329,6 @@ class RangeUpload(FileUpload):
     """Batches of one segment of a log, which may be the active one. Create it on the event loop thread.
 
     Args:
-        log: The log.
         offsets: A range within one segment that begins and ends between batches.
 
     Raises:

@@ -134,7 +134,6 @@ def validate(
     Args:
         records: Exactly one batch. If timestamps change, a writable buffer is patched in place and a read-only one is
             copied.
-        config: Config of the target log.
         now_ms: Current time in epoch milliseconds.
         origin: Source of the batch, which determines the checks.
         request_version: Produce request version.

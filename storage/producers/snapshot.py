@@ -91,13 +91,7 @@ def snapshot_path(directory: str, offset: int) -> str:
 
 
 def read_snapshot(fs: FileSystem, directory: str, offset: int) -> bytes | None:
-    """Return the content of a snapshot file, or None if it is missing or corrupt.
-
-    Args:
-        fs: File system.
-        directory: The log's directory.
-        offset: Offset of the snapshot.
-    """
+    """Return the content of a snapshot file, or None if it is missing or corrupt."""
     try:
         data = fs.read_file(snapshot_path(directory, offset))
         decode_snapshot(data)
@@ -125,9 +119,7 @@ def take_snapshot(fs: FileSystem, directory: str, manager: ProducerStateManager,
     """Write a snapshot at the manager's `map_end_offset`.
 
     Args:
-        fs: File system.
         directory: The partition directory.
-        manager: The producer state to save.
         sync: Whether to fsync the file, which blocks on the disk.
 
     Returns:
@@ -160,7 +152,6 @@ def truncate_and_reload(
     """Load the latest valid snapshot, deleting corrupt and out-of-range ones. Blocks on disk I/O.
 
     Args:
-        fs: File system.
         directory: The partition directory.
         manager: Receives the state. Without a valid snapshot it is reset to `log_start_offset`.
         log_start_offset: Exclusive lower bound of usable snapshot offsets.
@@ -200,7 +191,6 @@ def remove_stray_snapshots(
     The latest one is kept if it is above every base offset, since a clean shutdown writes a snapshot at the log end.
 
     Args:
-        fs: The file system that holds the log.
         directory: Path of the partition directory.
         segment_base_offsets: Base offsets of the log's segments.
         snapshot_offsets: Offsets of the existing snapshots in ascending order, or None to list the directory.
@@ -222,7 +212,6 @@ def delete_snapshots_before(fs: FileSystem, directory: str, offset: int) -> None
     """Delete the snapshot files below an offset.
 
     Args:
-        fs: The file system that holds the log.
         directory: Path of the partition directory.
         offset: The lowest snapshot offset to keep.
     """
@@ -240,8 +229,6 @@ def find_ended_txns(
     A producer that is not listed proves nothing: Kafka replaces deleted snapshots with empty ones.
 
     Args:
-        fs: File system.
-        directory: The log's directory.
         producer_ids: The producers that have an ongoing transaction before the gap.
         first_offset: First offset of the gap.
         end_offset: Base offset of the segment after the gap.
@@ -259,13 +246,7 @@ def find_ended_txns(
 
 
 def read_open_txns(fs: FileSystem, directory: str, offset: int) -> dict[int, int]:
-    """Return the first offset by producer ID of the ongoing transactions in a snapshot, or none if it is unusable.
-
-    Args:
-        fs: File system.
-        directory: The log's directory.
-        offset: Offset of the snapshot.
-    """
+    """Return the first offset by producer ID of the ongoing transactions in a snapshot, or none if it is unusable."""
     try:
         entries = decode_snapshot(fs.read_file(snapshot_path(directory, offset)))
     except (FileNotFoundError, CorruptSnapshot):

@@ -58,9 +58,7 @@ class BatchMetadata:
     Unlike a tuple, a compiled class stores its integers inline, which matters with thousands of partitions.
 
     Args:
-        first_sequence: Sequence number of the first record.
         last_sequence: Sequence number of the last record, which is lower if the sequence has wrapped around.
-        last_offset: Offset of the last record.
         offset_delta: The last offset minus the base offset.
         timestamp: The batch's largest timestamp, in epoch milliseconds.
     """
@@ -101,7 +99,6 @@ class ProducerStateEntry:
     """One producer's epoch, recent batches and ongoing transaction. Owned by `ProducerStateManager`.
 
     Args:
-        producer_id: ID of the producer.
         producer_epoch: The latest producer epoch; -1 if unknown.
         coordinator_epoch: Coordinator epoch of the latest transaction marker; -1 if there is none.
         last_timestamp: Max timestamp of the latest batch or marker in epoch milliseconds, used for expiry.
@@ -287,10 +284,6 @@ class ProducerStateManager:
     def admit(self, producer_id: int, tenant: str) -> None:
         """Count a producer if it is new.
 
-        Args:
-            producer_id: The producer that a client wants to use.
-            tenant: The client's tenant.
-
         Raises:
             TooManyProducers: The tenant has used its share of the limit, or of this partition's quarter of it.
         """
@@ -336,7 +329,6 @@ class ProducerStateManager:
         Args:
             header: The batch that failed with a retriable error.
             now_ms: Current time in epoch milliseconds.
-            tenant: The sender of the batch.
         """
         producer_id = header.producer_id
         if producer_id >= 0 and producer_id not in self.producers and not header.attributes & _TRANSACTIONAL_OR_CONTROL:
@@ -444,7 +436,6 @@ class ProducerStateManager:
         already the maximum.
 
         Args:
-            producer_id: ID of the producer.
             producer_epoch: The producer epoch in the marker.
             transaction_version: The transaction version that the coordinator sent with the marker.
 
@@ -491,7 +482,6 @@ class ProducerStateManager:
         Args:
             header: The batch header, whose base offset is ignored.
             base_offset: The offset at which the batch was written.
-            tenant: The sender of the batch.
         """
         attributes, last_offset_delta = header.attributes, header.last_offset_delta
         self.map_end_offset = base_offset + last_offset_delta + 1
@@ -608,7 +598,6 @@ class ProducerStateManager:
         """Return whether a producer has an ongoing transaction in this partition at this epoch.
 
         Args:
-            producer_id: ID of the producer.
             producer_epoch: The epoch that the transaction must have.
         """
         entry = self.producers.get(producer_id)
@@ -651,11 +640,7 @@ class ProducerStateManager:
                 self._unreplicated_txns = _put(self._unreplicated_txns, first_offset, marker_offset)
 
     def on_high_watermark_updated(self, high_watermark: int) -> None:
-        """Remove completed transactions whose marker is below the high watermark.
-
-        Args:
-            high_watermark: The new high watermark.
-        """
+        """Remove completed transactions whose marker is below the high watermark."""
         if self._unreplicated_txns:
             self._unreplicated_txns = {
                 first_offset: marker_offset
@@ -664,11 +649,7 @@ class ProducerStateManager:
             } or _NO_TXNS
 
     def on_log_start_incremented(self, log_start_offset: int) -> None:
-        """Remove transactions completed below the new log start offset. Idle producers keep their state.
-
-        Args:
-            log_start_offset: The new log start offset.
-        """
+        """Remove transactions completed below the new log start offset. Idle producers keep their state."""
         self.on_high_watermark_updated(log_start_offset)
         self.map_end_offset = max(self.map_end_offset, log_start_offset)
 

@@ -62,9 +62,7 @@ def save_tenants(fs: FileSystem, directory: str, manager: ProducerStateManager) 
     """Write the file if a producer has been added, unless the broker has few producers.
 
     Args:
-        fs: File system.
         directory: The partition directory.
-        manager: The producer state.
     """
     if manager.has_unsaved_tenants and should_save_tenants(manager.limit):
         data = encode_tenants(manager.producers.values(), manager.map_end_offset)

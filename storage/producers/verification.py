@@ -79,7 +79,6 @@ class VerificationTracker:
         """Return the producer's guard, creating one if necessary.
 
         Args:
-            request: Producer fields of the batch to verify.
             now_ms: Current time in epoch milliseconds.
         """
         guard = self._guards_by_producer_id.get(request.producer_id)

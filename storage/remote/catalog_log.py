@@ -203,9 +203,6 @@ class CatalogReplay:
 
     Call `replay` for all batches, then `finish`. Both yield after each short step, and raise CorruptCatalog or
     ForeignCatalog. The attributes are valid only afterwards.
-
-    Args:
-        start_offset: The log start offset.
     """
 
     def __init__(self, start_offset: int) -> None:

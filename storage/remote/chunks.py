@@ -36,7 +36,6 @@ class SegmentIndex:
     """A verified read index, with one array per field of `read_index.Chunk`.
 
     Args:
-        segment: The segment's catalog entry.
         data: The stored read index.
 
     Raises:
@@ -110,7 +109,6 @@ class BatchTable:
     """The batches and aborted transactions of a verified chunk. Batches are identified by their number in the chunk.
 
     Args:
-        index: The segment's index.
         number: The chunk's number in the index.
         data: The downloaded chunk.
 
@@ -154,7 +152,6 @@ class BatchTable:
 
         Args:
             offset: First offset wanted. The first batch may begin before it.
-            max_bytes: Size limit.
             max_offset: Only batches that are entirely below this offset are returned.
             min_one_batch: Whether the first batch may exceed `max_bytes`.
             max_timestamp: The read stops at the first batch with a larger timestamp. None for no limit.
@@ -196,8 +193,7 @@ def split_packed_segment(segment: RemoteSegment, data: memoryview) -> tuple[Segm
     """Return a segment's verified read index and its unverified chunks. Not for the event loop.
 
     Args:
-        segment: The segment's catalog entry.
-        data: Its pack from the segment's first batch on.
+        data: The segment's pack, from the segment's first batch on.
 
     Raises:
         CorruptRemoteObject: The read index is damaged, incomplete or another segment's.

@@ -72,7 +72,6 @@ def decode_read_index(segment_id: bytes, data: bytes) -> ReadIndex:
 
     Args:
         segment_id: The id of the segment that the index must belong to.
-        data: The stored form.
 
     Raises:
         CorruptRemoteObject: The index is damaged, has an unknown version or belongs to another segment.

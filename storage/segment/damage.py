@@ -144,7 +144,6 @@ def count_damaged_offsets(log: LogFile, position: int, end_position: int) -> tup
     """Add up the offsets of consecutive damaged batches, as far as their headers can be trusted. Blocks on disk I/O.
 
     Args:
-        log: The file.
         position: The start of the first batch.
         end_position: The end of the damage.
 

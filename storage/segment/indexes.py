@@ -254,9 +254,7 @@ class OffsetIndex:
     Each entry holds a batch's relative last offset (i32) and start position (i32), both ascending.
 
     Args:
-        fs: The file system that holds the log.
         path: Path of the index file, or of the segment's `.log`.
-        base_offset: Base offset of the segment.
         max_bytes: Maximum file size (segment.index.bytes).
     """
 
@@ -270,9 +268,6 @@ class OffsetIndex:
 
     def load(self, size_bytes: int) -> None:
         """Initialize from an existing file that has been trimmed to the size of its entries.
-
-        Args:
-            size_bytes: Size of the file.
 
         Raises:
             CorruptIndex: The file has a partial entry or is shorter than `size_bytes`.
@@ -418,7 +413,6 @@ def compute_index_entries(
     Entries that do not fit are dropped, which makes lookups slower but still correct.
 
     Args:
-        batches: The appended batches.
         start: File position of the first batch.
         size: Total size of the batches in bytes.
         interval_bytes: The value of index.interval.bytes.
@@ -456,9 +450,7 @@ class TimeIndex:
     Timestamps strictly increase and offsets never decrease.
 
     Args:
-        fs: The file system that holds the log.
         path: Path of the index file, or of the segment's `.log`.
-        base_offset: Base offset of the segment.
         max_bytes: Maximum file size (segment.index.bytes).
     """
 
@@ -472,9 +464,6 @@ class TimeIndex:
 
     def load(self, size_bytes: int) -> None:
         """Initialize from an existing file that has been trimmed to the size of its entries.
-
-        Args:
-            size_bytes: Size of the file.
 
         Raises:
             CorruptIndex: The file has a partial entry or is shorter than `size_bytes`.

@@ -133,7 +133,6 @@ class LogOffsets:
 
         Args:
             log_start_offset: The new log start offset, which is also the new high watermark and recovery point.
-            log_end_offset: The new log end offset.
         """
         self.recovery_point = log_start_offset
         self.high_watermark = log_start_offset
@@ -153,11 +152,7 @@ class LocalLog:
     Not thread-safe; use it on the event loop thread.
 
     Args:
-        fs: The file system that holds the log.
         path: The partition directory.
-        tp: The topic and partition.
-        config: The log's config.
-        stats: The counters that the log updates.
         segments: The segment collection, which the loader fills.
     """
 
@@ -237,7 +232,7 @@ class LocalLog:
         Args:
             offset: The offset that a later read is expected to ask for.
             segment: The segment that contains the batch.
-            position: Byte position of the batch in that segment.
+            position: Byte position of the batch in `segment`.
         """
         cache = self.position_cache
         if len(cache) >= self.position_cache_size and offset not in cache:
@@ -246,9 +241,6 @@ class LocalLog:
 
     def locate_offset(self, offset: int) -> tuple[LogSegment, int] | None:
         """Find the first batch that ends at or above an offset. May block on disk I/O.
-
-        Args:
-            offset: The offset to look up.
 
         Returns:
             The batch's segment and byte position, or None if there is no such batch.
@@ -276,7 +268,6 @@ class LocalLog:
 
         Args:
             operation: Verb phrase for the message "cannot <operation> <path>".
-            action: The function to call.
 
         Returns:
             The result of `action`.

@@ -105,8 +105,6 @@ class LogFile:
     """One `.log` file, opened on first use. Comparable to Kafka's FileRecords.
 
     Args:
-        fs: File system.
-        path: Path of the file.
         size: Logical size in bytes.
         preallocation: Enables preallocation and direct I/O; None for buffered I/O.
         queue: The log's queue of deferred writes, or None to write synchronously.
@@ -149,11 +147,7 @@ class LogFile:
         self.open_segment_handle: OpenSegmentHandle | None = None  # set by LogSegment.track_open_files
 
     def open(self, *, create: bool = False) -> File:
-        """Return the open file, opening it when needed.
-
-        Args:
-            create: Whether to create the file if it does not exist.
-        """
+        """Return the open file, opening it when needed."""
         if self.file is None:
             self.file = self._fs.open(self.path, create=create)
             if self.open_segment_handle is not None:
@@ -339,7 +333,6 @@ class LogFile:
         """Find the first batch whose last offset is at or above `offset`.
 
         Args:
-            offset: The target offset.
             position: Batch boundary to search forward from.
 
         Returns:
@@ -655,7 +648,6 @@ class ProducerBatchFilter:
         """Pass the headers kept for this batch's producer to the callback, and then the batch itself.
 
         Args:
-            header: Header of the batch.
             batch: The encoded batch, which the callback reads only for control batches.
         """
         key = ~header.producer_id if header.is_transactional else header.producer_id
@@ -708,7 +700,6 @@ def has_valid_crc(header: BatchHeader, batch: memoryview) -> bool:
     """Return whether the CRC of a complete batch or legacy message matches its header.
 
     Args:
-        header: The parsed header.
         batch: The whole encoded batch, including the header.
     """
     if header.magic == MAGIC_V2:

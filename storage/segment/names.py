@@ -101,7 +101,6 @@ def segment_file_name(base_offset: int, extension: str, suffix: str = "") -> str
     """Return the name of one of a segment's files.
 
     Args:
-        base_offset: Base offset of the segment.
         extension: The file type, such as `.log`.
         suffix: One of TEMPORARY_SUFFIXES, or empty for a live file.
     """
@@ -133,11 +132,7 @@ def is_kraft_snapshot(name: str) -> bool:
 
 
 def partition_dir_name(tp: TopicPartition) -> str:
-    """Return the directory name of a partition's current log.
-
-    Args:
-        tp: The topic and partition.
-    """
+    """Return the directory name of a partition's current log."""
     return f"{tp.topic}-{tp.partition}"
 
 
@@ -147,7 +142,6 @@ def suffixed_dir_name(tp: TopicPartition, unique_hex: str, suffix: str) -> str:
     For deleted and stray logs, the topic name is truncated so that the result fits MAX_NAME_LENGTH.
 
     Args:
-        tp: The topic and partition.
         unique_hex: 32 hex digits that make the name unique.
         suffix: `-future`, `-delete` or `-stray`.
     """

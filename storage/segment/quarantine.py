@@ -28,7 +28,6 @@ def quarantine(
     """Durably copy a byte range of a file to the quarantine of its directory. Blocks on disk I/O.
 
     Args:
-        fs: File system.
         path: A file in a partition directory. It is not changed.
         position: Start of the range.
         end: End of the range, or None for the end of the file.
@@ -56,7 +55,6 @@ def move_to_quarantine(fs: FileSystem, paths: Sequence[str], *, max_bytes: int) 
     """Rename files into the quarantine, which needs no free space. The caller must fsync their directory.
 
     Args:
-        fs: File system.
         paths: Files in one partition directory.
         max_bytes: As for `quarantine`.
     """
@@ -72,9 +70,7 @@ def mark_damaged(fs: FileSystem, partition_dir: str, base_offset: int) -> None:
     """Durably record that a segment is damaged. Idempotent.
 
     Args:
-        fs: The file system that holds the log.
         partition_dir: Path of the partition directory. The marker is created in its quarantine directory.
-        base_offset: The segment's base offset.
 
     Raises:
         OSError: A file operation failed.
@@ -93,13 +89,7 @@ def list_damaged(fs: FileSystem, partition_dir: str) -> set[int]:
 
 
 def unmark_damaged(fs: FileSystem, partition_dir: str, base_offsets: Collection[int]) -> None:
-    """Durably undo `mark_damaged`.
-
-    Args:
-        fs: File system that holds the partition.
-        partition_dir: The partition's directory.
-        base_offsets: Base offsets of the marked segments.
-    """
+    """Durably undo `mark_damaged`."""
     for base_offset in base_offsets:
         fs.unlink(os.path.join(partition_dir, QUARANTINE_DIR, f"{_MARKER_PREFIX}{base_offset}"))
     if base_offsets:

@@ -31,9 +31,7 @@ def recover_segment(
     Reads the whole segment. The caller rebuilds the transaction index.
 
     Args:
-        segment: The segment to recover.
         on_batch: Called for valid batches that affect producer state or start a leader epoch.
-        progress: Receives the recovery counters.
         latest_epoch: The latest leader epoch already known; -1 for none.
         items: The result of `iter_segment`, if the caller knows bounds to pass to it.
         on_damage: Returns whether to keep a range. If not, it must first save the rest of the file.
@@ -81,7 +79,6 @@ def repair_rolled_segment(segment: LogSegment, next_base_offset: int) -> bool:
 
     Args:
         segment: The last segment before those that are recovered.
-        next_base_offset: Base offset of the following segment.
 
     Returns:
         False, without changing anything, if the end of the segment may be damaged.

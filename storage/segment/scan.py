@@ -37,12 +37,7 @@ DamageCallback = Callable[[DamagedRange], bool]
 
 
 class OffsetOverflow(Exception):
-    """A batch's relative offset exceeds 2^31 - 1 and cannot be indexed, so the segment must be split.
-
-    Args:
-        base_offset: Base offset of the segment.
-        last_offset: Last offset of the batch that does not fit.
-    """
+    """A batch's relative offset exceeds 2^31 - 1 and cannot be indexed, so the segment must be split."""
 
     def __init__(self, base_offset: int, last_offset: int) -> None:
         super().__init__(f"offset {last_offset} overflows the segment with base offset {base_offset}")

@@ -102,9 +102,6 @@ class SegmentSnapshot(NamedTuple):
 def check_index_size(config: LogConfig) -> None:
     """Check that a segment can be created with the configured index size.
 
-    Args:
-        config: The log's config.
-
     Raises:
         IndexTooSmall: segment.index.bytes cannot hold one entry.
     """
@@ -117,7 +114,6 @@ class LogSegment:
     """One segment of a log. The constructor performs no I/O.
 
     Args:
-        fs: File system.
         directory: The partition directory.
         base_offset: The lowest offset the segment may contain.
         config: Log config. Only preallocation can be changed later.
@@ -205,11 +201,7 @@ class LogSegment:
         self.page_cache_position = 0
 
     def track_open_files(self, open_files: OpenSegmentCache) -> None:
-        """Register with the open segment cache, which may then close the files whenever they are idle.
-
-        Args:
-            open_files: The broker-wide limit on segments with open files.
-        """
+        """Register with the open segment cache, which may then close the files whenever they are idle."""
         self._set_open_segment_handle(OpenSegmentHandle(open_files, self))
 
     def untrack_open_files(self) -> None:
@@ -380,11 +372,7 @@ class LogSegment:
         self.writeback_threshold = LONG_MAX
 
     def apply_config(self, config: LogConfig) -> None:
-        """Apply a config change. Only preallocation is affected. May raise OSError.
-
-        Args:
-            config: The new log config.
-        """
+        """Apply a config change. Only preallocation is affected. May raise OSError."""
         self.log.set_preallocation(_preallocation_from_config(config))
 
     def write_final_time_entry(self) -> None:
@@ -540,9 +528,6 @@ class LogSegment:
     def locate(self, offset: int) -> int | None:
         """Find the first batch whose last offset is at or above `offset`.
 
-        Args:
-            offset: The offset to look up.
-
         Returns:
             The byte position of the batch, or None if this segment has no such batch.
         """
@@ -556,7 +541,6 @@ class LogSegment:
         """Like `locate`, but check that the index entry and the batch headers on the way are consistent.
 
         Args:
-            offset: The offset to look up.
             end_offset: Base offset of the next segment.
 
         Returns:
@@ -618,9 +602,6 @@ class LogSegment:
 
     def ensure_offset_in_range(self, last_offset: int) -> None:
         """Check that an offset fits in this segment's indexes.
-
-        Args:
-            last_offset: Last offset of a batch.
 
         Raises:
             OffsetOverflow: The offset is more than 2^31 - 1 above the base offset.
@@ -755,11 +736,7 @@ class LogSegment:
         self._update_paths()
 
     def on_directory_renamed(self, directory: str) -> None:
-        """Update paths after the partition directory was renamed. Open files stay open.
-
-        Args:
-            directory: The new path of the partition directory.
-        """
+        """Update paths after the partition directory was renamed. Open files stay open."""
         self.directory = directory
         self._update_paths()
 
@@ -865,11 +842,7 @@ class LogSegments:
             self._on_removed(segment)
 
     def floor(self, offset: int) -> LogSegment | None:
-        """Return the segment with the largest base offset at or below `offset`, or None if there is none.
-
-        Args:
-            offset: The offset to look up.
-        """
+        """Return the segment with the largest base offset at or below `offset`, or None if there is none."""
         index = bisect_right(self._base_offsets, offset) - 1
         return self._segments[index] if index >= 0 else None
 

@@ -19,12 +19,7 @@ from odradek.storage.segment.segment import LogSegment, SegmentSnapshot
 
 
 class LogSnapshot:
-    """An immutable snapshot of the segments that a background read uses.
-
-    Args:
-        log: The log to read.
-        segments: The segments of that log whose state is captured.
-    """
+    """An immutable snapshot of the segments that a background read uses."""
 
     __slots__ = ("_segments", "_truncation_count", "path", "segment_snapshots")
 
@@ -54,11 +49,6 @@ class LogSnapshot:
 def lookup_position(fs: FileSystem, snapshot: SegmentSnapshot, offset: int) -> int:
     """Use the offset index to find the position in the `.log` from which to scan for an offset.
 
-    Args:
-        fs: The file system that holds the log.
-        snapshot: Point-in-time snapshot of the segment.
-        offset: The offset to look up.
-
     Returns:
         The position of the batch that holds `offset` or of an earlier batch; 0 if the index is empty or corrupt.
     """
@@ -80,10 +70,6 @@ def lookup_position(fs: FileSystem, snapshot: SegmentSnapshot, offset: int) -> i
 @contextmanager
 def open_time_index(fs: FileSystem, snapshot: SegmentSnapshot) -> Iterator[TimeIndex | None]:
     """Open a snapshot's time index for reading. Blocks on disk I/O.
-
-    Args:
-        fs: The file system that holds the log.
-        snapshot: Point-in-time snapshot of the segment.
 
     Yields:
         The index, or None if it is empty or corrupt.

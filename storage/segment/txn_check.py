@@ -15,7 +15,6 @@ class TxnIndexChecker:
     A stored first offset may be lower than that of the first batch, which compaction or retention may have removed.
 
     Args:
-        base_offset: Base offset of the segment.
         stored: The entries of the index.
         producers: (producer ID, first offset of its ongoing transaction or -1) at the base offset, or None if unknown.
     """
@@ -74,8 +73,6 @@ class TxnIndexChecker:
         """Abort a transaction whose marker and index entry may both be lost. Call it before `on_damage`.
 
         Args:
-            producer_id: ID of the producer.
-            first_offset: First offset of the transaction.
             last_offset: The last offset that the marker may have had.
         """
         stable_offset = min([first_offset, *self._ongoing.values()])

@@ -54,9 +54,7 @@ class TransactionIndex:
     """The aborted transactions of a segment. The file is not cached.
 
     Args:
-        fs: The file system that holds the log.
         path: Path of the `.txnindex` file, which need not exist, or of the segment's `.log`.
-        base_offset: Base offset of the segment.
     """
 
     __slots__ = ("_file", "_fs", "_path", "_unwritten", "base_offset", "open_segment_handle", "size")
@@ -147,7 +145,6 @@ class TransactionIndex:
         """Find the aborted transactions that overlap an offset range.
 
         Args:
-            start_offset: First offset of the range.
             upper_bound: End of the range, exclusive.
 
         Returns:

@@ -21,7 +21,6 @@ def authorize(context: RequestContext, permission: Permission, name: str = CLUST
     """Check that the client may perform an operation.
 
     Args:
-        context: Identifies the client.
         permission: An operation on a topic, a group or the cluster.
         name: The topic or group. It is ignored for an operation on the cluster.
 

@@ -55,7 +55,6 @@ class ClusterAdminApi:
     """Handles DescribeQuorum, UpdateFeatures, UnregisterBroker and UnregisterController.
 
     Args:
-        controller: Validates metadata changes and commits them to the metadata log.
         now_ms: Wall clock in milliseconds since the epoch, used for the voter's timestamps.
         controller_listeners: The listeners whose advertised addresses DescribeQuorum reports. If there are none, it
             reports the address in `controller.voter`.

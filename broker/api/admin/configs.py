@@ -121,7 +121,6 @@ class DescribeConfigsApi:
     """Handles DescribeConfigs and ListConfigResources.
 
     Args:
-        image: Returns the current metadata image.
         resolver: Returns a config resolver that includes the dynamic broker configs of the given image.
         node_id: This broker's id. Requests for another broker's configs are rejected.
         refresh_metadata: Waits briefly for the changes that other brokers have committed.
@@ -292,7 +291,6 @@ class AlterConfigsApi:
     """Handles AlterConfigs and IncrementalAlterConfigs.
 
     Args:
-        controller: Validates metadata changes and commits them to the metadata log.
         node_id: This broker's id. Log level changes for another node are rejected.
         run_in_executor: Checks the structure of large denied changes.
         tls_listeners: Checks and loads the stores that this broker's configs name. None if no listener uses TLS.

@@ -26,11 +26,7 @@ NO_TIMESTAMP = -1
 
 
 class DisabledApis:
-    """Handles the delegation token and voter APIs. Their messages are imported on first use.
-
-    Args:
-        image: Returns the current metadata image.
-    """
+    """Handles the delegation token and voter APIs. Their messages are imported on first use."""
 
     def __init__(self, image: Callable[[], MetadataImage]) -> None:
         self._image = image

@@ -152,12 +152,7 @@ class _ReplicaLog(NamedTuple):
 
 
 class DescribeLogDirsApi:
-    """Handles DescribeLogDirs.
-
-    Args:
-        log_manager: Provides the log directories and the logs in them.
-        run_io: Runs a blocking call in the I/O executor of the given log directory.
-    """
+    """Handles DescribeLogDirs."""
 
     def __init__(self, log_manager: LogManager, run_io: RunIo) -> None:
         self._log_manager = log_manager

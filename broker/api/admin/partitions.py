@@ -89,7 +89,6 @@ class DeleteRecordsApi:
     """Handles DeleteRecords by advancing log start offsets.
 
     Args:
-        partitions: The partitions hosted by this broker.
         checkpoint_log_start_offsets: Completes once all previously set log start offsets are durable.
             Returns the errors of the full or stalled disks, on which they are not.
         internal_topics: Topics whose records clients may not delete.
@@ -170,11 +169,7 @@ class DeleteRecordsApi:
 
 
 class ElectLeadersApi:
-    """Handles ElectLeaders.
-
-    Args:
-        controller: Validates metadata changes and commits them to the metadata log.
-    """
+    """Handles ElectLeaders."""
 
     def __init__(self, controller: Controller) -> None:
         self._controller = controller
@@ -247,12 +242,7 @@ def _build_election_result(result: ElectionResult, context: RequestContext) -> P
 
 
 class ReassignmentsApi:
-    """Handles AlterPartitionReassignments and ListPartitionReassignments.
-
-    Args:
-        controller: Validates metadata changes and commits them to the metadata log.
-        image: Returns the current metadata image.
-    """
+    """Handles AlterPartitionReassignments and ListPartitionReassignments."""
 
     def __init__(self, controller: Controller, image: Callable[[], MetadataImage]) -> None:
         self._controller = controller

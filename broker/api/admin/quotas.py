@@ -54,12 +54,7 @@ MAX_ENTITY_TYPES = 100
 
 
 class ClientQuotasApi:
-    """Handles DescribeClientQuotas and AlterClientQuotas.
-
-    Args:
-        controller: Validates metadata changes and commits them to the metadata log.
-        image: Returns the current metadata image.
-    """
+    """Handles DescribeClientQuotas and AlterClientQuotas."""
 
     def __init__(self, controller: Controller, image: Callable[[], MetadataImage]) -> None:
         self._controller = controller

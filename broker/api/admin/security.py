@@ -76,12 +76,7 @@ from odradek.protocol.messages.sasl_handshake import SaslHandshakeRequest, SaslH
 
 
 class ScramCredentialsApi:
-    """Handles DescribeUserScramCredentials and AlterUserScramCredentials.
-
-    Args:
-        controller: Validates metadata changes and commits them to the metadata log.
-        image: Returns the current metadata image.
-    """
+    """Handles DescribeUserScramCredentials and AlterUserScramCredentials."""
 
     def __init__(self, controller: Controller, image: Callable[[], MetadataImage]) -> None:
         self._controller = controller
@@ -186,8 +181,6 @@ class AclsApi:
     """Handles DescribeAcls, CreateAcls and DeleteAcls.
 
     Args:
-        controller: Validates metadata changes and commits them to the metadata log.
-        image: Returns the current metadata image.
         new_acl_id: Generates the 16-byte UUID of a new ACL.
     """
 

@@ -78,7 +78,6 @@ class TopicsApi:
     """Handles CreateTopics, DeleteTopics and CreatePartitions.
 
     Args:
-        controller: Validates metadata changes and commits them to the metadata log.
         describe_config: Returns a topic's effective config, given its overrides. CreateTopics responses include it.
     """
 

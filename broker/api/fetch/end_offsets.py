@@ -31,9 +31,6 @@ async def list_end_offsets(
     """Return the end offsets that consumers see.
 
     Args:
-        partitions: The hosted partitions.
-        image: Returns the current metadata image.
-        peers: Reaches the other leaders.
         keys: Topic ids and partition indexes.
 
     Returns:
@@ -68,8 +65,6 @@ async def list_peer_offsets(
     """Send one ListOffsets request to another broker.
 
     Args:
-        client: Sends the request.
-        leader: The broker.
         keys: Topic names and partition indexes.
         timestamp: EARLIEST or LATEST.
         is_read_committed: Makes LATEST return the last stable offset.

@@ -123,10 +123,6 @@ class FetchApi:
     """Handles Fetch. Must be created on the running event loop.
 
     Args:
-        partitions: The partitions hosted by this broker.
-        image: Returns the current metadata image.
-        sessions: The fetch session cache.
-        leader_hints: Supplies leader hints for error responses.
         max_bytes: Broker limit on the response size (fetch.max.bytes).
         limits: Responses get smaller when these limits on pinned files and response memory are half used.
         remote_reader: Reads the remote tier. None if tiered storage is disabled.

@@ -107,7 +107,6 @@ class ListOffsetsApi:
     """Handles ListOffsets and OffsetForLeaderEpoch.
 
     Args:
-        partitions: The partitions hosted by this broker.
         executors: Runs timestamp searches, which read segment files, off the event loop.
         remote_reader: Searches the remote tier. None if tiered storage is disabled.
     """

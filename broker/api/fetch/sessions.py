@@ -225,11 +225,7 @@ class FetchSession:
 
 
 def random_session_id(rng: Rng) -> int:
-    """Return an unpredictable non-negative 31-bit session id.
-
-    Args:
-        rng: Source of random bytes.
-    """
+    """Return an unpredictable non-negative 31-bit session id."""
     return int.from_bytes(rng.random_bytes(4), "big") & 0x7FFFFFFF
 
 
@@ -237,7 +233,6 @@ class FetchSessionCache:
     """The broker's fetch sessions.
 
     Args:
-        max_sessions: Maximum number of sessions.
         new_session_id: Returns a random session id. It is called again if the id is 0 or already in use.
         now_ms: Clock in milliseconds, used for idle eviction.
         limits: Counts the sessions and limits their partitions. None allows any number of partitions.

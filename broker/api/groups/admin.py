@@ -34,11 +34,7 @@ FIRST_DESCRIBE_VERSION_WITH_GROUP_ID_NOT_FOUND = 6
 
 
 class GroupAdminApi:
-    """Handles ListGroups, DescribeGroups and DeleteGroups.
-
-    Args:
-        coordinator: The group coordinator.
-    """
+    """Handles ListGroups, DescribeGroups and DeleteGroups."""
 
     def __init__(self, coordinator: GroupCoordinator) -> None:
         self._coordinator = coordinator

@@ -45,11 +45,7 @@ MAX_PROTOCOLS = 1000
 
 
 class ClassicGroupApi:
-    """Handles JoinGroup, SyncGroup, Heartbeat and LeaveGroup.
-
-    Args:
-        coordinator: The group coordinator.
-    """
+    """Handles JoinGroup, SyncGroup, Heartbeat and LeaveGroup."""
 
     def __init__(self, coordinator: GroupCoordinator) -> None:
         self._coordinator = coordinator

@@ -61,13 +61,7 @@ _UNSET_TIMEOUT_MS = -1
 
 
 class ConsumerGroupApi:
-    """Handles ConsumerGroupHeartbeat and ConsumerGroupDescribe.
-
-    Args:
-        coordinator: The group coordinator.
-        config: Provides the enabled rebalance protocols and the server-side assignors.
-        image: Returns the current metadata image.
-    """
+    """Handles ConsumerGroupHeartbeat and ConsumerGroupDescribe."""
 
     def __init__(
         self, coordinator: GroupCoordinator, config: GroupCoordinatorConfig, image: Callable[[], MetadataImage]

@@ -50,11 +50,7 @@ class FindCoordinatorApi:
     """Handles FindCoordinator for groups, transactional ids and share-partitions.
 
     Args:
-        groups: The group coordinator.
-        transactions: The transaction coordinator.
-        node_id: This broker's id.
         image: Returns the current metadata image, which has the addresses of the other brokers.
-        share_state: The share coordinator.
     """
 
     def __init__(

@@ -131,12 +131,7 @@ def fetches_all_topics(request: OffsetFetchRequest) -> bool:
 
 
 class GroupOffsetsApi:
-    """Handles OffsetCommit and OffsetFetch.
-
-    Args:
-        coordinator: The group coordinator.
-        image: Returns the current metadata image.
-    """
+    """Handles OffsetCommit and OffsetFetch."""
 
     def __init__(self, coordinator: GroupCoordinator, image: Callable[[], MetadataImage]) -> None:
         self._coordinator = coordinator
@@ -423,12 +418,7 @@ def _build_single_group_response(
 
 
 class TxnOffsetCommitApi:
-    """Handles TxnOffsetCommit.
-
-    Args:
-        coordinator: The group coordinator.
-        image: Returns the current metadata image.
-    """
+    """Handles TxnOffsetCommit."""
 
     def __init__(self, coordinator: GroupCoordinator, image: Callable[[], MetadataImage]) -> None:
         self._coordinator = coordinator
@@ -530,12 +520,7 @@ def _get_transaction_supported_operation(version: int) -> TransactionSupportedOp
 
 
 class OffsetDeleteApi:
-    """Handles OffsetDelete.
-
-    Args:
-        coordinator: The group coordinator.
-        image: Returns the current metadata image.
-    """
+    """Handles OffsetDelete."""
 
     def __init__(self, coordinator: GroupCoordinator, image: Callable[[], MetadataImage]) -> None:
         self._coordinator = coordinator

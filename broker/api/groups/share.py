@@ -80,12 +80,7 @@ MAX_DESCRIBED_PARTITIONS = 200_000
 
 
 class ShareGroupApi:
-    """Handles the share group APIs of the group coordinator.
-
-    Args:
-        coordinator: The group coordinator.
-        image: Returns the current metadata image.
-    """
+    """Handles the share group APIs of the group coordinator."""
 
     def __init__(self, coordinator: GroupCoordinator, image: Callable[[], MetadataImage]) -> None:
         self._coordinator = coordinator

@@ -15,12 +15,7 @@ if TYPE_CHECKING:
 
 
 class ShareGroupRoutes:
-    """Routes each API to the method of `ShareGroupApi` that has its name.
-
-    Args:
-        coordinator: The group coordinator.
-        image: Returns the current metadata image.
-    """
+    """Routes each API to the method of `ShareGroupApi` that has its name."""
 
     def __init__(self, coordinator: GroupCoordinator, image: Callable[[], MetadataImage]) -> None:
         self._coordinator = coordinator

@@ -52,7 +52,6 @@ class ShareStateApi:
     """Handles the share state APIs.
 
     Args:
-        coordinator: This broker's share coordinator.
         peer_listener: The listener on which other brokers name the tenants of their clients. None on a single node.
     """
 

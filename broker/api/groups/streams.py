@@ -71,13 +71,7 @@ MAX_LISTED_ERRORS = 3
 
 
 class StreamsGroupApi:
-    """Handles the streams group APIs.
-
-    Args:
-        coordinator: The group coordinator.
-        config: Provides the enabled rebalance protocols.
-        controller: Provides the metadata image and creates internal topics.
-    """
+    """Handles the streams group APIs."""
 
     def __init__(self, coordinator: GroupCoordinator, config: GroupCoordinatorConfig, controller: Controller) -> None:
         self._coordinator = coordinator

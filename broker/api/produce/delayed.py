@@ -30,7 +30,6 @@ def expedite_writes(pending: dict[Partition, PendingAppends], acks: int) -> bool
 
     Args:
         pending: The appends that could not be acknowledged.
-        acks: The request's acks.
 
     Returns:
         Whether all of them have succeeded.
@@ -52,7 +51,6 @@ class DelayedProduce(DelayedOperation):
     """Completes when every partition can acknowledge its batches or has failed, or when the request times out.
 
     Args:
-        purgatory: The purgatory that the operation adds itself to.
         call: The request, whose batches have all been appended or rejected.
         pending: The appends to wait for.
         set_error: Records a batch's failure in the response.

@@ -174,13 +174,9 @@ class ProduceApi:
     """Handles Produce.
 
     Args:
-        partitions: The partitions hosted by this broker.
-        image: Returns the current metadata image.
-        leader_hints: Supplies leader hints for error responses.
         executors: Runs the batch validations that are too expensive for the event loop.
         verifier: Asks the transaction coordinator whether a partition is part of a producer's transaction.
         internal_topics: Topics that ordinary clients may not write to.
-        clock: Time source for timestamp validation and time slices.
         on_rejected: Called with the context, a rejected batch, its records and the reason. Returns the error to report.
         recompression_slots: Limits the requests that hold batches which recompression has enlarged.
         schema_verifier: None if the broker has no schema registry.

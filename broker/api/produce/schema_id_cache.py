@@ -53,7 +53,6 @@ class SchemaIdCache:
     """The schema ids that are known to be registered. Implements `SchemaIdVerifier`.
 
     Args:
-        tasks: Owns the lookups.
         shares: Divides the cache and the concurrent lookups among tenants.
     """
 

@@ -89,16 +89,9 @@ class DeadLetterWriter:
     a silent broker holds only its own.
 
     Args:
-        node_id: This broker's id.
-        controller: Provides the metadata and creates topics.
-        dynamic_config: Resolves the broker and topic configs.
         fetch: Supplies the hosted partitions and the remote reader.
-        produce: The handler of Produce requests.
-        listener: Any listener, for the context of those requests.
-        peers: Reaches the other leaders.
+        listener: Any listener, for the context of the Produce requests.
         executors: Reads and decodes the source records.
-        clock: Supplies the timestamps and the time slices.
-        stats: Receives the counters.
     """
 
     def __init__(

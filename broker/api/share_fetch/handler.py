@@ -96,9 +96,6 @@ class ShareFetchApi:
 
     Args:
         fetch: The Fetch handler, whose partitions, limits and purgatory are shared.
-        services: The collaborators of the share-partitions.
-        sessions: The share sessions.
-        config: Returns the broker's share group config.
         page_loader: Loads batch headers that are not in the page cache.
         executors: Decodes compacted batches.
     """

@@ -170,7 +170,6 @@ class ShareLogReader:
     Args:
         fetch: Supplies the remote reader and the limit on pinned files.
         page_loader: Loads batch headers that are not in the page cache.
-        tasks: Owns those loads.
         executors: Decodes compacted batches.
     """
 
@@ -196,7 +195,6 @@ class ShareLogReader:
             share_partition: It is notified when a download or a load that this call has started ends.
             max_records: The number of records wanted.
             is_record_limit: Whether `max_records` may not be exceeded.
-            max_bytes: Size limit.
             is_first: Whether the response is still empty, so that the first batch may exceed `max_bytes`.
             tenant: Holds the downloads from the remote tier.
 

@@ -26,11 +26,7 @@ class ShareFetchHandler(Protocol):
 
 
 class ShareFetchRoutes:
-    """Forwards requests to a handler that it creates on first use.
-
-    Args:
-        create_handler: Imports and creates the handler.
-    """
+    """Forwards requests to a handler that it creates on first use."""
 
     def __init__(self, create_handler: Callable[[], ShareFetchHandler]) -> None:
         self._create_handler = create_handler

@@ -39,8 +39,6 @@ class ShareGroupCache:
     """The sessions and share-partitions of one group on this broker.
 
     Args:
-        group_id: The group.
-        services: The collaborators of the share-partitions.
         on_empty: Called when the group has neither sessions nor share-partitions.
     """
 
@@ -146,8 +144,6 @@ class ShareSessionCache:
     """All share sessions of this broker.
 
     Args:
-        services: The collaborators of the share-partitions.
-        config: Returns the broker's share group config.
         session_limit: Counts the sessions. Its maximum follows the config.
         partition_limit: Counts the partitions in these sessions together with those in fetch sessions.
         watch_connection: Takes a connection id and a callback for when it closes. Returns False if it is closed.

@@ -48,9 +48,6 @@ class TelemetryApi:
     """Handles GetTelemetrySubscriptions and PushTelemetry.
 
     Args:
-        image: Returns the current metadata image, which holds the subscription configs.
-        metrics_manager: Matches clients to subscriptions and tracks each client's state.
-        store: Receives the decoded metrics.
         executors: Decompresses and decodes payloads off the event loop.
         now_ms: Clock in milliseconds, used to enforce push intervals.
         max_bytes: Limit on the payload size as sent (telemetry.max.bytes).

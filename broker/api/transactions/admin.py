@@ -76,11 +76,7 @@ WriteMarker = Callable[[WritableTxnMarker, TopicPartition, int], Coroutine[Any, 
 
 
 class TransactionAdminApi:
-    """Handles DescribeTransactions and ListTransactions.
-
-    Args:
-        coordinator: The transaction coordinator.
-    """
+    """Handles DescribeTransactions and ListTransactions."""
 
     def __init__(self, coordinator: TransactionCoordinator) -> None:
         self._coordinator = coordinator
@@ -162,12 +158,7 @@ class TransactionAdminApi:
 
 
 class PartitionTransactionsApi:
-    """Handles DescribeProducers and WriteTxnMarkers.
-
-    Args:
-        partitions: The partitions hosted by this broker.
-        marker_appender: Appends commit and abort markers to partitions.
-    """
+    """Handles DescribeProducers and WriteTxnMarkers."""
 
     def __init__(self, partitions: PartitionManager, marker_appender: LocalMarkerAppender) -> None:
         self._partitions = partitions

@@ -65,9 +65,7 @@ class TransactionsApi:
     """Handles AddPartitionsToTxn, AddOffsetsToTxn and EndTxn.
 
     Args:
-        coordinator: The transaction coordinator.
         group_coordinator: Maps a group id to its __consumer_offsets partition.
-        image: Returns the current metadata image.
         peer_listener: The listener on which other brokers name the tenants of their clients. None on a single node.
     """
 
@@ -208,8 +206,6 @@ def to_versioned_error_code(exc: CoordinatorError, version: int, first_version_w
     """Map a coordinator error to a code that the request version supports.
 
     Args:
-        exc: The error raised by the coordinator.
-        version: The request's API version.
         first_version_with_fenced: First version of this API that supports PRODUCER_FENCED.
 
     Returns:

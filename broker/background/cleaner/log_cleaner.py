@@ -72,13 +72,6 @@ class LogCleaner:
     """Schedules cleaning passes. All methods run on the event loop.
 
     Args:
-        logs: Log manager that stores the cleaner checkpoints.
-        partitions: Hosted partitions.
-        executors: Executors for disk I/O.
-        clock: Time source.
-        rng: Source of retry jitter.
-        config: Returns the current cleaner config.
-        start_child: Spawns a cleaner process.
         after_pass: Called with the partition after each successful pass.
     """
 
@@ -188,7 +181,6 @@ class LogCleaner:
 
         Args:
             delta: The committed metadata change, already applied by the partition manager.
-            image: The metadata after the change.
         """
         if delta.deleted_topics or delta.changed_configs:
             self._abort_obsolete_passes()

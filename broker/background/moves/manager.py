@@ -111,14 +111,8 @@ class AlterLogDirsManager:
     """Manages all log directory moves of a broker. All methods run on the event loop.
 
     Args:
-        logs: Log manager that owns the current and future logs.
-        partitions: Hosted partitions.
         cleaner: Paused for a partition while it moves.
         durability: Used to wait for a log's in-flight writes and flushes before the log is replaced.
-        checkpoints: Checkpoints the offsets of future and moved logs.
-        executors: Executors for disk I/O.
-        monotonic_ns: Monotonic clock.
-        config: Worker count, rate limit, chunk size and retry backoff.
         assign_directories: Commits directory assignments to the metadata log.
     """
 
@@ -194,7 +188,6 @@ class AlterLogDirsManager:
 
         Args:
             delta: The committed metadata change, already applied by the partition manager.
-            image: The metadata after the change.
         """
         self._image = image
         if delta.deleted_topics or delta.brokers_changed:
@@ -214,7 +207,6 @@ class AlterLogDirsManager:
         If the partition is not hosted yet, the directory is stored as its preferred directory and an error is raised.
 
         Args:
-            tp: The partition to move.
             path: Destination from `log.dirs`. Passing the partition's current directory cancels a move in progress.
 
         Raises:

@@ -39,8 +39,7 @@ class LogDirMove:
     """An in-progress move of one partition to another log directory. Accessed only on the event loop.
 
     Args:
-        partition: The partition to move.
-        source: The directory that holds its current log.
+        source: The directory that holds the partition's current log.
         future_log: The copy in the destination directory. It already has data if the move is being resumed.
         now_ns: Monotonic time at which the move starts.
     """
@@ -110,20 +109,12 @@ class LogDirMove:
         return self.copier.lag
 
     def bytes_per_second(self, now_ns: int) -> float:
-        """Return the recent copy rate in bytes per second.
-
-        Args:
-            now_ns: Current monotonic time.
-        """
+        """Return the recent copy rate in bytes per second."""
         sample_ns, sample_bytes = self._rate_samples[0]
         return (self.copier.copied_bytes - sample_bytes) * 1e9 / max(now_ns - sample_ns, 1)
 
     def remaining_seconds(self, now_ns: int) -> float | None:
-        """Estimate the remaining time at the current rate; return None if the move is stalled.
-
-        Args:
-            now_ns: Current monotonic time.
-        """
+        """Estimate the remaining time at the current rate; return None if the move is stalled."""
         rate = self.bytes_per_second(now_ns)
         return self.remaining_bytes / rate if rate else None
 
@@ -204,7 +195,6 @@ class CopyStepRunner:
         """Copy the next batches of a log to its future log.
 
         Args:
-            move: The log directory move.
             max_bytes: Soft limit; at least one whole batch is copied.
             should_flush: Whether to flush the future log afterwards.
 

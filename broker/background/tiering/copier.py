@@ -53,9 +53,6 @@ class SegmentCopier:
     """Runs one task for each partition that has segments to copy. The store bounds the memory of their uploads.
 
     Args:
-        context: The remote tier and the broker's state.
-        descriptors: Writes `topic.json`.
-        run_io: Runs blocking reads.
         delete_old_segments: Applies local retention to a partition.
     """
 

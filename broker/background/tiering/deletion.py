@@ -41,10 +41,6 @@ class GarbageCollector:
     """Runs one task for each topic whose `topic.json` is outdated or that has garbage.
 
     A task that fails is repeated by the next `collect`.
-
-    Args:
-        context: The remote tier and the broker's state.
-        descriptors: Writes and deletes `topic.json`.
     """
 
     def __init__(self, context: TieringContext, descriptors: TopicDescriptorUploader) -> None:
@@ -116,10 +112,6 @@ class OrphanSweep:
 
     It deletes only segments whose id this catalog issued, and this cluster's `topic.json` of a topic that is not tiered
     and has no other objects. Its memory depends on the number of topics, not of objects.
-
-    Args:
-        context: The remote tier and the broker's state.
-        descriptors: Writes and deletes `topic.json`.
     """
 
     def __init__(self, context: TieringContext, descriptors: TopicDescriptorUploader) -> None:

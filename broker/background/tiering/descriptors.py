@@ -20,11 +20,7 @@ rejects older requests."""
 
 
 class TopicDescriptorUploader:
-    """Writes and deletes `topic.json` objects, one request per topic at a time.
-
-    Args:
-        context: The remote tier and the broker's state.
-    """
+    """Writes and deletes `topic.json` objects, one request per topic at a time."""
 
     def __init__(self, context: TieringContext) -> None:
         self._context = context

@@ -48,11 +48,6 @@ class CopyQuota:
     """Limits the rate of all uploads to remote.log.manager.copy.max.bytes.per.second.
 
     Kafka checks the quota once per segment and then copies at full speed. This one applies to every read.
-
-    Args:
-        config: Returns the current config.
-        clock: Time source for the rate.
-        stats: Receives the throttle time.
     """
 
     def __init__(self, config: Callable[[], RemoteLogManagerConfig], clock: Clock, stats: RemoteStats) -> None:

@@ -46,8 +46,6 @@ class RemoteLogManager:
     """Copies, expires and deletes the remote segments of all hosted partitions.
 
     Args:
-        context: The remote tier and the broker's state.
-        run_io: Runs blocking reads.
         delete_old_segments: Applies local retention to a partition.
         checkpoint_log_start_offsets: Makes all log start offsets durable, and returns the disks on which it failed.
     """

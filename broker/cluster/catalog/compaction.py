@@ -52,7 +52,6 @@ class CompactionUploader:
     """Replaces the catalog rows of compacted partitions with uploads from their logs. Ends with `context.tasks`.
 
     Args:
-        context: The shared state.
         get_cleaner_offset: Returns the offset below which the cleaner has compacted a local log, if it has.
 
     Attributes:

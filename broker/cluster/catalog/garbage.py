@@ -36,7 +36,6 @@ class GarbageCollector:
     """Deletes the rows of deleted topics, unneeded WALs, unreferenced objects and orphans.
 
     Args:
-        context: The shared state.
         clock: Is compared with the modification times of objects.
         membership: Returns the live writers.
 

@@ -91,7 +91,6 @@ class LogHydrator:
     """Hydrates the owned partitions. Its tasks end with `context.tasks`.
 
     Args:
-        context: The shared state.
         get_spare_bytes: Returns the space that a download may use in a log directory. Called in an executor.
         read_from_block: Shares requests between the segments of a pack. If it is None or returns None, a segment is
             requested on its own.

@@ -19,7 +19,6 @@ class StoreMaintenance:
 
     Args:
         context: The shared state. The work ends with its tasks.
-        clock: Wall time.
         membership: Returns the live writers.
     """
 

@@ -91,8 +91,7 @@ def plan_merges(
     """Choose the merges of one partition.
 
     Args:
-        segments: Its segments, in offset order.
-        config: The topic's config.
+        segments: The partition's segments, in offset order.
         overdue_ids: The segments that must leave their shared packs.
         damaged_ids: The segments that cannot be read.
     """
@@ -165,9 +164,6 @@ class _Content(NamedTuple):
 
 class SegmentMerger:
     """Merges the remote segments of the partitions that this broker leads.
-
-    Args:
-        context: The shared state.
 
     Attributes:
         merged_segment_count: The segments that have been replaced.

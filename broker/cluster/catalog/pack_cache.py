@@ -59,10 +59,8 @@ class DiskPackCache(PackCache):
 
     Args:
         fs: A file system that does not use the disks' emergency space.
-        log_dirs: Returns the log directories.
         spare_bytes: Returns how much space a cache may still take from a directory's disk. May block.
         cache_bytes: Returns the current remote.log.index.file.cache.total.size.bytes.
-        run_io: Runs a blocking call in a named executor.
         now_ms: Returns the time in epoch milliseconds.
     """
 

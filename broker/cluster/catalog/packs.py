@@ -68,8 +68,6 @@ def plan_segments(
     """Plan one remote segment per local segment. Reads nothing but the transaction indexes.
 
     Args:
-        partition: The log's partition.
-        log: The log.
         start_offset: The first offset. Like `end_offset`, it must not be inside a batch.
         end_offset: The offset after the last record.
 
@@ -96,7 +94,6 @@ def link_segment(source: PlannedSegment, chunks: Sequence[StoredChunk], log: Par
     Args:
         source: A result of `plan_segments`.
         chunks: Batches of its partition in WAL objects, in offset order.
-        log: Its log.
     """
     offsets = source.batches.offsets
     first, end = (bisect_left(chunks, offset, key=lambda chunk: chunk.offsets.start_offset) for offset in offsets)
@@ -119,7 +116,6 @@ async def upload_segments(
     """Upload segments in packs. Register the packs inside the block, because afterwards they count as orphans.
 
     Args:
-        context: Provides the writer, the store and the executors.
         planned: Segments of any partitions. Each can be used only once.
         is_urgent: Is called before each pack. Until it returns True, one request is sent at a time, which is slower
             but delays other requests less.

@@ -25,7 +25,6 @@ class TotalRetention:
     """Raises the log start offsets of the partitions that this broker leads.
 
     Args:
-        context: The shared state.
         clock: Decides which records have expired.
 
     Attributes:

@@ -253,9 +253,6 @@ class LeadershipManager:
     manual reassignment or election therefore holds until the next such change.
 
     Args:
-        context: The cluster.
-        controller: Commits the changes.
-        membership: Provides the live writers.
         host: Lists the partitions that wait for their release.
         health: Probes this broker.
         is_balancing_enabled: The value of auto.leader.rebalance.enable.

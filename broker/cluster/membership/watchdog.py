@@ -53,13 +53,7 @@ async def probe(context: ClusterContext) -> str | None:
 
 
 async def wait_until_probe_passes(context: ClusterContext, cluster_id: str, interval_s: float) -> None:
-    """Probe at an interval, so that a broker that has left does not take partitions only to give them up again.
-
-    Args:
-        context: Provides the database and the object store to probe.
-        cluster_id: ID of the cluster to rejoin.
-        interval_s: Time between probes.
-    """
+    """Probe at an interval, so that a broker that has left does not take partitions only to give them up again."""
     has_logged = False
     while True:
         with suppress(RemoteStorageError):  # the probe reports it
@@ -76,9 +70,6 @@ class WriteWatchdog:
     """Detects that this broker alone cannot use PostgreSQL or the object store, or that its cache disk stays full.
 
     Args:
-        context: The cluster.
-        membership: Provides the live writers.
-        wal: This writer's WAL.
         offloader: Frees the cache.
         remote_stats: Has the outcome of the latest request to the store.
         log_dirs: The cache directories.

@@ -93,10 +93,8 @@ class PeerClient:
     """Sends requests to the other brokers of the cluster. Implements `Peers`.
 
     Args:
-        node_id: This broker's id.
         listener_name: The inter-broker listener.
         security: TLS and SASL settings for that listener.
-        image: Returns the current metadata image, which has the addresses.
         run_in_executor: Runs PBKDF2.
 
     Attributes:
@@ -132,7 +130,6 @@ class PeerClient:
         """Send a request to a broker and return its response.
 
         Args:
-            node_id: The broker.
             message: A request from `odradek.protocol.messages`, other than ApiVersions.
             max_version: The latest version that both brokers support is used, up to this one.
             timeout_s: The deadline, which includes waiting for a connection and logging in.
@@ -174,11 +171,7 @@ class PeerClient:
             raise PeerUnavailable(f"broker {node_id}: {reason}") from error
 
     def report_denied(self, node_id: int) -> None:
-        """Log, with a rate limit, that a broker responded with CLUSTER_AUTHORIZATION_FAILED.
-
-        Args:
-            node_id: The broker that responded.
-        """
+        """Log, with a rate limit, that a broker responded with CLUSTER_AUTHORIZATION_FAILED."""
         reason = "this broker's principal needs CLUSTER_ACTION on the cluster, or must be in super.users"
         self._report(logging.ERROR, "inter-broker authorization failed", node_id, reason)
 

@@ -37,9 +37,7 @@ async def load_peer_security(
 
     Args:
         listener: The inter-broker listener.
-        sasl: This broker's SASL listeners.
-        tls: Its TLS listeners, already loaded, or None if it has none.
-        scram_credentials: The cluster's SCRAM credentials.
+        tls: This broker's TLS listeners, already loaded, or None if it has none.
         run_in_executor: Computes PBKDF2.
 
     Raises:

@@ -35,12 +35,6 @@ class ShareStateRouter:
     """Runs an operation of the share coordinator on the broker that is responsible for it.
 
     Concurrent calls for one broker, API and group share a request, and their writes share a commit.
-
-    Args:
-        node_id: This broker's id.
-        coordinator: This broker's share coordinator.
-        peers: Sends the requests.
-        tasks: Runs the requests.
     """
 
     def __init__(self, *, node_id: int, coordinator: ShareCoordinator, peers: PeerClient, tasks: TaskOwner) -> None:

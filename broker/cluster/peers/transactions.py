@@ -65,11 +65,7 @@ class MarkerRouter:
     """A MarkerAppender for partitions on any broker.
 
     Args:
-        node_id: This broker's id.
         write_locally: Writes a marker to a partition that this broker leads.
-        peers: Sends the requests.
-        image: Returns the current metadata image.
-        tasks: Runs the requests.
         rng: Draws the token that identifies this router's requests.
     """
 
@@ -158,11 +154,8 @@ class VerificationRouter:
     """A VerifyPartitions for transactional ids on any broker.
 
     Args:
-        node_id: This broker's id.
         verify_locally: Asks this broker's transaction coordinator.
         find_coordinator: Returns the node id of a transactional id's coordinator, or NO_LEADER.
-        peers: Sends the requests.
-        tasks: Runs the requests.
     """
 
     def __init__(

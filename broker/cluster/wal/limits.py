@@ -152,9 +152,6 @@ class InlineBudget:
     The partitions that made the previous window exceed the budget, busiest first, use objects for the whole current
     window. The others are inline until the budget is used up. Quiet partitions may continue a little longer, so that a
     neighbour's burst does not raise their latency.
-
-    Args:
-        bytes_per_second: The budget.
     """
 
     def __init__(self, bytes_per_second: int) -> None:
@@ -168,9 +165,6 @@ class InlineBudget:
         """Count a batch, and return whether it is stored inline.
 
         Args:
-            partition: Identifies the batch's partition.
-            size_bytes: The size of the batch.
-            now_s: Monotonic time.
             is_forced: Whether the batch is inline regardless of the budget, against which it still counts.
         """
         if now_s >= self._window_end_s:

@@ -133,7 +133,6 @@ class WriteAheadLog:
     """Commits the appends of the attached partitions. Implements `PartitionWal`.
 
     Args:
-        context: The cluster components.
         on_offload_due: Called when the WAL has grown enough for an offload, and then not until after `on_trimmed`.
 
     Attributes:

@@ -75,7 +75,6 @@ async def read_wal(
     Waits while PostgreSQL or the object store is unavailable. Holds one page of rows and a few ranges in memory.
 
     Args:
-        context: The cluster components.
         source_writer_id: A writer that commits no more records of these partitions.
         wanted: The first wanted offset of each partition. Batches that end at or below it are omitted.
         defer: If given, no further objects are read once one has taken STALL_TIMEOUT_S. This is then called for each

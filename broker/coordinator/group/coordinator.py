@@ -94,11 +94,7 @@ NO_LEADER_EPOCH = -1
 
 
 def random_member_uuid(rng: Rng) -> str:
-    """Return a random UUID for use in a member id.
-
-    Args:
-        rng: Source of the random bytes. Tests pass a seeded generator to get reproducible ids.
-    """
+    """Return a random UUID for use in a member id."""
     return str(uuid.UUID(bytes=rng.random_bytes(16), version=4))
 
 
@@ -109,20 +105,10 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
     CoordinatorNotAvailable and, if they write, WriteFailed.
 
     Args:
-        node_id: This broker's id.
         log: Access to `__consumer_offsets`.
-        tasks: Runs background tasks.
-        time_source: Monotonic clock and scheduler for timeouts.
-        config: Static group coordinator config.
-        internal_topics: Creates the offsets topic on first use.
         verifier: Verifies transactional offset commits with the transaction coordinator.
         now_ms: Returns the time in epoch milliseconds.
         new_uuid: Generates the unique part of member ids.
-        image: Returns the current cluster metadata.
-        consumer_config: Returns the current broker-wide consumer group config.
-        share_config: Returns the current broker-wide share group config.
-        streams_config: Returns the current broker-wide streams group config.
-        persister: Stores the state of share-partitions.
         list_end_offsets: Provides the end offsets for the lag of share groups.
         run_in_executor: Computes large assignments and matches regexes off the event loop.
         limits: Memory limits. None disables them.
@@ -195,12 +181,7 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
     # -- lifecycle --------------------------------------------------------------------------------------------------
 
     def on_metadata_update(self, delta: MetadataDelta, image: MetadataImage) -> None:
-        """Apply a metadata change: update shards and delete the offsets of deleted topics.
-
-        Args:
-            delta: Changes since the previous image.
-            image: The new cluster metadata.
-        """
+        """Apply a metadata change: update shards and delete the offsets of deleted topics."""
         super().on_metadata_update(delta, image)
         if delta.deleted_topics:
             self.on_topics_deleted({topic.name: topic.topic_id for topic in delta.deleted_topics})
@@ -320,9 +301,6 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
     async def sync(self, request: SyncRequest) -> SyncResult:
         """Handle SyncGroup, waiting until the leader has sent the assignment.
 
-        Args:
-            request: The sync request.
-
         Returns:
             The member's assignment, or a membership error code.
 
@@ -395,11 +373,7 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
         """Handle a classic Heartbeat and reset the member's session timeout.
 
         Args:
-            group_id: The member's group.
-            member_id: Id assigned by JoinGroup.
             group_instance_id: Static instance id, or None for a dynamic member.
-            generation_id: The member's current generation.
-            tenant: The sender of the request.
 
         Returns:
             REBALANCE_IN_PROGRESS if the member must rejoin, otherwise NONE. Also NONE while the shard is loading,
@@ -424,11 +398,6 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
         self, group_id: str, leaving: Sequence[LeavingMember], tenant: str = UNKNOWN_TENANT
     ) -> list[LeaveResult]:
         """Handle LeaveGroup.
-
-        Args:
-            group_id: The group to leave.
-            leaving: Members to remove.
-            tenant: The sender of the request.
 
         Returns:
             One result per member, in request order.
@@ -561,9 +530,6 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
     async def commit_offsets(self, request: CommitRequest) -> list[ErrorCode]:
         """Handle OffsetCommit, returning once the records are committed.
 
-        Args:
-            request: The offsets and the sender's member id and generation.
-
         Returns:
             One error code per entry, in request order.
 
@@ -593,10 +559,6 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
 
         The transaction coordinator checks that the group's `__consumer_offsets` partition is part of the transaction,
         or adds it. The member is validated after that.
-
-        Args:
-            request: The offsets and the sender's member id and generation.
-            producer: The transactional producer.
 
         Returns:
             One error code per entry, in request order.
@@ -635,7 +597,6 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
 
         Args:
             partition: Partition of `__consumer_offsets`.
-            marker: The commit or abort marker.
 
         Raises:
             NotLeader: The partition has no active shard on this broker.
@@ -658,12 +619,10 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
         """Handle OffsetFetch for one group.
 
         Args:
-            group_id: The group to read.
             topics: Partitions to fetch, or None for all committed offsets.
             require_stable: Wait for in-flight writes and flag partitions with pending transactional commits.
             member_id: Consumer group member to validate, or None.
             member_epoch: That member's epoch, or -1.
-            tenant: The sender of the request.
 
         Returns:
             Offsets by topic. Partitions without a commit have offset -1.
@@ -694,11 +653,6 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
         self, group_id: str, partitions: Sequence[tuple[str, int]], tenant: str = UNKNOWN_TENANT
     ) -> list[ErrorCode]:
         """Handle OffsetDelete.
-
-        Args:
-            group_id: The group that owns the offsets.
-            partitions: (topic, partition) pairs.
-            tenant: The sender of the request.
 
         Returns:
             One error code per partition, in request order.
@@ -833,7 +787,6 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
 
         Args:
             group_ids: Groups to delete; duplicates are ignored.
-            tenant: The sender of the request.
 
         Returns:
             An error code per group, in request order.

@@ -119,7 +119,6 @@ class OffsetMetadataManager:
 
         Args:
             group_id: The group, which need not exist.
-            topics: The topics and partitions to look up.
             require_stable: Whether to mark a partition as unstable while a transaction has a pending offset for it
                 (KIP-447).
         """
@@ -255,7 +254,6 @@ class OffsetMetadataManager:
         """Apply an offset commit record or its tombstone.
 
         Args:
-            key: The group and partition.
             committed: The offset, or None for a tombstone, which also removes the key's pending transactional offsets.
             producer_id: The producer whose transaction must commit before the offset takes effect, or -1.
         """

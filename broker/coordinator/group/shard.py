@@ -142,16 +142,10 @@ class GroupCoordinatorShard:
     """The groups and offsets stored in one partition of `__consumer_offsets`.
 
     Args:
-        config: Static group coordinator config.
-        timers: Creates the session and rebalance timers.
         now_ms: Returns the time in epoch milliseconds.
         new_uuid: Generates the unique part of member ids.
         submit: Schedules a state change on this shard, ordered after any write in progress. Used by timers and
             background tasks.
-        context: Cluster metadata, caches and metrics that all shards share.
-        spawn: Starts a named background task.
-        share_config: Returns the current broker-wide share group config.
-        streams_config: Returns the current broker-wide streams group config.
     """
 
     def __init__(

@@ -16,12 +16,7 @@ MAX_BYTES_DURING_REPLAY = 4 * 1024 * 1024
 
 
 class Admission:
-    """The charges of one request. They are canceled if an exception leaves the `with` block.
-
-    Args:
-        limits: The broker's limits.
-        tenant: The sender of the request.
-    """
+    """The charges of one request. They are canceled if an exception leaves the `with` block."""
 
     __slots__ = ("_charges", "limits", "tenant")
 

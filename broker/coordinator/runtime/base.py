@@ -31,14 +31,9 @@ class Coordinator(ABC, Generic[S]):
     """Base class that loads and unloads shards as partition leadership changes.
 
     Args:
-        node_id: This broker's id.
         log: Access to the internal topic.
-        tasks: Runs loads and writes that cannot finish synchronously.
-        time_source: Monotonic time, for timers and latency metrics.
-        internal_topics: Creates the internal topic on first use.
         now_ms: Returns epoch milliseconds, for record timestamps.
         max_batch_bytes: Size limit when combining commands or splitting non-atomic writes.
-        limits: The broker's limits.
     """
 
     NAME: ClassVar[str]
@@ -93,12 +88,7 @@ class Coordinator(ABC, Generic[S]):
         """Start the periodic tasks. Called when the internal topic appears."""
 
     def on_metadata_update(self, delta: MetadataDelta, image: MetadataImage) -> None:
-        """Load and unload shards after a metadata change.
-
-        Args:
-            delta: Changes since the previous image.
-            image: The new cluster metadata.
-        """
+        """Load and unload shards after a metadata change."""
         if any(topic.name == self.TOPIC for topic in delta.deleted_topics):
             self._leaders = []
             self.update_leadership(0, ())
@@ -116,7 +106,6 @@ class Coordinator(ABC, Generic[S]):
 
         Args:
             partition_count: Partition count of the internal topic, or 0 if it does not exist.
-            led_partitions: Partitions that this broker leads.
         """
         if self._is_closed:
             return

@@ -47,7 +47,6 @@ class CoordinatorLog(Protocol):
 
         Args:
             partition: Partition of the internal topic.
-            batch: Encoded record batch.
             verification: Proof that the partition was added to the transaction (KIP-890), or None if not needed.
 
         Returns:

@@ -64,12 +64,7 @@ def leaders_if_changed(delta: MetadataDelta, image: MetadataImage, topic: str) -
 
 
 class InternalTopicCreator:
-    """Creates internal topics on demand, with at most one attempt in flight per topic.
-
-    Args:
-        exists: Returns whether a topic exists.
-        create: Creates a topic.
-    """
+    """Creates internal topics on demand, with at most one attempt in flight per topic."""
 
     def __init__(self, exists: Callable[[str], bool], create: Callable[[str], Awaitable[object]]) -> None:
         self._exists = exists
@@ -79,9 +74,6 @@ class InternalTopicCreator:
 
     async def ensure_exists(self, topic: str) -> bool:
         """Create a topic if it does not exist.
-
-        Args:
-            topic: Name of the internal topic.
 
         Returns:
             True if the topic exists now. False if creation failed; the caller may retry later.

@@ -58,8 +58,6 @@ class RebalanceLog:
         """Record a rebalance.
 
         Args:
-            group: The group.
-            now_ms: Wall clock time.
             reason: A fixed phrase, such as "session timeout expired".
             member: The member that has caused the rebalance, or None if no member has.
             client_reason: The reason in the member's request (KIP-800), or None. It is ignored without `member`.

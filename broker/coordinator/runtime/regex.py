@@ -33,7 +33,6 @@ def compile_regex(expression: str, field_name: str) -> Any:
     """Compile a client-supplied regular expression.
 
     Args:
-        expression: The pattern.
         field_name: Name of the request field, for the error message.
 
     Returns:

@@ -21,7 +21,6 @@ class ShardReplayer:
     """Replays stored batches into a shard in short steps.
 
     Args:
-        shard: The shard that is loading.
         records_per_step: Length of a step. A large record counts as several, in proportion to its size.
     """
 

@@ -26,7 +26,6 @@ def submit_with_retries(
 
     Args:
         submit: Schedules an operation. The retries end if it drops the operation because the shard has been unloaded.
-        timers: Delays the retries.
         operation: Runs again for each attempt. It must return no records once they are no longer needed.
         backoff_ms: The delay after the first failure.
     """

@@ -581,9 +581,7 @@ class CoordinatorRuntime(Generic[S]):
     Args:
         name: Coordinator name for logs and task names.
         log: Access to the internal topic.
-        tasks: Runs loads and writes that cannot finish synchronously.
         wall_clock_ms: Returns epoch milliseconds, for record timestamps.
-        monotonic_ms: Returns monotonic milliseconds, for latency metrics.
         shard_factory: Creates the empty shard for a partition.
         max_batch_bytes: Size limit when combining commands or splitting non-atomic writes.
         on_loaded: Called with the partition and the shard when it has become active.
@@ -820,7 +818,6 @@ class CoordinatorRuntime(Generic[S]):
         Args:
             partition: Partition of the internal topic.
             command: Computes records and a response from the shard. Its exceptions reach the caller.
-            transaction: The producer id, epoch and verification guard for the batch.
             tenant: See `schedule`.
             size_bytes: See `schedule`.
 

@@ -61,8 +61,6 @@ class SchemaCoordinator:
     """Registers, compares and deletes schemas. Methods raise like `SchemaStore`, and also SchemaError.
 
     Args:
-        store: Holds the state.
-        processor: Parses and compares schemas.
         check_no_other_registry: Raises RegistryError if another registry may write to the topic at any time.
     """
 

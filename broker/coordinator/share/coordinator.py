@@ -53,15 +53,8 @@ class ShareCoordinator(Coordinator["ShareCoordinatorShard"]):
     """Coordinates the share-partitions whose `__share_group_state` partitions this broker leads.
 
     Args:
-        node_id: This broker's id.
         log: Access to `__share_group_state`.
-        tasks: Runs loads, writes and maintenance.
-        time_source: Drives the periodic tasks.
-        config: The snapshot and pruning intervals.
-        internal_topics: Creates `__share_group_state` on first use.
         now_ms: Returns epoch milliseconds.
-        image: Returns the current metadata image.
-        limits: The broker's limits.
         find_partition: Returns a hosted partition whose log may have lost consumed records in a power failure. Returns
             None for any other partition.
         shards_move: Whether shards move between brokers, and so may miss the deletion of a topic.
@@ -108,7 +101,6 @@ class ShareCoordinator(Coordinator["ShareCoordinatorShard"]):
 
         Args:
             api_key: A key of OPERATIONS.
-            key: The share-partition.
             request: The fields of the request. Those that the API lacks are ignored.
 
         Returns:

@@ -32,9 +32,7 @@ class DefaultStatePersister:
     """Implements `Persister`. Mirrors Kafka's DefaultStatePersister and PersisterStateManager.
 
     Args:
-        coordinator: This broker's share coordinator.
         execute: Runs each attempt.
-        tasks: Runs the creation of `__share_group_state`.
         retry_timeout_s: No attempt starts later than this after the first.
     """
 

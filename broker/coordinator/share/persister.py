@@ -65,7 +65,6 @@ class Persister(Protocol):
         Concurrent writes may be applied in any order: see `combine_batches`. The start offset never decreases.
 
         Args:
-            key: The share-partition.
             update: The state epoch that `read` returned, the leader epoch that was passed to it, the current start
                 offset and delivery complete count, and the batches that have changed.
 

@@ -115,7 +115,6 @@ def combine_batches(stored: Sequence[StateBatch], updates: Sequence[StateBatch],
     not depend on the order of the updates, and a write can be repeated.
 
     Args:
-        stored: The current batches.
         updates: Batches in any order.
         start_offset: Earlier offsets are dropped.
 

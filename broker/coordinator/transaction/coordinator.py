@@ -129,14 +129,7 @@ class TransactionCoordinator(Coordinator[TransactionShard]):
     InvalidTransactionalRequest and, if they write, WriteFailed.
 
     Args:
-        node_id: This broker's id.
         log: Access to `__transaction_state`.
-        tasks: Runs background tasks.
-        time_source: Monotonic clock and scheduler.
-        config: Transaction coordinator config.
-        internal_topics: Creates the transaction state topic on first use.
-        producer_ids: Generates producer ids.
-        markers: Writes transaction markers to partitions.
         now_ms: Returns the time in epoch milliseconds.
         transaction_version: Returns the finalized transaction.version.
         run_in_executor: Runs regex matching off the event loop.
@@ -231,10 +224,7 @@ class TransactionCoordinator(Coordinator[TransactionShard]):
         """Handle InitProducerId for a transactional id, fencing the previous producer.
 
         Args:
-            transactional_id: The id to initialize.
-            timeout_ms: Transaction timeout.
             expected: The producer's current id and epoch when it recovers from an error, or None.
-            tenant: The sender of the request.
 
         Returns:
             The producer id and epoch to use.
@@ -272,11 +262,7 @@ class TransactionCoordinator(Coordinator[TransactionShard]):
         """Add partitions to a transaction, starting it if necessary.
 
         Args:
-            transactional_id: The producer's transactional id.
-            producer: Its producer id and epoch.
-            partitions: Partitions to add.
             client_transaction_version: Transaction version (KIP-890) that the request's API version implies.
-            tenant: The sender of the request.
 
         Raises:
             CoordinatorError: The producer is unknown or fenced, or the transaction is still changing state.
@@ -311,12 +297,7 @@ class TransactionCoordinator(Coordinator[TransactionShard]):
         """Verify that partitions are part of a producer's transaction (KIP-890).
 
         Args:
-            transactional_id: The producer's transactional id.
-            producer_id: Its producer id.
-            producer_epoch: Its epoch.
-            partitions: Partitions that the producer wants to write to.
             add: True to add missing partitions to the transaction instead of rejecting them (transaction version 2).
-            tenant: The sender of the request.
 
         Returns:
             An error code per partition; NONE allows the write. Coordinator errors are returned, not raised.
@@ -366,11 +347,7 @@ class TransactionCoordinator(Coordinator[TransactionShard]):
         broker, and would take the producer's next batch for a part of this transaction.
 
         Args:
-            transactional_id: The producer's transactional id.
-            producer: Its producer id and epoch.
-            is_commit: True to commit, False to abort.
             client_transaction_version: Transaction version (KIP-890) that the request's API version implies.
-            tenant: The sender of the request.
 
         Returns:
             The producer id and epoch for the next transaction.
@@ -568,11 +545,9 @@ class TransactionCoordinator(Coordinator[TransactionShard]):
         """Handle ListTransactions.
 
         Args:
-            filters: State, producer id and duration filters.
             id_pattern: Regex that transactional ids must fully match, or "" for all.
             may_describe: Selects the ids that the client may see; None selects all. It is applied first, because the
                 time that a pattern takes to match would reveal the others.
-            tenant: The sender of the request.
 
         Returns:
             The matching transactional ids with their metadata.

@@ -80,9 +80,7 @@ class TransactionMarkerSender:
     """Writes transaction markers and retries failures.
 
     Args:
-        write: Appends one marker.
         exists: Returns whether a partition still exists.
-        time_source: Scheduler for retry backoff.
     """
 
     def __init__(

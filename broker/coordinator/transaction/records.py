@@ -99,11 +99,7 @@ def parse_value(value: bytes, tenants: tuple[str, ...] = NO_TENANTS) -> Transact
 
 
 def group_by_topic(partitions: Collection[TopicPartition]) -> dict[str, list[int]]:
-    """Return partition ids by topic, with topics and partitions sorted.
-
-    Args:
-        partitions: The partitions of a transaction.
-    """
+    """Return partition ids by topic, with topics and partitions sorted."""
     grouped: dict[str, list[int]] = {}
     for topic, partition in partitions:
         grouped.setdefault(topic, []).append(partition)

@@ -62,7 +62,6 @@ def init_producer_id(
         metadata: The current state, or None if the transactional id is new.
         expected: The producer id and epoch in the request (KIP-360), or None if it has none.
         timeout_ms: The producer's transaction.timeout.ms.
-        context: The coordinator's inputs.
 
     Raises:
         ConcurrentTransactions: Another transition is pending.
@@ -109,10 +108,7 @@ def add_partitions(
 
     Args:
         metadata: The current state, or None if the transactional id is unknown.
-        producer: The producer id and epoch in the request.
-        partitions: The partitions to add.
         client_transaction_version: The transaction protocol version of the request (KIP-890).
-        context: The coordinator's inputs.
 
     Returns:
         The new metadata, or None if the ongoing transaction already has all the partitions.
@@ -170,10 +166,7 @@ def end_transaction(
 
     Args:
         metadata: The current state, or None if the transactional id is unknown.
-        producer: The producer id and epoch in the request.
-        is_commit: False aborts the transaction.
         client_transaction_version: From version 2 on, ending a transaction bumps the producer epoch (KIP-890).
-        context: The coordinator's inputs.
 
     Raises:
         ConcurrentTransactions: Another transition is pending.

@@ -184,11 +184,9 @@ class TransactionShard:
         """Initialize a producer. The response is None if an ongoing transaction must be aborted first.
 
         Args:
-            transactional_id: The producer's transactional.id.
             expected: The producer id and epoch in the request (KIP-360), or None if it has none.
             timeout_ms: The producer's transaction.timeout.ms.
             new_producer_id: An unused producer id, or None unless an earlier attempt has raised ProducerIdNeeded.
-            tenant: The sender of the request.
 
         Raises:
             ApiError: The transactional id is new, and the tenant has used its share of their limit.
@@ -222,8 +220,6 @@ class TransactionShard:
         """Add partitions to a transaction, starting it if necessary.
 
         Args:
-            transactional_id: The producer's transactional.id.
-            producer: The producer id and epoch in the request.
             partitions: The partitions to add. Nothing is written if the ongoing transaction has all of them.
             client_transaction_version: That of the request. It counts as 0 if it exceeds transaction.version.
             tenant: The sender, which takes the transaction over. If it is unknown, the producer's tenant is charged.
@@ -262,9 +258,6 @@ class TransactionShard:
         """Prepare a commit or abort, responding with the producer id and epoch for the next transaction.
 
         Args:
-            transactional_id: The producer's transactional.id.
-            producer: The producer id and epoch in the request.
-            is_commit: False aborts the transaction.
             client_transaction_version: That of the request. It counts as 0 if it exceeds transaction.version.
             new_producer_id: An unused producer id, or None unless an earlier attempt has raised ProducerIdNeeded.
 

@@ -63,8 +63,6 @@ def plan_create_acls(
     """Plan a CreateAcls request.
 
     Args:
-        image: Metadata to validate against.
-        acls: The ACLs to create.
         new_id: Generates a unique 16-byte ACL id.
 
     Returns:
@@ -93,10 +91,6 @@ def plan_create_acls(
 
 def plan_delete_acls(image: MetadataImage, filters: Sequence[AclFilter]) -> ControllerResult[list[AclDeleteResult]]:
     """Plan a DeleteAcls request.
-
-    Args:
-        image: Metadata with the current ACLs.
-        filters: Select the ACLs to delete.
 
     Returns:
         The records, and one result per filter. An ACL appears under every filter that matches it.
@@ -130,7 +124,6 @@ def find_acls(image: MetadataImage, acl_filter: AclFilter) -> Iterator[Acl]:
     """Find the ACLs that match a filter.
 
     Args:
-        image: Metadata with the current ACLs.
         acl_filter: The filter. Unknown enum codes match nothing.
 
     Returns:

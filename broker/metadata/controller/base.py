@@ -95,9 +95,6 @@ class Controller(ABC):
     stopped or cannot reach its log, and PolicyViolation if their records do not fit in one batch.
 
     Args:
-        topic_policy: Defaults and constraints for topics.
-        clock: Wall and monotonic time.
-        rng: Generates topic ids.
         run_in_executor: Runs blocking I/O and large operations.
         tasks: Owns the background tasks and receives their failures.
         limits: Provides the limit on metadata and the slots for the operations of clients.
@@ -204,8 +201,6 @@ class Controller(ABC):
         """Create topics.
 
         Args:
-            topics: The topics to create.
-            validate_only: Validate without writing records.
             charge_quota: Charges the new partitions to the client's mutation quota.
             tenant: The client's tenant, unless the broker itself needs the change.
 
@@ -285,8 +280,6 @@ class Controller(ABC):
         """Add partitions to existing topics.
 
         Args:
-            topics: The topics and their new partition counts.
-            validate_only: Validate without writing records.
             charge_quota: Charges the new partitions to the client's mutation quota.
             tenant: The client's tenant, unless the broker itself needs the change.
 
@@ -319,7 +312,6 @@ class Controller(ABC):
         """Reassign partitions. The reassignments are complete on return.
 
         Args:
-            targets: The target replicas of each partition.
             allow_replication_factor_change: Whether the replica count may change (KIP-860).
 
         Returns:
@@ -343,8 +335,6 @@ class Controller(ABC):
         """Alter dynamic configs.
 
         Args:
-            entries: The changes for each resource.
-            validate_only: Validate without writing records.
             tenant: The client's tenant, unless the broker itself needs the change.
 
         Returns:

@@ -45,11 +45,6 @@ SECURITY_PROTOCOLS = {"PLAINTEXT": 0, "SSL": 1, "SASL_PLAINTEXT": 2, "SASL_SSL":
 def plan_unregister_broker(image: MetadataImage, broker_id: int, node_id: int) -> ControllerResult[None]:
     """Generate the records that unregister a broker that has left the cluster.
 
-    Args:
-        image: Metadata to validate against.
-        broker_id: The broker to unregister.
-        node_id: This broker's id.
-
     Returns:
         Records that remove the broker's leaderships, ISR memberships and registration.
 
@@ -123,7 +118,6 @@ def build_registration(
     """Build this broker's registration.
 
     Args:
-        config: Supplies the node id and rack.
         listeners: The bound listeners.
         directory_ids: Ids of the online log directories.
         incarnation_id: A random UUID that identifies this run of the broker.

@@ -231,7 +231,6 @@ def check_well_formed(resource_change: ResourceChange, occurrence_count: int) ->
     """Check the structure of a change, which depends on no state.
 
     Args:
-        resource_change: The changes for one resource.
         occurrence_count: How often the request lists that resource.
 
     Raises:

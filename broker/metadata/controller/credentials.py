@@ -69,11 +69,6 @@ def plan_alter_credentials(
 ) -> ControllerResult[list[AlterCredentialResult]]:
     """Plan an AlterUserScramCredentials request.
 
-    Args:
-        image: Metadata to validate against.
-        deletions: The (user, mechanism) pairs to delete.
-        upsertions: The credentials to create or replace.
-
     Returns:
         The records, and one result per user in order of first appearance.
 
@@ -107,10 +102,6 @@ def plan_alter_credentials(
 
 def describe_credentials(image: MetadataImage, users: Sequence[str]) -> Iterator[DescribeCredentialResult]:
     """Describe credentials without their secrets.
-
-    Args:
-        image: Metadata with the current credentials.
-        users: The users to describe.
 
     Yields:
         One result per distinct user, in order of first appearance.

@@ -46,9 +46,6 @@ class ElectionResult(NamedTuple):
 def parse_election_type(code: int) -> ElectionType:
     """Convert a wire protocol code to an election type.
 
-    Args:
-        code: The ElectionType field of an ElectLeaders request.
-
     Returns:
         PREFERRED for 0, and UNCLEAN for 1.
 
@@ -70,9 +67,6 @@ def plan_elections(
     """Validate an ElectLeaders request and generate its metadata records.
 
     Args:
-        image: Metadata to validate against.
-        election_type: Preferred or unclean.
-        partitions: The partitions to elect leaders for.
         damaged: The partitions whose log could not be loaded, which have no eligible leader.
 
     Returns:
@@ -94,11 +88,7 @@ def plan_elections(
 
 
 def all_partitions(image: MetadataImage) -> Iterable[TopicPartition]:
-    """Yield every partition, for an ElectLeaders request whose partition list is null.
-
-    Args:
-        image: Metadata with the current topics.
-    """
+    """Yield every partition, for an ElectLeaders request whose partition list is null."""
     for topic in image.topics_by_name.values():
         for partition_id in range(len(topic.partitions)):
             yield TopicPartition(topic.name, partition_id)

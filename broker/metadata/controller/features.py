@@ -47,7 +47,6 @@ def plan_update_features(
     change, which would lose data. `kraft.version` can only be upgraded.
 
     Args:
-        image: Metadata to validate against.
         updates: The requested levels. The last update of a feature wins.
         node_id: This node's id, for error messages.
 

@@ -106,11 +106,6 @@ class QuorumController(Controller):
     """The only component that appends to a local KRaft log.
 
     Args:
-        topic_policy: Defaults and constraints for topics.
-        snapshot_policy: Snapshot frequency and retention.
-        clock: Wall and monotonic time.
-        rng: Generates topic ids.
-        run_in_executor: Runs blocking metadata log I/O.
         tasks: Owns the background tasks and receives their failures.
         limits: Provides the limit on metadata and the slots for the operations of clients.
         can_snapshot: Returns False while a subscriber needs the next startup to replay the records since the latest
@@ -194,7 +189,6 @@ class QuorumController(Controller):
         Call after `load` and before serving requests, since it blocks on disk I/O.
 
         Args:
-            registration: This broker's registration.
             assignments: The actual log directory of each local partition.
             before_publish: Awaited with the first image, once it is committed.
 
@@ -227,11 +221,7 @@ class QuorumController(Controller):
         return self.image
 
     def fail(self, failure: StorageFailure) -> None:
-        """Stop writing and fail all pending operations.
-
-        Args:
-            failure: The error that took the metadata log directory offline.
-        """
+        """Stop writing and fail all pending operations."""
         self._fail(failure)
 
     async def close(self) -> None:
@@ -253,11 +243,7 @@ class QuorumController(Controller):
         self._log.close()
 
     async def assign_directories(self, directories: DirectoryAssignments) -> None:
-        """Record the log directories of this broker's replicas.
-
-        Args:
-            directories: Directory id by partition.
-        """
+        """Record the log directories of this broker's replicas."""
         await self.execute(
             lambda image: plan_assign_directories(image, self._node_id, directories), size=len(directories)
         )

@@ -80,8 +80,6 @@ def plan_alter_quotas(
     """Validate an AlterClientQuotas request and generate its metadata records.
 
     Args:
-        image: Metadata with the current quotas.
-        alterations: The requested changes.
         unknown_hosts: IP entity names that are neither IP addresses nor resolvable host names.
 
     Returns:
@@ -113,7 +111,6 @@ def describe_quotas(
     """Find the quota entities that match every filter.
 
     Args:
-        image: Metadata with the current quotas.
         filters: At most one filter per entity type.
         strict: Exclude entities that have additional components.
 

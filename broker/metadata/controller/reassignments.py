@@ -84,7 +84,6 @@ def list_reassignments(
     """List the reassignments in progress.
 
     Args:
-        image: Metadata to search.
         requested: (topic, partition ids) pairs, or None for all. Unknown partitions are skipped.
 
     Yields:

@@ -34,7 +34,6 @@ class WindowedQuantiles:
         """Return the quantiles of the last few minutes and the count and sum since startup, in milliseconds.
 
         Args:
-            now_ns: Current monotonic time.
             histogram: Durations in seconds, accumulated since startup.
             all_requests: A histogram of all requests, if `histogram` covers only some of them. Each request that
                 `histogram` does not cover is counted with a duration of zero.

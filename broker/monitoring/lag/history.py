@@ -191,7 +191,6 @@ class EndOffsets:
     """Looks up the end offsets that lag is measured against, each at most once.
 
     Args:
-        partitions: The partitions hosted on this broker.
         peers: The offsets of partitions that other brokers lead.
     """
 
@@ -256,9 +255,7 @@ class LagHistory:
     """Keeps the lag samples of the groups that this broker coordinates.
 
     Args:
-        partitions: The partitions hosted on this broker.
         peers: The offsets of partitions that other brokers lead.
-        clock: Source of wall clock and monotonic time.
 
     Attributes:
         partition_count: The number of committed offsets in the latest sample.

@@ -34,9 +34,6 @@ class LagMonitor:
     """Holds the latest consumer lag snapshot and refreshes it on demand.
 
     Args:
-        partitions: The partitions hosted on this broker.
-        executors: Executors for timestamp lookups and the lazy import.
-        clock: Source of wall clock and monotonic time.
         remote: Looks up timestamps in the remote tier. None if there is none.
         peers: Provides the offsets of partitions that other brokers lead.
     """
@@ -73,7 +70,6 @@ class LagMonitor:
         """Update `latest`, or wait for the refresh already in progress. Does nothing after `close`.
 
         Args:
-            image: The current cluster metadata.
             shards: Returns the group coordinator shards to scan.
             include_oldest_timestamps: Also look up the timestamp of each partition's oldest record.
             coordinator: Provides the lag of share groups. None omits it.

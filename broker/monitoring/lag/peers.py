@@ -61,8 +61,6 @@ class PeerOffsets:
     """Caches the offsets of the topics that this broker's consumer groups consume.
 
     Args:
-        node_id: This broker's id.
-        clock: Source of wall clock and monotonic time.
         get_client: Returns None until this broker can reach others. Until then, `partitions` stays empty.
 
     Attributes:

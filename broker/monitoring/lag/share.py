@@ -34,8 +34,6 @@ async def read_share_lag(
     """Return the partitions that have a start offset, by group id.
 
     Args:
-        coordinator: The group coordinator.
-        image: Provides the topic names.
         groups: Groups of any type. At most MAX_PARTITIONS share-partitions are read, divided among the tenants.
     """
     weighted = await collect((group, weigh_series(group.group_id)) for group in groups if isinstance(group, ShareGroup))

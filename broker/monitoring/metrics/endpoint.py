@@ -46,9 +46,6 @@ class MetricsEndpoint:
 
     Args:
         sources: Metric sources, in the order in which the response lists them.
-        get_config: Returns the current metrics config.
-        run_in_executor: Runs a blocking call off the event loop.
-        monotonic_ns: Monotonic clock for time slicing.
         stats: Records each scrape's duration and the event loop time that it used.
         size_limit: The maximum size of a response before compression. None means no limit.
     """

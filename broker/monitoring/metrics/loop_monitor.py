@@ -23,7 +23,6 @@ class EventLoopMonitor:
     """Samples the event loop on which it is started.
 
     Args:
-        monotonic_ns: Monotonic clock.
         thread_time_ns: Returns the CPU time used by the calling thread.
     """
 

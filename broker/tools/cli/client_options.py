@@ -38,7 +38,6 @@ def add_connection_options(
     """Add --bootstrap-server, --command-config and --json to a command's options.
 
     Args:
-        parser: The command's parser.
         *config_aliases: Other names for --command-config that the equivalent Kafka tool accepts.
         bootstrap_aliases: Other names for --bootstrap-server, such as --broker-list.
     """

@@ -21,7 +21,6 @@ class ProgressBar:
     """Displays progress towards a total, or a running count if the total is unknown.
 
     Args:
-        label: Text shown before the bar.
         total: Total amount of work in the units passed to `advance`, or None if it is unknown.
         stream: Where to draw the bar. None means standard error. Nothing is drawn unless it is a terminal.
     """

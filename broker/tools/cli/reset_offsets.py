@@ -100,7 +100,6 @@ class OffsetResetPlanner:
         """Return a group's new offsets without storing them, and warn about those that differ from the request.
 
         Args:
-            group_id: The group.
             fetch_offsets: Returns a group's current offsets. It is called only if they are needed.
 
         Raises:

@@ -71,9 +71,7 @@ class ClusterExport:
     """One run of `odradek cluster export`.
 
     Args:
-        fs: File system.
         resolver: The config with which the single node will run, and the URLs of the cluster.
-        progress: Creates a progress bar.
         notify: Receives a line for the operator.
     """
 

@@ -67,9 +67,7 @@ class ClusterImport:
     """One run of `odradek cluster import`.
 
     Args:
-        fs: File system.
         resolver: The single node's config, with the URLs of the cluster.
-        progress: Creates a progress bar.
         notify: Receives a line for the operator.
     """
 

@@ -67,9 +67,7 @@ class PartitionRepair:
     """The repair of one partition. `plan` only reads, and `upload` adds objects that nothing refers to yet.
 
     Args:
-        context: The database, the store and the metadata.
-        partition: The partition.
-        stored: Its rows, which must have no finding of the kind `database`.
+        stored: The partition's rows, which must have no finding of the kind `database`.
         file: An empty temporary file.
 
     Attributes:

@@ -122,7 +122,6 @@ class SourceNode:
     """The directories of a single node. Hold `dirs.lock` during all calls.
 
     Args:
-        fs: File system.
         resolver: The single node's config.
 
     Attributes:

@@ -93,7 +93,6 @@ class ClusterVerifier:
         """Return the findings of each damaged partition.
 
         Args:
-            partitions: The partitions to check.
             previous: An earlier result. If given, only the segments with offsets of those findings are checked.
 
         Raises:

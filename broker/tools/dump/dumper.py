@@ -72,8 +72,6 @@ class IndexDumper:
     """Dumps indexes and collects mismatches with the log, using the same checks as Kafka's tool.
 
     Args:
-        fs: File system.
-        printer: Output format.
         sanity_only: Whether to check only each index's size and last entry (--index-sanity-check).
         verify_only: Whether to compare the entries with the log without printing them (--verify-index-only).
     """
@@ -536,10 +534,7 @@ def dump_files(
     """Dump files, then report any inconsistencies.
 
     Args:
-        fs: File system.
-        printer: Output format.
         paths: Files to dump, in order.
-        options: Output options.
         on_progress: Called with the size in bytes of each dumped batch.
 
     Returns:

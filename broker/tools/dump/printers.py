@@ -143,8 +143,6 @@ class TextPrinter:
     """Prints the text format of Kafka's DumpLogSegments.
 
     Args:
-        out: Stream for the dump.
-        errors: Stream for error messages.
         skip_record_metadata: Whether to print only the key and value of each record.
     """
 
@@ -236,10 +234,6 @@ class JsonPrinter:
 
     Keys and values are text if they are valid UTF-8 and Base64 otherwise, as indicated by `keyEncoding` and
     `valueEncoding`.
-
-    Args:
-        out: Stream for the dump.
-        errors: Stream for error messages.
     """
 
     def __init__(self, out: TextIO, errors: TextIO) -> None:

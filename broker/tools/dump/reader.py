@@ -20,11 +20,9 @@ class BatchFileReader:
     """Single-use iterator over a file's batches. Afterwards, its attributes describe where it stopped.
 
     Args:
-        fs: File system.
         path: Log segment or metadata snapshot.
         start: Byte position of the first batch.
         end: Exclusive byte limit. None means the end of the file.
-        buffer_bytes: Read buffer size.
 
     Attributes:
         end_position: The end of the last complete batch.

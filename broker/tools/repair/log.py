@@ -76,7 +76,6 @@ class LogRepair:
     """The repair of one log. `plan` only reads, and `apply` writes.
 
     Args:
-        fs: File system.
         context: The log's directory and expected state.
         kept_end_offset: See `LogCheckResult`. The repaired log does not end earlier.
 

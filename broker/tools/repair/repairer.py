@@ -44,7 +44,6 @@ def lock_log_dirs(fs: FileSystem, paths: Sequence[str]) -> Iterator[None]:
     """Keep brokers and other repairs out of log directories.
 
     Args:
-        fs: File system.
         paths: Absolute paths of the log directories.
 
     Raises:
@@ -65,9 +64,7 @@ class LogDirRepairer:
     """Repairs what a verifier found. The caller holds the directory locks. `plan` only reads, and `apply` writes.
 
     Args:
-        fs: File system.
         verifier: A verifier that has run.
-        report: Its result.
         accept_metadata_loss: Whether to reconstruct the cluster metadata if some of it is lost.
     """
 

@@ -103,13 +103,10 @@ async def plan_topics(
     """Return the topics to restore, sorted by name, and add their damage and unused objects to `report`.
 
     Args:
-        store: The source of the topic descriptors.
-        inventory: Its listing.
         uploads: The result of `load_manifests`.
         cluster_id: The owner of the store.
         resolver: The config of the restored broker.
         report: Receives the lines for the operator.
-        progress: Creates a progress bar.
     """
     # The objects of a deleted topic remain if the disk was lost while the store was unreachable.
     newest: dict[str, bytes] = {}
@@ -204,7 +201,6 @@ def plan_partition(
     offsets are then not reused, and it becomes readable if the objects are put back.
 
     Args:
-        partition: The partition.
         log_start_offset: Damage below this offset is not reported.
         uploads: The partition's entry in the result of `load_manifests`.
         report: Receives the lines for the operator.

@@ -66,10 +66,8 @@ class ClusterRestore:
     """One run of `odradek restore`.
 
     Args:
-        fs: File system.
         store: The object store, which is only read.
         resolver: The config of the broker to restore.
-        progress: Creates a progress bar.
 
     Attributes:
         report: The lines for the operator, also if `run` fails.
@@ -212,10 +210,7 @@ def write_metadata_log(
     """Create the metadata log of a single node.
 
     Args:
-        fs: File system.
         directory: The formatted metadata directory.
-        cluster_id: The cluster id.
-        config: The node's config.
         records: The metadata. It must begin with `metadata.version`, unless `bootstrap` is given.
         bootstrap: The bootstrap records of a new cluster, which precede the metadata.
     """
@@ -250,7 +245,6 @@ def write_catalog(
     """Create a catalog's partition directory with a snapshot of the planned segments, and return its end offset.
 
     Args:
-        fs: File system.
         path: The directory to create.
         partitions: The segments to list.
         topic_id: The id of `__remote_log_metadata`.

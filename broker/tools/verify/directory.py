@@ -216,9 +216,6 @@ def check_checkpoint_offsets(
     """Compare the checkpoints of a directory with the logs in it.
 
     Args:
-        directory: The log directory.
-        results: The results for its logs.
-        findings: Receives the findings.
         all_topics_checked: Whether `results` covers all topics.
         always_flushed_logs: The paths of the logs that flush every append.
     """

@@ -144,8 +144,6 @@ class FindingCollector:
 
         Args:
             kind: The check that failed.
-            path: The affected file or directory.
-            description: What is wrong.
             position: Byte position in the file, or None if the damage concerns the whole file.
             is_harmless: Whether to report it as "info", because it has no effect even if startup leaves it in place.
         """

@@ -185,11 +185,7 @@ def load_metadata(
     """Open and replay the metadata log as startup does.
 
     Args:
-        fs: File system.
         log_dir: The log directory that holds the metadata log, or should hold it.
-        properties: Its meta.properties.
-        config: The broker's config.
-        has_partition_logs: Whether any log directory has a partition log.
 
     Returns:
         The outcome, and the metadata unless startup fails.

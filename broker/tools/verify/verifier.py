@@ -196,7 +196,6 @@ class LogDirVerifier:
     """Verifies a broker's log directories. Each instance runs once.
 
     Args:
-        fs: File system.
         paths: Log directories or individual partition directories.
         config: The broker's static config, whose topic defaults affect recovery. None means the defaults.
         topics: Topics to check. Empty means all.

@@ -57,8 +57,6 @@ class ConsoleClient:
     """A Kafka client for one HTTP request. It never retries, and its requests may run concurrently.
 
     Args:
-        components: The broker.
-        user: The sender of the HTTP request.
         run_in_executor: Encodes requests and decodes responses.
         throttles: Shared by all HTTP requests.
     """

@@ -23,8 +23,6 @@ class LazyConsolePages:
     """Loads ConsolePages in an executor on first use and delegates requests to it.
 
     Args:
-        components: The broker components to report on.
-        run_in_executor: Runs a blocking call off the event loop.
         gc_guard: Defers garbage collection while a request is handled.
     """
 

@@ -54,12 +54,7 @@ _FURTHER_PERMISSIONS: dict[str, Permission] = {
 
 
 class ConsolePages:
-    """Handles requests for all console paths.
-
-    Args:
-        components: The broker components to report on.
-        run_in_executor: Runs a blocking call, such as template rendering, off the event loop.
-    """
+    """Handles requests for all console paths."""
 
     def __init__(self, components: MonitoredComponents, run_in_executor: RunInExecutor) -> None:
         self._components = components

@@ -146,7 +146,6 @@ async def _read_ranges(
 
     Args:
         page: The request, whose response memory counts the rows.
-        node_id: The other broker.
         reader: Takes `args` and the key after which a range begins. Returns the range and the next key, which is empty
             after the last range.
         fallback: Takes `args` and returns the whole list. Earlier releases have only this reader.

@@ -115,7 +115,6 @@ def predict_deletions(
     Args:
         segments: All segments of a partition, oldest first.
         indexes: The positions in `segments` to predict.
-        policy: The partition's settings.
         now_ms: The current time in epoch milliseconds.
         consumable_end_offset: The first offset that consumers cannot see yet.
         bytes_per_ms: The rate at which producers are expected to write.

@@ -27,8 +27,6 @@ class RegistryServer:
     """Passes HTTP requests to the registry.
 
     Args:
-        registry: Executes the requests.
-        components: Provides the config and the shared limits.
         gate: Provides TLS and logins; None if the broker uses no security feature.
 
     Attributes:

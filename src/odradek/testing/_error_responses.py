@@ -89,8 +89,6 @@ async def respond_with_error(
 
     Args:
         request: The decoded request. The failed topics are removed from it.
-        context: The request's context.
-        code: The error code.
         should_fail: Selects the topics and partitions that get the error.
         group: The group that gets the error, or None for all.
         handle: Runs the API's handler on the rest of the request and returns its response.

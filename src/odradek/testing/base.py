@@ -243,7 +243,6 @@ class EmbeddedKafka(ABC):
         """Create a topic.
 
         Args:
-            name: The topic name.
             partitions: The partition count. None uses the broker's num.partitions.
             replication_factor: Any value is accepted, and capped at the number of brokers. None uses the default.
             config: Topic configs, such as {"cleanup.policy": "compact"}.
@@ -279,7 +278,6 @@ class EmbeddedKafka(ABC):
         """Return all records of a topic that a consumer can see, ordered by partition and offset.
 
         Args:
-            topic: The topic.
             at_least: Wait until the topic exists and has this many records.
             timeout_s: Maximum time to wait for them.
             uncommitted: Include the records of open and aborted transactions.
@@ -296,7 +294,6 @@ class EmbeddedKafka(ABC):
         """Encode values as JSON, and `produce` them.
 
         Args:
-            topic: The topic.
             *values: Anything that `json.dumps` accepts. None is a tombstone.
             key: The key of all records, or a function that returns the key of a value.
         """
@@ -322,7 +319,6 @@ class EmbeddedKafka(ABC):
         Args:
             group: The group ID. The group need not exist yet.
             members: The exact number of members to wait for. A group is also stable before its next member joins.
-            timeout_s: Maximum time to wait.
 
         Returns:
             The members and their assignments, ordered by client ID.
@@ -341,8 +337,6 @@ class EmbeddedKafka(ABC):
         Args:
             group: The group ID. The group need not exist yet.
             topic: A topic that the group consumes.
-            *more_topics: Further topics.
-            timeout_s: Maximum time to wait.
 
         Raises:
             TimeoutError: The group is still behind. The message lists the partitions and offsets.
@@ -473,9 +467,6 @@ class EmbeddedKafka(ABC):
     def add_user(self, name: str) -> ClientSettings:
         """Create a user without any permissions, or give an existing user a new password.
 
-        Args:
-            name: The user name.
-
         Returns:
             The user's client settings.
 
@@ -499,11 +490,7 @@ class EmbeddedKafka(ABC):
         """Add ACLs that allow a user some operations on each of the given resources. The name "*" matches all.
 
         Args:
-            user: The user name.
             *operations: Operation names, such as "Read" and "Write". The default is "All".
-            topic: A topic name.
-            group: A group ID.
-            transactional_id: A transactional ID.
             cluster: Whether the operations apply to the cluster resource.
 
         Raises:

@@ -129,8 +129,6 @@ class EmbeddedCluster(EmbeddedKafka):
         """Reassign a partition and run a preferred leader election. Client connections stay open.
 
         Args:
-            topic: The topic.
-            partition: The partition index.
             to: The node id of a running broker. None selects the next one after the current leader.
 
         Returns:
@@ -165,9 +163,8 @@ class EmbeddedCluster(EmbeddedKafka):
         """Simulate a crash with SIGKILL.
 
         Args:
-            node_id: The broker.
-            fail_over: False leaves its partitions and coordinators unavailable until the next change of the cluster,
-                such as `fail_over`, or for odradek.cluster.session.timeout.ms.
+            fail_over: False leaves the broker's partitions and coordinators unavailable until the next change of the
+                cluster, such as `fail_over`, or for odradek.cluster.session.timeout.ms.
         """
         with self._lock:
             self._get_node(node_id).kill()

@@ -44,7 +44,6 @@ class EmbeddedBroker(EmbeddedKafka):
             data after `close`, also set odradek.object.store.url in `config`.
         schema_registry: True starts the built-in registry at `schema_registry_url`. A URL selects an external one.
         in_process: Run in a thread of this process instead of a child process.
-        start_timeout_s: Maximum time to wait for startup, in seconds.
 
     Raises:
         ValueError: data_dir is combined with log.dirs or log.dir, or a kept log directory with a temporary store, or a

@@ -68,7 +68,6 @@ class Fault:
 
         Args:
             count: The total number of requests to wait for.
-            timeout_s: Maximum time to wait.
 
         Raises:
             TimeoutError: Fewer requests were affected.

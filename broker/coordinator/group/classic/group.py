@@ -52,8 +52,6 @@ class ClassicGroupMember:
     leader's SyncGroup sets the assignment.
 
     Args:
-        member_id: Id that the coordinator generated for the member.
-        request: The JoinGroup request, which supplies the client details, timeouts and protocols.
         session_timer: A timer that removes the member when it fires. The caller starts it.
     """
 
@@ -174,7 +172,6 @@ class ClassicGroup:
     with it.
 
     Args:
-        group_id: The group's id.
         now_ms: Creation time in epoch milliseconds.
         join_timer: Timer that ends the join phase of a rebalance.
         sync_timer: Timer that removes the members that did not send SyncGroup in time.

@@ -558,8 +558,6 @@ class ClassicGroupManager:
         """Reset a member's session timeout. The response is REBALANCE_IN_PROGRESS if it must rejoin.
 
         Args:
-            group_id: The member's group.
-            member_id: The id that JoinGroup assigned.
             group_instance_id: The id of a static member (KIP-345), or None for a dynamic one.
             generation_id: The generation that the member last joined.
 

@@ -431,8 +431,6 @@ class ClassicMemberHandler:
         """Handle JoinGroup by adding the member or advancing its reconciliation.
 
         Args:
-            group: The consumer group that the classic member joins.
-            request: The decoded request.
             respond: Receives the response. Coordinator errors are passed to it as error codes instead of being raised.
             admit: Charges for the member, whose parsed subscription can be far larger than the request.
         """
@@ -551,8 +549,6 @@ class ClassicMemberHandler:
         """Handle SyncGroup by returning the member's current assignment.
 
         Args:
-            group: The member's consumer group.
-            request: The decoded request.
             respond: Called before this method returns, with the assignment or an error code.
         """
         try:

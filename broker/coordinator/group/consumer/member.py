@@ -165,11 +165,7 @@ def with_epoch(target: MemberAssignment, epoch: int) -> AssignmentWithEpochs:
 
 
 def merge_assignments(assignments: Iterable[Mapping[bytes, Iterable[int]]]) -> MemberAssignment:
-    """Return the union of several assignments, without epochs.
-
-    Args:
-        assignments: The assignments to merge, such as a member's assigned partitions and those pending revocation.
-    """
+    """Return the union of several assignments, without epochs."""
     union: dict[bytes, frozenset[int]] = {}
     for assignment in assignments:
         for topic_id, epochs in assignment.items():
@@ -196,8 +192,6 @@ def reconcile_member(
     """Advance a member by one reconciliation step, without side effects.
 
     Args:
-        member: The member's current state.
-        target: The target epoch and assignment.
         owned: Partitions that the member reports owning, or None if the heartbeat omits them.
         has_owner: Returns whether any member currently owns a partition.
 

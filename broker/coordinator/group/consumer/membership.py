@@ -46,8 +46,6 @@ class MembershipHandler(ABC, Generic[G]):
     """Validates, replaces and removes the members of one shard's groups of one type.
 
     Args:
-        groups: The groups by id.
-        timers: The timeouts of their members.
         records: Builds the records of this group type.
     """
 

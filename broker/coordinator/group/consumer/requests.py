@@ -65,7 +65,6 @@ def validate_heartbeat(
     The check order and messages match Kafka's GroupCoordinatorService.throwIfConsumerGroupHeartbeatRequestIsInvalid.
 
     Args:
-        request: The heartbeat.
         assignors: Names of the enabled server-side assignors.
         requires_member_id: True for v1 and later, where clients generate their own member ids.
 

@@ -22,7 +22,6 @@ def assign_simple(members: Sequence[AssignmentMemberSpec], partitions: Partition
 
     Args:
         members: The members with their subscriptions and previous targets.
-        partitions: The assignable partitions.
 
     Returns:
         The target of every member.

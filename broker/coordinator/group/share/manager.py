@@ -85,11 +85,7 @@ class ShareGroupManager(MembershipHandler[ShareGroup]):
     Args:
         groups: The shard's share groups, updated in place.
         find_group: Returns the shard's group of any type with an id, or None.
-        context: Cluster metadata, limits and metrics.
-        config: Returns the current broker-wide config.
-        timers: Creates the session timers.
         submit: Schedules an operation on the shard.
-        spawn: Starts a named background task.
     """
 
     def __init__(

@@ -87,9 +87,6 @@ class ShareGroupService:
     Args:
         execute: Runs an operation on a group's shard.
         flush: Waits until the records of a group would survive a power failure.
-        tasks: Runs initializations in the background.
-        persister: The client of the share coordinator.
-        list_end_offsets: Provides the end offsets for computing lag.
     """
 
     def __init__(
@@ -194,7 +191,6 @@ class ShareGroupService:
         Args:
             group_id: The group, which must be empty.
             start_offsets: The new start offsets of existing partitions.
-            tenant: The sender of the request.
 
         Returns:
             The failures.
@@ -217,8 +213,6 @@ class ShareGroupService:
 
         Args:
             group_id: The group, which must be empty.
-            topic_ids: The topics.
-            tenant: The sender of the request.
 
         Returns:
             The failure or None, for each of the topics that had state.
@@ -235,10 +229,6 @@ class ShareGroupService:
 
     async def delete_group(self, group_id: str, tenant: str = UNKNOWN_TENANT) -> None:
         """Delete an empty group and its state.
-
-        Args:
-            group_id: The group.
-            tenant: The sender of the request.
 
         Raises:
             CoordinatorError: The group is missing or has members, or its state could not be deleted.

@@ -131,11 +131,7 @@ class StreamsGroupManager(MembershipHandler[StreamsGroup]):
     Args:
         groups: The shard's streams groups, updated in place.
         find_group: Returns the shard's group of any type with an id, or None.
-        context: Cluster metadata, limits and metrics.
-        config: Returns the current broker-wide config.
-        timers: Creates the timers of members and groups.
         submit: Schedules an operation on the shard.
-        spawn: Starts a named background task.
         on_created: Called with the id of each group that a replayed record creates.
         on_deleted: Called with the id and tenant of each group that a replayed record deletes.
     """

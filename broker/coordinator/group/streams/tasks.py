@@ -129,7 +129,6 @@ def reconcile_tasks(
         group: The group, which still has the member's previous state.
         member: The member with the metadata of its current heartbeat.
         target_epoch: The group's assignment epoch.
-        target: The member's target assignment.
         owned: Tasks that the member reports owning, or None if the heartbeat omits them.
 
     Returns:

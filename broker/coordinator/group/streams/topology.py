@@ -163,7 +163,6 @@ def configure_topology(
 
     Args:
         topology: The stored topology, or the first member's topology.
-        topics: The existing topics by name.
         metadata_hash: The hash of the topology's required topics.
 
     Raises:

@@ -300,10 +300,7 @@ def find_side_effects(user: HttpUser, image: MetadataImage, acls: Sequence[Acl],
     """Describe who would unexpectedly lose or gain access. Call this in an executor.
 
     Args:
-        user: The user who makes the change.
-        image: Has the current ACLs.
         acls: The ACLs to create or delete, which differ only in their operations.
-        is_deletion: Whether they are deleted.
     """
     assert user.authorizer is not None
     acl, effects = acls[0], []

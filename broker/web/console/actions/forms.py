@@ -134,9 +134,7 @@ async def send_action(
     """Send the request that performs an action, and log and count its result.
 
     Args:
-        page: The request for the form.
         action: The action's name in the log and metrics.
-        request: The Kafka request.
         get_results: Returns the parts of the response that have an error code.
         details: Fields for the log. They must not contain record contents.
         node_id: The broker to send the request to; None for this one, which also denies and audits a forbidden action.

@@ -241,8 +241,7 @@ def check_uncommitted(group_id: str, topic: str, waiting_ms: int, error: RecentE
     """Report a group with members but no offsets, if `topic` has had records for `waiting_ms`.
 
     Args:
-        group_id: The group.
-        topic: A topic that it subscribes to.
+        topic: A topic that the group subscribes to.
         waiting_ms: How long the group has had members while the topic had records.
         error: The most conclusive recent error of the group's clients.
     """

@@ -74,8 +74,6 @@ class ConsumptionReader:
     """Combines the current lag with its history, the group's members and their errors.
 
     Args:
-        components: The broker components to read.
-        coordinators: The running coordinators.
         transactions: The open transactions of the partitions that this broker leads.
         next_records: A cache that is kept between diagnoses.
     """

@@ -69,7 +69,6 @@ async def read_groups(
     """List the groups that this broker coordinates and `user` may describe.
 
     Args:
-        components: The broker components to read.
         user: Lag is limited to the topics that this user may describe.
         topic: Lists only the groups that subscribe to this topic or have offsets in it, with their lag in it.
 
@@ -118,9 +117,7 @@ async def read_unread_groups(
     A group that has no offset in a partition has read none of it.
 
     Args:
-        components: The broker components to read.
         user: Needs DESCRIBE on the topic and on each group.
-        topic: The topic.
         indexes: The partition of each range.
         starts: The first offset of each range.
         ends: The offset after each range.
@@ -221,9 +218,7 @@ async def read_group(components: MonitoredComponents, user: HttpUser, group_id: 
     """Read one group that this broker coordinates.
 
     Args:
-        components: The broker components to read.
         user: Offsets, lag and assignments are limited to the topics that this user may describe.
-        group_id: The group to describe.
 
     Returns:
         The group with up to MAX_SHOWN_MEMBERS members and all its offsets, or None if it does not exist, the user
@@ -241,9 +236,7 @@ async def read_group_range(
     """Like `read_group`, with up to OFFSETS_PER_REPLY offsets. The totals and the current lag cover only these.
 
     Args:
-        components: The broker components to read.
         user: Offsets, lag and assignments are limited to the topics that this user may describe.
-        group_id: The group to describe.
         after: The range begins after the offset with this key. An empty string selects the first offsets.
 
     Returns:
@@ -354,7 +347,6 @@ async def read_record_timestamps(
     """Look up the timestamps of up to MAX_TIMESTAMP_LOOKUPS records in the partitions of this broker.
 
     Args:
-        components: The broker components to read.
         user: Needs DESCRIBE on the topics.
         topics: The topic of each record.
         indexes: The partition of each record.

@@ -98,11 +98,9 @@ async def read_next_records(
     """Skip the transaction markers and aborted records at some offsets in the partitions of this broker.
 
     Args:
-        components: The broker components to read.
         user: Needs no ACL. Only brokers call this reader, and they apply the ACLs to the resulting findings.
         topics: The topic of each offset.
         indexes: The partition of each offset.
-        offsets: The offsets.
 
     Returns:
         The resulting offsets, or None where the local log does not show them. The list ends early after SCAN_TIME_S.

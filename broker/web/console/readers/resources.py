@@ -124,7 +124,6 @@ async def read_topic_range(components: MonitoredComponents, user: HttpUser, afte
     """List up to TOPICS_PER_REPLY topics that have a partition on this broker, in the order of their names.
 
     Args:
-        components: The broker components to read.
         user: Needs DESCRIBE on the topics.
         after: The list begins after this name. An empty string selects the first topics.
 
@@ -253,11 +252,6 @@ def read_object_store(components: MonitoredComponents) -> ObjectStoreRow | None:
 async def read_topic(components: MonitoredComponents, user: HttpUser, name: str) -> HostedTopic | None:
     """Read this broker's part of a topic page.
 
-    Args:
-        components: The broker components to read.
-        user: The user who requests the topic.
-        name: The topic name.
-
     Returns:
         None if the topic does not exist, the user may not describe it, or the broker is still starting.
     """
@@ -270,9 +264,6 @@ async def read_partition_range(
     """Like `read_topic`, with up to PARTITIONS_PER_REPLY partitions. Later ranges omit totals and groups.
 
     Args:
-        components: The broker components to read.
-        user: The user who requests the topic.
-        name: The topic name.
         after: The range begins after this partition. An empty string selects the first partitions.
 
     Returns:

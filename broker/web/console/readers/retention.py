@@ -67,10 +67,7 @@ async def read_retention(
     """Describe the retention of a partition.
 
     Args:
-        components: The broker components to read.
         user: Needs DESCRIBE and DESCRIBE_CONFIGS on the topic.
-        topic: The topic name.
-        index: The partition index.
         offset: The record to predict. If the log contains it, it also selects the page.
         page: The page of segments, starting at 1.
 

@@ -10,7 +10,6 @@ def read_security(components: MonitoredComponents, *, includes_events: bool) -> 
     """Describe the broker's security.
 
     Args:
-        components: The broker components to read.
         includes_events: Whether to list recent denials and failed logins, which name resources and clients.
 
     Returns:

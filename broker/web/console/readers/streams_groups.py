@@ -36,9 +36,7 @@ async def read_streams_group(
     """Read a streams group that this broker coordinates.
 
     Args:
-        components: The broker components to read.
         user: Sees only the topics that this user may describe, and the tasks that read at least one of them.
-        group_id: The group to describe.
 
     Returns:
         None if this broker has no such streams group, or if the user may not describe it.

@@ -31,11 +31,9 @@ class PartitionUnavailable(Exception):
 
 
 class TopicClient:
-    """Reads one topic from the leaders of its partitions. Its methods raise QuotaExceeded while the user is throttled.
+    """Reads one topic from the leaders of its partitions.
 
-    Args:
-        client: The client of the current HTTP request.
-        topic: The topic name.
+    Its methods raise QuotaExceeded while the user is throttled.
     """
 
     def __init__(self, client: ConsoleClient, topic: str) -> None:

@@ -188,8 +188,6 @@ class RecordScanner:
 
     Args:
         state: Updated in place.
-        client: Reads the topic.
-        record_filter: Selects the records.
         includes_markers: Whether to list control records.
         run_in_executor: Runs the decompression of large batches.
         decode_lock: Shared by all scans, so that neither their time slices nor their decompressed batches add up.
