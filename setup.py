@@ -10,7 +10,6 @@ import ast
 import contextlib
 import hashlib
 import os
-import re
 import runpy
 import shlex
 import shutil
@@ -29,22 +28,15 @@ from setuptools.command.build import build
 from setuptools.command.build_ext import build_ext
 
 loader = SimpleNamespace(**runpy.run_path(str(Path(__file__).parent / "src/odradek/_compiled.py")))
-MAIN_UNIT = "__native_odradek.c"
-"""The generated file that defines the global variables and creates the literals."""
 PER_RECORD_SOURCES = ("_scan.c", "_varint.c", "_view.c")
-PER_RECORD_UNIT = "per_record.c"
-"""The generated files with per-record loops are merged and fully optimised, so that the varint readers are inlined."""
-VARINT_READER = re.compile(r"^(?=\w+ CPyDef_varint_+read_\w+\(.*\{$)", re.MULTILINE)
-GENERATED_INCLUDE = re.compile(r'#include "__native\w*\.h"\n')
-DECLARATION = re.compile(
-    r"^extern [^(\[;\n]*?(?P<symbol>\w+)[(\[;].*\n"
-    r"|^(?:#ifndef MYPYC_DECLARED.*\n.*\n)?typedef struct.*\n(?: .*\n)*} (?P<type>\w+);\n(?:#endif\n(?=\n))?",
-    re.MULTILINE,
-)
-IDENTIFIER = re.compile(r"\w+", re.ASCII)
-LITERAL = re.compile(r"CPyStatics\[(\d+)\]")
-LITERALS_CREATED = "    is_initialized = 1;\n"
-"""The statement in the main unit that follows the creation of the literals."""
+"""The generated files with per-record loops. They form one translation unit, which inlines the varint readers."""
+PER_RECORD_PRELUDE = """
+#include "__native_internal_odradek.h"
+#define ALWAYS_INLINE(function) extern inline __attribute__((always_inline)) __typeof__(function) function
+ALWAYS_INLINE(CPyDef_varint___read_varint);
+ALWAYS_INLINE(CPyDef_varint___read_varlong);
+ALWAYS_INLINE(CPyDef_varint____read_byte);
+"""
 
 
 def can_compile() -> bool:
@@ -104,19 +96,20 @@ class MypycBuild(build_ext):
 
         library, *shims = self.extensions
         generated_dir = Path(self.build_temp).absolute() / "generated"
-        headers = [(generated_dir / name).read_text() for name in ("__native_odradek.h", "__native_internal_odradek.h")]
-        files = {Path(path).name: Path(path).read_text(encoding="utf-8") for path in library.sources}
-        units = split_units(files, "".join(headers))
+        headers = "".join(path.read_text(encoding="utf-8") for path in sorted(generated_dir.glob("*.h")))
+        files = {path: Path(path).read_text(encoding="utf-8") for path in library.sources}
+        per_record = [files.pop(path) for path in library.sources if path.endswith(PER_RECORD_SOURCES)]
 
-        includes = [f"-I{directory}" for directory in (*library.include_dirs, *self.compiler.include_dirs)]
+        includes = [f"-I{path}" for path in (generated_dir, *library.include_dirs, *self.compiler.include_dirs)]
         compile_c = [*self.compiler.compiler_so, *includes, *library.extra_compile_args, "-w", "-fvisibility=hidden"]
         link = [*self.compiler.linker_so, *(["-s"] if sys.platform == "linux" else [])]
         compiler_version = subprocess.check_output([*self.compiler.compiler_so, "--version"], text=True)
-        cache = BuildCache(generated_dir.with_name("cache"), toolchain=sys.version + mypy_version + compiler_version)
+        toolchain = sys.version + mypy_version + compiler_version + hashlib.sha256(headers.encode()).hexdigest()
+        cache = BuildCache(generated_dir.with_name("cache"), toolchain=toolchain)
 
         objects = [
-            cache.add([*compile_c, "-c", *(["-O3"] if name == PER_RECORD_UNIT else [])], code)
-            for name, code in sorted(units.items(), key=lambda unit: len(unit[1]), reverse=True)
+            cache.add([*compile_c, "-c", "-O3"], "\n".join([PER_RECORD_PRELUDE, *per_record])),
+            *(cache.add([*compile_c, "-c"], code) for code in sorted(files.values(), key=len, reverse=True)),
         ]
         # A shim is a single file, so one command compiles and links it.
         link_shim = [*link, *includes, "-fPIC", "-DNDEBUG", "-O1"]
@@ -190,60 +183,8 @@ def translate(inputs: dict[str, bytes], directory: Path) -> list[Extension]:
     return extensions
 
 
-def split_units(files: dict[str, str], header: str) -> dict[str, str]:
-    """Turn mypyc's C files into translation units that change only when their own module is affected.
-
-    As generated, all files share one header and one array of literals, so almost any edit changes all of them. Each
-    unit instead gets only the declarations that it uses, and its own array of literals, which the main unit fills.
-
-    Args:
-        files: The code of each C file of the shared library, by name.
-        header: The generated headers, concatenated.
-    """
-    units = {name: code for name, code in files.items() if not name.endswith(PER_RECORD_SOURCES)}
-    per_record = "\n".join(code for name, code in files.items() if name not in units)
-    units[PER_RECORD_UNIT] = VARINT_READER.sub("inline __attribute__((always_inline)) ", per_record)
-
-    before, after = units.pop(MAIN_UNIT).split(LITERALS_CREATED)
-    for name, code in units.items():
-        if indexes := list(dict.fromkeys(LITERAL.findall(code))):
-            array = f"CPyStatics_{name.removesuffix('.c')}"
-            positions = {index: position for position, index in enumerate(indexes)}
-            code = LITERAL.sub(lambda match: f"{array}[{positions[match[1]]}]", code)  # noqa: B023
-            units[name] = f"PyObject *{array}[{len(indexes)}];\n{code}"
-            before += (
-                f"{{ extern PyObject *{array}[]; static const int indexes[] = {{{', '.join(indexes)}}};\n"
-                f"for (int i = 0; i < {len(indexes)}; i++) {array}[i] = CPyStatics[indexes[i]]; }}\n"
-            )
-    units[MAIN_UNIT] = before + LITERALS_CREATED + after
-
-    header = GENERATED_INCLUDE.sub("", header)
-    declarations = {match["symbol"] or match["type"]: match[0] for match in DECLARATION.finditer(header)}
-    preamble = re.sub(r"\n+", "\n", DECLARATION.sub("", header))
-    return {
-        name: preamble + select_declarations(code, declarations) + GENERATED_INCLUDE.sub("", code)
-        if GENERATED_INCLUDE.search(code)
-        else code
-        for name, code in units.items()
-    }
-
-
-def select_declarations(code: str, declarations: dict[str, str]) -> str:
-    """Return the declarations that `code` needs, each after those that it depends on."""
-    visited: set[str] = set()
-
-    def visit(text: str) -> Iterator[str]:
-        for name in sorted(declarations.keys() & set(IDENTIFIER.findall(text))):
-            if name not in visited:
-                visited.add(name)
-                yield from visit(declarations[name])
-                yield declarations[name]
-
-    return "".join(visit(code))
-
-
 class BuildCache:
-    """The C compiler's outputs from the previous build, each named after a hash of its command and source."""
+    """The C compiler's outputs, each named after a hash of its inputs, so that an interrupted build can resume."""
 
     def __init__(self, directory: Path, *, toolchain: str) -> None:
         """Open the cache. `toolchain` identifies the compiler and the headers that the sources include."""

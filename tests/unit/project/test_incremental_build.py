@@ -98,36 +98,6 @@ def test_unchanged_sources_are_not_read(tmp_path: Path, stamp: str, monkeypatch:
     assert current == stamp
 
 
-INCLUDE = '#include "__native_odradek.h"\n'
-GENERATED = {
-    "header": (
-        "typedef struct {\n    int x;\n} Inner;\n\ntypedef struct {\n    Inner inner;\n} Outer;\n\n"
-        "extern PyObject *CPyStatics[9];\nextern Outer *used(int a);\nextern char unused(void);\n"
-    ),
-    "caller.c": INCLUDE + "void f(void) { used(CPyStatics[7] == CPyStatics[3]); }\n",
-    "other.c": INCLUDE + "void g(void) { unused(); }\n",
-    build.MAIN_UNIT: INCLUDE + "PyObject *CPyStatics[9];\n" + build.LITERALS_CREATED,
-}
-
-
-@pytest.mark.parametrize(
-    ("old", "new", "expected"),
-    [
-        pytest.param("CPyStatics[7]", "CPyStatics[8]", {build.MAIN_UNIT}, id="literal renumbered"),
-        pytest.param("char unused", "long unused", {"other.c"}, id="signature"),
-        pytest.param("int x;", "long x;", {"caller.c"}, id="layout of an indirectly used type"),
-        pytest.param("extern char", "extern int added;\nextern char", set(), id="new declaration"),
-    ],
-)
-def test_only_affected_translation_units_change(old: str, new: str, expected: set[str]) -> None:
-    def split(files: dict[str, str]) -> set[tuple[str, str]]:
-        header = files.pop("header")
-        return set(build.split_units(files, header).items())
-
-    edited = {name: code.replace(old, new) for name, code in GENERATED.items()}
-    assert {name for name, _ in split(edited) - split(dict(GENERATED))} == expected
-
-
 def test_cache_reuses_only_complete_outputs_of_the_same_inputs(tmp_path: Path) -> None:
     compiler = require_program("cc", package="gcc")
 
