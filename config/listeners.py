@@ -44,6 +44,13 @@ class ListenerEndpoint(NamedTuple):
     port: int
 
 
+def format_local_address(host: str, port: int) -> str:
+    """Return the host:port at which a client on this machine reaches an address, which may be a wildcard."""
+    if host in WILDCARD_HOSTS:
+        host = "::1" if host == "::" else "127.0.0.1"
+    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+
+
 def resolvable_host_name() -> str | None:
     """Return the local host name, or None if it does not resolve. Blocks on DNS."""
     name = socket.gethostname()  # noqa: TID251 - process set-up

@@ -49,6 +49,7 @@ from odradek.broker.web.monitoring import MonitoringServer
 from odradek.broker.web.server import HttpGate
 from odradek.config.builders import build_http_security_config, build_metrics_config
 from odradek.config.extras import require_configured_extras
+from odradek.config.listeners import format_local_address
 from odradek.config.resolver import ConfigResolver
 from odradek.config.views import ListenerConfig
 from odradek.protocol.api_keys import ApiKey
@@ -198,6 +199,15 @@ class Broker:
     def http_port(self) -> int | None:
         """The monitoring port, or None if HTTP is disabled."""
         return self._monitoring.port
+
+    @property
+    def console_url(self) -> str | None:
+        """The URL of the console for a browser on this machine, or None if the console is disabled."""
+        config = self._runtime.config
+        if config.http_listener is None or self.http_port is None or not config.is_console_enabled:
+            return None
+        scheme = "https" if build_http_security_config(self._runtime.static_resolver).is_ssl_enabled else "http"
+        return f"{scheme}://{format_local_address(config.http_listener[0], self.http_port)}/"
 
     @property
     def schema_registry_port(self) -> int | None:

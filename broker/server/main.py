@@ -32,6 +32,7 @@ from odradek.broker.runtime.gc_tuning import (
 from odradek.broker.runtime.loggers import configure_logging, set_initial_levels
 from odradek.broker.runtime.tasks import TaskOwner
 from odradek.broker.security.keystores import InvalidSslConfig
+from odradek.broker.server.banner import format_banner
 from odradek.broker.server.broker import Broker
 from odradek.config.builders import build_broker_config
 from odradek.config.errors import InvalidConfig
@@ -74,13 +75,15 @@ class StartupListener(Protocol):
 
 
 class StderrStartupListener:
-    """The default StartupListener, which reports a startup failure on standard error."""
+    """The default StartupListener, which reports the result of startup on standard error."""
 
     def on_starting(self, broker: Broker) -> None:
         """Do nothing; progress is already logged."""
 
     def on_ready(self, broker: Broker) -> None:
-        """Do nothing; readiness is already logged."""
+        """Print how to connect, if standard error is a terminal."""
+        if os.isatty(2):
+            print(format_banner(broker.listeners[0], broker.console_url), file=sys.stderr)
 
     def on_failure(self, reason: str) -> None:
         """Print the reason to standard error."""

@@ -17,6 +17,7 @@ from odradek.broker.runtime.tasks import TaskOwner
 from odradek.broker.server.broker import Broker
 from odradek.broker.server.main import run as serve
 from odradek.config.errors import InvalidConfig
+from odradek.config.listeners import format_local_address
 from odradek.config.loader import LoadedConfig, validate_static_config
 from odradek.config.sources import SourcedValue
 from odradek.testing._control import BrokerControl
@@ -33,8 +34,6 @@ from odradek.testing._messages import (
 
 SEND_TIMEOUT_S = 10.0
 CONFIG_ORIGIN = "given to EmbeddedBroker"
-WILDCARD_TO_LOOPBACK = {"": "127.0.0.1", "0.0.0.0": "127.0.0.1", "::": "::1"}
-"""Maps each wildcard bind address to the address that a local client connects to."""
 
 
 def load_embedded_config(properties: Mapping[str, str]) -> LoadedConfig:
@@ -47,9 +46,8 @@ def load_embedded_config(properties: Mapping[str, str]) -> LoadedConfig:
 def build_startup_info(broker: Broker, warnings: tuple[str, ...]) -> StartupInfo:
     """Return the addresses and config warnings of a started broker."""
     listener = broker.listeners[0]
-    host = WILDCARD_TO_LOOPBACK.get(listener.host, listener.host)
-    address = f"[{host}]" if ":" in host else host
-    return StartupInfo(f"{address}:{listener.port}", broker.http_port, list(warnings), broker.schema_registry_port)
+    address = format_local_address(listener.host, listener.port)
+    return StartupInfo(address, broker.http_port, list(warnings), broker.schema_registry_port)
 
 
 class ParentChannel:
