@@ -96,3 +96,7 @@ nav:
       - design/cluster.md
       - design/simulation.md
       - design/adr/index.md
+  - Contributing:
+      - contributing/testing.md
+      - contributing/benchmarks.md
+      - contributing/maintenance.md

@@ -1,4 +1,4 @@
-"""The schema changes only through new migrations. See "Changing the cluster's schema" in CONTRIBUTING.md."""
+"""The schema changes only through new migrations. See docs/contributing/maintenance.md."""
 
 from __future__ import annotations
 
