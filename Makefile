@@ -6,12 +6,14 @@ VENV := .venv
 BIN := $(VENV)/bin
 RUNTIME_STAMP := $(VENV)/.runtime-installed
 PROJECT_STAMP := $(VENV)/.project-installed
-BUILD_TOOLS_STAMP := $(VENV)/.build-tools-installed
-COMPILE_STAMP := $(VENV)/.compiled
+BUILD_STAMP := $(VENV)/.build-installed
+TEST_STAMP := $(VENV)/.test-installed
 DEV_STAMP := $(VENV)/.dev-installed
-COLLECTION_STAMP := $(VENV)/.tests-collected
 BENCH_STAMP := $(VENV)/.bench-installed
 FUZZ_STAMP := $(VENV)/.fuzz-installed
+TOOL_STAMPS := $(BUILD_STAMP) $(TEST_STAMP) $(DEV_STAMP) $(BENCH_STAMP) $(FUZZ_STAMP)
+TOOLCHAIN_STAMP := $(VENV)/.toolchain-checked
+COLLECTION_STAMP := $(VENV)/.tests-collected
 CLASSPATH := build/jvm-classpath.txt
 # The jars of the previous Kafka release, which must be able to run on directories at its feature levels.
 PREVIOUS_KAFKA_VERSION := 4.3.1
@@ -24,6 +26,8 @@ HELM_VERSION := 4.2.0
 HELM_STAMP := build/helm/.installed-$(HELM_VERSION)
 KUBERNETES_VERSION := 1.34.3
 KUBERNETES_STAMP := build/kubernetes/.installed-$(KUBERNETES_VERSION)
+ACTIONLINT_VERSION := 1.7.12
+ACTIONLINT_STAMP := build/actionlint/.installed-$(ACTIONLINT_VERSION)
 UV_VERSION := 0.13.15
 UV := build/uv-$(UV_VERSION)/bin/uv
 LOWEST_VENV := build/lowest
@@ -33,14 +37,14 @@ LOWEST_STAMP := $(LOWEST_VENV)/.installed
 PYTHON ?= $(shell for p in python3 python3.14 python3.13 python3.12 python3.11; do \
 	$$p -c 'import sys; sys.exit(sys.version_info < (3, 11))' >/dev/null 2>&1 && { echo $$p; break; }; done)
 PIP := $(BIN)/python -m pip --disable-pip-version-check
+# Most modules of the dependencies are never imported, so their bytecode is created on demand.
+PIP_INSTALL := $(PIP) install --quiet --no-deps --no-compile
 # The hash seed determines the order of sets of strings, and so the order of events in a simulation.
 PYTEST := PYTHONHASHSEED=$${SEED:-0} $(BIN)/python -m pytest
 T ?= tests
 # Tests spend much of their time waiting for brokers and timers, so use more workers than cores.
 WORKERS ?= 5
 PARALLEL := -n $(WORKERS)
-# Markers of the tests that `make test` omits.
-EXTENDED := slow or jvm or browser or image or external
 PURE_FILES := $$(grep -rl --include='*.py' mark.pure tests)
 # The part of `make test-cluster` that `make test-extended` includes: every client, groups and transactions.
 # It uses fewer workers, because each one starts its own cluster.
@@ -66,50 +70,65 @@ ifdef PURE
 export ODRADEK_PURE := 1
 endif
 
-.PHONY: help run setup dev compile fmt lint test test-one test-extended test-all soak coverage jvm bench \
+.PHONY: help run setup dev compile fmt lint lint-workflows test test-one test-extended test-all soak coverage jvm bench \
 	simulate fuzz soak-resources soak-cluster loadgen rdkafka-produce matplotlib run-cluster test-cluster seaweedfs docs image clean \
 	test-upgrade record-migrations test-lowest lock compare-kafka helm kubernetes dist
 
+define HELP
+make run [ARGS=...]     start the broker on 127.0.0.1:9092, with its data in ./data
+make test               check every feature quickly; needs only Python
+make test-one T=...     run one directory, file or test; SEED=... sets the seed
+make fmt                format the code and apply automatic fixes
+make lint               check formatting, lint rules, types and import contracts
+make docs               regenerate the reference pages and dashboards, and build the site
+make bench [SUITE=...]  run a benchmark suite; ARGS=--help lists them
+make clean              remove $(VENV) and all build output, but keep the data
+
+Set-up
+  setup, compile        install the odradek command in $(VENV), and wait for the compiled modules
+  dev                   install the development tools
+  run-cluster           start PostgreSQL and three brokers, with their data in ./data-cluster
+  seaweedfs, helm, kubernetes   install these programs for the tests from conda-forge
+More tests (docs/contributing/testing.md)
+  test-extended         the slow tests, and those that need Java, Chromium, root or other tools
+  test-all              every test, with every sweep at its full size
+  test-cluster          the stock-client conformance tests against three brokers
+  test-upgrade          upgrade three brokers of the previous release under load
+  test-lowest           a sample, or T=..., with the lowest allowed dependency versions
+  simulate, soak, fuzz  search for faults with new random seeds
+  soak-resources, soak-cluster  check a broker or a cluster for leaks and anomalies
+  coverage              measure branch coverage
+Maintenance (docs/contributing/maintenance.md)
+  lock                  regenerate the image's lock files after changing a dependency
+  lint-workflows        check .github/workflows with actionlint from conda-forge
+  compare-kafka         list the differences from a Kafka release; KAFKA=... sets its version
+  record-migrations     record the checksums of the cluster's schema migrations
+  dist, image           build the sdist and the wheels, or the container image
+
+PURE=1 runs any target from source. FULL=1 runs sweeps at their full size.
+endef
+
 help:
-	@echo "make run [ARGS=...]    start the broker on 127.0.0.1:9092, with its data in ./data"
-	@echo "make run-cluster       start PostgreSQL and three brokers, with their data in ./data-cluster"
-	@echo "make setup             create $(VENV) with the odradek command and compile the performance-critical modules"
-	@echo "make dev               install the development tools"
-	@echo "make compile           recompile the performance-critical modules that an edit has affected"
-	@echo "make fmt               format the code and apply automatic fixes"
-	@echo "make lint              check formatting, lint rules, types and import contracts"
-	@echo "make test              run the tests that need only Python (about 5 minutes)"
-	@echo "make test-one T=...    run one directory, file or test without compiling; SEED=... sets the seed"
-	@echo "make test-extended     run the slow tests and those that need Java, Chromium, root or other tools"
-	@echo "make test-cluster      run all stock-client conformance tests against three brokers"
-	@echo "make test-upgrade      upgrade three brokers of the previous release under load; needs the Git history"
-	@echo "make test-lowest       run a sample of the tests, or T=..., with the lowest versions that pyproject.toml allows"
-	@echo "make compare-kafka     compare APIs, schemas, error codes, configs and features with Kafka's; KAFKA=... sets its version"
-	@echo "make lock              regenerate the image's lock files after changing a dependency"
-	@echo "make record-migrations record the checksums of the cluster's schema migrations after adding one"
-	@echo "make seaweedfs         install the S3 server for the tiered storage tests from conda-forge"
-	@echo "make helm kubernetes   install Helm for the chart tests, and a control plane for FULL=1, from conda-forge"
-	@echo "make test-all          run test and test-extended with every sweep at its full size"
-	@echo "make soak [ROUNDS=n]   run the randomised tests and the simulator with new random seeds"
-	@echo "make simulate [SEED=n] run the deterministic simulation with one seed, or with 20 new ones (see ARGS=--help)"
-	@echo "make soak-resources    check memory and descriptors for leaks under churn (30 minutes; see ARGS=--help)"
-	@echo "make soak-cluster      check a cluster for anomalies and growth under 500 faults (see ARGS=--help)"
-	@echo "make fuzz [ARGS=...]   fuzz the decoders and a live broker (about 2 minutes; see ARGS=--help)"
-	@echo "make coverage [T=...]  measure the branch coverage of the Python and browser tests in build/coverage/index.html"
-	@echo "make bench [SUITE=...] run a benchmark suite; ARGS=--help lists the suites and the options"
-	@echo "make docs              regenerate the reference pages and dashboards, and build the site"
-	@echo "make dist              build and test the sdist and the wheels in dist/; PYTHONS=... selects the interpreters"
-	@echo "make image             build the container image"
-	@echo "make clean             remove $(VENV) and all build output, but keep ./data and ./data-cluster"
-	@echo "Add PURE=1 to any target to use pure Python instead of the compiled modules."
-	@echo "Add FULL=1 to any test target to run sweeps at their full size instead of a fixed sample."
+	@: $(info $(HELP))
 
 # --- set-up ---------------------------------------------------------------------------------------------------------
 
 # Recreate the environment when a lock file changes, so that no unpinned package remains.
-$(RUNTIME_STAMP): requirements/runtime.lock requirements/build.lock
+$(RUNTIME_STAMP): $(wildcard requirements/*.lock)
+$(PROJECT_STAMP): $(RUNTIME_STAMP) pyproject.toml
+$(TOOL_STAMPS): $(RUNTIME_STAMP) | $(PROJECT_STAMP)
+$(DEV_STAMP): $(BUILD_STAMP) $(TEST_STAMP)
+
+# A make in another terminal may be installing too. Take a lock, and then check again whether the stamp is out of date.
+ifndef HOLDS_VENV_LOCK
+$(RUNTIME_STAMP) $(PROJECT_STAMP) $(TOOL_STAMPS):
 	@test -n "$(PYTHON)" || { echo "Python 3.11 or newer not found; use make PYTHON=/path/to/python3" >&2; exit 1; }
-	@echo "creating $(VENV)"
+	@$(PYTHON) scripts/with_lock.py build/venv.lock $(MAKE) --silent HOLDS_VENV_LOCK=1 $@
+# After Ctrl-C, make would otherwise delete a stamp that the other make has created meanwhile.
+.PRECIOUS: $(RUNTIME_STAMP) $(PROJECT_STAMP) $(TOOL_STAMPS)
+else
+$(RUNTIME_STAMP):
+	@echo "odradek: installing the runtime dependencies in $(VENV)"
 	@rm -rf $(VENV)
 	@$(PYTHON) -m venv $(VENV) >/dev/null 2>&1 || { \
 		rm -rf $(VENV); \
@@ -118,27 +137,20 @@ $(RUNTIME_STAMP): requirements/runtime.lock requirements/build.lock
 		rm -rf $(VENV); \
 		echo "$(PYTHON) cannot create a virtual environment with pip:" \
 			"install its venv package (Debian: python3-venv)" >&2; exit 1; }
-	@$(PIP) install --quiet --no-deps -r requirements/runtime.lock
+	@$(BIN)/python -m compileall -q $(PACKAGES) & $(PIP_INSTALL) -r requirements/runtime.lock && wait
 	@touch $@
 
 # editable_mode=compat installs a .pth file instead of an import hook, which would slow down startup.
-$(PROJECT_STAMP): $(RUNTIME_STAMP) pyproject.toml
-	@ODRADEK_PURE=1 PYTHONWARNINGS=ignore $(PIP) install --quiet --no-deps --no-build-isolation --config-settings editable_mode=compat --editable .
-	@$(BIN)/python -m compileall -q $(PACKAGES)
+$(PROJECT_STAMP):
+	@ODRADEK_PURE=1 PYTHONWARNINGS=ignore $(PIP_INSTALL) --no-build-isolation --config-settings editable_mode=compat --editable .
 	@touch $@
 
-# Most modules of the tools are never imported, so their bytecode is created on demand.
-$(DEV_STAMP): $(PROJECT_STAMP) requirements/dev.lock
-	@$(PIP) install --quiet --no-deps --no-compile -r requirements/dev.lock
+# --ignore-installed replaces a package that an interrupted installation has left incomplete.
+$(TOOL_STAMPS): $(VENV)/.%-installed:
+	@echo "odradek: installing the $* dependencies in $(VENV)"
+	@$(PIP_INSTALL) --ignore-installed -r requirements/$*.lock
 	@touch $@
-
-$(BENCH_STAMP): requirements/bench.lock | dev
-	@$(PIP) install --quiet --no-deps -r requirements/bench.lock
-	@touch $@
-
-$(FUZZ_STAMP): requirements/fuzz.lock | dev
-	@$(PIP) install --quiet --no-deps -r requirements/fuzz.lock
-	@touch $@
+endif
 
 # $(call read_pyproject,KEY...) prints the list at a path of keys, one item per line.
 read_pyproject = $(BIN)/python -c 'import tomllib; print(*tomllib.load(open("pyproject.toml", "rb"))$(1:%=["%"]), sep="\n")'
@@ -148,7 +160,7 @@ runtime_requirements = { $(call read_pyproject,project dependencies); \
 site_packages = $$($(1)/bin/python -c 'import sysconfig; print(sysconfig.get_path("platlib"))')
 
 # Holds only the declared dependencies. The project and all other packages come from $(VENV), later on the path.
-$(LOWEST_STAMP): $(DEV_STAMP)
+$(LOWEST_STAMP): $(DEV_STAMP) pyproject.toml
 	@$(BIN)/python -m venv --clear --without-pip $(@D)
 	@$(runtime_requirements) | sed 's/>=/==/' > $(@D)/requirements.txt
 	@$(PIP) --python $(@D)/bin/python install --quiet --no-deps --no-compile -r $(@D)/requirements.txt
@@ -162,38 +174,32 @@ $(UV): | $(RUNTIME_STAMP)
 
 # The image's lock files add hashes to the pinned versions. Other installations do not check hashes, because their
 # platform may need wheels from another source. Only Windows needs colorama.
-COMPILE_LOCK = $(UV) pip compile - --quiet --universal --python-version 3.11 --constraints requirements/build.lock \
+COMPILE_LOCK = $(UV) pip compile - --quiet --universal --python-version 3.11 \
+	--constraints requirements/runtime.lock --constraints requirements/build.lock \
 	--only-binary :all: --generate-hashes --no-annotate --no-emit-package colorama --custom-compile-command 'make lock'
 lock: $(UV)
 	$(runtime_requirements) | $(COMPILE_LOCK) --output-file docker/requirements.lock
 	$(call read_pyproject,build-system requires) | $(COMPILE_LOCK) --output-file docker/requirements-build.lock
 
 # New tools or a new build script can generate different code from the same sources.
-$(BUILD_TOOLS_STAMP): $(RUNTIME_STAMP) setup.py src/odradek/_compiled.py | $(PROJECT_STAMP)
-	@$(PIP) install --quiet --no-deps -r requirements/build.lock
+$(TOOLCHAIN_STAMP): $(BUILD_STAMP) setup.py
 	@rm -f src/odradek/_native/stamp
 	@touch $@
 
-# setup.py decides what an edit affects, if anything. Without a C compiler the broker runs as pure Python.
-$(COMPILE_STAMP): $(PROJECT_STAMP) $(BUILD_TOOLS_STAMP) $(shell find $(PACKAGES) -name '*.py')
-	@ODRADEK_PURE=0 $(BIN)/python setup.py --quiet build_ext --build-lib src
-	@touch $@
+# setup.py does nothing if the build is up to date. Without a C compiler the broker runs from source.
+compile: $(TOOLCHAIN_STAMP)
+	@ODRADEK_PURE=0 $(BIN)/python scripts/with_lock.py build/compile.lock \
+		$(BIN)/python setup.py --quiet build_ext --build-lib src
 
-# Without a compiler, `setup` tries again only after a source change, whereas `compile` always does.
-setup: $(if $(PURE),$(PROJECT_STAMP),$(COMPILE_STAMP))
-
-ifeq ($(MAKECMDGOALS)$(wildcard src/odradek/_native/stamp),compile)
-.PHONY: $(COMPILE_STAMP)
-endif
-compile: $(COMPILE_STAMP)
+setup: $(PROJECT_STAMP) $(if $(PURE),,compile)
 
 dev: $(DEV_STAMP)
 
-run: setup
-	@exec $(BIN)/odradek serve $(ARGS)
+run: $(PROJECT_STAMP)
+	@exec $(BIN)/python scripts/with_background_build.py $(BIN)/odradek serve $(ARGS)
 
-run-cluster: setup
-	@exec $(BIN)/python scripts/run_cluster.py $(ARGS)
+run-cluster: $(PROJECT_STAMP)
+	@exec $(BIN)/python scripts/with_background_build.py $(BIN)/python scripts/run_cluster.py $(ARGS)
 
 # --- checks ---------------------------------------------------------------------------------------------------------
 
@@ -208,13 +214,22 @@ lint: dev
 	$(BIN)/mypy --platform darwin --cache-dir .mypy_cache/darwin
 	$(BIN)/lint-imports
 
-# Cache the bytecode of all tests, which each worker would otherwise compile.
-$(COLLECTION_STAMP): $(DEV_STAMP)
-	@$(PYTEST) --collect-only -qqq tests >/dev/null; touch $@
+lint-workflows: $(ACTIONLINT_STAMP)
+	build/actionlint/bin/actionlint .github/workflows/*.yml
 
-test: setup $(COLLECTION_STAMP)
-	ODRADEK_PURE=1 $(PYTEST) -m "pure and not ($(EXTENDED))" $(PURE_FILES)
-	$(PYTEST) $(PARALLEL) -m "not (pure or $(EXTENDED))" tests
+# Cache the bytecode of the tests, which each worker would otherwise compile.
+$(COLLECTION_STAMP): $(TEST_STAMP)
+	@echo "odradek: collecting the tests"
+	@$(PYTEST) --collect-only -qqq --suite=quick tests >/dev/null; touch $@
+
+# The modules are chosen once, because a build in another terminal may finish while the tests run.
+test: $(COLLECTION_STAMP)
+	@if $(BIN)/odradek --version | grep -qF '(compiled)'; then \
+		ODRADEK_PURE=1 $(PYTEST) --suite=quick -m pure $(PURE_FILES) && \
+		$(PYTEST) $(PARALLEL) --suite=quick -m "not pure" tests; \
+	else \
+		ODRADEK_PURE=1 $(PYTEST) $(PARALLEL) --suite=quick tests; \
+	fi
 
 test-cluster: setup dev jvm
 	ODRADEK_TEST_BROKER=cluster $(PYTEST) $(PARALLEL) tests/conformance
@@ -232,10 +247,10 @@ record-migrations:
 
 test-extended: setup dev jvm
 	ODRADEK_TEST_BROKER=cluster $(PYTEST) -n 3 $(CLUSTER_SAMPLE)
-	ODRADEK_PURE=1 $(PYTEST) -m "pure and ($(EXTENDED))" $(PURE_FILES)
-	$(PYTEST) $(PARALLEL) --durations=40 -m "not pure and ($(EXTENDED))" tests
+	ODRADEK_PURE=1 $(PYTEST) --suite=extended -m pure $(PURE_FILES)
+	$(PYTEST) $(PARALLEL) --durations=40 --suite=extended -m "not pure" tests
 
-test-all:
+test-all: setup
 	$(MAKE) FULL=1 test test-extended
 
 # Set ODRADEK_PURE=0 to use the compiled modules if they are up to date.
@@ -293,7 +308,8 @@ jvm: $(CLASSPATH) $(PREVIOUS_CLASSPATH) $(REGISTRY_CLASSPATH) $(JVM_CLASSES)
 $(SEAWEEDFS_STAMP): CONDA_PACKAGES = seaweedfs=$(SEAWEEDFS_VERSION)
 $(HELM_STAMP): CONDA_PACKAGES = kubernetes-helm=$(HELM_VERSION)
 $(KUBERNETES_STAMP): CONDA_PACKAGES = kubernetes-server=$(KUBERNETES_VERSION) kubernetes-client etcd
-$(SEAWEEDFS_STAMP) $(HELM_STAMP) $(KUBERNETES_STAMP):
+$(ACTIONLINT_STAMP): CONDA_PACKAGES = actionlint=$(ACTIONLINT_VERSION)
+$(SEAWEEDFS_STAMP) $(HELM_STAMP) $(KUBERNETES_STAMP) $(ACTIONLINT_STAMP):
 	@conda=$$(command -v micromamba || command -v mamba || command -v conda) || { \
 		echo "micromamba, mamba or conda is needed to install $(CONDA_PACKAGES); or put the programs on PATH" >&2; exit 1; }; \
 	rm -rf $(@D); \

@@ -74,9 +74,8 @@ def build_wheel(sdist: Path, directory: Path, python: str, form: str) -> Path:
 
 def check_wheel(wheel: Path, directory: Path, python: str, form: str) -> Path:
     """Install a wheel without extras in `directory`, run wheel_checks.py, and return the environment's interpreter."""
-    pins = directory / "constraints.txt"  # without the -r lines, whose packages pip would install
-    locks = "".join((ROOT / name).read_text() for name in ("requirements/runtime.lock", "requirements/dev.lock"))
-    pins.write_text(re.sub(r"(?m)^-r .*", "", locks))
+    pins = directory / "constraints.txt"
+    pins.write_text("".join((ROOT / f"requirements/{name}.lock").read_text() for name in ("runtime", "test")))
     interpreter = create_environment(directory / "venv", python, "-c", pins, wheel, "pytest", "kafka-python")
     project = directory / "project"
     project.mkdir()

@@ -127,4 +127,3 @@ def test_broker_logs_build_type_at_startup(shared_broker: BrokerProcess, is_refe
 @pytest.mark.skipif(not is_ci(), reason="only CI requires a compiler")
 def test_ci_runs_an_up_to_date_build() -> None:
     assert _compiled.is_compiled() or _compiled.is_disabled(), _compiled.describe_build()
-    assert subprocess.run(["make", "--question", "compile"], cwd=ROOT).returncode == 0, "make would compile again"

@@ -1,0 +1,81 @@
+"""Runs a command immediately, and builds missing or stale compiled modules meanwhile (`make run`).
+
+The command replaces this process, so it receives signals directly. The build ends when the command does.
+"""
+
+import os
+import signal
+import sys
+from typing import NoReturn
+
+from odradek import _compiled
+
+LOG_PATH = "build/compile.log"
+
+
+def report(message: str) -> None:
+    """Print one line to standard error."""
+    os.write(sys.stderr.fileno(), f"odradek: {message}\n".encode())
+
+
+def find_missing_build_tool() -> str | None:
+    """Return the name of a missing prerequisite. Unlike setup.py, this does not spend time on a trial compilation."""
+    import shutil
+    import sysconfig
+
+    compiler = (os.environ.get("CC") or sysconfig.get_config_var("CC") or "cc").split()[0]
+    if not shutil.which(compiler):
+        return f"a C compiler ({compiler})"
+    if not os.path.exists(f"{sysconfig.get_path('include')}/Python.h"):
+        return "Python's headers (Debian: python3-dev)"
+    return None
+
+
+def start_build() -> None:
+    """Start the build in a process that watches a pipe, which closes however the command exits."""
+    read_end, write_end = os.pipe()
+    if child := os.fork():
+        os.waitpid(child, 0)
+        os.set_inheritable(write_end, True)
+    elif os.fork():  # the command would not reap a direct child
+        os._exit(0)
+    else:
+        os.close(write_end)
+        build(read_end)
+
+
+def build(pipe: int) -> NoReturn:
+    """Run `make compile` at the lowest priority in a new process group, which is terminated when the pipe closes."""
+    os.setpgid(0, 0)
+    import subprocess
+    import threading
+
+    from odradek._platform import lower_priority
+
+    def stop_with_command() -> None:
+        os.read(pipe, 1)
+        os.killpg(0, signal.SIGTERM)
+
+    threading.Thread(target=stop_with_command, daemon=True).start()
+    lower_priority(niceness=19, time_slice_ns=100_000, oom_score=1000)
+    os.makedirs(os.path.dirname(LOG_PATH), exist_ok=True)
+    with open(LOG_PATH, "w") as log:
+        subprocess.run(["make", "compile"], stdin=subprocess.DEVNULL, stdout=log, stderr=log)
+    _compiled.activate.cache_clear()
+    if _compiled.is_compiled():
+        report("the build has finished; the next start will be compiled")
+    else:
+        report(f"the build failed or the sources changed meanwhile; the next start will try again (see {LOG_PATH})")
+    os._exit(0)
+
+
+if __name__ == "__main__":
+    if not _compiled.is_disabled() and not _compiled.is_compiled():
+        if missing := find_missing_build_tool():
+            report(f"running from source, which is slower; compiling needs {missing}")
+        else:
+            report("this start runs from source and is slower; compiling in the background for the next start")
+            start_build()
+        # Child processes exchange objects with the broker, so they must also run from source after the build.
+        os.environ[_compiled.PURE_ENV_VAR] = "1"
+    os.execv(sys.argv[1], sys.argv[1:])

@@ -1,0 +1,108 @@
+"""`make run` serves while it builds, and the end of startup on a terminal shows how to connect."""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+import signal
+import subprocess
+import sys
+import sysconfig
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from urllib.request import urlopen
+
+import pytest
+
+from odradek import _compiled
+from tests.support.brokers.process import ROOT, BrokerFactory
+from tests.support.clients.raw_client import eventually
+from tests.support.runner.prerequisites import require_program
+from tests.support.runner.process_exit import wait_for_exit
+
+needs_headers = pytest.mark.skipif(
+    not Path(sysconfig.get_path("include"), "Python.h").exists(), reason="no build starts without Python's headers"
+)
+
+
+@contextmanager
+def run_with_build(directory: Path, recipe: str, compiler: str = "sh") -> Iterator[subprocess.Popen[str]]:
+    """Run a command that prints ODRADEK_PURE and copies its input, in a checkout with the given `compile` recipe."""
+    require_program("make", package="make")
+    (directory / "odradek/_native").mkdir(parents=True)
+    for path in (ROOT / "src/odradek").glob("_*.py"):
+        shutil.copy(path, directory / "odradek")
+    (directory / "Makefile").write_text(f"compile:\n\t{recipe}\n")
+    command = [
+        sys.executable,
+        ROOT / "scripts/with_background_build.py",
+        "/bin/sh",
+        "-c",
+        "echo $ODRADEK_PURE; exec cat",
+    ]
+    environment = {"PATH": os.environ["PATH"], "PYTHONPATH": str(directory), "CC": compiler}
+    pipes = dict.fromkeys(("stdin", "stdout", "stderr"), subprocess.PIPE)
+    with subprocess.Popen(command, cwd=directory, env=environment, text=True, **pipes) as process:
+        assert process.stdout.readline() == "1\n", f"{_compiled.PURE_ENV_VAR} must keep child processes uncompiled"
+        yield process
+
+
+@needs_headers
+@pytest.mark.parametrize("signum", [signal.SIGINT, signal.SIGKILL], ids=lambda signum: signum.name)
+def test_build_has_the_lowest_priority_and_ends_with_the_command(tmp_path: Path, signum: signal.Signals) -> None:
+    with run_with_build(tmp_path, "echo $$$$ > pid; exec sleep 300") as process:
+        pid = int(eventually((tmp_path / "pid").read_text, timeout_s=120))
+        assert os.getpriority(os.PRIO_PROCESS, pid) >= 19
+        assert os.getpriority(os.PRIO_PROCESS, process.pid) == os.getpriority(os.PRIO_PROCESS, 0)
+        process.send_signal(signum)
+        assert process.wait(30) == -signum
+        wait_for_exit(pid, 120)
+
+
+@needs_headers
+def test_failed_build_is_reported_and_the_command_continues(tmp_path: Path) -> None:
+    with run_with_build(tmp_path, "@echo broken; false") as process:
+        process.stderr.readline()
+        assert "build/compile.log" in process.stderr.readline()
+        assert "broken" in (tmp_path / "build/compile.log").read_text()
+        assert process.communicate("alive") == ("alive", "")
+
+
+def test_missing_compiler_is_named_and_starts_no_build(tmp_path: Path) -> None:
+    with run_with_build(tmp_path, "true", compiler="missing-cc") as process:
+        (line,) = process.communicate()[1].splitlines()
+    assert "missing-cc" in line
+    assert not (tmp_path / "build").exists()
+
+
+def test_second_make_waits_until_the_lock_is_released(tmp_path: Path) -> None:
+    locked = [sys.executable, ROOT / "scripts/with_lock.py", tmp_path / "build/lock", "sh", "-c"]
+    options = {"cwd": tmp_path, **dict.fromkeys(("stdin", "stdout", "stderr"), subprocess.PIPE)}
+    with subprocess.Popen([*locked, "echo; cat > result"], **options) as first:
+        first.stdout.readline()
+        second = subprocess.Popen([*locked, "cat result"], **options)
+        assert b"build/lock" in second.stderr.readline()
+        first.communicate(b"complete")
+    assert second.communicate()[0] == b"complete"
+
+
+def test_terminal_shows_a_working_address_url_and_command(broker_factory: BrokerFactory) -> None:
+    broker = broker_factory(start=False)
+    broker.prepare()
+    controller, terminal = os.openpty()
+    with open(controller) as screen, subprocess.Popen(broker.command(), stdout=terminal, stderr=terminal) as process:
+        os.close(terminal)
+        try:
+            output = ""
+            while not (command := re.search(r"echo hello .*", output)):
+                output += next(screen)
+            address, url = (line.split()[-1] for line in output.splitlines()[-3:-1])
+            assert address == broker.bootstrap
+            with urlopen(url) as response:
+                assert response.headers.get_content_type() == "text/html"
+            subprocess.run(command[0], shell=True, check=True)
+            eventually(lambda: broker.stored_batches("hello"))
+        finally:
+            process.kill()
