@@ -16,12 +16,14 @@ import thread_ownership
 from hypothesis import is_hypothesis_test, settings
 
 from odradek import _compiled
+from tests import suites
 from tests.support.brokers.cluster import ClusterFactory, open_cluster_factory
 from tests.support.brokers.process import ROOT, BrokerFactory, BrokerProcess, broker_class, is_reference_run
 from tests.support.faults.proxies import HttpProxy
 from tests.support.runner import sweeps
 from tests.support.runner.cpu_profile import CpuProfile
 from tests.support.runner.prerequisites import is_ci, require_program
+from tests.support.runner.worker_stderr import WorkerStderr
 from tests.support.services import java
 from tests.support.services.postgres import Postgres
 from tests.support.services.seaweedfs import S3Location, SeaweedFS
@@ -55,12 +57,26 @@ os.environ.setdefault("HYPOTHESIS_STORAGE_DIRECTORY", str(ROOT / ".hypothesis"))
 BrokerProcess.should_fork = not sweeps.IS_FULL_SIZE
 
 
+def pytest_addoption(parser: pytest.Parser) -> None:
+    """Add --suite."""
+    parser.addoption("--suite", choices=("quick", "extended"), help="run only one of the suites in tests/suites.py")
+
+
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    """Do not import the other files for the quick suite, because that takes time and needs more libraries."""
+    if config.option.suite == "quick" and not suites.has_quick_tests(os.path.relpath(collection_path, ROOT)):
+        return True
+    return None
+
+
 @pytest.hookimpl(tryfirst=True)
 def pytest_configure(config: pytest.Config) -> None:
     """Make SEED apply to Hypothesis too, let tests interrupt their subprocesses, and record test times on CI."""
     signal.signal(signal.SIGINT, signal.default_int_handler)  # shells ignore it in background jobs
     if os.environ.get("SEED"):
         config.option.hypothesis_seed = os.environ["SEED"]
+    if config.getoption("numprocesses", None):
+        config.pluginmanager.register(WorkerStderr())
     if is_ci() and TEST_TIMES.parent.exists():
         config.pluginmanager.register(CpuProfile(TEST_TIMES))
 
@@ -125,6 +141,8 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     A missing JVM skips JVM tests locally but fails them on CI. `make test` runs the tests marked `pure` separately.
     """
     sweeps.deselect_expensive_tests(config, items)
+    if config.option.suite:
+        items[:] = [item for item in items if suites.get_suite(item) == config.option.suite]
     items.sort(key=_rank)
     reason = java.unavailable_reason()
     for item in items:

@@ -76,6 +76,7 @@ def test_librdkafka_incremental_alter_configs(librdkafka: confluent.AdminClient,
     assert describe_config(librdkafka, "topic", topic, "cleanup.policy") == ("compact", TOPIC_SOURCE)
 
 
+@pytest.mark.filterwarnings("ignore:alter_configs has been deprecated")
 def test_librdkafka_alter_configs_replaces_all_overrides(librdkafka: confluent.AdminClient, topic: str) -> None:
     for configs in ({"flush.ms": "100", "compression.type": "gzip"}, {"compression.type": "gzip"}):
         resource = confluent.ConfigResource("topic", topic, set_config=configs)

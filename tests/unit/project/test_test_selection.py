@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from tests import suites
+from tests.support.brokers.process import ROOT
 from tests.support.runner import sweeps
 
 SUITE = """
@@ -45,3 +47,7 @@ def test_selected_tests(tmp_path, monkeypatch, is_full_size, seed, name, expecte
     options = ["--collect-only", "--import-mode=importlib", "--disable-plugin-autoload", "-p", "no:faulthandler", "-s"]
     assert pytest.main([*options, f"{tmp_path}/suite.py{name}"], plugins=[Plugin()]) == pytest.ExitCode.OK
     assert selected == expected.split()
+
+
+def test_quick_suite_names_existing_paths():
+    assert [prefix for prefix in suites.QUICK_PATHS if not any(ROOT.glob(f"{prefix}*"))] == []

@@ -1,0 +1,49 @@
+"""Divides the tests into the quick suite of `make test` and the extended suite, which has all the others."""
+
+from __future__ import annotations
+
+import pytest
+
+FEATURE_TESTS = {
+    "stock clients": "conformance/test_aiokafka conformance/test_confluent_kafka conformance/test_kafka_python",
+    "producing and fetching": "integration/test_produce integration/test_fetch integration/test_producer_sequences",
+    "administration": "integration/test_topics integration/test_admin_apis conformance/test_configs",
+    "consumer groups": "conformance/test_consumer_protocol integration/test_group_membership",
+    "share groups": "conformance/test_share_consumers conformance/test_work_queue_guide",
+    "transactions": "integration/test_transaction_isolation integration/test_transaction_restarts",
+    "retention and compaction": "integration/test_retention crash/test_kill_during_compaction",
+    "recovery": "crash/test_kill simulation/test_random_scenarios",
+    "log directories": "conformance/test_client_log_dirs conformance/test_log_dir_moves",
+    "tiered storage": "integration/tiered/test_embedded_tiering",
+    "scheduled delivery": "conformance/test_scheduled_clients",
+    "security": "conformance/test_embedded_security",
+    "quotas": "conformance/test_quotas",
+    "schemas": "conformance/test_schema_registry_clients integration/test_schema_validation",
+    "mirrors": "integration/test_mirror_copying",
+    "metrics": "integration/test_metrics_endpoint",
+    "startup and console": "integration/test_first_run",
+    "command line": "integration/test_tools",
+    "test fixtures": "conformance/test_doc_examples integration/test_embedded_controls",
+}
+"""The files that check each feature on a real broker. Cluster mode needs PostgreSQL, so only its unit tests are quick."""
+QUICK_PATHS = (
+    *(f"tests/{name}.py" for names in FEATURE_TESTS.values() for name in names.split()),
+    *(
+        f"tests/unit/{name}"
+        for name in ("broker/", "config/", "project/", "protocol/", "storage/", "testing/", "test_")
+    ),
+)
+"""The path prefixes of the quick suite."""
+EXTENDED_MARKERS = frozenset({"browser", "external", "full", "image", "jvm", "slow"})
+"""The markers that move a test in `QUICK_PATHS` to the extended suite."""
+
+
+def has_quick_tests(path: str) -> bool:
+    """Return whether the quick suite must collect a file or directory, given relative to the repository."""
+    return path.startswith(QUICK_PATHS) or any(prefix.startswith(f"{path}/") for prefix in QUICK_PATHS)
+
+
+def get_suite(item: pytest.Item) -> str:
+    """Return "quick" or "extended"."""
+    markers = {marker.name for marker in item.iter_markers()}
+    return "quick" if item.nodeid.startswith(QUICK_PATHS) and not markers & EXTENDED_MARKERS else "extended"
