@@ -11,7 +11,7 @@ FEATURE_TESTS = {
     "consumer groups": "conformance/test_consumer_protocol integration/test_group_membership",
     "share groups": "conformance/test_share_consumers conformance/test_work_queue_guide",
     "transactions": "integration/test_transaction_isolation integration/test_transaction_restarts",
-    "retention and compaction": "integration/test_retention crash/test_kill_during_compaction",
+    "retention and compaction": "integration/test_retention integration/test_compaction",
     "recovery": "crash/test_kill simulation/test_random_scenarios",
     "log directories": "conformance/test_client_log_dirs conformance/test_log_dir_moves",
     "tiered storage": "integration/tiered/test_embedded_tiering",
@@ -25,7 +25,7 @@ FEATURE_TESTS = {
     "command line": "integration/test_tools",
     "test fixtures": "conformance/test_doc_examples integration/test_embedded_controls",
 }
-"""The files that check each feature on a real broker. Cluster mode needs PostgreSQL, so only its unit tests are quick."""
+"""The files that check each feature on a real broker."""
 QUICK_PATHS = (
     *(f"tests/{name}.py" for names in FEATURE_TESTS.values() for name in names.split()),
     *(

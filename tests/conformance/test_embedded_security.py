@@ -11,8 +11,6 @@ from kafka import KafkaProducer
 from odradek.testing import BrokerFailed, ClientSettings, EmbeddedBroker
 from tests.support.clients import cli, tool_host
 
-pytestmark = pytest.mark.slow
-
 
 def connection_options(user: ClientSettings) -> tuple[str, ...]:
     return "--bootstrap-server", user.bootstrap_servers, "--command-config", str(user.properties_file)

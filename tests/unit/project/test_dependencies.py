@@ -57,6 +57,7 @@ def list_modules(requirements: list[str]) -> set[str]:
     return {".".join(path.parts[:depth]) for path in paths for depth in (1, 2)}
 
 
+@pytest.mark.slow
 def test_every_import_belongs_to_the_base_install_or_an_extra() -> None:
     allowed = {*sys.stdlib_module_names, "odradek", *list_modules(PROJECT["dependencies"])}.union(*EXTRAS.values())
     allowed |= {"mypy_extensions", "pytest"}  # imported only for type checking, and by pytest's own plugin loader

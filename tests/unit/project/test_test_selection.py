@@ -22,6 +22,7 @@ def test_sweep(number): ...
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("is_full_size", "seed", "name", "expected"),
     [

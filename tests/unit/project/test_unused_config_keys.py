@@ -63,6 +63,7 @@ def is_referenced(field: str) -> bool:
     return field in READ_VIA_METHODS or re.search(rf"\.{field}\b", SOURCE_TEXT) is not None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("view", CONFIG_CLASSES)
 def test_unread_keys_are_marked_as_having_no_effect(view: str) -> None:
     used = {name for _, name in find_implemented_keys()} - AMBIGUOUS_KEYS
@@ -76,6 +77,7 @@ def test_unread_keys_are_marked_as_having_no_effect(view: str) -> None:
     assert not marked_wrongly
 
 
+@pytest.mark.slow
 def test_marked_keys_are_not_read() -> None:
     fields = {field for view in CONFIG_CLASSES for field in field_names(view)}
     referenced = {field for field in fields if is_referenced(field)}
@@ -86,6 +88,7 @@ def test_marked_keys_are_not_read() -> None:
             assert name.replace(".", "_") not in referenced, name
 
 
+@pytest.mark.slow
 def test_only_unimplemented_log_config_fields_are_unread() -> None:
     """Replication is not implemented yet."""
     unread = {field for field in field_names("LogConfig") if not is_referenced(field)}
@@ -116,6 +119,7 @@ def is_read(field: str) -> bool:
     return any(re.search(rf"\.{name}\b", SOURCE_TEXT) is not None for name in {field, *methods_that_read(field)})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("field", field_names("LogConfig"))
 def test_every_log_config_field_is_read_or_marked(field: str) -> None:
     marked = UNIMPLEMENTED_KEYS["topic"] | UNIMPLEMENTED_KEYS["broker"]

@@ -294,6 +294,7 @@ CASES = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", CASES)
 async def test_io_error_takes_only_affected_directory_offline(
     harness: DirFailureHarness, name: str, caplog: pytest.LogCaptureFixture

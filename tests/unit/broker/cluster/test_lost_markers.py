@@ -58,6 +58,7 @@ def replay(log: dict[int, Batch], committed: Collection[tuple[int, int]] = ()) -
     return transactions
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_offloaded", [True, False])
 def test_random_losses(is_offloaded: bool) -> None:
     for seed in range(400):

@@ -278,6 +278,7 @@ async def test_loaded_group_above_its_share_reassigns_the_partitions_of_a_member
     assert len(rig.coordinator.get_group("g").target_assignments["a"][topic_id]) == 100
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["consumer", "share"])
 @pytest.mark.parametrize("partition_count", [100, 5000], ids=["inline", "offloaded"])
 async def test_group_that_may_not_grow_still_reassigns_its_partitions(kind, partition_count):

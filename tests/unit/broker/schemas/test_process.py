@@ -29,6 +29,7 @@ def is_running(pid: int) -> bool:
         return False
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("limits", "expression", "reason"),
     [
@@ -84,6 +85,7 @@ def test_process_has_low_priority_no_secrets_and_no_output(monkeypatch, capfd) -
     assert capfd.readouterr() == ("", "")
 
 
+@pytest.mark.slow
 def test_retained_memory_does_not_fail_later_operations() -> None:
     with closing(SchemaProcess(ProcessLimits(memory_bytes=100 << 20))) as process:
         for _ in range(2):

@@ -69,6 +69,7 @@ class Node:
         return identity
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_dynamic", [False, True])
 @pytest.mark.parametrize("source", SOURCES)
 async def test_key_password_and_truststore_are_renewed(tmp_path: Path, source: str, is_dynamic: bool) -> None:
@@ -103,6 +104,7 @@ async def test_stores_that_would_disconnect_the_brokers_are_rejected(tmp_path: P
     assert tls["SSL"] is previous and tls["HTTP"].context.certificates == [untrusted.certificate]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "variable",
     [

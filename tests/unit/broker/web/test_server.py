@@ -328,6 +328,7 @@ async def test_connection_limit_evicts_oldest_idle_client(harness: HttpHarness) 
         writer.close()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "attack", [b"", b"GET /held HTTP/1.0\r\n\r\n", b"GET / HTTP/1.0\r\nAuthorization: slow\r\n\r\n"]
 )
@@ -407,6 +408,7 @@ async def test_connection_rate_quota_is_shared_and_spares_probes(harness: HttpHa
     assert (await harness.get("/healthz"))[2] == b"ok\n"
 
 
+@pytest.mark.slow
 async def test_connections_are_read_in_turn(harness: HttpHarness) -> None:
     reads: list[socket.socket] = []
     harness.on_read, seen = reads.append, set()
@@ -468,6 +470,7 @@ async def test_client_disconnect_does_not_affect_others(harness: HttpHarness) ->
     assert (await harness.get("/healthz"))[0] == b"HTTP/1.1 200 OK"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ending", ["closed before", "closed during", "timeout"])
 async def test_response_is_freed_without_garbage_collection(
     harness: HttpHarness, monkeypatch: pytest.MonkeyPatch, ending: str

@@ -137,6 +137,7 @@ def bomb(codec: CompressionType, mebibytes: int) -> bytes:
     return b"".join(encoder.compress(chunk) for _ in range(mebibytes)) + encoder.flush()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("codec", [CompressionType.GZIP, CompressionType.ZSTD])
 def test_bomb_is_rejected_at_size_limit(codec):
     with pytest.raises(DecompressedTooLarge):
@@ -184,6 +185,7 @@ def test_zstd_frame_with_content_that_it_declares_empty_is_corrupt():
         decompress(CompressionType.ZSTD, b"\x28\xb5\x2f\xfd\x20\x00" + b"\x09\x00\x00x")
 
 
+@pytest.mark.slow
 def test_gzip_agrees_with_zlib_on_damaged_payloads():
     """Java consumers use zlib."""
     valid = gzip.compress(TEXT[:600], mtime=0)

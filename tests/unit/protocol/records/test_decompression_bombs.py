@@ -121,6 +121,7 @@ def test_large_zstd_window_within_limit_is_accepted():
     assert decompress(CompressionType.ZSTD, zstd_with_window(27, content, 12)) == content * 12
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("codec", "payload"),
     [

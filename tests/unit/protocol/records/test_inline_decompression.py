@@ -26,6 +26,7 @@ def try_decompress(codec: int, payload: memoryview, max_size: int) -> bytes | No
         return None
 
 
+@pytest.mark.slow
 @given(
     st.sampled_from(CODECS),
     st.binary(max_size=300),
@@ -40,6 +41,7 @@ def test_round_trip_within_limit_else_none(codec: CompressionType, piece: bytes,
     assert section == (data if len(data) <= max_size else None)
 
 
+@pytest.mark.slow
 @given(st.sampled_from(CODECS), st.binary(min_size=1, max_size=300), st.data())
 @settings(max_examples=200, deadline=None)
 def test_corrupt_payload_matches_decompress_or_returns_none(

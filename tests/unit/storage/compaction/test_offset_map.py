@@ -17,6 +17,7 @@ def test_slot_size_is_24_bytes():
     assert OffsetMap(1000).slot_count == 1000 // 24
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("slots", [1, 2, 3, 17, 1000])
 @pytest.mark.parametrize("dict_bytes", [0, 1, 1000, 1 << 20])
 def test_full_map_matches_dict(slots, dict_bytes):

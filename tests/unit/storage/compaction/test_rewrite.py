@@ -142,6 +142,7 @@ def test_active_segment_records_do_not_supersede(open_log, put, fs, clock):
 # --- full offset map ---
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("keys", [2, 3, 5, 8])
 def test_full_offset_map_cleans_log_in_multiple_passes(open_log, put, fs, clock, keys):
     """The map fills up mid-batch, so a pass may end at any offset; successive passes cover the whole log."""

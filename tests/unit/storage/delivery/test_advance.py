@@ -213,6 +213,7 @@ def test_one_search_replaces_many_advances(open_scheduled_log, reopen_scheduled_
     assert log.delivery.advance(NOW + 9250)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("suffix", ["timeindex", "index"])
 def test_search_works_with_zeroed_indexes(open_scheduled_log, reopen_scheduled_log, suffix, tmp_path):
     log = open_scheduled_log(segment_bytes=100 * BATCH_SIZE, index_interval_bytes=BATCH_SIZE)

@@ -66,6 +66,7 @@ def test_each_batch_of_large_release_is_reported_once(
     assert recorder.histogram == {10: 301, 610: 1200}, "already due and unreleased batches are excluded"
 
 
+@pytest.mark.slow
 @pytest.mark.pure  # compiled modules inline their constants
 @pytest.mark.parametrize("seed", range(8))
 def test_reported_lateness_is_independent_of_release_path(

@@ -98,6 +98,7 @@ def test_logs_survive_clean_and_unclean_shutdown(start_manager, tmp_path):
     assert (log.log_start_offset, log.high_watermark, log.log_end_offset, log.recovery_point) == (2, 5, 6, 5)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["recovery-point-offset", "log-start-offset", "replication-offset", "cleaner-offset"])
 @pytest.mark.parametrize("content", [b"", b"garbage", b"9\n1\nt 0 3\n", b"0\n7\nt 0 3\n", b"0\n1\ngone 0 3\n"])
 def test_corrupt_checkpoints_lose_no_records(start_manager, tmp_path, name, content):
@@ -455,6 +456,7 @@ def test_log_is_created_elsewhere_if_a_directory_cannot_be_listed(start_manager,
     assert not manager.dirs[0].is_online
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_emptied", [False, True], ids=["removed", "emptied"])
 @pytest.mark.parametrize("checkpoint", ["none", "while empty", "recovery points", "high watermarks"])
 def test_log_that_is_lost_before_its_first_checkpoint_stays_offline(start_manager, tmp_path, is_emptied, checkpoint):
@@ -533,6 +535,7 @@ def test_deleted_directory_explains_a_missing_log_only_if_it_is_of_another_topic
         manager.ensure_safe_to_recreate(tp, manager.dirs[0].directory_id, TOPIC_ID[::-1] if is_recreated else TOPIC_ID)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("topic", ["t", "t" * 249], ids=["short", "truncated"])
 @pytest.mark.parametrize("remove", [LogManager.delete, LogManager.mark_stray])
 @pytest.mark.parametrize("successor", ["never created", "flushed", "checkpointed", "created by Kafka"])

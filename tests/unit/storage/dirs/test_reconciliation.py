@@ -237,6 +237,7 @@ def test_future_log_is_not_truncated_if_the_source_is_damaged(manager_with_move,
     assert manager.future_logs[TP].log.size_bytes == 5 * len(batch())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("names", ["abc", "acb"])
 @pytest.mark.parametrize("source", ["current", "retired", "empty duplicate"])
 def test_move_that_began_while_an_earlier_future_log_was_unmounted(manager_with_move, start, tmp_path, source, names):
@@ -345,6 +346,7 @@ def create_duplicates(start, tmp_path, logs: dict[str, tuple[bytes, int]]) -> No
         (tmp_path / name / "meta.properties").unlink()  # each directory has received its own cluster ID
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("names", ["".join(names) for names in permutations("abc")])
 def test_unused_duplicate_never_replaces_records(start, tmp_path, names):
     create_duplicates(start, tmp_path, {"a": (OTHER_ID, 1), "b": (TOPIC_ID, 2), "c": (TOPIC_ID, 0)})
@@ -408,6 +410,7 @@ def test_future_log_in_same_directory_as_current_log_is_marked_stray(manager_wit
     assert partition_dirs(tmp_path / "a") == ["-stray", "t-0"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("suffix", ["", f".{'0b' * 16}-future"])
 def test_duplicate_log_error_names_both_paths(manager_with_move, start, tmp_path, suffix):
     manager_with_move.close(clean=False)
@@ -426,6 +429,7 @@ def test_duplicate_log_error_names_both_paths(manager_with_move, start, tmp_path
     assert list(start().logs) == [TP]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_first_current", [True, False])
 def test_future_log_with_current_topic_id_wins_conflict(manager_with_move, start, tmp_path, is_first_current):
     """The topic was recreated while the directory with its future log was offline."""

@@ -79,6 +79,7 @@ def assert_only_lost(log, *lost):
     assert log.log_end_offset == 25
 
 
+@pytest.mark.slow
 @any_shutdown
 @pytest.mark.parametrize("offset", [14, 19, 20, 22, 24])
 def test_flushed_damage_is_kept_and_skipped_across_restarts(open_log, original, file, clean, offset):
@@ -92,6 +93,7 @@ def test_flushed_damage_is_kept_and_skipped_across_restarts(open_log, original, 
     assert path.read_bytes() == content
 
 
+@pytest.mark.slow
 @any_shutdown
 @pytest.mark.parametrize("tail", [b"", b"\0\0\0\0\0\0\0\x17", bytes(2 * SIZE), b"\xff" * 2 * SIZE], ids=len)
 def test_offsets_of_a_destroyed_tail_are_not_reused(open_log, original, file, clean, tail):
@@ -121,6 +123,7 @@ def test_offsets_of_damaged_last_batches_above_the_checkpoint_are_not_reused(
     assert_only_lost(open_log(recovery_point=recovery_point, flush_messages=1, **CONFIG), 22, 23, 24)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("field", [BASE_OFFSET, 2, LENGTH, EPOCH, MAGIC])
 @pytest.mark.parametrize("index", [0, 2, 4])
 def test_fields_outside_the_crc_are_restored(open_log, original, file, field, index):
@@ -142,6 +145,7 @@ def test_high_watermark_stands_in_for_the_recovery_point(open_log, original, fil
     assert_only_lost(open_log(high_watermark=25, **evidence, **CONFIG), 14)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("offset", [14, 23])
 @pytest.mark.parametrize("tail", [b"", b"\0\0\0\0\0\0\0\x17", bytes(2 * SIZE)], ids=len)
 @pytest.mark.parametrize("config", [CONFIG, CONFIG | COMPACT], ids=["delete", "compact"])
@@ -367,6 +371,7 @@ def aborted_at(log, offset):
         result.region.release()
 
 
+@pytest.mark.slow
 @any_shutdown
 @pytest.mark.parametrize("is_sealed", [True, False])
 @pytest.mark.parametrize("lost_files", ["none", "*index", "*.snapshot"])
@@ -384,6 +389,7 @@ def test_damaged_abort_marker_exposes_nothing(open_log, file, clean, is_sealed, 
         log.close()
 
 
+@pytest.mark.slow
 @any_shutdown
 @pytest.mark.parametrize("is_sealed", [True, False])
 @pytest.mark.parametrize(
@@ -486,6 +492,7 @@ def test_transaction_that_compaction_removed_needs_no_index_entry(open_log, file
     assert not file(2, "txnindex").exists()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_sealed", [True, False])
 @pytest.mark.parametrize("lost_snapshots", [(1, 2), (1, 2, 3), (1, 2, 3, 5)])
 @pytest.mark.parametrize("first_read", [2, 3])
@@ -641,6 +648,7 @@ def test_segment_that_is_lost_with_an_abort_marker_exposes_nothing(open_log, fil
         log.close()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("clean", "recovery_point"), [(True, 6), (False, 6), (False, 2), (False, 0)])
 @pytest.mark.parametrize("snapshots", ["intact", "missing", "without producers"])
 @pytest.mark.parametrize("lost_index", [None, 0, 1])

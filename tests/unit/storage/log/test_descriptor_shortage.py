@@ -31,6 +31,7 @@ def fs():
     return ExhaustibleFileSystem(lambda sync, fd, path: None)
 
 
+@pytest.mark.slow
 def test_retry_after_each_failed_open_gives_the_same_files(fs, clock, rng, tmp_path):
     config = LogConfig(segment_bytes=36 * len(batch()), index_interval_bytes=0)
 

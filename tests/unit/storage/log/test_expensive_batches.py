@@ -50,6 +50,7 @@ def test_record_errors_are_collected_without_decoding_headers():
         validate(bomb, config=LogConfig(), now_ms=0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("shape", ["headers", "records"])
 def test_compaction_and_verification_stream_the_records(log_with, fs, clock, shape):
     log = log_with(build_bomb(shape, GZIP, SIZE))
@@ -59,6 +60,7 @@ def test_compaction_and_verification_stream_the_records(log_with, fs, clock, sha
         assert LogDirVerifier(fs, [log.path]).run().error_count == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("shape", "codec", "size"),
     [("records", GZIP, SIZE), *[("value", codec, 9 << 20) for codec in (GZIP, SNAPPY, LZ4, ZSTD)]],

@@ -53,6 +53,7 @@ def expected_records(records: list[Record], base: int, time: int | None = None) 
     ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("time_type", ["CreateTime", "LogAppendTime"])
 @pytest.mark.parametrize("target", ["producer", *CODECS])
 @pytest.mark.parametrize("source", CODECS)
@@ -87,6 +88,7 @@ def test_matching_codec_is_not_recompressed_for_level(open_log):
     assert append_and_read_back(log, sent)[1].raw[21:] == sent[21:]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("target", ["gzip", "lz4", "zstd", "uncompressed"])
 @pytest.mark.parametrize("chunk", [None, 1, 1000, 32768, 65536])
 def test_all_snappy_framings_are_recompressed(open_log, target, chunk):
@@ -148,6 +150,7 @@ def test_lz4_output_uses_independent_64_kib_blocks(open_log):
     assert (info["block_linked"], info["block_size"], info["content_checksum"]) == (False, 64 * 1024, False)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("codec", "levels"),
     [

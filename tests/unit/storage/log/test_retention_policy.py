@@ -176,6 +176,7 @@ def test_decision_is_bounded_and_next_call_continues() -> None:
 # --- maximum record age ---
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("retention_hours", "segment_hours", "expected_hours"),
     [(1, 24, 25), (12, 24, 36), (24, 24, 48), (3 * 24, 24, 4 * 24)],

@@ -35,6 +35,7 @@ def append_spaced(log: PartitionLog, count: int) -> None:
     fill(log, [NOW + 10 * offset for offset in range(log.log_end_offset, log.log_end_offset + count)])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", ROLLING_CONFIGS)
 @pytest.mark.parametrize("is_clean", [True, False])
 def test_a_log_at_the_limit_keeps_all_records_in_its_active_segment(open_log, options, is_clean):

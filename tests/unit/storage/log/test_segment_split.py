@@ -63,6 +63,7 @@ CASES = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("later", [None, 7 * OVERFLOW])
 @pytest.mark.parametrize("how", ["unclean", "clean", "validated", "below the recovery point"])
 @pytest.mark.parametrize("case", CASES)

@@ -74,6 +74,7 @@ def expected(records, timestamp: int, start: int = 0):
     return next(((time, offset) for offset, time in records if time >= timestamp and offset >= start), None)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("window", WINDOWS)
 def test_result_is_independent_of_window_size(open_log, window):
     log, records = build_log(open_log, 3, timestamp_scan_window_bytes=window)
@@ -87,6 +88,7 @@ def test_result_is_independent_of_window_size(open_log, window):
     assert offset_of_max_timestamp(log, end)[:2] == expected(records, newest)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("clean", [True, False])
 def test_results_are_unchanged_after_restart(open_log, clean):
     log, records = build_log(open_log, 5)

@@ -411,6 +411,7 @@ def test_ordinary_batch_is_validated_inline(codec):
     assert (result.header, result.buffer) == (parse_header(batch), None)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("records", "codec", "compression_type"),
     [

@@ -38,6 +38,7 @@ def test_restored_segment_does_not_make_its_writer_known() -> None:
     assert (list(result.remote_logs[PARTITION]), result.writers) == ([segment], {})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("topic", ["t", "t" * 249])
 def test_fast_path_equals_the_codec_for_every_changed_byte(topic: str, monkeypatch: pytest.MonkeyPatch) -> None:
     partition, rng = PARTITION._replace(topic=topic), random.Random(1)

@@ -35,6 +35,7 @@ def assert_lists(log: RemoteLog, segments: list[RemoteSegment], offset: int) -> 
     assert list(log.find_spanning_aborts(0, 1 << 62)) == list(RemoteLog(segments).find_spanning_aborts(0, 1 << 62))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(5))
 def test_random_changes(monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
     monkeypatch.setattr(metadata, "SEGMENTS_PER_BLOCK", 3)

@@ -34,6 +34,7 @@ def batch(offset, value=b"value", **options):
     return batches.from_values(value, b"second", base_offset=offset, partition_leader_epoch=3, **options)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("codec", [batches.NONE, batches.GZIP])
 @pytest.mark.parametrize("index", [1, 2, 3])
 def test_a_flipped_bit_costs_at_most_its_batch(scan, codec, index):
@@ -74,6 +75,7 @@ def test_a_batch_does_not_take_the_offsets_of_the_damaged_batch_before_it(scan, 
     assert [found[2:4] for found in damage] == [(2 * index, 2 * index + 2), (2 * index + 2, 2 * index + 4)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("offsets", [(0, 2, 4), (0, 50, 90), (200, 300, 302), (200, 500, 900), (9, 70_000, 70_002)])
 @pytest.mark.parametrize("is_last", [False, True])
 @pytest.mark.parametrize("has_end", [False, True])

@@ -237,6 +237,7 @@ def test_truncation_includes_buffered_entries(fs, tmp_path):
     assert index.entry(0) == (1, 2)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("start_offset", [0, 2047, 2048, 2049, 20_000, 39_999, 40_000])
 @pytest.mark.parametrize("count", [1, 3000])
 def test_txn_index_lookup_reads_only_a_part_of_a_large_file(fs, tmp_path, monkeypatch, start_offset, count):

@@ -1,6 +1,8 @@
 import os
 import random
 
+import pytest
+
 from odradek.config.views import LogConfig
 from odradek.storage.dirs.manager import LogManager
 from odradek.storage.log.partition_log import PartitionLog
@@ -90,6 +92,7 @@ def test_limit_counts_files():
     assert open_names(segments) == "cefg"
 
 
+@pytest.mark.slow
 def test_logs_work_with_small_open_segment_limit(fs, clock, rng, tmp_path):
     rand = random.Random(5)
     config = LogConfig(segment_bytes=7 * BATCH_SIZE, index_interval_bytes=BATCH_SIZE)

@@ -101,6 +101,7 @@ def run_scan(fs, directory, data: bytes):
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("window_bytes", [1 << 20, 4096, HEADER_SIZE + 30])
 @pytest.mark.parametrize("seed", range(8))
 def test_scan_matches_reference(fs, tmp_path, monkeypatch, seed, window_bytes):
@@ -113,6 +114,7 @@ def test_scan_matches_reference(fs, tmp_path, monkeypatch, seed, window_bytes):
     assert progress.scanned_bytes == len(data), "reread bytes must not be counted twice"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("window_bytes", [1 << 20, 4096])
 @pytest.mark.parametrize("seed", range(12))
 def test_scan_stops_at_same_corruption_as_reference(fs, tmp_path, monkeypatch, seed, window_bytes):

@@ -32,6 +32,7 @@ def simulate(config: LogConfig, count: int, size: Callable[[], int], step_ms: in
     return remote, rewritten_bytes / remote.size_bytes
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("low", "high"), [(8, 8), (7, 9), (6, 16), (17, 20), (6, 24)])
 def test_segments_of_any_size_end_up_in_few_segments_with_few_rewrites(low: int, high: int) -> None:
     rng = random.Random(0)

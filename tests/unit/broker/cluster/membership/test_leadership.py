@@ -134,6 +134,7 @@ def test_new_broker_gets_the_fewest_partitions_in_bounded_steps() -> None:
 assignments = st.lists(st.lists(st.integers(1, 5), min_size=1, max_size=3, unique=True), min_size=1, max_size=12)
 
 
+@pytest.mark.slow
 @given(st.lists(assignments, min_size=1, max_size=5), st.sets(st.integers(1, 5), min_size=1), st.integers(1, 30))
 def test_balancing_evens_out_every_topic_and_the_total(
     topics: list[list[list[int]]], survivors: set[int], max_moves: int

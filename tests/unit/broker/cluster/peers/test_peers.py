@@ -108,6 +108,7 @@ async def test_certificate_must_be_trusted_and_match_the_advertised_host(tmp_pat
         await load_security(properties)
 
 
+@pytest.mark.slow
 async def test_rejected_login_is_logged_once(caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(peers, "MIN_BACKOFF_S", 0)
     properties = sasl_properties({"broker": "secret"})
@@ -125,6 +126,7 @@ async def test_rejected_login_is_logged_once(caplog: pytest.LogCaptureFixture, m
     assert caplog.text.count("inter-broker authentication failed") == 1
 
 
+@pytest.mark.slow
 async def test_one_silent_connection_closes_the_idle_ones() -> None:
     with (
         EmbeddedBroker() as broker,
@@ -141,6 +143,7 @@ async def test_one_silent_connection_closes_the_idle_ones() -> None:
         connect.assert_called()
 
 
+@pytest.mark.slow
 async def test_other_requests_do_not_use_a_connection_that_a_produce_quota_has_muted() -> None:
     with EmbeddedBroker() as broker:
         port = int(broker.bootstrap_servers.rpartition(":")[2])

@@ -122,6 +122,7 @@ class History:
             assert has_failed or self.write_codes.get(name.encode(), ErrorCode.NONE) is ErrorCode.NONE
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(60))
 async def test_state_matches_log_and_all_operations_complete(seed: int) -> None:
     history = History(random.Random(seed))

@@ -316,6 +316,7 @@ async def test_a_single_node_keeps_the_state_of_a_topic_that_its_metadata_lacks(
     assert rig.log.records() == records
 
 
+@pytest.mark.slow
 async def test_state_is_bounded(rig: Rig) -> None:
     batches = [StateBatch(2 * index, 2 * index, AVAILABLE, 1) for index in range(MAX_STATE_BATCHES + 1)]
     assert await error_of(rig.persister.write(KEY, ShareState(2, batches=batches))) is ErrorCode.INVALID_REQUEST

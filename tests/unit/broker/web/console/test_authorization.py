@@ -93,6 +93,7 @@ async def get_all(harness: StatusHarness, user: HttpUser) -> dict[tuple[str, str
     return {request: await get(harness, user, *request) for request in requests}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "acls",
     [

@@ -80,6 +80,7 @@ async def test_failure_is_reported_immediately_and_other_problems_if_they_last(h
     assert await diagnose_after(harness, 1) == set()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("is_mirrored", "has_member", "sender", "expected"),
     [

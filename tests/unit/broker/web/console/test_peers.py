@@ -158,6 +158,7 @@ async def test_topics_of_another_broker_are_fetched_in_bounded_replies(
     assert path == "/topics" or {row["group_id"] for row in view["inventory"]["groups"]} == {"g", "on the peer"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("path", ["/groups/large", "/groups/share", "/topics/a"])
 @pytest.mark.parametrize("is_earlier_release", [False, True])
 async def test_one_group_or_topic_of_another_broker_is_fetched_in_bounded_replies(

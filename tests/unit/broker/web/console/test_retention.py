@@ -80,6 +80,7 @@ class Simulation:
         return (await self.harness.pages.handle(HttpRequest("/topics/t/retention", query, ""))).body.decode()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(40))
 async def test_deletion_is_between_the_earliest_and_the_worst_case(tmp_path: Path, seed: int) -> None:
     rng = random.Random(seed)
@@ -193,6 +194,7 @@ async def test_pages_and_index_reads_are_bounded(tmp_path: Path, monkeypatch: py
     assert (await simulation.read(None, page=9)).page == 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("max_reads", "retention_bytes", "expected"),
     [

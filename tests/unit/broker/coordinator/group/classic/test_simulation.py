@@ -48,6 +48,7 @@ async def test_group_converges_after_joins_leaves_and_crashes() -> None:
     assert len({member.generation_id for member in live}) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(8))
 async def test_random_histories_converge(seed: int) -> None:
     rng = random.Random(seed)

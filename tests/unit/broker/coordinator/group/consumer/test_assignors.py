@@ -70,6 +70,7 @@ def with_previous_targets(
     return [member._replace(previous_target=targets.get(member.member_id, {})) for member in members]
 
 
+@pytest.mark.slow
 @given(groups(homogeneous=True))
 @settings(max_examples=100, deadline=None)
 def test_uniform_is_balanced_with_minimal_movement(
@@ -99,6 +100,7 @@ def test_uniform_is_balanced_with_minimal_movement(
     assert assign_uniform(with_previous_targets(members, targets), counts) == targets, "reassignment must be stable"
 
 
+@pytest.mark.slow
 @given(groups(homogeneous=False))
 @settings(max_examples=100, deadline=None)
 def test_uniform_balances_heterogeneous_subscriptions(
@@ -116,6 +118,7 @@ def test_uniform_balances_heterogeneous_subscriptions(
     assert assign_uniform(with_previous_targets(members, targets), counts) == targets, "reassignment must be stable"
 
 
+@pytest.mark.slow
 @given(groups(homogeneous=False))
 @settings(max_examples=100, deadline=None)
 def test_range_is_balanced_and_ignores_previous_assignment(

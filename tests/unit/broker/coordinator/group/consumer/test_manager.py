@@ -89,6 +89,7 @@ async def test_partition_is_reassigned_only_after_revocation() -> None:
     assert first.epoch == second.epoch == 3 and get_group(rig).state.value == "Stable"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("executor_delay_ms", [None, 0, 1_300])
 @pytest.mark.parametrize("seed", range(8))
 async def test_random_histories_keep_single_owner_and_converge(

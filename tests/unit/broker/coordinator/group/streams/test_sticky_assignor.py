@@ -5,6 +5,7 @@ from __future__ import annotations
 import gc
 from collections import Counter
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -33,6 +34,7 @@ def tasks(assignment: MemberAssignment, role: TaskRole) -> set[tuple[str, int]]:
     return {(name, index) for each, name, partitions in parsed if each is role for index in partitions}
 
 
+@pytest.mark.slow
 @settings(max_examples=sized(100, full=2000))
 @given(
     layouts=st.lists(st.lists(st.integers(0, 4), max_size=5).filter(any), min_size=2, max_size=4),

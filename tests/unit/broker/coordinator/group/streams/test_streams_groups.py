@@ -141,6 +141,7 @@ async def test_first_assignment_waits_for_the_topics_and_the_initial_delay() -> 
     assert member.owned() == ALL_TASKS
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(sized(8, full=60)))
 async def test_tasks_are_exclusive_and_end_up_owned_despite_faults(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     rng = random.Random(seed)

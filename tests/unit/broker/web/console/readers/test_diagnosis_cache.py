@@ -32,6 +32,7 @@ async def test_large_broker_shows_recent_findings_while_it_refreshes(
     assert not await diagnosis.diagnose(harness.context, HttpUser())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("commit_count", "run_count"), [(0, 0), (50_000, 1)])
 async def test_only_a_large_broker_runs_the_diagnosis_without_a_page_view(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, commit_count: int, run_count: int

@@ -133,6 +133,7 @@ def random_log(rng: random.Random, is_time_ordered: bool) -> list[bytes]:
     return log
 
 
+@pytest.mark.slow
 @pytest.mark.sampled(one_in=5)
 @pytest.mark.parametrize("start", ["", "oldest"])
 @pytest.mark.parametrize("seed", range(32))
