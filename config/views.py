@@ -288,8 +288,8 @@ class ClusterConfig(NamedTuple):
 
     session_timeout_ms: int = key("odradek.cluster.session.timeout.ms")
     inline_bytes_per_second: int = key("odradek.cluster.wal.inline.bytes.per.second")
-    offload_interval_ms: int = key("odradek.cluster.checkpoint.interval.ms")
-    offload_bytes: int = key("odradek.cluster.checkpoint.bytes")
+    offload_interval_ms: int = key("odradek.cluster.offload.interval.ms")
+    offload_bytes: int = key("odradek.cluster.offload.bytes")
     maintenance_interval_ms: int = key("odradek.cluster.maintenance.interval.ms")
     object_deletion_delay_ms: int = key("odradek.cluster.object.deletion.delay.ms")
     clock_max_skew_ms: int = key("odradek.cluster.clock.max.skew.ms")

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from odradek.config.constants import COMPATIBILITY_LEVELS
-from odradek.config.definition import ConfigKey, ListOf, OneOf, PatternValidator, Range
+from odradek.config.definition import ConfigKey, ListOf, OneOf, PatternValidator, Range, Synonym
 from odradek.config.keys.helpers import (
     BOOLEAN,
     CLUSTER_WIDE,
@@ -186,20 +186,22 @@ KEYS: tuple[ConfigKey, ...] = (
         "partitions are written to the object store first, which takes longer.",
     ),
     broker_key(
-        "odradek.cluster.checkpoint.interval.ms",
+        "odradek.cluster.offload.interval.ms",
         INT,
         30_000,
         Range(1),
         LOW,
         "Maximum interval between offloads, which move new records from the write-ahead log to the object store.",
+        synonyms=(Synonym("odradek.cluster.checkpoint.interval.ms", is_deprecated=True),),
     ),
     broker_key(
-        "odradek.cluster.checkpoint.bytes",
+        "odradek.cluster.offload.bytes",
         LONG,
         67_108_864,
         Range(1024),
         LOW,
         "Size of the write-ahead log that starts an offload. At four times this size, producers wait.",
+        synonyms=(Synonym("odradek.cluster.checkpoint.bytes", is_deprecated=True),),
     ),
     broker_key(
         "odradek.cluster.maintenance.interval.ms",

@@ -614,7 +614,7 @@ groups:
           description: "Produce requests are delayed, and rejected after 10 seconds."
           runbook: docs/how-to/alerts.md#odradekwalfull
       - alert: OdradekOffloadsStalled
-        expr: odradek_cluster_checkpoint_age_seconds{job="odradek"} > 300
+        expr: odradek_cluster_offload_age_seconds{job="odradek"} > 300
         for: 1m
         labels: {severity: warning}
         annotations:
@@ -638,7 +638,7 @@ groups:
           description: "Transactions cannot complete, and consumer lag is incomplete."
           runbook: docs/how-to/alerts.md#odradekpeerrequestsfailing
       - alert: OdradekStoreMaintenanceFailing
-        expr: rate(odradek_cluster_store_failures_total{job="odradek", operation!="checkpoint"}[5m]) > 0
+        expr: rate(odradek_cluster_store_failures_total{job="odradek", operation!="offload"}[5m]) > 0
         for: 15m
         labels: {severity: warning}
         annotations:

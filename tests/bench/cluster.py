@@ -80,7 +80,7 @@ CLOUD_TARGETS = {(30, "p50"): "ratio <= 3, aim 2", (30, "p99"): "ratio <= 8, aim
 SMALL_RECORD_BYTES = 200
 TRICKLE_PARTITIONS, TRICKLE_OFFLOADS = 100, 120
 TRICKLE_PROPERTIES = {
-    "odradek.cluster.checkpoint.interval.ms": "500",
+    "odradek.cluster.offload.interval.ms": "500",
     "odradek.cluster.maintenance.interval.ms": "1000",
     "auto.leader.rebalance.enable": "true",  # the default, so that a restarted broker leads partitions again
 }
@@ -91,7 +91,7 @@ PERIODIC_INTERVALS_MS = {
     "log.initial.task.delay.ms": 30_000,
     "log.flush.offset.checkpoint.interval.ms": 60_000,
     "log.flush.start.offset.checkpoint.interval.ms": 60_000,
-    "odradek.cluster.checkpoint.interval.ms": 30_000,
+    "odradek.cluster.offload.interval.ms": 30_000,
     "odradek.cluster.maintenance.interval.ms": 60_000,
 }
 """The defaults of the timers that start background work after a write."""
@@ -211,8 +211,8 @@ def read_metrics(*brokers: BrokerProcess) -> Counter[str]:
         "bytes": "odradek_cluster_wal_committed_bytes_total",
         "uploads": "odradek_cluster_wal_upload_seconds_count",
         "upload_s": "odradek_cluster_wal_upload_seconds_sum",
-        "offloads": "odradek_cluster_checkpoint_seconds_count",
-        "offload_s": "odradek_cluster_checkpoint_seconds_sum",
+        "offloads": "odradek_cluster_offload_seconds_count",
+        "offload_s": "odradek_cluster_offload_seconds_sum",
         "wal_bytes": "odradek_cluster_wal_size_bytes",
     }
     counts: Counter[str] = Counter()
@@ -612,7 +612,7 @@ def run_throughput(testbed: Testbed, bench: Bench) -> None:
         for mode, budget in INLINE_BUDGETS.items():
             with bench.attempt(f"starting the {mode} cluster"):
                 # The short interval offloads the rest of a round before the next side runs.
-                properties = {INLINE_BUDGET_KEY: budget, "odradek.cluster.checkpoint.interval.ms": "3000"}
+                properties = {INLINE_BUDGET_KEY: budget, "odradek.cluster.offload.interval.ms": "3000"}
                 clusters[mode] = stack.enter_context(testbed.run_cluster(properties))
                 load = stack.enter_context(create_load(testbed, clusters[mode].brokers, "load"))
                 load(seconds / 6)

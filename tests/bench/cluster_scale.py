@@ -37,7 +37,7 @@ ACTIVE_PARTITIONS = 300
 MAX_TOPIC_PARTITIONS = 1000
 SAMPLES_PER_TOPIC = 10
 PROPERTIES = {"odradek.metadata.max.bytes": "-1"}
-FREQUENT_OFFLOADS = {"odradek.cluster.checkpoint.interval.ms": "5000"}
+FREQUENT_OFFLOADS = {"odradek.cluster.offload.interval.ms": "5000"}
 """Shortens the wait for the offload of the idle partitions."""
 CATALOG_PARTITIONS = 30
 CATALOG_TB = 4

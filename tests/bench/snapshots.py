@@ -51,7 +51,7 @@ def run_throughput(bench: Bench) -> None:
     with contextlib.ExitStack() as stack:
         testbed, sides = Testbed(stack, bench), []
         for interval_ms in (int(bench.options.seconds * 1000), 0):
-            properties = {INTERVAL_KEY: str(interval_ms), "odradek.cluster.checkpoint.interval.ms": "3000"}
+            properties = {INTERVAL_KEY: str(interval_ms), "odradek.cluster.offload.interval.ms": "3000"}
             cluster = stack.enter_context(testbed.run_cluster(properties))
             sides.append((cluster, stack.enter_context(create_load(testbed, cluster.brokers, "load"))))
             measure(sides[-1])

@@ -20,7 +20,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.skipif(is_reference_run(), reason="A
 
 CLUSTER_PROPERTIES = {
     "transaction.state.log.num.partitions": "1",
-    "odradek.cluster.checkpoint.interval.ms": "3600000",
+    "odradek.cluster.offload.interval.ms": "3600000",
 }
 
 

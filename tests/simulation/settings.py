@@ -28,7 +28,7 @@ INTERVALS_MS = {
     "log.roll.ms": (2_000, 15_000),
     "metadata.log.max.snapshot.interval.ms": (2_000, 20_000),
     "metadata.log.segment.ms": (3_000, 30_000),
-    "odradek.cluster.checkpoint.interval.ms": (700, 2_000, 8_000),
+    "odradek.cluster.offload.interval.ms": (700, 2_000, 8_000),
     "odradek.cluster.maintenance.interval.ms": (1_500, 10_000),
     "odradek.cluster.snapshot.interval.ms": (4_000, 20_000),
     "odradek.remote.orphan.sweep.interval.ms": (3_000, 20_000),
@@ -73,7 +73,7 @@ SETTINGS = {
     "remote.log.reader.max.pending.tasks": (1, 4),
     "remote.log.reader.threads": (1, 2),
     # Cluster mode
-    "odradek.cluster.checkpoint.bytes": (4 * KIB, 32 * KIB),
+    "odradek.cluster.offload.bytes": (4 * KIB, 32 * KIB),
     "odradek.cluster.object.deletion.delay.ms": (0, 3_000, 20_000),
     "odradek.cluster.session.timeout.ms": (3_000, 10_000),
     "odradek.cluster.snapshot.retention.ms": (0, 15_000),

@@ -28,7 +28,7 @@ SHORT_INTERVALS = dict.fromkeys(
         "log.flush.start.offset.checkpoint.interval.ms",
         "log.initial.task.delay.ms",
         "log.retention.check.interval.ms",
-        "odradek.cluster.checkpoint.interval.ms",
+        "odradek.cluster.offload.interval.ms",
         "replica.high.watermark.checkpoint.interval.ms",
     ),
     "500",

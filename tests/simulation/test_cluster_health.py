@@ -29,7 +29,7 @@ pytestmark = [pytest.mark.sampled(one_in=3), pytest.mark.external]
 EAGER_RETENTION = {
     "log.retention.check.interval.ms": "100",  # several checks between a jump and the next heartbeat
     "log.initial.task.delay.ms": "0",
-    "odradek.cluster.checkpoint.interval.ms": "1000",
+    "odradek.cluster.offload.interval.ms": "1000",
     "odradek.cluster.maintenance.interval.ms": "1000",
 }
 
@@ -164,7 +164,7 @@ def test_a_move_replaces_the_lost_objects_that_the_new_leader_needs(
         monkeypatch.setattr(release_check, "MAX_FULL_CHECK_BYTES", 0)
 
     async def scenario(simulation: Simulation) -> None:
-        prober = await start_cluster(simulation, {"odradek.cluster.checkpoint.interval.ms": "1000"})
+        prober = await start_cluster(simulation, {"odradek.cluster.offload.interval.ms": "1000"})
         store, write = simulation.store, simulation.store.write
         await prober.client.create_topic("later", 2, {"delivery.mode": "scheduled"})
         await prober.client.retry(lambda: prober.commit_offsets(1))
@@ -225,7 +225,7 @@ def test_a_move_replaces_a_lost_wal_object_that_its_offload_links(simulate: Call
 
 def test_successful_reads_do_not_hide_a_store_that_rejects_snapshots(simulate: Callable[..., Result]) -> None:
     async def scenario(simulation: Simulation) -> None:
-        properties = {"odradek.cluster.snapshot.interval.ms": "20000", "odradek.cluster.checkpoint.interval.ms": "1000"}
+        properties = {"odradek.cluster.snapshot.interval.ms": "20000", "odradek.cluster.offload.interval.ms": "1000"}
         await start_cluster(simulation, properties, running_count=1)
         await asyncio.sleep(3)
         node = simulation.nodes[0]

@@ -57,7 +57,7 @@ def test_active_and_requested_partitions_are_opened_first(
     active, requested, other = (("t", PARTITION_COUNT - distance) for distance in (1, 2, 3))
 
     async def scenario(simulation: Simulation) -> None:
-        simulation.create_cluster({"odradek.cluster.checkpoint.interval.ms": "5000"}, size=1, dir_count=1)
+        simulation.create_cluster({"odradek.cluster.offload.interval.ms": "5000"}, size=1, dir_count=1)
         await simulation.start_nodes()
         node, client = simulation.nodes[0], Client(simulation, "client")
         await client.create_topic("t", PARTITION_COUNT)

@@ -37,7 +37,7 @@ pytestmark = [pytest.mark.sampled(one_in=2), pytest.mark.external]
 
 PROPERTIES = {
     "odradek.cluster.wal.inline.bytes.per.second": "0",
-    "odradek.cluster.checkpoint.interval.ms": "3600000",
+    "odradek.cluster.offload.interval.ms": "3600000",
     "odradek.cluster.maintenance.interval.ms": "2000",
     "odradek.cluster.object.deletion.delay.ms": "0",
     "offsets.topic.num.partitions": "1",

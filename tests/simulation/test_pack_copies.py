@@ -25,7 +25,7 @@ from tests.support.formats.batches import Record
 pytestmark = [pytest.mark.sampled(one_in=3), pytest.mark.external]
 
 PROPERTIES = {
-    "odradek.cluster.checkpoint.interval.ms": "300",
+    "odradek.cluster.offload.interval.ms": "300",
     "odradek.cluster.maintenance.interval.ms": "1000",
     "odradek.cluster.session.timeout.ms": "3000",
 }

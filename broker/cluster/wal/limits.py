@@ -13,7 +13,7 @@ from odradek.broker.partition.durability import AppendQueue
 logger: Final = logging.getLogger(__name__)
 
 OFFLOAD_BATCHES = 50_000
-"""Starts an offload like odradek.cluster.checkpoint.bytes, because the time to replay depends on both."""
+"""Starts an offload like odradek.cluster.offload.bytes, because the time to replay depends on both."""
 FULL_FACTOR: Final = 4
 """Producers wait when the WAL has this many times the bytes or batches that start an offload."""
 MAX_UNCOMMITTED_BYTES = 32 << 20

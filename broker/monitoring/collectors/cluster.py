@@ -164,12 +164,12 @@ wal_storage.counter(
 
 offloads = METRICS.scalars(lambda cluster: cluster.offloader)
 offloads.gauge(
-    "odradek_cluster_checkpoint_age_seconds",
+    "odradek_cluster_offload_age_seconds",
     "Time since an offload of all partitions last succeeded or found nothing to do",
     lambda offloader: offloader.age_s,
 )
 offloads.histogram(
-    "odradek_cluster_checkpoint_seconds",
+    "odradek_cluster_offload_seconds",
     "Duration of the offloads that were committed",
     lambda offloader: offloader.duration_seconds,
 )
@@ -216,7 +216,7 @@ class _Operation(NamedTuple):
 def _list_operations(cluster: ClusterMonitor) -> Rows[_Operation]:
     merger, uploader = cluster.store_maintenance.merger, cluster.compaction_uploader
     yield ("wal",), _Operation(cluster.wal.failed_upload_count, cluster.wal.object_bytes)
-    yield ("checkpoint",), _Operation(cluster.offloader.failure_count, cluster.offloader.uploaded_bytes)
+    yield ("offload",), _Operation(cluster.offloader.failure_count, cluster.offloader.uploaded_bytes)
     yield ("compaction",), _Operation(uploader.failure_count, uploader.uploaded_bytes)
     yield ("hydration",), _Operation(cluster.hydrator.failure_count, cluster.hydrator.downloaded_bytes)
     yield ("merge",), _Operation(merger.failure_count, merger.merged_bytes)
@@ -228,7 +228,7 @@ def _list_operations(cluster: ClusterMonitor) -> Rows[_Operation]:
 operations = METRICS.table(("operation",), _list_operations)
 operations.counter(
     "odradek_cluster_store_failures",
-    "Failed attempts, by operation: wal, checkpoint (offload), compaction, hydration, merge, snapshot or garbage",
+    "Failed attempts, by operation: wal, offload, compaction, hydration, merge, snapshot or garbage",
     lambda operation: operation.failure_count,
 )
 operations.counter(

@@ -63,7 +63,7 @@ def test_zombie_leader_causes_anomalies_only_without_fencing(
     cluster = cluster_factory(
         {
             "auto.leader.rebalance.enable": "false",
-            "odradek.cluster.checkpoint.interval.ms": hour_ms,
+            "odradek.cluster.offload.interval.ms": hour_ms,
             "odradek.cluster.maintenance.interval.ms": hour_ms,
         },
         size=2,

@@ -106,7 +106,7 @@ def test_kills_on_one_node(broker_factory: BrokerFactory, rng: random.Random) ->
 @pytest.mark.external
 @pytest.mark.timeout(300 + 5 * KILL_COUNT)
 def test_kills_on_three_nodes(cluster_factory: ClusterFactory, rng: random.Random) -> None:
-    cluster = cluster_factory(PROPERTIES | {"odradek.cluster.checkpoint.interval.ms": "1000"})
+    cluster = cluster_factory(PROPERTIES | {"odradek.cluster.offload.interval.ms": "1000"})
 
     def restart_broker() -> None:
         node_id = rng.choice([*cluster.leaders(TOPIC), *cluster.leaders(STATE_TOPIC)])

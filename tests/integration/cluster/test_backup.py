@@ -26,7 +26,7 @@ PROPERTIES = {
     "log.retention.ms": "-1",
     "offsets.topic.num.partitions": "1",
     "transaction.state.log.num.partitions": "1",
-    "odradek.cluster.checkpoint.interval.ms": "200",
+    "odradek.cluster.offload.interval.ms": "200",
     "odradek.cluster.maintenance.interval.ms": "300",
     "odradek.cluster.object.deletion.delay.ms": "0",
     "odradek.cluster.snapshot.interval.ms": "500",
@@ -138,7 +138,7 @@ def test_a_snapshot_brings_back_a_deleted_topic_and_the_restore_can_be_undone(cl
 
 
 def test_errors_lead_from_a_lost_database_to_an_intact_snapshot(cluster_factory: ClusterFactory) -> None:
-    cluster = cluster_factory({**PROPERTIES, "odradek.cluster.checkpoint.interval.ms": "3600000"}, size=1)
+    cluster = cluster_factory({**PROPERTIES, "odradek.cluster.offload.interval.ms": "3600000"}, size=1)
     cluster.create_topic("t")
     append(cluster, "t", "only in the database")
     for _ in range(2):

@@ -16,7 +16,7 @@ from tests.support.formats import batches
 from tests.support.harnesses.clocks import now_ms
 
 PROPERTIES = {
-    "odradek.cluster.checkpoint.interval.ms": "200",
+    "odradek.cluster.offload.interval.ms": "200",
     "log.cleaner.backoff.ms": "100",
     "offsets.topic.num.partitions": "2",
     "transaction.state.log.num.partitions": "2",

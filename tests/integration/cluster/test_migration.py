@@ -126,7 +126,7 @@ def test_round_trip_with_kills(cluster_factory: ClusterFactory, broker_factory: 
     maintenance = {"odradek.cluster.maintenance.interval.ms": "100", "odradek.cluster.object.deletion.delay.ms": "0"}
     maintenance["odradek.cluster.snapshot.interval.ms"] = "0"  # snapshots would keep the garbage
     cluster = cluster_factory(
-        {**COMMON, **maintenance, "odradek.cluster.checkpoint.interval.ms": "3600000"}, size=1, start=False
+        {**COMMON, **maintenance, "odradek.cluster.offload.interval.ms": "3600000"}, size=1, start=False
     )
     tiering = tiered_properties(cluster.store_directory)
     node = broker_factory({**COMMON, **tiering, "node.id": "7"}, start=False)

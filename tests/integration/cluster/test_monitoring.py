@@ -22,7 +22,7 @@ from tests.support.services.prometheus_server import Prometheus, promtool
 PROPERTIES = {
     "auto.leader.rebalance.enable": "false",
     "min.insync.replicas": "2",
-    "odradek.cluster.checkpoint.interval.ms": "500",
+    "odradek.cluster.offload.interval.ms": "500",
 }
 REPLICATION_ALARMS = (
     *("kafka_server_replicamanager_underreplicatedpartitions", "kafka_topic_partition_under_replicated_partition"),
@@ -90,7 +90,7 @@ def test_cluster_metrics_follow_writes_and_offloads(cluster: Cluster) -> None:
     )
     assert min(values(cluster, "odradek_cluster_wal_committed_bytes_total", storage="inline")) > 0
     eventually(lambda: min(values(cluster, "odradek_remote_log_size_bytes", topic="t")) > 0, timeout_s=TIMEOUT_S)
-    assert min(values(cluster, "odradek_cluster_checkpoint_seconds_count")) > 0
+    assert min(values(cluster, "odradek_cluster_offload_seconds_count")) > 0
     names = scrape(cluster[1]).keys()
     assert "odradek_remote_store_available" in names
     assert not [name for name in names if "copy" in name and "remote" in name]

@@ -18,7 +18,7 @@ from tests.support.formats import batches
 def test_partition_with_a_lost_wal_object(cluster_factory: ClusterFactory) -> None:
     properties = {
         "odradek.cluster.wal.inline.bytes.per.second": "0",
-        "odradek.cluster.checkpoint.interval.ms": "3600000",
+        "odradek.cluster.offload.interval.ms": "3600000",
         "auto.leader.rebalance.enable": "false",
     }
     cluster = cluster_factory(properties)

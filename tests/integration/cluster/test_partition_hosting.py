@@ -28,7 +28,7 @@ from tests.support.services.postgres import Postgres
 NOT_LEADER = ErrorCode.NOT_LEADER_OR_FOLLOWER
 PROPERTIES = {
     "auto.leader.rebalance.enable": "false",
-    "odradek.cluster.checkpoint.interval.ms": "3600000",
+    "odradek.cluster.offload.interval.ms": "3600000",
     "transaction.partition.verification.enable": "false",
     "log.retention.ms": "-1",
 }

@@ -18,7 +18,7 @@ def test_damaged_cluster_is_exported_and_repaired(
     cluster_factory: ClusterFactory, broker_factory: BrokerFactory
 ) -> None:
     common = {"offsets.topic.num.partitions": "1", "log.retention.ms": "-1"}
-    wal = {"odradek.cluster.checkpoint.interval.ms": "3600000", "odradek.cluster.wal.inline.bytes.per.second": "0"}
+    wal = {"odradek.cluster.offload.interval.ms": "3600000", "odradek.cluster.wal.inline.bytes.per.second": "0"}
     cluster = cluster_factory(common | wal, size=1)
     cluster.create_topic("a", 3)
     broker, groups = cluster[1], ("earlier", "corrupt", "later")

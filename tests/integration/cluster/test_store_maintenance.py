@@ -349,7 +349,7 @@ async def test_the_sweep_deletes_only_objects_that_can_never_be_registered(take_
 
 @pytest.mark.full
 def test_a_cluster_keeps_its_rows_and_objects_bounded_across_a_failover(cluster_factory: ClusterFactory) -> None:
-    intervals = {"checkpoint.interval.ms": "5", "maintenance.interval.ms": "50", "object.deletion.delay.ms": "0"}
+    intervals = {"offload.interval.ms": "5", "maintenance.interval.ms": "50", "object.deletion.delay.ms": "0"}
     intervals |= {"snapshot.interval.ms": "300", "snapshot.retention.ms": "0"}
     properties = {f"odradek.cluster.{key}": value for key, value in intervals.items()}
     properties |= {"auto.leader.rebalance.enable": "false", "log.initial.task.delay.ms": "0"}

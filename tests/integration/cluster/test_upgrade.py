@@ -38,7 +38,8 @@ from tests.support.services.seaweedfs import S3Location
 
 PREVIOUS_RELEASE = "cd47170e"
 PROPERTIES = {
-    **PRODUCTION_PROPERTIES,
+    # The previous release knows only the deprecated names.
+    **{name.replace(".offload.", ".checkpoint."): value for name, value in PRODUCTION_PROPERTIES.items()},
     "odradek.cluster.wal.inline.bytes.per.second": "0",
     "odradek.cluster.maintenance.interval.ms": "2000",
     "odradek.cluster.object.deletion.delay.ms": "2000",

@@ -28,7 +28,7 @@ def lose_disk(cluster: Cluster) -> None:
 
 
 def test_offloads_replace_a_lost_disk(cluster_factory: ClusterFactory) -> None:
-    cluster = cluster_factory({"odradek.cluster.checkpoint.interval.ms": "100"}, size=1)
+    cluster = cluster_factory({"odradek.cluster.offload.interval.ms": "100"}, size=1)
     cluster.create_topic("idempotent", retention_ms="-1")
     cluster.create_topic("transactional")
     cluster.create_topic("evicted", retention_ms="-1", local_retention_bytes="0")

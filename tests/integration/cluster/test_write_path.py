@@ -14,7 +14,7 @@ from tests.support.clients.raw_client import eventually
 
 def test_a_rolling_restart_does_not_duplicate_records_without_idempotence(cluster_factory: ClusterFactory) -> None:
     cluster = cluster_factory(
-        {"odradek.cluster.wal.inline.bytes.per.second": "50000", "odradek.cluster.checkpoint.bytes": "300000"}, size=2
+        {"odradek.cluster.wal.inline.bytes.per.second": "50000", "odradek.cluster.offload.bytes": "300000"}, size=2
     )
     cluster.create_topic("t", 4, replication_factor=2)
     producer = Producer({"bootstrap.servers": cluster.bootstrap, "enable.idempotence": False, "acks": 1})

@@ -34,7 +34,7 @@ PADDINGS = tuple("\0" * length for length in (30_000, 4_000, 500, 0))
 """Long values fill a limit with few requests, and short ones take the rest. Leading zeros do not change a hash."""
 FIRST_PRODUCER_ID = 1 << 40
 PRODUCERS_PER_STEP = 15
-OFFLOAD_INTERVAL = "odradek.cluster.checkpoint.interval.ms"
+OFFLOAD_INTERVAL = "odradek.cluster.offload.interval.ms"
 MAX_SAVE_DURATION_S = 5.0
 REJECTIONS = (ErrorCode.POLICY_VIOLATION, ErrorCode.GROUP_MAX_SIZE_REACHED)
 

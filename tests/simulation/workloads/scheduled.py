@@ -24,7 +24,7 @@ class ScheduledWorkload(Workload):
     def draw_properties(self) -> dict[str, object]:
         """Offload records while they are pending. With the default interval, most would be due before that."""
         interval_ms = int(self.rng.choice((1_000, 4_000)) * self.scenario.time_scale)
-        return {"odradek.cluster.checkpoint.interval.ms": interval_ms} if self.rng.random() < 0.7 else {}
+        return {"odradek.cluster.offload.interval.ms": interval_ms} if self.rng.random() < 0.7 else {}
 
     async def set_up(self) -> None:
         self._client = Client(self.simulation, "scheduled reader")

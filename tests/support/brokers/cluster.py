@@ -31,7 +31,7 @@ DEFAULT_PROPERTIES = {
 PRODUCTION_PROPERTIES = {
     "default.replication.factor": "3",
     "min.insync.replicas": "2",
-    "odradek.cluster.checkpoint.interval.ms": "2000",
+    "odradek.cluster.offload.interval.ms": "2000",
 }
 """The usual settings of a Kafka cluster. Frequent offloads make failovers use both the WAL and the object store."""
 

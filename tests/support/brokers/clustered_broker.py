@@ -18,7 +18,7 @@ from tests.support.services.seaweedfs import SeaweedFS
 
 CLUSTER_PROPERTIES = {
     "odradek.cluster.session.timeout.ms": "10000",  # no test expects a failover, however loaded the machine is
-    "odradek.cluster.checkpoint.interval.ms": "1000",  # so that even short tests use the object store
+    "odradek.cluster.offload.interval.ms": "1000",  # so that even short tests use the object store
     "odradek.cluster.maintenance.interval.ms": "2000",
 }
 

@@ -154,7 +154,7 @@ class _SegmentList:
         if tail[-1].end_offset <= max(tail[-1].base_offset, remote_end_offset):
             tail.pop()
         if self._log.config.is_cache:  # the next offload turns these records into remote segments
-            interval_ms = self._components.get_static_config("odradek.cluster.checkpoint.interval.ms")
+            interval_ms = self._components.get_static_config("odradek.cluster.offload.interval.ms")
             offload_ms = self._components.clock.now_ms() + interval_ms
             tail = [_cut(row, remote_end_offset)._replace(roll_timestamp_ms=offload_ms) for row in tail]
         return self.remote + tail
@@ -220,7 +220,7 @@ def _build_policy(components: MonitoredComponents, config: LogConfig) -> Retenti
         from odradek.broker.cluster.catalog.merge import max_merge_span_ms
 
         check_delay_ms = min(check_delay_ms, get("odradek.cluster.maintenance.interval.ms"))
-        check_delay_ms += get("odradek.cluster.checkpoint.interval.ms")
+        check_delay_ms += get("odradek.cluster.offload.interval.ms")
         merge_span_ms = max_merge_span_ms(config)
     elif config.remote_storage_enable:  # one run uploads the rolled segment, and the next deletes it
         check_delay_ms += 2 * get("remote.log.manager.task.interval.ms")

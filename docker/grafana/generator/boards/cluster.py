@@ -63,7 +63,7 @@ _WAL = (
     _rate_by("connection", "PostgreSQL failures", "Calls that failed or timed out.", "postgres_failures"),
     _by_broker("Size", "Committed batches that a failover would replay.", f"{PREFIX}_wal_size_bytes", "bytes"),
     _by_broker("Pauses", "How often a full log made producers wait.", f"{PREFIX}_wal_pauses_total", "cps"),
-    _by_broker("Offload age", "Time since the last complete offload.", f"{PREFIX}_checkpoint_age_seconds", "s"),
+    _by_broker("Offload age", "Time since the last complete offload.", f"{PREFIX}_offload_age_seconds", "s"),
 )
 
 _PARTITIONS = (
@@ -97,7 +97,7 @@ _STORE = (
     time_series(
         "Offload duration",
         "The time to upload and register an offload.",
-        *quantiles(f"{PREFIX}_checkpoint_seconds"),
+        *quantiles(f"{PREFIX}_offload_seconds"),
         unit="s",
     ),
     _by_broker(

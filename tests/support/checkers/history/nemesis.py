@@ -34,7 +34,7 @@ POLL_INTERVAL_S = 0.1
 PROPERTIES = {
     **SHORT_GROUP_TIMEOUTS,
     "odradek.cluster.session.timeout.ms": "2400",
-    "odradek.cluster.checkpoint.bytes": "100000",
+    "odradek.cluster.offload.bytes": "100000",
     "odradek.cluster.maintenance.interval.ms": "1500",
     "odradek.cluster.object.deletion.delay.ms": "2000",
     "odradek.cluster.snapshot.interval.ms": "3000",
@@ -50,9 +50,9 @@ PROPERTIES = {
     "log.cleaner.min.cleanable.ratio": "0.1",
 }
 BROKER_PROPERTIES = {
-    1: {"odradek.cluster.checkpoint.interval.ms": "700"},
-    2: {"odradek.cluster.checkpoint.interval.ms": "2000", "odradek.cluster.wal.inline.bytes.per.second": "0"},
-    3: {"odradek.cluster.checkpoint.interval.ms": "5000", "odradek.cluster.wal.inline.bytes.per.second": "10000"},
+    1: {"odradek.cluster.offload.interval.ms": "700"},
+    2: {"odradek.cluster.offload.interval.ms": "2000", "odradek.cluster.wal.inline.bytes.per.second": "0"},
+    3: {"odradek.cluster.offload.interval.ms": "5000", "odradek.cluster.wal.inline.bytes.per.second": "10000"},
 }
 """Broker 1 commits records inline, broker 2 writes them to objects, and broker 3 alternates."""
 POSTGRES_SETTINGS = {

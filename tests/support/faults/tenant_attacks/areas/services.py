@@ -16,7 +16,7 @@ TOPIC_RESOURCE = 2
 def throttle_remote_reads(node: BrokerProcess) -> None:
     properties = tiered.tiered_properties(node.properties.get("odradek.object.store.url", node.directory / "store"))
     if "odradek.cluster.postgres.url" in node.properties:
-        properties |= {"remote.log.storage.system.enable": "false", "odradek.cluster.checkpoint.interval.ms": "1000"}
+        properties |= {"remote.log.storage.system.enable": "false", "odradek.cluster.offload.interval.ms": "1000"}
     node.properties |= properties | {"remote.log.manager.fetch.max.bytes.per.second": "1"}
 
 
