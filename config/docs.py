@@ -34,6 +34,7 @@ from odradek.config.builders import (
 )
 from odradek.config.definition import HIDDEN, ConfigKey
 from odradek.config.keys import BROKER_KEYS, CLIENT_METRICS_KEYS, GROUP_KEYS, TOPIC_KEYS, find_broker_key
+from odradek.config.keys.helpers import IGNORED
 from odradek.config.keys.security import AUTHORIZER_KEYS, SASL_KEYS
 from odradek.config.mirror import ALLOWED_URLS_KEY, MIRROR_KEYS
 from odradek.config.resolver import ConfigResolver, ConfigSource
@@ -66,7 +67,9 @@ _NO_EFFECT_INTRODUCTION = """\
 <!-- Generated from config/keys/ by `make docs`; do not edit. -->
 
 Odradek accepts these keys so that existing Kafka configurations load. They are validated and reported by
-DescribeConfigs, but **have no effect**.
+DescribeConfigs, but **have no effect**. [Kafka's documentation](https://kafka.apache.org/documentation/#configuration)
+explains what they do in Kafka. The few keys with a description here can stop startup, because ignoring them
+could be unsafe.
 See [Configuration](config.md) for the keys that work.
 """
 
@@ -148,6 +151,7 @@ def find_implemented_keys() -> set[tuple[str, str]]:
             "process.roles",
             "controller.quorum.voters",
             "remote.log.storage.system.enable",
+            "sasl.mechanism.inter.broker.protocol",
         )
     }
     recorder.accessed_keys |= {(key.scope, name) for name, key in (CLIENT_METRICS_KEYS | MIRROR_KEYS).items()}
@@ -209,6 +213,8 @@ def _render_entry(config_key: ConfigKey) -> str:
         details.append(label + ", ".join(_format_code(synonym.name) for synonym in config_key.synonyms))
     if config_key.internal:
         details.append("internal")
+    if config_key.doc == IGNORED:
+        return f"**`{config_key.name}`** — {'; '.join(details)}\n"
     return f"**`{config_key.name}`** — {config_key.doc}  \n{'; '.join(details)}\n"
 
 

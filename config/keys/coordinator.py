@@ -1,8 +1,4 @@
-"""Broker configs for the group coordinator and the offsets topic.
-
-Some keys, such as the thread counts, are accepted only for compatibility, and their descriptions say what they do in
-Kafka. They are listed in docs/reference/config-no-effect.md.
-"""
+"""Broker configs for the group coordinator and the offsets topic."""
 
 from __future__ import annotations
 
@@ -21,6 +17,7 @@ from odradek.config.keys.helpers import (
     SHORT,
     STRING,
     broker_key,
+    ignored_key,
 )
 
 ASSIGNORS_BY_CLASS = {
@@ -62,32 +59,6 @@ KEYS: tuple[ConfigKey, ...] = (
         MEDIUM,
         "Enabled group rebalance protocols.",
     ),
-    broker_key("group.coordinator.threads", INT, 4, Range(1), HIGH, "Number of group coordinator threads."),
-    broker_key(
-        "group.coordinator.background.threads",
-        INT,
-        2,
-        Range(1),
-        HIGH,
-        "Number of background threads for resolving regex subscriptions and computing large assignments.",
-    ),
-    broker_key(
-        "group.coordinator.cached.buffer.max.bytes",
-        INT,
-        1_048_588,
-        Range(524_288),
-        MEDIUM,
-        "Maximum size of the write buffer that the group coordinator keeps for reuse.",
-        CLUSTER_WIDE,
-    ),
-    broker_key(
-        "group.coordinator.append.linger.ms",
-        INT,
-        -1,
-        Range(-1),
-        MEDIUM,
-        "Time the group coordinator waits to batch writes. -1 adapts to the load.",
-    ),
     broker_key(
         "group.consumer.assignors",
         LIST,
@@ -95,16 +66,6 @@ KEYS: tuple[ConfigKey, ...] = (
         ListOf(("uniform", "range", *ASSIGNORS_BY_CLASS), allow_empty=False),
         MEDIUM,
         "Server-side assignors available to KIP-848 consumer groups. The first is the default.",
-    ),
-    broker_key(
-        "group.consumer.assignor.offload.enable",
-        BOOLEAN,
-        True,
-        None,
-        MEDIUM,
-        "Whether the assignments of consumer groups are computed in the background.",
-        CLUSTER_WIDE,
-        internal=True,
     ),
     broker_key(
         "group.consumer.heartbeat.interval.ms",
@@ -300,14 +261,6 @@ KEYS: tuple[ConfigKey, ...] = (
         "Time an empty streams group waits for more members before its first rebalance.",
     ),
     broker_key(
-        "group.streams.assignors",
-        LIST,
-        ("sticky",),
-        ListOf(("sticky", "org.apache.kafka.coordinator.group.streams.assignor.StickyTaskAssignor"), allow_empty=False),
-        MEDIUM,
-        "Task assignors available to streams groups. Only the built-in one is supported.",
-    ),
-    broker_key(
         "group.streams.rack.aware.assignment.tags",
         LIST,
         (),
@@ -343,54 +296,7 @@ KEYS: tuple[ConfigKey, ...] = (
         internal=True,
     ),
     broker_key(
-        "group.streams.num.warmup.replicas",
-        INT,
-        2,
-        Range(0),
-        MEDIUM,
-        "Default number of warm-up tasks per streams group.",
-        internal=True,
-    ),
-    broker_key(
-        "group.streams.max.warmup.replicas",
-        INT,
-        20,
-        Range(0),
-        MEDIUM,
-        "Upper bound for the group config streams.num.warmup.replicas.",
-        internal=True,
-    ),
-    broker_key(
-        "group.streams.assignor.offload.enable",
-        BOOLEAN,
-        True,
-        None,
-        MEDIUM,
-        "Whether to compute the assignments of streams groups in the background.",
-        CLUSTER_WIDE,
-        internal=True,
-    ),
-    broker_key(
-        "group.streams.topology.description.plugin.class",
-        CLASS,
-        None,
-        None,
-        MEDIUM,
-        "Plugin that stores the processing graphs of Kafka Streams applications.",
-    ),
-    broker_key(
         "offset.metadata.max.bytes", INT, 4096, None, HIGH, "Maximum size of the metadata string in an offset commit."
-    ),
-    broker_key(
-        "offsets.commit.timeout.ms",
-        INT,
-        5000,
-        Range(1),
-        HIGH,
-        "Timeout for writing an offset commit to the offsets topic.",
-    ),
-    broker_key(
-        "offsets.load.buffer.size", INT, 5_242_880, Range(1), HIGH, "Read buffer size, in bytes, for loading offsets."
     ),
     broker_key(
         "offsets.retention.check.interval.ms",
@@ -409,14 +315,6 @@ KEYS: tuple[ConfigKey, ...] = (
         "Time to retain a group's committed offsets after the group becomes empty.",
     ),
     broker_key(
-        "offsets.topic.compression.codec",
-        INT,
-        0,
-        Range(0, 4),
-        HIGH,
-        "Compression codec for the offsets topic: 0 (none), 1 (gzip), 2 (snappy), 3 (lz4) or 4 (zstd).",
-    ),
-    broker_key(
         "offsets.topic.num.partitions",
         INT,
         50,
@@ -424,13 +322,24 @@ KEYS: tuple[ConfigKey, ...] = (
         HIGH,
         "Number of partitions in the offsets topic. Cannot be changed once the topic exists.",
     ),
-    broker_key(
-        "offsets.topic.replication.factor",
-        SHORT,
-        3,
-        Range(1),
-        HIGH,
-        "Replication factor of the offsets topic. A single node always uses 1.",
-    ),
     broker_key("offsets.topic.segment.bytes", INT, 104_857_600, Range(1), HIGH, "Segment size of the offsets topic."),
+    ignored_key("group.coordinator.threads", INT, 4, Range(1)),
+    ignored_key("group.coordinator.background.threads", INT, 2, Range(1)),
+    ignored_key("group.coordinator.cached.buffer.max.bytes", INT, 1_048_588, Range(524_288), CLUSTER_WIDE),
+    ignored_key("group.coordinator.append.linger.ms", INT, -1, Range(-1)),
+    ignored_key("group.consumer.assignor.offload.enable", BOOLEAN, True, None, CLUSTER_WIDE, internal=True),
+    ignored_key(
+        "group.streams.assignors",
+        LIST,
+        ("sticky",),
+        ListOf(("sticky", "org.apache.kafka.coordinator.group.streams.assignor.StickyTaskAssignor"), allow_empty=False),
+    ),
+    ignored_key("group.streams.num.warmup.replicas", INT, 2, Range(0), internal=True),
+    ignored_key("group.streams.max.warmup.replicas", INT, 20, Range(0), internal=True),
+    ignored_key("group.streams.assignor.offload.enable", BOOLEAN, True, None, CLUSTER_WIDE, internal=True),
+    ignored_key("group.streams.topology.description.plugin.class", CLASS, None),
+    ignored_key("offsets.commit.timeout.ms", INT, 5000, Range(1)),
+    ignored_key("offsets.load.buffer.size", INT, 5_242_880, Range(1)),
+    ignored_key("offsets.topic.compression.codec", INT, 0, Range(0, 4)),
+    ignored_key("offsets.topic.replication.factor", SHORT, 3, Range(1)),
 )

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from odradek.config.definition import ConfigKey, ListOf, OneOf, Range, Synonym
-from odradek.config.keys.helpers import BOOLEAN, INT, LIST, LONG, OFFSET_RESET, STRING, group_key
+from odradek.config.keys.helpers import BOOLEAN, IGNORED, INT, LIST, LONG, OFFSET_RESET, STRING, group_key
 
 KEYS: tuple[ConfigKey, ...] = (
     group_key(
@@ -19,7 +19,7 @@ KEYS: tuple[ConfigKey, ...] = (
         BOOLEAN,
         True,
         None,
-        "Whether the assignments of this consumer group are computed in the background.",
+        IGNORED,
         (Synonym("group.consumer.assignor.offload.enable"),),
         internal=True,
     ),
@@ -68,7 +68,7 @@ KEYS: tuple[ConfigKey, ...] = (
         BOOLEAN,
         True,
         None,
-        "Whether the assignments of this share group are computed in the background.",
+        IGNORED,
         (Synonym("group.share.assignor.offload.enable"),),
         internal=True,
     ),
@@ -173,14 +173,7 @@ KEYS: tuple[ConfigKey, ...] = (
         "Time without a heartbeat before a member is removed from this streams group.",
         (Synonym("group.streams.session.timeout.ms"),),
     ),
-    group_key(
-        "streams.assignor.name",
-        STRING,
-        None,
-        None,
-        "Task assignor of this streams group, one of group.streams.assignors.",
-        (Synonym("group.streams.assignors"),),
-    ),
+    group_key("streams.assignor.name", STRING, None, None, IGNORED, (Synonym("group.streams.assignors"),)),
     group_key(
         "streams.rack.aware.assignment.tags",
         LIST,
@@ -212,7 +205,7 @@ KEYS: tuple[ConfigKey, ...] = (
         INT,
         2,
         Range(0),
-        "Number of warm-up tasks in this streams group.",
+        IGNORED,
         (Synonym("group.streams.num.warmup.replicas"),),
         internal=True,
     ),
@@ -221,7 +214,7 @@ KEYS: tuple[ConfigKey, ...] = (
         BOOLEAN,
         True,
         None,
-        "Whether to compute the assignments of this streams group in the background.",
+        IGNORED,
         (Synonym("group.streams.assignor.offload.enable"),),
         internal=True,
     ),

@@ -36,6 +36,9 @@ CLUSTER_WIDE: UpdateMode = "cluster-wide"
 MINUTE_MS = 60_000
 HOUR_MS = 3_600_000
 
+IGNORED = "Accepted for compatibility with Kafka, and has no effect."
+"""The description of every ignored key."""
+
 NO_JAVA_CLASS = Unsupported("custom Java classes are not supported")
 PROTOCOL_MAP = PatternValidator(
     r"(\s*[^:,\s]+\s*:\s*(?i:PLAINTEXT|SSL|SASL_PLAINTEXT|SASL_SSL)\s*(,|$))*",
@@ -68,6 +71,18 @@ def broker_key(
 ) -> ConfigKey:
     """Define a broker config key. If one source sets both `name` and one of its `synonyms`, `name` wins."""
     return ConfigKey(name, type, default, validator, importance, "broker", update_mode, synonyms, internal, doc)
+
+
+def ignored_key(
+    name: str,
+    type: ConfigType,
+    default: Any,
+    validator: Validator | None = None,
+    update_mode: UpdateMode = READ_ONLY,
+    internal: bool = False,
+) -> ConfigKey:
+    """Define a Kafka broker key that is validated and reported by DescribeConfigs, but has no effect."""
+    return broker_key(name, type, default, validator, LOW, IGNORED, update_mode, internal)
 
 
 def topic_key(

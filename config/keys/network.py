@@ -1,8 +1,4 @@
-"""Broker configs for listeners, sockets, and request and fetch limits.
-
-Some keys, such as the thread counts, are accepted only for compatibility, and their descriptions say what they do in
-Kafka. They are listed in docs/reference/config-no-effect.md.
-"""
+"""Broker configs for listeners, sockets, and request and fetch limits."""
 
 from __future__ import annotations
 
@@ -21,6 +17,7 @@ from odradek.config.keys.helpers import (
     PROTOCOL_MAP,
     STRING,
     broker_key,
+    ignored_key,
 )
 
 KEYS: tuple[ConfigKey, ...] = (
@@ -50,7 +47,6 @@ KEYS: tuple[ConfigKey, ...] = (
         "Maps listener names to security protocols.",
         PER_BROKER,
     ),
-    broker_key("early.start.listeners", LIST, None, ListOf(), HIGH, "Listeners to start before the broker is ready."),
     broker_key(
         "inter.broker.listener.name",
         STRING,
@@ -68,22 +64,6 @@ KEYS: tuple[ConfigKey, ...] = (
         "Security protocol used between brokers. Cannot be combined with inter.broker.listener.name.",
     ),
     broker_key(
-        "socket.send.buffer.bytes",
-        INT,
-        102_400,
-        None,
-        HIGH,
-        "Socket send buffer size (SO_SNDBUF). -1 uses the operating system default.",
-    ),
-    broker_key(
-        "socket.receive.buffer.bytes",
-        INT,
-        102_400,
-        None,
-        HIGH,
-        "Socket receive buffer size (SO_RCVBUF). -1 uses the operating system default.",
-    ),
-    broker_key(
         "socket.request.max.bytes",
         INT,
         104_857_600,
@@ -98,22 +78,6 @@ KEYS: tuple[ConfigKey, ...] = (
         Range(1),
         MEDIUM,
         "Maximum number of pending connections in a listener's accept queue.",
-    ),
-    broker_key(
-        "socket.connection.setup.timeout.ms",
-        LONG,
-        10_000,
-        None,
-        MEDIUM,
-        "Timeout for establishing a connection to another broker.",
-    ),
-    broker_key(
-        "socket.connection.setup.timeout.max.ms",
-        LONG,
-        30_000,
-        None,
-        MEDIUM,
-        "Maximum connection setup timeout after repeated failures.",
     ),
     broker_key(
         "connections.max.idle.ms",
@@ -168,18 +132,6 @@ KEYS: tuple[ConfigKey, ...] = (
         CLUSTER_WIDE,
     ),
     broker_key(
-        "num.network.threads", INT, 3, Range(1), HIGH, "Number of threads that read and write sockets.", CLUSTER_WIDE
-    ),
-    broker_key("num.io.threads", INT, 8, Range(1), HIGH, "Number of request handler threads.", CLUSTER_WIDE),
-    broker_key(
-        "queued.max.requests",
-        INT,
-        500,
-        Range(1),
-        HIGH,
-        "Maximum number of queued requests before the broker stops reading from sockets.",
-    ),
-    broker_key(
         "queued.max.request.bytes",
         LONG,
         209_715_200,
@@ -188,7 +140,6 @@ KEYS: tuple[ConfigKey, ...] = (
         "Maximum memory for requests that are being received or processed. At the limit, large requests wait and small "
         "ones continue. -1, which is Kafka's default, means no limit.",
     ),
-    broker_key("request.timeout.ms", INT, 30_000, None, HIGH, "Maximum time to wait for the response to a request."),
     broker_key(
         "fetch.max.bytes",
         INT,
@@ -213,36 +164,17 @@ KEYS: tuple[ConfigKey, ...] = (
         MEDIUM,
         "Maximum number of partitions in a DescribeTopicPartitions response.",
     ),
-    broker_key(
-        "fetch.purgatory.purge.interval.requests",
-        INT,
-        1000,
-        None,
-        MEDIUM,
-        "Number of completed requests between purges of the fetch purgatory.",
-    ),
-    broker_key(
-        "producer.purgatory.purge.interval.requests",
-        INT,
-        1000,
-        None,
-        MEDIUM,
-        "Number of completed requests between purges of the produce purgatory.",
-    ),
-    broker_key(
-        "delete.records.purgatory.purge.interval.requests",
-        INT,
-        1,
-        None,
-        MEDIUM,
-        "Number of completed requests between purges of the DeleteRecords purgatory.",
-    ),
-    broker_key(
-        "share.fetch.purgatory.purge.interval.requests",
-        INT,
-        1000,
-        None,
-        MEDIUM,
-        "Number of completed requests between purges of the share fetch purgatory.",
-    ),
+    ignored_key("early.start.listeners", LIST, None, ListOf()),
+    ignored_key("socket.send.buffer.bytes", INT, 102_400),
+    ignored_key("socket.receive.buffer.bytes", INT, 102_400),
+    ignored_key("socket.connection.setup.timeout.ms", LONG, 10_000),
+    ignored_key("socket.connection.setup.timeout.max.ms", LONG, 30_000),
+    ignored_key("num.network.threads", INT, 3, Range(1), CLUSTER_WIDE),
+    ignored_key("num.io.threads", INT, 8, Range(1), CLUSTER_WIDE),
+    ignored_key("queued.max.requests", INT, 500, Range(1)),
+    ignored_key("request.timeout.ms", INT, 30_000),
+    ignored_key("fetch.purgatory.purge.interval.requests", INT, 1000),
+    ignored_key("producer.purgatory.purge.interval.requests", INT, 1000),
+    ignored_key("delete.records.purgatory.purge.interval.requests", INT, 1),
+    ignored_key("share.fetch.purgatory.purge.interval.requests", INT, 1000),
 )

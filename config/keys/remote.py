@@ -1,14 +1,21 @@
-"""Broker configs for tiered storage.
-
-The keys of Kafka's plugins and follower tasks are accepted for compatibility. Their descriptions say what they do in
-Kafka.
-"""
+"""Broker configs for tiered storage."""
 
 from __future__ import annotations
 
 from odradek.config.constants import LONG_MAX
 from odradek.config.definition import ConfigKey, NonEmpty, Range
-from odradek.config.keys.helpers import BOOLEAN, CLUSTER_WIDE, DOUBLE, INT, LONG, LOW, MEDIUM, STRING, broker_key
+from odradek.config.keys.helpers import (
+    BOOLEAN,
+    CLUSTER_WIDE,
+    DOUBLE,
+    INT,
+    LONG,
+    LOW,
+    MEDIUM,
+    STRING,
+    broker_key,
+    ignored_key,
+)
 
 KEYS: tuple[ConfigKey, ...] = (
     broker_key(
@@ -27,62 +34,6 @@ KEYS: tuple[ConfigKey, ...] = (
         MEDIUM,
         "Class name of a Java RemoteStorageManager. Plugins are never loaded: set odradek.object.store.url instead. If "
         "this key is set, odradek.allow.unsupported must include tiered-storage.",
-    ),
-    broker_key(
-        "remote.log.storage.manager.class.path",
-        STRING,
-        None,
-        None,
-        MEDIUM,
-        "Class path of the RemoteStorageManager implementation.",
-    ),
-    broker_key(
-        "remote.log.storage.manager.impl.prefix",
-        STRING,
-        "rsm.config.",
-        NonEmpty(),
-        MEDIUM,
-        "Prefix of the configs passed to the RemoteStorageManager.",
-    ),
-    broker_key(
-        "remote.log.metadata.manager.class.name",
-        STRING,
-        "org.apache.kafka.server.log.remote.metadata.storage.TopicBasedRemoteLogMetadataManager",
-        NonEmpty(),
-        MEDIUM,
-        "Class name of the RemoteLogMetadataManager implementation.",
-    ),
-    broker_key(
-        "remote.log.metadata.manager.class.path",
-        STRING,
-        None,
-        None,
-        MEDIUM,
-        "Class path of the RemoteLogMetadataManager implementation.",
-    ),
-    broker_key(
-        "remote.log.metadata.manager.impl.prefix",
-        STRING,
-        "rlmm.config.",
-        NonEmpty(),
-        MEDIUM,
-        "Prefix of the configs passed to the RemoteLogMetadataManager.",
-    ),
-    broker_key(
-        "remote.log.metadata.manager.listener.name",
-        STRING,
-        None,
-        NonEmpty(),
-        MEDIUM,
-        "Listener that the RemoteLogMetadataManager uses to connect to brokers.",
-    ),
-    broker_key(
-        "remote.log.metadata.custom.metadata.max.bytes",
-        INT,
-        128,
-        Range(0),
-        LOW,
-        "Maximum size of the custom metadata that a storage plugin can attach to a remote segment.",
     ),
     broker_key(
         "remote.log.index.file.cache.ttl.ms",
@@ -105,9 +56,6 @@ KEYS: tuple[ConfigKey, ...] = (
         CLUSTER_WIDE,
     ),
     broker_key(
-        "remote.log.manager.thread.pool.size", INT, 2, Range(1), MEDIUM, "Number of remote log manager threads."
-    ),
-    broker_key(
         "remote.log.manager.copier.thread.pool.size",
         INT,
         10,
@@ -124,15 +72,6 @@ KEYS: tuple[ConfigKey, ...] = (
         Range(1),
         MEDIUM,
         "Maximum number of topics whose remote segments are deleted at the same time.",
-        CLUSTER_WIDE,
-    ),
-    broker_key(
-        "remote.log.manager.follower.thread.pool.size",
-        INT,
-        2,
-        Range(1),
-        MEDIUM,
-        "Number of threads for remote log tasks on follower partitions.",
         CLUSTER_WIDE,
     ),
     broker_key(
@@ -258,4 +197,18 @@ KEYS: tuple[ConfigKey, ...] = (
         "Maximum time a ListOffsets request waits for remote data, unless the request has its own timeout.",
         CLUSTER_WIDE,
     ),
+    ignored_key("remote.log.storage.manager.class.path", STRING, None),
+    ignored_key("remote.log.storage.manager.impl.prefix", STRING, "rsm.config.", NonEmpty()),
+    ignored_key(
+        "remote.log.metadata.manager.class.name",
+        STRING,
+        "org.apache.kafka.server.log.remote.metadata.storage.TopicBasedRemoteLogMetadataManager",
+        NonEmpty(),
+    ),
+    ignored_key("remote.log.metadata.manager.class.path", STRING, None),
+    ignored_key("remote.log.metadata.manager.impl.prefix", STRING, "rlmm.config.", NonEmpty()),
+    ignored_key("remote.log.metadata.manager.listener.name", STRING, None, NonEmpty()),
+    ignored_key("remote.log.metadata.custom.metadata.max.bytes", INT, 128, Range(0)),
+    ignored_key("remote.log.manager.thread.pool.size", INT, 2, Range(1)),
+    ignored_key("remote.log.manager.follower.thread.pool.size", INT, 2, Range(1), CLUSTER_WIDE),
 )

@@ -1,8 +1,4 @@
-"""Broker configs for authorization, TLS, SASL and delegation tokens.
-
-The keys for Kerberos and delegation tokens are accepted for compatibility, and their descriptions say what they do in
-Kafka.
-"""
+"""Broker configs for authorization, TLS, SASL and delegation tokens."""
 
 from __future__ import annotations
 
@@ -11,7 +7,6 @@ from odradek.config.keys.helpers import (
     BOOLEAN,
     CLASS,
     DOUBLE,
-    HIGH,
     INT,
     LIST,
     LONG,
@@ -23,6 +18,7 @@ from odradek.config.keys.helpers import (
     SHORT,
     STRING,
     broker_key,
+    ignored_key,
 )
 
 STANDARD_AUTHORIZER = "org.apache.kafka.metadata.authorizer.StandardAuthorizer"
@@ -109,30 +105,6 @@ KEYS: tuple[ConfigKey, ...] = (
         None,
         MEDIUM,
         "Time after which a SASL client must re-authenticate. 0 disables re-authentication.",
-    ),
-    broker_key(
-        "delegation.token.expiry.check.interval.ms",
-        LONG,
-        3_600_000,
-        Range(1),
-        LOW,
-        "Interval between checks for expired delegation tokens.",
-    ),
-    broker_key(
-        "delegation.token.expiry.time.ms",
-        LONG,
-        86_400_000,
-        Range(1),
-        MEDIUM,
-        "Time until a delegation token expires unless it is renewed.",
-    ),
-    broker_key(
-        "delegation.token.max.lifetime.ms",
-        LONG,
-        604_800_000,
-        Range(1),
-        MEDIUM,
-        "Maximum lifetime of a delegation token, including renewals.",
     ),
     broker_key(
         "delegation.token.secret.key",
@@ -285,14 +257,6 @@ KEYS: tuple[ConfigKey, ...] = (
         PER_BROKER,
     ),
     broker_key(
-        "sasl.mechanism.controller.protocol",
-        STRING,
-        "GSSAPI",
-        None,
-        HIGH,
-        "SASL mechanism for connections to controllers.",
-    ),
-    broker_key(
         "sasl.jaas.config",
         PASSWORD,
         None,
@@ -300,14 +264,6 @@ KEYS: tuple[ConfigKey, ...] = (
         MEDIUM,
         "Login module and its options, in JAAS syntax. It needs the prefix `listener.name.<listener>.<mechanism>.`.",
         PER_BROKER,
-    ),
-    broker_key(
-        "sasl.client.callback.handler.class",
-        CLASS,
-        None,
-        None,
-        MEDIUM,
-        "SASL client callback handler class.",
     ),
     broker_key(
         "sasl.server.callback.handler.class",
@@ -319,95 +275,7 @@ KEYS: tuple[ConfigKey, ...] = (
     ),
     broker_key("sasl.login.callback.handler.class", CLASS, None, None, MEDIUM, "SASL login callback handler class."),
     broker_key("sasl.login.class", CLASS, None, None, MEDIUM, "Class that performs the login."),
-    broker_key(
-        "sasl.login.connect.timeout.ms", INT, None, None, LOW, "Timeout for connecting to the identity provider."
-    ),
-    broker_key(
-        "sasl.login.read.timeout.ms", INT, None, None, LOW, "Timeout for reading a response from the identity provider."
-    ),
-    broker_key(
-        "sasl.login.refresh.buffer.seconds",
-        SHORT,
-        300,
-        None,
-        MEDIUM,
-        "Minimum remaining lifetime that a credential should have when it is refreshed.",
-        PER_BROKER,
-    ),
-    broker_key(
-        "sasl.login.refresh.min.period.seconds",
-        SHORT,
-        60,
-        None,
-        MEDIUM,
-        "Minimum time between credential refreshes.",
-        PER_BROKER,
-    ),
-    broker_key(
-        "sasl.login.refresh.window.factor",
-        DOUBLE,
-        0.8,
-        None,
-        MEDIUM,
-        "Fraction of a credential's lifetime after which it is refreshed.",
-        PER_BROKER,
-    ),
-    broker_key(
-        "sasl.login.refresh.window.jitter",
-        DOUBLE,
-        0.05,
-        None,
-        MEDIUM,
-        "Maximum random jitter added to sasl.login.refresh.window.factor.",
-        PER_BROKER,
-    ),
-    broker_key("sasl.login.retry.backoff.ms", LONG, 100, None, LOW, "Initial backoff before retrying a failed login."),
-    broker_key(
-        "sasl.login.retry.backoff.max.ms", LONG, 10_000, None, LOW, "Maximum backoff before retrying a failed login."
-    ),
     broker_key("sasl.server.max.receive.size", INT, 524_288, None, MEDIUM, "Maximum size of a request before login."),
-    broker_key(
-        "sasl.kerberos.kinit.cmd", STRING, "/usr/bin/kinit", None, MEDIUM, "Path of the kinit command.", PER_BROKER
-    ),
-    broker_key(
-        "sasl.kerberos.min.time.before.relogin",
-        LONG,
-        60_000,
-        None,
-        MEDIUM,
-        "Minimum time between Kerberos login attempts.",
-        PER_BROKER,
-    ),
-    broker_key(
-        "sasl.kerberos.principal.to.local.rules",
-        LIST,
-        ("DEFAULT",),
-        ListOf(),
-        MEDIUM,
-        "Rules that turn Kerberos principals into user names.",
-        PER_BROKER,
-    ),
-    broker_key(
-        "sasl.kerberos.service.name", STRING, None, None, MEDIUM, "Kerberos service name of the brokers.", PER_BROKER
-    ),
-    broker_key(
-        "sasl.kerberos.ticket.renew.jitter",
-        DOUBLE,
-        0.05,
-        None,
-        MEDIUM,
-        "Random jitter added to the Kerberos ticket renewal time.",
-        PER_BROKER,
-    ),
-    broker_key(
-        "sasl.kerberos.ticket.renew.window.factor",
-        DOUBLE,
-        0.8,
-        None,
-        MEDIUM,
-        "Fraction of a Kerberos ticket's lifetime after which it is renewed.",
-        PER_BROKER,
-    ),
     broker_key(
         "sasl.oauthbearer.allow.unverified.audience",
         BOOLEAN,
@@ -423,95 +291,6 @@ KEYS: tuple[ConfigKey, ...] = (
         None,
         MEDIUM,
         "Whether sasl.oauthbearer.expected.issuer may be unset, in which case tokens with any issuer are accepted.",
-    ),
-    broker_key(
-        "sasl.oauthbearer.assertion.algorithm",
-        STRING,
-        "RS256",
-        OneOf(("ES256", "RS256"), ignore_case=True),
-        MEDIUM,
-        "Signature algorithm of client assertions.",
-    ),
-    broker_key(
-        "sasl.oauthbearer.assertion.claim.aud", STRING, None, None, MEDIUM, "Audience claim of client assertions."
-    ),
-    broker_key(
-        "sasl.oauthbearer.assertion.claim.exp.seconds",
-        INT,
-        300,
-        Range(0, 86_400),
-        LOW,
-        "Lifetime of a client assertion.",
-    ),
-    broker_key(
-        "sasl.oauthbearer.assertion.claim.iss", STRING, None, None, MEDIUM, "Issuer claim of client assertions."
-    ),
-    broker_key(
-        "sasl.oauthbearer.assertion.claim.jti.include",
-        BOOLEAN,
-        False,
-        None,
-        MEDIUM,
-        "Whether client assertions carry a unique id.",
-    ),
-    broker_key(
-        "sasl.oauthbearer.assertion.claim.nbf.seconds",
-        INT,
-        60,
-        Range(0, 3600),
-        LOW,
-        "Number of seconds by which a client assertion's not-before claim is backdated.",
-    ),
-    broker_key(
-        "sasl.oauthbearer.assertion.claim.sub", STRING, None, None, MEDIUM, "Subject claim of client assertions."
-    ),
-    broker_key(
-        "sasl.oauthbearer.assertion.file",
-        STRING,
-        None,
-        None,
-        MEDIUM,
-        "Path of a file that contains a pre-generated client assertion.",
-    ),
-    broker_key(
-        "sasl.oauthbearer.assertion.private.key.file",
-        STRING,
-        None,
-        None,
-        MEDIUM,
-        "Path of a file that contains the key that signs client assertions.",
-    ),
-    broker_key(
-        "sasl.oauthbearer.assertion.private.key.passphrase",
-        PASSWORD,
-        None,
-        None,
-        MEDIUM,
-        "Password of the key that signs client assertions.",
-    ),
-    broker_key(
-        "sasl.oauthbearer.assertion.template.file",
-        STRING,
-        None,
-        None,
-        MEDIUM,
-        "Path of a file that contains a template for client assertions.",
-    ),
-    broker_key(
-        "sasl.oauthbearer.client.credentials.client.id",
-        STRING,
-        None,
-        None,
-        MEDIUM,
-        "Client id of the client credentials grant.",
-    ),
-    broker_key(
-        "sasl.oauthbearer.client.credentials.client.secret",
-        PASSWORD,
-        None,
-        None,
-        MEDIUM,
-        "Client secret of the client credentials grant.",
     ),
     broker_key(
         "sasl.oauthbearer.clock.skew.seconds", INT, 30, None, LOW, "Clock skew tolerated when validating tokens."
@@ -558,14 +337,6 @@ KEYS: tuple[ConfigKey, ...] = (
         "URL of the JWKS used to verify token signatures.",
     ),
     broker_key(
-        "sasl.oauthbearer.jwt.retriever.class",
-        CLASS,
-        "org.apache.kafka.common.security.oauthbearer.DefaultJwtRetriever",
-        None,
-        MEDIUM,
-        "Class that retrieves JSON Web Tokens.",
-    ),
-    broker_key(
         "sasl.oauthbearer.jwt.validator.class",
         CLASS,
         "org.apache.kafka.common.security.oauthbearer.DefaultJwtValidator",
@@ -573,15 +344,45 @@ KEYS: tuple[ConfigKey, ...] = (
         MEDIUM,
         "Class that validates JSON Web Tokens.",
     ),
-    broker_key("sasl.oauthbearer.scope", STRING, None, None, MEDIUM, "OAuth scope to include in token requests."),
-    broker_key("sasl.oauthbearer.scope.claim.name", STRING, "scope", None, LOW, "Claim that holds the scope."),
     broker_key("sasl.oauthbearer.sub.claim.name", STRING, "sub", None, LOW, "Claim that holds the user's name."),
-    broker_key(
-        "sasl.oauthbearer.token.endpoint.url",
-        STRING,
-        None,
-        None,
-        MEDIUM,
-        "URL of the identity provider's token endpoint.",
+    ignored_key("delegation.token.expiry.check.interval.ms", LONG, 3_600_000, Range(1)),
+    ignored_key("delegation.token.expiry.time.ms", LONG, 86_400_000, Range(1)),
+    ignored_key("delegation.token.max.lifetime.ms", LONG, 604_800_000, Range(1)),
+    ignored_key("sasl.mechanism.controller.protocol", STRING, "GSSAPI"),
+    ignored_key("sasl.client.callback.handler.class", CLASS, None),
+    ignored_key("sasl.login.connect.timeout.ms", INT, None),
+    ignored_key("sasl.login.read.timeout.ms", INT, None),
+    ignored_key("sasl.login.refresh.buffer.seconds", SHORT, 300, None, PER_BROKER),
+    ignored_key("sasl.login.refresh.min.period.seconds", SHORT, 60, None, PER_BROKER),
+    ignored_key("sasl.login.refresh.window.factor", DOUBLE, 0.8, None, PER_BROKER),
+    ignored_key("sasl.login.refresh.window.jitter", DOUBLE, 0.05, None, PER_BROKER),
+    ignored_key("sasl.login.retry.backoff.ms", LONG, 100),
+    ignored_key("sasl.login.retry.backoff.max.ms", LONG, 10_000),
+    ignored_key("sasl.kerberos.kinit.cmd", STRING, "/usr/bin/kinit", None, PER_BROKER),
+    ignored_key("sasl.kerberos.min.time.before.relogin", LONG, 60_000, None, PER_BROKER),
+    ignored_key("sasl.kerberos.principal.to.local.rules", LIST, ("DEFAULT",), ListOf(), PER_BROKER),
+    ignored_key("sasl.kerberos.service.name", STRING, None, None, PER_BROKER),
+    ignored_key("sasl.kerberos.ticket.renew.jitter", DOUBLE, 0.05, None, PER_BROKER),
+    ignored_key("sasl.kerberos.ticket.renew.window.factor", DOUBLE, 0.8, None, PER_BROKER),
+    ignored_key("sasl.oauthbearer.assertion.algorithm", STRING, "RS256", OneOf(("ES256", "RS256"), ignore_case=True)),
+    ignored_key("sasl.oauthbearer.assertion.claim.aud", STRING, None),
+    ignored_key("sasl.oauthbearer.assertion.claim.exp.seconds", INT, 300, Range(0, 86_400)),
+    ignored_key("sasl.oauthbearer.assertion.claim.iss", STRING, None),
+    ignored_key("sasl.oauthbearer.assertion.claim.jti.include", BOOLEAN, False),
+    ignored_key("sasl.oauthbearer.assertion.claim.nbf.seconds", INT, 60, Range(0, 3600)),
+    ignored_key("sasl.oauthbearer.assertion.claim.sub", STRING, None),
+    ignored_key("sasl.oauthbearer.assertion.file", STRING, None),
+    ignored_key("sasl.oauthbearer.assertion.private.key.file", STRING, None),
+    ignored_key("sasl.oauthbearer.assertion.private.key.passphrase", PASSWORD, None),
+    ignored_key("sasl.oauthbearer.assertion.template.file", STRING, None),
+    ignored_key("sasl.oauthbearer.client.credentials.client.id", STRING, None),
+    ignored_key("sasl.oauthbearer.client.credentials.client.secret", PASSWORD, None),
+    ignored_key(
+        "sasl.oauthbearer.jwt.retriever.class",
+        CLASS,
+        "org.apache.kafka.common.security.oauthbearer.DefaultJwtRetriever",
     ),
+    ignored_key("sasl.oauthbearer.scope", STRING, None),
+    ignored_key("sasl.oauthbearer.scope.claim.name", STRING, "scope"),
+    ignored_key("sasl.oauthbearer.token.endpoint.url", STRING, None),
 )

@@ -1,13 +1,21 @@
-"""Broker configs for share groups and the share coordinator.
-
-Some keys are accepted only for compatibility, and their descriptions say what they do in Kafka. They are listed in
-docs/reference/config-no-effect.md.
-"""
+"""Broker configs for share groups and the share coordinator."""
 
 from __future__ import annotations
 
 from odradek.config.definition import ConfigKey, ListOf, Range
-from odradek.config.keys.helpers import BOOLEAN, CLUSTER_WIDE, HIGH, INT, LIST, LOW, MEDIUM, SHORT, STRING, broker_key
+from odradek.config.keys.helpers import (
+    BOOLEAN,
+    CLUSTER_WIDE,
+    HIGH,
+    INT,
+    LIST,
+    LOW,
+    MEDIUM,
+    SHORT,
+    STRING,
+    broker_key,
+    ignored_key,
+)
 
 KEYS: tuple[ConfigKey, ...] = (
     broker_key(
@@ -27,23 +35,6 @@ KEYS: tuple[ConfigKey, ...] = (
         MEDIUM,
         "Prefix that the name of a dead-letter topic must have. An empty prefix allows any name.",
         CLUSTER_WIDE,
-    ),
-    broker_key(
-        "group.share.dlq.manager.class.name",
-        STRING,
-        "org.apache.kafka.server.share.dlq.DefaultShareGroupDLQManager",
-        None,
-        MEDIUM,
-        "Class that writes dead letters.",
-        internal=True,
-    ),
-    broker_key(
-        "group.share.assignors",
-        LIST,
-        ("simple",),
-        ListOf(allow_empty=False),
-        MEDIUM,
-        "Server-side assignors available to share groups.",
     ),
     broker_key(
         "group.share.delivery.count.limit",
@@ -93,16 +84,6 @@ KEYS: tuple[ConfigKey, ...] = (
         Range(0),
         MEDIUM,
         "Upper bound for the group config share.assignment.interval.ms.",
-    ),
-    broker_key(
-        "group.share.assignor.offload.enable",
-        BOOLEAN,
-        True,
-        None,
-        MEDIUM,
-        "Whether the assignments of share groups are computed in the background.",
-        CLUSTER_WIDE,
-        internal=True,
     ),
     broker_key(
         "group.share.heartbeat.interval.ms",
@@ -201,44 +182,9 @@ KEYS: tuple[ConfigKey, ...] = (
         "Upper bound for the group config share.partition.max.record.locks.",
     ),
     broker_key(
-        "group.share.initialize.retry.interval.ms",
-        INT,
-        30_000,
-        Range(1),
-        LOW,
-        "Backoff before retrying the initialization of share partition state.",
-        internal=True,
-    ),
-    broker_key(
         "group.share.max.share.sessions", INT, 2000, Range(1), MEDIUM, "Maximum number of cached share sessions."
     ),
     broker_key("group.share.max.size", INT, 200, Range(1, 1000), MEDIUM, "Maximum number of members in a share group."),
-    broker_key(
-        "group.share.persister.class.name",
-        STRING,
-        "org.apache.kafka.server.share.persister.DefaultStatePersister",
-        None,
-        MEDIUM,
-        "Class that persists share group state.",
-        internal=True,
-    ),
-    broker_key(
-        "share.coordinator.append.linger.ms",
-        INT,
-        -1,
-        Range(-1),
-        MEDIUM,
-        "Time the share coordinator waits to batch writes. -1 adapts to the load.",
-    ),
-    broker_key(
-        "share.coordinator.cached.buffer.max.bytes",
-        INT,
-        1_048_588,
-        Range(524_288),
-        MEDIUM,
-        "Maximum size of the write buffer that the share coordinator keeps for reuse.",
-        CLUSTER_WIDE,
-    ),
     broker_key(
         "share.coordinator.cold.partition.snapshot.interval.ms",
         INT,
@@ -249,36 +195,12 @@ KEYS: tuple[ConfigKey, ...] = (
         internal=True,
     ),
     broker_key(
-        "share.coordinator.load.buffer.size",
-        INT,
-        5_242_880,
-        Range(1),
-        HIGH,
-        "Read buffer size, in bytes, for loading share state.",
-    ),
-    broker_key(
         "share.coordinator.snapshot.update.records.per.snapshot",
         INT,
         500,
         Range(0),
         MEDIUM,
         "Number of update records between share partition snapshots.",
-    ),
-    broker_key(
-        "share.coordinator.state.topic.compression.codec",
-        INT,
-        0,
-        Range(0, 4),
-        HIGH,
-        "Compression codec ID for the share state topic.",
-    ),
-    broker_key(
-        "share.coordinator.state.topic.min.isr",
-        SHORT,
-        2,
-        Range(1),
-        HIGH,
-        "Value of min.insync.replicas for the share state topic.",
     ),
     broker_key(
         "share.coordinator.state.topic.num.partitions",
@@ -298,14 +220,6 @@ KEYS: tuple[ConfigKey, ...] = (
         internal=True,
     ),
     broker_key(
-        "share.coordinator.state.topic.replication.factor",
-        SHORT,
-        3,
-        Range(1),
-        HIGH,
-        "Replication factor of the share state topic. A single node always uses 1.",
-    ),
-    broker_key(
         "share.coordinator.state.topic.segment.bytes",
         INT,
         104_857_600,
@@ -313,13 +227,27 @@ KEYS: tuple[ConfigKey, ...] = (
         HIGH,
         "Segment size of the share state topic.",
     ),
-    broker_key("share.coordinator.threads", INT, 1, Range(1), MEDIUM, "Number of share coordinator threads."),
-    broker_key(
-        "share.coordinator.write.timeout.ms",
-        INT,
-        5000,
-        Range(1),
-        HIGH,
-        "Timeout for writes to the share state topic.",
+    ignored_key(
+        "group.share.dlq.manager.class.name",
+        STRING,
+        "org.apache.kafka.server.share.dlq.DefaultShareGroupDLQManager",
+        internal=True,
     ),
+    ignored_key("group.share.assignors", LIST, ("simple",), ListOf(allow_empty=False)),
+    ignored_key("group.share.assignor.offload.enable", BOOLEAN, True, None, CLUSTER_WIDE, internal=True),
+    ignored_key("group.share.initialize.retry.interval.ms", INT, 30_000, Range(1), internal=True),
+    ignored_key(
+        "group.share.persister.class.name",
+        STRING,
+        "org.apache.kafka.server.share.persister.DefaultStatePersister",
+        internal=True,
+    ),
+    ignored_key("share.coordinator.append.linger.ms", INT, -1, Range(-1)),
+    ignored_key("share.coordinator.cached.buffer.max.bytes", INT, 1_048_588, Range(524_288), CLUSTER_WIDE),
+    ignored_key("share.coordinator.load.buffer.size", INT, 5_242_880, Range(1)),
+    ignored_key("share.coordinator.state.topic.compression.codec", INT, 0, Range(0, 4)),
+    ignored_key("share.coordinator.state.topic.min.isr", SHORT, 2, Range(1)),
+    ignored_key("share.coordinator.state.topic.replication.factor", SHORT, 3, Range(1)),
+    ignored_key("share.coordinator.threads", INT, 1, Range(1)),
+    ignored_key("share.coordinator.write.timeout.ms", INT, 5000, Range(1)),
 )

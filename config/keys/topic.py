@@ -8,6 +8,7 @@ from odradek.config.keys.helpers import (
     BOOLEAN,
     DOUBLE,
     HOUR_MS,
+    IGNORED,
     INT,
     LIST,
     LONG,
@@ -99,20 +100,8 @@ KEYS: tuple[ConfigKey, ...] = (
         "Maximum time before appended records are flushed to disk with fsync.",
         (Synonym("log.flush.interval.ms"), Synonym("log.flush.scheduler.interval.ms")),
     ),
-    topic_key(
-        "follower.replication.throttled.replicas",
-        LIST,
-        (),
-        THROTTLED_REPLICAS,
-        "Replicas to throttle on the follower side, as partition:broker pairs, or * for all.",
-    ),
-    topic_key(
-        "leader.replication.throttled.replicas",
-        LIST,
-        (),
-        THROTTLED_REPLICAS,
-        "Replicas to throttle on the leader side, as partition:broker pairs, or * for all.",
-    ),
+    topic_key("follower.replication.throttled.replicas", LIST, (), THROTTLED_REPLICAS, IGNORED),
+    topic_key("leader.replication.throttled.replicas", LIST, (), THROTTLED_REPLICAS, IGNORED),
     topic_key(
         "index.interval.bytes",
         INT,
@@ -320,12 +309,7 @@ KEYS: tuple[ConfigKey, ...] = (
         (Synonym("log.roll.ms"), Synonym("log.roll.hours", HOUR_MS)),
     ),
     topic_key(
-        "unclean.leader.election.enable",
-        BOOLEAN,
-        False,
-        None,
-        "Whether an out-of-sync replica can become leader when no in-sync replica is available. This can lose data.",
-        (Synonym("unclean.leader.election.enable"),),
+        "unclean.leader.election.enable", BOOLEAN, False, None, IGNORED, (Synonym("unclean.leader.election.enable"),)
     ),
     topic_key(
         "max.decompressed.message.bytes",

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from odradek.config.definition import ConfigKey, Range
-from odradek.config.keys.helpers import BOOLEAN, CLUSTER_WIDE, HIGH, INT, LOW, SHORT, broker_key
+from odradek.config.keys.helpers import BOOLEAN, CLUSTER_WIDE, HIGH, INT, LOW, SHORT, broker_key, ignored_key
 
 KEYS: tuple[ConfigKey, ...] = (
     broker_key(
@@ -48,22 +48,6 @@ KEYS: tuple[ConfigKey, ...] = (
         CLUSTER_WIDE,
     ),
     broker_key(
-        "transaction.state.log.load.buffer.size",
-        INT,
-        5_242_880,
-        Range(1),
-        HIGH,
-        "Read buffer size, in bytes, for loading transaction state.",
-    ),
-    broker_key(
-        "transaction.state.log.min.isr",
-        INT,
-        2,
-        Range(1),
-        HIGH,
-        "Value of min.insync.replicas for the transaction state topic. A single node always uses 1.",
-    ),
-    broker_key(
         "transaction.state.log.num.partitions",
         INT,
         50,
@@ -72,28 +56,12 @@ KEYS: tuple[ConfigKey, ...] = (
         "Number of partitions in the transaction topic. Cannot be changed once the topic exists.",
     ),
     broker_key(
-        "transaction.state.log.replication.factor",
-        SHORT,
-        3,
-        Range(1),
-        HIGH,
-        "Replication factor of the transaction topic. A single node always uses 1.",
-    ),
-    broker_key(
         "transaction.state.log.segment.bytes",
         INT,
         104_857_600,
         Range(1),
         HIGH,
         "Segment size of the transaction topic.",
-    ),
-    broker_key(
-        "transaction.two.phase.commit.enable",
-        BOOLEAN,
-        False,
-        None,
-        LOW,
-        "Whether transactions may take part in a two-phase commit.",
     ),
     broker_key(
         "add.partitions.to.txn.retry.backoff.ms",
@@ -111,4 +79,8 @@ KEYS: tuple[ConfigKey, ...] = (
         HIGH,
         "Maximum backoff when retrying to add a partition to a transaction.",
     ),
+    ignored_key("transaction.state.log.load.buffer.size", INT, 5_242_880, Range(1)),
+    ignored_key("transaction.state.log.min.isr", INT, 2, Range(1)),
+    ignored_key("transaction.state.log.replication.factor", SHORT, 3, Range(1)),
+    ignored_key("transaction.two.phase.commit.enable", BOOLEAN, False),
 )

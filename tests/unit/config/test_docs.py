@@ -4,13 +4,20 @@ from __future__ import annotations
 
 from odradek.config.docs import UNIMPLEMENTED_KEYS, find_implemented_keys, render_effective, render_reference
 from odradek.config.keys import BROKER_KEYS, GROUP_KEYS, TOPIC_KEYS
+from odradek.config.keys.helpers import IGNORED
 from odradek.config.loader import load_config
 
 
 def test_reference_has_each_key():
     text = render_reference() + render_reference(implemented=False)
     for config_key in [*BROKER_KEYS.values(), *TOPIC_KEYS.values(), *GROUP_KEYS.values()]:
-        assert f"**`{config_key.name}`** — {config_key.doc}" in text
+        description = "" if config_key.doc == IGNORED else config_key.doc
+        assert f"**`{config_key.name}`** — {description}" in text
+
+
+def test_no_implemented_key_is_described_as_ignored():
+    keys = [*BROKER_KEYS.values(), *TOPIC_KEYS.values(), *GROUP_KEYS.values()]
+    assert not {(key.scope, key.name) for key in keys if key.doc == IGNORED} & find_implemented_keys()
 
 
 def test_keys_without_effect_are_listed_separately():
