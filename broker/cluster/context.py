@@ -14,6 +14,7 @@ from odradek.broker.remote.store import ObjectStore
 from odradek.broker.runtime.executors import Executors
 from odradek.broker.runtime.tasks import TaskOwner
 from odradek.config.views import ClusterConfig
+from odradek.storage.log.hydration import may_need_hydration
 from odradek.storage.remote.metadata import RemoteLog, TopicIdPartition
 
 
@@ -70,8 +71,7 @@ class ClusterContext:
 
         It stays there until its release, because the upload of compacted segments outlasts a change of cleanup.policy.
         """
-        state = owned.partition.log.state
-        if self.owned.get(owned.id) is owned and (state.needs_all_records or state.config.is_scheduled):
+        if self.owned.get(owned.id) is owned and may_need_hydration(owned.partition.log):
             self.watched[owned.id] = owned
 
     def is_leading(self, owned: OwnedPartition) -> bool:

@@ -206,7 +206,7 @@ def _load_driver_settings(values: dict[str, str], host: Host) -> DriverSettings:
         if values.get("sslmode") != "disable" and not os.access(path, os.R_OK):
             raise InvalidParameter(f"the {name} file {path} is missing or unreadable")
     # asyncpg has no public parser. The parameters of this one depend on the version, and None leaves each to the URL.
-    parse = connect_utils._parse_connect_dsn_and_args
+    parse = connect_utils._parse_connect_dsn_and_args  # noqa: SLF001
     dsn = "postgresql://?" + urlencode({name: values[name] for name in values if PARAMETERS[name].is_for_driver})
     target = "read-write" if values.get("target_session_attrs") == "read-write" else "primary"
     arguments = {"host": host.name or None, "port": host.port, "target_session_attrs": target}

@@ -369,7 +369,7 @@ class FetchLoop:
                 if leader.fetch_version > LAST_FETCH_VERSION_OF_KAFKA_3 or not partition.local.log.config.is_compact:
                     partition.error = f"The source returns no records for offsets {offset} to {end_offset - 1}."
                     continue
-                if (first_offset := partition.local.log.state.producers.first_undecided_offset) is not None:
+                if (first_offset := partition.local.log.transactions.first_undecided_offset) is not None:
                     raise lost_marker(first_offset)
                 partition.check_tombstones(partition.end_offset, self._owner.clock.now_ms())
                 await self._skip_to(partition, end_offset)

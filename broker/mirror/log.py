@@ -32,13 +32,12 @@ from odradek.protocol.records.batch import (
 )
 from odradek.protocol.records.builder import assemble_batch, build_key_value_batch
 from odradek.protocol.records.compression import CompressionType
-from odradek.protocol.records.control import build_marker, parse_marker
+from odradek.protocol.records.control import parse_marker
 from odradek.protocol.records.errors import RecordsError
 from odradek.storage.errors import CorruptRecord, InvalidRecord, StorageError
 from odradek.storage.limits import UNKNOWN_TENANT
 from odradek.storage.log.append import BatchSet
 from odradek.storage.log.partition_log import PartitionLog
-from odradek.storage.producers.state import ProducerStateEntry
 from odradek.storage.segment.indexes import MAX_RELATIVE_OFFSET
 
 logger: Final = logging.getLogger(__name__)
@@ -153,15 +152,14 @@ class _AppendPlan:
             self._ended_producer_ids.add(producer_id)
         elif header.record_count:
             raise _invalid(header, "has a control record of an unknown type")
-        elif producer_id in self._log.state.producers.producers and producer_id not in self._ended_producer_ids:
+        elif producer_id in self._log.producers and producer_id not in self._ended_producer_ids:
             raise _invalid(header, "ends a copied transaction, but compaction has removed the outcome")
 
 
 def _admit_roll(log: PartitionLog, end_offset: int) -> None:
     """Raise InvalidRecord if a gap needs a segment beyond the limit. The log cannot postpone such a roll."""
-    state = log.state
-    needs_roll = end_offset - 1 - state.segments.active.base_offset > MAX_RELATIVE_OFFSET
-    if needs_roll and not state.stats.small_segments.try_acquire(log.tp.topic, state.count_small_segments()):
+    needs_roll = end_offset - 1 - log.active_segment.base_offset > MAX_RELATIVE_OFFSET
+    if needs_roll and not log.stats.small_segments.try_acquire(log.tp.topic, log.count_small_segments()):
         raise InvalidRecord(f"the gaps below offset {end_offset} exceed the limit on small segments")
 
 
@@ -210,7 +208,7 @@ class MirrorLogs:
             StorageError: The write failed.
         """
         log = partition.log
-        if len(log.state.producers.producers) > MAX_OPEN_TRANSACTIONS:
+        if len(log.producers) > MAX_OPEN_TRANSACTIONS:
             raise InvalidRecord(f"more than {MAX_OPEN_TRANSACTIONS} transactions are open")
         plan = _AppendPlan(log, data)
         size = sum(map(len, plan.writes))
@@ -305,28 +303,7 @@ class MirrorLogs:
         return self._partitions.find(partition.tp) is partition and partition.is_leader
 
 
-def list_open_transactions(log: PartitionLog) -> list[ProducerStateEntry]:
-    """Return the producers whose transaction has no marker yet."""
-    return [entry for entry in log.active_producers() if entry.has_ongoing_transaction]
-
-
-def build_abort_markers(log: PartitionLog, leader_epoch: int) -> list[bytearray]:
-    """Return a marker for each open transaction, with offsets from the log end offset on."""
-    return [
-        build_marker(
-            is_abort=True,
-            producer_id=entry.producer_id,
-            producer_epoch=entry.producer_epoch,
-            coordinator_epoch=0,
-            timestamp=log.state.clock.now_ms(),
-            base_offset=offset,
-            leader_epoch=leader_epoch,
-        )
-        for offset, entry in enumerate(list_open_transactions(log), log.log_end_offset)
-    ]
-
-
 def _abort_transactions(partition: Partition) -> None:
-    if markers := build_abort_markers(partition.log, partition.leader_epoch):
+    if markers := partition.log.transactions.build_abort_markers(partition.leader_epoch):
         partition.append_copied(b"".join(markers))
         logger.info("aborted mirrored transactions partition=%s count=%d", partition.tp, len(markers))

@@ -11,7 +11,7 @@ from enum import Enum, auto
 from math import inf
 from typing import TYPE_CHECKING, Final
 
-from odradek.broker.mirror.log import MAX_OFFSET, build_abort_markers, list_open_transactions
+from odradek.broker.mirror.log import MAX_OFFSET
 from odradek.broker.mirror.model import FailureKind, MirrorTopic, PartitionFailure
 from odradek.broker.partition.errors import HighWatermarkBehind
 from odradek.broker.partition.partition import Partition
@@ -218,7 +218,7 @@ class MirrorPartition:
 
     def check_last_stable_offset(self, data: PartitionData) -> None:
         """Raise Divergence if everything is copied, but a transaction that has ended at the source is still open."""
-        first_offset = self.local.log.state.producers.first_undecided_offset
+        first_offset = self.local.log.transactions.first_undecided_offset
         if first_offset is not None and (
             max(first_offset, data.log_start_offset) < data.last_stable_offset <= data.high_watermark <= self.end_offset
         ):
@@ -239,7 +239,7 @@ class MirrorPartition:
             self._recent_offset, self._recent_since_s = below_offset, loop_time_s()
         return [
             entry
-            for entry in list_open_transactions(self.local.log)
+            for entry in self.local.log.transactions.list_open()
             if entry.last_offset < self._recent_offset and not 0 <= now_ms - entry.last_timestamp < retention_ms
         ]
 
@@ -272,10 +272,10 @@ class MirrorPartition:
         Their real markers may be among the skipped offsets, so the producer's next marker must not decide them.
         """
         log = self.local.log
-        entries = list_open_transactions(log)
+        entries = log.transactions.list_open()
         if len(entries) > gap_end_offset - self.end_offset:
             raise lost_marker(entries[0].current_txn_first_offset)
-        return b"".join(build_abort_markers(log, log.latest_epoch))
+        return b"".join(log.transactions.build_abort_markers(log.latest_epoch))
 
 
 def lost_marker(first_offset: int) -> Divergence:

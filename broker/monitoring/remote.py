@@ -68,7 +68,7 @@ class RemoteTierMonitor:
         if remote is None:
             return None
         is_copied = self.catalog is not None and not log.config.remote_log_copy_disable
-        segments = log.state.segments.from_offset(remote.end_offset) if is_copied else []
+        segments = log.log_segments(remote.end_offset) if is_copied else []
         waiting = segments[:-1]
         due_ms = find_upload_due_ms(log, waiting[0]) if waiting else None
         return TieredLogState(

@@ -44,10 +44,7 @@ def _abort_marker(txn: AbortedTxn) -> bytes:
 
 
 def _find_lost_aborts(partition: Partition, offsets: range) -> list[AbortedTxn]:
-    log = partition.log
-    log.state.ensure_open()  # the missing files of a deleted log are not a disk failure
-    txns = log.state.with_storage_errors("read aborted transactions of", log.transactions.aborts_without_marker)
-    return [txn for txn in txns if txn.last_offset in offsets]
+    return [txn for txn in partition.log.transactions.aborts_without_marker() if txn.last_offset in offsets]
 
 
 class InternalTopicLog:

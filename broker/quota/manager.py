@@ -216,7 +216,7 @@ class ClientQuotaManager(Generic[StatT]):
     def _reserve_capacity(self, key: SensorKey, tenant: str, now_ms: int) -> None:
         size = 1 + (len(key.user) + len(key.client_id)) // KEY_LENGTH_PER_SENSOR
         for (manager, evicted), heaviest in self._eviction.add((self, key), tenant, size):
-            if now_ms - manager._sensors.pop(evicted).last_used_ms < ACTIVE_SENSOR_MS:
+            if now_ms - manager._sensors.pop(evicted).last_used_ms < ACTIVE_SENSOR_MS:  # noqa: SLF001
                 self._eviction.limit.record_hit(heaviest)
 
     def _remove_sensor(self, key: SensorKey) -> None:

@@ -173,7 +173,7 @@ def _wait_for_tokio_threads() -> None:
     for _ in range(100):
         time.sleep(0.01)  # noqa: TID251
         # The keys are the threads that have an interpreter state, even if they run no Python frame.
-        if sys._current_exceptions().keys() <= {thread.ident for thread in threading.enumerate()}:
+        if sys._current_exceptions().keys() <= {thread.ident for thread in threading.enumerate()}:  # noqa: SLF001
             return
 
 

@@ -268,7 +268,7 @@ class SharePartition:
         self._services.stats.pending_dead_letters += self._archiving_count
         for evicted, tenant in eviction.add(self, self.tenant, 1 + self.records.range_count):
             eviction.limit.record_hit(tenant)
-            evicted._is_counted = False
+            evicted._is_counted = False  # noqa: SLF001
             evicted.close(ShareError(ErrorCode.NOT_LEADER_OR_FOLLOWER, eviction.limit.describe_hit(tenant)))
 
     def _release_ranges(self) -> None:

@@ -85,7 +85,7 @@ class _CacheLogFactory(LogFactory):
         log = PartitionLog.open(
             self._fs, self._clock, self._rng, path, tp, config, producer_id_expiration_ms=expiration_ms, create=create
         )
-        log.durability = _CacheDurability(log.state)
+        log.durability = _CacheDurability(log._state)
         return log
 
 

@@ -43,14 +43,20 @@ class StoredState(NamedTuple):
 
 def get_progress(log: PartitionLog) -> tuple[int, int]:
     """Return the cleaner offset and the delivery watermark: the parts of the state that advance without appends."""
-    state = log.state
+    state = log._state
     watermark = state.saved_delivery_watermark if state.delivery is None else state.delivery.watermark
     return 0 if state.remote is None else state.remote.cleaner_offset, watermark
 
 
+def has_progressed(log: PartitionLog) -> bool:
+    """Return whether the result of `get_progress` has changed since the last offload."""
+    return get_progress(log) != log._state.offloaded_progress
+
+
 def capture_state(log: PartitionLog) -> StoredState:
-    """Return a copy of the state at the log end offset, which may be encoded in any thread."""
-    return StoredState(log.log_end_offset, *get_progress(log), log.epoch_entries(), log.state.producers.copy_entries())
+    """Return a copy of the state at the log end offset, which may be encoded in any thread. May raise LogClosed."""
+    log._state.ensure_open()
+    return StoredState(log.log_end_offset, *get_progress(log), log.epoch_entries(), log._state.producers.copy_entries())
 
 
 def encode_stored_state(state: StoredState) -> bytes:
@@ -119,7 +125,7 @@ def restore_state(log: PartitionLog, stored: StoredState, remote: RemoteLog, log
     Raises:
         StorageFailure: A file operation failed.
     """
-    state, offset = log.state, stored.end_offset
+    state, offset = log._state, stored.end_offset
     assert state.config.is_cache and log_start_offset <= offset, log
     assert state.local_log_start_offset == log.log_end_offset == offset, log
     state.producers.load(stored.producers, offset=offset, now_ms=0)  # only the periodic check expires producers

@@ -20,6 +20,21 @@ class LogCompaction:
     def __init__(self, state: LogState) -> None:
         self._state = state
 
+    @property
+    def outdated_offsets(self) -> range:
+        """The offsets that are compacted locally but not yet in the remote tier. Empty outside cluster mode."""
+        return self._state.outdated_offsets
+
+    def find_next_upload(self) -> range:
+        """Return the part of `outdated_offsets` that ends with their oldest local segment."""
+        state, outdated = self._state, self._state.outdated_offsets
+        segment = state.segments.floor(outdated.start) or state.segments.first()
+        return range(outdated.start, min(state.segment_end_offset(segment), outdated.stop))
+
+    def on_uploaded(self, end_offset: int) -> None:
+        """Record that the remote tier has the compacted records below `end_offset`."""
+        self._state.outdated_offsets = range(end_offset, self._state.outdated_offsets.stop)
+
     def compute_dirty_range(self, checkpoint: int | None, now_ms: int) -> DirtyRange:
         """Compute the range that a cleaning pass would cover. May block on disk I/O.
 

@@ -155,7 +155,7 @@ class CopyStep:
 
     def _truncate_and_read(self) -> bytes:
         future_log = self._copier.future_log
-        if future_log.state.is_topic_id_unsynced:
+        if future_log._state.is_topic_id_unsynced:
             future_log.flush()  # after a power failure, records without a topic ID could pass for a recreated topic's
         if self._truncate_fully and self.log_start_offset < self.local_log_start_offset:
             self._copier.restart_after_remote_tier(self)
@@ -229,10 +229,10 @@ class LogCopier:
     )
 
     def __init__(self, source: PartitionLog, future_log: PartitionLog) -> None:
-        self._source = source.state
+        self._source = source._state
         self.future_log = future_log
-        self._future_state = future_log.state
-        self._appender = LogAppender(future_log.state, future_log.disk)
+        self._future_state = future_log._state
+        self._appender = LogAppender(future_log._state, future_log.disk)
         self._is_divergence_checked = False  # True once truncation to the divergence offset has been planned
         self._truncation_offset: int | None = None  # lowest offset that the source was truncated to since `plan`
         self._cursor: CopyCursor | None = None

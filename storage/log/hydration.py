@@ -12,7 +12,6 @@ from typing import Final
 
 from odradek.storage.errors import RemoteStorageError
 from odradek.storage.log.partition_log import PartitionLog
-from odradek.storage.log.state import LogState
 from odradek.storage.remote.chunks import SegmentIndex, VerifiedChunk
 from odradek.storage.remote.metadata import RemoteSegment
 from odradek.storage.segment.indexes import MAX_RELATIVE_OFFSET, OFFSET_ENTRY, TIME_ENTRY
@@ -27,11 +26,17 @@ _temporary_file_numbers = itertools.count()
 
 def needs_hydration(log: PartitionLog) -> bool:
     """Return whether records that the broker itself must read are only in the remote tier."""
-    return not log.is_closed and first_needed_offset(log.state) < log.state.segments.first().base_offset
+    return not log.is_closed and first_needed_offset(log) < log.first_segment.base_offset
 
 
-def first_needed_offset(state: LogState) -> int:
+def may_need_hydration(log: PartitionLog) -> bool:
+    """Return whether the broker itself reads the records of a log, given its topic and current config."""
+    return log._state.needs_all_records or log.config.is_scheduled
+
+
+def first_needed_offset(log: PartitionLog) -> int:
     """Return the offset from which the broker itself reads the records of a log."""
+    state = log._state
     if state.needs_all_records:
         return state.offsets.log_start_offset
     return state.offsets.log_end_offset if state.delivery is None else state.delivery.watermark
@@ -54,9 +59,9 @@ class SegmentHydration:
     """
 
     def __init__(self, log: PartitionLog) -> None:
-        self._state = state = log.state
+        self._state = state = log._state
         self._end_offset = state.segments.first().base_offset
-        self.sources = _select_sources(state, self._end_offset)
+        self.sources = _select_sources(log, self._end_offset)
         # The directory may meanwhile be renamed, and its path reused by the partition's next log.
         suffix = f".{next(_temporary_file_numbers)}.tmp"
         self._output = LogSegment(
@@ -135,15 +140,15 @@ class SegmentHydration:
             self._output.unlink()
 
 
-def _select_sources(state: LogState, end_offset: int) -> list[RemoteSegment]:
+def _select_sources(log: PartitionLog, end_offset: int) -> list[RemoteSegment]:
     """Return the remote segments before `end_offset` that fit into one local segment."""
-    remote, size, offset = state.remote, 0, end_offset
+    remote, size, offset = log.remote, 0, end_offset
     sources: list[RemoteSegment] = []
     assert remote is not None
-    first_offset = first_needed_offset(state)
+    first_offset = first_needed_offset(log)
     while offset > first_offset and len(sources) < MAX_SOURCES and (source := remote.find(offset - 1)) is not None:
         size += source.size
-        is_too_large = size > state.config.segment_bytes or end_offset - source.base_offset > MAX_RELATIVE_OFFSET
+        is_too_large = size > log.config.segment_bytes or end_offset - source.base_offset > MAX_RELATIVE_OFFSET
         # The dirty ratio counts whole segments, so clean and dirty records do not share one.
         if sources and (is_too_large or offset == remote.cleaner_offset):
             break

@@ -65,6 +65,8 @@ _REPLICATION: Final = AppendOrigin.REPLICATION
 class PartitionLog:
     """The log of one partition, comparable to Kafka's UnifiedLog. Create it with `open`.
 
+    `_state` is private to the storage package, whose other modules may use it.
+
     Args:
         state: The internal state of a log that has already been loaded.
     """
@@ -177,9 +179,9 @@ class PartitionLog:
     # --- properties ---
 
     @property
-    def state(self) -> LogState:
-        """The internal state. For use within this package only."""
-        return self._state
+    def fs(self) -> FileSystem:
+        """The file system from which to read a `SegmentSnapshot` of this log."""
+        return self._state.fs
 
     @property
     def stats(self) -> StorageStats:
@@ -333,6 +335,20 @@ class PartitionLog:
     def segment_count(self) -> int:
         """The number of segments, including the active one."""
         return len(self._state.segments)
+
+    @property
+    def first_segment(self) -> LogSegment:
+        """The oldest of `log_segments`. It may begin below the log start offset."""
+        return self._state.segments.first()
+
+    @property
+    def active_segment(self) -> LogSegment:
+        """The newest of `log_segments`, which receives the appends."""
+        return self._state.segments.active
+
+    def log_segments(self, from_offset: int = 0) -> list[LogSegment]:
+        """Return the local segment that contains `from_offset` and all later ones. Callers must not modify them."""
+        return self._state.segments.from_offset(from_offset)
 
     def count_small_segments(self) -> int:
         """Return this log's usage of the `SegmentLimit`."""
@@ -583,6 +599,11 @@ class PartitionLog:
         return self._state.epochs.entries()
 
     # --- producers ---
+
+    @property
+    def producers(self) -> Mapping[int, ProducerStateEntry]:
+        """The producer state entries by producer ID. Not a copy, so use `active_producers` to iterate."""
+        return self._state.producers.producers
 
     def measure_producers(self) -> dict[str, int]:
         """Return the number of producers of each tenant. Scans all producers."""

@@ -5,8 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 
+from odradek.protocol.records.control import build_marker
 from odradek.storage.log.reader import FetchDataInfo, LogReader
 from odradek.storage.log.state import LogState
+from odradek.storage.producers.state import ProducerStateEntry
 from odradek.storage.producers.verification import VerificationGuard, VerificationRequest
 from odradek.storage.segment.txn_index import AbortedTxn
 
@@ -86,6 +88,32 @@ class LogTransactions:
         """
         self._state.producers.verifications.inherit_from(previous._state.producers.verifications)
 
+    # --- open transactions ---
+
+    @property
+    def first_undecided_offset(self) -> int | None:
+        """The first offset of the oldest transaction without a marker, or None if there is none."""
+        return self._state.producers.first_undecided_offset
+
+    def list_open(self) -> list[ProducerStateEntry]:
+        """Return the producers whose transaction has no marker yet. The entries must not be modified."""
+        return [entry for entry in self._state.producers.producers.values() if entry.has_ongoing_transaction]
+
+    def build_abort_markers(self, leader_epoch: int) -> list[bytearray]:
+        """Return a marker for each open transaction, with offsets from the log end offset on."""
+        return [
+            build_marker(
+                is_abort=True,
+                producer_id=entry.producer_id,
+                producer_epoch=entry.producer_epoch,
+                coordinator_epoch=0,
+                timestamp=self._state.clock.now_ms(),
+                base_offset=offset,
+                leader_epoch=leader_epoch,
+            )
+            for offset, entry in enumerate(self.list_open(), self._state.offsets.log_end_offset)
+        ]
+
     # --- reading ---
 
     def collect_aborted_for_fetch(self, start_offset: int, fetch_data: FetchDataInfo) -> list[tuple[int, int]]:
@@ -133,7 +161,17 @@ class LogTransactions:
         return sorted({*indexed, *[(txn.producer_id, txn.first_offset) for txn in later]}, key=lambda txn: txn[1])
 
     def aborts_without_marker(self) -> list[AbortedTxn]:
-        """Return the aborted transactions whose marker is in a damaged range, in log order. May raise OSError."""
+        """Return the aborted transactions whose marker is in a damaged range, in log order.
+
+        Raises:
+            LogClosed: The log is closed.
+            StorageFailure: A read failed.
+            CorruptRecord: A transaction index is corrupt.
+        """
+        self._state.ensure_open()  # the missing files of a deleted log are not a disk failure
+        return self._state.with_storage_errors("read aborted transactions of", self._read_aborts_without_marker)
+
+    def _read_aborts_without_marker(self) -> list[AbortedTxn]:
         return [
             txn
             for segment in self._state.segments

@@ -63,11 +63,11 @@ def find_next_upload(log: PartitionLog, copied_end_offset: int) -> OffsetRange |
         log: A tiered log.
         copied_end_offset: The end offset of the remote segments, or -1 if there are none.
     """
-    segments = log.state.segments
+    segments = log._state.segments
     segment = segments.floor(max(copied_end_offset, log.local_log_start_offset))
     if segment is None or segment is segments.active:
         return None
-    end_offset = log.state.segment_end_offset(segment)
+    end_offset = log._state.segment_end_offset(segment)
     if end_offset > log.last_stable_offset or not _is_upload_due(log, segment):
         return None
     return OffsetRange(max(copied_end_offset, segment.base_offset), end_offset)
@@ -76,10 +76,10 @@ def find_next_upload(log: PartitionLog, copied_end_offset: int) -> OffsetRange |
 def _is_upload_due(log: PartitionLog, segment: LogSegment) -> bool:
     may_block = not log.disk.is_stalled
     try:
-        due_ms = log.state.with_storage_errors("read", lambda: find_upload_due_ms(log, segment, may_block=may_block))
+        due_ms = log._state.with_storage_errors("read", lambda: find_upload_due_ms(log, segment, may_block=may_block))
     except StorageError:
         return True  # as in Kafka; the upload reports the failure if it persists
-    return due_ms is not None and due_ms <= log.state.clock.now_ms()
+    return due_ms is not None and due_ms <= log._state.clock.now_ms()
 
 
 def find_upload_due_ms(log: PartitionLog, segment: LogSegment, *, may_block: bool = False) -> int | None:
@@ -100,12 +100,12 @@ def find_upload_due_ms(log: PartitionLog, segment: LogSegment, *, may_block: boo
     local = with_local_retention(log.config)
     lag_ms = local.retention_ms if lag_ms < 0 else lag_ms
     lag_bytes = local.retention_bytes if lag_bytes < 0 else lag_bytes
-    newer, times_ms = log.state.segments.from_offset(segment.base_offset)[1:], []
+    newer, times_ms = log.log_segments(segment.base_offset)[1:], []
     if lag_ms >= 0:
         newest_ms = segment.largest_timestamp if segment.is_largest_timestamp_known else NO_TIMESTAMP
         if newest_ms < 0:
             newest_ms = segment.retention_timestamp() if may_block else newer[0].created_ms
-        if newest_ms > log.state.clock.now_ms():
+        if newest_ms > log._state.clock.now_ms():
             return 0
         times_ms.append(newest_ms + lag_ms)
     if lag_bytes >= 0:
@@ -338,7 +338,7 @@ class RangeUpload(FileUpload):
     """
 
     def __init__(self, log: PartitionLog, offsets: OffsetRange) -> None:
-        self._state = state = log.state
+        self._state = state = log._state
         segment = state.segments.floor(offsets.start_offset)
         assert segment is not None and offsets.end_offset <= state.segment_end_offset(segment), offsets
         if not state.with_storage_errors("check", lambda: ensure_trusted(state, [segment])):
@@ -398,7 +398,7 @@ class SegmentUpload(RangeUpload):
 
     def __init__(self, log: PartitionLog, offsets: OffsetRange) -> None:
         super().__init__(log, offsets)
-        self._base_offsets = [offset for offset in log.state.segments.base_offsets() if offset < offsets.end_offset]
+        self._base_offsets = [offset for offset in log._state.segments.base_offsets() if offset < offsets.end_offset]
         self._aborted_txns = log.transactions.collect_aborted_txns(*offsets)
         self._producer_snapshot = b""
 
@@ -500,3 +500,15 @@ class _IndexCollector:
 
 def _end_position(data: memoryview, batches: list[BatchLocation], index: int) -> int:
     return batches[index + 1][0] if index + 1 < len(batches) else len(data)
+
+
+def plan_range_uploads(log: PartitionLog, start_offset: int, end_offset: int) -> list[tuple[RangeUpload, bytes]]:
+    """Return an upload and the `.txnindex` content for each local segment in a range. Raises like `RangeUpload`."""
+    state, uploads = log._state, []
+    state.ensure_local(start_offset)
+    for segment in state.segments.overlapping(start_offset, end_offset):
+        first, end = max(start_offset, segment.base_offset), min(end_offset, state.segment_end_offset(segment))
+        if first < end:
+            batches = RangeUpload(log, OffsetRange(first, end))
+            uploads.append((batches, state.with_storage_errors("read", segment.txn_index.read_bytes)))
+    return uploads

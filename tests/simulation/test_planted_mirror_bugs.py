@@ -102,7 +102,7 @@ def commit_open_transactions() -> None:
 
 def keep_the_copied_producers() -> None:
     def append(original, partition, data, **options):
-        partition.log.state.producers.first_local_epoch = 0
+        partition.log._state.producers.first_local_epoch = 0
         return original(partition, data, **options)
 
     wrap(log.MirrorLogs, "append", append)

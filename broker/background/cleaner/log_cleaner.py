@@ -267,7 +267,7 @@ class LogCleaner:
         Returns:
             False if the log is busy or the pass did not complete, so that the call must be repeated.
         """
-        if self._should_skip(log) or log.state.outdated_offsets or self._is_closing:
+        if self._should_skip(log) or log.compaction.outdated_offsets or self._is_closing:
             return False
         try:  # ignore the checkpoint, because tombstones in clean segments may have expired
             dirty_range = log.compaction.compute_dirty_range(log.log_start_offset, self._clock.now_ms())

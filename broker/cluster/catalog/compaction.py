@@ -18,6 +18,7 @@ import asyncio
 import logging
 from collections import defaultdict
 from collections.abc import Callable, Sequence
+from itertools import pairwise
 from typing import Final, NamedTuple
 
 from odradek.broker.cluster.catalog.packs import LARGE_SEGMENT_BYTES, PlannedSegment, plan_segments, upload_segments
@@ -104,9 +105,9 @@ class CompactionUploader:
     async def upload_if_cached(self, owned: OwnedPartition, row: RemoteSegment) -> bool:
         """Replace a damaged segment if the local log has its records. Return False if the call must be repeated."""
         log = owned.partition.log
-        if not self._is_owned(owned) or log.state.outdated_offsets:
+        if not self._is_owned(owned) or log.compaction.outdated_offsets:
             return False
-        start_offset = max(row.base_offset, log.state.segments.first().base_offset)
+        start_offset = max(row.base_offset, log.first_segment.base_offset)
         if start_offset > max(row.base_offset, log.log_start_offset) or row.pack_key is None:  # see `find_run`
             return True
         planned = plan_segments(owned.id, log, start_offset, row.end_offset)
@@ -114,14 +115,13 @@ class CompactionUploader:
 
     def _plan(self, owned: OwnedPartition) -> _Replacement | None:
         log, remote = owned.partition.log, owned.remote
-        state = log.state
-        if not (state.outdated_offsets or log.config.is_compact) or not self._is_owned(owned):
+        outdated = log.compaction.outdated_offsets
+        if not (outdated or log.config.is_compact) or not self._is_owned(owned):
             return None
-        first_offset, cleaned_end_offset = state.segments.first().base_offset, None
-        if state.outdated_offsets:
-            segment = state.segments.floor(state.outdated_offsets.start) or state.segments.first()
-            cleaned_end_offset = min(state.segment_end_offset(segment), state.outdated_offsets.stop)
-            removed = remote.overlapping(state.outdated_offsets.start, cleaned_end_offset)
+        first_offset, cleaned_end_offset = log.first_segment.base_offset, None
+        if outdated:
+            cleaned_end_offset = log.compaction.find_next_upload().stop
+            removed = remote.overlapping(outdated.start, cleaned_end_offset)
         else:
             remote.cleaner_offset = self._get_cleaner_offset(log.tp) or remote.cleaner_offset
             if not (removed := self._find_mergeable(owned)):
@@ -136,12 +136,12 @@ class CompactionUploader:
         return _Replacement(owned, removed, planned, cleaned_end_offset)
 
     def _find_mergeable(self, owned: OwnedPartition) -> list[RemoteSegment]:
-        state, remote = owned.partition.log.state, owned.remote
-        shape = len(remote), remote.end_offset, state.segments.first().base_offset
+        log, remote = owned.partition.log, owned.remote
+        shape = len(remote), remote.end_offset, log.first_segment.base_offset
         if len(remote) < MERGE_COUNT or self._merged_shapes.get(owned.id) == shape:
             return []
-        for segment in state.segments:
-            start_offset, end_offset = segment.base_offset, state.segment_end_offset(segment)
+        base_offsets = [segment.base_offset for segment in log.log_segments()]
+        for start_offset, end_offset in pairwise([*base_offsets, log.log_end_offset]):
             rows = remote.overlapping(start_offset, end_offset)
             if run := find_run([row for row in rows if start_offset <= row.base_offset < row.end_offset <= end_offset]):
                 return run
@@ -202,4 +202,4 @@ def _apply(replacement: _Replacement, added: list[RemoteSegment]) -> None:
     retained = [segment for segment in added if segment.end_offset > log.log_start_offset]
     replacement.owned.remote.replace(_find_listed(replacement), retained)
     if replacement.cleaned_end_offset is not None:
-        log.state.outdated_offsets = range(replacement.cleaned_end_offset, log.state.outdated_offsets.stop)
+        log.compaction.on_uploaded(replacement.cleaned_end_offset)

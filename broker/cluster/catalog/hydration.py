@@ -82,7 +82,7 @@ def is_hydrated_before_serving(owned: OwnedPartition) -> bool:
 
 def list_required_segments(owned: OwnedPartition) -> list[RemoteSegment]:
     """Return the remote segments without which a new leader could not serve a partition."""
-    start_offset, end_offset = first_needed_offset(owned.partition.log.state), owned.offloaded_offset
+    start_offset, end_offset = first_needed_offset(owned.partition.log), owned.offloaded_offset
     is_required = start_offset < end_offset and is_hydrated_before_serving(owned)
     return owned.remote.overlapping(start_offset, end_offset) if is_required else []
 

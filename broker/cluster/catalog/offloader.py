@@ -46,7 +46,7 @@ from odradek.broker.runtime.slicing import TimeSlice, sliced
 from odradek.broker.runtime.timeouts import loop_time_s, timeout_at
 from odradek.config.constants import LONG_MAX
 from odradek.storage.errors import CheckPending, RemoteStorageError, StorageFailure
-from odradek.storage.log.cluster_state import capture_state, encode_stored_state, get_progress
+from odradek.storage.log.cluster_state import capture_state, encode_stored_state, has_progressed
 from odradek.storage.log.upload import StoredChunk
 from odradek.storage.remote.metadata import RemoteSegment, TopicIdPartition
 
@@ -317,20 +317,19 @@ class Offloader:
 def _has_changed(owned: OwnedPartition) -> bool:
     log = owned.partition.log
     has_new_records = log.log_end_offset > owned.offloaded_offset
-    return has_new_records or owned.has_other_sources or get_progress(log) != log.state.offloaded_progress
+    return has_new_records or owned.has_other_sources or has_progressed(log)
 
 
 def _delays_cleaner(owned: OwnedPartition) -> bool:
     """Return whether max.compaction.lag.ms applies to a sealed segment that must be offloaded before it is cleaned."""
     log = owned.partition.log
     has_deadline = log.config.is_compact and log.config.max_compaction_lag_ms < LONG_MAX
-    return has_deadline and not log.is_closed and owned.offloaded_offset < log.state.segments.active.base_offset
+    return has_deadline and not log.is_closed and owned.offloaded_offset < log.active_segment.base_offset
 
 
 async def _capture(owned: OwnedPartition, executors: Executors) -> _Capture:
     """Capture a partition without yielding, and then encode its state."""
     log = owned.partition.log
-    log.state.ensure_open()
     state, epoch, start_offset = capture_state(log), log.latest_epoch, owned.offloaded_offset
     planned = plan_segments(owned.id, log, start_offset, state.end_offset)
     encode = partial(encode_stored_state, state)

@@ -25,7 +25,7 @@ from odradek.broker.cluster.writer import NewObject
 from odradek.broker.runtime.tasks import TaskOwner
 from odradek.storage.errors import CorruptRecord, StorageError
 from odradek.storage.log.partition_log import PartitionLog
-from odradek.storage.log.upload import READ_BYTES, BatchUpload, LinkedUpload, OffsetRange, RangeUpload, StoredChunk
+from odradek.storage.log.upload import READ_BYTES, BatchUpload, LinkedUpload, StoredChunk, plan_range_uploads
 from odradek.storage.remote.metadata import RemoteSegment, TopicIdPartition
 from odradek.storage.segment.txn_index import decode_aborted_txns, encode_aborted_txns
 
@@ -76,16 +76,8 @@ def plan_segments(
         CorruptRecord: A segment is damaged.
         StorageFailure: A read failed.
     """
-    state, planned = log.state, []
-    state.ensure_local(start_offset)
-    for segment in state.segments.overlapping(start_offset, end_offset):
-        first, end = max(start_offset, segment.base_offset), min(end_offset, state.segment_end_offset(segment))
-        if first < end:
-            batches = RangeUpload(log, OffsetRange(first, end))
-            planned.append(
-                PlannedSegment(partition, batches, state.with_storage_errors("read", segment.txn_index.read_bytes))
-            )
-    return planned
+    uploads = plan_range_uploads(log, start_offset, end_offset)
+    return [PlannedSegment(partition, batches, aborted_txns) for batches, aborted_txns in uploads]
 
 
 def link_segment(source: PlannedSegment, chunks: Sequence[StoredChunk], log: PartitionLog) -> PlannedSegment:

@@ -268,7 +268,7 @@ class WriteAheadLog:
             or entry.object is not wal_object
             or entry.size + size > (MAX_INLINE_BYTES if wal_object is None else CHUNK_BYTES)
             or end_offset - entry.base_offset > MAX_RELATIVE_OFFSET  # an entry is replayed into one segment
-            or (wal_object is not None and partition.log.state.segments.active.base_offset > entry.base_offset)
+            or (wal_object is not None and partition.log.active_segment.base_offset > entry.base_offset)
         ):
             entry = stream.open_entry = _Entry(stream, base_offset, wal_object)
             if wal_object is not None:

@@ -121,7 +121,7 @@ class _ControlledBroker(Broker):
             while not await self._maintenance.cleaner.try_clean_fully(log):  # noqa: ASYNC110
                 await asyncio.sleep(POLL_INTERVAL_S)
         # Until the result is uploaded, a failover would bring the removed records back.
-        await _wait_until(lambda: not any(log.state.outdated_offsets for log in logs))
+        await _wait_until(lambda: not any(log.compaction.outdated_offsets for log in logs))
 
 
 class BrokerControl:

@@ -124,7 +124,7 @@ async def test_failover_at_any_point_of_compaction_keeps_the_latest_values(take_
         if rng.random() < 0.5:
             await leader.offload()
             await leader.check_catalog()
-            interrupted_count += bool(leader.log.state.outdated_offsets)
+            interrupted_count += bool(leader.log.compaction.outdated_offsets)
             leader = await Leader.open(take_over)
         assert read_committed_table(leader.log) == {key: value for key, value in model.items() if value}, step
     await leader.upload_all()
@@ -190,7 +190,7 @@ async def test_rejected_replacement_changes_nothing(take_over: TakeOver) -> None
     leader.node.store.before_put = lambda: leader.node.database.release_partitions({leader.owned.id: 0})
     with pytest.raises(PreconditionFailed):
         await leader.uploader.run_once()
-    assert list(leader.owned.remote) == rows and leader.log.state.outdated_offsets.start == 0
+    assert list(leader.owned.remote) == rows and leader.log.compaction.outdated_offsets.start == 0
     await leader.check_catalog()
 
 
@@ -254,7 +254,7 @@ async def test_hydration_rejects_damaged_downloads_and_builds_valid_indexes(
     assert read_all(log) == content
     assert offset_for_timestamp(log, NOW + 5, max_offset=7).offset == 5
     caplog.clear()
-    SegmentCheck(log.state, log.state.segments.first()).run()
+    SegmentCheck(log._state, log.first_segment).run()
     assert not caplog.records
 
 

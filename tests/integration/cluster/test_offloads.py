@@ -116,7 +116,7 @@ class Node:
         partition = self.host.create(topic, config=config)
         log = partition.log
         log.truncate_fully_and_start_at(stored.offloaded_offset)
-        log.state.producers.verifications.is_required = False
+        log._state.producers.verifications.is_required = False
         remote = restore_log(log, stored)
         for source in stored.source_writers[:-1]:
             async for entry in read_wal(self.context, source, {(partition_id.topic_id, 0): log.log_end_offset}):

@@ -131,7 +131,7 @@ def upload(log: PartitionLog, end_offset: int | None = None) -> None:
     remote = log.remote
     assert remote is not None
     while (offsets := find_next_upload(log, remote.end_offset)) and offsets.end_offset <= (end_offset or LONG_MAX):
-        segment = log.state.segments.from_offset(offsets.start_offset)[0]
+        segment = log.log_segments(offsets.start_offset)[0]
         entry = remote_segment(*offsets, segment.retention_timestamp(), segment.size)
         epochs = [(log.epoch_for_offset(entry.base_offset), entry.base_offset)]
         epochs += [epoch for epoch in log.epoch_entries() if entry.base_offset < epoch[1] < entry.end_offset]

@@ -129,7 +129,7 @@ class _SegmentList:
         self._components = components
         self._log = log
         self._start_offset, self._end_offset = log.log_start_offset, log.log_end_offset
-        self._sources = log.state.segments.from_offset(self._start_offset)
+        self._sources = log.log_segments(self._start_offset)
         self._remote_sources = iter(log.remote or ())  # `describe` decompresses them in time slices
         self._first_ms = self._sources[-1].rolling_timestamp  # of the active segment; negative if unknown
         self.local: list[SegmentRow] = []
@@ -161,7 +161,7 @@ class _SegmentList:
 
     async def read_timestamps(self, user: HttpUser, first_offset: int, last_offset: int) -> None:
         """Read missing timestamps in an executor: first those of a range of offsets, then those that precede it."""
-        local, log, fs = self.local, self._log, self._log.state.fs
+        local, log, fs = self.local, self._log, self._log.fs
         first, last = find_segment(local, first_offset), find_segment(local, last_offset)
         wanted = chain([len(local) - 1], range(first, last + 1), range(first))
         positions = list(islice((at for at in wanted if local[at].largest_timestamp_ms is None), MAX_INDEX_READS))

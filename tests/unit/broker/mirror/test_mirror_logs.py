@@ -81,8 +81,8 @@ async def mirror(tmp_path: Path) -> AsyncIterator[Mirror]:
 
 
 def scrub_and_describe(log: PartitionLog) -> tuple[object, ...]:
-    for segment in list(log.state.segments)[:-1]:
-        SegmentCheck(log.state, segment).run()
+    for segment in log.log_segments()[:-1]:
+        SegmentCheck(log._state, segment).run()
     assert not log.damaged_ranges()
     aborted = log.transactions.collect_aborted_txns(0, log.log_end_offset)
     return read_all(log), log.last_stable_offset, aborted, [each.producer_id for each in log.active_producers()]
@@ -195,7 +195,7 @@ async def test_only_sealing_ends_a_copied_transaction(mirror):
     with pytest.raises(NotLeader):
         partition.append_copied(data_batch(6))
 
-    log.state.producers.verifications.is_required = False
+    log._state.producers.verifications.is_required = False
     partition.append(producer_batch(0, attributes=TRANSACTIONAL))
     assert await mirror.logs.seal([partition]) == {partition: 7}  # a late step leaves local transactions open
     partition.append_marker(TransactionMarker(PRODUCER_ID, 4, True, 0, 2))
@@ -269,7 +269,7 @@ async def test_copied_batches_are_delivered_on_schedule(mirror):
 
 @pytest.mark.parametrize("is_skipped", [False, True])
 async def test_gaps_cannot_create_unlimited_segments(mirror, is_skipped):
-    mirror.log.state.stats.small_segments = SegmentLimit(ResourceLimit(maximum=3))
+    mirror.log.stats.small_segments = SegmentLimit(ResourceLimit(maximum=3))
     with pytest.raises(InvalidRecord):
         for offset in range(0, 6 << 32, 1 << 32):
             if is_skipped:

@@ -353,7 +353,7 @@ async def test_internal_topic_scan_continues_after_damage_that_it_finds(
             raise failures.pop()
         return [AbortedTxn(7, 1, 2, 3)] if partition.log.damaged_ranges() else []
 
-    monkeypatch.setattr(type(partition.log.transactions), "aborts_without_marker", find_aborts)
+    monkeypatch.setattr(type(partition.log.transactions), "_read_aborts_without_marker", find_aborts)
     headers = [header async for data in log.scan(0) for _, header in iter_batches(data)]
     assert [(header.base_offset, header.is_control) for header in headers] == [(n, n == 2) for n in range(5)]
     assert not failures

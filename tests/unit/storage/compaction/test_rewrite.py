@@ -265,7 +265,7 @@ def test_cleaned_offsets_are_not_reused_if_a_crash_loses_the_later_records(open_
     put(log, (b"z", b"z"))
     clean(log, fs, clock)
     clean(log, fs, clock)
-    os.truncate(log.state.segments.active.log.path, 0)
+    os.truncate(log.active_segment.log.path, 0)
     assert open_log(clean=False, cleaner_offset=3).log_end_offset == 3
 
 

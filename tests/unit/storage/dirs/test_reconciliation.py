@@ -289,7 +289,7 @@ def test_future_log_has_a_durable_topic_id_before_it_has_records(start, tmp_path
     future = begin_move(manager, TP, str(tmp_path / "b"))
     copy_all(manager.logs[TP], future)
     assert (future.log.log_end_offset, future.log.recovery_point) == (1, 0)
-    assert not future.log.state.is_topic_id_unsynced
+    assert not future.log._state.is_topic_id_unsynced
 
 
 def test_move_is_abandoned_if_its_topic_id_finds_no_space(start, tmp_path, monkeypatch):

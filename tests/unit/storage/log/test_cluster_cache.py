@@ -34,7 +34,7 @@ def restore(fs, clock, rng, tmp_path):
     def restore_(source: PartitionLog) -> PartitionLog:
         offset = source.log_end_offset
         log = PartitionLog.open(fs, clock, rng, str(tmp_path / "t-1"), TP, source.config, log_start_offset=offset)
-        remote = RemoteLog([remote_segment(0, source.log_end_offset, source.state.segments.active.largest_timestamp)])
+        remote = RemoteLog([remote_segment(0, source.log_end_offset, source.active_segment.largest_timestamp)])
         restore_state(log, decode_state(encode_stored_state(capture_state(source))), remote, 0)
         return log
 

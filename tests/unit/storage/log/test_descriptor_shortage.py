@@ -45,7 +45,7 @@ def test_retry_after_each_failed_open_gives_the_same_files(fs, clock, rng, tmp_p
             *(partial(append, log, timestamp=NOW + index) for index in range(38)),
             partial(read_all, log),
         ):
-            log.state.segments.active.release_files()
+            log.active_segment.release_files()
             try:
                 step()
             except StorageFailure as failure:

@@ -439,9 +439,9 @@ def test_compaction_in_progress_is_discarded_when_the_log_becomes_tiered(open_lo
         append(log)
         log.roll()
     (group,) = run_cleaning(plan_cleaning(log, LATER), fs, clock).groups
-    assert log.compaction.plan_swap(group, log.state.truncation_count) is not None
+    assert log.compaction.plan_swap(group, log._state.truncation_count) is not None
     log.config = LogConfig(**TIERED)
-    assert log.compaction.plan_swap(group, log.state.truncation_count) is None
+    assert log.compaction.plan_swap(group, log._state.truncation_count) is None
 
 
 # --- scheduled delivery ---

@@ -104,7 +104,7 @@ def test_appends_at_the_limit_do_not_scan_the_segments(open_log, monkeypatch):
     log = open_log(stats=limit_to(ResourceLimit("segments", 150)), segment_ms=1)
     append_spaced(log, 5)
     with monkeypatch.context() as patch:
-        patch.setattr(type(log.state.segments), "size_bytes", lambda segments: pytest.fail("scanned"))
+        patch.setattr(type(log._state.segments), "size_bytes", lambda segments: pytest.fail("scanned"))
         append_spaced(log, 5)
     log.close()
 
@@ -117,7 +117,7 @@ def test_a_failed_roll_is_repeated_at_the_limit(open_log, monkeypatch):
     log = open_log(stats=limit_to(limit), segment_ms=1)
     append_spaced(log, 1)
     with monkeypatch.context() as patch, pytest.raises(StorageFailure):
-        patch.setattr(type(log.state.fs), "write_file", fail)
+        patch.setattr(type(log.fs), "write_file", fail)
         append_spaced(log, 1)
     limit.resize(0)
     append_spaced(log, 2)

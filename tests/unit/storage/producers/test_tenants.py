@@ -27,7 +27,7 @@ def list_tenants(entries):
 @pytest.fixture
 def log(open_log):
     log = open_log()
-    log.state.producers.limit.resize(200)
+    log._state.producers.limit.resize(200)
     for producer_id in range(PRODUCER_COUNT):
         produce(log, producer_id, "a")
     produce(log, 0, "b", sequence=1)
@@ -69,8 +69,8 @@ def test_damaged_file_is_ignored(log, open_log, content):
 @pytest.mark.parametrize(("used", "tenant"), [(0, ""), (11, "a")])
 def test_tenants_are_saved_only_if_the_broker_has_many_producers(open_log, used, tenant):
     log = open_log()
-    log.state.producers.limit.resize(100)
-    log.state.producers.limit.add(used, "b")
+    log._state.producers.limit.resize(100)
+    log._state.producers.limit.add(used, "b")
     produce(log, 1, "a")
     log.close()
     assert open_log(clean=True).measure_producers() == {tenant: 1}

@@ -23,7 +23,7 @@ def source(tmp_path: Path) -> SourceLog:
     """A log with the offsets 10 to 15 in two segments, and an open transaction."""
     fs, path = PosixFileSystem(), str(tmp_path / "t-0")
     with closing(PartitionLog.open(fs, SystemClock(), SeededRng(1), path, TP, LogConfig(), log_start_offset=10)) as log:
-        log.state.producers.verifications.is_required = False
+        log._state.producers.verifications.is_required = False
         for sequence in range(6):
             append(log, epoch=2, producer_id=5, producer_epoch=0, base_sequence=sequence, is_transactional=True)
             if sequence == 2:

@@ -96,7 +96,7 @@ async def test_clients_of_the_source_are_not_diagnosed(
     host, group = harness.host, ConsumerGroup("g")
     producer = {"producer_id": 7, "producer_epoch": 0, "base_sequence": 0, "is_transactional": True}
     partition = host.create("t")
-    partition.log.state.producers.verifications.is_required = False
+    partition.log._state.producers.verifications.is_required = False
     partition.append(build_batch([(None, b"x")] * 3, timestamp=NOW_MS, **producer))
     if is_mirrored:
         host.current_image = replace(host.current_image, configs={(TOPIC_RESOURCE, "t"): {"mirror.name": "m"}})

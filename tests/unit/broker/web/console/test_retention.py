@@ -43,7 +43,7 @@ class Simulation:
         self.harness.host.timers.advance_ms(SECOND)
         log, remote = self.log, self.log.remote
         if remote is not None:
-            for segment, following in pairwise(log.state.segments.from_offset(remote.highest_offset + 1)):
+            for segment, following in pairwise(log.log_segments(remote.highest_offset + 1)):
                 offsets = (segment.base_offset, following.base_offset)
                 identity = (TopicIdPartition(bytes(16), "t", 0), bytes(16))
                 remote.replace(
@@ -139,12 +139,12 @@ async def test_future_timestamp_keeps_later_segments(tmp_path: Path, is_cold: bo
     simulation.write(SECOND)
     if is_cold:  # as after a restart
         simulation.log.flush()
-        for segment in list(simulation.log.state.segments)[:-1]:
+        for segment in simulation.log.log_segments()[:-1]:
             segment.set_index_sizes(segment.offset_index.file.written_bytes, segment.time_index.file.written_bytes, 0)
-        simulation.log.state.segments.active.rolling_timestamp = -1
+        simulation.log.active_segment.rolling_timestamp = -1
     forecast = await simulation.predict(1)
     assert (await simulation.predict(3)).segment.roll_timestamp_ms == NOW_MS + CONFIG.segment_ms
-    assert simulation.log.state.segments.first().is_largest_timestamp_known != is_cold
+    assert simulation.log.first_segment.is_largest_timestamp_known != is_cold
     assert (forecast.blocker.base_offset, forecast.expected_ms) == (0, NOW_MS + 60 * SECOND)
     assert simulation.run_until_deleted(1, is_writing=False) == forecast.latest_ms
 
@@ -184,7 +184,7 @@ async def test_pages_and_index_reads_are_bounded(tmp_path: Path, monkeypatch: py
     for _ in range(count):
         simulation.write()
         simulation.log.roll()
-    for segment in list(simulation.log.state.segments)[:-1]:
+    for segment in simulation.log.log_segments()[:-1]:
         segment.set_index_sizes(0, segment.time_index.file.written_bytes, 0)
     monkeypatch.setattr(reader, "MAX_INDEX_READS", 5)
     detail = await simulation.read(count - 1)
@@ -211,7 +211,7 @@ async def test_time_that_depends_on_an_unread_timestamp_is_not_shown(
     for _ in range(SEGMENTS_PER_PAGE + 2):
         simulation.write()
         simulation.log.roll()
-    for segment in list(simulation.log.state.segments)[:-1]:
+    for segment in simulation.log.log_segments()[:-1]:
         segment.set_index_sizes(0, segment.time_index.file.written_bytes, 0)
     monkeypatch.setattr(reader, "MAX_INDEX_READS", max_reads)
     forecast = await simulation.predict(SEGMENTS_PER_PAGE)

@@ -39,7 +39,7 @@ async def test_calls_return_and_leave_an_io_thread_free(
     partition = harness.host.create("t")
     for _ in range(3):
         partition.append(build_batch([(None, b"x")], timestamp=NOW_MS))
-    partition.log.state.segments.from_offset(0)[-1].rolling_timestamp = -1  # unknown, as after a restart
+    partition.log.log_segments(0)[-1].rolling_timestamp = -1  # unknown, as after a restart
 
     async def run_on_hung_disk(executors: Executors, pool: str, call: Callable[[], Any]) -> Any:
         if pool != HTTP_EXECUTOR:
