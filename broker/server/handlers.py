@@ -13,7 +13,7 @@ from odradek.broker.api.admin.partitions import ElectLeadersApi, ReassignmentsAp
 from odradek.broker.api.admin.quotas import ClientQuotasApi
 from odradek.broker.api.admin.security import AclsApi, SaslApi, ScramCredentialsApi
 from odradek.broker.api.admin.topics import TopicsApi
-from odradek.broker.api.fetch.handler import FetchApi
+from odradek.broker.api.fetch.handler import FetchApi, require_remote_reader
 from odradek.broker.api.fetch.list_offsets import ListOffsetsApi
 from odradek.broker.api.groups.admin import GroupAdminApi
 from odradek.broker.api.groups.classic import ClassicGroupApi
@@ -167,13 +167,21 @@ def _create_share_fetch_api(
     list_offsets: ListOffsetsApi,
     produce: Handler,
 ) -> ShareFetchHandler:
-    from odradek.broker.api.share_fetch.dead_letters import DeadLetterWriter
+    from odradek.broker.api.produce.local import LocalProducer
+    from odradek.broker.api.share_fetch.dead_letters import PRODUCE_TIMEOUT_MS, PRODUCE_VERSION, DeadLetterWriter
     from odradek.broker.api.share_fetch.handler import ShareFetchApi
     from odradek.broker.api.share_fetch.sessions import ShareSessionCache
     from odradek.broker.share.partition import ShareServices
     from odradek.config.share_groups import build_share_group_config
 
     config = DynamicConfigCache(runtime.dynamic_config, lambda: coordinators.image, build_share_group_config)
+    producer = LocalProducer(
+        produce=produce,
+        listener=network.listeners[0],
+        clock=runtime.clock,
+        version=PRODUCE_VERSION,
+        timeout_ms=PRODUCE_TIMEOUT_MS,
+    )
     services = ShareServices(
         persister=coordinators.persister,
         find_offset=list_offsets.find_offset,
@@ -186,9 +194,9 @@ def _create_share_fetch_api(
             node_id=runtime.config.node_id,
             controller=mode.controller,
             dynamic_config=runtime.dynamic_config,
-            fetch=fetch,
-            produce=produce,
-            listener=network.listeners[0],
+            partitions=mode.storage.partitions,
+            get_remote_reader=partial(require_remote_reader, mode.remote_reader),
+            produce=producer.send,
             peers=peers,
             executors=runtime.executors,
             clock=runtime.clock,

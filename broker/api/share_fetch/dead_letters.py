@@ -10,26 +10,23 @@ succeeds or the group no longer has a dead-letter queue. See Kafka's ShareGroupD
 from __future__ import annotations
 
 import asyncio
-import inspect
 import logging
 import os.path
 from bisect import bisect_left
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from itertools import islice, repeat
-from typing import Any, Final
+from typing import TYPE_CHECKING, Final
 
-from odradek.broker.api.fetch.handler import FetchApi, require_remote_reader
 from odradek.broker.client.peers import MAX_PRODUCE_CONNECTIONS, Peers, PeerUnavailable
 from odradek.broker.metadata.controller.base import Controller
 from odradek.broker.metadata.controller.topics import NewTopic
 from odradek.broker.metadata.dynamic_config import DynamicBrokerConfig
 from odradek.broker.metadata.features import supports_dead_letter_queues
 from odradek.broker.metadata.image import GROUP_RESOURCE, NO_LEADER, TopicImage
-from odradek.broker.network.route import TIME_SLICE_NS, Handler, RequestContext
+from odradek.broker.partition.manager import PartitionManager
 from odradek.broker.partition.partition import ACKS_ALL, Partition
-from odradek.broker.partition.purgatory import DelayedOperation
 from odradek.broker.runtime.backoff import Backoff
 from odradek.broker.runtime.executors import Executors
 from odradek.broker.runtime.fair_semaphore import FairSemaphore
@@ -48,10 +45,7 @@ from odradek.config.share_groups import (
     build_dead_letter_policy,
     find_dead_letter_queue,
 )
-from odradek.config.views import ListenerConfig
-from odradek.protocol.api_keys import ApiKey
 from odradek.protocol.errors import ErrorCode, KafkaError
-from odradek.protocol.fast.produce import ProduceBatch, ProduceCall, ProduceTopic
 from odradek.protocol.messages.produce import (
     PartitionProduceData,
     PartitionProduceResponse,
@@ -65,6 +59,9 @@ from odradek.storage.env.log_rate_limiter import LogRateLimiter
 from odradek.storage.errors import OffsetInRemoteTier
 from odradek.storage.limits import ResourceLimit
 from odradek.storage.segment.region import FileRegion, Region
+
+if TYPE_CHECKING:
+    from odradek.broker.remote.reader import RemoteLogReader
 
 logger = logging.getLogger(__name__)
 
@@ -89,8 +86,8 @@ class DeadLetterWriter:
     a silent broker holds only its own.
 
     Args:
-        fetch: Supplies the hosted partitions and the remote reader.
-        listener: Any listener, for the context of the Produce requests.
+        get_remote_reader: Raises RemoteStorageError if the broker has no remote tier.
+        produce: Appends a batch to a partition that this broker leads. See `LocalProducer.send`.
         executors: Reads and decodes the source records.
     """
 
@@ -100,9 +97,9 @@ class DeadLetterWriter:
         node_id: int,
         controller: Controller,
         dynamic_config: DynamicBrokerConfig,
-        fetch: FetchApi,
-        produce: Handler,
-        listener: ListenerConfig,
+        partitions: PartitionManager,
+        get_remote_reader: Callable[[], RemoteLogReader],
+        produce: Callable[[TopicImage, int, bytearray, str], Awaitable[PartitionProduceResponse | None]],
         peers: Peers,
         executors: Executors,
         clock: Clock,
@@ -111,9 +108,9 @@ class DeadLetterWriter:
         self._node_id = node_id
         self._controller = controller
         self._dynamic_config = dynamic_config
-        self._fetch = fetch
+        self._partitions = partitions
+        self._get_remote_reader = get_remote_reader
         self._produce = produce
-        self._listener = listener
         self._peers = peers
         self._executors = executors
         self._clock = clock
@@ -170,7 +167,7 @@ class DeadLetterWriter:
                 batch = batch._replace(data=bytearray())  # the slot no longer covers it
                 if leader == self._node_id:  # otherwise a power failure could keep the archived state, but not these
                     async with timeout(WAIT_TIMEOUT_S):
-                        await self._fetch.partitions.get(topic.name, index).durability.flush()
+                        await self._partitions.get(topic.name, index).durability.flush()
                 return batch
             elif error.error_code in _SIZE_ERRORS and (batch.letter_count > 1 or batch.copy_count):
                 # The leader has a lower limit than this broker, or its compression has enlarged the batch.
@@ -252,7 +249,7 @@ class DeadLetterWriter:
         try:
             return log.read(first, max_bytes=READ_BYTES, max_offset=log.high_watermark, min_one_batch=True).region
         except OffsetInRemoteTier:
-            region, _, local_offset = require_remote_reader(self._fetch.remote_reader).read(
+            region, _, local_offset = self._get_remote_reader().read(
                 partition,
                 first,
                 tenant=tenant,
@@ -273,16 +270,8 @@ class DeadLetterWriter:
             request = ProduceRequest(acks=ACKS_ALL, timeout_ms=PRODUCE_TIMEOUT_MS, topic_data=[data])
             row = (await self._request(leader, request)).responses[0].partition_responses[0]
             return row if row.error_code else None
-        call, entry = ProduceCall(None, ACKS_ALL, PRODUCE_TIMEOUT_MS), ProduceTopic(topic.name, topic.topic_id)
-        call.topics = [entry]
-        call.batches = entry.batches = [ProduceBatch(entry, index, memoryview(records))]
-        context = RequestContext(
-            -1, self._listener, "", ApiKey.PRODUCE, PRODUCE_VERSION, principal=tenant, owns_frame=True
-        )
-        context.time_slice_end_ns = self._clock.monotonic_ns() + TIME_SLICE_NS
         async with timeout(WAIT_TIMEOUT_S):
-            await _wait_for_response(self._produce(call, context))
-        return call.batches[0].error
+            return await self._produce(topic, index, records, tenant)
 
     async def _request(self, node_id: int, request: ProduceRequest) -> ProduceResponse:
         """Wait for a slow broker, but time out as soon as it is fenced, because its partitions get new leaders."""
@@ -306,16 +295,3 @@ class DeadLetterWriter:
                 return response
             finally:
                 timer.cancel()
-
-
-async def _wait_for_response(result: Any) -> None:
-    if inspect.isawaitable(result):
-        result = await result
-    if isinstance(result, DelayedOperation):
-        outcomes: asyncio.Queue[object] = asyncio.Queue()
-        result.set_callbacks(outcomes.put_nowait, outcomes.put_nowait)
-        try:
-            if isinstance(outcome := await outcomes.get(), Exception):
-                raise outcome
-        finally:
-            result.cancel()
