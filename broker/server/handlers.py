@@ -168,9 +168,9 @@ def _create_share_fetch_api(
     produce: Handler,
 ) -> ShareFetchHandler:
     from odradek.broker.api.produce.local import LocalProducer
-    from odradek.broker.api.share_fetch.dead_letters import PRODUCE_TIMEOUT_MS, PRODUCE_VERSION, DeadLetterWriter
     from odradek.broker.api.share_fetch.handler import ShareFetchApi
     from odradek.broker.api.share_fetch.sessions import ShareSessionCache
+    from odradek.broker.share.dead_letters import PRODUCE_TIMEOUT_MS, PRODUCE_VERSION, DeadLetterWriter
     from odradek.broker.share.partition import ShareServices
     from odradek.config.share_groups import build_share_group_config
 

@@ -48,7 +48,7 @@ OUTSIDE_THE_TABLE = {
     "cluster/catalog/hydration.py:_scheduled_slots": "only a leadership change loads a scheduled log",
     "cluster/catalog/release_check.py:_slots": BACKGROUND,
     "api/forwarding.py:limit": "divided like forwarded.requests, but per destination, and again for schema lookups",
-    "api/share_fetch/dead_letters.py:lambda": "per destination; serves the tenants in turn, and no request waits",
+    "share/dead_letters.py:lambda": "per destination; serves the tenants in turn, and no request waits",
     "cluster/peers/batcher.py:limit": "per destination, and divided among transactions and groups, which retry",
     "client/async_connection.py:slots": "batchers, mirrors and the lag monitor send few requests; others divide theirs",
     "remote/file_backend.py:_threads": "remote.downloads divides the reads of clients before they wait here",
