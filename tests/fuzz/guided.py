@@ -28,7 +28,7 @@ _MODULES = {
         "producers.snapshot",
         "_properties",
     ),
-    "remote": ("storage.remote", "stored.framing", "tiered.plan"),
+    "remote": ("storage.remote", "stored.framing", "restore.plan"),
     "schema": ("broker.schemas.formats",),
     "sasl": ("security.sasl", "security.mechanisms", "security.scram", "security.oauth", "protocol.headers"),
     "partition": ("storage.segment", "storage.log", "storage.producers", "tools.verify"),

@@ -31,7 +31,7 @@ from tests.support.services.postgres import Postgres
 
 REAL_TIMEOUT_S = 600.0
 """Ends a simulation that hangs. A large one needs 30 CPU seconds, and may get a tenth of a core in a test run."""
-_PRELOADED_PACKAGES = ("background", "cluster", "coordinator", "remote", "server")
+_PRELOADED_PACKAGES = ("background", "cluster", "coordinator", "mirror", "remote", "server")
 
 
 class Result(NamedTuple):

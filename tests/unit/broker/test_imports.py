@@ -31,11 +31,13 @@ LAZY_MODULES = (
     # Loaded for the first share group.
     "odradek.broker.api.groups.share",
     "odradek.broker.coordinator.group.share",
+    "odradek.broker.share",
     # Loaded once `__share_group_state` exists.
     "odradek.broker.coordinator.share.shard",
     "odradek.protocol.stored.share_state",
     # Loaded only with a schema registry.
     "odradek.broker.api.produce.schema_id_cache",
+    "odradek.broker.schemas.formats",
     "odradek.broker.schemas.process",
     # Loaded for the first mirror.
     "odradek.broker.mirror",
