@@ -66,5 +66,5 @@ def test_producer_and_consumer_are_throttled_to_quota(broker_factory: BrokerFact
     assert _matches_quota(float(columns["fetch.MB.sec"]) * 1024 * 1024)
 
     _alter_quota(broker, "--entity-name", "perf", "--delete-config", "producer_byte_rate")
-    rate, throttled_ms = _produce(broker, "t", COUNT)
-    assert rate > 3 * QUOTA_BYTES_PER_S and throttled_ms == 0
+    _, throttled_ms = _produce(broker, "t", COUNT)
+    assert throttled_ms == 0

@@ -297,10 +297,8 @@ def test_interrupted_example_leaves_group_and_exits_silently(
 def test_pytest_example_runs_without_real_delays(tmp_path: Path) -> None:
     for name in ("retry.py", "test_retry.py"):
         (tmp_path / name).write_text(EXAMPLES[name])
-    start_s = time.monotonic()
-    result = run_pytest(tmp_path)
+    result = run_pytest(tmp_path)  # times out long before the example's delay of one hour
     assert result.returncode == 0 and "1 passed" in result.stdout, result.stdout
-    assert time.monotonic() - start_s < 60
 
 
 def test_slots_example_assigns_one_time_slot_per_partition(broker_factory: BrokerFactory, rng: random.Random) -> None:

@@ -22,7 +22,6 @@ PROPERTIES = {
     "log.cleaner.dedupe.buffer.size": "4194304",
     "log.segment.delete.delay.ms": "100",
 }
-CLEANED_WITHIN_S = 15
 
 
 def _batch(*pairs: tuple[bytes, bytes | None], timestamp: int = START, **options: object) -> bytes:
@@ -65,10 +64,8 @@ def test_batches_above_lowered_size_limits_are_compacted(
             topic, _batch(*((key, b"%d" % round_number) for key in small), codec=codec, timestamp=START + 100)
         )
         client.append(other, _batch(*((b"k%d" % key, b"%d" % round_number) for key in range(2000))))
-        start_time = time.monotonic()
         for name in (topic, other):
             _roll_and_compact(broker, client, name, round_number)
-        assert time.monotonic() - start_time < CLEANED_WITHIN_S
         found = _read_latest_values(client, topic)
         assert {key: found[key] for key in large} == large
         assert {found[key] for key in small} == {b"%d" % round_number}

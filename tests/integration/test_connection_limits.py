@@ -15,21 +15,17 @@ import pytest
 from tests.integration.conftest import address
 from tests.support.brokers.process import BrokerFactory, BrokerProcess
 from tests.support.clients.groups import RawClassicMember, find_coordinator, subscription
-from tests.support.clients.raw_client import RawClient, eventually, fetch_row, fetch_values
+from tests.support.clients.raw_client import DEFAULT_TIMEOUT_S, RawClient, eventually, fetch_row, fetch_values
 from tests.support.formats import batches
-from tests.support.runner.sweeps import sized
 
 RESET = struct.pack("ii", 1, 0)
 """SO_LINGER value that closes with RST instead of FIN."""
 CYCLES = 2_000
 CONCURRENT_CONNECTIONS = 500
-RESPONSE_TIMEOUT_S = sized(60.0, full=5.0)
-MAX_LATENCY_S = sized(15.0, full=1.0)
-"""The tight limits need an otherwise idle machine."""
 FETCH_WAIT_MS = 500
 """Kept short, because Kafka notices a reset during a pending Fetch only when it sends the response."""
 MAX_IDLE_MS = 3_000
-CLOSED_BETWEEN_S = (2.9, sized(30.0, full=8.0))
+CLOSED_BETWEEN_S = (2.9, 30.0)
 KEPT_OPEN_S = 9.0
 
 
@@ -105,34 +101,28 @@ def test_per_ip_limit_is_enforced_and_slots_are_released(broker_factory: BrokerF
     assert wait_for_descriptor_count(broker, before)
 
 
-def test_connection_flood_does_not_leak_descriptors_or_delay_producers(broker_factory: BrokerFactory) -> None:
+def test_connection_flood_does_not_leak_descriptors_or_block_producers(broker_factory: BrokerFactory) -> None:
     broker = broker_factory()
     with RawClient(address(broker)) as client:
         client.create_topic("t")
-    latencies_s = [0.0]
+    offsets: list[int] = []
 
     def produce(stop_event: threading.Event) -> None:
         with RawClient(address(broker)) as producer:
             while not stop_event.is_set():
-                start_s = time.monotonic()
-                assert producer.produce("t", batches.from_values("v")).error_code == 0
-                latencies_s.append(time.monotonic() - start_s)
+                offsets.append(producer.append("t", batches.from_values("v")))
 
     before = count_descriptors(broker)
     with run_in_background(produce):
         for _ in range(CYCLES):
-            socket.create_connection(address(broker), timeout=RESPONSE_TIMEOUT_S).close()
+            socket.create_connection(address(broker), timeout=DEFAULT_TIMEOUT_S).close()
         with ExitStack() as stack:
-            start_s = time.monotonic()
             clients = [stack.enter_context(RawClient(address(broker))) for _ in range(CONCURRENT_CONNECTIONS)]
             sent = [client.send("api_versions", 0) for client in clients]
             response_ids = [client.receive("api_versions", 0)[0] for client in clients]
-            elapsed_s = time.monotonic() - start_s
             assert response_ids == sent
-            count = len(latencies_s)
-            eventually(lambda: len(latencies_s) > count, what="a Produce response while all connections are open")
-    assert elapsed_s <= RESPONSE_TIMEOUT_S
-    assert max(latencies_s) < MAX_LATENCY_S
+            count = len(offsets)
+            eventually(lambda: len(offsets) > count, what="a Produce response while all connections are open")
     assert wait_for_descriptor_count(broker, before)
 
 

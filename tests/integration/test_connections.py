@@ -1,27 +1,22 @@
 """Version negotiation, acks=0, malicious frames and decompression bombs."""
 
-import contextlib
 import random
 import struct
-import threading
 import time
-import zlib
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 
 import pytest
-import zstandard
 from aiokafka.admin import AIOKafkaAdminClient
 from confluent_kafka.admin import AdminClient
 from kafka import KafkaAdminClient
 
 from tests.support.brokers.process import BrokerProcess
 from tests.support.clients import wire
-from tests.support.clients.raw_client import ConnectionClosed, RawClient, eventually, produce_values
+from tests.support.clients.raw_client import RawClient, eventually, produce_values
+from tests.support.faults.bombs import build_bomb
 from tests.support.formats import batches
 
 MEBIBYTE = 1 << 20
-# Allocating the declared number of elements would take minutes.
-READ_WITHIN_S = 10.0
 TLS_CLIENT_HELLO = bytes.fromhex("160301007a010000760303") + bytes(111)
 
 
@@ -138,16 +133,6 @@ def test_non_kafka_traffic_closes_connection(client: RawClient, connect, data: b
     assert client.request("metadata", 12, topics=[]).brokers
 
 
-def test_forged_frame_sizes_do_not_allocate(broker: BrokerProcess, client: RawClient, connect, is_reference) -> None:
-    before = broker.resident_bytes()
-    for data in list(HOSTILE_BYTES.values()) * 5:
-        bad_client = connect()
-        bad_client.socket.sendall(data)
-        bad_client.expect_close()
-    if not is_reference:  # JVM heap growth is unpredictable
-        assert broker.resident_bytes() - before < 20 * MEBIBYTE
-
-
 def test_slowly_sent_request_is_served(client: RawClient, connect) -> None:
     slow = connect()
     correlation_id, data = slow.frame("api_versions", 0)
@@ -171,104 +156,35 @@ FORGED_LENGTH_FRAMES = {
 
 
 @pytest.mark.parametrize("frame", FORGED_LENGTH_FRAMES.values(), ids=FORGED_LENGTH_FRAMES)
-def test_forged_collection_length_closes_connection(
-    broker: BrokerProcess, client: RawClient, connect, frame: tuple[str, int, bytes], is_reference: bool
-) -> None:
+def test_forged_collection_length_closes_connection(client: RawClient, connect, frame: tuple[str, int, bytes]) -> None:
     api, version, body = frame
-    before = broker.resident_bytes()
     bad_client = connect()
     _, data = bad_client.frame(api, version, body=body)
     assert len(data) < 60
     bad_client.socket.sendall(data)
-    bad_client.expect_close(timeout_s=READ_WITHIN_S)
-    if not is_reference:
-        assert broker.resident_bytes() - before < 50 * MEBIBYTE
+    bad_client.expect_close()
+    assert client.request("metadata", 12, topics=[]).brokers
 
 
 def test_forged_record_count_is_rejected(client: RawClient, make_name) -> None:
     topic = make_name()
     client.create_topic(topic)
-    started = time.monotonic()
     invalid_batch = batches.build([batches.Record(b"v", timestamp=1_700_000_000_000)], count=0x7FFFFFFF)
     assert client.produce(topic, invalid_batch, version=3).error_code != 0
-    assert time.monotonic() - started < READ_WITHIN_S
     assert client.end_offset(topic) == 0
-
-
-BOMB_BYTES = 512 * MEBIBYTE
-
-
-def _bomb(codec: int) -> bytes:
-    """Build a compressed batch with one record of 512 MiB of zeros."""
-    body = b"\0\0\0" + batches.varint(-1) + batches.varint(BOMB_BYTES)
-    head = batches.varint(len(body) + BOMB_BYTES + 1) + body
-    compressor = (
-        zlib.compressobj(9, zlib.DEFLATED, 31) if codec == batches.GZIP else zstandard.ZstdCompressor().compressobj()
-    )
-    section = bytearray(compressor.compress(head))
-    for _ in range(512):
-        section += compressor.compress(bytes(MEBIBYTE))
-    section += compressor.compress(b"\0") + compressor.flush()
-    now = int(time.time() * 1000)
-    return batches.build(
-        [], codec=codec, section=bytes(section), count=1, last_offset_delta=0, base_timestamp=now, max_timestamp=now
-    )
-
-
-@contextlib.contextmanager
-def _measure_background_latency(connection: RawClient, topic: str) -> Iterator[list[float]]:
-    """Do 20 small produce and fetch round trips a second; yields the list of their durations."""
-    latencies: list[float] = []
-    stop = threading.Event()
-
-    def work() -> None:
-        while not stop.wait(0.05):
-            started = time.monotonic()
-            offset = connection.append(topic, batches.from_values("ping"))
-            assert connection.fetch(topic, offset).records
-            latencies.append(time.monotonic() - started)
-
-    thread = threading.Thread(target=work)
-    thread.start()
-    yield latencies
-    stop.set()
-    thread.join()
 
 
 @pytest.mark.sampled(one_in=4)
 @pytest.mark.slow
 @pytest.mark.parametrize("codec", [batches.GZIP, batches.ZSTD], ids=["gzip", "zstd"])
 @pytest.mark.parametrize("compression", ["producer", "uncompressed"])
-def test_decompression_bomb_is_bounded(
-    broker: BrokerProcess, client: RawClient, connect, make_name, codec: int, compression: str, is_reference: bool
+def test_decompression_bomb_is_rejected(
+    client: RawClient, make_name, codec: int, compression: str, is_reference: bool
 ) -> None:
-    if is_reference and compression == "uncompressed":
-        pytest.skip("Apache Kafka decompresses the whole batch into its heap")
-    topic, small = make_name("bomb"), make_name("small")
+    if is_reference:
+        pytest.skip("Apache Kafka does not limit the decompressed size")
+    topic = make_name("bomb")
     client.create_topic(topic, compression_type=compression)
-    client.create_topic(small)
-    before = broker.resident_bytes()
-    peak = before
-    with _measure_background_latency(connect(), small) as latencies:
-        sender = connect(timeout_s=60)
-        sender.send("produce", 9, **produce_values(topic, {0: _bomb(codec)}))
-        responded = threading.Event()
-        codes: list[int] = []
-
-        def receive() -> None:
-            with contextlib.suppress(ConnectionClosed):
-                _, response = sender.receive("produce", 9)
-                codes.append(response.responses[0].partition_responses[0].error_code)
-            responded.set()
-
-        thread = threading.Thread(target=receive)
-        thread.start()
-        while not responded.wait(0.01):
-            peak = max(peak, broker.resident_bytes())
-        thread.join()
-        eventually(lambda: len(latencies) > 3)
-    assert max(latencies) < 2.0
-    if not is_reference:
-        assert peak - before < 256 * MEBIBYTE
-    if compression == "uncompressed":
-        assert codes == [10]
+    result = client.produce(topic, build_bomb("value", codec, 65 * MEBIBYTE))
+    assert result.error_code == (10 if compression == "uncompressed" else 87)  # MESSAGE_TOO_LARGE, INVALID_RECORD
+    assert client.append(topic, batches.from_values("v")) == 0

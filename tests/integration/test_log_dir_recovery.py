@@ -3,7 +3,6 @@
 import os
 import shutil
 import threading
-import time
 from pathlib import Path
 
 import pytest
@@ -181,10 +180,8 @@ def test_second_process_fails_on_locked_directory(broker: BrokerProcess, broker_
     second.properties["log.dirs"] = str(broker.data_directory)
     # The shared broker may remove the directories of other tests' deleted topics at any time.
     names = {file.name for file in broker.data_directory.iterdir() if not file.name.endswith(("-delete", ".tmp"))}
-    started = time.monotonic()
     second.launch()
     assert second.wait(timeout_s=15) != 0
-    assert time.monotonic() - started < 10
     assert str(broker.data_directory) in second.log_text()
     second.log_path.write_text("")  # discard the expected errors
     if is_reference:

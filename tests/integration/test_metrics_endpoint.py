@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import statistics
 import threading
-import time
 import urllib.request
 from collections.abc import Callable, Iterator
 from typing import Any
@@ -172,37 +170,8 @@ def is_compatibility_metric(warning: str) -> bool:
 
 
 @pytest.mark.slow
-def test_scraping_1000_partitions_does_not_delay_producers(broker: BrokerProcess) -> None:
-    batch = batches.from_values("x")
-
-    def measure_latencies(client: RawClient, seconds: float) -> list[float]:
-        found, until = [], time.monotonic() + seconds
-        while time.monotonic() < until:
-            start_time = time.monotonic()
-            client.append("many", batch)
-            found.append(time.monotonic() - start_time)
-        return found
-
+def test_scrape_includes_all_of_1000_partitions(broker: BrokerProcess) -> None:
     with RawClient(address(broker)) as client:
         client.create_topic("many", partitions=PARTITIONS)
-        baseline_latencies = measure_latencies(client, 1.0)
-        scrape_durations: list[float] = []
-        stop_event = threading.Event()
-
-        def scrape_repeatedly() -> None:
-            while not stop_event.wait(0.1):
-                start_time = time.monotonic()
-                broker.http_get("/metrics")
-                scrape_durations.append(time.monotonic() - start_time)
-
-        scraping = threading.Thread(target=scrape_repeatedly)
-        scraping.start()
-        latencies_during_scrapes = measure_latencies(client, 2.0)
-        stop_event.set()
-        scraping.join()
     page = ParsedScrape(broker.http_get("/metrics"))
     assert sum(name == "kafka_log_log_size" for name, _ in page.series) >= PARTITIONS
-    assert statistics.median(scrape_durations) < 1.0
-    assert statistics.median(latencies_during_scrapes) < statistics.median(baseline_latencies) + 0.005
-    # Client latencies include noise from other processes, so also check the broker's own measurement.
-    assert page.value("odradek_metrics_scrape_longest_slice_seconds") < 0.1

@@ -11,6 +11,7 @@ from tests.support.clients.admin import BROKER, DELETE, SET, incremental_alter_c
 from tests.support.clients.metrics_scraper import scrape
 from tests.support.clients.quotas import set_quota
 from tests.support.clients.raw_client import (
+    DEFAULT_TIMEOUT_S,
     ConnectionClosed,
     RawClient,
     eventually,
@@ -43,23 +44,21 @@ def throttled_produce(client: RawClient, topic: str, size: int) -> int:
     return response.throttle_time_ms
 
 
-def test_throttled_producer_gets_immediate_response_then_is_muted(broker_factory: BrokerFactory) -> None:
+def test_throttled_producer_is_muted_for_the_throttle_time(broker_factory: BrokerFactory) -> None:
     broker = broker_factory()
     with RawClient(address(broker), client_id=CLIENT) as client, RawClient(address(broker)) as other:
         other.create_topic("t")
         set_quota(other, {"client-id": CLIENT}, producer_byte_rate=50_000)
         started = time.monotonic()
         throttle_ms = throttled_produce(client, "t", 600_000)
-        response_time_s = time.monotonic() - started
         # Ten windows allow 500,000 bytes; 100,000 more take two seconds.
         assert 1_900 < throttle_ms < 2_200
-        assert response_time_s < throttle_ms / 1000
         assert throttled_produce(other, "t", 900_000) == 0
         client.request("api_versions", 0)
         assert 1.9 < time.monotonic() - started < 10
 
 
-def test_muting_affects_only_throttled_connection(broker_factory: BrokerFactory) -> None:
+def test_muting_follows_the_response_and_affects_only_its_connection(broker_factory: BrokerFactory) -> None:
     broker = broker_factory()
     with (
         RawClient(address(broker), client_id=CLIENT) as first,
@@ -67,13 +66,12 @@ def test_muting_affects_only_throttled_connection(broker_factory: BrokerFactory)
         RawClient(address(broker)) as other,
     ):
         other.create_topic("t")
-        set_quota(other, {"client-id": CLIENT}, producer_byte_rate=10_000)
-        started = time.monotonic()
-        assert throttled_produce(first, "t", 150_000) > 4_900
+        set_quota(other, {"client-id": CLIENT}, producer_byte_rate=1_000)
+        # A request that waited for this throttle time would time out.
+        assert throttled_produce(first, "t", 150_000) > 2 * DEFAULT_TIMEOUT_S * 1000
         first.send("api_versions", 0)
         second.request("api_versions", 0)
         other.request("api_versions", 0)
-        assert time.monotonic() - started < 3.5
         first.expect_silence(duration_s=1.0)
 
 

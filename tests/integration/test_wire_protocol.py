@@ -172,14 +172,11 @@ def test_null_client_id_and_unknown_tags_are_accepted(client: RawClient, connect
     assert response.brokers
 
 
-def test_huge_compact_array_closes_connection(broker: BrokerProcess, client, connect, is_reference) -> None:
-    before = broker.resident_bytes()
+def test_huge_compact_array_closes_connection(client: RawClient, connect) -> None:
     bad_client = connect()
     _, data = bad_client.frame("metadata", 9, body=wire.uvarint(2**31 - 1) + bytes(70))
     bad_client.socket.sendall(data)
     bad_client.expect_close()
-    if not is_reference:
-        assert broker.resident_bytes() - before < 20 << 20
 
 
 def test_idle_timeout_ignores_connection_with_delayed_fetch(broker_factory, is_reference: bool) -> None:

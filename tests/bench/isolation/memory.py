@@ -13,7 +13,7 @@ from tests.bench.isolation.run import Run
 from tests.support.clients.groups import RawClassicMember, find_coordinator
 from tests.support.clients.raw_client import RawClient, fetch_row, fetch_values, produce_values
 from tests.support.clients.transactional_producer import RawProducer
-from tests.support.clients.wire import decode_response
+from tests.support.clients.wire import decode_response, uvarint
 from tests.support.formats import batches
 
 PLACEHOLDER = "########"
@@ -53,6 +53,28 @@ def partial_frames(run: Run) -> None:
                 unsent[sock] -= sock.send(chunk[: unsent[sock]])
         stack.enter_context(run.connect()).append("probe", batches.of_size(1_000_000))
         run.outcome = f"{sum(map(bool, unsent.values()))} still waiting; a 1 MB produce succeeded"
+
+
+def forged_lengths(run: Run) -> None:
+    length = (2**31 - 1).to_bytes(4, "big")
+    with run.connect() as client:
+        frames = {
+            "frame size": length,
+            "array length": client.frame("metadata", 1, body=length)[1],
+            "compact array length": client.frame("produce", 9, body=bytes(7) + uvarint(2**31))[1],
+            "tag count": client.frame("metadata", 9, body=b"\1\0\0\0" + uvarint(2**31 - 1))[1],
+        }
+    for name, frame in frames.items():
+        with run.measure(f"100 connections each send the largest {name}"), ExitStack() as stack:
+            send_on_all(run, stack, 100, frame)
+
+
+def connection_flood(run: Run) -> None:
+    with run.measure("2,000 connections are opened and closed"):
+        for _ in range(2_000):
+            run.connect().close()
+    with run.connect() as client, run.measure("500 connections each send a request"), ExitStack() as stack:
+        send_on_all(run, stack, 500, client.frame("api_versions", 0)[1])
 
 
 def unread_responses(run: Run) -> None:

@@ -73,6 +73,8 @@ PARTS = {
     },
     "large-batches": Scenario(bombs.large_batches),
     "memory-partial-frames": Scenario(memory.partial_frames),
+    "memory-forged-lengths": Scenario(memory.forged_lengths),
+    "memory-connection-flood": Scenario(memory.connection_flood),
     "memory-unread-responses": Scenario(memory.unread_responses),
     "memory-concurrent-responses": Scenario(memory.concurrent_responses),
     "memory-concurrent-fetches": Scenario(memory.concurrent_fetches),

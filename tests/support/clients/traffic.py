@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import threading
-import time
 from collections import defaultdict
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -31,7 +30,6 @@ class BackgroundTraffic:
         self.errors: list[str] = []
         self.acknowledged: dict[int, list[tuple[int, bytes]]] = defaultdict(list)
         self.read: dict[int, list[tuple[int, bytes]]] = defaultdict(list)
-        self.max_ack_latency_s = 0.0
         self._threads = [
             threading.Thread(target=self._run_capturing_errors, args=(run,)) for run in (self._produce, self._consume)
         ]
@@ -78,10 +76,8 @@ class BackgroundTraffic:
         producer = Producer({"bootstrap.servers": self._bootstrap, "acks": "all", "error_cb": self._on_error})
         number = 0
         while not self._stopping.is_set() and not self.errors:
-            sent = time.monotonic()
 
-            def on_delivery(error: KafkaError | None, message: Message, sent: float = sent) -> None:
-                self.max_ack_latency_s = max(self.max_ack_latency_s, time.monotonic() - sent)
+            def on_delivery(error: KafkaError | None, message: Message) -> None:
                 partition, offset, value = message.partition(), message.offset(), message.value()
                 if error is not None or partition is None or offset is None or value is None:
                     self.errors.append(f"produce: {error}")

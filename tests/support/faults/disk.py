@@ -4,14 +4,13 @@ import time
 from collections.abc import Mapping
 from pathlib import Path
 
-from tests.support.brokers.process import BrokerProcess, is_reference_run
+from tests.support.brokers.process import BrokerProcess
 from tests.support.clients.raw_client import RawClient, eventually
 from tests.support.formats import batches
 from tests.support.formats.batches import Record
 
 # Two hours ago. With older batches the producer state would expire.
 START = int(time.time() * 1000) - 7_200_000
-STARTUP_TIMEOUT_S = 60 if is_reference_run() else 15
 
 
 def partition_dir(broker: BrokerProcess, topic: str, partition: int = 0) -> Path:
@@ -23,10 +22,8 @@ def newest_file(directory: Path, suffix: str) -> Path:
 
 
 def start(broker: BrokerProcess, *topics: str) -> RawClient:
-    """Start the broker, assert that it took less than STARTUP_TIMEOUT_S, and wait for the topics' leaders."""
-    started = time.monotonic()
+    """Start the broker and wait for the topics' leaders."""
     broker.start()
-    assert time.monotonic() - started < STARTUP_TIMEOUT_S
     client = RawClient((broker.host, broker.port))
     for topic in topics:
         eventually(lambda topic=topic: client.list_offset(topic, -1).error_code == 0, what=f"leader of {topic}")

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import shutil
-import tracemalloc
+from collections import Counter
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -20,7 +21,6 @@ from odradek.broker.metadata.image import (
 )
 from odradek.broker.partition.errors import NotLeader, PartitionOffline, UnknownPartition
 from odradek.broker.partition.internal_log import InternalTopicLog
-from odradek.broker.runtime.limits import PARTITION_BYTES
 from odradek.config.views import LogConfig
 from odradek.protocol.records.batch import iter_batches
 from odradek.protocol.records.builder import build_batch
@@ -97,21 +97,18 @@ def test_deleted_topic_is_removed_immediately_and_purged_after_delay(hosted: Par
 
 
 @pytest.mark.slow
-def test_deleted_partition_keeps_little_memory_until_it_is_purged(hosted: PartitionHost) -> None:
+def test_deleted_partition_releases_its_objects_before_it_is_purged(hosted: PartitionHost) -> None:
     count = 50
 
-    def create_and_delete(name: str) -> int:
+    def create_and_delete(name: str) -> Counter[type]:
         hosted.create(name, count).append(batch())
         hosted.delete(name)
-        return tracemalloc.get_traced_memory()[0]
+        gc.collect()
+        return Counter(map(type, gc.get_objects()))
 
-    tracemalloc.start()
-    try:
-        before, after = create_and_delete("first"), create_and_delete("second")
-    finally:
-        tracemalloc.stop()
+    before, after = create_and_delete("first"), create_and_delete("second")
     assert len(hosted.logs.deleted_logs) == 2 * count
-    assert (after - before) / count < PARTITION_BYTES / 4
+    assert (after - before).total() < 3 * count, "only the entries of the deletion queue may remain"
 
 
 def test_topic_can_be_recreated_before_old_files_are_purged(hosted: PartitionHost) -> None:

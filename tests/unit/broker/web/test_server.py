@@ -9,7 +9,7 @@ import logging
 import select
 import socket
 import struct
-import tracemalloc
+import sys
 from collections.abc import AsyncIterator, Callable
 from unittest import mock
 
@@ -139,7 +139,9 @@ class HttpHarness:
     async def respond_when_allowed(self, request: HttpRequest) -> HttpResponse:
         self.received_paths.put_nowait(request.path)
         await self.may_respond.wait()
-        return text_response("x" * len(LARGE_BODY) if request.query == "large" else "released")
+        return (
+            HttpResponse("200 OK", "text/plain", LARGE_BODY) if request.query == "large" else text_response("released")
+        )
 
     async def respond_large(self, request: HttpRequest) -> HttpResponse:
         self.received_paths.put_nowait(request.path)
@@ -478,7 +480,7 @@ async def test_response_is_freed_without_garbage_collection(
     if ending == "timeout":
         monkeypatch.setattr(application, "SEND_TIMEOUT_S", 0.01)
     gc.disable()
-    tracemalloc.start()
+    references_before = sys.getrefcount(LARGE_BODY)
     try:
         with connect_stalled_client(harness.port) as connection:
             connection.sendall(b"GET /held?large HTTP/1.0\r\n\r\n")
@@ -493,9 +495,9 @@ async def test_response_is_freed_without_garbage_collection(
                 await wait_for_reset(connection)
         await asyncio.wait([task])
         await asyncio.sleep(0)
-        assert tracemalloc.get_traced_memory()[0] < len(LARGE_BODY)
+        references_after = sys.getrefcount(LARGE_BODY)  # in an assertion, pytest would add a reference
+        assert references_after == references_before
     finally:
-        tracemalloc.stop()
         gc.enable()
 
 

@@ -1,41 +1,61 @@
-"""Memory and CPU use when rejecting decompression bombs."""
+"""The work that decoders do before they reject a decompression bomb."""
 
 import gzip
-import subprocess
-import sys
-import time
 import tracemalloc
 import zlib
-from pathlib import Path
 
 import cramjam
 import lz4.frame
 import pytest
+import snappy
 import zstandard
+from zlib_ng import zlib_ng
 
+from odradek.protocol.records import compression
 from odradek.protocol.records.compression import XERIAL_MAGIC, CompressionType, decompress
 from odradek.protocol.records.errors import CorruptBatch, DecompressedTooLarge
 
 MIB = 1 << 20
 MAX_SIZE = 8 * MIB
-ROOT = Path(__file__).resolve().parents[4]
+BOMB_MIB = 24
+EMPTY_MEMBERS = 10_000
 XERIAL = XERIAL_MAGIC + bytes((0, 0, 0, 1, 0, 0, 0, 1))
 
-MEASUREMENT_SCRIPT = """
-import resource, sys
-from odradek.protocol.records.compression import compress, decompress
-from odradek.protocol.records.errors import CorruptBatch, DecompressedTooLarge
-codec, bound, path = int(sys.argv[1]), int(sys.argv[2]), sys.argv[3]
-decompress(codec, compress(codec, b"loads the module" * 5000))
-payload = open(path, "rb").read()
-before = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
-try:
-    decompress(codec, payload, max_size=bound)
-    outcome = "accepted"
-except (CorruptBatch, DecompressedTooLarge) as error:
-    outcome = type(error).__name__
-print(outcome, (resource.getrusage(resource.RUSAGE_SELF).ru_maxrss - before) * 1024)
-"""
+
+class DecoderCalls:
+    """Records the input and output of the compression libraries, whose calls are visible even from compiled code."""
+
+    def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        self.inputs: list[memoryview] = []
+        self.output_bytes = 0
+        for library, name in (
+            (zlib_ng, "decompressobj"),
+            (snappy, "uncompress"),
+            (lz4.frame, "decompress_chunk"),
+            (zstandard, "ZstdDecompressor"),
+        ):
+            monkeypatch.setattr(library, name, _RecordingProxy(getattr(library, name), self))
+        monkeypatch.setattr(compression._contexts, "zstd", None, raising=False)
+
+
+class _RecordingProxy:
+    """Wraps a library function, the decoders that it returns, and their methods."""
+
+    def __init__(self, target, calls: DecoderCalls) -> None:
+        self._target, self._calls = target, calls
+
+    def __getattr__(self, name):
+        value = getattr(self._target, name)
+        return _RecordingProxy(value, self._calls) if callable(value) else value
+
+    def __call__(self, *arguments):
+        self._calls.inputs += [memoryview(each) for each in arguments if isinstance(each, bytes | memoryview)]
+        result = self._target(*arguments)
+        output = result[0] if isinstance(result, tuple) else result
+        if not isinstance(output, bytes):
+            return _RecordingProxy(result, self._calls)
+        self._calls.output_bytes += len(output)
+        return result
 
 
 def compress_zeros(encoder, mebibytes: int) -> bytes:
@@ -61,33 +81,34 @@ def zstd_with_window(log: int, content: bytes, mebibytes: int) -> bytes:
 
 SNAPPY_ZEROS = bytes(cramjam.snappy.compress_raw(bytes(4 * MIB)))
 BOMBS = {
-    "gzip": (CompressionType.GZIP, lambda: compress_zeros(zlib.compressobj(9, zlib.DEFLATED, 31), 400)),
-    "gzip members": (CompressionType.GZIP, lambda: gzip.compress(bytes(MIB)) * 400),
-    "snappy": (CompressionType.SNAPPY, lambda: bytes(cramjam.snappy.compress_raw(bytes(100 * MIB)))),
-    "snappy stream": (CompressionType.SNAPPY, lambda: xerial(*[SNAPPY_ZEROS] * 25)),
+    "gzip": (CompressionType.GZIP, lambda: compress_zeros(zlib.compressobj(9, zlib.DEFLATED, 31), BOMB_MIB)),
+    "gzip members": (CompressionType.GZIP, lambda: gzip.compress(bytes(MIB)) * BOMB_MIB),
+    "snappy": (CompressionType.SNAPPY, lambda: bytes(cramjam.snappy.compress_raw(bytes(BOMB_MIB * MIB)))),
+    "snappy stream": (CompressionType.SNAPPY, lambda: xerial(*[SNAPPY_ZEROS] * (BOMB_MIB // 4))),
     "snappy claim": (CompressionType.SNAPPY, lambda: b"\xff\xff\xff\x03" + bytes(50)),
     "snappy claims": (CompressionType.SNAPPY, lambda: xerial(*[b"\xff\xff\xff\x03" + bytes(50)] * 1000)),
-    "lz4": (CompressionType.LZ4, lambda: lz4_zeros(400)),
-    "zstd": (CompressionType.ZSTD, lambda: compress_zeros(zstandard.ZstdCompressor().compressobj(), 400)),
-    "zstd frames": (CompressionType.ZSTD, lambda: compress_zeros(zstandard.ZstdCompressor().compressobj(), 1) * 400),
-    "zstd with sizes": (CompressionType.ZSTD, lambda: zstandard.ZstdCompressor().compress(bytes(MIB)) * 400),
-    "zstd of a wide window": (CompressionType.ZSTD, lambda: zstd_with_window(27, bytes(MIB), 400)),
+    "lz4": (CompressionType.LZ4, lambda: lz4_zeros(BOMB_MIB)),
+    "zstd": (CompressionType.ZSTD, lambda: compress_zeros(zstandard.ZstdCompressor().compressobj(), BOMB_MIB)),
+    "zstd frames": (
+        CompressionType.ZSTD,
+        lambda: compress_zeros(zstandard.ZstdCompressor().compressobj(), 1) * BOMB_MIB,
+    ),
+    "zstd with sizes": (CompressionType.ZSTD, lambda: zstandard.ZstdCompressor().compress(bytes(MIB)) * BOMB_MIB),
+    "zstd of a wide window": (CompressionType.ZSTD, lambda: zstd_with_window(27, bytes(MIB), BOMB_MIB)),
 }
 
 
 @pytest.mark.parametrize("bomb", BOMBS)
 @pytest.mark.slow
-def test_rejecting_bomb_has_bounded_rss(bomb, tmp_path):
+def test_decoding_stops_at_the_size_limit(bomb, monkeypatch):
     codec, build = BOMBS[bomb]
-    path = tmp_path / "payload"
-    path.write_bytes(build())
-    arguments = [sys.executable, "-c", MEASUREMENT_SCRIPT, str(int(codec)), str(MAX_SIZE), str(path)]
-    result = subprocess.run(arguments, cwd=ROOT, capture_output=True, text=True, check=True)
-    outcome, grown_bytes = result.stdout.split()
-    assert outcome in ("DecompressedTooLarge", "CorruptBatch")
-    assert outcome == "DecompressedTooLarge" or "claim" in bomb
-    # Allow for one copy of the growing output, plus one chunk and the decoder's buffers.
-    assert int(grown_bytes) < 2 * MAX_SIZE + 6 * MIB, f"{int(grown_bytes) / MIB:.0f} MiB"
+    payload, calls = build(), DecoderCalls(monkeypatch)
+    with pytest.raises(CorruptBatch if "claim" in bomb else DecompressedTooLarge):
+        decompress(codec, payload, max_size=MAX_SIZE)
+    if bomb in ("snappy", "snappy claim", "snappy claims"):
+        assert not calls.inputs, "the library would allocate the declared size"
+    else:
+        assert 0 < calls.output_bytes <= MAX_SIZE + MIB
 
 
 @pytest.mark.parametrize("bomb", BOMBS)
@@ -125,15 +146,18 @@ def test_large_zstd_window_within_limit_is_accepted():
 @pytest.mark.parametrize(
     ("codec", "payload"),
     [
-        (CompressionType.GZIP, gzip.compress(b"") * 50_000),
-        (CompressionType.ZSTD, zstandard.ZstdCompressor().compress(b"") * 100_000),
-        (CompressionType.SNAPPY, xerial(*[b"\0"] * 200_000)),
+        (CompressionType.GZIP, gzip.compress(b"") * EMPTY_MEMBERS),
+        (CompressionType.ZSTD, zstandard.ZstdCompressor().compress(b"") * EMPTY_MEMBERS),
+        (CompressionType.SNAPPY, xerial(*[b"\0"] * EMPTY_MEMBERS)),
     ],
+    ids=["gzip", "zstd", "snappy"],
 )
-def test_many_empty_members_decompress_quickly(codec, payload):
-    started = time.thread_time()
+def test_many_empty_members_take_linear_work(codec, payload, monkeypatch):
+    calls = DecoderCalls(monkeypatch)
     assert decompress(codec, payload) == b""
-    assert time.thread_time() - started < 3
+    assert len(calls.inputs) == EMPTY_MEMBERS
+    assert all(view.obj is payload for view in calls.inputs), "the input was copied"
+    assert max(map(len, calls.inputs)) <= 64 * 1024, "a decoder may copy its unused input after each member"
 
 
 def test_snappy_block_at_max_ratio_is_accepted():

@@ -1,8 +1,6 @@
 """Inline decompression either matches unrestricted decompression or stops, at a bounded cost."""
 
 import gzip
-import time
-import tracemalloc
 
 import lz4.frame
 import pytest
@@ -12,7 +10,7 @@ from hypothesis import strategies as st
 
 from odradek.protocol.records.compression import CompressionType, compress, decompress
 from odradek.protocol.records.errors import CorruptBatch, InlineLimitExceeded
-from tests.unit.protocol.records.test_decompression_bombs import BOMBS, xerial
+from tests.unit.protocol.records.test_decompression_bombs import BOMBS, DecoderCalls, xerial
 
 KIB = 1024
 MAX_SIZE = 256 * KIB
@@ -102,21 +100,8 @@ def test_expensive_payload_returns_none(bomb: str) -> None:
 
 @pytest.mark.parametrize("bomb", [*BOMBS, *EXPENSIVE_PAYLOADS])
 @pytest.mark.slow
-def test_bomb_uses_bounded_time_and_memory(bomb: str) -> None:
+def test_bomb_takes_bounded_work(bomb: str, monkeypatch: pytest.MonkeyPatch) -> None:
     codec, payload = EXPENSIVE_PAYLOADS[bomb] if bomb in EXPENSIVE_PAYLOADS else (BOMBS[bomb][0], BOMBS[bomb][1]())
-    payload = payload[: 1024 * KIB]
-    try_decompress(codec, memoryview(compress(codec, b"loads the module")), MAX_SIZE)
-    tracemalloc.start()
-    try:
-        assert try_decompress(codec, memoryview(payload), MAX_SIZE) is None
-        peak = tracemalloc.get_traced_memory()[1]
-    finally:
-        tracemalloc.stop()
-    assert peak < 3 * MAX_SIZE
-    durations = []
-    for _ in range(3):
-        start_time = time.thread_time()
-        try_decompress(codec, memoryview(payload), MAX_SIZE)
-        durations.append(time.thread_time() - start_time)
-    # The general decoder takes at least 100 ms for each of these payloads.
-    assert min(durations) < 0.02
+    calls = DecoderCalls(monkeypatch)
+    assert try_decompress(codec, memoryview(payload), MAX_SIZE) is None
+    assert len(calls.inputs) < 100 and calls.output_bytes <= MAX_SIZE + 1

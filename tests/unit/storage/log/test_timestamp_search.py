@@ -2,13 +2,14 @@
 
 import os
 import random
-import tracemalloc
 from itertools import pairwise
+from unittest import mock
 
 import pytest
 
 from odradek.config.views import LogConfig
 from odradek.protocol.records.builder import build_batch
+from odradek.storage.env import posix
 from odradek.storage.errors import CorruptRecord, InvalidRecord, LogClosed, StorageFailure
 from odradek.storage.segment.snapshots import LogSnapshot
 from odradek.storage.types import AppendOrigin
@@ -283,19 +284,18 @@ def test_buffer_cap_does_not_affect_result(open_log, cap):
     assert len(data) == log.size_bytes
 
 
-def test_large_max_bytes_does_not_allocate(open_log):
+def test_large_max_bytes_does_not_read_the_records(open_log, monkeypatch):
     log = open_log(read_buffer_cap_bytes=1 << 20)
     for _ in range(40):
         append(log, value=bytes(1 << 18))
     assert log.size_bytes > 10 << 20
-    tracemalloc.start()
-    try:
-        result = log.read(0, max_bytes=1 << 30, max_offset=40, min_one_batch=True)
-        assert tracemalloc.get_traced_memory()[1] < 1 << 20
-        assert offset_for_timestamp(log, NOW, max_offset=40).offset == 0
-        assert tracemalloc.get_traced_memory()[1] < 1 << 20
-    finally:
-        tracemalloc.stop()
+    monkeypatch.setattr(posix, "pread", pread := mock.Mock(wraps=posix.pread))
+    monkeypatch.setattr(posix, "preadv", preadv := mock.Mock(wraps=posix.preadv))
+    result = log.read(0, max_bytes=1 << 30, max_offset=40, min_one_batch=True)
+    assert offset_for_timestamp(log, NOW, max_offset=40).offset == 0
+    sizes = [call.args[1] for call in pread.call_args_list]
+    sizes += [len(buffer) for call in preadv.call_args_list for buffer in call.args[1]]
+    assert 0 < sum(sizes) < 1 << 20
     assert result.size == log.size_bytes
     result.region.release()
 

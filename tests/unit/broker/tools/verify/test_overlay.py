@@ -1,7 +1,7 @@
 """The memory use of the overlay on which `odradek verify` runs recovery."""
 
+import os
 import tempfile
-import tracemalloc
 from contextlib import closing
 
 import pytest
@@ -15,16 +15,19 @@ FILE_BYTES = 1 << 20
 @pytest.mark.parametrize("has_temporary_dir", [True, False])
 def test_large_writes_leave_memory_if_possible_and_can_be_read(tmp_path, monkeypatch, has_temporary_dir):
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path if has_temporary_dir else tmp_path / "missing"))
-    paths = [str(tmp_path / f"{number}.index") for number in range(32)]
+    temporary_files, create_file = [], tempfile.TemporaryFile
+
+    def record_file(**options):
+        temporary_files.append(create_file(**options))
+        return temporary_files[-1]
+
+    monkeypatch.setattr(tempfile, "TemporaryFile", record_file)
+    paths = [str(tmp_path / f"{number}.index") for number in range(8)]
     with closing(OverlayFileSystem(PosixFileSystem())) as overlay:
-        tracemalloc.start()
-        try:
-            for number, path in enumerate(paths):
-                overlay.write_file(path, bytes([number]) * FILE_BYTES)
-            peak_bytes = tracemalloc.get_traced_memory()[1]
-        finally:
-            tracemalloc.stop()
-        assert peak_bytes < 16 * FILE_BYTES or not has_temporary_dir
+        for number, path in enumerate(paths):
+            overlay.write_file(path, bytes([number]) * FILE_BYTES)
+        spilled_bytes = sum(os.fstat(file.fileno()).st_size for file in temporary_files)
+        assert spilled_bytes == (len(paths) * FILE_BYTES if has_temporary_dir else 0)
         for number, path in enumerate(paths):
             assert overlay.read_file(path) == bytes([number]) * FILE_BYTES
         assert not list(tmp_path.iterdir())
