@@ -41,7 +41,7 @@ ALWAYS_INLINE(CPyDef_varint____read_byte);
 
 def can_compile() -> bool:
     """Return whether compilation is enabled and the C compiler can use Python's headers."""
-    if loader.is_disabled():
+    if loader.is_disabled() or sys.platform == "win32":
         return False
     compiler = shlex.split(os.environ.get("CC") or sysconfig.get_config_var("CC") or "cc")
     command = [*compiler, f"-I{sysconfig.get_path('include')}", "-shared", "-x", "c", "-"]

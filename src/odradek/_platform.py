@@ -2,16 +2,14 @@
 
 Durability and locking give the same guarantees on both. Linux-only optimizations (direct I/O, preallocation, page cache
 and scheduler hints) are skipped on macOS. Keep this module cheap to import, and out of the compiled modules, because
-mypyc evaluates `sys.platform` at build time.
+mypyc evaluates `sys.platform` at build time. On Windows, the module can be imported only to read `UNSUPPORTED_REASON`.
 """
 
 from __future__ import annotations
 
 import errno
-import fcntl
 import mmap
 import os
-import resource
 import struct
 import sys
 from collections.abc import Callable, Iterator, Sequence
@@ -19,6 +17,17 @@ from contextlib import contextmanager, suppress
 from functools import cache
 from typing import Any
 
+if sys.platform != "win32":
+    import fcntl
+    import resource
+
+UNSUPPORTED_REASON = (
+    "Odradek does not run natively on Windows; use WSL (`wsl --install`) or the container image "
+    "(docs/how-to/containers.md in the repository)"
+    if sys.platform == "win32"
+    else None
+)
+"""The error message of the commands and fixtures on this platform, or None if Odradek can run here."""
 MSG_MORE = 0x8000 if sys.platform == "linux" else 0  # a literal, because storage must not import socket
 """Send flag that delays a partial TCP segment until the next write, or 0 if unsupported."""
 CAN_REBIND_PORT = sys.platform == "linux"
@@ -83,8 +92,9 @@ def fdatasync(fd: int) -> None:
 # --- file locks ---
 
 _F_OFD_SETLK = 37  # missing from fcntl if Python was built against old headers
+_LINUX_F_WRLCK = 1
 _LINUX_FLOCK = struct.Struct("hhqqi4x")  # type, whence, start, length, pid
-_WHOLE_FILE_LOCK = _LINUX_FLOCK.pack(fcntl.F_WRLCK, os.SEEK_SET, 0, 0, 0)
+_WHOLE_FILE_LOCK = _LINUX_FLOCK.pack(_LINUX_F_WRLCK, os.SEEK_SET, 0, 0, 0)
 
 
 def lock_file(fd: int) -> None:

@@ -69,6 +69,7 @@ def test_wheel_has_exactly_the_current_sources_even_without_symlinks(checkout: P
     }
     for package in PACKAGES:
         (checkout / "src/odradek" / package).unlink()
+        (checkout / "src/odradek" / package).write_text(f"../../{package}")  # as Git checks out a symlink on Windows
     (checkout / "storage/deleted.py").touch()
     before = package_files(build(checkout, "wheel", ODRADEK_PURE="1"))
     (checkout / "storage/deleted.py").unlink()

@@ -7,7 +7,8 @@ Errors are reported as a single line on standard error.
 Exit status:
     0: Success.
     1: The command failed, or `verify` found corruption, or a tool that replaces a Kafka script had a usage error.
-    2: Unknown command; usage error in `serve`, `config` or `verify`; `verify` could not run; or a tool needs an extra.
+    2: Unknown command; usage error in `serve`, `config` or `verify`; `verify` could not run; a tool needs an extra;
+        or the platform is Windows.
     130: Interrupted by Ctrl-C.
     141: Broken pipe on standard output.
 """
@@ -20,6 +21,7 @@ import sys
 from collections.abc import Sequence
 
 from odradek._extras import MissingExtra
+from odradek._platform import UNSUPPORTED_REASON
 from odradek._version import VERSION
 from odradek.broker.tools.cli.commands import COMMANDS, format_help
 from odradek.broker.tools.cli.errors import CommandError
@@ -84,5 +86,7 @@ def _dispatch(argv: list[str]) -> int:
     command = COMMANDS.get(name)
     if command is None:
         raise CommandError(f"unknown command {name[:40]!r} (see `odradek help`)", status=2)
+    if UNSUPPORTED_REASON:
+        raise CommandError(UNSUPPORTED_REASON, status=2)
     status: int = fast_import(command.module).run(argv[1:])
     return status

@@ -161,6 +161,8 @@ class EmbeddedKafka(ABC):
         schema_registry: bool | str,
         start_timeout_s: float,
     ) -> None:
+        if _platform.UNSUPPORTED_REASON:
+            raise BrokerFailed(_platform.UNSUPPORTED_REASON)
         if isinstance(topics, str | Mapping):  # iteration would yield characters, or lose the values
             raise TypeError("topics must be a list of names or Topic objects")
         self._config = format_config(config or {})

@@ -69,6 +69,7 @@ class EmbeddedCluster(EmbeddedKafka):
     Raises:
         ValueError: `size` is not positive, or `config` has a key that the cluster sets itself.
         ImportError: The `cluster` extra is not installed.
+        BrokerFailed: The platform is Windows.
     """
 
     def __init__(
@@ -82,10 +83,10 @@ class EmbeddedCluster(EmbeddedKafka):
         schema_registry: bool | str = False,
         start_timeout_s: float = START_TIMEOUT_S,
     ) -> None:
-        require_extras(cluster="EmbeddedCluster")
         super().__init__(
             config, topics=topics, secure=secure, schema_registry=schema_registry, start_timeout_s=start_timeout_s
         )
+        require_extras(cluster="EmbeddedCluster")
         if size < 1:
             raise ValueError("size must be at least 1")
         if managed := sorted(MANAGED_KEYS & self._config.keys()):

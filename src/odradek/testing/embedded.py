@@ -48,6 +48,7 @@ class EmbeddedBroker(EmbeddedKafka):
     Raises:
         ValueError: data_dir is combined with log.dirs or log.dir, or a kept log directory with a temporary store, or a
             topic name is invalid.
+        BrokerFailed: The platform is Windows.
     """
 
     def __init__(

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import glob
 import os
-import pwd
 import re
 import secrets
 import shutil
@@ -16,12 +15,15 @@ import time
 from collections.abc import Mapping
 from contextlib import ExitStack, suppress
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from odradek import _platform
 from odradek.testing._cleanup import CleanupGuard
 from odradek.testing._messages import POLL_INTERVAL_S, BrokerFailed
 from odradek.testing._process import HOST, ReservedPort
+
+if TYPE_CHECKING:
+    from pwd import struct_passwd
 
 USER = "odradek"
 TIMEOUT_S = 120.0
@@ -208,7 +210,9 @@ class PostgresServer:
         return BrokerFailed("\n".join(["PostgreSQL did not start:", *tail]))
 
 
-def _find_unprivileged_user() -> pwd.struct_passwd:
+def _find_unprivileged_user() -> struct_passwd:
+    import pwd  # missing on Windows, where EmbeddedCluster must still be importable
+
     try:
         return pwd.getpwnam("postgres")
     except KeyError:

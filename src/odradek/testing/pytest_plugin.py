@@ -23,7 +23,7 @@ from typing import Any
 
 import pytest
 
-from odradek import _compiled, testing
+from odradek import _compiled, _platform, testing
 from odradek._extras import MissingExtra, require_extras
 
 MAX_TEST_NAME_LENGTH = 100
@@ -55,6 +55,7 @@ def kafka_broker(
     kafka_broker_schema_registry: bool | str,
 ) -> Iterator[testing.EmbeddedBroker]:
     """Provide a broker shared by all tests in the session."""
+    _require_supported_platform()
     with testing.EmbeddedBroker(
         kafka_broker_config, topics=kafka_broker_topics, schema_registry=kafka_broker_schema_registry
     ) as broker:
@@ -69,6 +70,7 @@ def secure_kafka_broker(
     kafka_broker_schema_registry: bool | str,
 ) -> Iterator[testing.EmbeddedBroker]:
     """Provide a broker with TLS, SASL and ACLs, shared by all tests in the session."""
+    _require_supported_platform()
     with testing.EmbeddedBroker(
         kafka_broker_config, topics=kafka_broker_topics, schema_registry=kafka_broker_schema_registry, secure=True
     ) as broker:
@@ -84,6 +86,7 @@ def fresh_kafka_broker(
     kafka_broker_schema_registry: bool | str,
 ) -> Iterator[testing.EmbeddedBroker]:
     """Provide a broker that is private to one test. The marker of the same name overrides its arguments."""
+    _require_supported_platform()
     arguments = _apply_marker(
         request, config=kafka_broker_config, topics=kafka_broker_topics, schema_registry=kafka_broker_schema_registry
     )
@@ -96,6 +99,7 @@ def kafka_cluster_postgres_url() -> Iterator[str]:
     """Provide a temporary PostgreSQL server, on which each `kafka_cluster` creates its own database."""
     from odradek.testing.postgres import PostgresServer
 
+    _require_supported_platform()
     try:
         require_extras(cluster="EmbeddedCluster")
         server = PostgresServer()
@@ -114,6 +118,7 @@ def kafka_cluster(
     kafka_broker_schema_registry: bool | str,
 ) -> Iterator[testing.EmbeddedCluster]:
     """Provide a cluster that is private to one test. The marker of the same name overrides its arguments."""
+    _require_supported_platform()
     arguments = _apply_marker(
         request, config=kafka_broker_config, topics=kafka_broker_topics, schema_registry=kafka_broker_schema_registry
     )
@@ -121,6 +126,11 @@ def kafka_cluster(
         arguments["postgres_url"] = request.getfixturevalue("kafka_cluster_postgres_url")
     with testing.EmbeddedCluster(**arguments) as cluster:
         yield cluster
+
+
+def _require_supported_platform() -> None:
+    if _platform.UNSUPPORTED_REASON:
+        pytest.fail(_platform.UNSUPPORTED_REASON, pytrace=False)
 
 
 def _apply_marker(request: pytest.FixtureRequest, **arguments: Any) -> dict[str, Any]:
