@@ -28,6 +28,8 @@ KUBERNETES_VERSION := 1.34.3
 KUBERNETES_STAMP := build/kubernetes/.installed-$(KUBERNETES_VERSION)
 ACTIONLINT_VERSION := 1.7.12
 ACTIONLINT_STAMP := build/actionlint/.installed-$(ACTIONLINT_VERSION)
+ARM64_PYTHON_VERSION := 3.11
+ARM64_PYTHON_STAMP := build/arm64-python/.installed-$(ARM64_PYTHON_VERSION)
 UV_VERSION := 0.13.15
 UV := build/uv-$(UV_VERSION)/bin/uv
 LOWEST_VENV := build/lowest
@@ -72,7 +74,7 @@ endif
 
 .PHONY: help run setup dev compile fmt lint lint-workflows test test-one test-extended test-all soak coverage jvm bench \
 	simulate fuzz soak-resources soak-cluster loadgen rdkafka-produce matplotlib run-cluster test-cluster seaweedfs docs image clean \
-	test-upgrade record-migrations test-lowest lock compare-kafka helm kubernetes dist
+	test-upgrade record-migrations test-lowest lock compare-kafka helm kubernetes arm64-python dist
 
 define HELP
 make run [ARGS=...]     start the broker on 127.0.0.1:9092, with its data in ./data
@@ -88,7 +90,7 @@ Set-up
   setup, compile        install the odradek command in $(VENV), and wait for the compiled modules
   dev                   install the development tools
   run-cluster           start PostgreSQL and three brokers, with their data in ./data-cluster
-  seaweedfs, helm, kubernetes   install these programs for the tests from conda-forge
+  seaweedfs, helm, kubernetes, arm64-python  install these programs for the tests from conda-forge
 More tests (docs/contributing/testing.md)
   test-extended         the slow tests, and those that need Java, Chromium, root or other tools
   test-all              every test, with every sweep at its full size
@@ -309,7 +311,8 @@ $(SEAWEEDFS_STAMP): CONDA_PACKAGES = seaweedfs=$(SEAWEEDFS_VERSION)
 $(HELM_STAMP): CONDA_PACKAGES = kubernetes-helm=$(HELM_VERSION)
 $(KUBERNETES_STAMP): CONDA_PACKAGES = kubernetes-server=$(KUBERNETES_VERSION) kubernetes-client etcd
 $(ACTIONLINT_STAMP): CONDA_PACKAGES = actionlint=$(ACTIONLINT_VERSION)
-$(SEAWEEDFS_STAMP) $(HELM_STAMP) $(KUBERNETES_STAMP) $(ACTIONLINT_STAMP):
+$(ARM64_PYTHON_STAMP): CONDA_PACKAGES = --platform linux-aarch64 python=$(ARM64_PYTHON_VERSION)
+$(SEAWEEDFS_STAMP) $(HELM_STAMP) $(KUBERNETES_STAMP) $(ACTIONLINT_STAMP) $(ARM64_PYTHON_STAMP):
 	@conda=$$(command -v micromamba || command -v mamba || command -v conda) || { \
 		echo "micromamba, mamba or conda is needed to install $(CONDA_PACKAGES); or put the programs on PATH" >&2; exit 1; }; \
 	rm -rf $(@D); \
@@ -319,6 +322,7 @@ $(SEAWEEDFS_STAMP) $(HELM_STAMP) $(KUBERNETES_STAMP) $(ACTIONLINT_STAMP):
 seaweedfs: $(SEAWEEDFS_STAMP)
 helm: $(HELM_STAMP)
 kubernetes: $(KUBERNETES_STAMP)
+arm64-python: $(ARM64_PYTHON_STAMP)
 
 # The suites and their prerequisites are listed in tests/bench/__main__.py.
 bench: setup dev
