@@ -6,6 +6,7 @@ import gc
 import os
 import random
 import signal
+import sys
 import uuid
 from collections.abc import Generator, Iterator, Mapping
 from pathlib import Path
@@ -15,7 +16,7 @@ import pytest
 import thread_ownership
 from hypothesis import is_hypothesis_test, settings
 
-from odradek import _compiled
+from odradek import _compiled, _platform
 from tests import suites
 from tests.support.brokers.cluster import ClusterFactory, open_cluster_factory
 from tests.support.brokers.process import ROOT, BrokerFactory, BrokerProcess, broker_class, is_reference_run
@@ -54,7 +55,10 @@ settings.register_profile("odradek", deadline=None, print_blob=True, derandomize
 settings.load_profile("odradek")
 # kio imports Hypothesis, which would spend 2 s on its Unicode tables in each new working directory of a subprocess.
 os.environ.setdefault("HYPOTHESIS_STORAGE_DIRECTORY", str(ROOT / ".hypothesis"))
-BrokerProcess.should_fork = not sweeps.IS_FULL_SIZE
+# The system libraries of macOS are unsafe after a fork.
+BrokerProcess.should_fork = sys.platform == "linux" and not sweeps.IS_FULL_SIZE
+if sys.platform == "darwin":
+    _platform.raise_fd_limit()  # the default is 256
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -148,6 +152,8 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     for item in items:
         if _compiled.is_compiled() and item.get_closest_marker("pure"):
             item.add_marker(pytest.mark.skip(reason="requires the pure Python modules; set ODRADEK_PURE=1"))
+        if sys.platform != "linux" and item.get_closest_marker("linux"):
+            item.add_marker(pytest.mark.skip(reason="requires Linux"))
         if reason and item.get_closest_marker("jvm") and not is_ci():
             item.add_marker(pytest.mark.skip(reason=reason))
 
@@ -178,8 +184,8 @@ def rng(seed: int, request: pytest.FixtureRequest) -> random.Random:
 @pytest.fixture
 def no_fsync(monkeypatch: pytest.MonkeyPatch) -> None:
     """Skip real fsyncs; CrashFS tracks durability itself."""
-    monkeypatch.setattr(os, "fdatasync", lambda fd: None)
-    monkeypatch.setattr(os, "fsync", lambda fd: None)
+    monkeypatch.setattr(_platform, "fdatasync", lambda fd: None)
+    monkeypatch.setattr(_platform, "fsync", lambda fd: None)
 
 
 def _check_and_close(brokers: list[BrokerProcess]) -> None:

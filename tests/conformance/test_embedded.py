@@ -22,7 +22,7 @@ from odradek.testing import BrokerFailed, EmbeddedBroker
 from tests.support.brokers.process import ROOT
 from tests.support.clients.groups import RawClassicMember, find_coordinator
 from tests.support.clients.raw_client import RawClient
-from tests.support.runner.process_exit import wait_for_exit
+from tests.support.runner.process_exit import has_exited, wait_for_exit
 
 pytestmark = pytest.mark.sampled(one_in=2)
 
@@ -47,16 +47,8 @@ def consume(broker: EmbeddedBroker, count: int) -> list[bytes]:
     return values
 
 
-def is_alive(pid: int) -> bool:
-    """Return whether a process exists and is not a zombie."""
-    try:
-        return Path(f"/proc/{pid}/stat").read_text().rsplit(")", 1)[1].split()[0] != "Z"
-    except OSError:
-        return False
-
-
 def open_descriptors() -> int:
-    return len(os.listdir("/proc/self/fd"))
+    return len(os.listdir("/dev/fd"))
 
 
 @both_modes
@@ -70,7 +62,7 @@ def test_serves_clients_and_cleans_up(in_process: bool):
         assert (data_dir / "greetings-0").is_dir()
         assert (pid == os.getpid()) is in_process
     assert not data_dir.parent.exists()
-    assert in_process or not is_alive(pid)
+    assert in_process or has_exited(pid)
     assert not broker.is_running
 
 
@@ -101,7 +93,7 @@ def test_acknowledged_records_survive_kill():
         send(broker, b"one")
         pid = broker.pid
         broker.kill()
-        assert not broker.is_running and not is_alive(pid)
+        assert not broker.is_running and has_exited(pid)
         broker.start()
         assert consume(broker, 1) == [b"one"]
         assert broker.log_text.count("Kafka Server started") == 2

@@ -44,10 +44,8 @@ STRIDE = sized(53, full=17)
 
 
 @pytest.fixture(autouse=True)
-def _disable_fsync(monkeypatch):
+def _disable_fsync(no_fsync, monkeypatch):
     """Skip real fsyncs; CrashFS tracks durability itself."""
-    monkeypatch.setattr(os, "fdatasync", lambda fd: None)
-    monkeypatch.setattr(os, "fsync", lambda fd: None)
     monkeypatch.setattr("odradek.broker.background.moves.move.GIL_YIELD_SECONDS", 0)
     monkeypatch.setattr("odradek.storage.log.copier.FLUSH_INTERVAL_BYTES", 700)
 

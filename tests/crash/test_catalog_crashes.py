@@ -6,7 +6,6 @@ After a kill or a power failure it must load, and hold every acknowledged change
 from __future__ import annotations
 
 import asyncio
-import os
 import shutil
 from contextlib import suppress
 from pathlib import Path
@@ -63,9 +62,8 @@ async def run_until_crash(root: Path, crash_at: int, seed: int) -> tuple[list[St
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("no_fsync")
 async def test_catalog_survives_a_crash_at_every_call(tmp_path: Path, seed: int, monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(os, "fdatasync", lambda fd: None)
-    monkeypatch.setattr(os, "fsync", lambda fd: None)
     monkeypatch.setattr(topic_catalog, "MIN_OBSOLETE_RECORDS", 4)
     monkeypatch.setattr(catalog_log, "SNAPSHOT_BATCH_RECORDS", 2)
     for crash_at in range(10_000):

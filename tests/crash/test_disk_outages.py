@@ -5,7 +5,6 @@ The faults are injected into system calls. `disk_faults/` has the same faults on
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -35,7 +34,8 @@ from tests.support.runner.sweeps import sampled
 pytestmark = [
     pytest.mark.sampled(one_in=2),
     pytest.mark.slow,
-    pytest.mark.skipif(sys.platform != "linux" or is_reference_run(), reason="patches Odradek through /proc"),
+    pytest.mark.linux,
+    pytest.mark.skipif(is_reference_run(), reason="patches Odradek"),
 ]
 
 COORDINATOR_NOT_AVAILABLE = 15

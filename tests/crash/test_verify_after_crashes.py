@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
@@ -50,11 +49,10 @@ def weights_without(steps: Sequence[Any], weights: Mapping[Any, float]) -> dict[
     ids=["immediate", "scheduled"],
 )
 @pytest.mark.slow
+@pytest.mark.usefixtures("no_fsync")
 def test_verify_reports_no_error_after_any_shutdown(
     tmp_path: Path, seed: int, monkeypatch: pytest.MonkeyPatch, simulate: Callable[..., LogSimulation]
 ) -> None:
-    monkeypatch.setattr(os, "fdatasync", lambda fd: None)
-    monkeypatch.setattr(os, "fsync", lambda fd: None)
     reopen = LogSimulation.reopen
     shutdowns: list[tuple[bool, list[Finding]]] = []
 

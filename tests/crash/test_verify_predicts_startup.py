@@ -335,16 +335,14 @@ def check_prediction(before: Image, root: Path, resolver: ConfigResolver) -> lis
         *(pytest.param(evidence, None, marks=pytest.mark.full) for evidence in FLUSH_EVIDENCE),
     ],
 )
+@pytest.mark.usefixtures("no_fsync")
 def test_prediction_matches_loading(
     images: dict[str, Image],
     evidence: str,
     sample_size: int | None,
     rng: random.Random,
     tmp_path: Path,
-    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(os, "fdatasync", lambda fd: None)
-    monkeypatch.setattr(os, "fsync", lambda fd: None)
     root, image = tmp_path / "data", with_flush_evidence(images, evidence, rng)
     resolvers = [
         load_embedded_config({"log.dirs": str(root), **policy}).resolver

@@ -80,6 +80,7 @@ def run_in_background(body: Callable[[threading.Event], None]) -> Iterator[None]
     assert not failures, failures
 
 
+@pytest.mark.linux
 def test_per_ip_limit_is_enforced_and_slots_are_released(broker_factory: BrokerFactory) -> None:
     broker = broker_factory({"max.connections.per.ip": "5"})
     with RawClient(address(broker)) as client:
@@ -101,6 +102,7 @@ def test_per_ip_limit_is_enforced_and_slots_are_released(broker_factory: BrokerF
     assert wait_for_descriptor_count(broker, before)
 
 
+@pytest.mark.linux
 def test_connection_flood_does_not_leak_descriptors_or_block_producers(broker_factory: BrokerFactory) -> None:
     broker = broker_factory()
     with RawClient(address(broker)) as client:

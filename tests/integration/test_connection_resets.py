@@ -61,11 +61,13 @@ def send_and_reset(broker: TlsBroker, protocol: str, data: bytes) -> None:
 
 @pytest.mark.parametrize("name", INPUTS)
 @pytest.mark.parametrize("protocol", ["PLAINTEXT", "SSL"])
+@pytest.mark.linux
 def test_a_reset_after_input_closes_the_connection(broker: TlsBroker, protocol: str, name: str) -> None:
     send_and_reset(broker, protocol, INPUTS[name])
 
 
 @pytest.mark.parametrize("protocol", ["PLAINTEXT", "SSL"])
+@pytest.mark.linux
 def test_produce_requests_without_a_response_are_appended_before_the_reset(broker: TlsBroker, protocol: str) -> None:
     # The second request waits in the receive buffer while an executor decompresses the first.
     batch = batches.from_values(bytes(3_000_000), codec=batches.GZIP)

@@ -188,7 +188,7 @@ def test_damage_affects_only_its_partition(broker):
         assert client.end_offset("no-end") == 0
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="patches Odradek through /proc")
+@pytest.mark.linux
 @pytest.mark.parametrize("tail", [b"torn", b""], ids=["quarantine", "indexes"])
 def test_recovery_that_lacks_space_completes_without_a_restart(broker, tmp_path, tail):
     disk = InjectedDisk(tmp_path / "disk")

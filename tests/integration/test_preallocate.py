@@ -36,6 +36,7 @@ def stat_active_segment(broker: BrokerProcess) -> tuple[int, Path]:
 
 
 @pytest.mark.parametrize("stop", ["kill", "stop"])
+@pytest.mark.linux
 def test_preallocated_topic_survives_rolls_and_restarts(broker_factory, stop: str) -> None:
     broker: BrokerProcess = broker_factory({})
     with RawClient(address(broker)) as client:

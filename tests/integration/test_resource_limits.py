@@ -202,7 +202,7 @@ def test_operator_finds_and_frees_the_state_of_one_tenant(broker_factory, capsys
         assert produce_as(heavy, 2000).error_code == 0
 
 
-@pytest.mark.skipif(not hasattr(resource, "prlimit"), reason="needs prlimit")
+@pytest.mark.linux
 def test_broker_recovers_from_having_no_descriptors(broker_factory):
     broker = broker_factory(
         {

@@ -2,7 +2,6 @@
 
 import contextlib
 import struct
-import sys
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -204,7 +203,7 @@ def test_deadline_closes_only_connections_that_have_not_logged_in(broker_factory
     eventually(lambda: broker.log_text().count('reason="timed out"') == 2)
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="needs a second loopback address")
+@pytest.mark.linux
 @pytest.mark.parametrize("limit", ["max.connections", "listener.name.plaintext.max.connections", "descriptors"])
 @pytest.mark.slow
 def test_one_address_cannot_take_every_connection(broker_factory: BrokerFactory, limit: str) -> None:
@@ -223,7 +222,7 @@ def test_one_address_cannot_take_every_connection(broker_factory: BrokerFactory,
             assert all(client.metadata([]).brokers for client in (established, first, second))
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="needs a second loopback address")
+@pytest.mark.linux
 def test_one_address_cannot_keep_the_login_memory_from_a_large_token(sasl_broker: SaslBroker) -> None:
     address = sasl_broker.addresses["MAIN"]
     with connections(address, 100, source_host=OTHER_HOST) as intruders:

@@ -227,6 +227,7 @@ def test_stalled_handshakes_block_neither_other_clients_nor_shutdown(start) -> N
     assert "login failed" not in broker.log_text() and not broker.logged_errors()
 
 
+@pytest.mark.linux
 def test_stalled_handshakes_are_closed_and_audited(start) -> None:
     broker = start({"odradek.authentication.timeout.ms": "2000"})
     address = (broker.host, broker.ports["REQUIRED"])

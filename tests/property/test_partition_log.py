@@ -30,10 +30,8 @@ def seeds(count: int) -> Sequence[int]:
 
 
 @pytest.fixture(autouse=True)
-def _disable_fsync(monkeypatch):
+def _disable_fsync(no_fsync):
     """Skip real fsyncs, since the simulated disk tracks durability."""
-    monkeypatch.setattr(os, "fdatasync", lambda fd: None)
-    monkeypatch.setattr(os, "fsync", lambda fd: None)
 
 
 @pytest.mark.parametrize("seed", seeds(20))

@@ -18,10 +18,8 @@ SEEDS = range(FIRST_SEED, FIRST_SEED + sized(4, full=16))
 
 
 @pytest.fixture(autouse=True)
-def _disable_fsync(monkeypatch):
+def _disable_fsync(no_fsync, monkeypatch):
     """Skip fsyncs and copy pauses, since this test simulates no power failures."""
-    monkeypatch.setattr(os, "fdatasync", lambda fd: None)
-    monkeypatch.setattr(os, "fsync", lambda fd: None)
     monkeypatch.setattr("odradek.broker.background.moves.move.GIL_YIELD_SECONDS", 0)
 
 

@@ -14,7 +14,7 @@ from odradek import _compiled
 from tests.support.brokers.process import ROOT
 from tests.support.services.java import CLASSPATH_FILE
 
-_CORES = sorted(os.sched_getaffinity(0))
+_CORES = sorted(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else []  # tests import this on macOS
 
 
 @contextlib.contextmanager

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import random
-import sys
 from dataclasses import replace
 from pathlib import Path
 
@@ -80,7 +79,8 @@ def test_random_workload_with_faults_has_no_anomalies(
 
 @pytest.mark.full
 @pytest.mark.timeout(400 + 10 * FAULT_COUNT)
-@pytest.mark.skipif(sys.platform != "linux" or is_reference_run(), reason="patches Odradek through /proc")
+@pytest.mark.linux
+@pytest.mark.skipif(is_reference_run(), reason="patches Odradek")
 @pytest.mark.slow
 def test_random_workload_with_disk_outages_has_no_anomalies(tmp_path: Path, rng: random.Random) -> None:
     disk = InjectedDisk(tmp_path / "disk")

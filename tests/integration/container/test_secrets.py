@@ -99,6 +99,7 @@ def test_secured_compose_example(container: Container, tmp_path: Path) -> None:
     container.assert_hidden(password, "shop-secret", (container.secrets / "keystore.password").read_text().strip())
 
 
+@pytest.mark.linux
 def test_kafka_image_variables_enable_mutual_tls_and_sasl(container: Container, tmp_path: Path) -> None:
     authority, sasl_port = CertificateAuthority(), free_port()
     server, client = authority.issue_server(), authority.issue_client()

@@ -12,6 +12,18 @@ from odradek.broker.network.transport import PlaintextTransport
 from odradek.broker.runtime.tasks import TaskOwner
 from tests.support.harnesses.partition_host import LISTENER
 
+MIN_BUFFER_BYTES = 200 << 10
+
+
+def create_socket_pair() -> tuple[socket.socket, socket.socket]:
+    """Return connected sockets that buffer about as much as on Linux. The default on macOS is only 8 KiB."""
+    pair = socket.socketpair()
+    for end in pair:
+        for option in (socket.SO_SNDBUF, socket.SO_RCVBUF):
+            if end.getsockopt(socket.SOL_SOCKET, option) < MIN_BUFFER_BYTES:
+                end.setsockopt(socket.SOL_SOCKET, option, MIN_BUFFER_BYTES)
+    return pair
+
 
 def create_resources(dispatcher: Dispatcher, **memory: Any) -> ConnectionResources:
     """Return resources for connections that send no file regions."""
@@ -22,7 +34,7 @@ class SocketPeer:
     """A non-blocking client. A socket pair delivers data synchronously, so progress does not depend on timing."""
 
     def __init__(self, resources: ConnectionResources, host: str = "127.0.0.1") -> None:
-        self.socket, server_socket = socket.socketpair()
+        self.socket, server_socket = create_socket_pair()
         self.socket.setblocking(False)
         server_socket.setblocking(False)
         self.connection = Connection(resources, PlaintextTransport(server_socket), LISTENER, host, 1)

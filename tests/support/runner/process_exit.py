@@ -1,5 +1,7 @@
 """Waits for processes that are not children of the test."""
 
+import subprocess
+import sys
 from pathlib import Path
 
 from tests.support.clients.raw_client import eventually
@@ -7,11 +9,14 @@ from tests.support.clients.raw_client import eventually
 
 def wait_for_exit(pid: int, timeout_s: float) -> bool:
     """Return True once the process has exited, or fail the test after `timeout_s` seconds."""
-    return eventually(lambda: _has_exited(pid), timeout_s=timeout_s, interval_s=0.005, what=f"process {pid} to exit")
+    return eventually(lambda: has_exited(pid), timeout_s=timeout_s, interval_s=0.005, what=f"process {pid} to exit")
 
 
-def _has_exited(pid: int) -> bool:
-    """Read the state from /proc, because some Python builds lack os.pidfd_open."""
+def has_exited(pid: int) -> bool:
+    """Return whether a process no longer exists or is a zombie."""
+    if sys.platform != "linux":
+        state = subprocess.run(["ps", "-o", "stat=", "-p", str(pid)], capture_output=True, text=True).stdout
+        return state.strip()[:1] in ("", "Z")
     try:
         status = Path(f"/proc/{pid}/status").read_text()
     except (FileNotFoundError, ProcessLookupError):

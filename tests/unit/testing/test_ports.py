@@ -8,6 +8,8 @@ import pytest
 
 from odradek.testing._process import HOST, ReservedPort
 
+pytestmark = pytest.mark.linux
+
 
 def listen(port: int) -> socket.socket:
     """Listen as the broker does."""

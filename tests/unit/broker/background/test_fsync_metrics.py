@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import os
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
 
+from odradek import _platform
 from odradek.broker.background.durability import FsyncMetrics
 from odradek.storage.env.posix import PosixFileSystem
 
@@ -19,7 +19,7 @@ class SlowDisk:
         self.now_ns = 0
         self.latency_ns = 2_000_000
         for name in ("fdatasync", "fsync"):
-            monkeypatch.setattr(os, name, self._sync)
+            monkeypatch.setattr(_platform, name, self._sync)
 
     def _sync(self, fd: int) -> None:
         self.now_ns += self.latency_ns
@@ -57,7 +57,7 @@ def test_failed_sync_is_not_recorded(tmp_path: Path, monkeypatch: pytest.MonkeyP
     def fails(fd: int) -> None:
         raise OSError(5, "bad disk")
 
-    monkeypatch.setattr(os, "fsync", fails)
+    monkeypatch.setattr(_platform, "fsync", fails)
     with pytest.raises(OSError, match="bad disk"):
         PosixFileSystem(metrics.run).sync_dir(str(tmp_path))
     assert sum(metrics.latency_by_dir[str(tmp_path)].counts) == 0

@@ -30,6 +30,7 @@ from odradek.broker.network.transport import PlaintextTransport
 from odradek.broker.runtime.tasks import TaskOwner, start_inline
 from odradek.config.views import ListenerConfig
 from odradek.storage.limits import ResourceLimit
+from tests.support.harnesses.socket_peer import create_socket_pair
 from tests.support.runner.waiting import settle, wait_until
 
 LISTENER = ListenerConfig("PLAINTEXT", "PLAINTEXT", "127.0.0.1", 9092, "127.0.0.1", 9092)
@@ -156,7 +157,7 @@ class Peer:
     """A client socket and the broker-side connection under test."""
 
     def __init__(self, max_frame_bytes: int = MAX_FRAME_BYTES) -> None:
-        self.client_socket, server_socket = socket.socketpair()
+        self.client_socket, server_socket = create_socket_pair()
         server_socket.setblocking(False)
         self.client_socket.setblocking(False)
         self.echo = EchoDispatcher()
@@ -225,7 +226,7 @@ async def test_small_request_overtakes_a_burst_of_slow_ones(peer: Peer) -> None:
     payloads = [b"%d" % number * 2 * SMALL_REQUEST_BYTES for number in range(8)] + [b"small"]
     with ExitStack() as stack:
         for number, payload in enumerate(payloads):
-            client, server = map(stack.enter_context, socket.socketpair())
+            client, server = map(stack.enter_context, create_socket_pair())
             server.setblocking(False)
             client.sendall(frame(payload))
             connection = Connection(peer.shared, PlaintextTransport(server), LISTENER, "127.0.0.1", number)
@@ -435,6 +436,7 @@ async def test_large_frames_reuse_buffers_without_leaking_data(peer: Peer) -> No
 
 
 @pytest.mark.parametrize("size", range(LARGE_FRAME_THRESHOLD_BYTES - 6, LARGE_FRAME_THRESHOLD_BYTES + 2))
+@pytest.mark.linux
 async def test_partial_frame_near_large_frame_threshold_completes(peer: Peer, size: int) -> None:
     request = frame(b"x" * size)
     sending = asyncio.ensure_future(peer.send(request[:-1]))

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import socket
 from collections.abc import Iterator
 from itertools import count
 from pathlib import Path
@@ -23,6 +22,7 @@ from odradek.broker.network.transport import PlaintextTransport
 from odradek.storage.env.posix import PosixFileSystem
 from odradek.storage.env.threads import SYSTEM_THREADS
 from odradek.storage.segment.region import FileRegion, MemoryRegion
+from tests.support.harnesses.socket_peer import create_socket_pair
 from tests.support.runner.prerequisites import skip_if_in_memory
 
 MIB = 1 << 20
@@ -70,7 +70,7 @@ class PrefetchHarness:
         self.is_cold = False
         self.residency_checks = 0
         self.page_loader = FakePageLoader(max_prefetch_bytes)
-        self.client_socket, self.server_socket = socket.socketpair()
+        self.client_socket, self.server_socket = create_socket_pair()
         self.server_socket.setblocking(False)
         self.send_queue = SendQueue(PlaintextTransport(self.server_socket), self.page_loader)
         monkeypatch.setattr("odradek.broker.network.send_queue.is_resident", self._is_resident)
@@ -186,7 +186,7 @@ def test_memory_region_skips_residency_check(harness: PrefetchHarness) -> None:
 
 
 def test_memory_regions_are_sent_in_order() -> None:
-    client_socket, server_socket = socket.socketpair()
+    client_socket, server_socket = create_socket_pair()
     server_socket.setblocking(False)
     send_queue = SendQueue(PlaintextTransport(server_socket), FakePageLoader(0))
     send_queue.add([b"head", MemoryRegion(b"newest batches", 100), b"", MemoryRegion(b"", 0), b"tail"])
@@ -209,7 +209,7 @@ class SendfileSpy:
         path.write_bytes(self.content)
         self.file = fs.open(str(path))
         self.sendfile_calls = 0
-        self.client_socket, self.server_socket = socket.socketpair()
+        self.client_socket, self.server_socket = create_socket_pair()
         self.send_queue = SendQueue(PlaintextTransport(self.server_socket), FakePageLoader(4 * MIB))
         sendfile = os.sendfile
 
@@ -236,6 +236,7 @@ def spy(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[SendfileSpy
 
 
 @pytest.mark.pure  # compiled modules cannot be monkeypatched
+@pytest.mark.linux
 def test_small_cached_region_is_coalesced(spy: SendfileSpy, tmp_path: Path) -> None:
     skip_if_in_memory(tmp_path)
     region = spy.region(100, 1000)
@@ -247,6 +248,7 @@ def test_small_cached_region_is_coalesced(spy: SendfileSpy, tmp_path: Path) -> N
 
 
 @pytest.mark.pure
+@pytest.mark.linux
 def test_only_large_regions_use_sendfile_and_copies_are_bounded(spy: SendfileSpy, tmp_path: Path) -> None:
     skip_if_in_memory(tmp_path)
     spy.server_socket.setblocking(False)

@@ -209,6 +209,7 @@ async def test_bind_error_identifies_listener_and_address(harness: ServerHarness
         second_server.bind()
 
 
+@pytest.mark.linux
 async def test_listen_error_identifies_listener_and_address(harness: ServerHarness) -> None:
     (bound,) = harness.bind()
     config = NetworkConfig(listeners=(listener("B", port=bound.port),))
@@ -248,6 +249,7 @@ async def test_updated_limits_apply_only_to_new_connections(harness: ServerHarne
     assert await harness.round_trip(first, b"hello") == frame(b"hello")
 
 
+@pytest.mark.linux
 async def test_per_ip_limit_overrides(harness: ServerHarness) -> None:
     (bound,) = harness.open(
         limits=ConnectionLimits(max_connections_per_ip=1, max_connections_per_ip_overrides=(("127.0.0.2", 2),))
@@ -458,6 +460,7 @@ async def test_idle_timeout_closes_a_client_that_stops_reading(harness: ServerHa
     await wait_until(lambda: harness.server.connection_count == 0)
 
 
+@pytest.mark.linux
 async def test_new_tenant_replaces_connections_of_the_heaviest_until_they_are_equal(harness: ServerHarness) -> None:
     (bound,) = harness.open(limits=ConnectionLimits(max_connections=4))
     peers = [await harness.connect(bound, source=f"127.0.0.{host}") for host in "11112221"]
@@ -466,6 +469,7 @@ async def test_new_tenant_replaces_connections_of_the_heaviest_until_they_are_eq
 
 
 @pytest.mark.parametrize("limit", ["broker", "listener", "descriptors"])
+@pytest.mark.linux
 async def test_connection_replaces_an_authenticated_one_only_after_its_login(
     harness: ServerHarness, limit: str
 ) -> None:
@@ -484,6 +488,7 @@ async def test_connection_replaces_an_authenticated_one_only_after_its_login(
     assert await harness.list_open([*heavy, light]) == [True, True, True, False, True]
 
 
+@pytest.mark.linux
 async def test_anonymous_client_does_not_replace_an_authenticated_one(harness: ServerHarness) -> None:
     sasl, plaintext = harness.open(
         SASL, listener("OPEN"), inter_broker_listener_name="NONE", limits=ConnectionLimits(max_connections=4)
@@ -519,6 +524,7 @@ async def test_tenant_that_is_disconnected_for_pinned_files_is_reported(harness:
     assert not limit.used_by_tenant
 
 
+@pytest.mark.linux
 async def test_throttled_addresses_are_admitted_in_turn(harness: ServerHarness) -> None:
     (bound,) = harness.open(limits=ConnectionLimits(max_connection_creation_rate=1))
     harness.rates.record_listener_connection = lambda listener: 1
@@ -528,6 +534,7 @@ async def test_throttled_addresses_are_admitted_in_turn(harness: ServerHarness) 
     assert [connection.client_host for connection in harness.server].index("127.0.0.2") == 1
 
 
+@pytest.mark.linux
 async def test_slow_replacements_at_the_limit_do_not_share_an_event_loop_iteration(
     harness: ServerHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:

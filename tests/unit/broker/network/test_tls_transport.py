@@ -31,6 +31,7 @@ from odradek.config.views import ListenerConfig
 from odradek.storage.limits import ResourceLimit
 from odradek.testing.certificates import CertificateAuthority
 from tests.support.faults.tls_records import RecordEncoder
+from tests.support.harnesses.socket_peer import create_socket_pair
 from tests.support.runner.waiting import settle, wait_until
 from tests.unit.broker.network.test_connection import EchoDispatcher, FakePageLoader, frame
 
@@ -81,7 +82,7 @@ class Client:
     def __init__(
         self, server: Server, version: str = "TLSv1.3", keylog: Path | None = None, host: str = "127.0.0.1"
     ) -> None:
-        self.socket, server_socket = socket.socketpair()
+        self.socket, server_socket = create_socket_pair()
         self.socket.setblocking(False)
         server_socket.setblocking(False)
         server_socket.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 20_000)

@@ -16,6 +16,7 @@ from odradek.broker.runtime.limits import (
 from odradek.broker.runtime.threads import current_thread_predicate
 
 
+@pytest.mark.linux
 def test_soft_limit_is_raised() -> None:
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     try:

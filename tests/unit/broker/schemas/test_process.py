@@ -18,15 +18,8 @@ from odradek.broker.schemas.formats.model import InvalidSchema, SchemaError, Sch
 from odradek.broker.schemas.interfaces import SchemaLimitExceeded, SchemaProcessUnavailable
 from odradek.broker.schemas.pool import SchemaProcessPool
 from odradek.broker.schemas.process import NICENESS, ProcessLimits, SchemaProcess
+from tests.support.runner.process_exit import has_exited, wait_for_exit
 from tests.support.runner.waiting import wait_until
-
-
-def is_running(pid: int) -> bool:
-    try:
-        with open(f"/proc/{pid}/stat") as file:
-            return file.read().rpartition(")")[2].split()[0] != "Z"
-    except OSError:
-        return False
 
 
 @pytest.mark.slow
@@ -34,7 +27,7 @@ def is_running(pid: int) -> bool:
     ("limits", "expression", "reason"),
     [
         (ProcessLimits(cpu_time_s=0.1), "sum(range(10**15))", "CPU time"),
-        (ProcessLimits(), "len(bytes(1 << 30))", "memory"),
+        pytest.param(ProcessLimits(), "len(bytes(1 << 30))", "memory", marks=pytest.mark.linux),
         (ProcessLimits(result_bytes=1000), "bytes(1000)", "limit of 1000"),
         (ProcessLimits(), "__import__('os').abort()", "status -6"),
         (ProcessLimits(), "type('T', (), {'__reduce__': lambda _: (eval, ('1',))})()", "eval"),
@@ -45,7 +38,7 @@ def test_process_is_replaced_after_a_violation(limits: ProcessLimits, expression
         pid = process.run(os.getpid)
         with pytest.raises(SchemaLimitExceeded, match=reason):
             process.run(eval, expression)
-        assert not is_running(pid)
+        assert has_exited(pid)
         assert process.run(abs, -1) == 1
 
 
@@ -95,10 +88,11 @@ def test_retained_memory_does_not_fail_later_operations() -> None:
 def test_process_that_died_while_idle_is_replaced() -> None:
     with closing(SchemaProcess()) as process:
         os.kill(pid := process.run(os.getpid), signal.SIGKILL)
-        os.waitid(os.P_PID, pid, os.WEXITED | os.WNOWAIT)
+        wait_for_exit(pid, 30)
         assert process.run(os.getpid) != pid
 
 
+@pytest.mark.linux
 async def test_busy_process_dies_with_its_parent() -> None:
     script = """
 import os
@@ -108,7 +102,7 @@ print(process.run(os.getpid), flush=True)
 process.run(exec, "import os, time; os.kill(os.getppid(), 9); time.sleep(100)")
 """
     parent = await asyncio.to_thread(subprocess.run, [sys.executable, "-c", script], capture_output=True)
-    await wait_until(lambda: not is_running(int(parent.stdout)))
+    await wait_until(lambda: has_exited(int(parent.stdout)))
 
 
 @pytest.fixture
@@ -134,12 +128,12 @@ async def test_tenant_cannot_take_all_processes_even_by_cancelling(run_in_execut
         SchemaProcessUnavailable
     }
     assert not limit.used
-    assert not any(map(is_running, pids))
+    assert all(map(has_exited, pids))
 
 
 async def test_idle_process_exits(run_in_executor) -> None:
     pool = SchemaProcessPool(run_in_executor, ResourceLimits().schema_processes, idle_timeout_s=0.01)
     pid = await pool.run("tenant", os.getpid)
-    await wait_until(lambda: not is_running(pid))
+    await wait_until(lambda: has_exited(pid))
     assert await pool.run("tenant", abs, -1) == 1
     await pool.close()

@@ -334,6 +334,7 @@ async def test_connection_limit_evicts_oldest_idle_client(harness: HttpHarness) 
 @pytest.mark.parametrize(
     "attack", [b"", b"GET /held HTTP/1.0\r\n\r\n", b"GET / HTTP/1.0\r\nAuthorization: slow\r\n\r\n"]
 )
+@pytest.mark.linux
 async def test_flood_does_not_keep_other_tenants_out(harness: HttpHarness, attack: bytes) -> None:
     reader, writer = await asyncio.open_connection("127.0.0.1", harness.port)  # the oldest idle connection
     harness.flood(attack, 2 * MAX_CONNECTIONS)
@@ -345,6 +346,7 @@ async def test_flood_does_not_keep_other_tenants_out(harness: HttpHarness, attac
     writer.close()
 
 
+@pytest.mark.linux
 async def test_connection_limit_evicts_from_the_larger_of_two_similar_tenants(harness: HttpHarness) -> None:
     limit = harness.limits.http_connections
     limit.resize(10)
@@ -354,6 +356,7 @@ async def test_connection_limit_evicts_from_the_larger_of_two_similar_tenants(ha
     assert limit.used_by_tenant == {"127.0.0.1": 2, OTHER_HOST: 8}
 
 
+@pytest.mark.linux
 async def test_wait_for_a_slot_times_out(harness: HttpHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(server, "SLOT_TIMEOUT_S", 0.01)
     harness.limits.http_console_requests.resize(1)
@@ -373,6 +376,7 @@ async def test_login_slot_passes_to_a_client_of_another_port() -> None:
     await waiting
 
 
+@pytest.mark.linux
 async def test_request_bodies_are_limited_per_principal(harness: HttpHarness) -> None:
     harness.limits.http_bodies.resize(100)
     head = b"POST /form HTTP/1.0\r\nAuthorization: %s\r\nContent-Length: %d\r\n\r\n"
@@ -411,6 +415,7 @@ async def test_connection_rate_quota_is_shared_and_spares_probes(harness: HttpHa
 
 
 @pytest.mark.slow
+@pytest.mark.linux
 async def test_connections_are_read_in_turn(harness: HttpHarness) -> None:
     reads: list[socket.socket] = []
     harness.on_read, seen = reads.append, set()
@@ -443,6 +448,7 @@ async def test_wildcard_address_accepts_ipv4_and_ipv6(
         await wait_until(lambda: harness.limits.http_connections.used_by_tenant == {host: 1})
 
 
+@pytest.mark.linux
 async def test_stalled_client_is_dropped_after_timeout(harness: HttpHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(application, "SEND_TIMEOUT_S", 0.05)
     with connect_stalled_client(harness.port) as connection:
@@ -450,6 +456,7 @@ async def test_stalled_client_is_dropped_after_timeout(harness: HttpHarness, mon
         await wait_for_reset(connection)
 
 
+@pytest.mark.linux
 async def test_stalled_client_is_dropped_at_response_memory_limit(harness: HttpHarness) -> None:
     harness.limits.responses.resize(len(LARGE_BODY))
     reader, writer = await asyncio.open_connection("127.0.0.1", harness.port)  # older, but has no unsent bytes
@@ -474,6 +481,7 @@ async def test_client_disconnect_does_not_affect_others(harness: HttpHarness) ->
 
 @pytest.mark.slow
 @pytest.mark.parametrize("ending", ["closed before", "closed during", "timeout"])
+@pytest.mark.linux
 async def test_response_is_freed_without_garbage_collection(
     harness: HttpHarness, monkeypatch: pytest.MonkeyPatch, ending: str
 ) -> None:

@@ -39,6 +39,7 @@ def test_reserve_allocates_blocks_without_changing_size(fs, tmp_path):
     file.close()
 
 
+@pytest.mark.linux
 def test_reserve_beyond_free_space_fails_without_allocating(fs, tmp_path, monkeypatch):
     # The free space is simulated. If the real one grew during the test, the reservation would fill the disk.
     monkeypatch.setattr(os, "fstatvfs", lambda fd: SimpleNamespace(f_blocks=100, f_bavail=10, f_frsize=4096))
@@ -49,6 +50,7 @@ def test_reserve_beyond_free_space_fails_without_allocating(fs, tmp_path, monkey
     file.close()
 
 
+@pytest.mark.linux
 def test_failed_reserve_reports_errno():
     read_fd, write_fd = os.pipe()
     try:

@@ -54,6 +54,7 @@ def covered(hints: list[tuple[int, int]]) -> tuple[int, int]:
         (40 * MIB, MIB, 4 * MIB, None, 0),
     ],
 )
+@pytest.mark.linux
 def test_range_is_advised_in_chunks_up_to_end_of_file(fd, hints, position, read_bytes, max_bytes, end, calls):
     advise_will_need(fd, position, read_ahead_end(position, read_bytes, max_bytes))
     assert len(hints) == calls
@@ -62,6 +63,7 @@ def test_range_is_advised_in_chunks_up_to_end_of_file(fd, hints, position, read_
         assert FADVISE_CHUNK_BYTES == 131072
 
 
+@pytest.mark.linux
 def test_fadvise_error_is_ignored(fd, monkeypatch):
     def failing_fadvise(*_):
         raise OSError(22, "Invalid argument")
@@ -71,12 +73,14 @@ def test_fadvise_error_is_ignored(fd, monkeypatch):
     load(fd, 0, MIB)
 
 
+@pytest.mark.linux
 def test_missing_fadvise_is_ignored(fd, monkeypatch):
     monkeypatch.delattr(os, "posix_fadvise")
     advise_will_need(fd, 0, MIB)
     load(fd, 0, MIB)
 
 
+@pytest.mark.linux
 def test_invalid_descriptor_is_ignored(hints):
     advise_will_need(2**20, 0, MIB)
     assert hints == []
@@ -120,6 +124,7 @@ def test_read_resident_returns_full_range_or_none(tmp_path, monkeypatch):
     os.close(fd)
 
 
+@pytest.mark.linux
 def test_python_without_rwf_nowait_still_reads_cached_data(tmp_path, monkeypatch):
     skip_if_in_memory(tmp_path)
     monkeypatch.delattr(os, "RWF_NOWAIT", raising=False)

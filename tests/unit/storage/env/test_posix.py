@@ -48,11 +48,11 @@ def test_non_regular_file_is_rejected_without_blocking(special_file: str) -> Non
 
 
 def test_rejecting_non_regular_file_leaks_no_descriptor(special_file: str) -> None:
-    before = len(os.listdir("/proc/self/fd"))
+    before = len(os.listdir("/dev/fd"))
     for _ in range(3):
         with pytest.raises(OSError):
             PosixFileSystem().open(special_file, writable=False)
-    assert len(os.listdir("/proc/self/fd")) == before
+    assert len(os.listdir("/dev/fd")) == before
 
 
 def test_write_file_replaces_content_and_read_follows_symlink(tmp_path: Path) -> None:

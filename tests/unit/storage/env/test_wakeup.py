@@ -1,7 +1,6 @@
 """Tests of the signal to a disk's worker thread."""
 
 import os
-import sys
 import threading
 
 import pytest
@@ -21,7 +20,7 @@ def test_signals_never_block_and_are_received_before_the_close() -> None:
         pass
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="needs CPU affinity")
+@pytest.mark.linux
 def test_worker_is_restricted_to_one_cpu_only_while_it_is_awaited() -> None:
     wakeup = Wakeup()
     worker = threading.Thread(target=lambda: list(iter(lambda: wakeup.receive(None), False)), daemon=True)

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import errno
-import os
 import socket
 from pathlib import Path
 
 import pytest
 
+from odradek import _platform
 from odradek.broker.network.connection import (
     GUARANTEED_PIPELINED_REQUESTS,
     MAX_PIPELINED_BYTES,
@@ -159,7 +159,7 @@ async def test_failed_fsync_fails_every_unflushed_request(server, peer, partitio
     await peer.exchange()
     await peer.exchange(produce("t"))
     with monkeypatch.context() as patch:
-        patch.setattr(os, "fdatasync", fail)
+        patch.setattr(_platform, "fdatasync", fail)
         server.executors.release()
         await settle()
     await finish_flushes(server, peer)

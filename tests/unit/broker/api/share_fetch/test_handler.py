@@ -63,6 +63,12 @@ TOPIC_ID = topic_id_for("jobs")
 KEY = SharePartitionKey("workers", TOPIC_ID, 0)
 
 
+@pytest.fixture(autouse=True)
+def _assume_cached_pages(monkeypatch: pytest.MonkeyPatch) -> None:
+    """On macOS, every fetch would otherwise wait for an executor to load its batch headers."""
+    monkeypatch.setattr(reader, "is_resident", lambda *_: True)
+
+
 async def advance_and_settle(seconds: float = 0) -> None:
     advance_loop_time(seconds)
     await settle()

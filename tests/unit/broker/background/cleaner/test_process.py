@@ -172,6 +172,7 @@ async def test_killed_process_has_exited_after_wait_closed(start: StartProcess) 
         os.kill(child.pid, 0)
 
 
+@pytest.mark.linux
 async def test_process_lowers_priority_and_ignores_sigint_and_sigterm(start: StartProcess) -> None:
     child = await start("""
         os.kill(os.getpid(), signal.SIGINT)

@@ -22,6 +22,7 @@ from odradek.storage.remote.metadata import RemoteLog
 from tests.support.harnesses.metrics import MetricsHarness
 
 
+@pytest.mark.linux
 def test_every_metric_exported_once_with_type_labels_and_help(exported: MetricsHarness) -> None:
     exported.create_scheduled_topic(5_000).log.attach_remote_log(RemoteLog())
     families = {family.name: family for family in exported.registry.collect()}
@@ -33,6 +34,7 @@ def test_every_metric_exported_once_with_type_labels_and_help(exported: MetricsH
         assert set(family.samples[-1].labels) - {"le"} == set(metric.labels)
 
 
+@pytest.mark.linux
 def test_names_are_legal_and_counters_end_in_total(exported: MetricsHarness) -> None:
     exported.create_scheduled_topic(5_000).log.attach_remote_log(RemoteLog())
     names = {

@@ -59,6 +59,7 @@ async def test_sources_read_on_every_scrape_and_library_imported_once() -> None:
 
 
 @pytest.mark.parametrize(("accept", "parse"), [("", parse_prometheus), (OPENMETRICS, parse_openmetrics)])
+@pytest.mark.linux
 async def test_response_parses_and_includes_process_metrics(accept: str, parse: Callable[[str], Any]) -> None:
     harness = EndpointHarness(frames_source(lambda: 1))
     _, body, _ = await harness.endpoint.scrape(accept)

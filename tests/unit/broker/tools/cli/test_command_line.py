@@ -201,7 +201,7 @@ def test_help_does_not_import_broker_modules():
 @pytest.mark.parametrize(
     ("redirection", "expected_error", "arguments"),
     [
-        ("> /dev/full", "No space left on device", "help"),
+        pytest.param("> /dev/full", "No space left on device", "help", marks=pytest.mark.linux),
         ("<&- >&-", "cannot connect", "produce --topic t --bootstrap-server 127.0.0.1:1"),
     ],
 )
