@@ -58,7 +58,7 @@ LOWEST_SAMPLE := $(addprefix tests/unit/protocol/,codec/test_schema.py records/t
 	tests/unit/broker/schemas/formats \
 	$(addprefix tests/unit/broker/,api/telemetry/test_otlp.py api/telemetry/test_subscriptions.py \
 		coordinator/group/consumer/test_metadata_hash.py monitoring/metrics/test_exposition.py \
-		security/test_oauth.py security/test_principal.py security/test_tls.py tools/cli/test_progress.py) \
+		security/test_oauth.py security/test_principal.py security/test_tls.py tools/cli/test_progress.py web/console/test_peers.py) \
 	tests/integration/test_http_security.py tests/integration/cluster/test_write_path.py
 ROUNDS ?= 1
 PACKAGES := broker protocol storage config src

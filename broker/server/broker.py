@@ -366,7 +366,8 @@ class Broker:
         if self._forwarder is None:
             from odradek.broker.api.forwarding import RequestForwarder
 
-            read_console = self._monitoring.read_for_peer if self._runtime.config.is_console_enabled else None
+            has_peer_calls = self._runtime.config.is_console_enabled and self._runtime.static_resolver.is_clustered
+            read_console = self._monitoring.read_for_peer if has_peer_calls else None
             serve_registry = None if self._registry is None else self._registry.service.serve_peer
             self._forwarder = RequestForwarder(
                 self._network.socket_server, self._peers, read_console, self._runtime.limits, serve_registry

@@ -8,7 +8,7 @@ import sys
 from functools import cache
 
 EXTRAS = {
-    "cluster": {"asyncpg": "asyncpg>=0.32"},
+    "cluster": {"asyncpg": "asyncpg>=0.32", "msgspec": "msgspec>=0.23"},
     "schemas": {
         "avro": "avro>=1.12.2",
         "fastavro": "fastavro>=1.14",

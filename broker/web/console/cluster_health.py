@@ -5,7 +5,7 @@ from __future__ import annotations
 from itertools import chain
 
 from odradek.broker.web.console.context import PageContext
-from odradek.broker.web.console.diagnosis.problems import Problem, get_visibility
+from odradek.broker.web.console.diagnosis.problems import get_visibility
 from odradek.broker.web.console.model import RequestErrorRow
 from odradek.broker.web.console.peers import read_from_all, read_from_peers
 from odradek.broker.web.console.readers.diagnosis import diagnose, read_issues
@@ -18,8 +18,6 @@ async def gather_issues(page: PageContext) -> None:
     by_node, silent_ids = await read_from_peers(page, read_issues)
     issues = await diagnose(page.components, page.user)
     issues += (issue._replace(node_id=node_id) for node_id, found in sorted(by_node.items()) for issue in found)
-    # Each broker of an earlier release reports a missing broker too.
-    issues = [issue for issue in issues if issue.kind != Problem.CLUSTER_SHRANK.name.lower()]
     for finding in check_members(page.components, silent_ids):
         issues += filter(None, [finding.to_issue(page.user, get_visibility(page.user))])
     DIAGNOSED_ISSUES.set((page.user, issues))

@@ -63,7 +63,7 @@ class PageContext(NamedTuple):
         return PageRenderers(lambda: self.render(template, broker=broker, **variables))
 
     def render(self, template: str, /, **variables: object) -> str:
-        """Render a template with this broker's features. They are not in the model, which other releases must read."""
+        """Render a template with this broker's features."""
         manager = self.components.get_mirrors()
         return render(
             template,

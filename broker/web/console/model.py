@@ -32,10 +32,6 @@ class Visibility(Enum):
     EVERYTHING = "everything"
 
 
-EVIDENCE_SEPARATOR = " Evidence: "
-"""Divides `HealthIssue.cause`. With a separate field, brokers of earlier releases could not exchange issues."""
-
-
 class HealthIssue(NamedTuple):
     """A current problem. `kind` is the name of a `diagnosis.problems.Problem` in lower case."""
 
@@ -43,6 +39,8 @@ class HealthIssue(NamedTuple):
     message: str
     kind: str = ""
     cause: str = ""
+    evidence: str = ""
+    """Empty if the message is the evidence."""
     next_step: str = ""
     command: str = ""
     topic: str | None = None
@@ -53,11 +51,6 @@ class HealthIssue(NamedTuple):
     """The first record that is worth inspecting, such as the one at which a group is stuck."""
     node_id: int | None = None
     """The broker that has reported the problem, unless it is this one."""
-
-    def split_cause(self) -> tuple[str, str]:
-        """Return the cause and its evidence, which is empty if the message is the evidence."""
-        cause, _, evidence = self.cause.partition(EVIDENCE_SEPARATOR)
-        return cause, evidence
 
 
 class RequestErrorRow(NamedTuple):

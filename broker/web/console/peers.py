@@ -2,19 +2,17 @@
 
 Kafka's APIs do not expose segments, lag history or rebalance reasons, so the broker that has the state runs the same
 reader as for its own pages and returns the model as JSON. The call travels in an Envelope (`api.forwarding`), and the
-reader applies the user's ACLs. Named tuples are sent as arrays, so each call names the version of its reader's
-types, and a broker whose release has other types rejects it.
+reader applies the user's ACLs. `peer_calls` defines the encoding.
 """
 
 from __future__ import annotations
 
 import asyncio
-import json
 from collections.abc import Iterable
 from contextlib import suppress
 from functools import partial
 from itertools import chain
-from typing import Any, TypeVar, get_args, get_origin, get_type_hints
+from typing import Any, TypeVar
 
 from odradek.broker.monitoring.components import HTTP_EXECUTOR, MonitoredComponents
 from odradek.broker.runtime.names import looks_shortened
@@ -23,7 +21,7 @@ from odradek.broker.security.acl import GROUP_DESCRIBE
 from odradek.broker.web.console.client import UNAVAILABLE
 from odradek.broker.web.console.context import PageContext
 from odradek.broker.web.console.model import GroupDetail, TopicRow
-from odradek.broker.web.console.peer_calls import Reader, compute_version, decode_reply, encode_reply, send_call
+from odradek.broker.web.console.peer_calls import Reader, decode_call, decode_reply, encode_reply, send_call
 from odradek.broker.web.console.readers.activity import read_broker_traffic
 from odradek.broker.web.console.readers.diagnosis import read_issues
 from odradek.broker.web.console.readers.groups import (
@@ -38,13 +36,7 @@ from odradek.broker.web.console.readers.groups import (
 )
 from odradek.broker.web.console.readers.next_records import read_next_records
 from odradek.broker.web.console.readers.request_errors import read_request_errors
-from odradek.broker.web.console.readers.resources import (
-    read_hosted_topics,
-    read_inventory,
-    read_partition_range,
-    read_topic,
-    read_topic_range,
-)
+from odradek.broker.web.console.readers.resources import read_partition_range, read_topic_range
 from odradek.broker.web.console.readers.retention import read_retention
 from odradek.broker.web.console.readers.streams_groups import read_streams_group
 from odradek.broker.web.server import HttpError, HttpUser
@@ -56,11 +48,8 @@ READERS: dict[str, Reader[Any]] = {
     for reader in (
         find_long_group_id,
         read_broker_traffic,
-        read_group,
         read_group_range,
         read_groups,
-        read_hosted_topics,
-        read_inventory,  # only earlier releases call it
         read_issues,
         read_next_records,
         read_partition_range,
@@ -68,19 +57,16 @@ READERS: dict[str, Reader[Any]] = {
         read_request_errors,
         read_retention,
         read_streams_group,
-        read_topic,
         read_topic_range,
         read_unread_groups,
     )
 }
-MAX_CALL_BYTES = 200_000
-"""Enough for the longest group id, even if each character is escaped."""
 TIMEOUT_S = 3.0
 """A page that asks all brokers is shown without those that take longer for a reply."""
 
 
 async def read_from(page: PageContext, node_id: int, reader: Reader[T], *args: object) -> T:
-    """Run one of READERS on a broker, which may be this one.
+    """Run any reader on this broker, or one of READERS on another broker.
 
     Raises:
         HttpError: The reader raised it, or the broker is unavailable or response memory is exhausted (503).
@@ -138,7 +124,6 @@ async def _read_ranges(
     page: PageContext,
     node_id: int,
     reader: Reader[tuple[T, str]],
-    fallback: Reader[T],
     *args: object,
     timeout_s: float | None = None,
 ) -> list[T]:
@@ -148,27 +133,21 @@ async def _read_ranges(
         page: The request, whose response memory counts the rows.
         reader: Takes `args` and the key after which a range begins. Returns the range and the next key, which is empty
             after the last range.
-        fallback: Takes `args` and returns the whole list. Earlier releases have only this reader.
-        *args: The arguments of both readers.
+        *args: The arguments of the reader, without the key.
         timeout_s: The time limit for each range.
     """
     ranges: list[T] = []
     after = ""
     while after or not ranges:
         async with timeout(timeout_s):
-            try:
-                received, after = await _call(page, node_id, reader, *args, after)
-            except HttpError:
-                if ranges:
-                    raise
-                received = await _call(page, node_id, fallback, *args)
+            received, after = await _call(page, node_id, reader, *args, after)
         page.reserve_memory(received)
         ranges.append(received)
     return ranges
 
 
 async def read_peer_ranges(
-    page: PageContext, peer_ids: Iterable[int], reader: Reader[tuple[T, str]], fallback: Reader[T], *args: object
+    page: PageContext, peer_ids: Iterable[int], reader: Reader[tuple[T, str]], *args: object
 ) -> dict[int, list[T]]:
     """Fetch a long list from each of several brokers. See `_read_ranges` for the arguments.
 
@@ -179,7 +158,7 @@ async def read_peer_ranges(
 
     async def read_peer(node_id: int) -> None:
         with suppress(HttpError, TimeoutError):
-            results[node_id] = await _read_ranges(page, node_id, reader, fallback, *args, timeout_s=TIMEOUT_S)
+            results[node_id] = await _read_ranges(page, node_id, reader, *args, timeout_s=TIMEOUT_S)
 
     await asyncio.gather(*map(read_peer, peer_ids))
     return results
@@ -187,7 +166,7 @@ async def read_peer_ranges(
 
 async def read_peer_topics(page: PageContext, peer_ids: Iterable[int]) -> dict[int, list[TopicRow]]:
     """Return the topics of other brokers by node id, without the brokers that `read_peer_ranges` omits."""
-    results = await read_peer_ranges(page, peer_ids, read_topic_range, read_hosted_topics)
+    results = await read_peer_ranges(page, peer_ids, read_topic_range)
     return {node_id: list(chain(*ranges)) for node_id, ranges in results.items()}
 
 
@@ -195,7 +174,7 @@ async def read_group_from(page: PageContext, node_id: int) -> GroupDetail | None
     """Like `read_from` with `read_group` and the page's group, but in replies of bounded size."""
     if node_id == page.components.config.node_id:
         return await read_from(page, node_id, read_group, page.name)
-    return merge_group_ranges(await _read_ranges(page, node_id, read_group_range, read_group, page.name))
+    return merge_group_ranges(await _read_ranges(page, node_id, read_group_range, page.name))
 
 
 async def require_group(page: PageContext) -> GroupDetail:
@@ -229,26 +208,8 @@ async def serve_read(components: MonitoredComponents, call: bytes, principal: st
     user = HttpUser(principal, host, None if components.security is None else components.security.authorizer)
     async with components.console_readers.hold(user.tenant):
         try:
-            reader, args = _parse_call(call)
+            reader, args = decode_call(READERS, call)
             reply = ["", await reader(components, user, *args)]
         except HttpError as error:
             reply = [error.status, str(error)]
         return await components.executors.run_io(HTTP_EXECUTOR, partial(encode_reply, reply))
-
-
-def _parse_call(call: bytes) -> tuple[Reader[Any], list[object]]:
-    """Check the call, which any client can send if the cluster has no authorizer."""
-    with suppress(ValueError, TypeError, KeyError, RecursionError):
-        caller_version, name, *args = json.loads(call[:MAX_CALL_BYTES])
-        if caller_version != compute_version(READERS[name]):
-            raise HttpError(UNAVAILABLE, "the brokers run different versions of Odradek")
-        hints = list(get_type_hints(READERS[name]).values())[2:-1]
-        if all(_has_type(arg, hint) for arg, hint in zip(args, hints, strict=True)):
-            return READERS[name], args
-    raise HttpError("400 Bad Request", "malformed console request")
-
-
-def _has_type(value: object, hint: Any) -> bool:
-    if get_origin(hint) is list:
-        return isinstance(value, list) and all(isinstance(item, get_args(hint)) for item in value)
-    return isinstance(value, hint)

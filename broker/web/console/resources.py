@@ -178,7 +178,7 @@ async def show_topic(page: PageContext) -> PageRenderers:
     if (own := await read_from(page, page.components.config.node_id, read_topic, page.name)) is None:
         raise HttpError(NOT_FOUND, "topic not found")
     peer_ids = list_peers(page)
-    results = await read_peer_ranges(page, peer_ids, read_partition_range, read_topic, page.name)
+    results = await read_peer_ranges(page, peer_ids, read_partition_range, page.name)
     missing_brokers = [node_id for node_id in peer_ids if node_id not in results]
     parts = [own, *(ranges[0] for ranges in results.values() if ranges[0] is not None)]
     broker, settings = read_broker_summary(page.components, page.user), await _read_settings(page)

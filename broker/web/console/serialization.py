@@ -31,7 +31,8 @@ def select_page(detail: NamedTuple, field: str, page: ResultPage[Any]) -> dict[s
 
 def encode_json(value: Any) -> bytes:
     """Serialize a model value as UTF-8 JSON."""
-    return json.dumps(_to_json_value(truncate_view(value)), ensure_ascii=False, indent=1).encode() + b"\n"
+    text = json.dumps(_to_json_value(truncate_view(value)), ensure_ascii=False, indent=1)
+    return text.encode(errors="backslashreplace") + b"\n"  # a lone surrogate becomes its JSON escape
 
 
 def _to_json_value(value: Any) -> Any:

@@ -210,10 +210,13 @@ def run_command(cluster: Cluster, name: str, *options: str) -> None:
     subprocess.run(command, env={**os.environ, **cluster.s3.environment}, check=True)
 
 
-def check_consoles(cluster: Cluster) -> None:
+def check_consoles(cluster: Cluster, *, is_upgraded: bool) -> None:
     """Request pages that need other brokers. A failure raises HTTPError."""
+    paths = ["/", "/topics", "/groups", "/topics/source", "/topics/source/records"]
+    if is_upgraded:
+        paths.append("/groups/copier")  # needs a coordinator of the same version
     for broker in cluster.running.values():
-        for path in ("/", "/topics", "/groups/copier", "/topics/source", "/topics/source/records"):
+        for path in paths:
             urlopen(f"http://{broker.host}:{broker.http_port}{path}", timeout=TIMEOUT_S).close()
 
 
@@ -248,7 +251,7 @@ def test_applications_see_no_error_in_a_rolling_upgrade(
             cluster.start(node_id)
             cluster.wait_until_balanced()
             workload.wait_for_progress()
-            check_consoles(cluster)
+            check_consoles(cluster, is_upgraded=node_id == 1)
             upgrade = cli.run_unchecked("features", "upgrade", "--release-version=4.4", bootstrap=cluster[3].bootstrap)
             assert upgrade.code == 0 if node_id == 1 else re.search("Broker [12] ", upgrade.err), upgrade
         workload.wait_for_progress()

@@ -157,7 +157,9 @@ class Deployment:
             if issue["kind"] == "long_transaction" and subject == "retrying-past-transaction":
                 continue  # true, but not the cause of the group's problem
             if fault := self._truths[subject].find_fault(issue, simulation.now_s):
-                text = f"{fault}: {subject}: {issue['message']} {issue['cause']} {issue['next_step']}"
+                text = (
+                    f"{fault}: {subject}: {issue['message']} {issue['cause']} {issue['evidence']} {issue['next_step']}"
+                )
                 simulation.timeline.record("checker", text, logging.ERROR)
 
     def _find_subject(self, issue: dict[str, Any]) -> str:

@@ -61,7 +61,7 @@ class Truth:
 
     def find_fault(self, issue: dict[str, Any], now_s: float) -> str | None:
         """Return what is wrong with an issue of /status.json, if anything."""
-        statement, _, evidence = issue["cause"].partition(" Evidence: ")
+        statement, evidence = issue["cause"], issue["evidence"]
         cause = next((cause for phrase, cause in PHRASES.items() if re.search(phrase, statement)), None)
         if statement.startswith(UNKNOWN):
             cause = UNKNOWN

@@ -13,7 +13,7 @@ from enum import Enum
 from typing import NamedTuple
 
 from odradek.broker.security.acl import GROUP_DESCRIBE, TOPIC_DESCRIBE, TRANSACTIONAL_ID_DESCRIBE
-from odradek.broker.web.console.model import EVIDENCE_SEPARATOR, HealthIssue, HealthLevel, Visibility
+from odradek.broker.web.console.model import HealthIssue, HealthLevel, Visibility
 from odradek.broker.web.server import HttpUser
 
 UNDECIDABLE_ALERTS = {
@@ -556,7 +556,8 @@ class Finding(NamedTuple):
             level=problem_type.level,
             message=message,
             kind=self.problem.name.lower(),
-            cause=(cause or problem_type.cause) + (evidence and EVIDENCE_SEPARATOR + evidence),
+            cause=cause or problem_type.cause,
+            evidence=evidence,
             next_step=next_step or problem_type.next_step,
             topic=self.topic,
             group_id=self.group_id,

@@ -76,7 +76,7 @@ class NextRecords:
 
         async def look_up(leader: int, led: list[Position]) -> None:
             user, args = HttpUser(PRINCIPAL_WITHOUT_ACLS, "127.0.0.1"), map(list, zip(*led, strict=True))
-            with suppress(HttpError, TimeoutError):  # an earlier release does not have the reader
+            with suppress(HttpError, TimeoutError):
                 async with timeout(TIMEOUT_S):
                     if leader == components.config.node_id:
                         found = await read_next_records(components, user, *args)

@@ -1,7 +1,4 @@
-"""Reads the tasks and the topology of a streams group.
-
-They are not part of `GroupDetail`, because brokers of the previous release would reject a reader whose types changed.
-"""
+"""Reads the tasks and the topology of a streams group."""
 
 from __future__ import annotations
 

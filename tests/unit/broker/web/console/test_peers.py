@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import json
+import math
+import subprocess
+import sys
 from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
-from typing import Any, NamedTuple
+from typing import Any
 from unittest.mock import AsyncMock
 
 import pytest
@@ -20,10 +23,12 @@ from odradek.broker.monitoring.lag.share import SharePartitionLag
 from odradek.broker.runtime.names import shorten_name
 from odradek.broker.web.console import pages, peer_calls, peers
 from odradek.broker.web.console.client import ConsoleClient, Throttles
-from odradek.broker.web.console.model import TopicRow
-from odradek.broker.web.console.peers import READERS, compute_version, decode_reply, serve_read
+from odradek.broker.web.console.model import HealthIssue, HealthLevel, TopicRow
+from odradek.broker.web.console.peer_calls import decode_reply, encode_call, encode_reply
+from odradek.broker.web.console.peers import READERS, serve_read
 from odradek.broker.web.console.readers import groups, resources
 from odradek.broker.web.console.resources import merge_topics
+from odradek.broker.web.console.serialization import encode_json
 from odradek.broker.web.console.truncation import truncate_view
 from odradek.broker.web.server import HttpError, HttpRequest, HttpUser
 from odradek.protocol.messages.list_offsets import ListOffsetsRequest
@@ -41,27 +46,23 @@ def harness(tmp_path: Path) -> StatusHarness:
     return harness
 
 
-async def call(harness: StatusHarness, name: str, *args: Any, version: str = "") -> Any:
-    reader = READERS.get(name, READERS["read_group"])
-    version = version or compute_version(reader)
-    reply = await serve_read(harness.context, json.dumps([version, name, *args]).encode(), "User:a", "127.0.0.1")
-    return decode_reply(reader, reply)
+async def call(harness: StatusHarness, name: str, *args: Any) -> Any:
+    return decode_reply(
+        READERS[name], await serve_read(harness.context, encode_call(name, *args), "User:a", "127.0.0.1")
+    )
 
 
 @pytest.mark.parametrize(
     ("name", "args"),
     [
         ("read_broker_traffic", []),
-        ("read_group", ["g"]),
-        ("read_group", ["unknown"]),
+        ("read_group_range", ["unknown", ""]),
         ("read_group_range", ["g", ""]),
         ("read_groups", [None]),
-        ("read_hosted_topics", []),
-        ("read_inventory", []),
+        ("read_next_records", [["t", "unknown"], [0, 0], [4, 0]]),
         ("read_partition_range", ["t", ""]),
         ("read_record_timestamps", [["t", "t"], [0, 1], [4, 0]]),
         ("read_retention", ["t", 0, 3, 1]),
-        ("read_topic", ["t"]),
         ("read_topic_range", [""]),
         ("read_unread_groups", ["t", [0], [0], [9]]),
     ],
@@ -71,33 +72,56 @@ async def test_result_equals_that_of_a_local_call(harness: StatusHarness, name: 
 
 
 @pytest.mark.parametrize(
-    ("name", "args"),
-    [("open", []), ("read_group", []), ("read_group", [1]), ("read_record_timestamps", [["t"], [[]], [0]])],
+    "encoded",
+    [
+        encode_call("open"),
+        encode_call("read_groups"),
+        encode_call("read_groups", 1),
+        encode_call("read_groups", "?").replace(b"?", rb"\ud800"),
+        encode_call("read_record_timestamps", ["t"], [[]], [0]),
+        pytest.param(b"[" * 100_000, id="nested"),
+    ],
 )
-async def test_malformed_call_is_rejected(harness: StatusHarness, name: str, args: list[Any]) -> None:
+async def test_malformed_call_is_rejected(harness: StatusHarness, encoded: bytes) -> None:
     with pytest.raises(HttpError, match="malformed"):
-        await call(harness, name, *args)
+        decode_reply(groups.read_groups, await serve_read(harness.context, encoded, "User:a", "127.0.0.1"))
 
 
 async def test_errors_reach_the_caller(harness: StatusHarness) -> None:
+    reply = await serve_read(harness.context, b'["0", "read_groups", null]', "User:a", "127.0.0.1")
     with pytest.raises(HttpError, match="versions"):
-        await call(harness, "read_group", "g", version="0")
+        decode_reply(groups.read_groups, reply)
     harness.groups.error = CoordinatorLoadInProgress("loading")
     with pytest.raises(HttpError, match="loading"):
-        await call(harness, "read_group", "g")
+        await call(harness, "read_group_range", "g", "")
 
 
-def test_version_of_a_reader_changes_only_with_its_types() -> None:
-    def compute(name: str, **fields: type) -> str:
-        async def reader() -> None: ...
+async def test_sum_of_offsets_may_exceed_64_bits(harness: StatusHarness) -> None:
+    harness.host.create("wide", partitions=4)
+    harness.groups.add(ConsumerGroup("far"), {"wide": dict.fromkeys(range(4), 2**63 - 1)})
+    await harness.observe(60_000)
+    detail, _ = await call(harness, "read_group_range", "far", "")
+    assert len(detail.lag_history) > 1 and detail.lag_history[-1].committed == 2**65 - 4
 
-        result = list[NamedTuple(name, list(fields.items()))] | None
-        reader.__annotations__ = {"components": Any, "user": HttpUser, "return": result}
-        return compute_version(reader)
 
-    assert compute("Row", a=int) == compute("Renamed", a=int)
-    variants = [{"a": int}, {"a": str}, {"a": int, "b": int}, {"b": int, "a": int}]
-    assert len({compute("Row", **fields) for fields in variants}) == len(variants)
+def test_rates_that_are_not_finite_become_unknown() -> None:
+    row = TopicRow("t", 1, 0, 1, 0, 0, math.nan, math.inf, 1.5)
+    rows, _ = decode_reply(resources.read_topic_range, encode_reply(["", ([row], "")]))
+    assert rows == [row._replace(records_in=None, bytes_in=None)]
+
+
+def test_lone_surrogate_does_not_hide_a_report() -> None:
+    issue = HealthIssue(HealthLevel.ERROR, "/é\udcff is offline", group_id=shorten_name("g" * 1_000))
+    assert decode_reply(READERS["read_issues"], encode_reply(["", [issue]])) == [
+        issue._replace(message="/é? is offline")
+    ]
+    assert json.loads(encode_json(issue))["message"] == issue.message
+
+
+def test_loading_the_console_does_not_import_msgspec() -> None:
+    subprocess.run(
+        [sys.executable, "-c", f"import sys, {pages.__name__}; assert 'msgspec' not in sys.modules"], check=True
+    )
 
 
 async def test_forwarded_request_has_the_negotiated_version(harness: StatusHarness) -> None:
@@ -116,11 +140,18 @@ def test_merged_topic_counts_the_unreported_partitions() -> None:
 
 
 @pytest.mark.parametrize("path", ["/topics", "/groups", "/topics/t"])
-async def test_page_names_an_unreachable_broker(
-    harness: StatusHarness, monkeypatch: pytest.MonkeyPatch, path: str
+@pytest.mark.parametrize(
+    "reply",
+    [None, b'["\xff', b'["", [[["g", 1]], ""]]', b'["",' + b"[" * 100_000],
+    ids=["unreachable", "not JSON", "wrong types", "nested"],
+)
+async def test_page_names_a_broker_without_a_valid_reply(
+    harness: StatusHarness, monkeypatch: pytest.MonkeyPatch, path: str, reply: bytes | None
 ) -> None:
     async def send(frame: bytes, **_: Any) -> bytes:
-        raise ForwardingError("unreachable")
+        if reply is None or not frame.startswith(CONSOLE_READ_PREFIX):
+            raise ForwardingError("unreachable")
+        return reply
 
     monkeypatch.setattr(pages, "gather_issues", AsyncMock())
     harness.context.get_forwarder = lambda: SimpleNamespace(send=send, negotiate_version=AsyncMock(return_value=1))
@@ -130,9 +161,8 @@ async def test_page_names_an_unreachable_broker(
 
 
 @pytest.mark.parametrize("path", ["/topics", "/status.json"])
-@pytest.mark.parametrize("is_earlier_release", [False, True])
 async def test_topics_of_another_broker_are_fetched_in_bounded_replies(
-    harness: StatusHarness, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, path: str, is_earlier_release: bool
+    harness: StatusHarness, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, path: str
 ) -> None:
     peer = StatusHarness(tmp_path / "peer")
     peer.groups.add(ConsumerGroup("on the peer"))
@@ -141,12 +171,10 @@ async def test_topics_of_another_broker_are_fetched_in_bounded_replies(
         peer.host.create(name).append(build_batch([(None, b"x")] * 10, timestamp=NOW_MS))
 
     async def send(frame: bytes, *, principal: str, host: str, node_id: int) -> bytes:
-        if is_earlier_release and b"read_topic_range" in frame:
-            return json.dumps(["503 Service Unavailable", "the brokers run different versions of Odradek"]).encode()
         return await serve_read(peer.context, frame.removeprefix(CONSOLE_READ_PREFIX), principal, "127.0.0.1")
 
     monkeypatch.setattr(resources, "TOPICS_PER_REPLY", 2)
-    monkeypatch.setattr(peer_calls, "MAX_RESPONSE_BYTES", 10_000 if is_earlier_release else 1_000)
+    monkeypatch.setattr(peer_calls, "MAX_RESPONSE_BYTES", 1_000)
     monkeypatch.setattr(peers, "TIMEOUT_S", 60)
     monkeypatch.setattr(pages, "gather_issues", AsyncMock())
     harness.context.get_forwarder = lambda: SimpleNamespace(send=send)
@@ -160,9 +188,8 @@ async def test_topics_of_another_broker_are_fetched_in_bounded_replies(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("path", ["/groups/large", "/groups/share", "/topics/a"])
-@pytest.mark.parametrize("is_earlier_release", [False, True])
 async def test_one_group_or_topic_of_another_broker_is_fetched_in_bounded_replies(
-    harness: StatusHarness, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, path: str, is_earlier_release: bool
+    harness: StatusHarness, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, path: str
 ) -> None:
     peer, partition_counts = StatusHarness(tmp_path / "peer"), {"a-b": 4, "a": 36, "a.b": 1}
     for name, count in partition_counts.items():
@@ -178,8 +205,6 @@ async def test_one_group_or_topic_of_another_broker_is_fetched_in_bounded_replie
     expected = json.loads((await peer.pages.handle(request)).body)
 
     async def send(frame: bytes, *, principal: str, host: str, node_id: int) -> bytes:
-        if is_earlier_release and b"_range" in frame:
-            return json.dumps(["400 Bad Request", "malformed console request"]).encode()
         return await serve_read(peer.context, frame.removeprefix(CONSOLE_READ_PREFIX), principal, "127.0.0.1")
 
     image = peer.host.image()
@@ -194,7 +219,7 @@ async def test_one_group_or_topic_of_another_broker_is_fetched_in_bounded_replie
     monkeypatch.setattr("odradek.broker.web.console.peers.find_coordinator", lambda *_: 7)
     monkeypatch.setattr(groups, "OFFSETS_PER_REPLY", 3)
     monkeypatch.setattr(resources, "PARTITIONS_PER_REPLY", 3)
-    monkeypatch.setattr(peer_calls, "MAX_RESPONSE_BYTES", 100_000 if is_earlier_release else 800)
+    monkeypatch.setattr(peer_calls, "MAX_RESPONSE_BYTES", 800)
     monkeypatch.setattr(peers, "TIMEOUT_S", 60)
     harness.context.get_forwarder = lambda: SimpleNamespace(send=send)
     view = json.loads((await harness.pages.handle(request)).body)
@@ -210,15 +235,14 @@ async def test_list_of_groups_is_bounded_and_divided_among_tenants(
         harness.groups.add(ConsumerGroup(f"{index:1000}", "heavy"))
     harness.groups.add(ConsumerGroup("last", "light"))
     rows, error = await call(harness, "read_groups", None)
-    assert peer_calls.ROWS_PER_CHUNK < len(rows) < 400 and rows[-1].group_id == "last" and error
+    assert 200 < len(rows) < 400 and rows[-1].group_id == "last" and error
     monkeypatch.setattr(peer_calls, "MAX_RESPONSE_BYTES", 1_000)
     with pytest.raises(HttpError, match="too much"):
         await call(harness, "read_groups", None)
 
 
-async def test_names_are_shortened_once_whichever_release_replies(harness: StatusHarness) -> None:
-    reader, name = READERS["read_group"], "".join(shorten_name("g" * 1_000))
+async def test_names_are_shortened_once(harness: StatusHarness) -> None:
+    name = "".join(shorten_name("g" * 1_000))
     harness.groups.add(ConsumerGroup(name))
-    old_reply = json.dumps(["", await reader(harness.context, HttpUser(), name)]).encode()
-    for detail in (decode_reply(reader, old_reply), await call(harness, "read_group", name)):
-        assert truncate_view(detail).group.group_id == shorten_name(name) != name
+    detail, _ = await call(harness, "read_group_range", name, "")
+    assert truncate_view(detail).group.group_id == shorten_name(name) != name

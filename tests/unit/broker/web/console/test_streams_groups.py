@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from pathlib import Path
 
 import pytest
@@ -14,9 +13,10 @@ from odradek.broker.coordinator.group.streams.topology import StreamsTopology, c
 from odradek.broker.security.acl import GROUP_DESCRIBE, TOPIC_DESCRIBE
 from odradek.broker.web.console.diagnosis.groups import NOT_READY_MS, STUCK_MS
 from odradek.broker.web.console.model import HealthIssue
-from odradek.broker.web.console.peers import compute_version, decode_reply, serve_read
+from odradek.broker.web.console.peer_calls import decode_reply, encode_call
+from odradek.broker.web.console.peers import serve_read
 from odradek.broker.web.console.readers.diagnosis import diagnose
-from odradek.broker.web.console.readers.groups import read_group, read_group_range, read_groups
+from odradek.broker.web.console.readers.groups import read_group
 from odradek.broker.web.console.readers.streams_groups import MAX_SHOWN_TASKS, MAX_TOPOLOGY_ROWS, read_streams_group
 from odradek.broker.web.server import HttpUser
 from odradek.protocol.records.builder import build_batch
@@ -69,7 +69,7 @@ async def test_partition_belongs_to_the_member_with_the_active_task(harness: Sta
     assert [(row.lag, row.client_id) for row in detail.offsets] == [(6, "b")]
     await diagnose_after(harness, 0)
     [issue] = await diagnose_after(harness, STUCK_MS)
-    assert issue.kind == "group_stuck" and "member b" in issue.cause
+    assert issue.kind == "group_stuck" and "member b" in issue.evidence
 
 
 async def test_partition_with_only_a_standby_task_is_unassigned(harness: StatusHarness) -> None:
@@ -115,16 +115,8 @@ async def test_large_group_has_a_bounded_reply_for_another_broker(harness: Statu
     count = MAX_TOPOLOGY_ROWS + 3
     subtopologies = [Subtopology(str(number), source_topics=[f"t{number}"]) for number in range(count)]
     add_group(harness, *subtopologies, a={task_key(ACTIVE, str(number)): {0: 1} for number in range(count)})
-    call = json.dumps([compute_version(read_streams_group), "read_streams_group", "g"]).encode()
+    call = encode_call("read_streams_group", "g")
     detail = decode_reply(read_streams_group, await serve_read(harness.context, call, "User:a", "127.0.0.1"))
     assert detail is not None and detail == await read_streams_group(harness.context, HttpUser(), "g")
     assert (len(detail.topics), detail.omitted_topic_count) == (MAX_TOPOLOGY_ROWS, 3)
     assert detail.members[0].active_tasks[:-1] == tuple(f"{number}_0" for number in range(MAX_SHOWN_TASKS))
-
-
-def test_previous_release_can_still_read_groups() -> None:
-    assert [compute_version(reader) for reader in (read_group, read_group_range, read_groups)] == [
-        "0.1.0",
-        "2d57e8ad",
-        "0.1.0",
-    ]

@@ -108,8 +108,9 @@ def test_cause_of_lag(partition: dict[str, Any], group: dict[str, Any], expected
     else:
         assert finding is not None
         issue = finding.to_issue(HttpUser(), Visibility.EVERYTHING)
-        assert all(word in f"{finding.problem.name} {issue.message} {issue.cause}" for word in expected.split())
-        assert issue.cause.startswith("Not known") == ("known" in expected) and issue.split_cause()[1]
+        text = f"{finding.problem.name} {issue.message} {issue.cause} {issue.evidence}"
+        assert all(word in text for word in expected.split())
+        assert issue.cause.startswith("Not known") == ("known" in expected) and issue.evidence
 
 
 def test_rebalance_loop_names_its_member_and_ends() -> None:

@@ -50,7 +50,7 @@ def test_default_texts_state_no_guess_as_a_cause_and_discard_no_data() -> None:
 def test_evidence_about_the_broker_needs_access_to_everything() -> None:
     finding = Finding(Problem.LOW_DISK, "text", Visibility.CLUSTER, explanation=Explanation(evidence="secret"))
     user = FakeSecurity(lambda: 0).create_user(create_acl(CLUSTER_DESCRIBE, CLUSTER_RESOURCE_NAME))
-    assert "secret" not in finding.to_issue(user, get_visibility(user)).cause
+    assert "secret" not in finding.to_issue(user, get_visibility(user)).evidence
 
 
 @pytest.mark.parametrize(

@@ -65,7 +65,7 @@ def test_offline_log_dir_is_listed_before_warnings(harness: StatusHarness) -> No
     assert read_broker_summary(harness.context, HttpUser()).health.level is HealthLevel.ERROR
 
 
-def test_unknown_issue_from_a_newer_broker_is_listed_last(harness: StatusHarness) -> None:
+def test_issue_of_an_unknown_kind_is_listed_last(harness: StatusHarness) -> None:
     user, context = HttpUser(), Context()
     issues = [HealthIssue(HealthLevel.WARNING, "", kind, node_id=2) for kind in ("unknown", "group_stuck")]
     context.run(DIAGNOSED_ISSUES.set, (user, issues))

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import json
 from collections.abc import Callable
 from pathlib import Path
 from threading import Event
@@ -14,8 +13,8 @@ import pytest
 
 from odradek.broker.monitoring.components import HTTP_EXECUTOR, MAX_CONSOLE_READERS
 from odradek.broker.runtime.executors import IO_THREADS_PER_DIR, Executors
-from odradek.broker.web.console.peer_calls import compute_version
-from odradek.broker.web.console.peers import READERS, serve_read
+from odradek.broker.web.console.peer_calls import encode_call
+from odradek.broker.web.console.peers import serve_read
 from odradek.broker.web.console.readers import disk, groups
 from odradek.broker.web.server import HttpUser
 from odradek.protocol.records.builder import build_batch
@@ -50,7 +49,7 @@ async def test_calls_return_and_leave_an_io_thread_free(
     monkeypatch.setattr(Executors, "run_io", run_on_hung_disk)
     monkeypatch.setattr(groups, "LOOKUP_TIMEOUT_S", 0.01)
     monkeypatch.setattr(disk, "TIMEOUT_S", 0.05)
-    call = json.dumps([compute_version(READERS[name]), name, *args]).encode()
+    call = encode_call(name, *args)
     calls = [serve_read(harness.context, call, f"User:{i}", "127.0.0.1") for i in range(2 * MAX_CONSOLE_READERS)]
     try:
         await asyncio.wait_for(asyncio.shield(asyncio.gather(*calls)), 30)
