@@ -26,12 +26,11 @@ FEATURE_TESTS = {
     "test fixtures": "conformance/test_doc_examples integration/test_embedded_controls",
 }
 """The files that check each feature on a real broker."""
+UNIT_TESTS = ("config", "project", "protocol", "storage", "broker/cluster", "broker/coordinator", "broker/web")
+"""The lower layers, and the features whose other tests need PostgreSQL, Kafka Streams or a browser."""
 QUICK_PATHS = (
     *(f"tests/{name}.py" for names in FEATURE_TESTS.values() for name in names.split()),
-    *(
-        f"tests/unit/{name}"
-        for name in ("broker/", "config/", "project/", "protocol/", "storage/", "testing/", "test_")
-    ),
+    *(f"tests/unit/{directory}/" for directory in UNIT_TESTS),
 )
 """The path prefixes of the quick suite."""
 EXTENDED_MARKERS = frozenset({"browser", "external", "full", "image", "jvm", "slow"})

@@ -51,4 +51,4 @@ def test_selected_tests(tmp_path, monkeypatch, is_full_size, seed, name, expecte
 
 
 def test_quick_suite_names_existing_paths():
-    assert [prefix for prefix in suites.QUICK_PATHS if not any(ROOT.glob(f"{prefix}*"))] == []
+    assert [path for path in suites.QUICK_PATHS if not (ROOT / path).exists()] == []

@@ -44,6 +44,7 @@ def log_with(open_log, clock):
     return create
 
 
+@pytest.mark.slow
 def test_record_errors_are_collected_without_decoding_headers():
     bomb = build_bomb("headers", GZIP, SIZE)
     with allocating_only_copies(), pytest.raises(InvalidTimestamp):
