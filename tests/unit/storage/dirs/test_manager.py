@@ -402,7 +402,8 @@ def test_case_collision_survives_deletion_and_restart(start_manager, tmp_path, f
     manager = start_manager(tmp_path)
     append(manager.create(lower, topic_id, CONFIG))
     # On a case-insensitive file system, the other spelling resolves but is not listed.
-    (tmp_path / "Events-0").symlink_to("events-0")
+    if not (tmp_path / "Events-0").exists():
+        (tmp_path / "Events-0").symlink_to("events-0")
     list_dir = type(fs).list_dir
     monkeypatch.setattr(
         type(fs), "list_dir", lambda *args: [entry for entry in list_dir(*args) if entry.name != "Events-0"]
