@@ -90,7 +90,7 @@ Set-up
   setup, compile        install the odradek command in $(VENV), and wait for the compiled modules
   dev                   install the development tools
   run-cluster           start PostgreSQL and three brokers, with their data in ./data-cluster
-  seaweedfs, helm, kubernetes, arm64-python  install these programs for the tests from conda-forge
+  seaweedfs, helm       install these test tools from conda-forge; also kubernetes and arm64-python
 More tests (docs/contributing/testing.md)
   test-extended         the slow tests, and those that need Java, Chromium, root or other tools
   test-all              every test, with every sweep at its full size
@@ -98,7 +98,8 @@ More tests (docs/contributing/testing.md)
   test-upgrade          upgrade three brokers of the previous release under load
   test-lowest           a sample, or T=..., with the lowest allowed dependency versions
   simulate, soak, fuzz  search for faults with new random seeds
-  soak-resources, soak-cluster  check a broker or a cluster for leaks and anomalies
+  soak-resources        check a broker for leaks
+  soak-cluster          check a cluster for anomalies under faults
   coverage              measure branch coverage
 Maintenance (docs/contributing/maintenance.md)
   lock                  regenerate the image's lock files after changing a dependency

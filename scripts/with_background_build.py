@@ -74,7 +74,7 @@ if __name__ == "__main__":
         if missing := find_missing_build_tool():
             report(f"running from source, which is slower; compiling needs {missing}")
         else:
-            report("this start runs from source and is slower; compiling in the background for the next start")
+            report("this start is slower; the next will be compiled, after a background build of a few minutes")
             start_build()
         # Child processes exchange objects with the broker, so they must also run from source after the build.
         os.environ[_compiled.PURE_ENV_VAR] = "1"

@@ -13,7 +13,7 @@ if __name__ == "__main__":
     try:
         fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError:
-        print(f"odradek: waiting for another make, which holds {path}", file=sys.stderr, flush=True)
+        print(f"odradek: waiting for a make in another terminal, which holds {path}", file=sys.stderr, flush=True)
         fcntl.flock(lock, fcntl.LOCK_EX)
     os.set_inheritable(lock, True)
     os.execvp(command[0], command)
