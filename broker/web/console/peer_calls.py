@@ -28,6 +28,8 @@ Reader = Callable[..., Awaitable[T]]
 """Takes the components, the user and the arguments of a call. Its annotations define the encoding."""
 MAX_CALL_BYTES = 200_000
 """Enough for the longest group id, even if each character is escaped."""
+_reported_readers: set[Reader[Any]] = set()
+"""The readers whose decoding failure has been logged. Every page view would repeat the message."""
 
 
 async def send_call(
@@ -87,7 +89,9 @@ def decode_reply(reader: Reader[T], reply: bytes) -> T:
             raise HttpError(status, msgspec.json.decode(value, type=str))
         view = msgspec.json.decode(value, type=get_type_hints(reader)["return"])
     except (ValueError, RecursionError) as error:
-        logger.debug("decoding a console reply failed reader=%s reason=%s", reader.__name__, error)
+        if reader not in _reported_readers:
+            _reported_readers.add(reader)
+            logger.warning("decoding a console reply failed reader=%s reason=%s", reader.__name__, error)
         raise HttpError(UNAVAILABLE, "another broker sent a reply that cannot be decoded") from error
     # The sender has already shortened the names. The cache lets the rows that repeat a name share one string.
     result: T = truncate_view(view, shorten=cache(lambda name: FinalName(name) if is_long_name(name) else name))
