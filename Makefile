@@ -93,7 +93,7 @@ Set-up
   seaweedfs, helm       install these test tools from conda-forge; also kubernetes and arm64-python
 More tests (docs/contributing/testing.md)
   test-extended         the slow tests, and those that need Java, Chromium, root or other tools
-  test-all              every test, with every sweep at its full size
+  test-all              every test, without sampling
   test-cluster          the stock-client conformance tests against three brokers
   test-upgrade          upgrade three brokers of the previous release under load
   test-lowest           a sample, or T=..., with the lowest allowed dependency versions
@@ -108,7 +108,7 @@ Maintenance (docs/contributing/maintenance.md)
   record-migrations     record the checksums of the cluster's schema migrations
   dist, image           build the sdist and the wheels, or the container image
 
-PURE=1 runs any target from source. FULL=1 runs sweeps at their full size.
+PURE=1 runs any target from source. FULL=1 runs every case of the sampled tests.
 endef
 
 help:
@@ -131,7 +131,7 @@ $(RUNTIME_STAMP) $(PROJECT_STAMP) $(TOOL_STAMPS):
 .PRECIOUS: $(RUNTIME_STAMP) $(PROJECT_STAMP) $(TOOL_STAMPS)
 else
 $(RUNTIME_STAMP):
-	@echo "odradek: installing the runtime dependencies in $(VENV)"
+	@echo "odradek: installing the runtime dependencies in $(VENV), which can take a minute"
 	@rm -rf $(VENV)
 	@$(PYTHON) -m venv $(VENV) >/dev/null 2>&1 || { \
 		rm -rf $(VENV); \

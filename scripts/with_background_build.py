@@ -59,7 +59,7 @@ def build(pipe: int) -> NoReturn:
     threading.Thread(target=stop_with_command, daemon=True).start()
     lower_priority(niceness=19, time_slice_ns=100_000, oom_score=1000)
     os.makedirs(os.path.dirname(LOG_PATH), exist_ok=True)
-    with open(LOG_PATH, "w") as log:
+    with open(LOG_PATH, "a") as log:  # a build in another terminal may be writing to it
         subprocess.run(["make", "compile"], stdin=subprocess.DEVNULL, stdout=log, stderr=log)
     _compiled.activate.cache_clear()
     if _compiled.is_compiled():

@@ -96,13 +96,13 @@ def test_terminal_shows_a_working_address_url_and_command(broker_factory: Broker
         os.close(terminal)
         try:
             output = ""
-            while not (command := re.search(r"echo hello .*", output)):
+            while not (command := re.search(r"Try +(.*)", output)):
                 output += next(screen)
             address, url = (line.split()[-1] for line in output.splitlines()[-3:-1])
             assert address == broker.bootstrap
             with urlopen(url) as response:
                 assert response.headers.get_content_type() == "text/html"
-            subprocess.run(command[0], shell=True, check=True)
-            eventually(lambda: broker.stored_batches("hello"))
+            subprocess.run(command[1], shell=True, check=True)
+            eventually((broker.data_directory / "hello-0").exists)
         finally:
             process.kill()
