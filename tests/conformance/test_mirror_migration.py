@@ -1,4 +1,7 @@
-"""A live migration from three Apache Kafka nodes to three brokers, with crashes on both sides."""
+"""A live migration from Apache Kafka to three brokers, one of which crashes.
+
+With FULL=1, Kafka has three nodes, which crash too.
+"""
 
 from __future__ import annotations
 
@@ -37,6 +40,7 @@ from tests.support.runner.sweeps import sized
 
 pytestmark = [pytest.mark.jvm, pytest.mark.timeout(900)]
 
+KAFKA_NODE_COUNT = sized(1, full=3)
 CLEANER_PROPERTIES = {"log.cleaner.backoff.ms": "500", "log.initial.task.delay.ms": "100"}
 KAFKA_PROPERTIES = {
     **CLEANER_PROPERTIES,
@@ -48,10 +52,11 @@ KAFKA_PROPERTIES = {
     "auto.leader.rebalance.enable": "false",
     "broker.heartbeat.interval.ms": "500",
     "offsets.topic.num.partitions": "3",
-    "offsets.topic.replication.factor": "3",
+    "offsets.topic.replication.factor": str(KAFKA_NODE_COUNT),
     "transaction.state.log.num.partitions": "3",
-    "transaction.state.log.replication.factor": "3",
+    "transaction.state.log.replication.factor": str(KAFKA_NODE_COUNT),
 }
+MIN_INSYNC_REPLICAS = f"min.insync.replicas={KAFKA_NODE_COUNT // 2 + 1}"
 COMPACTION = ("cleanup.policy=compact", "segment.ms=2000", "min.cleanable.dirty.ratio=0")
 PLAIN, TRANSACTIONAL = "plain", "transactional"
 COMPACTED = "compacted"
@@ -68,7 +73,8 @@ wait_until = partial(eventually, timeout_s=TIMEOUT_S, interval_s=0.2)
 
 @pytest.fixture
 def kafka(tmp_path: Path) -> Iterator[list[KafkaProcess]]:
-    nodes = [KafkaProcess(tmp_path / f"kafka-{n}", {**KAFKA_PROPERTIES, "node.id": str(n)}) for n in (1, 2, 3)]
+    node_ids = range(1, KAFKA_NODE_COUNT + 1)
+    nodes = [KafkaProcess(tmp_path / f"kafka-{n}", {**KAFKA_PROPERTIES, "node.id": str(n)}) for n in node_ids]
     try:
         start_kafka_cluster(nodes)
         yield nodes
@@ -83,7 +89,11 @@ def connect(nodes: Sequence[BrokerProcess]) -> RoutingClient:
 
 
 def create_topic(
-    kafka: Sequence[KafkaProcess], name: str, *configs: str, partitions: int = PARTITIONS, replicas: int = 3
+    kafka: Sequence[KafkaProcess],
+    name: str,
+    *configs: str,
+    partitions: int = PARTITIONS,
+    replicas: int = KAFKA_NODE_COUNT,
 ) -> None:
     """Create a topic, and wait until every node knows it and its leaders serve it."""
     options = [f"--partitions={partitions}", f"--replication-factor={replicas}", *(f"--config={c}" for c in configs)]
@@ -210,8 +220,8 @@ def test_applications_move_from_kafka_without_loss_or_repetition(
     cluster = cluster_factory({**PRODUCTION_PROPERTIES, **CLEANER_PROPERTIES})
     source, destination = ",".join(node.bootstrap for node in kafka), cluster.bootstrap
     clients = {name: stock_clients(client_host)[name] for name in ("java", "librdkafka")}
-    create_topic(kafka, PLAIN, "min.insync.replicas=2")
-    create_topic(kafka, TRANSACTIONAL, "min.insync.replicas=2")
+    create_topic(kafka, PLAIN, MIN_INSYNC_REPLICAS)
+    create_topic(kafka, TRANSACTIONAL, MIN_INSYNC_REPLICAS)
     create_topic(kafka, COMPACTED, *COMPACTION)
     create_sparse_topic(kafka)
     writers = [TransactionWriter(source, TRANSACTIONAL, name, "kafka") for name in "ab"]
@@ -220,8 +230,13 @@ def test_applications_move_from_kafka_without_loss_or_repetition(
     with run_load(source, writers):
         create_mirror(tmp_path, source, destination, ".*")
         wait_for_new_copies(kafka, cluster)
-        for turn in range(sized(1, full=3)):
-            crash_both_sides(kafka, cluster, turn)
+        if KAFKA_NODE_COUNT == 1:
+            cluster.kill(1, wipe=True)  # the mirror coordinator
+            wait_for_new_copies(kafka, cluster)
+            cluster.start(1)
+        else:
+            for turn in range(KAFKA_NODE_COUNT):
+                crash_both_sides(kafka, cluster, turn)
         wait_until(lambda: writers[0].committed)
         consumed = {name: consume(client, source, name, len(writers[0].committed)) for name, client in clients.items()}
         wait_for_new_copies(kafka, cluster)

@@ -20,6 +20,7 @@ from tests.support.clients.tls import PROVIDERS
 from tests.support.clients.tls_matrix import ANONYMOUS, REJECTED, UNUSABLE, Properties, TlsMatrix
 from tests.support.harnesses.sasl_session import request_frame
 from tests.support.runner.ports import free_port
+from tests.support.runner.sweeps import sampled
 from tests.support.services import java
 
 pytestmark = [pytest.mark.jvm, pytest.mark.filterwarnings("ignore:Parsed a serial number")]
@@ -153,6 +154,8 @@ def java_client(tmp_path: Path) -> Iterator[JavaClient]:
 @pytest.mark.timeout(900)
 def test_handshakes_principals_and_reloads_match_kafka(java_client: JavaClient, tmp_path: Path) -> None:
     matrix, secret = TlsMatrix(tmp_path, java_client.run_keytool), Secret(tmp_path)
+    matrix.cases = dict(sampled(matrix.cases.items(), one_in=5))
+    matrix.listeners = {case.listener: matrix.listeners[case.listener] for case in matrix.cases.values()}
     principals = sorted({name for case in matrix.cases.values() for name in (case.on_kafka, case.on_odradek)})
     kafka = Node(KafkaProcess(tmp_path / "kafka"), java_client, principals)
     kafka.broker.options += ("-Dkeystore.pkcs12.keyPbeIterationCount=1",)  # for its in-memory copies of PEM keys

@@ -21,11 +21,12 @@ from odradek.broker.remote.store import ObjectStore
 from odradek.broker.tools.cli import main
 from odradek.broker.tools.cluster import exporter, importer, source
 from odradek.broker.tools.restore import directories
+from tests.support.runner.sweeps import sized
 
 STOPPED = 77
 FIRST_KILL_STEP = 9
 """The earlier steps only read."""
-KILL_STRIDE = 5
+KILL_STRIDE = sized(17, full=5)
 
 
 def _attempt(arguments: list[str], kill_step: int, stop: str) -> None:
