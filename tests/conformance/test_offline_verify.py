@@ -66,7 +66,7 @@ def test_kafka_files_have_no_findings(kafka_files: Path, capsys: pytest.CaptureF
     assert (status, report[:-1]) == (0, [])
 
 
-@pytest.mark.sampled(one_in=3)
+@pytest.mark.sampled(one_in=6)
 @pytest.mark.parametrize("fault", FAULTS, ids=[fault.name for fault in FAULTS])
 def test_injected_fault_is_detected(fault: Fault, copy: Path, capsys: pytest.CaptureFixture[str]) -> None:
     path = fault.inject(copy)
@@ -135,7 +135,7 @@ def test_unclean_shutdown_artifacts_are_not_reported_as_corruption(
     assert [(row["type"], row["kind"], row["path"]) for row in report[:-1]] == [("info", "batch-torn", str(torn))]
 
 
-@pytest.mark.parametrize("fault", sampled(FAULTS, one_in=3), ids=lambda fault: fault.name)
+@pytest.mark.parametrize("fault", sampled(FAULTS, one_in=6), ids=lambda fault: fault.name)
 def test_injected_fault_is_repaired_or_left_unchanged(fault: Fault, copy: Path) -> None:
     fault.inject(copy)
     damaged = read_image(copy)

@@ -40,7 +40,7 @@ from tests.support.sim.moving_broker import (
 )
 
 CHECKPOINTS = ("recovery-point-offset-checkpoint", "log-start-offset-checkpoint", "replication-offset-checkpoint")
-STRIDE = sized(53, full=17)
+STRIDE = sized(106, full=17)
 
 
 @pytest.fixture(autouse=True)

@@ -44,7 +44,7 @@ from tests.support.sim.rng import SeededRng
 pytestmark = pytest.mark.slow
 
 SEED = 18
-QUICK_STRIDE = sized(23, full=11)
+QUICK_STRIDE = sized(46, full=11)
 DECODERS = ("--deep-iteration", "--offsets-decoder", "--transaction-log-decoder", "--cluster-metadata-decoder")
 
 

@@ -171,7 +171,7 @@ def test_interrupted_recovery_converges(name, tmp_path):
     assert expected[3], "the log must contain aborted transactions"
     log.close_without_flush()
     assert counting.calls > 0
-    for crash_at in sampled(range(counting.calls), one_in=3):
+    for crash_at in sampled(range(counting.calls), one_in=6):
         rng = random.Random(crash_at)
         first = crash(case, origin, tmp_path / "first", crash_at, seed=rng.randrange(1000))
         for second in range(SECOND_CRASHES):

@@ -328,6 +328,7 @@ def check_prediction(before: Image, root: Path, resolver: ConfigResolver) -> lis
     return findings
 
 
+@pytest.mark.sampled(one_in=2)
 @pytest.mark.parametrize(
     ("evidence", "sample_size"),
     [

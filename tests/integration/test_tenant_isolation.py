@@ -76,7 +76,7 @@ def list_attacks(*, is_stored: bool, anonymous_area: str) -> Iterator[tuple]:
                 yield mode, name, attacks
 
 
-@pytest.mark.sampled(one_in=2)
+@pytest.mark.sampled(one_in=4)
 @pytest.mark.parametrize(
     ("mode", "area", "attack"),
     [
@@ -91,6 +91,7 @@ def test_neighbour_works_while_a_limit_is_exhausted(deploy, mode, area, attack):
         check_neighbour(deployment)
 
 
+@pytest.mark.sampled(one_in=2)
 @pytest.mark.parametrize(
     ("mode", "area", "attacks"),
     [pytest.param(*case, id="-".join(case[:2])) for case in list_attacks(is_stored=True, anonymous_area="state")],

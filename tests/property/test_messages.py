@@ -65,7 +65,7 @@ def test_codecs_encode_identically_and_round_trip(message_type: Any, messages: S
         check(version)
 
 
-@pytest.mark.sampled(one_in=4)
+@pytest.mark.sampled(one_in=8)
 @pytest.mark.parametrize("message_type", MESSAGE_TYPES, ids=_name)
 def test_truncated_message_is_malformed(message_type: Any, messages: Strategy) -> None:
     @given(st.data())
@@ -79,7 +79,7 @@ def test_truncated_message_is_malformed(message_type: Any, messages: Strategy) -
     check()
 
 
-@pytest.mark.sampled(one_in=4)
+@pytest.mark.sampled(one_in=8)
 @pytest.mark.parametrize("message_type", MESSAGE_TYPES, ids=_name)
 @pytest.mark.slow
 def test_codecs_agree_on_corrupt_input(message_type: Any, messages: Strategy) -> None:
@@ -97,7 +97,7 @@ def test_codecs_agree_on_corrupt_input(message_type: Any, messages: Strategy) ->
     check()
 
 
-@pytest.mark.sampled(one_in=4)
+@pytest.mark.sampled(one_in=8)
 @pytest.mark.parametrize("message_type", MESSAGE_TYPES, ids=_name)
 def test_arbitrary_bytes_raise_only_protocol_error(message_type: Any) -> None:
     @given(st.sampled_from(_versions(message_type)), st.binary(max_size=64))

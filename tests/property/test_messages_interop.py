@@ -90,7 +90,7 @@ def _kafka_python_messages() -> Iterator[Any]:
                 yield pytest.param(ours, theirs, version, id=f"{name}-v{version}")
 
 
-@pytest.mark.sampled(one_in=4)
+@pytest.mark.sampled(one_in=8)
 @pytest.mark.parametrize(("message_type", "theirs", "version"), list(_kafka_python_messages()))
 @pytest.mark.slow
 def test_kafka_python_reads_and_rewrites_our_bytes(

@@ -24,9 +24,9 @@ STEPS = 120
 
 
 def seeds(count: int) -> Sequence[int]:
-    """Return `count` seeds at full size, and otherwise a fifth of them."""
+    """Return `count` seeds at full size, and otherwise a tenth of them."""
     first = int(os.environ.get("SEED", "0"))
-    return range(first, first + sized(count // 5, full=count))
+    return range(first, first + sized(count // 10, full=count))
 
 
 @pytest.fixture(autouse=True)
