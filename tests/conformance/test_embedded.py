@@ -75,7 +75,6 @@ def test_applies_config_and_ignores_environment(in_process: bool, monkeypatch: p
         assert sorted(path.name for path in broker.data_dir.glob("greetings-*")) == [f"greetings-{n}" for n in range(3)]
 
 
-@pytest.mark.slow
 @both_modes
 def test_restart_keeps_port_and_data(in_process: bool):
     with EmbeddedBroker(in_process=in_process) as broker:
@@ -87,7 +86,6 @@ def test_restart_keeps_port_and_data(in_process: bool):
         assert consume(broker, 2) == [b"one", b"two"]
 
 
-@pytest.mark.slow
 def test_acknowledged_records_survive_kill():
     with EmbeddedBroker() as broker:
         send(broker, b"one")
@@ -104,7 +102,6 @@ def test_in_process_broker_cannot_be_killed():
         broker.kill()
 
 
-@pytest.mark.slow
 @both_modes
 def test_explicit_data_dir_is_preserved(in_process: bool, tmp_path: Path):
     for count in (1, 2):
@@ -208,7 +205,6 @@ def test_unclosed_broker_is_cleaned_up_at_exit(tmp_path: Path):
         assert list(tmp_path.iterdir()) == [], result.stderr
 
 
-@pytest.mark.slow
 @both_modes
 def test_application_modules_may_share_names_with_subpackages(in_process: bool, tmp_path: Path):
     for name in ("broker.py", "config/__init__.py", "protocol.py", "storage/__init__.py"):

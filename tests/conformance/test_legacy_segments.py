@@ -49,7 +49,6 @@ def old_broker(broker_factory: BrokerFactory) -> BrokerProcess:
     return broker
 
 
-@pytest.mark.slow
 def test_librdkafka_reads_and_searches_legacy_segments(old_broker: BrokerProcess) -> None:
     with LibrdkafkaConsumer(old_broker.bootstrap, check_crcs=True) as consumer:
         for key in GOLDEN:

@@ -15,8 +15,6 @@ from tests.support.clients import cli
 from tests.support.clients.offsets import commit, fetch_committed
 from tests.support.formats import batches
 
-pytestmark = pytest.mark.slow
-
 PROPERTIES = {"offsets.topic.num.partitions": "1"}
 
 

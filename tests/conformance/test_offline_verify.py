@@ -15,8 +15,6 @@ from tests.support.faults.corruption import FAULTS, Fault, batch_positions, file
 from tests.support.faults.damage import read_image, repair
 from tests.support.runner.sweeps import sampled, sized
 
-pytestmark = pytest.mark.slow
-
 BIT_FLIP_COUNT = sized(30, full=80)
 CORRUPTION_COUNT = sized(20, full=60)
 UNREPAIRABLE_KINDS = (

@@ -8,8 +8,6 @@ import pytest
 
 from tests.support.runner.pytest_subprocess import run_pytest
 
-pytestmark = pytest.mark.slow
-
 CONFTEST = """
 import pytest
 

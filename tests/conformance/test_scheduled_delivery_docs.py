@@ -28,7 +28,7 @@ from tests.support.clients.raw_client import eventually
 from tests.support.runner.pytest_subprocess import run_pytest
 from tests.support.services import java
 
-pytestmark = [pytest.mark.slow, pytest.mark.skipif(is_reference_run(), reason="Apache Kafka has no scheduled topics")]
+pytestmark = pytest.mark.skipif(is_reference_run(), reason="Apache Kafka has no scheduled topics")
 
 TUTORIAL = (ROOT / "docs" / "tutorial" / "scheduled-delivery.md").read_text()
 GUIDES = "".join(path.read_text() for path in (ROOT / "docs" / "how-to").glob("*.md"))

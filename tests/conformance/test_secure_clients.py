@@ -21,8 +21,6 @@ from tests.support.clients.stock import PYTHON_CLIENTS, java
 from tests.support.clients.stock.base import StockClient
 from tests.support.clients.stock.franz_go import FranzGo
 
-pytestmark = pytest.mark.slow
-
 MECHANISMS = (*SASL_MECHANISMS, MUTUAL_TLS)
 LOGIN_ERRORS = {
     # It retries until its bootstrap timeout, and drops a response that arrives together with the end of the stream.

@@ -28,8 +28,6 @@ from tests.support.brokers.secure_broker import (
 from tests.support.clients import cli
 from tests.support.clients.tool_host import CommandResult
 
-pytestmark = pytest.mark.slow
-
 [CLIENT_COMMANDS] = [
     [row.name for row in rows if row.name != "schemas"] for title, rows in HELP_SECTIONS if title.startswith("Client")
 ]

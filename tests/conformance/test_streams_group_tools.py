@@ -20,8 +20,6 @@ from tests.support.clients.streams_application import COMMITTED, PARTITIONS, REC
 from tests.support.clients.tool_host import CommandResult, ToolHost
 from tests.support.runner.sweeps import sized
 
-pytestmark = pytest.mark.slow
-
 SCRIPTS = {"streams-groups": "kafka-streams-groups", "groups": "kafka-consumer-groups"}
 # <g> is the group, and the prefix of its topics.
 RUNNING_COMMANDS = """

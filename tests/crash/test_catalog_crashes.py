@@ -61,7 +61,6 @@ async def run_until_crash(root: Path, crash_at: int, seed: int) -> tuple[list[St
     return possible_states, is_complete
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("no_fsync")
 async def test_catalog_survives_a_crash_at_every_call(tmp_path: Path, seed: int, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(topic_catalog, "MIN_OBSOLETE_RECORDS", 4)

@@ -41,8 +41,6 @@ from tests.support.formats import batches
 from tests.support.runner.sweeps import sampled, sized
 from tests.support.sim.rng import SeededRng
 
-pytestmark = pytest.mark.slow
-
 SEED = 18
 QUICK_STRIDE = sized(46, full=11)
 DECODERS = ("--deep-iteration", "--offsets-decoder", "--transaction-log-decoder", "--cluster-metadata-decoder")

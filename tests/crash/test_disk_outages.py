@@ -33,7 +33,6 @@ from tests.support.runner.sweeps import sampled
 
 pytestmark = [
     pytest.mark.sampled(one_in=2),
-    pytest.mark.slow,
     pytest.mark.linux,
     pytest.mark.skipif(is_reference_run(), reason="patches Odradek"),
 ]
@@ -128,7 +127,6 @@ def test_producers_to_hung_disk_leave_request_memory_for_others(harness: DiskFau
 
 
 @pytest.mark.parametrize("background", [{}, BUSY_BACKGROUND], ids=["idle", "busy"])
-@pytest.mark.slow
 def test_shutdown_with_hung_disk_closes_other_directories(
     harness: DiskFaultHarness, background: dict[str, str]
 ) -> None:
@@ -140,7 +138,6 @@ def test_shutdown_with_hung_disk_closes_other_directories(
 
 
 @pytest.mark.parametrize("has_metadata", [False, True])
-@pytest.mark.slow
 def test_write_error_on_full_disk_is_recoverable(harness: DiskFaultHarness, has_metadata: bool) -> None:
     properties = {**BUSY_BACKGROUND, "metadata.log.dir": str(harness.bad if has_metadata else harness.good)}
     producers = harness.start_filled(properties, count=17, segment_bytes=str(MIB))
@@ -151,7 +148,6 @@ def test_write_error_on_full_disk_is_recoverable(harness: DiskFaultHarness, has_
 
 
 @pytest.mark.parametrize(("fault", "repair"), [("freeze", "thaw"), ("fill", "free")])
-@pytest.mark.slow
 def test_transaction_marker_waits_only_on_faulty_disk(harness: DiskFaultHarness, fault: str, repair: str) -> None:
     harness.start({STALL_TIMEOUT: "1000", "transaction.state.log.num.partitions": "1"})
     client = harness.client
@@ -270,7 +266,6 @@ def test_transaction_verification_on_hung_disk_leaves_request_memory_for_others(
 
 
 @pytest.mark.parametrize("has_metadata", [False, True])
-@pytest.mark.slow
 def test_deletion_frees_space_when_renames_find_none(harness: DiskFaultHarness, has_metadata: bool) -> None:
     harness.start({**BUSY_BACKGROUND, "metadata.log.dir": str(harness.bad if has_metadata else harness.good)})
     client = harness.client
@@ -358,7 +353,6 @@ def test_rolls_that_overtook_unwritten_batches_leave_no_offset_gap(harness: Disk
 
 
 @pytest.mark.parametrize("is_source", [True, False], ids=["source", "destination"])
-@pytest.mark.slow
 def test_queued_rename_of_a_move_without_space_blocks_neither_reads_nor_deletion(
     harness: DiskFaultHarness, is_source: bool
 ) -> None:
@@ -384,7 +378,6 @@ def test_queued_rename_of_a_move_without_space_blocks_neither_reads_nor_deletion
     "path",
     sampled(["", ".lock", "recovery-point-offset-checkpoint", CLEAN_SHUTDOWN_FILE, f"{TOPIC}-?/*.log"], one_in=3),
 )
-@pytest.mark.slow
 def test_disk_that_hangs_during_startup_goes_offline_and_keeps_its_partitions(
     harness: DiskFaultHarness, path: str
 ) -> None:

@@ -319,7 +319,6 @@ def _assert_starts_with(entries: list[tuple[int, int]], expected: list[tuple[int
     assert entries[: len(expected)] == expected
 
 
-@pytest.mark.slow
 def test_crash_during_truncation_leaves_no_gap_or_missing_epoch(tmp_path):
     def run_scenario(disk: SimulatedDisk, crash_within: int | None = None) -> int:
         log = disk.open()

@@ -63,7 +63,6 @@ def temporary_cleaner_files(broker: BrokerProcess) -> list[str]:
 
 
 @pytest.mark.timeout(600)
-@pytest.mark.slow
 def test_latest_record_per_key_survives_kills_during_compaction(
     broker_factory: BrokerFactory, rng: random.Random
 ) -> None:
@@ -99,7 +98,6 @@ def test_latest_record_per_key_survives_kills_during_compaction(
     eventually(lambda: not temporary_cleaner_files(broker), what="removal of the .cleaned and .swap files")
 
 
-@pytest.mark.slow
 def test_killed_cleaner_process_is_restarted_without_data_loss(
     broker_factory: BrokerFactory, rng: random.Random
 ) -> None:

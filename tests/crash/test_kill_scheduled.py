@@ -37,7 +37,6 @@ PROPERTIES = {
 
 
 @pytest.mark.timeout(300)
-@pytest.mark.slow
 def test_scheduled_records_survive_kills_and_are_delivered_once_when_due(
     broker_factory: BrokerFactory, rng: random.Random
 ) -> None:

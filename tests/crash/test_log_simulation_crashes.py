@@ -110,13 +110,11 @@ def start_simulation(root: Path, seed: int, *, is_direct: bool, is_deferring: bo
 
 
 @pytest.mark.parametrize(("is_direct", "is_deferring"), [(False, False), (True, False), (True, True)])
-@pytest.mark.slow
 def test_log_matches_model_after_crash_at_any_call(tmp_path, seed, is_direct, is_deferring):
     options = {"is_direct": is_direct, "is_deferring": is_deferring}
     crash_at_each_call(partial(start_simulation, tmp_path / "run", seed, **options), SCRIPT, seed)
 
 
-@pytest.mark.slow
 def test_tiered_log_keeps_its_start_producers_and_epochs_after_crash_at_any_call(tmp_path, seed):
     def start() -> LogSimulation:
         shutil.rmtree(tmp_path / "run", ignore_errors=True)

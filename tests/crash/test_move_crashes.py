@@ -273,7 +273,6 @@ def crash_at_each_call(
 
 @pytest.mark.sampled(one_in=3)
 @pytest.mark.parametrize("script", SCRIPTS)
-@pytest.mark.slow
 def test_crash_during_move_leaves_one_complete_log(tmp_path, seed, script):
     crash_at_each_call(tmp_path, script, seed)
 

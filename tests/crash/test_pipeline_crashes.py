@@ -25,7 +25,7 @@ def recover_values(directory: Path) -> list[bytes]:
     return values
 
 
-@pytest.mark.parametrize("preallocate", [False, pytest.param(True, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("preallocate", [False, True])
 @pytest.mark.parametrize("acks", [-1, 1])
 async def test_power_failure_with_five_requests_in_flight(
     tmp_path: Path, rng: random.Random, acks: int, preallocate: bool

@@ -159,7 +159,6 @@ CASES = {
 
 
 @pytest.mark.parametrize("name", CASES)
-@pytest.mark.slow
 def test_interrupted_recovery_converges(name, tmp_path):
     case = CASES[name]
     origin = str(tmp_path / "origin")

@@ -58,8 +58,6 @@ from tests.support.formats.segment_files import segment_paths
 from tests.support.runner.sweeps import sampled, sized
 from tests.support.sim.crash_fs import CrashFS
 
-pytestmark = pytest.mark.slow
-
 T = TypeVar("T")
 
 TOPIC = "t"

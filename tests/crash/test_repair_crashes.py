@@ -52,8 +52,6 @@ from tests.support.runner.sweeps import sized
 from tests.support.sim.crash_fs import CrashFS, SimulatedCrash
 from tests.support.sim.logs import append, append_marker
 
-pytestmark = pytest.mark.slow
-
 
 @pytest.fixture
 def damaged(images: dict[str, Image]) -> Image:

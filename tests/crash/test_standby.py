@@ -21,8 +21,6 @@ from tests.support.clients.transactional_producer import committed_records, is_a
 from tests.support.formats import batches
 from tests.support.runner.sweeps import sized
 
-pytestmark = pytest.mark.slow
-
 TOPIC = "payments"
 
 

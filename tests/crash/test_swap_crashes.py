@@ -155,7 +155,6 @@ def test_crash_during_cleaning_leaves_old_or_new_segments(tmp_path):
 
 
 @pytest.mark.parametrize("steps", [1, 3, 4])
-@pytest.mark.slow
 def test_log_recovers_from_crash_during_swap_recovery(tmp_path, steps):
     """The broker crashes during a swap, and again at every call of the following startup."""
     root = tmp_path / "root"

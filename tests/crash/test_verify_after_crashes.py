@@ -48,7 +48,6 @@ def weights_without(steps: Sequence[Any], weights: Mapping[Any, float]) -> dict[
     ],
     ids=["immediate", "scheduled"],
 )
-@pytest.mark.slow
 @pytest.mark.usefixtures("no_fsync")
 def test_verify_reports_no_error_after_any_shutdown(
     tmp_path: Path, seed: int, monkeypatch: pytest.MonkeyPatch, simulate: Callable[..., LogSimulation]

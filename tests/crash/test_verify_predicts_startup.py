@@ -48,8 +48,6 @@ from tests.support.faults.damage import (
 from tests.support.formats import batches
 from tests.support.sim.rng import SeededRng
 
-pytestmark = pytest.mark.slow
-
 SAMPLE_SIZE = 15
 FLUSH_EVIDENCE = ("clean", "unclean", "none", "old checkpoints", "high watermark", "first flush")
 HARMFUL_ACTIONS = (StartupAction.KEEP, StartupAction.RESTORE, StartupAction.FAIL_PARTITION, StartupAction.FAIL_BROKER)

@@ -38,7 +38,6 @@ from tests.support.formats import batches
 from tests.support.runner.ports import free_port
 
 pytestmark = [
-    pytest.mark.slow,
     pytest.mark.skipif(is_reference_run(), reason="the ACL matrix compares enforcement with Kafka"),
 ]
 

@@ -22,8 +22,6 @@ from odradek.testing.certificates import CertificateAuthority
 from tests.support.brokers.process import ROOT, BrokerProcess
 from tests.support.clients.raw_client import eventually
 
-pytestmark = pytest.mark.slow
-
 CLUSTER = "--override odradek.cluster.postgres.url=postgresql://127.0.0.1:1/db --override odradek.object.store.url="
 TIERED = "--override remote.log.storage.system.enable=true --override odradek.object.store.url="
 TLS = "--override listeners=SSL://127.0.0.1:0"

@@ -75,7 +75,6 @@ def test_invalid_membership_requests_are_rejected(client: RawClient, group: str)
     assert (nameless.heartbeat(), nameless.try_sync().error_code, nameless.leave()) == (24, 24, 24)
 
 
-@pytest.mark.slow
 def test_initial_rebalance_delay_batches_joins(broker_factory) -> None:
     broker = broker_factory({"group.initial.rebalance.delay.ms": "3000"})
     with (
@@ -100,7 +99,6 @@ def test_join_without_common_protocol_is_rejected(client: RawClient, connect: Co
     assert member.heartbeat() == 0
 
 
-@pytest.mark.slow
 def test_heartbeat_during_rebalance_extends_session(connect: Connect, group: str) -> None:
     member = RawClassicMember(connect(), group, session_timeout_ms=6000)
     member.become_stable()
@@ -193,7 +191,6 @@ def static_client(broker: BrokerProcess, group: str) -> Iterator[Callable[[str, 
         process.kill()
 
 
-@pytest.mark.slow
 def test_static_client_restarts_without_rebalance(client: RawClient, static_client, make_name) -> None:
     topic = make_name()
     client.create_topic(topic, 2)
@@ -209,7 +206,6 @@ def test_static_client_restarts_without_rebalance(client: RawClient, static_clie
     assert b.output == before
 
 
-@pytest.mark.slow
 def test_duplicate_instance_id_fences_first_client(client, static_client, make_name) -> None:
     topic = make_name()
     client.create_topic(topic, 2)

@@ -12,8 +12,6 @@ from tests.support.faults.disk import START, active_base_offset, partition_dir, 
 from tests.support.formats import batches
 from tests.support.formats.batches import Record
 
-pytestmark = pytest.mark.slow
-
 PROPERTIES = {
     "log.initial.task.delay.ms": "100",
     "log.retention.check.interval.ms": "200",

@@ -128,7 +128,6 @@ def test_connection_flood_does_not_leak_descriptors_or_block_producers(broker_fa
     assert wait_for_descriptor_count(broker, before)
 
 
-@pytest.mark.slow
 def test_only_idle_and_stalled_connections_are_closed(broker_factory: BrokerFactory) -> None:
     broker = broker_factory({"connections.max.idle.ms": str(MAX_IDLE_MS)})
     start_s = time.monotonic()

@@ -175,7 +175,6 @@ def test_forged_record_count_is_rejected(client: RawClient, make_name) -> None:
 
 
 @pytest.mark.sampled(one_in=4)
-@pytest.mark.slow
 @pytest.mark.parametrize("codec", [batches.GZIP, batches.ZSTD], ids=["gzip", "zstd"])
 @pytest.mark.parametrize("compression", ["producer", "uncompressed"])
 def test_decompression_bomb_is_rejected(

@@ -23,7 +23,7 @@ from tests.support.faults.disk import checkpointed_offset, fetch_record_values, 
 from tests.support.faults.injected_disk import InjectedDisk
 from tests.support.formats import batches
 
-pytestmark = [pytest.mark.slow, pytest.mark.skipif(is_reference_run(), reason="Kafka does not report damage")]
+pytestmark = pytest.mark.skipif(is_reference_run(), reason="Kafka does not report damage")
 
 OFFSETS = "__consumer_offsets"
 RECOVERY_POINTS = "recovery-point-offset-checkpoint"

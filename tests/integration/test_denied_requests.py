@@ -43,8 +43,6 @@ from tests.support.clients.offsets import commit
 from tests.support.clients.raw_client import RawClient, eventually
 from tests.support.formats import batches
 
-pytestmark = pytest.mark.slow
-
 PASSWORD = "password"
 GRANTS = {"nobody": None, "owner": AclOperation.ALL, "observer": AclOperation.DESCRIBE}
 """Each user's only ACL, which is for TOPIC and EMPTY_GROUP."""

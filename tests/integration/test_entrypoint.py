@@ -22,7 +22,7 @@ from tests.support.clients.raw_client import RawClient
 from tests.support.formats import batches
 from tests.support.runner.ports import free_port
 
-pytestmark = [pytest.mark.slow, pytest.mark.skipif(is_reference_run(), reason="tests Odradek's container entrypoint")]
+pytestmark = pytest.mark.skipif(is_reference_run(), reason="tests Odradek's container entrypoint")
 
 GRACE_S = 10
 START_LIMIT_S = 15

@@ -3,8 +3,6 @@
 import struct
 import time
 
-import pytest
-
 from tests.integration.conftest import address
 from tests.support.brokers.process import BrokerProcess
 from tests.support.clients.raw_client import RawClient, fetch_row, fetch_values, produce_values
@@ -71,7 +69,6 @@ def test_first_batch_ignores_size_limits(client: RawClient, make_name) -> None:
         assert [(row.partition_index, row.error_code, row.records) for row in others] == [(0, 0, b""), (1, 0, b"")]
 
 
-@pytest.mark.slow
 def test_max_bytes_applies_across_partitions(client: RawClient, make_name) -> None:
     topic, partitions, batches_per_partition = make_name(), 100, 100
     client.create_topic(topic, partitions)

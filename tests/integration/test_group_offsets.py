@@ -232,7 +232,6 @@ def test_topic_deletion_removes_offsets(client: RawClient, connect, make_name, w
         assert member.heartbeat() == 0
 
 
-@pytest.mark.slow
 def test_committed_offsets_survive_restarts(broker: BrokerProcess, client: RawClient, make_name) -> None:
     topic, rounds = make_name(), 500
     groups = [make_name("group") for _ in range(5)]

@@ -80,7 +80,6 @@ def all_consumers() -> Iterator[list[ConsumerProcess]]:
         member.kill()
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(240)
 @pytest.mark.parametrize("assignor", sized(["cooperative-sticky"], full=list(CLIENTS_BY_ASSIGNOR)))
 def test_no_records_are_lost_as_members_join_leave_and_crash(

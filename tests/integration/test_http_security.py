@@ -33,7 +33,7 @@ from tests.support.runner.ports import free_port
 from tests.support.services import grafana
 from tests.support.services.tokens import TokenIssuer
 
-pytestmark = [pytest.mark.slow, pytest.mark.skipif(is_reference_run(), reason="Apache Kafka has no HTTP server")]
+pytestmark = pytest.mark.skipif(is_reference_run(), reason="Apache Kafka has no HTTP server")
 
 AUTHORIZER = "org.apache.kafka.metadata.authorizer.StandardAuthorizer"
 PASSWORDS = {"admin": "admin-secret", "ann": "ann-secret", "prometheus": "prometheus-secret"}

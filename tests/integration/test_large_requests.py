@@ -14,7 +14,7 @@ from tests.support.clients.raw_client import RawClient, eventually
 from tests.support.faults.large_requests import array_paths, build_request, counts_along, exchange, to_frame
 from tests.support.formats import batches
 
-pytestmark = [pytest.mark.slow, pytest.mark.skipif(is_reference_run(), reason="Kafka has no such limits")]
+pytestmark = pytest.mark.skipif(is_reference_run(), reason="Kafka has no such limits")
 
 MAX_ELEMENTS = MAX_INLINE_ELEMENTS + 100
 MAX_RESPONSE_BYTES = 1_000_000

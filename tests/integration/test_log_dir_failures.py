@@ -17,7 +17,6 @@ from tests.support.clients.transactional_producer import RawProducer
 from tests.support.formats import batches
 
 pytestmark = [
-    pytest.mark.slow,
     pytest.mark.skipif(is_reference_run(), reason="inspects Odradek's process and log directories"),
 ]
 
@@ -239,7 +238,6 @@ def write_until_disconnected(broker: BrokerProcess) -> None:
 
 
 @pytest.mark.parametrize("removed_dirs", [("first",), ("first", "second"), ("metadata",)])
-@pytest.mark.slow
 def test_metadata_directory_failure_under_load_logs_no_traceback(
     tmp_path: Path, broker_factory: Callable[..., BrokerProcess], removed_dirs: tuple[str, ...]
 ) -> None:

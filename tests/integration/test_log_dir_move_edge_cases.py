@@ -29,8 +29,6 @@ from tests.support.faults.disk import IdempotentProducer
 from tests.support.formats import batches
 from tests.support.formats.batches import Record
 
-pytestmark = pytest.mark.slow
-
 PROPERTIES = {
     "log.initial.task.delay.ms": "0",
     "log.retention.ms": "-1",

@@ -36,8 +36,6 @@ from tests.support.faults.disk import newest_file
 from tests.support.formats import batches
 from tests.support.formats.batches import Record
 
-pytestmark = pytest.mark.slow
-
 PROPERTIES = {
     "log.initial.task.delay.ms": "0",
     "log.retention.check.interval.ms": "200",

@@ -39,7 +39,6 @@ def _read_checkpoint(path: Path) -> list[str]:
 
 @pytest.mark.sampled(one_in=3)
 @pytest.mark.parametrize("damage", CHECKPOINT_CORRUPTIONS)
-@pytest.mark.slow
 def test_corrupt_checkpoints_are_rebuilt(broker: BrokerProcess, make_name, damage: str, is_reference: bool) -> None:
     """Apply the same corruption to every checkpoint file, then restart."""
     if is_reference and damage in ("garbage", "version 9", "count too large"):
@@ -208,7 +207,6 @@ def _restart_three_times(broker: BrokerProcess, acknowledged: list[int], *, kill
         broker.start()
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(400)
 @pytest.mark.parametrize("kill", [True, False], ids=["SIGKILL", "SIGTERM"])
 def test_idempotent_producer_survives_restarts(broker: BrokerProcess, make_name, kill: bool) -> None:

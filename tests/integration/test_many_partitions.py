@@ -50,7 +50,6 @@ def values_in(client: RawClient, partition: int) -> list[bytes | None]:
     return [record.value for batch in fetched for record in batch.records()]
 
 
-@pytest.mark.slow
 def test_partition_count_is_not_limited_by_file_descriptors(broker: FdLimitedBroker) -> None:
     with RawClient((broker.host, broker.port)) as client:
         client.create_topic("many", partitions=PARTITIONS)
@@ -85,7 +84,6 @@ def test_partition_count_is_not_limited_by_file_descriptors(broker: FdLimitedBro
     assert re.search(rf"logs loaded dir=\S+ count={PARTITIONS} clean=True", broker.log_text())
 
 
-@pytest.mark.slow
 def test_more_partitions_than_descriptors_are_flushed_and_fetched_without_errors(tmp_path: Path) -> None:
     broker = FdLimitedBroker(tmp_path, {"log.flush.interval.messages": "1"})
     broker.descriptors = PARTITIONS - 50

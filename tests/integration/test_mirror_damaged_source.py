@@ -16,7 +16,7 @@ from tests.support.clients.raw_client import eventually
 from tests.support.clients.transactional_producer import fetch_offset
 from tests.support.formats import batches
 
-pytestmark = [pytest.mark.slow, pytest.mark.skipif(is_reference_run(), reason="Apache Kafka has no mirrors")]
+pytestmark = pytest.mark.skipif(is_reference_run(), reason="Apache Kafka has no mirrors")
 
 
 @pytest.fixture

@@ -136,7 +136,7 @@ def broker(tmp_path: Path) -> Iterator[BrokerProcess]:
     assert not [line for line in process.logged_errors() if "mirror diverged" not in line]
 
 
-@pytest.mark.parametrize("restarts", [False, pytest.param(True, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("restarts", [False, True])
 def test_only_diverged_partitions_fail(broker: BrokerProcess, restarts: bool) -> None:
     """All cases share a mirror, because a divergence takes a second to confirm."""
     changes = {name: apply for name, (apply, _) in DIVERGENCES.items()} | HARMLESS_CHANGES
@@ -170,7 +170,6 @@ def test_only_diverged_partitions_fail(broker: BrokerProcess, restarts: bool) ->
         assert broker.log_text().count("mirror diverged") == len(DIVERGENCES)
 
 
-@pytest.mark.slow
 def test_skipping_missing_records_aborts_open_transactions(broker: BrokerProcess, client: RawClient) -> None:
     with FakeSource({"skipped": create_open_transaction()}) as source:
         mirror = start_mirror(broker, source)
@@ -185,7 +184,6 @@ def test_skipping_missing_records_aborts_open_transactions(broker: BrokerProcess
         assert stable_offset(client, "skipped") == 10
 
 
-@pytest.mark.slow
 def test_skipping_accepts_only_the_current_loss_of_tombstones(broker: BrokerProcess, client: RawClient) -> None:
     topic = create_topic(configs=COMPACTED)
     del topic.log[0]  # an empty copy needs no tombstones
@@ -201,7 +199,6 @@ def test_skipping_accepts_only_the_current_loss_of_tombstones(broker: BrokerProc
         assert client.fetch_all("keyed") == b"".join(topic.log.values())
 
 
-@pytest.mark.slow
 def test_a_trailing_gap_is_skipped_only_if_compaction_explains_it(broker: BrokerProcess) -> None:
     with FakeSource({"gap": create_topic(configs=KEEPS_TOMBSTONES), "withheld": create_topic()}) as source:
         for topic in source.topics.values():

@@ -20,8 +20,6 @@ from tests.support.brokers.mirrors import MirrorAdmin
 from tests.support.clients.raw_client import eventually
 from tests.support.harnesses.clocks import now_ms
 
-pytestmark = pytest.mark.slow
-
 
 class Side(EmbeddedBroker):
     """A broker with a stock admin client."""

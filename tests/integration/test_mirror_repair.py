@@ -16,7 +16,7 @@ from tests.support.formats.mirror_batches import TRANSACTIONAL
 from tests.support.harnesses.clocks import now_ms
 from tests.support.runner.sweeps import sized
 
-pytestmark = [pytest.mark.slow, pytest.mark.skipif(is_reference_run(), reason="Apache Kafka has no mirrors")]
+pytestmark = pytest.mark.skipif(is_reference_run(), reason="Apache Kafka has no mirrors")
 
 CLUSTER_PROPERTIES = {
     "transaction.state.log.num.partitions": "1",

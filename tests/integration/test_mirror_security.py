@@ -14,7 +14,7 @@ from tests.support.clients.raw_client import eventually
 from tests.support.clients.streams_groups import RawStreamsMember, subtopology, topology
 from tests.support.formats import batches
 
-pytestmark = [pytest.mark.slow, pytest.mark.skipif(is_reference_run(), reason="Kafka has no mirrors")]
+pytestmark = pytest.mark.skipif(is_reference_run(), reason="Kafka has no mirrors")
 
 
 @pytest.fixture(scope="module")

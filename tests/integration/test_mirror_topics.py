@@ -103,7 +103,6 @@ def test_topic_is_read_only_and_keeps_its_epochs_until_promoted(source, broker_f
     cli.run("verify", "--jobs=1", str(broker.data_directory))
 
 
-@pytest.mark.slow
 def test_a_share_group_reads_a_chain_of_mirrors(source, broker_factory):
     settings = SETTINGS | {"share.coordinator.state.topic.num.partitions": "1"}
     middle, last = broker_factory(SETTINGS), broker_factory(settings)
@@ -128,7 +127,6 @@ def test_a_share_group_reads_a_chain_of_mirrors(source, broker_factory):
         assert sorted(set(received) - {LAST + 5, END}) == [FIRST, FIRST + 10, LAST, LAST + 9, END + 1]
 
 
-@pytest.mark.slow
 def test_gaps_survive_a_move_and_tiering(source, broker_factory, tmp_path):
     directories = log_dirs.new_directories(tmp_path, 2)
     broker = broker_factory(SETTINGS | log_dirs.log_dirs(*directories) | tiered_properties(tmp_path / "store"))
@@ -149,7 +147,6 @@ def test_gaps_survive_a_move_and_tiering(source, broker_factory, tmp_path):
     cli.run("verify", "--jobs=1", *map(str, directories))
 
 
-@pytest.mark.slow
 def test_gaps_survive_a_lost_cluster_disk_and_an_export(source, broker_factory, cluster_factory):
     cluster = cluster_factory(SETTINGS, size=1)
     promote(copy(source, cluster.bootstrap))
@@ -169,7 +166,6 @@ def test_gaps_survive_a_lost_cluster_disk_and_an_export(source, broker_factory, 
         eventually(lambda: client.fetch_all("t").startswith(DATA))
 
 
-@pytest.mark.slow
 def test_registry_serves_mirrored_schemas_but_rejects_changes(broker_factory):
     def call(url: str, body: object = None) -> object:
         data = None if body is None else json.dumps(body).encode()

@@ -40,7 +40,6 @@ def package_files(wheel: Path) -> set[str]:
 
 
 @pytest.mark.timeout(1800)  # compiling takes 15 minutes while other tests use both cores
-@pytest.mark.slow
 @pytest.mark.parametrize("form", sized(["pure"], full=["pure", "compiled"]))
 def test_wheel_from_the_sdist_works_in_a_clean_environment(checkout: Path, tmp_path: Path, form: str) -> None:
     directory = tmp_path / form
@@ -59,7 +58,6 @@ def test_wheel_from_the_sdist_works_in_a_clean_environment(checkout: Path, tmp_p
     run(directory, *check, **config)
 
 
-@pytest.mark.slow
 def test_wheel_has_exactly_the_current_sources_even_without_symlinks(checkout: Path) -> None:
     expected = {
         f"odradek/{path.relative_to(checkout)}"
@@ -88,7 +86,6 @@ def test_compiling_without_a_compiler_prints_one_line_and_removes_stale_extensio
 
 
 @pytest.mark.full
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("code", "expected"),
     [

@@ -134,7 +134,6 @@ def test_unknown_keys_are_logged_once(broker_factory: BrokerFactory) -> None:
         assert broker.log_text().count(key) == 1
 
 
-@pytest.mark.slow
 def test_unsecured_broker_imports_no_security_library(broker_factory: BrokerFactory) -> None:
     broker = broker_factory(start=False)
     broker.environment["PYTHONPROFILEIMPORTTIME"] = "1"

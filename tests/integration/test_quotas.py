@@ -22,8 +22,6 @@ from tests.support.clients.raw_client import (
 from tests.support.formats import batches
 from tests.support.formats.batches import Record
 
-pytestmark = pytest.mark.slow
-
 CLIENT = "metered"
 THROTTLE_METRIC = "odradek_connection_throttle_seconds_total"
 

@@ -121,7 +121,6 @@ UNCOMPRESSED_RECORDS = b"".join(
 XERIAL_CHUNK_SIZES = (1, 32 * 1024, 64 * 1024)
 
 
-@pytest.mark.slow
 @pytest.mark.sampled(one_in=3)
 @pytest.mark.parametrize("compression", ["gzip", "producer", "snappy"])
 def test_raw_and_xerial_snappy_are_accepted(

@@ -19,8 +19,6 @@ from tests.bench import soak
 from tests.support.clients.raw_client import RawClient, eventually
 from tests.support.faults.large_requests import array_paths, build_request, counts_along, exchange, to_frame
 
-pytestmark = pytest.mark.slow
-
 CONFIG = {
     "offsets.topic.num.partitions": 1,
     "transaction.state.log.num.partitions": 1,

@@ -17,7 +17,7 @@ from tests.support.clients.share_queue import join_share_group
 from tests.support.clients.transactional_producer import RawProducer, fetch_offset, init_producer_id, write_marker
 from tests.support.formats import batches
 
-pytestmark = [pytest.mark.slow, pytest.mark.skipif(is_reference_run(), reason="Kafka has no such limits")]
+pytestmark = pytest.mark.skipif(is_reference_run(), reason="Kafka has no such limits")
 
 REJECTED = ErrorCode.POLICY_VIOLATION
 

@@ -205,7 +205,6 @@ def test_deadline_closes_only_connections_that_have_not_logged_in(broker_factory
 
 @pytest.mark.linux
 @pytest.mark.parametrize("limit", ["max.connections", "listener.name.plaintext.max.connections", "descriptors"])
-@pytest.mark.slow
 def test_one_address_cannot_take_every_connection(broker_factory: BrokerFactory, limit: str) -> None:
     properties = sasl_properties({"alice": "secret"}) | {"odradek.authentication.timeout.ms": HOUR_MS}
     broker = broker_factory(properties | ({} if limit == "descriptors" else {limit: "10"}), start=False)

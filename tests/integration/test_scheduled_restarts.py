@@ -16,7 +16,7 @@ from tests.support.clients.raw_client import RawClient, eventually, fetch_row, f
 from tests.support.formats import batches
 from tests.support.harnesses.clocks import ShiftedClock, now_ms
 
-pytestmark = [pytest.mark.slow, pytest.mark.skipif(is_reference_run(), reason="Apache Kafka has no scheduled topics")]
+pytestmark = pytest.mark.skipif(is_reference_run(), reason="Apache Kafka has no scheduled topics")
 
 HOUR_MS = 3_600_000
 UNCERTAINTY_MS = 100

@@ -25,8 +25,6 @@ from tests.support.clients import cli
 from tests.support.runner.ports import free_port
 from tests.support.runner.pytest_subprocess import run_pytest
 
-pytestmark = pytest.mark.slow
-
 USER = {"type": "record", "name": "User", "fields": [{"name": "name", "type": "string"}]}
 TEAM = {"type": "record", "name": "Team", "fields": [{"name": "lead", "type": "User"}]}
 JSON_USER = json.dumps({"title": "User", "type": "object", "properties": {"name": {"type": "string"}}})

@@ -255,7 +255,6 @@ def test_web_pages_cannot_use_the_registry(client: Client) -> None:
     assert client("GET /subjects", Host="rebound.example.org") == "error 403"
 
 
-@pytest.mark.slow
 def test_topic_of_another_registry_keeps_its_ids_and_its_deletions_survive_compaction() -> None:
     rules = {"ruleSet": {"domainRules": [{"name": "encrypt"}]}}
     with EmbeddedBroker(schema_registry=True, topics=[SCHEMAS]) as broker:
@@ -296,7 +295,6 @@ def test_topic_of_another_registry_keeps_its_ids_and_its_deletions_survive_compa
         assert client.register("other", record("Other")) == 48
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("topic", [Topic("_schemas", 1), Topic("_schemas", 2, config=SCHEMAS.config)])
 def test_unsafe_topic_is_not_written(topic: Topic, tmp_path: Path) -> None:
     EmbeddedBroker(data_dir=tmp_path, topics=[topic]).start().close()
@@ -305,7 +303,6 @@ def test_unsafe_topic_is_not_written(topic: Topic, tmp_path: Path) -> None:
         assert broker.read("_schemas") == []
 
 
-@pytest.mark.slow
 def test_subjects_use_the_acls_of_their_topics() -> None:
     with EmbeddedBroker(schema_registry=True, secure=True) as broker:
         admin, alice = Client(broker, broker.admin), Client(broker, broker.add_user("alice"))
@@ -333,7 +330,6 @@ def test_subjects_use_the_acls_of_their_topics() -> None:
         assert alice.register("orders-key", record("Key"), id=2**31 - 1) == "error 40301"
 
 
-@pytest.mark.slow
 def test_id_of_a_record_that_repair_removed_is_not_assigned_again() -> None:
     with EmbeddedBroker(schema_registry=True) as broker:
         client = Client(broker)
@@ -347,7 +343,6 @@ def test_id_of_a_record_that_repair_removed_is_not_assigned_again() -> None:
         assert client.register("New", record("New")) == 3
 
 
-@pytest.mark.slow
 def test_record_that_could_not_be_replayed_is_not_written() -> None:
     topic = Topic("_schemas", 1, config={**SCHEMAS.config, "max.message.bytes": 10_000_000})
     text = 'syntax = "proto2"; message M { optional bytes b = 1 [default = "' + "\x7f" * 900_000 + '"]; }'
@@ -406,7 +401,6 @@ def test_oversized_and_deeply_nested_records_are_skipped() -> None:
         assert call("GET /config") == {"compatibilityLevel": "BACKWARD"}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("is_replaced", [False, True])
 def test_schema_that_is_too_large_to_load_is_never_overwritten(is_replaced: bool) -> None:
     large = foreign_schema("a", 2, 3, record("a", "x?") | {"metadata": [[]] * 50_000})

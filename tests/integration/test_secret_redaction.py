@@ -15,8 +15,6 @@ from tests.support.clients.admin import BROKER, SET, incremental_alter_configs
 from tests.support.clients.http_client import basic, http_get
 from tests.support.runner.ports import free_port
 
-pytestmark = pytest.mark.slow
-
 MARK = "Pl4nted"
 """Every secret contains this, except for private keys."""
 ADMIN_PASSWORD, KEY_PASSWORD = f"{MARK}-admin", f"{MARK}-key"

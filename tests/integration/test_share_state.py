@@ -5,8 +5,6 @@ from __future__ import annotations
 import os
 import shutil
 
-import pytest
-
 from tests.support.brokers.process import BrokerFactory
 from tests.support.clients import cli
 from tests.support.clients.raw_client import eventually
@@ -14,8 +12,6 @@ from tests.support.clients.share_queue import ACCEPT, ShareQueue, ShareSessionCl
 from tests.support.clients.share_state import STATE_TOPIC, call_state_api, state_batches
 from tests.support.faults.disk import newest_file, partition_dir
 from tests.support.formats import batches
-
-pytestmark = pytest.mark.slow
 
 PROPERTIES = {
     "share.coordinator.state.topic.num.partitions": "1",

@@ -17,7 +17,7 @@ from tests.support.faults.disk import active_base_offset, wait_until_cleaned
 from tests.support.faults.simulated_macos import SimulatedMacOS
 from tests.support.runner.ports import free_port
 
-pytestmark = [pytest.mark.slow, pytest.mark.linux]
+pytestmark = pytest.mark.linux
 
 FIXTURE_TESTS = """
 import sys

@@ -26,8 +26,6 @@ from odradek.storage.errors import StorageError
 from tests.integration.test_startup_failures import FIRST_LOG, METADATA, read_files
 from tests.support.clients import cli
 
-pytestmark = pytest.mark.slow
-
 TOPIC_ID = bytes(range(16))
 TOPIC = cluster.TopicRecord(name="t", topic_id=TOPIC_ID)
 BOOTSTRAP_FILES = ["bootstrap.checkpoint", f"{METADATA}/{0:020}-{0:010}.checkpoint"]

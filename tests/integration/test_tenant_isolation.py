@@ -20,7 +20,7 @@ from tests.support.faults.tenant_attacks.neighbour import work_as_neighbour
 from tests.support.faults.tenant_attacks.registry import Area, load_areas
 from tests.support.runner import sweeps
 
-pytestmark = [pytest.mark.slow, pytest.mark.skipif(is_reference_run(), reason="Kafka has no such limits")]
+pytestmark = pytest.mark.skipif(is_reference_run(), reason="Kafka has no such limits")
 
 SINGLE, CLUSTER, ANONYMOUS = "single", "cluster", "anonymous"
 AREAS = load_areas()

@@ -84,7 +84,6 @@ def negative_values(page: str) -> list[str]:
     return [line for line in page.splitlines() if re.search(r" -[0-9]", line) and not line.startswith("#")]
 
 
-@pytest.mark.slow
 def test_clients_survive_backward_and_forward_clock_jumps(
     tmp_path: Path, broker_factory: Callable[..., BrokerProcess]
 ) -> None:

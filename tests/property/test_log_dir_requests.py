@@ -53,7 +53,6 @@ def biased_atoms(atoms: dict[str, st.SearchStrategy[Any]]) -> dict[str, st.Searc
 
 
 @pytest.mark.parametrize("version", range(1, 6))
-@pytest.mark.slow
 def test_describe_log_dirs_lists_each_directory_once(
     hosted: PartitionHost, messages: Strategy, atoms: dict[str, Any], version: int
 ) -> None:

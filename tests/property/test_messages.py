@@ -81,7 +81,6 @@ def test_truncated_message_is_malformed(message_type: Any, messages: Strategy) -
 
 @pytest.mark.sampled(one_in=8)
 @pytest.mark.parametrize("message_type", MESSAGE_TYPES, ids=_name)
-@pytest.mark.slow
 def test_codecs_agree_on_corrupt_input(message_type: Any, messages: Strategy) -> None:
     @given(st.data())
     @settings(max_examples=sized(4, full=8))

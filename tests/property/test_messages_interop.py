@@ -92,7 +92,6 @@ def _kafka_python_messages() -> Iterator[Any]:
 
 @pytest.mark.sampled(one_in=8)
 @pytest.mark.parametrize(("message_type", "theirs", "version"), list(_kafka_python_messages()))
-@pytest.mark.slow
 def test_kafka_python_reads_and_rewrites_our_bytes(
     message_type: Any, theirs: Any, version: int, messages: Strategy, atoms: Atoms
 ) -> None:

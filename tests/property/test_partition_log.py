@@ -40,7 +40,6 @@ def test_log_matches_model(seed, tmp_path):
 
 
 @pytest.mark.parametrize("seed", [*seeds(30), 157, 172, 207, 214])  # these four crash in or after a truncation
-@pytest.mark.slow
 def test_log_is_durable_across_crashes(seed, tmp_path):
     simulate_log(str(tmp_path), seed, STEPS, crashes=True)
 
@@ -51,7 +50,6 @@ def test_log_matches_model_during_log_dir_moves(seed, tmp_path):
 
 
 @pytest.mark.parametrize("seed", seeds(25))
-@pytest.mark.slow
 def test_log_dir_moves_are_durable_across_crashes(seed, tmp_path):
     simulate_moving_log(str(tmp_path), seed, STEPS, crashes=True)
 
@@ -63,7 +61,6 @@ def test_scheduled_log_matches_model(seed, tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize("seed", seeds(20))
-@pytest.mark.slow
 def test_scheduled_log_is_durable_across_crashes(seed, tmp_path, monkeypatch):
     reduce_scan_limits(monkeypatch, seed)
     simulate_scheduled_log(str(tmp_path), seed, STEPS, crashes=True)
@@ -75,7 +72,6 @@ def test_tiered_log_matches_model(seed, tmp_path):
 
 
 @pytest.mark.parametrize("seed", seeds(25))
-@pytest.mark.slow
 def test_tiered_log_keeps_its_start_producers_and_epochs_across_crashes(seed, tmp_path):
     simulate_tiered_log(str(tmp_path), seed, STEPS, crashes=True)
 

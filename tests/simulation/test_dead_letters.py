@@ -31,7 +31,6 @@ PROPERTIES = {
 
 
 @pytest.mark.sampled(one_in=3)
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_power_failures_lose_no_dead_letter(simulate: Callable[..., Result], seed: int) -> None:
     """Only the other topics are configured to flush."""

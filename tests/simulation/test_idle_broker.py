@@ -6,14 +6,10 @@ import asyncio
 from collections.abc import Callable
 from unittest import mock
 
-import pytest
-
 from tests.simulation.client import Client
 from tests.simulation.runner import Result
 from tests.simulation.runtime.loop import SimulatedEventLoop
 from tests.simulation.simulation import Simulation
-
-pytestmark = pytest.mark.slow
 
 
 def test_zero_delete_delay_leaves_the_event_loop_idle(simulate: Callable[..., Result]) -> None:

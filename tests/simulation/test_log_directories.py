@@ -21,8 +21,6 @@ from tests.simulation.runtime.disk import SimulatedFileSystem
 from tests.simulation.simulation import Simulation
 from tests.simulation.workloads.records import read_log
 
-pytestmark = pytest.mark.slow
-
 NAME = f"{TOPIC}-0"
 METADATA_LOG = "__cluster_metadata-0"
 

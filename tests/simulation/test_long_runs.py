@@ -113,7 +113,6 @@ def measure(simulation: Simulation) -> Counter[str]:
     return usage
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("cluster_size", [0, pytest.param(2, marks=[pytest.mark.external, pytest.mark.full])])
 def test_resources_stay_bounded_for_weeks(simulate: Callable[..., Result], cluster_size: int) -> None:
     async def scenario(simulation: Simulation) -> None:

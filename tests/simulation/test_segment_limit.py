@@ -5,14 +5,10 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
-import pytest
-
 from odradek.storage.limits import ResourceLimit
 from tests.simulation.runner import Result
 from tests.simulation.scenario import Options, Scenario
 from tests.simulation.simulation import Simulation
-
-pytestmark = pytest.mark.slow
 
 OPTIONS = Options(
     cluster_size=0,  # a cluster also counts hits when it merges remote segments

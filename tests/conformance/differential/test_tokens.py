@@ -51,7 +51,6 @@ def is_accepted(address: tuple[str, int], login: Login) -> bool:
         return not response.error_code and not response.auth_bytes
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("broker_class", "differences"),
     [(BrokerProcess, {}), pytest.param(KafkaProcess, KAFKA_DIFFERENCES, marks=[pytest.mark.full, pytest.mark.jvm])],

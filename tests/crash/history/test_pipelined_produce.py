@@ -205,7 +205,9 @@ def inject(fault: str, broker: FaultyBroker, raw: RawProducer) -> None:
     [
         "power loss",
         "connection reset",
-        *(pytest.param(fault, marks=pytest.mark.slow) for fault in ("SIGKILL", "failed fsync", "failed write")),
+        "SIGKILL",
+        "failed fsync",
+        "failed write",
     ],
 )
 def test_failure_in_a_full_pipeline_causes_no_anomalies(broker: FaultyBroker, fault: str) -> None:

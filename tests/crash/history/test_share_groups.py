@@ -120,7 +120,6 @@ def test_kills_on_three_nodes(cluster_factory: ClusterFactory, rng: random.Rando
     run_kills(workload, restart_broker, broker_period=5)
 
 
-@pytest.mark.slow
 def test_lost_share_state_is_detected(broker_factory: BrokerFactory, rng: random.Random) -> None:
     broker = broker_factory(PROPERTIES | {"share.coordinator.state.topic.prune.interval.ms": "3600000"})
     workload, saved = ShareWorkload([broker], rng), broker.directory / "saved"

@@ -43,9 +43,7 @@ def fault_schedule(rng: random.Random) -> list[tuple[str, str]]:
 
 @pytest.mark.sampled(one_in=2)
 @pytest.mark.timeout(120 + 20 * ROUNDS)
-@pytest.mark.parametrize(
-    "scenario", [SCENARIOS[0], *(pytest.param(other, marks=pytest.mark.slow) for other in SCENARIOS[1:])], ids=str
-)
+@pytest.mark.parametrize("scenario", SCENARIOS, ids=str)
 def test_each_input_is_processed_exactly_once(
     broker_factory: BrokerFactory, tmp_path: Path, rng: random.Random, scenario: TransformScenario
 ) -> None:

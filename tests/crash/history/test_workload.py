@@ -60,7 +60,6 @@ def random_properties(rng: random.Random) -> dict[str, str]:
 
 @pytest.mark.timeout(400 + 10 * FAULT_COUNT)
 @pytest.mark.parametrize("consumer_set", sampled(CONSUMER_SETS, one_in=2))
-@pytest.mark.slow
 def test_random_workload_with_faults_has_no_anomalies(
     broker_factory: BrokerFactory, tmp_path: Path, rng: random.Random, consumer_set: str
 ) -> None:
@@ -81,7 +80,6 @@ def test_random_workload_with_faults_has_no_anomalies(
 @pytest.mark.timeout(400 + 10 * FAULT_COUNT)
 @pytest.mark.linux
 @pytest.mark.skipif(is_reference_run(), reason="patches Odradek")
-@pytest.mark.slow
 def test_random_workload_with_disk_outages_has_no_anomalies(tmp_path: Path, rng: random.Random) -> None:
     disk = InjectedDisk(tmp_path / "disk")
     properties = {

@@ -38,8 +38,6 @@ from tests.support.clients.share_queue import join_share_group
 from tests.support.clients.transactional_producer import RawProducer
 from tests.support.formats import batches
 
-pytestmark = pytest.mark.slow
-
 JSON, HTML = "application/json", "text/html"
 MAX_PAGE_BYTES = 256 * 1024
 TOPIC, PARTITIONS = "t" * 249, list(range(ROWS_PER_PAGE + 1))

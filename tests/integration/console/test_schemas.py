@@ -26,8 +26,6 @@ from tests.support.clients.http_client import decode_page
 from tests.support.formats import batches
 from tests.support.formats.batches import Record
 
-pytestmark = pytest.mark.slow
-
 MARKUP = "</code><script>document.title='hacked'</script>"
 CUSTOMER = {"type": "record", "name": "Customer", "fields": [{"name": "name", "type": "string"}]}
 REFERENCE = {"name": "Customer", "subject": "orders.Customer", "version": 1}

@@ -59,7 +59,6 @@ def run_tool(command: str, *arguments: str, config: Path, port: int) -> subproce
     )
 
 
-@pytest.mark.slow
 def test_secured_compose_example(container: Container, tmp_path: Path) -> None:
     require_program("openssl", package="openssl")
     secrets, port = tmp_path / "secrets", container.port

@@ -56,7 +56,6 @@ def count_delivery_delay_samples(broker: BrokerProcess) -> float:
     return scrape(broker)[DELIVERY_DELAY_COUNT][frozenset()]
 
 
-@pytest.mark.slow
 def test_delivery_series_lifecycle(broker: BrokerProcess, clock: ShiftedClock) -> None:
     now_ms = int(time.time() * 1000)
     with RawClient((broker.host, broker.port)) as client:

@@ -26,8 +26,6 @@ from tests.support.clients.raw_client import RawClient, eventually
 from tests.support.faults.injected_disk import InjectedDisk
 from tests.support.formats import batches
 
-pytestmark = pytest.mark.slow
-
 
 def test_clients_cannot_change_the_catalog(client: RawClient) -> None:
     topic = {"name": CATALOG, "num_partitions": 50, "replication_factor": 1}

@@ -54,7 +54,7 @@ from tests.support.runner.sweeps import sized
 from tests.support.services.seaweedfs import S3Location, use_environment
 from tests.support.sim.crash_fs import CrashFS, SimulatedCrash
 
-pytestmark = [pytest.mark.sampled(one_in=3), pytest.mark.slow]
+pytestmark = pytest.mark.sampled(one_in=3)
 
 LOG, INDEXES, MANIFEST = layout.LOG_SUFFIX, layout.INDEXES_SUFFIX, layout.MANIFEST_SUFFIX
 

@@ -201,7 +201,7 @@ class Scenario:
 
 
 @pytest.mark.sampled(one_in=2)
-@pytest.mark.parametrize(("seed", "step_count"), [(1, 30), pytest.param(4, 120, marks=pytest.mark.slow)])
+@pytest.mark.parametrize(("seed", "step_count"), [(1, 30), (4, 120)])
 def test_both_tiers_and_a_restore_match_the_model(
     broker_factory: BrokerFactory, tmp_path: Path, seed: int, step_count: int
 ):

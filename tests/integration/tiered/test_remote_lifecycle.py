@@ -39,8 +39,6 @@ from tests.support.clients.admin import BROKER, DELETE, SET, delete_records, inc
 from tests.support.clients.raw_client import RawClient, eventually
 from tests.support.formats import batches
 
-pytestmark = pytest.mark.slow
-
 PROPERTIES = {"odradek.remote.orphan.sweep.interval.ms": "100"}
 EXPECTED_ERRORS = ("cannot copy segment partition=damaged", "log is damaged partition=damaged")
 KAFKA_STORAGE_ERROR = 56

@@ -93,7 +93,6 @@ def test_read_committed_skips_a_transaction_that_is_aborted_in_a_later_segment(
 
 
 @pytest.mark.sampled(one_in=2)
-@pytest.mark.slow
 def test_a_consumer_seeks_by_time_and_waits_at_a_missing_object(
     broker: BrokerProcess, client: RawClient, start_consumer: ConsumerFactory, unique: str
 ) -> None:
@@ -131,7 +130,6 @@ def test_lag_in_seconds_uses_the_remote_timestamp(broker: BrokerProcess, client:
     assert lag_s is not None and before_s - 0.01 <= START_MS / 1000 + 3 + lag_s <= after_s + 0.01
 
 
-@pytest.mark.slow
 def test_the_cache_serves_tls_follows_its_limit_and_is_discarded_after_a_crash(
     broker_factory: BrokerFactory, tmp_path: Path
 ) -> None:

@@ -25,8 +25,6 @@ from tests.support.clients.admin import delete_records
 from tests.support.clients.metrics_scraper import scrape
 from tests.support.clients.raw_client import RawClient, eventually
 
-pytestmark = pytest.mark.slow
-
 NewBroker = Callable[[str], BrokerProcess]
 
 

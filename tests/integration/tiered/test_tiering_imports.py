@@ -16,7 +16,6 @@ TIERING_MODULES = re.compile(
 
 
 @pytest.mark.parametrize("is_enabled", [False, True])
-@pytest.mark.slow
 def test_tiering_modules_are_imported_only_if_enabled(broker_factory: BrokerFactory, tmp_path: Path, is_enabled: bool):
     properties = tiered_properties(tmp_path / "store") if is_enabled else {}
     broker = broker_factory(properties, environment={"PYTHONVERBOSE": "1"})

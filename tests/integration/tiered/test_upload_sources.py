@@ -24,8 +24,6 @@ from tests.support.clients.raw_client import RawClient, eventually
 from tests.support.faults.injected_disk import InjectedDisk
 from tests.support.formats import batches
 
-pytestmark = pytest.mark.slow
-
 START_MS = 1_700_000_000_000
 
 

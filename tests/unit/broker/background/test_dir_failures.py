@@ -294,7 +294,6 @@ CASES = {
 }
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", CASES)
 @pytest.mark.linux
 async def test_io_error_takes_only_affected_directory_offline(

@@ -111,7 +111,6 @@ async def test_request_keeps_its_slot_until_its_buffer_is_written(gated: GatedPr
     assert (await large, gated.recompressions.used) == ([(0, 0)], 0)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("preallocate", [False, True])
 async def test_batch_is_neither_copied_nor_retained(gated: GatedProduceHarness, preallocate: bool) -> None:
     config = LogConfig(preallocate=preallocate, segment_bytes=2 * MAX_COPIED_BYTES, max_message_bytes=1 << 30)

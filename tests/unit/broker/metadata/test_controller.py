@@ -490,7 +490,6 @@ async def test_startup_elections_are_split_into_batches(node: Node, monkeypatch:
     assert sizes == [100, 100, 51]  # includes the record that unfences the broker
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("partition_count", "max_ahead"), [(1, 14), (201, 1)])
 @pytest.mark.parametrize("disconnects", [False, True])
 async def test_a_tenant_queues_few_operations_ahead_of_another(

@@ -88,7 +88,6 @@ def scrub_and_describe(log: PartitionLog) -> tuple[object, ...]:
     return read_all(log), log.last_stable_offset, aborted, [each.producer_id for each in log.active_producers()]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("is_promoted", [False, True])
 @pytest.mark.parametrize("seed", range(sized(4, full=24)))
 async def test_gaps_survive_moves_restarts_and_recovery(mirror, tmp_path, seed, is_promoted):

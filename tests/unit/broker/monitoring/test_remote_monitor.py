@@ -90,7 +90,6 @@ async def test_recheck_notices_the_end_of_an_outage(tmp_path: Path) -> None:
     await monitor.store.close()
 
 
-@pytest.mark.slow
 async def test_the_console_shows_remote_state_according_to_acls(tmp_path: Path) -> None:
     status = StatusHarness(tmp_path)
     status.context.remote = remote = fake_remote_monitor()

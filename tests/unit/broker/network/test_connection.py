@@ -346,7 +346,6 @@ async def test_request_without_response_does_not_block_next(peer: Peer) -> None:
     assert await peer.receive(7) == frame(b"two")
 
 
-@pytest.mark.slow
 async def test_regions_are_sent_in_order_and_released_once(peer: Peer) -> None:
     size = 5 * 1024 * 1024
     await peer.send(frame(b"file%d" % size) + frame(b"after"))
@@ -357,7 +356,6 @@ async def test_regions_are_sent_in_order_and_released_once(peer: Peer) -> None:
     assert region.released == 1
 
 
-@pytest.mark.slow
 async def test_unread_responses_pause_processing(peer: Peer) -> None:
     size = 8 * 1024 * 1024
     await peer.send(frame(b"file%d" % size) + frame(b"second"))
@@ -393,7 +391,6 @@ async def test_stop_completes_current_request_then_closes(peer: Peer) -> None:
     assert peer.echo.seen == [b"wait"]
 
 
-@pytest.mark.slow
 async def test_cold_region_is_sent_while_next_request_is_pending(peer: Peer, monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise available data would be delayed by the consumer's next long poll."""
     monkeypatch.setattr("odradek.broker.network.send_queue.is_resident", lambda fd, position, size: False)

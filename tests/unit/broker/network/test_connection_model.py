@@ -97,7 +97,6 @@ def random_requests(rng: random.Random, client: int) -> list[bytes]:
     return requests
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("round_number", range(sized(12, full=40)))
 async def test_random_schedule(rng: random.Random, round_number: int, caplog: pytest.LogCaptureFixture) -> None:
     dispatcher = ModelDispatcher(rng)

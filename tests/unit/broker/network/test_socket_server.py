@@ -371,7 +371,6 @@ async def test_rejection_log_includes_limit_and_is_rate_limited(
     assert "limit=max.connections=1 total_refused=1" in line
 
 
-@pytest.mark.slow
 async def test_listener_rate_limit_delays_connections(harness: ServerHarness) -> None:
     first, second = harness.open(
         listener("A"),

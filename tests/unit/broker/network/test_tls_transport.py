@@ -171,7 +171,6 @@ async def test_a_stream_split_at_every_byte_is_reassembled(server: Server, versi
     await client.echo()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("is_restricted", [False, True])
 @pytest.mark.parametrize("max_record_bytes", [300, 50_000])
 async def test_frames_of_any_size_survive_any_record_boundaries(
@@ -218,7 +217,6 @@ async def test_requests_before_the_end_of_the_stream_are_processed(server: Serve
     assert server.echo.seen == requests
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("is_cached", [True, False])
 async def test_regions_reach_a_slow_reader(server: Server, monkeypatch: pytest.MonkeyPatch, is_cached: bool) -> None:
     monkeypatch.setattr("odradek.broker.network.send_queue.is_resident", lambda *_: is_cached)

@@ -96,7 +96,6 @@ def test_deleted_topic_is_removed_immediately_and_purged_after_delay(hosted: Par
     assert dirs_in(tmp_path) == []
 
 
-@pytest.mark.slow
 def test_deleted_partition_releases_its_objects_before_it_is_purged(hosted: PartitionHost) -> None:
     count = 50
 

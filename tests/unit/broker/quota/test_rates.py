@@ -71,7 +71,6 @@ EVENTS = st.lists(
 )
 
 
-@pytest.mark.slow
 @settings(max_examples=100, deadline=None)
 @given(events=EVENTS, windows=st.builds(QuotaWindows, st.integers(1, 12), st.sampled_from([1_000, 2_000])))
 def test_rate_matches_reference_model(events: list[Event], windows: QuotaWindows) -> None:

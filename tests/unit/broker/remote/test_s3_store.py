@@ -95,7 +95,6 @@ async def test_uploads_have_a_checksum_unless_that_is_disabled(
     assert headers["x-amz-checksum-sha256"] == (checksum if calculation == "when_supported" else None)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("status", [503, 429, 404])
 async def test_failing_credential_service_is_an_outage(
     canned_server: HTTPServer, monkeypatch: pytest.MonkeyPatch, status: int
@@ -150,7 +149,6 @@ Loop().run_until_complete(ObjectStore("{URL}").get_owner())
 """
 
 
-@pytest.mark.slow
 def test_process_can_exit_immediately_after_a_request(canned_server: HTTPServer, monkeypatch: pytest.MonkeyPatch):
     canned_server.response = 404, "NoSuchKey"
     use_environment(monkeypatch, S3Location(f"http://127.0.0.1:{canned_server.server_port}", "").environment)

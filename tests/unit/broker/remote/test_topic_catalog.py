@@ -69,7 +69,6 @@ async def test_every_state_survives_a_restart(start: Start) -> None:
     assert catalog.failure is None
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("frequent_snapshots")
 async def test_log_stays_bounded_and_keeps_the_latest_writers(start: Start, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(catalog_log, "MAX_WRITERS", 2)

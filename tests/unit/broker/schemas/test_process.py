@@ -22,7 +22,6 @@ from tests.support.runner.process_exit import has_exited, wait_for_exit
 from tests.support.runner.waiting import wait_until
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("limits", "expression", "reason"),
     [
@@ -78,7 +77,6 @@ def test_process_has_low_priority_no_secrets_and_no_output(monkeypatch, capfd) -
     assert capfd.readouterr() == ("", "")
 
 
-@pytest.mark.slow
 def test_retained_memory_does_not_fail_later_operations() -> None:
     with closing(SchemaProcess(ProcessLimits(memory_bytes=100 << 20))) as process:
         for _ in range(2):

@@ -188,7 +188,6 @@ async def get_external(target: str, body: bytes) -> RestResponse:
     return await registry.request(RestRequest("GET", target), principal="User:a", host="")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-16"])
 @pytest.mark.parametrize("name", ["\\", '"', "\u2200"])
 @pytest.mark.parametrize("values", [[[]] * 50_000, [""] * 140_000, [10**1000] * 140])

@@ -72,7 +72,6 @@ def test_inline_pem_loads_with_any_line_breaks(line_break):
     handshake({key: value.replace("\n", line_break) for key, value in config.items()})
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("store_type", ["PKCS12", "JKS", None])
 def test_pkcs12_loads_as_either_type_with_only_its_own_chain(tmp_path, store_type):
     config = write_pkcs12(tmp_path / "server.p12") | {"ssl.keystore.type": store_type}
@@ -80,7 +79,6 @@ def test_pkcs12_loads_as_either_type_with_only_its_own_chain(tmp_path, store_typ
     assert create_server_context(config).certificates == [SERVER.certificate, *SERVER.intermediates]
 
 
-@pytest.mark.slow
 def test_a_keystore_used_as_truststore_does_not_trust_its_issuers(tmp_path):
     config = {key.replace("keystore", "truststore"): value for key, value in write_pkcs12(tmp_path / "s.p12").items()}
     assert load_truststore(config) == [SERVER.certificate]
@@ -126,7 +124,6 @@ def test_stores_from_openssl_and_keytool_load(tmp_path, store_type, key_password
             create_server_context(keystore("keys"))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "change",
     [

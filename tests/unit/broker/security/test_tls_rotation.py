@@ -69,7 +69,6 @@ class Node:
         return identity
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("is_dynamic", [False, True])
 @pytest.mark.parametrize("source", SOURCES)
 async def test_key_password_and_truststore_are_renewed(tmp_path: Path, source: str, is_dynamic: bool) -> None:
@@ -104,7 +103,6 @@ async def test_stores_that_would_disconnect_the_brokers_are_rejected(tmp_path: P
     assert tls["SSL"] is previous and tls["HTTP"].context.certificates == [untrusted.certificate]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "variable",
     [

@@ -126,7 +126,6 @@ def apply_action(hosted: PartitionHost, action: str, name: str, index: int, prod
         end_transaction(partition, producer_id, commit=action == "commit")
 
 
-@pytest.mark.slow
 @given(st.lists(requests | changes, min_size=5, max_size=40), st.sampled_from([7, 9, 11, 12, 13, VERSION]))
 @settings(max_examples=50, deadline=None)
 def test_skipping_idle_partitions_does_not_change_responses(

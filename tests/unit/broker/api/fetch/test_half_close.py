@@ -27,7 +27,6 @@ VERSION = 11
 PARTITION_COUNT = 5 * READS_PER_CLOCK_CHECK
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("max_wait_ms", "min_bytes", "response_count"), [(0, 1, 1), (60_000, 0, 1), (60_000, 1, 0)])
 async def test_half_close_cancels_only_a_fetch_that_may_wait(
     hosted, monkeypatch, max_wait_ms, min_bytes, response_count

@@ -192,7 +192,6 @@ async def test_a_slow_store_does_not_delay_local_partitions_and_the_session_keep
     assert offsets(await consumer.fetch_partition(("local", 0, 1), session=(first.session_id, 1))) == [0, 1]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("cache_bytes", [1, 6 * BATCH_BYTES])
 @pytest.mark.parametrize("has_disk", [True, False])
 async def test_partitions_take_turns_if_they_exceed_the_cache_and_the_queue(
@@ -528,7 +527,6 @@ async def test_a_damaged_cache_file_is_downloaded_again(
     assert not tiered.stats.damaged_segments and not tiered.host.failed_dirs
 
 
-@pytest.mark.slow
 async def test_a_read_among_100_000_segments_downloads_only_its_own(tiered: TieredHost, consumer: Consumer) -> None:
     partition, count = tiered.create("t"), 100_000
     first = tiered.upload(partition, [batch()])

@@ -65,7 +65,6 @@ def count_blocks(tiered: TieredHost) -> int:
     return sum(request.size == downloads.BLOCK_BYTES for request in tiered.store.requests)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("partitions_per_fetch", "requests_per_pack"), [(PARTITION_COUNT, 1), (1, 2)])
 async def test_the_requests_follow_the_packs_and_not_the_partitions(
     tiered: TieredHost, partitions_per_fetch: int, requests_per_pack: int
@@ -77,7 +76,6 @@ async def test_the_requests_follow_the_packs_and_not_the_partitions(
     assert len(tiered.store.requests) == tiered.stats.topic("t").fetch_requests == 3 * requests_per_pack
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("other_reader", ["none", "another tenant", "earlier"])
 async def test_a_consumer_of_one_partition_downloads_only_its_segments(tiered: TieredHost, other_reader: str) -> None:
     partitions = create_packs(tiered, 2)
@@ -99,7 +97,6 @@ async def test_a_segment_that_spans_two_blocks_is_downloaded_alone(tiered: Tiere
     assert (len(tiered.store.requests), count_blocks(tiered)) == (3, 2)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("event", ["none", "expiry", "another block"])
 async def test_blocks_are_limited_in_age_and_memory(tiered: TieredHost, monkeypatch, event: str) -> None:
     partitions = create_packs(tiered, 2)
@@ -123,7 +120,6 @@ async def test_no_block_is_downloaded_without_memory_for_it(tiered: TieredHost, 
     assert (len(tiered.store.requests), count_blocks(tiered)) == (PARTITION_COUNT, 0)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("damage", ["batches", "read index", "truncated"])
 async def test_damage_affects_only_its_own_segment_until_the_pack_is_restored(tiered: TieredHost, damage: str) -> None:
     *intact, damaged = create_packs(tiered)

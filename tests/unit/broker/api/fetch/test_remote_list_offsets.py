@@ -47,7 +47,6 @@ async def look_up(tiered: TieredHost, timestamp: int, topic: str = "t", **option
     return result
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
 async def test_results_equal_those_of_an_untiered_topic(
     tiered: TieredHost, seed: int, monkeypatch: pytest.MonkeyPatch

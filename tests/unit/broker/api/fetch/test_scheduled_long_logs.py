@@ -75,7 +75,6 @@ async def test_long_log_is_scanned_in_executor_and_fetch_gets_partial_progress(
     assert watermark(broker) == BATCH_COUNT + 1, "the pending batch found by the scan is scheduled"
 
 
-@pytest.mark.slow
 async def test_partitions_share_scan_budget_and_each_makes_progress(
     broker: ScheduledTopicHarness, fs: FaultyFS
 ) -> None:

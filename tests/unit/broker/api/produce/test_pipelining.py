@@ -82,7 +82,6 @@ async def test_other_api_waits_and_blocks_later_produce_requests(server, peer, p
     assert peer.correlation_ids == [0, 1, 2]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("size", "limit"), [(1, MAX_PIPELINED_REQUESTS), (MAX_PIPELINED_BYTES // 32, 32)])
 async def test_pipeline_is_bounded_by_requests_and_bytes(server, peer, partition, size, limit):
     await peer.exchange(*[produce("t", value=bytes(size))] * (limit + 3))

@@ -56,7 +56,6 @@ async def test_bulk_producer_yields_after_each_time_slice(server, peer, batches_
     assert peer.results == [(0, offset) for offset in range(40)]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("size", [8000, SHARED_BUFFER_BYTES], ids=["shared buffer", "pooled buffer"])
 @pytest.mark.parametrize("disconnects", [False, True])
 @pytest.mark.parametrize("reason", ["time slice", "executor", "backpressure"])
@@ -141,7 +140,6 @@ async def test_executor_call_ends_at_its_memory_limit(server, peer, cpu):
     assert (peer.results, cpu.call_count) == ([(0, offset) for offset in range(33)], 2)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("codec", CODECS)
 async def test_decompression_bomb_does_not_occupy_the_cpu_pool(server, peer, codec):
     serial = CpuPool()

@@ -34,7 +34,6 @@ async def test_each_producer_gets_unique_id_with_epoch_zero(
     await controller.close()
 
 
-@pytest.mark.slow
 async def test_ids_are_unique_across_blocks_restarts_and_concurrent_requests(
     send_request: SendRequest, node: Node
 ) -> None:

@@ -28,8 +28,6 @@ from tests.support.harnesses.partition_host import PartitionHost
 from tests.support.runner.process_exit import wait_for_exit
 from tests.support.runner.waiting import settle
 
-pytestmark = pytest.mark.slow
-
 DEADLINE_S = 20
 
 JOB_SCRIPT_IMPORTS = """

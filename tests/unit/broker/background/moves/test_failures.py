@@ -114,7 +114,6 @@ async def test_topic_recreated_during_step_can_be_moved(harness: LogDirMoveHarne
     assert cleaner_pause_count(harness, "t") == 0
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("loop_iterations", range(0, 60, 3))
 async def test_topic_deletion_at_any_point_removes_both_logs(
     harness: LogDirMoveHarness, paths: list[Path], loop_iterations: int
@@ -132,7 +131,6 @@ async def test_topic_deletion_at_any_point_removes_both_logs(
     assert cleaner_pause_count(harness, "t") == 0
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("loop_iterations", range(0, 60, 3))
 @pytest.mark.parametrize("failing", [0, 1])
 async def test_directory_failure_at_any_point_leaves_at_most_one_served_log(

@@ -83,7 +83,6 @@ async def test_long_scrape_yields_to_event_loop() -> None:
     assert sum(harness.stats.duration_seconds.counts) == 1
 
 
-@pytest.mark.slow
 async def test_scrape_does_not_hold_two_copies_of_its_response() -> None:
     harness = EndpointHarness(*[MetricSource((BYTES_IN,), lambda: harness.samples(2_000))] * 10)
     await harness.endpoint.scrape("")  # imports the library

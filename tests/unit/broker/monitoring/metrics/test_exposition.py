@@ -79,7 +79,6 @@ values = st.one_of(st.integers(-(2**63), 2**63), st.floats())
 texts = st.text(st.characters(exclude_categories=["Cs"], exclude_characters="\r"), max_size=8)
 
 
-@pytest.mark.slow
 @given(st.dictionaries(st.tuples(texts, texts), st.tuples(values, st.none() | values), max_size=5))
 @settings(max_examples=100, deadline=None)
 def test_arbitrary_labels_and_values_match_library(rows: dict[tuple[str, str], tuple[float, float | None]]) -> None:
@@ -90,7 +89,6 @@ def test_arbitrary_labels_and_values_match_library(rows: dict[tuple[str, str], t
     )
 
 
-@pytest.mark.slow
 @given(st.lists(st.floats(0, 100), max_size=5))
 @settings(max_examples=50, deadline=None)
 def test_histograms_match_library(seconds: list[float]) -> None:

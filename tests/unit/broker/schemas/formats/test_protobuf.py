@@ -110,7 +110,6 @@ def test_all_forms_of_a_schema_agree(name):
     check_round_trip(SCHEMAS[name])
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", sampled(INSTALLED_FILES, one_in=4))
 def test_printed_file_compiles_to_the_original_descriptor(name, tmp_path):
     def compile_file():
@@ -197,7 +196,6 @@ def test_invalid_schema_is_rejected(text):
     assert "/proc/" not in str(raised.value)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "name",
     ["x.proto", "{}/x.proto", "../x.proto", "google/type/../rpc/code.proto", "google/rpc/code.proto", "-ox:=", "@x"],

@@ -165,7 +165,6 @@ def test_command_error_sets_message_and_exit_status(install_stub_command, capsys
     assert capsys.readouterr() == ("", "odradek: no such thing\n")
 
 
-@pytest.mark.slow
 def test_broken_pipe_exits_silently():
     """`odradek config | head -1`, with a pipe whose other end is closed before anything is written."""
     reader, writer = os.pipe()
@@ -197,7 +196,6 @@ def test_help_does_not_import_broker_modules():
     )
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("redirection", "expected_error", "arguments"),
     [

@@ -67,7 +67,6 @@ def test_json_includes_all_batch_and_record_fields(tmp_path: Path) -> None:
     assert (second["key"], second["value"], second["valueSize"]) == (None, None, -1)
 
 
-@pytest.mark.slow
 def test_decompression_bomb_is_reported_and_dump_continues(tmp_path: Path) -> None:
     bomb = gzip.compress(bytes(MAX_BUFFERED_BYTES + 1), 9)
     content = batches.build([Record(b"")], codec=batches.GZIP, section=bomb) + batches.from_values(

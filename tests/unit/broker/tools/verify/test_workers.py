@@ -27,7 +27,6 @@ def create_logs(directory: Path, count: int) -> list[LogCheckContext]:
     return contexts
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("jobs", [1, 2, 9])
 def test_each_log_is_checked_once_and_progress_is_complete(tmp_path: Path, jobs: int) -> None:
     contexts = create_logs(tmp_path, 5)
