@@ -14,10 +14,12 @@ import confluent_kafka
 from tests.support.brokers.cluster import Cluster
 from tests.support.clients.raw_client import eventually
 from tests.support.clients.stock.base import ProducerRecord, StockClient
+from tests.support.runner.sweeps import sized
 
 PARTITION_COUNT = 6
 TIMEOUT_S = 120
-PAUSE_S = 0.02
+PAUSE_S = sized(0.2, full=0.02)
+PROGRESS_STEP_COUNT = sized(3, full=10)
 
 
 class UpgradeWorkload:
@@ -46,7 +48,7 @@ class UpgradeWorkload:
 
     def wait_for_progress(self) -> None:
         """Wait until every application has completed several more steps."""
-        goals = {name: self.step_counts[name] + 10 for name in self._applications}
+        goals = {name: self.step_counts[name] + PROGRESS_STEP_COUNT for name in self._applications}
         self._wait(lambda: all(self.step_counts[name] >= goal for name, goal in goals.items()))
 
     def finish(self) -> None:
