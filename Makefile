@@ -92,7 +92,7 @@ Set-up
   run-cluster           start PostgreSQL and three brokers, with their data in ./data-cluster
   seaweedfs, helm       install these test tools from conda-forge; also kubernetes and arm64-python
 More tests (docs/contributing/testing.md)
-  test-extended         the slow tests, and those that need Java, Chromium, root or other tools
+  test-extended         the tests that make test omits; some need Java, Chromium, root or other tools
   test-all              every test, without sampling
   test-cluster          the stock-client conformance tests against three brokers
   test-upgrade          upgrade three brokers of the previous release under load

@@ -146,6 +146,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     """
     sweeps.deselect_expensive_tests(config, items)
     if config.option.suite:
+        config.hook.pytest_deselected(items=[item for item in items if suites.get_suite(item) != config.option.suite])
         items[:] = [item for item in items if suites.get_suite(item) == config.option.suite]
     items.sort(key=_rank)
     reason = java.unavailable_reason()

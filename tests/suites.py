@@ -12,7 +12,7 @@ FEATURE_TESTS = {
     "share groups": "conformance/test_share_consumers conformance/test_work_queue_guide",
     "transactions": "integration/test_transaction_isolation integration/test_transaction_restarts",
     "retention and compaction": "integration/test_retention integration/test_compaction",
-    "recovery": "crash/test_kill simulation/test_random_scenarios",
+    "recovery": "crash/test_kill",
     "log directories": "conformance/test_client_log_dirs conformance/test_log_dir_moves",
     "tiered storage": "integration/tiered/test_embedded_tiering",
     "scheduled delivery": "conformance/test_scheduled_clients",
