@@ -144,8 +144,10 @@ $(RUNTIME_STAMP):
 	@touch $@
 
 # editable_mode=compat installs a .pth file instead of an import hook, which would slow down startup.
+# The imports cache the bytecode that every broker needs, in case it is later started with PYTHONDONTWRITEBYTECODE.
 $(PROJECT_STAMP):
 	@ODRADEK_PURE=1 PYTHONWARNINGS=ignore $(PIP_INSTALL) --no-build-isolation --config-settings editable_mode=compat --editable .
+	@$(BIN)/python -c 'import odradek.broker.server.main, jinja2, prometheus_client, tornado.web'
 	@touch $@
 
 # --ignore-installed replaces a package that an interrupted installation has left incomplete.
