@@ -11,8 +11,6 @@ import sys
 import tempfile
 from pathlib import Path
 
-sys.path.insert(0, str(Path(__file__).resolve().parents[3]))
-
 from tests.support.brokers.process import KafkaProcess
 from tests.support.services.java import ARCHIVE_FILE
 
@@ -37,5 +35,5 @@ def main() -> None:
 if __name__ == "__main__":
     if ARCHIVE_FILE.exists():  # a JVM that uses an archive cannot create one
         ARCHIVE_FILE.unlink()
-        os.execv(sys.executable, [sys.executable, *sys.argv])
+        os.execv(sys.executable, sys.orig_argv)
     main()
