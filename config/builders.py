@@ -258,13 +258,17 @@ def _metadata_segment_bytes(resolver: ConfigResolver) -> int:
     return segment_bytes if test_override is None else test_override
 
 
-def build_resource_limits(resolver: ConfigResolver) -> dict[str, int]:
+def build_resource_limits(resolver: ConfigResolver, memory_bytes: int) -> dict[str, int]:
     """Build the broker-wide memory limits.
+
+    Args:
+        memory_bytes: The container's limit or the machine's memory, from which the budgets' defaults derive.
 
     Returns:
         The limits by config key. A negative value means no limit.
     """
     keys = (
+        "odradek.state.min.idle.ms",
         "odradek.queued.max.response.bytes",
         "odradek.request.max.elements",
         "odradek.response.max.bytes",
@@ -282,21 +286,7 @@ def build_resource_limits(resolver: ConfigResolver) -> dict[str, int]:
         "odradek.coordinator.queued.max.bytes",
     )
     limits = {key: resolver.get(key) for key in keys}
+    for key, divisor in (("odradek.state.memory.bytes", 4), ("odradek.request.memory.bytes", 8)):
+        limits[key] = memory_bytes // divisor if resolver.get(key) is None else resolver.get(key)
     limits["queued.max.request.bytes"] = resolver.get("queued.max.request.bytes") or -1  # as in Kafka, 0 disables it
     return limits
-
-
-def build_tenant_shares(resolver: ConfigResolver) -> tuple[int, dict[str, int]]:
-    """Return the default share of a tenant and the shares of individual tenants, in percent."""
-    overrides = _parse_tenant_overrides(resolver.get("odradek.tenant.share.percent.overrides"))
-    return resolver.get("odradek.tenant.share.percent"), overrides
-
-
-def build_tenant_retention(resolver: ConfigResolver) -> dict[str, int]:
-    """Return how long the idle state of individual tenants is kept, in milliseconds."""
-    return _parse_tenant_overrides(resolver.get("odradek.tenant.retention.ms.overrides"))
-
-
-def _parse_tenant_overrides(text: str) -> dict[str, int]:
-    pairs = (entry.rpartition(":") for entry in text.split(";"))
-    return {tenant.strip(): int(number) for tenant, _, number in pairs if tenant.strip()}

@@ -18,3 +18,5 @@ MIRROR_NAME_CONFIG = "mirror.name"
 MIRROR_PROMOTION_EPOCH_CONFIG = "mirror.promotion.epoch"
 MIRROR_TOPIC_CONFIGS = (MIRROR_NAME_CONFIG, MIRROR_PROMOTION_EPOCH_CONFIG)
 """The topic configs that only the broker sets."""
+
+ANONYMOUS_PRINCIPAL = "User:ANONYMOUS"

@@ -63,6 +63,7 @@ class ResourceLimit:
         "last_hit_tenant",
         "maximum",
         "name",
+        "parent",
         "shares",
         "used",
         "used_by_tenant",
@@ -70,6 +71,7 @@ class ResourceLimit:
 
     def __init__(self, name: str = "", maximum: int = -1, shares: TenantShares | None = None) -> None:
         self.name = name
+        self.parent: ResourceLimit | None = None
         self.shares = shares or TenantShares()
         self.used = 0
         self.used_by_tenant: dict[str, int] = {}
@@ -88,8 +90,10 @@ class ResourceLimit:
         """Whether users that can get by with less should do so."""
         return self.used * 2 > self.maximum
 
-    def available(self, tenant: str) -> int:
+    def available(self, tenant: str = UNKNOWN_TENANT) -> int:
         """Return how much more a tenant may acquire. The result is negative if it holds more than its share."""
+        if not tenant:
+            return self.maximum - self.used
         held, shares = self.used_by_tenant.get(tenant, 0), self.shares
         share = (self.maximum - self.used + held) * shares.overrides.get(tenant, shares.default_percent) // 100
         if share >= self._guaranteed:
@@ -97,7 +101,7 @@ class ResourceLimit:
         unclaimed = MAX_GUARANTEED_TENANTS * self._guaranteed - self._light_used
         return max(share - held, min(self._guaranteed - held, unclaimed))
 
-    def try_acquire(self, amount: int, tenant: str) -> bool:
+    def try_acquire(self, amount: int, tenant: str = UNKNOWN_TENANT) -> bool:
         """Add to a tenant's usage and return True, or record a hit and return False.
 
         Args:
@@ -111,7 +115,7 @@ class ResourceLimit:
             self.add(amount, tenant)
         return True
 
-    def add(self, amount: int, tenant: str) -> None:
+    def add(self, amount: int, tenant: str = UNKNOWN_TENANT) -> None:
         """Change a tenant's usage without checking the limit. A negative amount releases."""
         before = self.used_by_tenant.pop(tenant, 0)
         after = before + amount
@@ -127,10 +131,18 @@ class ResourceLimit:
         self.used = sum(used_by_tenant.values())
         self.resize(self.maximum)
 
-    def record_hit(self, tenant: str) -> None:
+    def record_hit(self, tenant: str = UNKNOWN_TENANT) -> None:
         """Count an operation of a tenant that was rejected, delayed or evicted."""
         self.hit_count += 1
         self.last_hit_tenant = tenant
+        if self.parent is not None:
+            self.parent.record_hit(tenant)
+
+    def derive(self, maximum: int) -> ResourceLimit:
+        """Return a bound that is sized from this limit, and whose hits are reported under this limit's name."""
+        bound = ResourceLimit(self.name, maximum)
+        bound.parent = self
+        return bound
 
     def describe_hit(self, tenant: str) -> str:
         """Return the error message for a tenant's rejected request."""

@@ -25,13 +25,8 @@ from odradek.broker.runtime.fair_semaphore import FairSemaphore
 from odradek.broker.runtime.limits import ResourceLimits
 from odradek.broker.runtime.timeouts import timeout
 from odradek.broker.schemas.subjects import SCHEMA_ID_LOOKUP
-from odradek.broker.security.acl import (
-    ANONYMOUS_PRINCIPAL,
-    CLUSTER_ACTION,
-    CLUSTER_RESOURCE_NAME,
-    PRINCIPAL_WITHOUT_ACLS,
-    get_tenant,
-)
+from odradek.broker.security.acl import CLUSTER_ACTION, CLUSTER_RESOURCE_NAME, PRINCIPAL_WITHOUT_ACLS, get_tenant
+from odradek.config.constants import ANONYMOUS_PRINCIPAL
 from odradek.protocol.api_keys import ApiKey
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.headers import SIZE_PREFIX_BYTES

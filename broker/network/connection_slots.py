@@ -15,7 +15,7 @@ from collections.abc import Collection
 
 from odradek.broker.network.connection import Connection
 from odradek.broker.network.memory import Holders
-from odradek.broker.security.acl import ANONYMOUS_PRINCIPAL
+from odradek.config.constants import ANONYMOUS_PRINCIPAL
 from odradek.storage.limits import ResourceLimit
 
 GUARANTEED_PENDING_CONNECTIONS = 16

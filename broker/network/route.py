@@ -16,13 +16,13 @@ from typing import Any, Final, NamedTuple
 from odradek.broker.quota.clients import RequestQuotas
 from odradek.broker.security.acl import (
     ALL_AUTHORIZED_OPERATIONS,
-    ANONYMOUS_PRINCIPAL,
     CLUSTER_DESCRIBE,
     CLUSTER_RESOURCE_NAME,
     Permission,
     ResourceType,
 )
 from odradek.broker.security.authorizer import StandardAuthorizer
+from odradek.config.constants import ANONYMOUS_PRINCIPAL
 from odradek.config.views import ListenerConfig
 from odradek.protocol.api_keys import ApiKey
 

@@ -8,16 +8,14 @@ take turns, so the number of connections does not determine a tenant's part of t
 from __future__ import annotations
 
 import asyncio
-from collections import deque
 from collections.abc import Callable
-from typing import Final, Generic, TypeVar
+from typing import Final
 from weakref import WeakKeyDictionary
 
 from odradek.broker.network.route import TIME_SLICE_NS
+from odradek.broker.runtime.round_robin import RoundRobinQueue
 from odradek.broker.runtime.threads import current_threads
 from odradek.storage.limits import UNKNOWN_TENANT
-
-T = TypeVar("T")
 
 MAX_OVERRUN_NS: Final = 10_000_000
 """Time per event loop iteration for requests that overrun their time slice. Further expensive ones are queued."""
@@ -27,34 +25,6 @@ UNCHECKED_REQUESTS: Final = 16
 """This many requests pass after a check that found no congestion, because a check costs an event loop iteration."""
 MAX_LATE_REQUESTS: Final = 3
 """This many still start immediately, because the cause may be a single slow request."""
-
-
-class RoundRobinQueue(Generic[T]):
-    """Returns the items of different keys, such as tenants, in turn, and those of one key in FIFO order."""
-
-    def __init__(self) -> None:
-        self._items: dict[str, deque[T]] = {}
-        self._turns: deque[str] = deque()
-        self.size = 0
-
-    def add(self, item: T, key: str) -> None:
-        """Append an item to a key's queue."""
-        if key not in self._items:
-            self._items[key] = deque()
-            self._turns.append(key)
-        self._items[key].append(item)
-        self.size += 1
-
-    def pop(self) -> T:
-        """Remove and return the next item. The queue must not be empty."""
-        key = self._turns.popleft()
-        items = self._items[key]
-        if len(items) > 1:
-            self._turns.append(key)
-        else:
-            del self._items[key]
-        self.size -= 1
-        return items.popleft()
 
 
 class RunQueue:

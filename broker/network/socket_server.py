@@ -24,7 +24,8 @@ from odradek.broker.runtime.errors import is_descriptor_shortage
 from odradek.broker.runtime.limits import ResourceLimits
 from odradek.broker.runtime.scheduler import Scheduler
 from odradek.broker.runtime.tasks import TaskOwner
-from odradek.broker.security.acl import ANONYMOUS_PRINCIPAL, get_tenant
+from odradek.broker.security.acl import get_tenant
+from odradek.config.constants import ANONYMOUS_PRINCIPAL
 from odradek.config.listeners import WILDCARD_HOSTS
 from odradek.config.views import ConnectionLimits, ListenerConfig, NetworkConfig
 from odradek.storage.env.log_rate_limiter import LogRateLimiter

@@ -12,6 +12,7 @@ from collections.abc import Iterator, Mapping
 
 from odradek._platform import memory_limit_bytes
 from odradek.broker.runtime.fair_semaphore import FairSemaphore
+from odradek.broker.runtime.state_budget import STATE_BUDGET_KEY, StateBudget
 from odradek.storage.limits import ResourceLimit, TenantShares
 from odradek.storage.segment.open_files import FILES_PER_SEGMENT
 
@@ -56,6 +57,10 @@ class ResourceLimits:
 
         def configured(key: str) -> ResourceLimit:
             return fixed(key, -1 if maximums is None else maximums[key])
+
+        self.state = StateBudget(-1 if maximums is None else maximums[STATE_BUDGET_KEY])
+        self.state_memory = self.state.limit
+        self.request_memory = configured("odradek.request.memory.bytes")
 
         self.requests = configured("queued.max.request.bytes")
         self.responses = configured("odradek.queued.max.response.bytes")
@@ -113,25 +118,15 @@ class ResourceLimits:
         self.registry_connections = fixed("schema.registry.connections", -1)  # sized from the file descriptor limit
         self.registry_requests = fixed("schema.registry.requests", 32)
         self.schemas = configured("odradek.schema.registry.max.bytes")
-        self.measured = (
-            self.groups,
-            self.members,
-            self.offsets,
-            self.transactional_ids,
-            self.open_transactions,
-            self.producer_ids,
-            self.small_segments,
-        )
         self.replay_count = 0  # coordinator partitions that are being replayed, and whose usage is not known yet
         self._last_logged: dict[ResourceLimit, tuple[int, float]] = {}  # hit count and time
 
     def __iter__(self) -> Iterator[ResourceLimit]:
-        return (value for value in vars(self).values() if isinstance(value, ResourceLimit))
-
-    def state_bytes(self) -> int:
-        """Return the estimated memory of the coordinator state, the producer state and the small segments."""
-        unit_bytes = {self.producer_ids: PRODUCER_BYTES, self.small_segments: SEGMENT_MEMORY_BYTES}
-        return self.schemas.used + sum(limit.used * unit_bytes.get(limit, 1) for limit in self.measured)
+        return (
+            limit
+            for limit in vars(self).values()
+            if isinstance(limit, ResourceLimit) and limit.name and not limit.parent
+        )
 
     def log_hits(self, now_ms: float) -> None:
         """Log the limits that took effect, each at most once per HIT_LOG_INTERVAL_MS.

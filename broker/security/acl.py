@@ -9,9 +9,10 @@ from collections.abc import Mapping
 from enum import IntEnum
 from typing import Final, NamedTuple
 
+from odradek.config.constants import ANONYMOUS_PRINCIPAL
+
 WILDCARD: Final = "*"
 WILDCARD_PRINCIPAL: Final = "User:*"
-ANONYMOUS_PRINCIPAL: Final = "User:ANONYMOUS"
 PRINCIPAL_WITHOUT_ACLS: Final = "User:\0"
 CLUSTER_RESOURCE_NAME: Final = "kafka-cluster"
 

@@ -14,7 +14,8 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from typing import Generic, NamedTuple, TypeVar
 
-from odradek.broker.security.acl import ANONYMOUS_PRINCIPAL, Permission, get_tenant
+from odradek.broker.security.acl import Permission, get_tenant
+from odradek.config.constants import ANONYMOUS_PRINCIPAL
 from odradek.protocol.api_keys import ApiKey
 from odradek.storage.fair_eviction import FairEvictionPolicy
 from odradek.storage.limits import ResourceLimit, TenantShares

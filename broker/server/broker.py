@@ -31,7 +31,7 @@ from odradek.broker.network.route import Route
 from odradek.broker.network.socket_server import LoginPolicy
 from odradek.broker.runtime.gc_tuning import GcGuard
 from odradek.broker.runtime.lifecycle import Lifecycle, LifecycleStep, log_ready, noop
-from odradek.broker.runtime.limits import FETCHED_PARTITION_BYTES, PARTITION_BYTES
+from odradek.broker.runtime.limits import FETCHED_PARTITION_BYTES
 from odradek.broker.runtime.timeouts import timeout
 from odradek.broker.security.scram import SCRAM_MECHANISMS
 from odradek.broker.server.components import (
@@ -128,6 +128,7 @@ class Broker:
             log_dir_moves=self._maintenance.log_dir_moves,
             metrics_config=build_metrics_config(resolver),
             limits=runtime.limits,
+            memory_bytes=runtime.environment.memory_bytes,
         )
         self._fetch_api: FetchApi
         self._share_fetch: ShareFetchRoutes
@@ -219,8 +220,7 @@ class Broker:
         if self._coordinators is None or not self._coordinators.is_usage_known:
             return None
         limits = self._runtime.limits
-        partition_bytes = len(self._storage.partitions) * PARTITION_BYTES
-        return limits.state_bytes() + partition_bytes + limits.fetch_sessions.used * FETCHED_PARTITION_BYTES
+        return limits.state_memory.used + limits.fetch_sessions.used * FETCHED_PARTITION_BYTES
 
     @property
     def has_stuck_threads(self) -> bool:
@@ -534,11 +534,16 @@ class Broker:
         runtime.scheduler.schedule_periodic(
             "usage", LIMIT_CHECK_INTERVAL_MS, self._coordinators.update_usage, initial_delay_ms=0
         )
-        runtime.scheduler.schedule_periodic("tenants", LIMIT_CHECK_INTERVAL_MS, self._coordinators.expire_tenants)
+        runtime.scheduler.schedule_periodic("state-budget", 0, self._check_state_budget)
+
+    async def _check_state_budget(self) -> None:
+        await self._runtime.limits.state.wait_until_check_is_due()
+        await self._runtime.limits.state.check(self._runtime.clock.now_ms())
 
     def _check_limits(self) -> None:
         self._network.socket_server.reclaim_resources()
         self._fetch_api.release_pinned_files()
+        self._runtime.limits.state.tick()
         self._runtime.limits.log_hits(monotonic_ms(self._runtime.clock))
 
     async def _drain_listeners(self) -> None:

@@ -106,7 +106,7 @@ class RuntimeComponents:
         self.clock = environment.clock
         self.rng = environment.rng
         self.started_ns = self.clock.monotonic_ns()
-        self.limits = ResourceLimits(build_resource_limits(static_resolver))
+        self.limits = ResourceLimits(build_resource_limits(static_resolver, environment.memory_bytes))
         self.stats = BrokerStats(self.limits)
         self.audit = AuditLog(self.clock.monotonic_ns, self.limits.shares)
         authorizer_config = build_authorizer_config(static_resolver)

@@ -2,14 +2,11 @@
 
 from __future__ import annotations
 
-import logging
-from collections.abc import Iterator, Mapping
 from functools import partial
 from typing import Any
 
 from odradek.broker.api.fetch.end_offsets import list_end_offsets
 from odradek.broker.client.peers import Peers
-from odradek.broker.coordinator.errors import CoordinatorError
 from odradek.broker.coordinator.group.coordinator import GroupCoordinator, random_member_uuid
 from odradek.broker.coordinator.runtime.base import Coordinator
 from odradek.broker.coordinator.runtime.internal_topics import InternalTopicCreator, partition_for
@@ -27,26 +24,19 @@ from odradek.broker.partition.manager import PartitionManager
 from odradek.broker.partition.partition import Partition
 from odradek.broker.partition.transactions import LocalMarkerAppender, TransactionVerifier, VerifyPartitions
 from odradek.broker.runtime.fair_semaphore import FairSemaphore
-from odradek.broker.runtime.slicing import iter_snapshot, sliced
-from odradek.broker.runtime.usage import Usage, UsageMeter
 from odradek.broker.server.components import RuntimeComponents
 from odradek.config.builders import (
     build_consumer_group_config,
     build_group_coordinator_config,
     build_share_coordinator_config,
-    build_tenant_retention,
     build_transaction_config,
     build_verification_config,
 )
 from odradek.config.share_groups import build_share_group_config
 from odradek.config.streams_groups import build_streams_group_config
 from odradek.storage.env.disk import Disk
-from odradek.storage.limits import UNKNOWN_TENANT
 from odradek.storage.segment.names import CONSUMER_OFFSETS_TOPIC, TRANSACTION_STATE_TOPIC
 
-logger = logging.getLogger(__name__)
-
-TENANT_EXPIRATION_INTERVAL_MS = 30_000
 COORDINATOR_EXECUTOR = "coordinators"
 """Name of the thread pool for large group assignments and for regex matching in the coordinators."""
 
@@ -73,11 +63,6 @@ class CoordinatorComponents:
         threads = FairSemaphore(runtime.limits.coordinator_threads)
         self._runtime = runtime
         self.peer_listener: str | None = None  # the inter-broker listener of a cluster member
-        self._tenant_retention = DynamicConfigCache(
-            runtime.dynamic_config, controller.get_image, build_tenant_retention
-        )
-        self._applied_retention: Mapping[str, int] = {}
-        self._next_expiration_ms = 0.0
         self._partitions = partitions
         self._controller = controller
         self.marker_appender = LocalMarkerAppender(partitions)
@@ -159,18 +144,7 @@ class CoordinatorComponents:
         )
         self.all: tuple[Coordinator[Any], ...] = (self.share_state, self.groups, self.transactions)
         self.marker_appender.register_handler(CONSUMER_OFFSETS_TOPIC, self.groups.end_transaction)
-
-        def measure_usage() -> Iterator[Usage]:
-            for parts in [coordinator.measure_usage() for coordinator in self.all]:
-                yield from parts
-            for partition in iter_snapshot(partitions):
-                for tenant, count in (partition.log.measure_producers() or {UNKNOWN_TENANT: 0}).items():
-                    yield runtime.limits.producer_ids, count, tenant
-                if count := partition.log.count_small_segments():
-                    yield runtime.limits.small_segments, count, controller.image.log_tenant(partition.tp.topic)
-
         self.is_usage_known = False  # whether all state has been loaded and measured
-        self._usage_meter = UsageMeter(runtime.limits, measure_usage, runtime.clock.monotonic_ns)
 
     def _route_markers(self) -> MarkerAppender:
         return self.marker_appender.write_marker
@@ -187,27 +161,11 @@ class CoordinatorComponents:
         return None if partition is None or partition.durability.acknowledgement.is_replicated else partition
 
     async def update_usage(self) -> None:
-        """Measure the usage of the memory limits, if that is due."""
+        """Measure the stored state if the coordinators have finished loading since the previous call."""
         is_loaded = not any(coordinator.is_loading for coordinator in self.all)
-        await self._usage_meter.maybe_measure(force=is_loaded and not self.is_usage_known)
+        if is_loaded and not self.is_usage_known:
+            await self._runtime.limits.state.check(self._runtime.clock.now_ms())
         self.is_usage_known = is_loaded
-
-    async def expire_tenants(self) -> None:
-        """Apply odradek.tenant.retention.ms.overrides, if it has changed or a check is due."""
-        retention_ms, now_ms = self._tenant_retention(), self._runtime.scheduler.now_ms()
-        is_due = retention_ms != self._applied_retention or now_ms >= self._next_expiration_ms
-        self._applied_retention = retention_ms
-        if not retention_ms or not is_due:
-            return
-        self._next_expiration_ms = now_ms + TENANT_EXPIRATION_INTERVAL_MS
-        async for partition in sliced(iter_snapshot(self._partitions)):
-            partition.log.expire_producers(self._runtime.clock.now_ms(), retention_ms)
-        await self.transactions.expire_transactional_ids(retention_ms)
-        try:
-            await self.groups.expire_tenants(retention_ms)
-        except CoordinatorError as error:
-            logger.warning("failed to expire the groups of tenants error=%r", error)
-        self._usage_meter.expedite()
 
     @property
     def image(self) -> MetadataImage:
@@ -228,7 +186,7 @@ class CoordinatorComponents:
             coordinator.on_metadata_update(delta, image)
         if delta.changed_partitions:
             self._marker_sender.retry_now()
-            self._usage_meter.expedite()  # partitions may have moved
+            self._runtime.limits.state.invalidate()  # partitions may have moved
 
     def reject_blocked_requests(self) -> None:
         """Fail the coordinator requests that wait for a stalled or completely full disk."""

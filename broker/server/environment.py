@@ -6,6 +6,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING
 
+from odradek._platform import memory_limit_bytes
 from odradek.broker.background.cleaner.child import CleanerProcess, CleanerWorker
 from odradek.broker.network.transport import SYSTEM_SOCKETS, Sockets
 from odradek.broker.runtime.executors import Executors, RunInExecutor
@@ -29,12 +30,14 @@ class Environment:
 
     Attributes:
         lease_clock_s: Returns monotonic seconds that include the time for which the machine was suspended.
+        memory_bytes: The container's limit or the machine's memory.
         create_file_system: Takes the arguments of `PosixFileSystem`.
     """
 
     def __init__(self) -> None:
         self.clock: Clock = SystemClock()
         self.lease_clock_s: Callable[[], float] = boot_time_s
+        self.memory_bytes = memory_limit_bytes()
         self.rng: Rng = SystemRng()
         self.threads: Threads = SYSTEM_THREADS
         self.create_file_system: Callable[..., PosixFileSystem] = PosixFileSystem

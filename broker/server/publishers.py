@@ -28,7 +28,6 @@ from odradek.config.builders import (
     build_log_manager_config,
     build_metrics_config,
     build_resource_limits,
-    build_tenant_shares,
     cordoned_log_dirs,
 )
 from odradek.config.resolver import ConfigResolver
@@ -112,8 +111,10 @@ class DynamicConfigPublisher:
         log_dir_moves: AlterLogDirsManager,
         metrics_config: MetricsConfig,
         limits: ResourceLimits,
+        memory_bytes: int,
     ) -> None:
         self._limits = limits
+        self._memory_bytes = memory_bytes
         self._dynamic_config = dynamic_config
         self._logs = logs
         self._recovery = recovery
@@ -131,10 +132,11 @@ class DynamicConfigPublisher:
         """Push the image's effective config to the components."""
         resolver = self._dynamic_config.resolver(image)
         self._socket_server.update_limits(build_connection_limits(resolver))
-        shares, maximums = self._limits.shares, build_resource_limits(resolver)
-        shares.default_percent, shares.overrides = build_tenant_shares(resolver)
-        for limit in (*self._limits.measured, self._limits.metadata):
-            limit.resize(maximums[limit.name])
+        maximums = build_resource_limits(resolver, self._memory_bytes)
+        budget = self._limits.state
+        budget.limit.resize(maximums[budget.limit.name])
+        budget.min_idle_ms = maximums["odradek.state.min.idle.ms"]
+        budget.invalidate()
         self._log_dir_moves.reconfigure(build_alter_log_dirs_config(resolver))
         self.metrics_config = build_metrics_config(resolver)
         self._logs.cordoned_paths = cordoned_log_dirs(resolver)

@@ -10,8 +10,8 @@ from dataclasses import replace
 from ipaddress import ip_address
 from urllib.parse import urlsplit
 
-from odradek.broker.security.acl import ANONYMOUS_PRINCIPAL
 from odradek.broker.web.server import HttpError, HttpRequest, is_loopback
+from odradek.config.constants import ANONYMOUS_PRINCIPAL
 
 FORBIDDEN = "403 Forbidden"
 NO_DATA_ACCESS_REASON = (

@@ -29,7 +29,6 @@ from odradek.broker.runtime.limits import ResourceLimits
 from odradek.broker.runtime.tasks import TaskOwner
 from odradek.broker.runtime.timeouts import timeout
 from odradek.broker.security.acl import (
-    ANONYMOUS_PRINCIPAL,
     CLUSTER_DESCRIBE,
     CLUSTER_RESOURCE_NAME,
     GROUP_DESCRIBE,
@@ -39,6 +38,7 @@ from odradek.broker.security.acl import (
     get_tenant,
 )
 from odradek.broker.security.authorizer import StandardAuthorizer
+from odradek.config.constants import ANONYMOUS_PRINCIPAL
 from odradek.config.listeners import WILDCARD_HOSTS
 from odradek.config.views import HTTP_LISTENER_NAME
 from odradek.storage.limits import UNKNOWN_TENANT, ResourceLimit

@@ -300,6 +300,36 @@ KEYS: tuple[ConfigKey, ...] = (
         "KAFKA_OPTS environment variable.",
     ),
     broker_key(
+        "odradek.state.memory.bytes",
+        LONG,
+        None,
+        Range(-1),
+        HIGH,
+        "The memory budget for topics, segments, groups, offsets, transactions, producer ids and schemas. At the "
+        "budget, idle transactional ids and producer ids expire early, and growth is rejected if there are none. "
+        "Defaults to a quarter of the memory available to the process. -1 means no limit.",
+        CLUSTER_WIDE,
+    ),
+    broker_key(
+        "odradek.state.min.idle.ms",
+        LONG,
+        900_000,
+        Range(0),
+        LOW,
+        "A transactional id or producer id that was used within this time never expires early. Keep it above the "
+        "producers' delivery.timeout.ms.",
+        CLUSTER_WIDE,
+    ),
+    broker_key(
+        "odradek.request.memory.bytes",
+        LONG,
+        None,
+        Range(-1),
+        HIGH,
+        "The memory budget for requests and responses. The sizes of queues and caches derive from it. Defaults to an "
+        "eighth of the memory available to the process. -1 means no limit.",
+    ),
+    broker_key(
         "odradek.queued.max.response.bytes",
         LONG,
         104_857_600,

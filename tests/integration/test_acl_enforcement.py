@@ -15,7 +15,8 @@ import pytest
 from odradek.broker.api.controller_listener import build_controller_handler_table
 from odradek.broker.api.routes import ROUTES
 from odradek.broker.metadata.image import MetadataImage
-from odradek.broker.security.acl import ANONYMOUS_PRINCIPAL, AclOperation, AclPermissionType, PatternType, ResourceType
+from odradek.broker.security.acl import AclOperation, AclPermissionType, PatternType, ResourceType
+from odradek.config.constants import ANONYMOUS_PRINCIPAL
 from odradek.config.keys.security import STANDARD_AUTHORIZER
 from odradek.protocol.api_keys import ApiKey
 from odradek.protocol.codec.serde import decode, encode_bytes

@@ -170,6 +170,7 @@ class SimulatedEnvironment(Environment):
         self.clock = self
         self.now_ms, self.monotonic_ns = node.now_ms, self.threads.monotonic_ns
         self.lease_clock_s = self.threads.boot_time_s
+        self.memory_bytes = 2 << 30
         self.rng = SeededRng(rng.getrandbits(64))
         self.sockets = SimulatedSockets(node.simulation.network, process, node.host)
         self.create_file_system = partial(SimulatedFileSystem, node.disks, process)

@@ -16,7 +16,8 @@ from typing import Any
 
 from odradek.broker.metadata.image import MetadataImage
 from odradek.broker.network.route import RequestContext
-from odradek.broker.security.acl import ANONYMOUS_PRINCIPAL, CLUSTER_ALTER, USER_CREATE_TOKENS
+from odradek.broker.security.acl import CLUSTER_ALTER, USER_CREATE_TOKENS
+from odradek.config.constants import ANONYMOUS_PRINCIPAL
 from odradek.protocol.api_keys import ApiKey
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.messages import RESPONSES

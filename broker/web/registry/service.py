@@ -26,10 +26,10 @@ from odradek.broker.schemas.errors import RegistryError, error_response
 from odradek.broker.schemas.errors import RegistryErrorCode as Code
 from odradek.broker.schemas.formats.model import SchemaError
 from odradek.broker.schemas.interfaces import RestRequest, RestResponse, SchemaProcessor, SchemaProcessUnavailable
-from odradek.broker.security.acl import ANONYMOUS_PRINCIPAL
 from odradek.broker.security.authorizer import StandardAuthorizer
 from odradek.broker.web.registry.api import RoutedRequest
 from odradek.broker.web.server import MAX_BODY_BYTES, HttpUser
+from odradek.config.constants import ANONYMOUS_PRINCIPAL
 from odradek.config.views import BrokerConfig
 from odradek.protocol.errors import KafkaError
 from odradek.protocol.records.errors import RecordsError

@@ -6,7 +6,8 @@ from typing import Any
 
 import pytest
 
-from odradek.broker.security.acl import ANONYMOUS_PRINCIPAL, AclOperation, AclPermissionType, PatternType, ResourceType
+from odradek.broker.security.acl import AclOperation, AclPermissionType, PatternType, ResourceType
+from odradek.config.constants import ANONYMOUS_PRINCIPAL
 from odradek.config.keys.security import STANDARD_AUTHORIZER
 from odradek.protocol.errors import ErrorCode
 from odradek.storage.segment.names import REMOTE_INDEX_CACHE_DIR, REMOTE_LOG_METADATA_TOPIC

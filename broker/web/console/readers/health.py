@@ -12,7 +12,6 @@ from odradek._version import VERSION
 from odradek.broker.monitoring.components import Coordinators, MonitoredComponents
 from odradek.broker.monitoring.damage import find_damaged_partitions
 from odradek.broker.monitoring.sampler import STALL_THRESHOLD_SECONDS
-from odradek.broker.security.acl import ANONYMOUS_PRINCIPAL
 from odradek.broker.web.console.diagnosis.disks import explain_disk_usage
 from odradek.broker.web.console.diagnosis.problems import Explanation, Finding, Problem, get_visibility
 from odradek.broker.web.console.formatting import format_partitions, format_time_until, pluralize
@@ -25,6 +24,7 @@ from odradek.broker.web.console.model import (
     Visibility,
 )
 from odradek.broker.web.server import HttpUser
+from odradek.config.constants import ANONYMOUS_PRINCIPAL
 from odradek.storage.env.fs import DiskSpace
 
 SAMPLES_PER_MINUTE = 12

@@ -14,10 +14,11 @@ from odradek.broker.api.admin.quotas import ClientQuotasApi
 from odradek.broker.api.admin.security import AclsApi, ScramCredentialsApi
 from odradek.broker.metadata.access import AccessImage
 from odradek.broker.metadata.controller.base import Controller
-from odradek.broker.security.acl import ANONYMOUS_PRINCIPAL, Acl
+from odradek.broker.security.acl import Acl
 from odradek.broker.security.audit import AuditLog
 from odradek.broker.security.authorizer import StandardAuthorizer
 from odradek.broker.security.scram import ScramCredential
+from odradek.config.constants import ANONYMOUS_PRINCIPAL
 from odradek.config.views import AuthorizerConfig
 from odradek.protocol.messages.alter_client_quotas import (
     AlterClientQuotasRequest,
