@@ -142,6 +142,10 @@ class ResourceLimits:
                     "limit reached %s hits=%d tenant=%.200r", limit, limit.hit_count - count, limit.last_hit_tenant
                 )
 
+    def list_warnings(self, now_ms: float) -> list[str]:
+        """Return a message for each limit that was recently reached. `now_ms` is the monotonic time."""
+        return [f"limit reached {limit}" for limit in self.recently_hit(now_ms)]
+
     def recently_hit(self, now_ms: float) -> list[ResourceLimit]:
         """Return the limits that `log_hits` reported within RECENT_HIT_MS.
 
