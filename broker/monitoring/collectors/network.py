@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Callable, Iterable
 from typing import Any, NamedTuple, TypeVar
 
@@ -10,7 +9,6 @@ from odradek.broker.monitoring.components import MonitoredComponents
 from odradek.broker.monitoring.metrics.table import MetricSet, Rows, label_items
 from odradek.broker.network.stats import count_connections_by_listener, count_pending_requests, measure_buffer_usage
 from odradek.broker.quota.manager import QuotaSensor
-from odradek.broker.runtime.fair_budget import FairBudget
 from odradek.protocol.api_keys import ApiKey
 
 Result = TypeVar("Result")
@@ -164,12 +162,10 @@ class _Quota(NamedTuple):
 def _list_quotas(broker: MonitoredComponents) -> Rows[_Quota]:
     now_ms = broker.client_quotas.now_ms()
     for manager in broker.client_quotas.managers:
-        sensors = manager.most_throttled(manager.sensor_count)
+        sensors = manager.most_throttled(MAX_QUOTA_SERIES)
         yield None
-        budget = FairBudget(MAX_QUOTA_SERIES, Counter(sensor.tenant for _, sensor in sensors))
         for key, sensor in sensors:
-            is_exported = budget.try_acquire(1, sensor.tenant)
-            yield ((manager.name, key.user, key.client_id), _Quota(sensor, now_ms)) if is_exported else None
+            yield ((manager.name, key.user, key.client_id), _Quota(sensor, now_ms))
 
 
 quotas = METRICS.table(("kind", "user", "client_id"), _list_quotas)
@@ -177,7 +173,7 @@ quotas.gauge(
     "odradek_quota_level",
     "Current usage of the quota: bytes per second for produce and fetch quotas, and percent of broker time for "
     "request quotas. For controller mutation quotas, the number of partition mutations still allowed. Limited to the "
-    "200 most throttled entities per quota type, divided among the tenants",
+    "200 most throttled entities per quota type",
     lambda quota: quota.sensor.stat.metric_value(quota.sensor.limit, quota.now_ms),
 )
 quotas.gauge("odradek_quota_limit", "Quota that applies to the user and client id", lambda quota: quota.sensor.limit)

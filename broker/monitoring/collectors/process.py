@@ -86,22 +86,25 @@ measured_limits.gauge(
 measured_limits.gauge("odradek_limit_max", "Value of a broker-wide limit", lambda limit: limit.maximum)
 
 
-def _list_top_tenants(broker: MonitoredComponents) -> Rows[int]:
-    for limit in broker.stats.limits:
-        for tenant, used in limit.list_top_tenants():
-            yield (limit.name, tenant), used
-
-
-METRICS.table(("limit", "tenant"), _list_top_tenants).gauge(
-    "odradek_limit_tenant_used",
-    "Usage of a broker-wide limit by its three heaviest tenants, if they hold over 1 % of it",
-)
-
 limits = METRICS.table(("limit",), lambda broker: [((limit.name,), limit) for limit in broker.stats.limits])
 limits.counter(
     "odradek_limit_hits",
     "Operations rejected or delayed, and connections closed, by a broker-wide limit",
     lambda limit: limit.hit_count,
+)
+
+state = METRICS.table(
+    ("kind",), lambda broker: [((kind.value,), usage) for kind, usage in broker.stats.limits.state.usage.items()]
+)
+state.gauge(
+    "odradek_state_bytes",
+    "Estimated memory of a kind of stored state, which counts towards odradek.state.memory.bytes",
+    lambda usage: usage.used_bytes,
+)
+state.counter(
+    "odradek_state_expired_ids",
+    "Idle transactional ids and producer ids that expired early to keep the stored state within its budget",
+    lambda usage: usage.expired_count,
 )
 
 scrapes = METRICS.scalars(lambda broker: broker.stats.scrapes)

@@ -14,7 +14,6 @@ The end offset of a partition that another broker leads may be older than the co
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from typing import TYPE_CHECKING
 
@@ -23,23 +22,23 @@ from odradek.broker.coordinator.group.offsets import MIRROR_TENANT, NO_OFFSET
 from odradek.broker.coordinator.group.records import CommittedOffset
 from odradek.broker.coordinator.group.shard import AnyGroup, GroupCoordinatorShard
 from odradek.broker.metadata.image import MetadataImage
+from odradek.broker.monitoring.lag.selection import select_active_groups
 from odradek.broker.monitoring.lag.snapshot import LagSnapshot
 from odradek.broker.monitoring.lag.timestamps import PARTITIONS_PER_YIELD, PartitionTimestamps, RecordTimestampCache
 from odradek.broker.partition.manager import PartitionManager
 from odradek.broker.partition.partition import Partition
-from odradek.broker.runtime.fair_budget import FairBudget, select_fairly
 from odradek.broker.runtime.names import weigh_series
 
 if TYPE_CHECKING:
     from odradek.broker.monitoring.lag.peers import PeerPartition
 
 MAX_GROUPS = 5_000
-"""Maximum number of groups with their own series. Groups with members take priority."""
+"""Maximum number of groups with their own series. Active groups take priority."""
 MAX_SERIES = 20_000
 """Limit on the (group, topic) series and, separately, on the (group, topic, partition) series.
 
-Partitions beyond the limit still count towards their group's total and maximum lag. Both limits are divided among the
-tenants, and series with long labels count more than once.
+Partitions beyond the limit still count towards their group's total and maximum lag. Series with long labels count
+more than once.
 """
 NO_COMMIT_LAG = -1
 NO_ROW = -1
@@ -107,15 +106,13 @@ class LagCollector:
         self._offsets_by_topic: dict[str, _TopicOffsets | None] = {}
         self._lagging = _LaggingPartitions()
         self._oldest_records: list[tuple[PartitionTimestamps, int]] = []
-        self._topic_budget = self._partition_budget = FairBudget(0, {})
+        self._free_topic_series = self._free_partition_series = MAX_SERIES
         self._max_partition_rows = 0  # granted to the topics so far
         self.snapshot = LagSnapshot()
 
     async def collect_groups(self, shards: list[GroupCoordinatorShard]) -> None:
         """Compute each group's offset lag and request the timestamps of its next unconsumed records."""
-        groups = await self._select_groups(shards)
-        await self._plan_series(groups)
-        for shard, group in groups:
+        for shard, group in await self._select_groups(shards):
             self._add_group(group)
             offsets = shard.offsets.get_group_offsets(group.group_id)
             if offsets:
@@ -125,33 +122,21 @@ class LagCollector:
     async def _select_groups(self, shards: list[GroupCoordinatorShard]) -> list[tuple[GroupCoordinatorShard, AnyGroup]]:
         """Count all groups and select up to MAX_GROUPS to report."""
         counts_by_type_and_state = self.snapshot.group_counts
-        active_groups: list[tuple[GroupCoordinatorShard, AnyGroup]] = []
-        empty_groups: list[tuple[GroupCoordinatorShard, AnyGroup]] = []
         group_count = 0
         for shard in shards:
             for group in list(shard.all_groups()):
                 counts_by_type_and_state[group.group_type, group.state.value] += 1
-                (active_groups if group.members else empty_groups).append((shard, group))
                 group_count += 1
                 if group_count % GROUPS_PER_YIELD == 0:
                     await self._maybe_yield()
-        groups = await select_fairly(
-            active_groups + empty_groups, MAX_GROUPS, lambda entry: (entry[1].tenant, weigh_series(entry[1].group_id))
-        )
-        self.snapshot.omitted_counts["groups"] = group_count - len(groups)
+        groups, free_series = [], MAX_GROUPS
+        for shard, group in await select_active_groups(shards, MAX_GROUPS):
+            if (weight := weigh_series(group.group_id)) <= free_series:
+                free_series -= weight
+                groups.append((shard, group))
+            await self._maybe_yield()
+        self.snapshot.omitted_counts["groups"] = max(0, group_count - len(groups))
         return groups
-
-    async def _plan_series(self, groups: list[tuple[GroupCoordinatorShard, AnyGroup]]) -> None:
-        topic_demands, partition_demands = Counter[str](), Counter[str]()
-        for shard, group in groups:
-            for name in list(shard.offsets.get_group_offsets(group.group_id)):
-                if (topic := self._image.topics_by_name.get(name)) is not None:
-                    weight = weigh_series(group.group_id, name)
-                    topic_demands[group.tenant] += weight
-                    partition_demands[group.tenant] += weight * len(topic.partitions)
-                await self._maybe_yield()
-        self._topic_budget = FairBudget(MAX_SERIES, topic_demands)
-        self._partition_budget = FairBudget(MAX_SERIES, partition_demands)
 
     async def request_oldest_timestamps(self, partitions: Iterable[Partition]) -> None:
         """Request the timestamp of the oldest record in each partition."""
@@ -205,7 +190,7 @@ class LagCollector:
 
     async def _add_offsets(self, group: AnyGroup, offsets: Mapping[str, Mapping[int, CommittedOffset]]) -> None:
         """Add the committed offsets of the most recently added group."""
-        snapshot, group_id, tenant = self.snapshot, group.group_id, group.tenant
+        snapshot, group_id = self.snapshot, group.group_id
         last_commit_ms = 0
         for topic_name in list(offsets):
             await self._maybe_yield()
@@ -217,8 +202,8 @@ class LagCollector:
             ignores_copies = not group.members and self._image.is_mirror_topic(topic_name)
             sum_committed = sum_lag = 0
             weight, count = weigh_series(group_id, topic_name), len(topic_offsets.end_offsets)
-            row_count = min(count, self._partition_budget.available(tenant) // weight)
-            self._partition_budget.try_acquire(row_count * weight, tenant)
+            row_count = min(count, self._free_partition_series // weight)
+            self._free_partition_series -= row_count * weight
             self._max_partition_rows += row_count
             snapshot.omitted_counts["partitions"] += count - row_count
             indexes = range(count) if row_count else [index for index in commits_by_partition if 0 <= index < count]
@@ -245,9 +230,10 @@ class LagCollector:
                     lag_end_offset = end_offset if is_local else max(end_offset, commit.offset)
                     sum_lag += lag_end_offset - commit.offset
                     self._add_lag(group_id, topic_name, topic_offsets, index, commit.offset, lag_end_offset)
-            if not self._topic_budget.try_acquire(weight, tenant):
+            if weight > self._free_topic_series:
                 snapshot.omitted_counts["topics"] += 1
                 continue
+            self._free_topic_series -= weight
             snapshot.topic_labels.append((group_id, topic_name))
             snapshot.topic_offset_sums.append(sum_committed)
             snapshot.topic_lag_sums.append(sum_lag)
@@ -305,7 +291,7 @@ class LagCollector:
         lag: int | None,
         lag_seconds: float | None,
     ) -> int:
-        """Append a row to the snapshot and return its index, or NO_ROW if its tenant has no series left."""
+        """Append a row to the snapshot and return its index, or NO_ROW if no series are left."""
         snapshot = self.snapshot
         row = len(snapshot.committed_offsets)
         if row >= self._max_partition_rows:

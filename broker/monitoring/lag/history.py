@@ -12,7 +12,6 @@ from __future__ import annotations
 
 from array import array
 from bisect import bisect_right
-from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from itertools import islice, zip_longest
@@ -22,10 +21,10 @@ from odradek.broker.coordinator.group.classic.group import ClassicGroup
 from odradek.broker.coordinator.group.consumer.group import ConsumerGroupState
 from odradek.broker.coordinator.group.coordinator import GroupCoordinator
 from odradek.broker.coordinator.group.records import CommittedOffset
-from odradek.broker.coordinator.group.shard import AnyGroup, GroupCoordinatorShard
+from odradek.broker.coordinator.group.shard import AnyGroup
 from odradek.broker.metadata.image import MetadataImage
+from odradek.broker.monitoring.lag.selection import select_active_groups
 from odradek.broker.partition.manager import PartitionManager
-from odradek.broker.runtime.fair_budget import FairBudget
 from odradek.broker.runtime.slicing import TimeSlice
 from odradek.storage.env.clock import Clock
 
@@ -40,9 +39,9 @@ ACTIVE_MS = 75_000
 MAX_SAMPLES = 91
 """Fifteen minutes of history."""
 MAX_SERIES = 10_000
-"""Limit on the (group, topic) pairs, each of which takes about 3 KB. Groups with members take priority."""
+"""Limit on the (group, topic) pairs, each of which takes about 3 KB. Active groups take priority."""
 MAX_PARTITIONS = 100_000
-"""Limit on the committed offsets in a sample. Both limits are divided among the tenants."""
+"""Limit on the committed offsets in a sample."""
 MAX_UNCOMMITTED_TOPICS = 20
 """The subscribed topics that are checked for a group without offsets."""
 
@@ -313,7 +312,7 @@ class LagHistory:
     async def take_sample(self, coordinator: GroupCoordinator, image: MetadataImage, *, is_serving: bool) -> None:
         """Add a sample for each group of `coordinator` that has offsets, and drop the history of all others."""
         shards = coordinator.shards()
-        groups = [(shard, group) for shard in shards for group in shard.all_groups()]
+        groups = await select_active_groups(shards, MAX_SERIES)
         if groups:
             await self._peers.refresh(image, shards)
         share_positions: dict[str, dict[str, list[_Position]]] = {}
@@ -328,27 +327,15 @@ class LagHistory:
             EndOffsets(self._partitions, self._peers),
             TimeSlice.for_scan(self._clock.monotonic_ns),
         )
-
-        def get_offsets(
-            shard: GroupCoordinatorShard, group: AnyGroup
-        ) -> Mapping[str, list[_Position] | Mapping[int, CommittedOffset]]:
-            return share_positions.get(group.group_id) or shard.offsets.get_group_offsets(group.group_id)
-
-        series_demands, partition_demands = Counter[str](), Counter[str]()
-        for shard, group in groups:
-            offsets = get_offsets(shard, group)
-            series_demands[group.tenant] += len(offsets) or min(
-                len(group.subscribed_topic_names), MAX_UNCOMMITTED_TOPICS
-            )
-            partition_demands[group.tenant] += sum(map(len, offsets.values()))
-            await time_slice.maybe_yield()
-        series, partitions = FairBudget(MAX_SERIES, series_demands), FairBudget(MAX_PARTITIONS, partition_demands)
-        now_ms, partition_count = self._clock.now_ms(), 0
+        now_ms, free_series, partition_count = self._clock.now_ms(), MAX_SERIES, 0
         histories, uncommitted, not_ready = {}, {}, {}
-        for shard, group in sorted(groups, key=lambda entry: not entry[1].members):
-            group_id, tenant, offsets, positions = group.group_id, group.tenant, get_offsets(shard, group), {}
-            for topic, entries in list(islice(offsets.items(), series.available(tenant))):
-                if partitions.try_acquire(len(entries), tenant) and series.try_acquire(1, tenant):
+        offsets: Mapping[str, list[_Position] | Mapping[int, CommittedOffset]]
+        for shard, group in groups:
+            group_id, positions = group.group_id, {}
+            offsets = share_positions.get(group_id) or shard.offsets.get_group_offsets(group_id)
+            for topic, entries in list(islice(offsets.items(), free_series)):
+                if partition_count + len(entries) <= MAX_PARTITIONS:
+                    free_series -= 1
                     positions[topic] = (
                         entries if isinstance(entries, list) else end_offsets.compute_lags(topic, entries)
                     )
@@ -359,9 +346,10 @@ class LagHistory:
             if positions:
                 history = histories[group_id] = self._groups.get(group_id) or _GroupHistory()
                 history.add_sample(group, positions, end_offsets, now_ms, is_serving=is_serving)
-            elif not offsets and group.members and group.group_type != "share" and series.available(tenant):
+            elif not offsets and group.members and group.group_type != "share" and free_series:
                 topics = self._sample_uncommitted(group, image, end_offsets, now_ms)
-                if group_id not in not_ready and series.try_acquire(len(topics), tenant):
+                if group_id not in not_ready and len(topics) <= free_series:
+                    free_series -= len(topics)
                     uncommitted[group_id] = topics
             await time_slice.maybe_yield()
         self._groups, self.uncommitted, self.partition_count = histories, uncommitted, partition_count

@@ -16,7 +16,7 @@ from odradek.broker.api.fetch.end_offsets import PARTITIONS_PER_REQUEST, list_pe
 from odradek.broker.client.peers import PeerUnavailable
 from odradek.broker.coordinator.group.shard import GroupCoordinatorShard
 from odradek.broker.metadata.image import NO_LEADER, MetadataImage
-from odradek.broker.runtime.fair_budget import FairBudget
+from odradek.broker.monitoring.lag.selection import select_active_groups
 from odradek.broker.runtime.slicing import sliced
 from odradek.broker.runtime.tasks import TaskOwner
 from odradek.protocol.messages.list_offsets import EARLIEST, LATEST
@@ -103,35 +103,27 @@ class PeerOffsets:
         self._expiry_ms = monotonic_ms(self._clock) + CACHE_MS
 
     async def _select_partitions(self, image: MetadataImage, shards: list[GroupCoordinatorShard]) -> list[_Key]:
-        """Return up to MAX_PARTITIONS consumed partitions that other brokers lead, divided among the tenants."""
-        consumed: dict[tuple[str, str], None] = {}  # tenant and topic
-        unselected: dict[str, list[int]] = {}
+        """Return up to MAX_PARTITIONS consumed partitions that other brokers lead. Active groups come first."""
+        groups = await select_active_groups(shards, MAX_PARTITIONS)
         subscriptions = (
-            (group.tenant, name)
-            for shard in shards
-            for group in list(shard.all_groups())
+            name
+            for shard, group in groups
             if group.group_type != "share"
             for name in list(shard.offsets.get_group_offsets(group.group_id) or group.subscribed_topic_names)
         )
-        async for tenant, name in sliced(subscriptions):
-            if (topic := image.topics_by_name.get(name)) is not None:
-                consumed[tenant, name] = None
-                if name not in unselected:
-                    unselected[name] = [
-                        index
-                        for index, each in enumerate(topic.partitions)
-                        if each.leader not in (self._node_id, NO_LEADER)
-                    ]
+        names: set[str] = set()
         keys: list[_Key] = []
-        fair = await FairBudget.plan(MAX_PARTITIONS, ((tenant, len(unselected[name])) for tenant, name in consumed))
-        for is_first_pass in (True, False):  # a topic of several tenants is charged once, which leaves a remainder
-            budget = fair if is_first_pass else FairBudget(MAX_PARTITIONS - len(keys), {})
-            async for tenant, name in sliced(consumed):
-                indexes = unselected[name][: budget.available(tenant)]
-                budget.try_acquire(len(indexes), tenant)
-                keys += ((name, index) for index in indexes)
-                del unselected[name][: len(indexes)]
-        return keys
+        async for name in sliced(subscriptions):
+            if len(keys) >= MAX_PARTITIONS:
+                break
+            if name not in names and (topic := image.topics_by_name.get(name)) is not None:
+                names.add(name)
+                keys += (
+                    (name, index)
+                    for index, partition in enumerate(topic.partitions)
+                    if partition.leader not in (self._node_id, NO_LEADER)
+                )
+        return keys[:MAX_PARTITIONS]
 
     async def _update(self, client: PeerClient, leader: int, keys: list[_Key]) -> None:
         """Send one request at a time, which leaves the other connections to the transaction coordinator."""

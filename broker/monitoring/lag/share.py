@@ -9,7 +9,6 @@ from typing import NamedTuple
 from odradek.broker.coordinator.group.coordinator import GroupCoordinator
 from odradek.broker.coordinator.group.share.group import ShareGroup
 from odradek.broker.metadata.image import MetadataImage
-from odradek.broker.runtime.fair_budget import FairBudget
 from odradek.broker.runtime.names import weigh_series
 from odradek.broker.runtime.slicing import collect, sliced
 from odradek.broker.runtime.timeouts import timeout
@@ -34,18 +33,15 @@ async def read_share_lag(
     """Return the partitions that have a start offset, by group id.
 
     Args:
-        groups: Groups of any type. At most MAX_PARTITIONS share-partitions are read, divided among the tenants.
+        groups: Groups of any type. At most MAX_PARTITIONS share-partitions are read. Groups with members come first.
     """
-    weighted = await collect((group, weigh_series(group.group_id)) for group in groups if isinstance(group, ShareGroup))
-    demands = (
-        (group.tenant, weight * sum(map(len, group.state_partitions.initialized.values())))
-        for group, weight in weighted
-    )
-    budget, keys = await FairBudget.plan(MAX_PARTITIONS, demands), []
-    async for group, weight in sliced(weighted):
-        if max_count := budget.available(group.tenant) // weight:
+    share_groups = await collect(group for group in groups if isinstance(group, ShareGroup))
+    free_series, keys = MAX_PARTITIONS, []
+    async for group in sliced(sorted(share_groups, key=lambda group: not group.members)):
+        weight = weigh_series(group.group_id)
+        if max_count := free_series // weight:
             selected = group.initialized_keys()[:max_count]
-            budget.try_acquire(weight * len(selected), group.tenant)
+            free_series -= weight * len(selected)
             keys += selected
     offsets = {}
     with suppress(TimeoutError):

@@ -19,7 +19,6 @@ from odradek.broker.web.console.model import (
     SettingRow,
     TopicDetail,
     TopicRow,
-    Visibility,
 )
 from odradek.broker.web.console.pagination import (
     BAD_REQUEST,
@@ -68,8 +67,6 @@ NOT_FOUND = "404 Not Found"
 MAX_NUMBER_DIGITS = 19
 SUBJECT_TIMEOUT_S = 1.0
 """A topic's page is shown without the link to a subject if the registry takes longer."""
-TENANT_SEARCH_PREFIX = "tenant:"
-"""No topic name contains a colon."""
 _SUMMED_FIELDS = [
     "segment_count",
     "size_bytes",
@@ -101,24 +98,17 @@ async def gather_inventory(page: PageContext) -> Inventory:
 
 
 async def show_topics(page: PageContext) -> PageRenderers:
-    """List the topics. A user who may describe everything can also search for those of a tenant."""
+    """List the topics."""
     query = parse_list_query(page.request.query, TOPIC_SORT_KEYS)
     own_rows = await read_from(page, page.components.config.node_id, read_hosted_topics)
     peer_ids = list_peers(page)
     results = await read_peer_topics(page, peer_ids)
     missing_brokers = [node_id for node_id in peer_ids if node_id not in results]
     broker = read_broker_summary(page.components, page.user)
-    is_tenant_search = query.search.startswith(TENANT_SEARCH_PREFIX) and broker.visibility is Visibility.EVERYTHING
-    image = page.client.image if is_tenant_search else None
 
     def result_page() -> ResultPage[TopicRow]:
         rows = merge_topics(own_rows, *results.values())
-        if image is None:
-            return paginate(rows, query, TOPIC_SORT_KEYS, lambda row: row.name)
-        tenant = query.search.removeprefix(TENANT_SEARCH_PREFIX)
-        matches = [row for row in rows if tenant in image.topic_tenants(row.name)]
-        result = paginate(matches, query._replace(search=""), TOPIC_SORT_KEYS, lambda row: row.name)
-        return result._replace(total=len(rows), query=query._replace(page=result.query.page))
+        return paginate(rows, query, TOPIC_SORT_KEYS, lambda row: row.name)
 
     return PageRenderers(
         lambda: page.render(

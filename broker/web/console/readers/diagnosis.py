@@ -188,11 +188,7 @@ async def _check_coordinators(components: MonitoredComponents, coordinators: Coo
     async for group_id, rebalances in sliced(coordinators.groups.group_stats.rebalance_log.items()):
         member_count = components.lag_history.find_max_member_count(group_id)
         findings += check_rebalances(group_id, rebalances, now_ms, member_count)
-    # Only the first findings are shown or sent to other brokers, so the tenants with the most come last.
     shards = coordinators.groups.shards() if findings else []
-    tenants: dict[str | None, str] = {group.group_id: group.tenant for shard in shards for group in shard.all_groups()}
-    by_tenant: defaultdict[str | None, list[Finding]] = defaultdict(list)
-    async for finding in sliced(findings):
-        if finding.group_id is None or finding.group_id in tenants:  # or else another broker now coordinates it
-            by_tenant[tenants.get(finding.group_id)].append(finding)
-    return [finding for found in sorted(by_tenant.values(), key=len) for finding in found]
+    # Another broker may have become the coordinator of a group in the meantime.
+    group_ids = {group.group_id for shard in shards async for group in sliced(list(shard.all_groups()))}
+    return [finding for finding in findings if finding.group_id is None or finding.group_id in group_ids]

@@ -24,7 +24,6 @@ from odradek.broker.metadata.image import NO_LEADER, MetadataImage
 from odradek.broker.monitoring.components import HTTP_EXECUTOR, Coordinators, MonitoredComponents
 from odradek.broker.monitoring.lag.history import EndOffsets, LagSample
 from odradek.broker.monitoring.lag.timestamps import PartitionTimestamps, RecordTimestampCache
-from odradek.broker.runtime.fair_budget import select_fairly
 from odradek.broker.runtime.names import MAX_NAME_BYTES, measure_name, shorten_name
 from odradek.broker.runtime.slicing import TimeSlice, collect, sliced
 from odradek.broker.security.acl import GROUP_DESCRIBE, TOPIC_DESCRIBE
@@ -51,7 +50,7 @@ An assignment is written by a client (the group leader), so it can be very large
 about 0.1 ms per KiB.
 """
 MAX_LIST_BYTES = 10 * 1024 * 1024
-"""The size in JSON of one broker's list of groups, which is divided among the tenants."""
+"""The size in JSON of one broker's list of groups. Groups with members take priority."""
 ROW_BYTES = 80
 """The size of a group's row without its id."""
 OFFSETS_PER_REPLY = 5_000
@@ -103,10 +102,12 @@ async def read_groups(
     async for group in sliced(share_groups):
         rows.append((group, _build_group_row(group, [row.lag for row in share_offsets.get(group.group_id, ())])))
     rows = [(group, row) for group, row in rows if topic is None or row.partition_count or _is_subscribed(group, topic)]
-    listed = await select_fairly(
-        rows, MAX_LIST_BYTES, lambda entry: (entry[0].tenant, ROW_BYTES + measure_name(entry[0].group_id))
-    )
-    return [row for _, row in listed], "" if len(listed) == len(rows) else "a tenant has too many groups to list"
+    listed, free_bytes = [], MAX_LIST_BYTES
+    async for group, row in sliced(sorted(rows, key=lambda entry: not entry[0].members)):
+        if (size_bytes := ROW_BYTES + measure_name(group.group_id)) <= free_bytes:
+            free_bytes -= size_bytes
+            listed.append(row)
+    return listed, "" if len(listed) == len(rows) else "there are too many groups to list"
 
 
 async def read_unread_groups(
