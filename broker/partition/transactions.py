@@ -164,7 +164,7 @@ class VerifyPartitions(Protocol):
         partitions: Collection[TopicPartition],
         *,
         add: bool,
-        tenant: str,
+        principal: str,
     ) -> Mapping[TopicPartition, ErrorCode]:
         """Check that each partition is in the producer's open transaction, or add it if `add` is set."""
 
@@ -263,7 +263,7 @@ class TransactionVerifier:
                 producer.producer_epoch,
                 unverified,
                 add=adds_partitions,
-                tenant=producer.tenant,
+                principal=producer.tenant,
             )
             self.latency_seconds.observe((self._monotonic_ms() - started_ms) / 1000)
             if retries_left and ErrorCode.CONCURRENT_TRANSACTIONS in codes.values():

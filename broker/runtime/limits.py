@@ -84,7 +84,6 @@ class ResourceLimits:
         self.groups = configured("odradek.groups.max.bytes")
         self.members = configured("odradek.group.members.max.bytes")
         self.offsets = configured("odradek.group.offsets.max.bytes")
-        self.transactional_ids = configured("odradek.transactional.ids.max.bytes")
         self.open_transactions = configured("odradek.open.transactions.max.bytes")
         self.telemetry_instances = fixed("telemetry.instances", 16_384)
         self.telemetry_series = fixed("telemetry.series", 2_500)  # each costs about 20 µs per scrape

@@ -90,13 +90,14 @@ class StateSource(NamedTuple):
     Attributes:
         measure: Yields keys with their estimated bytes. A key may occur several times.
         list_idle: Yields the ids that are not in a transaction and were last used before a time in epoch milliseconds.
+            It may yield None for other ids, so that a long scan does not block the event loop.
         expire: Removes those of the given ids that still meet that condition, and returns their number. It must return
             within seconds, even if a disk or the database is silent.
     """
 
     kind: StateKind
     measure: Callable[[], Iterable[tuple[StateKey, int]]]
-    list_idle: Callable[[int], Iterable[IdleId]] | None = None
+    list_idle: Callable[[int], Iterable[IdleId | None]] | None = None
     expire: Callable[[Sequence[IdleId], int], Awaitable[int]] | None = None
 
 
@@ -366,6 +367,8 @@ class StateBudget:
             async for principal, account in sliced(list(self.usage[source.kind].accounts.items())):
                 creator_bytes.update(dict.fromkeys(account.charges, self._count_created(principal)))
             async for idle in sliced(source.list_idle(used_before_ms)):
+                if idle is None:
+                    continue
                 sequence += 1
                 weight = creator_bytes.get(hash(idle.key), anonymous_bytes)
                 heapq.heappush(heap, (weight, -idle.last_used_ms, -sequence, source, idle))

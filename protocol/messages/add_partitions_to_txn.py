@@ -33,8 +33,8 @@ class AddPartitionsToTxnTransaction:
     producer_epoch: int = field(INT16)
     verify_only: bool = field(BOOL)
     topics: list[AddPartitionsToTxnTopic] = field(array(AddPartitionsToTxnTopic))
-    tenant: str = field(STRING, since=4, tag=10_000)
-    """An extension of Odradek: the tenant of the producer."""
+    client_principal: str = field(STRING, since=4, tag=10_000)
+    """An extension of Odradek: the client on whose behalf a partition leader sends the request."""
 
 
 @message

@@ -66,7 +66,7 @@ class TransactionsApi:
 
     Args:
         group_coordinator: Maps a group id to its __consumer_offsets partition.
-        peer_listener: The listener on which other brokers name the tenants of their clients. None on a single node.
+        peer_listener: The listener on which other brokers name the principals of their clients. None on a single node.
     """
 
     def __init__(
@@ -140,7 +140,9 @@ class TransactionsApi:
                 client_transaction_version=TRANSACTION_VERSION_2
                 if version >= FIRST_BATCHED_ADD_PARTITIONS_VERSION
                 else 0,
-                tenant=transaction.tenant if is_from_peer else context.tenant,
+                principal=transaction.client_principal
+                if is_from_peer and transaction.client_principal
+                else context.principal,
             )
         except CoordinatorError as exc:
             return dict.fromkeys(partitions, to_versioned_error_code(exc, version, FIRST_VERSION_WITH_PRODUCER_FENCED))
@@ -173,7 +175,7 @@ class TransactionsApi:
             partition = TopicPartition(CONSUMER_OFFSETS_TOPIC, self._group_coordinator.partition_for(request.group_id))
             producer = ProducerIdAndEpoch(request.producer_id, request.producer_epoch)
             await self._coordinator.add_partitions(
-                request.transactional_id, producer, (partition,), tenant=context.tenant
+                request.transactional_id, producer, (partition,), principal=context.principal
             )
         except CoordinatorError as exc:
             code = to_versioned_error_code(exc, context.api_version, FIRST_VERSION_WITH_PRODUCER_FENCED)
@@ -195,7 +197,6 @@ class TransactionsApi:
                 client_transaction_version=TRANSACTION_VERSION_2
                 if version >= FIRST_END_TXN_VERSION_WITH_EPOCH_BUMP
                 else 0,
-                tenant=context.tenant,
             )
         except CoordinatorError as exc:
             return EndTxnResponse(error_code=to_versioned_error_code(exc, version, FIRST_VERSION_WITH_PRODUCER_FENCED))
@@ -268,7 +269,7 @@ class InitProducerIdApi:
                     request.transactional_id,
                     request.transaction_timeout_ms,
                     ProducerIdAndEpoch(request.producer_id, request.producer_epoch) if has_id else None,
-                    context.tenant,
+                    context.principal,
                 )
         except CoordinatorError as exc:
             return _build_init_error_response(

@@ -33,6 +33,7 @@ from odradek.broker.partition.errors import UnknownPartition
 from odradek.broker.partition.partition import TransactionMarker
 from odradek.broker.partition.transactions import VerifyPartitions
 from odradek.broker.runtime.tasks import TaskOwner
+from odradek.config.constants import ANONYMOUS_PRINCIPAL
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.messages.add_partitions_to_txn import (
     AddPartitionsToTxnRequest,
@@ -45,7 +46,6 @@ from odradek.protocol.messages.write_txn_markers import (
     WriteTxnMarkersRequest,
 )
 from odradek.storage.env.clock import Rng
-from odradek.storage.limits import UNKNOWN_TENANT
 from odradek.storage.segment.names import MAX_TOPIC_LENGTH
 from odradek.storage.types import TopicPartition
 
@@ -181,20 +181,20 @@ class VerificationRouter:
         partitions: Collection[TopicPartition],
         *,
         add: bool,
-        tenant: str = UNKNOWN_TENANT,
+        principal: str = ANONYMOUS_PRINCIPAL,
     ) -> Mapping[TopicPartition, ErrorCode]:
         """Verify like `TransactionCoordinator.verify`. Without a response, return COORDINATOR_NOT_AVAILABLE."""
         node_id = self._find_coordinator(transactional_id)
         if node_id == self._node_id:
             return await self._verify_locally(
-                transactional_id, producer_id, producer_epoch, partitions, add=add, tenant=tenant
+                transactional_id, producer_id, producer_epoch, partitions, add=add, principal=principal
             )
         transaction = AddPartitionsToTxnTransaction(
             transactional_id=transactional_id,
             producer_id=producer_id,
             producer_epoch=producer_epoch,
             verify_only=not add,
-            tenant=tenant,
+            client_principal=principal,
             topics=[
                 AddPartitionsToTxnTopic(name=topic, partitions=indexes)
                 for topic, indexes in group_by_topic(partitions).items()

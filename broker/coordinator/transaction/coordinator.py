@@ -13,9 +13,11 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections import Counter
-from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from collections import Counter, defaultdict
+from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Sequence
+from contextlib import suppress
 from functools import partial
+from sys import getsizeof
 from typing import NamedTuple, TypeVar
 
 from odradek.broker.coordinator.errors import (
@@ -38,9 +40,11 @@ from odradek.broker.coordinator.transaction.errors import (
     TransactionalIdNotFound,
 )
 from odradek.broker.coordinator.transaction.markers import ExponentialBackoff, TransactionMarkerSender
+from odradek.broker.coordinator.transaction.memory import PARTITION_BYTES, TransactionMemory, estimate_id_bytes
 from odradek.broker.coordinator.transaction.producer_ids import ProducerIdManager
-from odradek.broker.coordinator.transaction.shard import PARTITION_BYTES, TransactionShard
+from odradek.broker.coordinator.transaction.shard import TransactionShard
 from odradek.broker.coordinator.transaction.state import (
+    IDLE_STATES,
     PREPARED_STATES,
     STATES_BY_LABEL,
     TRANSACTION_VERSION_2,
@@ -51,11 +55,12 @@ from odradek.broker.partition.errors import PartitionError
 from odradek.broker.runtime.executors import RunInExecutor
 from odradek.broker.runtime.fair_semaphore import FairSemaphore
 from odradek.broker.runtime.limits import ResourceLimits
-from odradek.broker.runtime.slicing import collect, sliced
+from odradek.broker.runtime.slicing import gather_sliced, sliced
+from odradek.broker.runtime.state_budget import IdleId, StateKind, StateSource
+from odradek.config.constants import ANONYMOUS_PRINCIPAL
 from odradek.config.views import TransactionConfig
 from odradek.protocol.errors import ErrorCode
 from odradek.storage.errors import StorageError
-from odradek.storage.limits import UNKNOWN_TENANT
 from odradek.storage.segment.names import TRANSACTION_STATE_TOPIC
 from odradek.storage.types import TopicPartition
 
@@ -66,6 +71,9 @@ R = TypeVar("R")
 COMPLETION_WAIT_MS = 1_000
 """How long EndTxn waits for the markers if they may be written by other brokers."""
 MAX_ADD_ATTEMPTS = 16
+EXPIRED_IDS_PER_OPERATION = 1_000
+"""Requests for the same shard run between two such operations."""
+EXPIRY_TIMEOUT_S = 5.0
 
 
 class TransactionListing(NamedTuple):
@@ -97,18 +105,22 @@ class TransactionFilter(NamedTuple):
         """
         return [label for label in self.states if label not in STATES_BY_LABEL]
 
-    def select(self, listings: Iterable[TransactionListing], *, now_ms: int) -> Iterator[TransactionListing]:
-        """Yield the listings that pass all filters."""
-        states = {STATES_BY_LABEL[label] for label in self.states if label in STATES_BY_LABEL}
-        producer_ids = frozenset(self.producer_ids)
-        for listing in listings:
-            transaction = listing.transaction
-            if (
-                (not self.states or transaction.state in states)
-                and (not producer_ids or transaction.producer_id in producer_ids)
-                and (self.duration_ms < 0 or now_ms - transaction.started_ms > self.duration_ms)
-            ):
-                yield listing
+    async def select(self, shards: Iterable[TransactionShard], *, now_ms: int) -> list[TransactionListing]:
+        """Return the transactional ids of the shards that pass all filters."""
+        labels, producer_ids = frozenset(self.states), frozenset(self.producer_ids)
+        states = {state for label, state in STATES_BY_LABEL.items() if not labels or label in labels}
+        entries = (
+            entry
+            for shard in shards
+            for entry in (shard.transactions if states & IDLE_STATES else shard.unfinished).copy().items()
+        )
+        return [
+            TransactionListing(transactional_id, transaction)
+            async for transactional_id, transaction in sliced(entries)
+            if transaction.state in states
+            and (not producer_ids or transaction.producer_id in producer_ids)
+            and (self.duration_ms < 0 or now_ms - transaction.started_ms > self.duration_ms)
+        ]
 
 
 def filter_by_id_pattern(pattern: str, listings: Sequence[TransactionListing]) -> list[TransactionListing]:
@@ -174,6 +186,7 @@ class TransactionCoordinator(Coordinator[TransactionShard]):
         limits = limits or ResourceLimits()
         self._threads = threads or FairSemaphore(limits.coordinator_threads)
         self._time_source = time_source
+        self._memory = TransactionMemory(limits.state)
         self._config = config
         self._producer_id_manager = producer_ids
         self._marker_sender = markers
@@ -204,7 +217,7 @@ class TransactionCoordinator(Coordinator[TransactionShard]):
 
     def _new_shard(self, partition: int) -> TransactionShard:
         return TransactionShard(
-            partition, self._now_ms, self._transaction_version, self._on_prepared, self._limits, self._min_producer_id
+            partition, self._now_ms, self._transaction_version, self._on_prepared, self._memory, self._min_producer_id
         )
 
     def _on_shard_loaded(self, partition: int, shard: TransactionShard) -> None:
@@ -219,7 +232,11 @@ class TransactionCoordinator(Coordinator[TransactionShard]):
     # -- producers --------------------------------------------------------------------------------------------------
 
     async def init_producer_id(
-        self, transactional_id: str, timeout_ms: int, expected: ProducerIdAndEpoch | None, tenant: str = UNKNOWN_TENANT
+        self,
+        transactional_id: str,
+        timeout_ms: int,
+        expected: ProducerIdAndEpoch | None,
+        principal: str = ANONYMOUS_PRINCIPAL,
     ) -> ProducerIdAndEpoch:
         """Handle InitProducerId for a transactional id, fencing the previous producer.
 
@@ -233,6 +250,7 @@ class TransactionCoordinator(Coordinator[TransactionShard]):
             InvalidTransactionTimeout: The timeout is outside the allowed range.
             ConcurrentTransactions: The previous transaction is still being completed or aborted.
             ProducerFenced: `expected` is outdated.
+            ApiError: The transactional id is new, and does not fit into the state budget.
         """
         if not transactional_id:
             raise InvalidTransactionalRequest
@@ -242,9 +260,8 @@ class TransactionCoordinator(Coordinator[TransactionShard]):
             self._partition_for(transactional_id),
             transactional_id,
             lambda shard, new_producer_id: shard.init_producer_id(
-                transactional_id, expected, timeout_ms, new_producer_id, tenant
+                transactional_id, expected, timeout_ms, new_producer_id, principal
             ),
-            tenant,
         )
         if producer is None:
             raise ConcurrentTransactions
@@ -257,7 +274,7 @@ class TransactionCoordinator(Coordinator[TransactionShard]):
         partitions: Collection[TopicPartition],
         *,
         client_transaction_version: int = 0,
-        tenant: str = UNKNOWN_TENANT,
+        principal: str = ANONYMOUS_PRINCIPAL,
     ) -> None:
         """Add partitions to a transaction, starting it if necessary.
 
@@ -275,9 +292,8 @@ class TransactionCoordinator(Coordinator[TransactionShard]):
                     self._partition_for(transactional_id),
                     transactional_id,
                     lambda shard: shard.add_partitions(
-                        transactional_id, producer, partitions, client_transaction_version, tenant
+                        transactional_id, producer, partitions, client_transaction_version, principal
                     ),
-                    tenant,
                     PARTITION_BYTES * len(partitions),
                 )
             except ConcurrentTransactions:
@@ -292,7 +308,7 @@ class TransactionCoordinator(Coordinator[TransactionShard]):
         partitions: Collection[TopicPartition],
         *,
         add: bool,
-        tenant: str = UNKNOWN_TENANT,
+        principal: str = ANONYMOUS_PRINCIPAL,
     ) -> dict[TopicPartition, ErrorCode]:
         """Verify that partitions are part of a producer's transaction (KIP-890).
 
@@ -308,7 +324,11 @@ class TransactionCoordinator(Coordinator[TransactionShard]):
                 partition = self._partition_for(transactional_id)
                 return self._runtime.get_shard(partition).verify(transactional_id, producer, partitions)
             await self.add_partitions(
-                transactional_id, producer, partitions, client_transaction_version=TRANSACTION_VERSION_2, tenant=tenant
+                transactional_id,
+                producer,
+                partitions,
+                client_transaction_version=TRANSACTION_VERSION_2,
+                principal=principal,
             )
         except CoordinatorError as error:
             return dict.fromkeys(partitions, error.error_code)
@@ -335,7 +355,6 @@ class TransactionCoordinator(Coordinator[TransactionShard]):
         *,
         is_commit: bool,
         client_transaction_version: int,
-        tenant: str = UNKNOWN_TENANT,
     ) -> ProducerIdAndEpoch:
         """Handle EndTxn, returning once the PrepareCommit or PrepareAbort record is written.
 
@@ -367,7 +386,6 @@ class TransactionCoordinator(Coordinator[TransactionShard]):
                 client_transaction_version=client_transaction_version,
                 new_producer_id=new_producer_id,
             ),
-            tenant,
         )
         if self._has_remote_leaders:
             await self._wait_for_completion(transactional_id, is_required=next_producer == producer)
@@ -389,31 +407,26 @@ class TransactionCoordinator(Coordinator[TransactionShard]):
         partition: int,
         transactional_id: str,
         operation: Callable[[TransactionShard, int | None], CoordinatorResult[R]],
-        tenant: str = UNKNOWN_TENANT,
     ) -> R:
         """Run `operation(shard, new_producer_id)`, write its records and return its response.
 
         The first attempt passes None. If it raises ProducerIdNeeded, allocate a producer id and try again with that id.
         """
         try:
-            return await self._execute(partition, transactional_id, lambda shard: operation(shard, None), tenant)
+            return await self._execute(partition, transactional_id, lambda shard: operation(shard, None))
         except ProducerIdNeeded:
             new_producer_id = await self._producer_id_manager.generate_producer_id()
-        return await self._execute(partition, transactional_id, lambda shard: operation(shard, new_producer_id), tenant)
+        return await self._execute(partition, transactional_id, lambda shard: operation(shard, new_producer_id))
 
     def _execute(
         self,
         partition: int,
         transactional_id: str,
         operation: Callable[[TransactionShard], CoordinatorResult[R]],
-        tenant: str = UNKNOWN_TENANT,
         size_bytes: int = 0,
     ) -> Awaitable[R]:
-        """Run a batchable operation in the turn of its sender or, if that is unknown, of the transaction's producer."""
-        if not tenant and (transaction := self._runtime.get_shard(partition).transactions.get(transactional_id)):
-            tenant = transaction.producer_tenant
         size_bytes += len(transactional_id)
-        return self._runtime.execute(partition, operation, is_batchable=True, tenant=tenant, size_bytes=size_bytes)
+        return self._runtime.execute(partition, operation, is_batchable=True, size_bytes=size_bytes)
 
     # -- markers ----------------------------------------------------------------------------------------------------
 
@@ -497,23 +510,50 @@ class TransactionCoordinator(Coordinator[TransactionShard]):
 
     def _expire_periodically(self) -> None:
         self._id_expiration_timer.start(self._config.expiration_check_interval_ms)
-        self._tasks.spawn("expire-transactional-ids", self.expire_transactional_ids({}))
+        self._tasks.spawn("expire-transactional-ids", self.expire_transactional_ids())
 
-    async def expire_transactional_ids(self, retention_ms: Mapping[str, int]) -> None:
-        """Delete idle transactional ids.
+    async def expire_transactional_ids(self) -> None:
+        """Delete the ids that have been idle for transactional.id.expiration.ms."""
+        used_before_ms = self._now_ms() - self._config.transactional_id_expiration_ms
+        for shard in self.shards():
+            ids = [idle async for idle in sliced(shard.list_idle_ids(used_before_ms)) if idle is not None]
+            if ids and (count := await self._expire(ids, used_before_ms)):
+                logger.info("transactional ids expired partition=%d count=%d", shard.partition, count)
+            await asyncio.sleep(0)
 
-        Args:
-            retention_ms: The expiration times of individual tenants.
-        """
-        await self._submit_to_all_shards(partial(self._expire_transactional_ids, retention_ms))
+    async def _expire(self, ids: Sequence[IdleId], used_before_ms: int) -> int:
+        """Delete the ids that are still idle, and return their number. A later scan finds those that fail."""
+        keys_by_partition: defaultdict[int, list[str]] = defaultdict(list)
+        async for idle in sliced(ids):
+            keys_by_partition[idle.location].append(str(idle.key))
+        counts: list[int] = []
 
-    def _expire_transactional_ids(
-        self, retention_ms: Mapping[str, int], shard: TransactionShard
-    ) -> CoordinatorResult[None]:
-        result = shard.expire_idle_ids(self._config.transactional_id_expiration_ms, retention_ms)
-        if result.response:
-            logger.info("transactional ids expired partition=%d count=%d", shard.partition, result.response)
-        return CoordinatorResult(None, result.records, result.on_written, replay_records=False, is_atomic=False)
+        async def expire_in_shard(partition: int, keys: list[str]) -> None:
+            with suppress(CoordinatorError):  # the runtime logs failed writes
+                for start in range(0, len(keys), EXPIRED_IDS_PER_OPERATION):
+                    batch = keys[start : start + EXPIRED_IDS_PER_OPERATION]
+                    operation = partial(TransactionShard.expire, transactional_ids=batch, used_before_ms=used_before_ms)
+                    counts.append(await self._runtime.execute(partition, operation, size_bytes=getsizeof(batch)))
+
+        with suppress(TimeoutError):
+            async with asyncio.timeout(EXPIRY_TIMEOUT_S):
+                await gather_sliced(expire_in_shard(*entry) for entry in keys_by_partition.items())
+        return sum(counts)
+
+    # -- state budget -----------------------------------------------------------------------------------------------
+
+    def state_sources(self) -> list[StateSource]:
+        """Return the sources through which the state budget measures this coordinator and expires its ids early."""
+        return [
+            StateSource(StateKind.TRANSACTIONAL_IDS, self._measure_ids, self._list_idle_ids, self._expire),
+            StateSource(StateKind.OPEN_TRANSACTIONS, self._memory.measure_open_transactions),
+        ]
+
+    def _measure_ids(self) -> Iterator[tuple[str, int]]:
+        return ((key, estimate_id_bytes(key)) for shard in self.shards() for key in list(shard.transactions))
+
+    def _list_idle_ids(self, used_before_ms: int) -> Iterator[IdleId | None]:
+        return (idle for shard in self.shards() for idle in shard.list_idle_ids(used_before_ms))
 
     # -- admin requests --
 
@@ -540,7 +580,7 @@ class TransactionCoordinator(Coordinator[TransactionShard]):
         filters: TransactionFilter,
         id_pattern: str = "",
         may_describe: Callable[[str], bool] | None = None,
-        tenant: str = UNKNOWN_TENANT,
+        tenant: str = ANONYMOUS_PRINCIPAL,
     ) -> list[TransactionListing]:
         """Handle ListTransactions.
 
@@ -556,21 +596,13 @@ class TransactionCoordinator(Coordinator[TransactionShard]):
             InvalidRegularExpression: The pattern does not compile.
         """
         self._ensure_all_loaded()
-        listings = await collect(self._iter_listings())
+        listings = await filters.select(self.shards(), now_ms=self._now_ms())
         if may_describe is not None:
             listings = [listing async for listing in sliced(listings) if may_describe(listing.transactional_id)]
-        if filters.states or filters.producer_ids or filters.duration_ms >= 0:
-            async with self._threads.hold(tenant):
-                listings = await self._run_in_executor(partial(list, filters.select(listings, now_ms=self._now_ms())))
         if id_pattern:
             async with self._threads.hold(tenant):
                 listings = await self._run_in_executor(partial(filter_by_id_pattern, id_pattern, listings))
         return listings
-
-    def _iter_listings(self) -> Iterator[TransactionListing]:
-        for shard in self.shards():
-            for transactional_id, transaction in shard.transactions.copy().items():
-                yield TransactionListing(transactional_id, transaction)
 
     def count_by_state(self) -> Counter[str]:
         """Count the transactional ids in each state, for metrics.
@@ -578,7 +610,10 @@ class TransactionCoordinator(Coordinator[TransactionShard]):
         Returns:
             Counts by state name, such as "Ongoing". Partitions that are still loading are not included.
         """
-        return Counter(listing.transaction.state.label for listing in self._iter_listings())
+        counts: Counter[str] = Counter()
+        for shard in self.shards():
+            counts.update({state.label: count for state, count in shard.state_counts.items() if count})
+        return counts
 
     @property
     def retrying_marker_count(self) -> int:

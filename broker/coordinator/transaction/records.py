@@ -13,8 +13,7 @@ from collections.abc import Collection
 
 from odradek.broker.coordinator.runtime.interfaces import CoordinatorRecord
 from odradek.broker.coordinator.runtime.internal_topics import VERSION_SIZE, prefix_version
-from odradek.broker.coordinator.runtime.tenant_headers import NO_TENANTS
-from odradek.broker.coordinator.transaction.state import TransactionMetadata, TransactionState
+from odradek.broker.coordinator.transaction.state import NO_PARTITIONS, TransactionMetadata, TransactionState
 from odradek.protocol.codec.serde import decode, encode_bytes
 from odradek.protocol.errors import ProtocolError
 from odradek.protocol.stored.transaction import PartitionsSchema, TransactionLogKey, TransactionLogValue
@@ -42,9 +41,7 @@ def transaction_record(
         value.next_producer_id = transaction.next_producer_id
         value.client_transaction_version = transaction.client_transaction_version
     return CoordinatorRecord(
-        _encode_key(transactional_id),
-        prefix_version(value_version, encode_bytes(value, value_version)),
-        tenants=(transaction.tenant, transaction.producer_tenant),
+        _encode_key(transactional_id), prefix_version(value_version, encode_bytes(value, value_version))
     )
 
 
@@ -64,7 +61,7 @@ def parse_key(key: bytes) -> str | None:
     return decode(TransactionLogKey, 0, key, VERSION_SIZE).transactional_id
 
 
-def parse_value(value: bytes, tenants: tuple[str, ...] = NO_TENANTS) -> TransactionMetadata | None:
+def parse_value(value: bytes) -> TransactionMetadata | None:
     """Return the metadata in a value, or None for an unsupported version.
 
     Raises:
@@ -88,13 +85,12 @@ def parse_value(value: bytes, tenants: tuple[str, ...] = NO_TENANTS) -> Transact
             TopicPartition(topic.topic, partition)
             for topic in parsed.transaction_partitions or ()
             for partition in topic.partition_ids
-        ),
+        )
+        or NO_PARTITIONS,
         started_ms=parsed.transaction_start_timestamp_ms,
         previous_producer_id=parsed.previous_producer_id,
         next_producer_id=parsed.next_producer_id,
         client_transaction_version=parsed.client_transaction_version,
-        tenant=tenants[0],
-        producer_tenant=tenants[-1],
     )
 
 

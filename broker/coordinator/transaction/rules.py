@@ -260,6 +260,6 @@ def abort_and_fence(metadata: TransactionMetadata, context: TransitionContext) -
     )
 
 
-def is_expired(transaction: TransactionMetadata, *, now_ms: int, expiration_ms: int) -> bool:
-    """Return whether a transactional id has been idle long enough to expire."""
-    return transaction.state in IDLE_STATES and transaction.updated_ms <= now_ms - expiration_ms
+def can_expire(transaction: TransactionMetadata, used_before_ms: int) -> bool:
+    """Return whether a transactional id has no unfinished transaction and has not been used after the given time."""
+    return transaction.state in IDLE_STATES and transaction.updated_ms <= used_before_ms

@@ -13,14 +13,14 @@ Mirrors Kafka's TransactionStateManager and TransactionCoordinator.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
-from sys import getsizeof
+from collections import Counter
+from collections.abc import Callable, Collection, Iterable, Iterator
 from typing import TypeVar
 
-from odradek.broker.coordinator.runtime.admission import Admission
-from odradek.broker.coordinator.runtime.interfaces import CoordinatorRecord, CoordinatorResult
+from odradek.broker.coordinator.runtime.interfaces import CoordinatorRecord, CoordinatorResult, bulk_result
 from odradek.broker.coordinator.transaction import rules
 from odradek.broker.coordinator.transaction.errors import ConcurrentTransactions, ProducerFenced
+from odradek.broker.coordinator.transaction.memory import TransactionMemory, estimate_id_bytes
 from odradek.broker.coordinator.transaction.records import (
     parse_key,
     parse_value,
@@ -29,24 +29,21 @@ from odradek.broker.coordinator.transaction.records import (
 )
 from odradek.broker.coordinator.transaction.rules import TransitionContext
 from odradek.broker.coordinator.transaction.state import (
+    IDLE_STATES,
     PREPARED_STATES,
     ProducerIdAndEpoch,
     TransactionMetadata,
+    TransactionState,
     prepare_complete,
     producer_after_completion,
     retire_producer_ids,
 )
-from odradek.broker.runtime.limits import ResourceLimits
+from odradek.broker.runtime.state_budget import IdleId
 from odradek.broker.runtime.usage import Usage
 from odradek.protocol.errors import ErrorCode
-from odradek.storage.limits import UNKNOWN_TENANT
 from odradek.storage.types import TopicPartition
 
 logger = logging.getLogger(__name__)
-
-TRANSACTIONAL_ID_BYTES = 400
-PARTITION_BYTES = 200
-"""The estimated memory for one partition of an open transaction."""
 
 R = TypeVar("R")
 
@@ -58,6 +55,11 @@ class TransactionShard:
     """The transactional ids stored in one partition of `__transaction_state`.
 
     Operations raise the exceptions of the corresponding functions in `rules`.
+
+    Attributes:
+        transactions: Updated by replay, and by operations after their records are committed.
+        unfinished: The entries of `transactions` that are not idle. Frequent scans read only these.
+        state_counts: The number of transactional ids in each state.
     """
 
     def __init__(
@@ -66,18 +68,19 @@ class TransactionShard:
         now_ms: Callable[[], int],
         transaction_version: Callable[[], int],
         on_prepared: PreparedCallback,
-        limits: ResourceLimits | None = None,
+        memory: TransactionMemory,
         min_producer_id: int = 0,
     ) -> None:
         self._min_producer_id = min_producer_id
         self.timeouts_start_ms = 0  # a transaction that started earlier times out as if it had started then
-        self._limits = limits or ResourceLimits()
+        self._memory = memory
         self.partition = partition
         self._now_ms = now_ms
         self._transaction_version = transaction_version
         self._on_prepared = on_prepared
-        # Updated by replay, and by operations after their records are committed.
         self.transactions: dict[str, TransactionMetadata] = {}
+        self.unfinished: dict[str, TransactionMetadata] = {}
+        self.state_counts: Counter[TransactionState] = Counter()
         self._ids_being_written: set[str] = set()
         self.is_closed = False
 
@@ -89,9 +92,9 @@ class TransactionShard:
         transaction = None
         if transactional_id is not None:
             if record.value is None:
-                self.transactions.pop(transactional_id, None)
+                self._store(transactional_id, None)
                 return
-            transaction = parse_value(record.value, record.tenants)
+            transaction = parse_value(record.value)
         if transactional_id is None or transaction is None:
             logger.warning(
                 "skipping transaction state record with unknown type or version partition=%d offset=%d",
@@ -99,26 +102,42 @@ class TransactionShard:
                 offset,
             )
         else:
-            self.transactions[transactional_id] = retire_producer_ids(transaction, self._min_producer_id)
+            self._store(transactional_id, retire_producer_ids(transaction, self._min_producer_id))
+
+    def _store(self, transactional_id: str, transaction: TransactionMetadata | None) -> None:
+        """Replace the metadata of a transactional id. None deletes the id."""
+        if (previous := self.transactions.get(transactional_id)) is not None:
+            self.state_counts[previous.state] -= 1
+        if transaction is None:
+            self.transactions.pop(transactional_id, None)
+        else:
+            self.transactions[transactional_id] = transaction
+            self.state_counts[transaction.state] += 1
+        if transaction is None or transaction.state in IDLE_STATES:
+            self.unfinished.pop(transactional_id, None)
+        else:
+            self.unfinished[transactional_id] = transaction
 
     def replay_end_transaction(self, producer_id: int, *, is_commit: bool) -> None:
         """Do nothing: this topic is written outside of transactions."""
 
     def on_loaded(self) -> None:
         """Resume completing the transactions that were prepared before the load."""
-        for transactional_id in [
-            key for key, metadata in self.transactions.items() if metadata.state in PREPARED_STATES
-        ]:
-            logger.info(
-                "completing a transaction after load transactional_id=%s state=%s",
-                transactional_id,
-                self.transactions[transactional_id].state.label,
-            )
-            self._on_prepared(self, transactional_id)
+        for transactional_id, transaction in self.unfinished.copy().items():
+            self._memory.set_partitions(transactional_id, transaction.partitions)
+            if transaction.state in PREPARED_STATES:
+                logger.info(
+                    "completing a transaction after load transactional_id=%s state=%s",
+                    transactional_id,
+                    transaction.state.label,
+                )
+                self._on_prepared(self, transactional_id)
 
     def on_unloaded(self) -> None:
         """Close the shard. The partition's next leader completes any prepared transactions."""
         self.is_closed = True
+        for transactional_id in (*self.unfinished, *self._ids_being_written):
+            self._memory.set_partitions(transactional_id, ())
 
     # -- reading ----------------------------------------------------------------------------------------------------
 
@@ -130,19 +149,20 @@ class TransactionShard:
 
     def measure_usage(self) -> Iterator[Usage]:
         """Yield parts of the estimated memory. The shard may change between two parts."""
-        for transactional_id, transaction in self.transactions.copy().items():
-            yield (
-                self._limits.transactional_ids,
-                TRANSACTIONAL_ID_BYTES + getsizeof(transactional_id),
-                transaction.tenant,
-            )
-            if size := PARTITION_BYTES * len(transaction.partitions):
-                yield self._limits.open_transactions, size, transaction.producer_tenant
+        yield from ()
+
+    def list_idle_ids(self, used_before_ms: int) -> Iterator[IdleId | None]:
+        """Yield the ids that can expire, and None for the others. The shard may change between two items."""
+        for key, transaction in self.transactions.copy().items():
+            if rules.can_expire(transaction, used_before_ms):
+                yield IdleId(key, transaction.updated_ms, estimate_id_bytes(key), self.partition)
+            else:
+                yield None
 
     def timed_out_ids(self) -> list[str]:
         """Return the transactional ids whose ongoing transactions have timed out."""
         now_ms = self._now_ms()
-        return [key for key, metadata in self.transactions.items() if self._is_timed_out(metadata, now_ms)]
+        return [key for key, metadata in self.unfinished.items() if self._is_timed_out(metadata, now_ms)]
 
     def _is_timed_out(self, transaction: TransactionMetadata, now_ms: int) -> bool:
         return transaction.is_timed_out(now_ms) and self.timeouts_start_ms + transaction.timeout_ms < now_ms
@@ -179,7 +199,7 @@ class TransactionShard:
         expected: ProducerIdAndEpoch | None,
         timeout_ms: int,
         new_producer_id: int | None,
-        tenant: str = UNKNOWN_TENANT,
+        principal: str,
     ) -> CoordinatorResult[ProducerIdAndEpoch | None]:
         """Initialize a producer. The response is None if an ongoing transaction must be aborted first.
 
@@ -189,7 +209,7 @@ class TransactionShard:
             new_producer_id: An unused producer id, or None unless an earlier attempt has raised ProducerIdNeeded.
 
         Raises:
-            ApiError: The transactional id is new, and the tenant has used its share of their limit.
+            ApiError: The transactional id is new, and does not fit into the state budget.
             CoordinatorError: See `rules.init_producer_id`.
             ProducerIdNeeded: The call must be repeated with `new_producer_id`.
         """
@@ -197,14 +217,8 @@ class TransactionShard:
         updated = rules.init_producer_id(
             self._find_transaction(transactional_id, expected), expected, timeout_ms, context
         )
-        if updated.state not in PREPARED_STATES:
-            size = TRANSACTIONAL_ID_BYTES + getsizeof(transactional_id)
-            previous_size = size if transactional_id in self.transactions else 0
-            with Admission(self._limits, tenant) as admission:
-                holder = admission.replace(
-                    self._limits.transactional_ids, size, holder=updated.tenant, previous_size=previous_size
-                )
-            updated = updated._replace(tenant=holder, producer_tenant=tenant)
+        if transactional_id not in self.transactions:
+            self._memory.admit_id(transactional_id, principal)
         return self._begin_transition(
             transactional_id, updated, None if updated.state in PREPARED_STATES else updated.producer
         )
@@ -215,17 +229,16 @@ class TransactionShard:
         producer: ProducerIdAndEpoch,
         partitions: Collection[TopicPartition],
         client_transaction_version: int,
-        tenant: str = UNKNOWN_TENANT,
+        principal: str,
     ) -> CoordinatorResult[None]:
         """Add partitions to a transaction, starting it if necessary.
 
         Args:
             partitions: The partitions to add. Nothing is written if the ongoing transaction has all of them.
             client_transaction_version: That of the request. It counts as 0 if it exceeds transaction.version.
-            tenant: The sender, which takes the transaction over. If it is unknown, the producer's tenant is charged.
 
         Raises:
-            ApiError: The tenant has used its share of the limit for open transactions.
+            CoordinatorLoadInProgress: The partitions do not fit into the state budget.
             CoordinatorError: See `rules.add_partitions`.
         """
         current = self._find_transaction(transactional_id, producer)
@@ -233,18 +246,10 @@ class TransactionShard:
         updated = rules.add_partitions(
             current, producer, partitions, version, self._transition_context(transactional_id)
         )
-        if current is not None and updated is not None:
-            with Admission(self._limits, tenant or current.producer_tenant) as admission:
-                holder = admission.replace(
-                    self._limits.open_transactions,
-                    PARTITION_BYTES * len(updated.partitions),
-                    holder=current.producer_tenant,
-                    previous_size=PARTITION_BYTES * len(current.partitions),
-                    code=ErrorCode.COORDINATOR_NOT_AVAILABLE,
-                )
-            if holder != updated.producer_tenant:
-                updated = updated._replace(producer_tenant=holder)
-        return CoordinatorResult(None) if updated is None else self._begin_transition(transactional_id, updated, None)
+        if updated is None:
+            return CoordinatorResult(None)
+        self._memory.admit_partitions(transactional_id, updated.partitions, principal)
+        return self._begin_transition(transactional_id, updated, None)
 
     def end_transaction(
         self,
@@ -297,31 +302,16 @@ class TransactionShard:
             raise ConcurrentTransactions
         return self._begin_transition(transactional_id, prepare_complete(current, now_ms=self._now_ms()), None)
 
-    def expire_idle_ids(self, expiration_ms: int, tenant_retention_ms: Mapping[str, int]) -> CoordinatorResult[int]:
-        """Delete idle transactional ids, responding with the number deleted."""
-        now_ms = self._now_ms()
+    def expire(self, transactional_ids: Iterable[str], used_before_ms: int) -> CoordinatorResult[int]:
+        """Delete those of the ids that can still expire, responding with their number. Must not share a batch."""
         expired_ids = [
             key
-            for key, metadata in self.transactions.items()
-            if key not in self._ids_being_written
-            and rules.is_expired(
-                metadata, now_ms=now_ms, expiration_ms=tenant_retention_ms.get(metadata.producer_tenant, expiration_ms)
-            )
+            for key in transactional_ids
+            if key in self.transactions
+            and key not in self._ids_being_written
+            and rules.can_expire(self.transactions[key], used_before_ms)
         ]
-        self._ids_being_written.update(expired_ids)
-        return CoordinatorResult(
-            len(expired_ids),
-            [transaction_tombstone(key) for key in expired_ids],
-            on_written=lambda code: self._on_tombstones_written(expired_ids, code),
-            replay_records=False,
-            is_atomic=False,
-        )
-
-    def _on_tombstones_written(self, transactional_ids: Iterable[str], code: ErrorCode) -> None:
-        self._ids_being_written.difference_update(transactional_ids)
-        if code is ErrorCode.NONE:
-            for transactional_id in transactional_ids:
-                del self.transactions[transactional_id]
+        return bulk_result(len(expired_ids), map(transaction_tombstone, expired_ids))
 
     def _begin_transition(
         self, transactional_id: str, updated: TransactionMetadata, response: R
@@ -338,8 +328,14 @@ class TransactionShard:
 
     def _on_transition_written(self, transactional_id: str, updated: TransactionMetadata, code: ErrorCode) -> None:
         self._ids_being_written.discard(transactional_id)
-        if code is not ErrorCode.NONE:
+        if self.is_closed:
             return
-        self.transactions[transactional_id] = updated
-        if updated.state in PREPARED_STATES and not self.is_closed:
+        if code is not ErrorCode.NONE:
+            current = self.unfinished.get(transactional_id)
+            self._memory.set_partitions(transactional_id, () if current is None else current.partitions)
+            return
+        self._store(transactional_id, updated)
+        if updated.state in IDLE_STATES:
+            self._memory.set_partitions(transactional_id, ())
+        elif updated.state in PREPARED_STATES:
             self._on_prepared(self, transactional_id)

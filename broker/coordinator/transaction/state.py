@@ -17,10 +17,11 @@ from typing import NamedTuple
 
 from odradek.broker.coordinator.transaction.errors import ProducerFenced, ProducerIdNeeded
 from odradek.protocol.records.batch import NO_PRODUCER_EPOCH, NO_PRODUCER_ID
-from odradek.storage.limits import UNKNOWN_TENANT
 from odradek.storage.types import TopicPartition
 
 NO_START_TIMESTAMP = -1
+NO_PARTITIONS: frozenset[TopicPartition] = frozenset()
+"""Shared by all idle transactional ids, because each empty set takes 200 bytes."""
 
 MAX_EPOCH = 32_767
 MAX_USABLE_EPOCH = MAX_EPOCH - 1
@@ -72,7 +73,7 @@ class TransactionMetadata(NamedTuple):
     updated_ms: int
     producer_epoch: int = NO_PRODUCER_EPOCH
     state: TransactionState = TransactionState.EMPTY
-    partitions: frozenset[TopicPartition] = frozenset()
+    partitions: frozenset[TopicPartition] = NO_PARTITIONS
     started_ms: int = NO_START_TIMESTAMP
     previous_producer_id: int = NO_PRODUCER_ID
     """Producer id before the last transition. Used to recognize a retried request that has the old producer id after
@@ -83,10 +84,6 @@ class TransactionMetadata(NamedTuple):
     """Previous epoch, used to detect retries. Not persisted, so it is lost on restart."""
     client_transaction_version: int = 0
     """Transaction version (KIP-890) that the last transition used. From version 2, EndTxn bumps the epoch."""
-    tenant: str = UNKNOWN_TENANT
-    """The holder of the transactional id."""
-    producer_tenant: str = UNKNOWN_TENANT
-    """The tenant that has last initialized the producer or added a partition. It holds the open transaction."""
 
     @property
     def is_epoch_exhausted(self) -> bool:
@@ -146,7 +143,7 @@ def _reset_to_empty(
         timeout_ms=timeout_ms,
         updated_ms=now_ms,
         state=TransactionState.EMPTY,
-        partitions=frozenset(),
+        partitions=NO_PARTITIONS,
         started_ms=NO_START_TIMESTAMP,
     )
 
@@ -230,7 +227,7 @@ def prepare_complete(current: TransactionMetadata, *, now_ms: int) -> Transactio
         previous_producer_id=current.producer_id,
         next_producer_id=NO_PRODUCER_ID,
         state=TransactionState.COMPLETE_COMMIT if is_commit else TransactionState.COMPLETE_ABORT,
-        partitions=frozenset(),
+        partitions=NO_PARTITIONS,
         updated_ms=now_ms,
     )
     if current.client_transaction_version >= TRANSACTION_VERSION_2 and current.next_producer_id != NO_PRODUCER_ID:

@@ -98,7 +98,7 @@ class _ControlledBroker(Broker):
         await transactions.abort_timed_out_transactions()
         await transactions.wait_for_writes()
         await _wait_until(lambda: not transactions.completing_transaction_count)
-        await transactions.expire_transactional_ids({})
+        await transactions.expire_transactional_ids()
         await groups.expire_offsets()
         await transactions.wait_for_writes()
         await groups.wait_for_writes()

@@ -42,7 +42,7 @@ class ScriptedCoordinator:
         partitions: Collection[TopicPartition],
         *,
         add: bool,
-        tenant: str,
+        principal: str,
     ) -> dict[TopicPartition, ErrorCode]:
         self.calls.append(VerificationCall(transactional_id, producer_id, producer_epoch, tuple(partitions), add))
         if self.stall is not None:

@@ -17,6 +17,7 @@ from odradek.broker.coordinator.transaction.state import ProducerIdAndEpoch, Tra
 from odradek.broker.metadata.controller.producer_ids import ProducerIdBlock
 from odradek.broker.metadata.image import MetadataImage, TopicImage
 from odradek.broker.network.route import RequestContext
+from odradek.broker.runtime.limits import ResourceLimits
 from odradek.config.views import TransactionConfig
 from odradek.protocol.codec.serde import decode, encode_bytes
 from odradek.protocol.messages import REQUESTS, RESPONSES
@@ -143,6 +144,8 @@ class TransactionRig:
         self.config = TransactionConfig(**config)
         self.producer_ids = ProducerIdManager(self._allocate)
         self.groups = GroupRig(time=self.time, is_started=False)
+        limits = ResourceLimits()
+        self.budget = limits.state
         self.coordinator = TransactionCoordinator(
             node_id=NODE_ID,
             log=self.log,
@@ -159,7 +162,9 @@ class TransactionRig:
             run_in_executor=run_inline,
             has_remote_leaders=is_clustered,
             shards_move=is_clustered,
+            limits=limits,
         )
+        self.budget.sources += self.coordinator.state_sources()
         handlers = (
             InitProducerIdApi(self.producer_ids, self.coordinator),
             TransactionsApi(self.coordinator, self.groups.coordinator, self.image),

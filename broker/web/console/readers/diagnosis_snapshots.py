@@ -12,7 +12,7 @@ from odradek.broker.coordinator.group.consumer.member import ConsumerGroupMember
 from odradek.broker.coordinator.group.offsets import MIRROR_TENANT
 from odradek.broker.coordinator.group.shard import AnyGroup, GroupCoordinatorShard
 from odradek.broker.coordinator.group.streams.group import StreamsGroup
-from odradek.broker.coordinator.transaction.state import IDLE_STATES, TransactionMetadata
+from odradek.broker.coordinator.transaction.state import TransactionMetadata
 from odradek.broker.monitoring.components import Coordinators, MonitoredComponents
 from odradek.broker.monitoring.lag.history import ACTIVE_MS, EndOffsets
 from odradek.broker.monitoring.lag.snapshot import LagSnapshot
@@ -45,8 +45,8 @@ _OFFSET_APIS = ("OffsetFetch", "OffsetCommit", "TxnOffsetCommit", "ShareAcknowle
 
 async def read_active_transactions(coordinators: Coordinators) -> dict[str, TransactionMetadata]:
     """Return the unfinished transactions of `coordinators` by transactional id."""
-    entries = (entry for shard in coordinators.transactions.shards() for entry in shard.transactions.copy().items())
-    return {key: transaction async for key, transaction in sliced(entries) if transaction.state not in IDLE_STATES}
+    entries = (entry for shard in coordinators.transactions.shards() for entry in shard.unfinished.copy().items())
+    return {key: transaction async for key, transaction in sliced(entries)}
 
 
 async def read_open_transactions(

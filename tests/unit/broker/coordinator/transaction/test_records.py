@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from odradek.broker.coordinator.runtime.interfaces import CoordinatorRecord
+from odradek.broker.coordinator.transaction.memory import TransactionMemory
 from odradek.broker.coordinator.transaction.records import (
     parse_key,
     parse_value,
@@ -13,6 +14,7 @@ from odradek.broker.coordinator.transaction.records import (
 )
 from odradek.broker.coordinator.transaction.shard import TransactionShard
 from odradek.broker.coordinator.transaction.state import TransactionMetadata, TransactionState
+from odradek.broker.runtime.state_budget import StateBudget
 from odradek.protocol.errors import ProtocolError
 from odradek.storage.types import TopicPartition
 
@@ -118,6 +120,8 @@ def test_unknown_state_is_rejected() -> None:
 
 @pytest.mark.parametrize("value", [None, b"", b"v", bytes.fromhex(_EMPTY_1)])
 def test_replay_skips_unknown_key_type(value: bytes | None) -> None:
-    shard = TransactionShard(0, lambda: 0, lambda: 2, lambda shard, transactional_id: None)
+    shard = TransactionShard(
+        0, lambda: 0, lambda: 2, lambda shard, transactional_id: None, TransactionMemory(StateBudget())
+    )
     shard.replay(CoordinatorRecord(b"\x00\x63later", value), offset=0, producer_id=-1)
     assert shard.transactions == {}

@@ -397,5 +397,5 @@ def test_transactions_time_out_when_open_and_ids_expire_when_idle() -> None:
         before = transaction(state)
         assert before.is_timed_out(64_001) is (state is S.ONGOING)
         assert not before.is_timed_out(64_000)
-        assert rules.is_expired(before, now_ms=6_000, expiration_ms=1_000) is (state in IDLE_STATES)
-        assert not rules.is_expired(before, now_ms=5_999, expiration_ms=1_000)
+        assert rules.can_expire(before, used_before_ms=5_000) is (state in IDLE_STATES)
+        assert not rules.can_expire(before, used_before_ms=4_999)
