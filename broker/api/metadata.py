@@ -480,7 +480,7 @@ class MetadataApi:
         quota = None if context.request_quotas is None else context.request_quotas.new_auto_create_quota(strict=True)
         try:
             results = await self._controller.auto_create_topics(
-                missing, unlimited_quota if quota is None else quota.try_record, context.tenant
+                missing, unlimited_quota if quota is None else quota.try_record, context.principal
             )
         except MetadataError as exc:
             logger.debug("auto-creation failed topics=%d reason=%s", len(missing), exc)

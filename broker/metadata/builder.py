@@ -8,11 +8,9 @@ Source: MetadataDelta and related classes; PartitionRegistration.merge for the e
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Iterable, Mapping
 from dataclasses import replace
 from functools import lru_cache
-from sys import intern
 from typing import TypeVar
 
 from odradek.broker.metadata.access import AccessImageBuilder
@@ -31,7 +29,6 @@ from odradek.broker.metadata.image import (
     UninterpretedRecordKey,
     iter_partition_deltas,
 )
-from odradek.broker.metadata.usage import measure_configs, measure_topic
 from odradek.protocol.stored.cluster import (
     AbortTransactionRecord,
     BeginTransactionRecord,
@@ -56,7 +53,6 @@ from odradek.protocol.stored.cluster import (
     UnregisterControllerRecord,
     ZkMigrationStateRecord,
 )
-from odradek.storage.limits import UNKNOWN_TENANT
 
 K = TypeVar("K")
 V = TypeVar("V")
@@ -77,13 +73,12 @@ def _intern(partition: PartitionImage) -> PartitionImage:
 class _TopicBuilder:
     """The mutable state of a topic during replay."""
 
-    __slots__ = ("base", "changed", "created", "name", "partitions", "tenant", "topic_id")
+    __slots__ = ("base", "changed", "created", "name", "partitions", "topic_id")
 
     def __init__(self, name: str, topic_id: bytes, base: TopicImage | None) -> None:
         self.name = name
         self.topic_id = topic_id
         self.base = base
-        self.tenant = UNKNOWN_TENANT if base is None else base.tenant
         self.partitions: list[PartitionImage] = list(base.partitions) if base is not None else []
         self.created: set[int] = set()
         self.changed: set[int] = set()
@@ -105,7 +100,6 @@ class MetadataImageBuilder:
         self._features: dict[str, int] | None = None
         self._features_epoch = base.features_epoch
         self._changed_configs: dict[ConfigResource, dict[str, str]] = {}
-        self._changed_config_tenants: dict[ConfigResource, str] = {}
         self._access = AccessImageBuilder(base.access)
         self._uninterpreted_records: dict[UninterpretedRecordKey, object] | None = None
         self._next_producer_id = base.next_producer_id
@@ -150,7 +144,6 @@ class MetadataImageBuilder:
         """
         base = self._base
         topics_by_name, topics_by_id, delta = self._build_topics()
-        config_tenants = _apply_updates(base.config_tenants, self._changed_config_tenants)
         image = replace(
             base,
             topics_by_name=topics_by_name,
@@ -158,8 +151,6 @@ class MetadataImageBuilder:
             brokers=base.brokers if self._brokers is None else self._brokers,
             features=base.features if self._features is None else self._features,
             configs=_apply_updates(base.configs, self._changed_configs),
-            config_tenants=config_tenants,
-            bytes_by_tenant=self._build_usage(config_tenants),
             next_producer_id=self._next_producer_id,
             access=self._access.build(),
             uninterpreted_records=base.uninterpreted_records
@@ -188,7 +179,7 @@ class MetadataImageBuilder:
         created_partitions: list[PartitionDelta] = []
         changed_partitions: list[PartitionDelta] = []
         for builder in self._topic_builders.values():
-            topic = TopicImage(builder.name, builder.topic_id, tuple(builder.partitions), builder.tenant)
+            topic = TopicImage(builder.name, builder.topic_id, tuple(builder.partitions))
             by_name[topic.name] = topic
             by_id[topic.topic_id] = topic
             if builder.base is None:
@@ -209,22 +200,6 @@ class MetadataImageBuilder:
                 changed_partitions=tuple(changed_partitions),
             ),
         )
-
-    def _build_usage(self, config_tenants: Mapping[ConfigResource, str]) -> Mapping[str, int]:
-        """Return the new usage of each tenant. Measures only the topics and configs that have changed."""
-        base, growth = self._base, Counter[str]()
-        for topic in self._deleted_topics.values():
-            growth[topic.tenant] -= measure_topic(len(topic.partitions))
-        for builder in self._topic_builders.values():
-            growth[builder.tenant] += measure_topic(len(builder.partitions))
-            if builder.base is not None:
-                growth[builder.base.tenant] -= measure_topic(len(builder.base.partitions))
-        for resource, values in self._changed_configs.items():
-            growth[config_tenants.get(resource, UNKNOWN_TENANT)] += measure_configs(resource, values)
-            previous_size = measure_configs(resource, base.configs.get(resource, {}))
-            growth[base.config_tenants.get(resource, UNKNOWN_TENANT)] -= previous_size
-        usage = base.bytes_by_tenant
-        return _apply_updates(usage, {tenant: usage.get(tenant, 0) + size for tenant, size in growth.items() if size})
 
     def _end_transaction(self, offset: int) -> list[tuple[MetadataRecord, int]]:
         if self._transaction_records is None:
@@ -289,11 +264,9 @@ class MetadataImageBuilder:
         self._changed_topic_ids[record.name] = record.topic_id
         if existing_id is None:
             self._topic_builders[record.topic_id] = _TopicBuilder(record.name, record.topic_id, None)
-            self._topic_builders[record.topic_id].tenant = intern(record.tenant)
 
     def _replay_partition(self, record: PartitionRecord, offset: int) -> None:
         builder = self._get_or_create_topic_builder(record.topic_id, record, offset)
-        builder.tenant = intern(record.tenant) or builder.tenant
         partition = PartitionImage(
             leader=record.leader,
             leader_epoch=record.leader_epoch,
@@ -353,7 +326,6 @@ class MetadataImageBuilder:
             if "remote.storage.enable" in keys or "remote.log.delete.on.disable" in keys:
                 self.removed_tiered_ids.add(record.topic_id)
             self._changed_configs[resource] = {}
-            self._changed_config_tenants[resource] = UNKNOWN_TENANT
 
     # Configs and features.
 
@@ -366,8 +338,6 @@ class MetadataImageBuilder:
             values.pop(record.name, None)
         else:
             values[record.name] = record.value
-        if record.tenant or not values:
-            self._changed_config_tenants[resource] = intern(record.tenant) if values else UNKNOWN_TENANT
 
     def _replay_feature_level(self, record: FeatureLevelRecord, offset: int) -> None:
         if self._features is None:

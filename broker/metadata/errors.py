@@ -129,7 +129,7 @@ class PolicyViolation(MetadataError, code=ErrorCode.POLICY_VIOLATION):
 
 
 class MetadataLimitReached(PolicyViolation):
-    """The tenant has used its share of `odradek.metadata.max.bytes`."""
+    """The change does not fit into `odradek.state.memory.bytes`."""
 
 
 class ThrottlingQuotaExceeded(MetadataError, code=ErrorCode.THROTTLING_QUOTA_EXCEEDED):

@@ -13,7 +13,6 @@ from typing import NamedTuple
 from odradek.broker.metadata.access import AccessImage
 from odradek.config.constants import MIRROR_NAME_CONFIG, MIRROR_PROMOTION_EPOCH_CONFIG
 from odradek.protocol.uuids import RESERVED_UUID_COUNT
-from odradek.storage.limits import UNKNOWN_TENANT
 from odradek.storage.types import TopicPartition
 
 NO_LEADER = -1
@@ -56,8 +55,6 @@ class TopicImage(NamedTuple):
     name: str
     topic_id: bytes
     partitions: tuple[PartitionImage, ...]
-    tenant: str = UNKNOWN_TENANT
-    """The tenant that created the topic or last added partitions."""
 
 
 class EndpointImage(NamedTuple):
@@ -137,23 +134,6 @@ class MetadataImage:
     last_timestamp_ms: int = -1
     features_epoch: int = 0
     """Offset of the last change of a feature level, or the last offset of the snapshot that contains that change."""
-    config_tenants: Mapping[ConfigResource, str] = field(default_factory=dict)
-    """The tenant that last enlarged a resource's configs, if it is known."""
-    bytes_by_tenant: Mapping[str, int] = field(default_factory=dict, compare=False)
-    """The estimated memory of each tenant's topics and configs, which MetadataImageBuilder derives."""
-
-    def topic_tenants(self, name: str) -> set[str]:
-        """Return the tenants that a topic and its configs count towards.
-
-        The result is empty if the topic is unknown.
-        """
-        topic = self.topics_by_name.get(name)
-        return set() if topic is None else {topic.tenant, self.config_tenants.get((TOPIC_RESOURCE, name), topic.tenant)}
-
-    def log_tenant(self, name: str) -> str:
-        """Return the tenant that is charged for a topic's logs: the configs' tenant, or else the topic's tenant."""
-        topic = self.topics_by_name.get(name)
-        return UNKNOWN_TENANT if topic is None else self.config_tenants.get((TOPIC_RESOURCE, name)) or topic.tenant
 
     def topic_config(self, name: str) -> Mapping[str, str]:
         """Return a topic's config overrides. The result is empty if there are none or the topic is unknown."""

@@ -38,7 +38,6 @@ from odradek.protocol.stored.cluster import (
 from odradek.protocol.stored.raft import KRaftVersionRecord, SnapshotFooterRecord, SnapshotHeaderRecord, VotersRecord
 from odradek.storage.env.fs import FileSystem
 from odradek.storage.errors import DiskFull
-from odradek.storage.limits import UNKNOWN_TENANT
 
 SNAPSHOT_SUFFIX = ".checkpoint"
 PART_SUFFIX = ".part"
@@ -86,12 +85,11 @@ def image_records(image: MetadataImage) -> Iterator[object]:
     for broker in image.brokers.values():
         yield broker_record(broker)
     for topic in image.topics_by_id.values():
-        yield TopicRecord(name=topic.name, topic_id=topic.topic_id, tenant=topic.tenant)
+        yield TopicRecord(name=topic.name, topic_id=topic.topic_id)
         for partition_id, partition in enumerate(topic.partitions):
             yield partition_record(topic.topic_id, partition_id, partition)
     for resource, values in image.configs.items():
-        tenant = image.config_tenants.get(resource, UNKNOWN_TENANT)
-        yield from config_records(resource, sorted(values.items()), tenant)
+        yield from config_records(resource, sorted(values.items()))
     if image.next_producer_id >= 0:
         yield ProducerIdsRecord(broker_id=-1, broker_epoch=-1, next_producer_id=image.next_producer_id)
     yield from access_records(image.access)
@@ -302,13 +300,11 @@ def broker_record(broker: BrokerImage) -> RegisterBrokerRecord:
     )
 
 
-def config_records(
-    resource: ConfigResource, values: Iterable[tuple[str, str | None]], tenant: str
-) -> Iterator[ConfigRecord]:
+def config_records(resource: ConfigResource, values: Iterable[tuple[str, str | None]]) -> Iterator[ConfigRecord]:
     """Yield one record per pair of key and value. A value of None deletes its key."""
     resource_type, name = resource
     for key, value in values:
-        yield ConfigRecord(resource_type=resource_type, resource_name=name, name=key, value=value, tenant=tenant)
+        yield ConfigRecord(resource_type=resource_type, resource_name=name, name=key, value=value)
 
 
 def partition_record(topic_id: bytes, partition_id: int, partition: PartitionImage) -> PartitionRecord:

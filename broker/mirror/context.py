@@ -14,7 +14,6 @@ from odradek.broker.mirror.source import SourceCluster, to_printable
 from odradek.broker.partition.manager import PartitionManager
 from odradek.config.resolver import ConfigResolver
 from odradek.storage.env.clock import Clock, Rng
-from odradek.storage.limits import ResourceLimit
 
 if TYPE_CHECKING:
     from odradek.broker.remote.reader import RemoteLogReader
@@ -38,7 +37,6 @@ class MirrorContext(NamedTuple):
     peers: Peers
     clock: Clock
     rng: Rng
-    metadata_limit: ResourceLimit
     get_resolver: Callable[[], ConfigResolver]
     create_source: Callable[[Mapping[str, str], str | None], SourceCluster]
     remote_reader: RemoteLogReader | None = None

@@ -14,7 +14,6 @@ from functools import partial
 from typing import NamedTuple
 
 from odradek.broker.client.errors import ClientError
-from odradek.broker.metadata.image import MIRROR_RESOURCE
 from odradek.broker.metadata.topic_names import CONSUMER_OFFSETS
 from odradek.broker.mirror.acls import sync_acls
 from odradek.broker.mirror.context import Findings, MirrorContext, limit_messages
@@ -32,7 +31,6 @@ from odradek.protocol.messages.list_offsets import LATEST
 from odradek.protocol.messages.metadata import MetadataResponseTopic
 from odradek.protocol.messages.run_mirror_step import MirrorStep, MirrorStepTopic, RunMirrorStepRequest
 from odradek.storage.env.log_rate_limiter import LogRateLimiter
-from odradek.storage.limits import UNKNOWN_TENANT
 from odradek.storage.types import TopicPartition
 
 logger = logging.getLogger(__name__)
@@ -115,8 +113,7 @@ class MirrorCoordinator:
         quiet_period, self._quiet_period = self._quiet_period, None  # any obstacle or failure ends it
         if not definition.state.is_copying and not mirror.list_topics(MirrorState.MIRRORING, MirrorState.DRAINING):
             return
-        tenant = context.controller.image.config_tenants.get((MIRROR_RESOURCE, definition.name), UNKNOWN_TENANT)
-        synchronizer = TopicSynchronizer(context, definition, mirror.config, mirror.source, tenant)
+        synchronizer = TopicSynchronizer(context, definition, mirror.config, mirror.source)
         await synchronizer.run(findings)
         if mirroring := mirror.list_topics(MirrorState.MIRRORING):
             statuses = await self._run_partition_step(MirrorStep.DESCRIBE_PARTITIONS, (), findings)

@@ -18,7 +18,6 @@ from odradek.broker.metadata.image import (
     MetadataDelta,
     MetadataImage,
 )
-from odradek.broker.metadata.usage import MetadataBudget
 from odradek.broker.mirror.context import Findings, MirrorContext, limit_messages
 from odradek.broker.mirror.coordinator import MirrorCoordinator
 from odradek.broker.mirror.mirror import Mirror
@@ -166,24 +165,20 @@ class MirrorManager:
 
     # --- AlterMirror ---
 
-    async def alter(self, request: AlterMirrorRequest, tenant: str) -> AlterMirrorResponse:
-        """Execute an operator's request, which the caller has authorised.
-
-        Args:
-            tenant: The operator's tenant, towards whose share of the metadata a new mirror and its topics count.
-        """
+    async def alter(self, request: AlterMirrorRequest, principal: str) -> AlterMirrorResponse:
+        """Execute an operator's request, which the caller has authorised."""
         response, findings = AlterMirrorResponse(), Findings()
         try:
             async with timeout(ALTER_TIMEOUT_S):
                 await self._context.controller.refresh()
                 if request.operation in (MirrorOperation.CREATE, MirrorOperation.ALTER):
                     async with self._preflight_lock:
-                        response.topics = await self._define(request, tenant, findings)
+                        response.topics = await self._define(request, principal, findings)
                 else:
                     response.topics = await self._change_state(request)
             if not request.validate_only:
                 operation = MirrorOperation(request.operation).name
-                logger.info("mirror changed mirror=%s operation=%s tenant=%r", request.name, operation, tenant)
+                logger.info("mirror changed mirror=%s operation=%s principal=%r", request.name, operation, principal)
         except KafkaError as error:
             response.error_code, response.error_message = error.error_code, to_printable(str(error))
         except (InvalidConfig, ClientError) as error:
@@ -194,7 +189,7 @@ class MirrorManager:
         response.errors, response.warnings = limit_messages(findings.errors), limit_messages(findings.notes)
         return response
 
-    async def _define(self, request: AlterMirrorRequest, tenant: str, findings: Findings) -> list[str]:
+    async def _define(self, request: AlterMirrorRequest, principal: str, findings: Findings) -> list[str]:
         context, controller = self._context, self._context.controller
         if not is_valid_topic_name(request.name):
             raise InvalidRequest("A mirror name has 1 to 249 ASCII letters, digits, '.', '_' and '-'.")
@@ -208,16 +203,16 @@ class MirrorManager:
         config = parse_mirror_config(mirror.configs)
 
         async def store(*, validate_only: bool) -> None:
-            await controller.execute(
-                lambda image: plan_definition(
-                    image, mirror, previous, MetadataBudget(image, context.metadata_limit, tenant)
-                ),
+            await controller.execute_growth(
+                principal,
+                lambda image, _, create_budget: plan_definition(image, mirror, previous, create_budget()),
+                size=0,
                 validate_only=validate_only,
             )
 
         await store(validate_only=True)
         with closing(context.create_source(mirror.configs, mirror.source_cluster_id or None)) as source:
-            topics = await run_preflight(context, mirror, config, source, tenant, findings)
+            topics = await run_preflight(context, mirror, config, source, findings)
             mirror = mirror._replace(source_cluster_id=source.cluster_id or "")
         if findings.errors:
             raise InvalidConfiguration("The preflight check failed.")

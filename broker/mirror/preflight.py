@@ -27,7 +27,6 @@ async def run_preflight(
     mirror: MirrorDefinition,
     config: MirrorConfig,
     source: SourceCluster,
-    tenant: str,
     findings: Findings,
 ) -> list[str]:
     """Add missing permissions, name clashes and unsupported settings to `findings`, and return the usable topics.
@@ -39,7 +38,7 @@ async def run_preflight(
     peer_ids = [b.broker_id for b in context.controller.image.unfenced_brokers() if b.broker_id != context.node_id]
     for response in await gather_sliced(ask_peer(context, node_id, probe) for node_id in peer_ids):
         findings.errors += response.errors
-    synchronizer = TopicSynchronizer(context, mirror, config, source, tenant, validate_only=True)
+    synchronizer = TopicSynchronizer(context, mirror, config, source, validate_only=True)
     try:
         await synchronizer.run(findings)
         if not synchronizer.topics and mirror.state.is_copying:

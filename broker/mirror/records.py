@@ -32,7 +32,6 @@ from odradek.broker.mirror.model import (
 )
 from odradek.config.constants import MIRROR_NAME_CONFIG, MIRROR_PROMOTION_EPOCH_CONFIG
 from odradek.protocol.uuids import ZERO_UUID
-from odradek.storage.limits import UNKNOWN_TENANT
 
 MAX_MIRRORS = 16
 MAX_FAILURE_LENGTH = 500
@@ -50,13 +49,9 @@ def replace_configs(
 ) -> list[object]:
     """Return the records that replace all values of a resource, or raise MetadataLimitReached."""
     current = image.configs.get(resource, {})
-    tenant = budget.reserve(
-        measure_configs(resource, values),
-        previous_size=measure_configs(resource, current),
-        holder=image.config_tenants.get(resource, UNKNOWN_TENANT),
-    )
+    budget.reserve(resource[1], measure_configs(resource, values) - measure_configs(resource, current))
     changed = [(key, values.get(key)) for key in {**values, **current} if values.get(key) != current.get(key)]
-    return [*config_records(resource, changed, tenant)]
+    return [*config_records(resource, changed)]
 
 
 def store_topic(image: MetadataImage, topic: MirrorTopic, budget: MetadataBudget = UNLIMITED_BUDGET) -> list[object]:
@@ -228,7 +223,7 @@ def plan_sealed(image: MetadataImage, topics: Iterable[tuple[MirrorTopic, tuple[
             records += store_topic(image, stopped)
             epoch = 1 + max(partition.leader_epoch for partition in local.partitions)
             configs = [(MIRROR_NAME_CONFIG, None), (MIRROR_PROMOTION_EPOCH_CONFIG, str(epoch))]
-            records += config_records((TOPIC_RESOURCE, topic.name), configs, UNKNOWN_TENANT)
+            records += config_records((TOPIC_RESOURCE, topic.name), configs)
             records += (_set_leader_epoch(local, index, epoch) for index in range(len(local.partitions)))
     return ControllerResult(records, None)
 

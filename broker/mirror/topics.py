@@ -14,7 +14,7 @@ from odradek.broker.metadata.errors import MetadataError, PolicyViolation
 from odradek.broker.metadata.image import TOPIC_RESOURCE, MetadataImage
 from odradek.broker.metadata.snapshot import config_records
 from odradek.broker.metadata.topic_names import TOPIC_PROTECTIONS, protected_topics
-from odradek.broker.metadata.usage import MetadataBudget
+from odradek.broker.metadata.usage import CreateBudget, MetadataBudget
 from odradek.broker.mirror.context import Findings, MirrorContext
 from odradek.broker.mirror.model import (
     MirrorDefinition,
@@ -97,7 +97,6 @@ class TopicSynchronizer:
 
     Args:
         mirror: The definition. Nothing is changed if it is no longer current.
-        tenant: The mirror's creator, towards whose share of the metadata the topics count.
         validate_only: Only report what would fail. The mirror need not exist.
 
     Attributes:
@@ -111,7 +110,6 @@ class TopicSynchronizer:
         mirror: MirrorDefinition,
         config: MirrorConfig,
         source: SourceCluster,
-        tenant: str,
         *,
         validate_only: bool = False,
     ) -> None:
@@ -119,7 +117,6 @@ class TopicSynchronizer:
         self._mirror = mirror
         self._config = config
         self._source = source
-        self._tenant = tenant
         self._validate_only = validate_only
         self.topics: dict[str, MetadataResponseTopic] = {}
         self.errors: dict[str, str] = {}
@@ -241,16 +238,20 @@ class TopicSynchronizer:
         ],
         topics: Sequence[_SourceTopic],
     ) -> None:
-        def plan(image: MetadataImage, policy: TopicControlContext) -> ControllerResult[dict[str, str]]:
+        def plan(
+            image: MetadataImage, policy: TopicControlContext, create_budget: CreateBudget
+        ) -> ControllerResult[dict[str, str]]:
             if not self._validate_only and find_mirror(image, self._mirror.name) != self._mirror:
                 return ControllerResult([], {})
-            return planner(topics, image, policy, MetadataBudget(image, self._context.metadata_limit, self._tenant))
+            return planner(topics, image, policy, create_budget())
 
         if topics:
             size = sum(len(topic.metadata.partitions) + len(topic.configs) for topic in topics)
-            execute = self._context.controller.execute_with_policy
+            execute = self._context.controller.execute_growth
             try:
-                errors = await execute(plan, validate_only=self._validate_only, size=size)
+                errors = await execute(
+                    f"Mirror:{self._mirror.name}", plan, validate_only=self._validate_only, size=size
+                )
             except PolicyViolation as error:  # a size limit; the other topics and the groups must continue
                 errors = {topic.name: str(error) for topic in topics}
             self.errors.update(errors)
@@ -274,7 +275,7 @@ class TopicSynchronizer:
                     created_ms=self._context.clock.now_ms(),
                 )
                 marker = [(MIRROR_NAME_CONFIG, self._mirror.name)]
-                records += config_records((TOPIC_RESOURCE, topic.name), marker, self._tenant)
+                records += config_records((TOPIC_RESOURCE, topic.name), marker)
                 records += store_topic(image, entry, budget)
         return ControllerResult(records, {result.name: str(result.error) for result in results if result.error})
 

@@ -20,8 +20,6 @@ logger = logging.getLogger(__name__)
 
 PRODUCER_BYTES = 500
 SEGMENT_MEMORY_BYTES = 2000
-PARTITION_BYTES = 6000
-"""An empty partition takes about 4,200 bytes, and its series take 1,700 more during a metrics scrape."""
 FETCHED_PARTITION_BYTES = 400
 HIT_LOG_INTERVAL_MS = 10_000
 RECENT_HIT_MS = 300_000
@@ -93,9 +91,6 @@ class ResourceLimits:
         self.small_segments = configured("odradek.max.small.segments")
         self.rejected_producers = fixed("rejected.producers", 10_000)
         self.quota_sensors = fixed("quota.sensors", 40_000)
-        self.metadata = configured("odradek.metadata.max.bytes")
-        self.metadata_changes = fixed("metadata.changes", 16)
-        self.large_metadata_changes = fixed("large.metadata.changes", 2)
         self.forwarded_requests = fixed("forwarded.requests", 16)
         self.remote_downloads = fixed("remote.downloads", -1)  # derived from remote.log.reader.max.pending.tasks
         self.remote_searches = fixed("remote.searches", 9)  # each holds a chunk in memory
@@ -116,7 +111,6 @@ class ResourceLimits:
         self.http_console_requests = fixed("http.console.requests", 16)
         self.registry_connections = fixed("schema.registry.connections", -1)  # sized from the file descriptor limit
         self.registry_requests = fixed("schema.registry.requests", 32)
-        self.schemas = configured("odradek.schema.registry.max.bytes")
         self.replay_count = 0  # coordinator partitions that are being replayed, and whose usage is not known yet
         self._last_logged: dict[ResourceLimit, tuple[int, float]] = {}  # hit count and time
 

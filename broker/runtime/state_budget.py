@@ -21,9 +21,11 @@ import heapq
 import logging
 from collections import Counter, defaultdict, deque
 from collections.abc import Awaitable, Callable, Iterable, Sequence
-from typing import Any, Final, NamedTuple
+from contextlib import suppress
+from typing import Any, Final, NamedTuple, TypeVar
 
 from odradek.broker.runtime.slicing import iter_snapshot, sliced
+from odradek.broker.runtime.timeouts import loop_time_s, timeout
 from odradek.config.constants import ANONYMOUS_PRINCIPAL
 from odradek.protocol.errors import ErrorCode, KafkaError
 from odradek.storage.limits import ResourceLimit
@@ -47,7 +49,9 @@ FIXED_SCAN_COST: Final = 2_000
 MAX_WRITE_TICKS: Final = 10
 """Admitted state may take this long to appear in a measurement, because it is written first."""
 LOG_INTERVAL_MS: Final = 600_000
+MAX_BUSY_WAIT_S: Final = 10.0
 
+T = TypeVar("T")
 StateKey = str | int
 """Names an object within its kind: a group id, transactional id, producer id, topic name or subject."""
 
@@ -184,6 +188,7 @@ class StateBudget:
         self._ticks_since_purge = 0
         self._is_stale = False
         self._check_requested = asyncio.Event()
+        self._check_finished = asyncio.Event()
         self._check_lock = asyncio.Lock()
         self._logged_at_ms: dict[StateKind | None, int] = {}
 
@@ -245,6 +250,21 @@ class StateBudget:
             f"The request would exceed the broker's memory budget {self.limit}; delete unused state or raise it"
         )
 
+    async def retry_while_busy(self, attempt: Callable[[], Awaitable[T]]) -> T:
+        """Repeat an operation after each check while it raises StateBudgetBusy, for clients that would not retry.
+
+        Raises:
+            StateBudgetBusy: The operation still raises it after MAX_BUSY_WAIT_S.
+        """
+        deadline_s = loop_time_s() + MAX_BUSY_WAIT_S
+        while loop_time_s() < deadline_s:
+            with suppress(StateBudgetBusy):
+                return await attempt()
+            with suppress(TimeoutError):
+                async with timeout(MAX_BUSY_WAIT_S / 10):  # the check may have finished before the attempt returned
+                    await self._check_finished.wait()
+        return await attempt()
+
     def _count_created(self, principal: str) -> int:
         return sum(usage.created_bytes[principal] for usage in self.usage.values())
 
@@ -286,6 +306,8 @@ class StateBudget:
                 await self._check(now_ms)
             finally:
                 self._check_requested.clear()
+                self._check_finished.set()
+                self._check_finished.clear()
 
     async def _check(self, now_ms: int) -> None:
         limit, rejected_bytes = self.limit, self._rejected_bytes

@@ -102,7 +102,6 @@ class MirrorComponents:
                 peers=self._peers,
                 clock=runtime.clock,
                 rng=runtime.rng,
-                metadata_limit=runtime.limits.metadata,
                 get_resolver=lambda: runtime.dynamic_config.resolver(controller.image),
                 create_source=create_source,
                 remote_reader=self._mode.remote_reader,

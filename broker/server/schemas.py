@@ -9,6 +9,7 @@ from odradek.broker.coordinator.group.coordinator import GroupCoordinator
 from odradek.broker.coordinator.schema.store import SchemaStore
 from odradek.broker.monitoring.components import MonitoredComponents
 from odradek.broker.runtime.lifecycle import LifecycleStep
+from odradek.broker.runtime.state_budget import StateKind, StateSource
 from odradek.broker.schemas.formats.model import SchemaError
 from odradek.broker.schemas.interfaces import SchemaServices
 from odradek.broker.server.components import RuntimeComponents
@@ -62,11 +63,13 @@ class RegistryComponents:
         store = SchemaStore(
             partitions=mode.storage.partitions,
             executors=runtime.executors,
-            limit=runtime.limits.schemas,
+            budget=runtime.limits.state,
+            memory_bytes=runtime.environment.memory_bytes,
             default_level=runtime.config.schema_compatibility_level,
             get_cluster_id=lambda: mode.controller.image.cluster_id,
             clock=runtime.clock,
         )
+        runtime.limits.state.sources.append(StateSource(StateKind.SCHEMAS, store.measure))
         processor = runtime.environment.create_schema_processor(runtime.executors, runtime.limits)
         self.service = RegistryService(
             config=runtime.config,

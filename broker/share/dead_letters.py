@@ -192,7 +192,7 @@ class DeadLetterWriter:
         if name not in controller.image.topics_by_name and policy.auto_create_topics:
             configs = (DEAD_LETTER_ENABLE_KEY, "true"), ("message.timestamp.type", "CreateTime")
             async with timeout(WAIT_TIMEOUT_S):
-                [result] = await controller.create_topics([NewTopic(name, configs=configs)], tenant=tenant)
+                [result] = await controller.create_topics([NewTopic(name, configs=configs)], principal=tenant)
             creation_error = result.error
         image = controller.image
         if name not in image.topics_by_name:

@@ -16,7 +16,7 @@ BrokerRegistrationChangeRecord:
 - v2: adds log_dirs.
 - v3: adds cordoned_log_dirs.
 
-The `tenant` fields are an extension of Odradek. Kafka and earlier releases skip them as unknown tagged fields.
+Do not reuse tag 10,000 of the topic, partition and config records. An earlier release stored a string in it.
 """
 
 from typing import ClassVar
@@ -102,7 +102,6 @@ class TopicRecord:
 
     name: str = field(STRING)
     topic_id: bytes = field(UUID)
-    tenant: str = field(STRING, tag=10_000)
 
 
 @message
@@ -127,7 +126,6 @@ class PartitionRecord:
     directories: list[bytes] = field(array(UUID), since=1)
     eligible_leader_replicas: list[int] | None = field(array(INT32), since=2, nullable=True, tag=1, default=None)
     last_known_elr: list[int] | None = field(array(INT32), since=2, nullable=True, tag=2, default=None)
-    tenant: str = field(STRING, tag=10_000)
 
 
 @message
@@ -143,7 +141,6 @@ class ConfigRecord:
     resource_name: str = field(STRING)
     name: str = field(STRING)
     value: str | None = field(STRING, nullable=True)
-    tenant: str = field(STRING, tag=10_000)
 
 
 @message

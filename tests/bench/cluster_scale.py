@@ -36,7 +36,7 @@ FEW_PARTITIONS, MANY_PARTITIONS = 1000, 100_000
 ACTIVE_PARTITIONS = 300
 MAX_TOPIC_PARTITIONS = 1000
 SAMPLES_PER_TOPIC = 10
-PROPERTIES = {"odradek.metadata.max.bytes": "-1"}
+PROPERTIES = {"odradek.state.memory.bytes": "-1"}
 FREQUENT_OFFLOADS = {"odradek.cluster.offload.interval.ms": "5000"}
 """Shortens the wait for the offload of the idle partitions."""
 CATALOG_PARTITIONS = 30

@@ -241,12 +241,12 @@ def test_an_existing_problem_does_not_prevent_new_client_properties(source, dest
         mirror.alter(MirrorOperation.ALTER, configs={"mirror.topics.include": f"{topic}.*"})
 
 
-def test_topics_beyond_the_metadata_limit_do_not_stop_the_others(source, topic):
-    with Side({"odradek.metadata.max.bytes": 400_000, "offsets.topic.num.partitions": 1}) as destination:
+def test_topics_beyond_the_state_budget_do_not_stop_the_others(source, topic):
+    with Side({"odradek.state.memory.bytes": 400_000, "offsets.topic.num.partitions": 1}) as destination:
         mirror = MirrorAdmin(destination.bootstrap_servers, topic).create(source.bootstrap_servers, f"{topic}(-.*)?")
         mirror.wait_until_copied(topic, 1)
         for future in source.client.create_topics([NewTopic(f"{topic}-{number}", 1) for number in range(30)]).values():
             future.result()
-        eventually(lambda: any("metadata" in error for error in mirror.describe().errors))
+        eventually(lambda: any("memory budget" in error for error in mirror.describe().errors))
         source.commit(topic, 1)
         eventually(lambda: destination.get_committed(topic) == [1])

@@ -369,14 +369,14 @@ class AlterConfigsApi:
     ) -> list[AlterConfigResult]:
         """Apply the authorized changes and return all results in request order."""
         if context.authorizer is None:
-            return await self._apply(resource_changes, context.tenant, validate_only=validate_only)
+            return await self._apply(resource_changes, context.principal, validate_only=validate_only)
         counts = Counter(await collect(change.resource for change in resource_changes))
         errors = [
             await self._authorize(change, counts[change.resource], context, logger_permission)
             async for change in sliced(resource_changes)
         ]
         authorized = [change for change, error in zip(resource_changes, errors, strict=True) if error is None]
-        results = iter(await self._apply(authorized, context.tenant, validate_only=validate_only))
+        results = iter(await self._apply(authorized, context.principal, validate_only=validate_only))
         return await collect(
             next(results) if error is None else AlterConfigResult(change.resource, error)
             for change, error in zip(resource_changes, errors, strict=True)
@@ -402,7 +402,7 @@ class AlterConfigsApi:
         return None
 
     async def _apply(
-        self, resource_changes: Sequence[ResourceChange], tenant: str, *, validate_only: bool
+        self, resource_changes: Sequence[ResourceChange], principal: str, *, validate_only: bool
     ) -> list[AlterConfigResult]:
         """Apply the changes and return their results in request order.
 
@@ -412,7 +412,7 @@ class AlterConfigsApi:
             resource_change for resource_change in resource_changes if not _is_logger_change(resource_change)
         ]
         try:
-            controller_results = iter(await self._persist(persistent_changes, tenant, validate_only=validate_only))
+            controller_results = iter(await self._persist(persistent_changes, principal, validate_only=validate_only))
         except MetadataError as exc:
             return await collect(
                 AlterConfigResult(resource_change.resource, exc) for resource_change in resource_changes
@@ -427,10 +427,10 @@ class AlterConfigsApi:
         )
 
     async def _persist(
-        self, changes: Sequence[ResourceChange], tenant: str, *, validate_only: bool
+        self, changes: Sequence[ResourceChange], principal: str, *, validate_only: bool
     ) -> list[AlterConfigResult]:
         """Pass the changes to the controller, except one that a TLS listener rejects. Then reload the stores."""
-        alter = partial(self._controller.alter_configs, tenant=tenant)
+        alter = partial(self._controller.alter_configs, principal=principal)
         tls_listeners, resource = self._tls_listeners, (BROKER_RESOURCE, str(self._node_id))
         own_changes = [change for change in changes if change.resource == resource] if tls_listeners else []
         if tls_listeners is None or len(own_changes) != 1:  # the controller rejects duplicates

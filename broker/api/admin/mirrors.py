@@ -60,7 +60,7 @@ class MirrorsApi:
         """Create, change or delete a mirror."""
         if not context.is_authorized(CLUSTER_ALTER):
             return _deny(request.API_KEY)
-        return await (await self._load_manager()).alter(request, context.tenant)
+        return await (await self._load_manager()).alter(request, context.principal)
 
     async def describe_mirrors(self, request: DescribeMirrorsRequest, context: RequestContext) -> Any:
         """Report the progress of the mirror topics that the client may describe."""

@@ -99,7 +99,7 @@ class TopicsApi:
                 await collect(_to_new_topic(topic) for topic in request.topics if topic.name not in denied),
                 validate_only=request.validate_only,
                 charge_quota=_create_quota_callback(context, FIRST_CREATE_VERSION_WITH_STRICT_QUOTA),
-                tenant=context.tenant,
+                principal=context.principal,
             )
         except MetadataError as exc:
             distinct_names = dict.fromkeys(topic.name for topic in request.topics)
@@ -119,7 +119,7 @@ class TopicsApi:
                 topics_to_delete,
                 access=await self._get_deletion_access(topics_to_delete, context),
                 charge_quota=_create_quota_callback(context, FIRST_DELETE_VERSION_WITH_STRICT_QUOTA),
-                tenant=context.tenant,
+                principal=context.principal,
             )
         except MetadataError as exc:
             code, message = _to_code_and_message(exc, context)
@@ -165,7 +165,7 @@ class TopicsApi:
                 requested,
                 validate_only=request.validate_only,
                 charge_quota=_create_quota_callback(context, FIRST_CREATE_PARTITIONS_VERSION_WITH_STRICT_QUOTA),
-                tenant=context.tenant,
+                principal=context.principal,
             )
             errors = {result.name: result.error for result in results} | denied
         except MetadataError as exc:

@@ -141,7 +141,7 @@ class StreamsGroupApi:
         quota = None if context.request_quotas is None else context.request_quotas.new_auto_create_quota(strict=True)
         try:
             results = await self._controller.create_topics(
-                topics, charge_quota=unlimited_quota if quota is None else quota.try_record, tenant=context.tenant
+                topics, charge_quota=unlimited_quota if quota is None else quota.try_record, principal=context.principal
             )
         except MetadataError as exc:
             return f"Creation failed: {exc}"

@@ -109,7 +109,8 @@ class SchemaCoordinator:
                         if each.is_deleted and each.id == added.id and each.version < added.version
                     ]
                     tombstones = [(each.key, None) for each in replaced if each.key not in state.referrers]
-                    await self._store.write([(added.key, added), *tombstones], candidate.tenant)
+                    self._store.admit(added.key, added, candidate.tenant)
+                    await self._store.write([(added.key, added), *tombstones])
                     return added
 
     async def look_up(self, state: RegistryState, candidate: Candidate, *, deleted: bool) -> SchemaVersion:
@@ -206,7 +207,7 @@ class SchemaCoordinator:
                 raise RegistryError(Code.SUBJECT_NOT_SOFT_DELETED, _NOT_SOFT_DELETED.format(f"Subject '{subject}'"))
             if not (permanent or live):
                 raise RegistryError(Code.SUBJECT_SOFT_DELETED, _SOFT_DELETED.format(f"Subject '{subject}'"))
-            await self._delete(state, live or versions, tenant, permanent=permanent)
+            await self._delete(state, live or versions, permanent=permanent)
             return [each.version for each in live or versions]
 
     async def delete_version(self, subject: str, number: int, tenant: str, *, permanent: bool) -> int:
@@ -218,12 +219,10 @@ class SchemaCoordinator:
                 raise RegistryError(Code.VERSION_NOT_SOFT_DELETED, _NOT_SOFT_DELETED.format(name))
             if found.is_deleted and not permanent:
                 raise RegistryError(Code.VERSION_SOFT_DELETED, _SOFT_DELETED.format(name))
-            await self._delete(state, [found], tenant, permanent=permanent)
+            await self._delete(state, [found], permanent=permanent)
             return found.version
 
-    async def _delete(
-        self, state: RegistryState, versions: Sequence[SchemaVersion], tenant: str, *, permanent: bool
-    ) -> None:
+    async def _delete(self, state: RegistryState, versions: Sequence[SchemaVersion], *, permanent: bool) -> None:
         subject, keys = versions[0].subject, {each.key for each in versions}
         _check_is_writable(state, subject)
         references = ((each, referrer) for each in versions for referrer in state.referrers.get(each.key, {}).values())
@@ -237,14 +236,14 @@ class SchemaCoordinator:
             changes.append((each.key, None if permanent else each._replace(is_deleted=True)))
         if not permanent and len(versions) == len(state.list_versions(subject)):
             changes += [(key, None) for kind in (CONFIG, MODE) if (key := RecordKey(kind, subject)) in state.settings]
-        await self._store.write(changes, tenant)
+        await self._store.write(changes)
 
     async def update_config(self, subject: str | None, values: dict[str, Any] | None, tenant: str) -> None:
         """Merge values into the config of a subject or the global one. None deletes the config."""
         async with self._lock(tenant) as state:
             _check_is_writable(state, subject)
             key = RecordKey(CONFIG, subject)
-            await self._store.write([(key, None if values is None else state.settings.get(key, {}) | values)], tenant)
+            await self._write_setting(key, None if values is None else state.settings.get(key, {}) | values, tenant)
 
     async def set_mode(self, subject: str | None, mode: str | None, tenant: str, *, force: bool = False) -> None:
         """Set the mode of a subject or the global one. None deletes it. `force` allows IMPORT despite schemas."""
@@ -254,7 +253,11 @@ class SchemaCoordinator:
                     if state.list_versions(name):
                         message = "Cannot import, because schemas exist. Add force=true to import in addition to them."
                         raise RegistryError(Code.OPERATION_NOT_PERMITTED, message)
-            await self._store.write([(RecordKey(MODE, subject), None if mode is None else {"mode": mode})], tenant)
+            await self._write_setting(RecordKey(MODE, subject), None if mode is None else {"mode": mode}, tenant)
+
+    async def _write_setting(self, key: RecordKey, values: dict[str, Any] | None, tenant: str) -> None:
+        self._store.admit(key, values, tenant)
+        await self._store.write([(key, values)])
 
 
 _NOT_SOFT_DELETED = "{} must be soft-deleted before it is deleted permanently."

@@ -15,7 +15,6 @@ from functools import partial
 from math import ceil, inf
 from typing import NamedTuple
 
-from odradek.broker.coordinator.runtime.tenant_headers import HEADER_KEY, parse_tenants
 from odradek.broker.coordinator.schema.state import RegistryState
 from odradek.broker.partition.errors import ReadOnlyTopic
 from odradek.broker.partition.internal_log import InternalTopicLog
@@ -23,7 +22,8 @@ from odradek.broker.partition.manager import PartitionManager
 from odradek.broker.partition.partition import Partition
 from odradek.broker.runtime.executors import Executors
 from odradek.broker.runtime.fair_semaphore import FairSemaphore
-from odradek.broker.runtime.slicing import TimeSlice
+from odradek.broker.runtime.slicing import TimeSlice, iter_snapshot
+from odradek.broker.runtime.state_budget import StateBudget, StateBudgetBusy, StateBudgetExceeded, StateKind
 from odradek.broker.runtime.timeouts import loop_time_s
 from odradek.broker.schemas.errors import RegistryError, RegistryErrorCode
 from odradek.protocol.records.batch import BatchHeader, iter_batches
@@ -46,7 +46,7 @@ from odradek.protocol.stored.schema_registry import (
 )
 from odradek.storage.env.clock import Clock
 from odradek.storage.env.log_rate_limiter import LogRateLimiter
-from odradek.storage.limits import UNKNOWN_TENANT, ResourceLimit
+from odradek.storage.limits import ResourceLimit
 from odradek.storage.log.hydration import needs_hydration
 from odradek.storage.segment.names import SCHEMAS_TOPIC
 
@@ -66,12 +66,13 @@ MAX_ID_HEADER_KEY = "odradek.max.id"
 QUIET_PERIOD_S = 30.0
 """The registry rejects writes for this long after another writer has appended a record."""
 
+_READERS = ""  # all readers share one turn at the lock
 _BATCH_BYTES = 64 * 1024
 _RECORD_OVERHEAD_BYTES = 256
 _HYDRATION_POLL_S = 0.1
 _MAX_HEADERS = 16
 _MAX_KEY_ENCODINGS = 4
-_ENTRY_BYTES = 1500
+_ENTRY_BYTES = 1600
 _REFERENCE_BYTES = 500
 _SETTING_EXPANSION = 25  # the worst ratio between the sizes of parsed and encoded JSON
 
@@ -79,7 +80,7 @@ Change = tuple[RecordKey, RecordValue]
 
 
 class _Entry(NamedTuple):
-    """The key encodings, estimated memory and tenant of one stored version, config or mode.
+    """The key encodings and estimated memory of one stored version, config or mode.
 
     Registries order the members of a key differently. A change is written under each encoding that the log contains,
     or an old value would return once compaction has removed the tombstone.
@@ -87,7 +88,6 @@ class _Entry(NamedTuple):
 
     encoded_keys: tuple[bytes, ...]
     size_bytes: int
-    tenant: str
 
 
 class SchemaStore:
@@ -96,7 +96,8 @@ class SchemaStore:
     Methods raise RegistryError, or a KafkaError or RecordsError if the partition cannot be used.
 
     Args:
-        limit: The memory of the state.
+        memory_bytes: The broker's memory. Clients that produce to the topic bypass the budget, so loading stops before
+            the process is killed: when the schemas exceed both half of this memory and twice the budget.
         default_level: See `RegistryState`.
 
     Attributes:
@@ -108,7 +109,8 @@ class SchemaStore:
         *,
         partitions: PartitionManager,
         executors: Executors,
-        limit: ResourceLimit,
+        budget: StateBudget,
+        memory_bytes: int,
         default_level: str,
         get_cluster_id: Callable[[], str],
         clock: Clock,
@@ -116,7 +118,8 @@ class SchemaStore:
         self._partitions = partitions
         self._log = InternalTopicLog(SCHEMAS_TOPIC, partitions, executors.run_io)
         self._executors = executors
-        self._limit = limit
+        self.budget = budget
+        self._memory_bytes = memory_bytes
         self._default_level = default_level
         self._get_cluster_id = get_cluster_id
         self._clock = clock
@@ -131,7 +134,7 @@ class SchemaStore:
         self._entries: dict[RecordKey, _Entry] = {}
         # Schemas that exceed the decoder's limits. A registration could reuse their versions or ids.
         self._unreadable_offsets: dict[RecordKey, int] = {}
-        self._limit.set_usage({})
+        self._used_bytes = 0
         self._is_loaded = False
         self._next_offset = 0
         self._own_end_offset = 0  # of this registry's latest write
@@ -152,8 +155,17 @@ class SchemaStore:
         """Notice the records of other writers, or free the state if this broker is no longer the leader."""
         if self.loaded_state is not None:
             self._check_for_foreign_records()
-        elif self._next_offset and not self._lock.is_locked(UNKNOWN_TENANT) and not self._log.is_current(0):
+        elif self._next_offset and not self._lock.is_locked(_READERS) and not self._log.is_current(0):
             self._reset()
+            self.budget.invalidate()
+
+    def measure(self) -> Iterator[tuple[str, int]]:
+        """Yield the subject and estimated memory of each version, config and mode."""
+        for key in iter_snapshot(self._entries):
+            if entry := self._entries.get(key):
+                yield key.subject or "", entry.size_bytes
+        for key in iter_snapshot(self._unreadable_offsets):
+            yield key.subject or "", _estimate_bytes(encode_key(key), None)
 
     def _check_for_foreign_records(self) -> bool:
         """Return whether records of another writer have yet to be replayed, and record the time of their arrival.
@@ -168,8 +180,8 @@ class SchemaStore:
 
     async def read(self) -> RegistryState:
         """Return a state that has every acknowledged change. It does not wait for this registry's write in progress."""
-        if self.loaded_state is None or not self._lock.is_locked(UNKNOWN_TENANT) or self._check_for_foreign_records():
-            async with self._lock.hold(UNKNOWN_TENANT):
+        if self.loaded_state is None or not self._lock.is_locked(_READERS) or self._check_for_foreign_records():
+            async with self._lock.hold(_READERS):
                 await self._catch_up()
         return self._state
 
@@ -180,17 +192,25 @@ class SchemaStore:
             await self._catch_up()
             yield self._state
 
-    async def write(self, changes: Sequence[Change], tenant: str) -> None:
+    def admit(self, key: RecordKey, value: RecordValue, principal: str) -> None:
+        """Count a change towards the state budget before it is written. May also raise StateBudgetBusy."""
+        entry = self._get_entry(key)
+        growth = 0 if value is None else _estimate_bytes(b"".join(entry.encoded_keys), value) - entry.size_bytes
+        try:
+            self.budget.admit(StateKind.SCHEMAS, key.subject or "", growth, principal)
+        except StateBudgetBusy:
+            raise
+        except StateBudgetExceeded as error:
+            raise RegistryError(RegistryErrorCode.OPERATION_NOT_PERMITTED, str(error)) from None
+
+    def _get_entry(self, key: RecordKey) -> _Entry:
+        return self._entries.get(key) or _Entry((encode_key(key),), 0)
+
+    async def write(self, changes: Sequence[Change]) -> None:
         """Make changes durable and apply them. After a failure, any prefix of them may take effect."""
-        # 1. Reject growth beyond the limit. Deletions are always allowed.
-        added = (change for change in changes if change[0] not in self._entries and change[0] != MAX_ID_KEY)
-        growth = sum(_estimate_bytes(encode_key(key), value) for key, value in added if value is not None)
-        if growth > max(0, self._limit.available(tenant)):
-            self._limit.record_hit(tenant)
-            raise RegistryError(RegistryErrorCode.OPERATION_NOT_PERMITTED, self._limit.describe_hit(tenant))
-        # 2. Append directly after the replayed records, or an id could be assigned that another writer has just used.
+        # 1. Append directly after the replayed records, or an id could be assigned that another writer has just used.
         end_offset = self._next_offset
-        for records in self._encode(changes, tenant):
+        for records in self._encode(changes):
             await asyncio.sleep(0)
             self._check_is_writable(end_offset)
             partition, self._own_end_offset = self._partition, end_offset + len(records)
@@ -198,8 +218,10 @@ class SchemaStore:
                 end_offset = await self._log.append(0, build_batch(records, timestamp=self._clock.now_ms()))
             finally:
                 self._own_end_offset = min(self._own_end_offset, partition.log.log_end_offset)
-        # 3. Flush and read back without reopening the log. A later leader might lack these records.
+        # 2. Flush and read back without reopening the log. A later leader might lack these records.
         await self._replay_until(end_offset)
+        if any(value is None for _, value in changes):
+            self.budget.invalidate()
 
     def _check_is_writable(self, end_offset: int) -> None:
         self._check_is_current()
@@ -227,18 +249,16 @@ class SchemaStore:
         if not self._log.is_current(0):
             raise RegistryError(RegistryErrorCode.UNKNOWN_LEADER, f"The leader of {SCHEMAS_TOPIC} has changed.")
 
-    def _encode(self, changes: Iterable[Change], tenant: str) -> Iterator[list[RecordTuple]]:
+    def _encode(self, changes: Iterable[Change]) -> Iterator[list[RecordTuple]]:
         """Yield the records of each batch."""
         records: list[RecordTuple] = []
         batch_bytes = 0
         for key, value in changes:
-            entry = self._entries.get(key) or _Entry((encode_key(key),), 0, tenant)
-            owner = entry.tenant.encode(errors="surrogatepass")
-            headers = [(CLUSTER_HEADER_KEY, self._get_cluster_id().encode()), (HEADER_KEY, owner)]
+            headers = [(CLUSTER_HEADER_KEY, self._get_cluster_id().encode())]
             headers.append((MAX_ID_HEADER_KEY, min(MAX_ID, self._state.next_id - 1).to_bytes(4)))
             value_bytes = encode_value(value)
-            for key_bytes in entry.encoded_keys:
-                size_bytes = len(key_bytes) + len(value_bytes or b"") + len(owner) + _RECORD_OVERHEAD_BYTES
+            for key_bytes in self._get_entry(key).encoded_keys:
+                size_bytes = len(key_bytes) + len(value_bytes or b"") + _RECORD_OVERHEAD_BYTES
                 if size_bytes > MAX_RECORD_BYTES or has_too_many_values(value_bytes or b""):
                     message = "The stored form of the schema would be too large to load."
                     raise RegistryError(RegistryErrorCode.SCHEMA_TOO_LARGE, message)
@@ -263,7 +283,12 @@ class SchemaStore:
             raise RegistryError(RegistryErrorCode.STORE_ERROR, message)
         if self._next_offset < log.log_end_offset and loop_time_s() - self._replayed_s > QUIET_PERIOD_S:
             self._reset()  # compaction may have removed tombstones that were never replayed
-        await self._replay_until(log.log_end_offset)
+        used_bytes = self._used_bytes
+        try:
+            await self._replay_until(log.log_end_offset)
+        finally:
+            if self._used_bytes != used_bytes:
+                self.budget.invalidate()
         if not self._is_loaded:
             self._is_loaded = True
             state = self._state
@@ -293,11 +318,11 @@ class SchemaStore:
         for record in view_records(records, header.record_count, 0, len(records)):
             offset = header.base_offset + record.offset_delta
             if offset >= self._next_offset:
-                if self._limit.used > 2 * self._limit.maximum:
+                if self._used_bytes > max(self._memory_bytes // 2, 2 * self.budget.limit.maximum):
                     raise RegistryError(
                         RegistryErrorCode.STORE_ERROR,
                         f"Cannot load {SCHEMAS_TOPIC} from offset {offset}: "
-                        f"the schemas need more than twice {self._limit.name}.",
+                        f"the schemas need more than half of the memory, and more than twice {self.budget.limit.name}.",
                     )
                 self._state.missing_count += offset - self._next_offset
                 await self._replay_record(record, offset, header.max_timestamp, time_slice)
@@ -328,7 +353,7 @@ class SchemaStore:
             for key, value in self._state.expand(*change):
                 self._state.apply(key, value)
                 if key != MAX_ID_KEY and (key == change[0] or value is None):
-                    self._update_entry(key, key_bytes, value, parse_tenants(headers)[0])
+                    self._update_entry(key, key_bytes, value)
                 await time_slice.maybe_yield()
 
     def _skip_record(self, offset: int, key_bytes: bytes, error: ValueError) -> None:
@@ -342,21 +367,21 @@ class SchemaStore:
                     key = tombstone[0]
                     self._forget_unreadable(key)
                     self._unreadable_offsets[key] = offset
-                    self._limit.add(_estimate_bytes(encode_key(key), None), UNKNOWN_TENANT)
+                    self._used_bytes += _estimate_bytes(encode_key(key), None)
 
     def _forget_unreadable(self, key: RecordKey) -> None:
         if self._unreadable_offsets.pop(key, None) is not None:
-            self._limit.add(-_estimate_bytes(encode_key(key), None), UNKNOWN_TENANT)
+            self._used_bytes -= _estimate_bytes(encode_key(key), None)
 
-    def _update_entry(self, key: RecordKey, key_bytes: bytes, value: RecordValue, tenant: str) -> None:
+    def _update_entry(self, key: RecordKey, key_bytes: bytes, value: RecordValue) -> None:
         encoded_keys: tuple[bytes, ...] = (key_bytes,)
         if previous := self._entries.pop(key, None):
-            self._limit.add(-previous.size_bytes, previous.tenant)
+            self._used_bytes -= previous.size_bytes
             encoded_keys = tuple(dict.fromkeys(encoded_keys + previous.encoded_keys))[:_MAX_KEY_ENCODINGS]
         if value is not None:
-            size_bytes = _estimate_bytes(b"".join(encoded_keys), value) + len(tenant)
-            self._entries[key] = _Entry(encoded_keys, size_bytes, tenant)
-            self._limit.add(size_bytes, tenant)
+            size_bytes = _estimate_bytes(b"".join(encoded_keys), value)
+            self._entries[key] = _Entry(encoded_keys, size_bytes)
+            self._used_bytes += size_bytes
 
 
 def _estimate_bytes(key_bytes: bytes, value: RecordValue) -> int:

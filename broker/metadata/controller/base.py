@@ -41,16 +41,15 @@ from odradek.broker.metadata.controller.topics import (
 from odradek.broker.metadata.errors import (
     ControllerUnavailable,
     MetadataError,
-    MetadataLimitReached,
     ThrottlingQuotaExceeded,
     TopicAlreadyExists,
     TopicDeletionDisabled,
 )
-from odradek.broker.metadata.image import MetadataDelta, MetadataImage
+from odradek.broker.metadata.image import MetadataImage
 from odradek.broker.metadata.log import Voter
 from odradek.broker.metadata.publishers import MetadataPublisher, MetadataPublishers, PrePublishHook
 from odradek.broker.metadata.topic_names import protected_topics
-from odradek.broker.metadata.usage import MetadataBudget
+from odradek.broker.metadata.usage import UNLIMITED_BUDGET, CreateBudget, MetadataUsage
 from odradek.broker.runtime.executors import RunInExecutor
 from odradek.broker.runtime.fair_semaphore import FairSemaphore
 from odradek.broker.runtime.limits import ResourceLimits
@@ -60,14 +59,14 @@ from odradek.broker.runtime.timeouts import timeout
 from odradek.protocol.uuids import random_uuid
 from odradek.storage.env.clock import Clock, Rng
 from odradek.storage.env.log_rate_limiter import LogRateLimiter
-from odradek.storage.limits import UNKNOWN_TENANT
+from odradek.storage.limits import ResourceLimit
 from odradek.storage.types import TopicPartition
 
 logger = logging.getLogger(__name__)
 
 R = TypeVar("R")
-G = TypeVar("G", CreateTopicResult, CreatePartitionsResult, AlterConfigResult)
 Planner = Callable[[MetadataImage, TopicControlContext], ControllerResult[R]]
+GrowthPlanner = Callable[[MetadataImage, TopicControlContext, CreateBudget], ControllerResult[R]]
 
 MAX_INLINE_OPERATION_SIZE = 200
 """Operations with more entries or records use an executor."""
@@ -75,6 +74,9 @@ COPIED_RESOURCES_PER_ENTRY = 100
 """An operation copies the image's mappings of topics and configs. This many of their items count as one entry."""
 _CONFIG_CHARACTERS_PER_ENTRY = 100
 
+SLOTS = 16
+LARGE_SLOTS = 2
+"""How many small and large operations of clients may be pending. Further ones wait for their principal's turn."""
 SLOT_TIMEOUT_S = 60.0
 AUTO_CREATE_WARNING_INTERVAL_NS = 10_000_000_000
 MIN_RECORDS_BETWEEN_SNAPSHOTS = 10_000
@@ -97,7 +99,7 @@ class Controller(ABC):
     Args:
         run_in_executor: Runs blocking I/O and large operations.
         tasks: Owns the background tasks and receives their failures.
-        limits: Provides the limit on metadata and the slots for the operations of clients.
+        limits: Provides the state budget.
 
     Attributes:
         image: The committed metadata, which is visible to the rest of the broker.
@@ -114,10 +116,9 @@ class Controller(ABC):
         tasks: TaskOwner,
         limits: ResourceLimits | None,
     ) -> None:
-        limits = limits or ResourceLimits()
-        self._limit = limits.metadata
-        self._slots = FairSemaphore(limits.metadata_changes)
-        self._large_slots = FairSemaphore(limits.large_metadata_changes)
+        self._usage = MetadataUsage((limits or ResourceLimits()).state)
+        self._slots = FairSemaphore(ResourceLimit(maximum=SLOTS))
+        self._large_slots = FairSemaphore(ResourceLimit(maximum=LARGE_SLOTS))
         self._topic_policy = topic_policy
         self._protected_topics = protected_topics(topic_policy.broker_config)
         self._clock = clock
@@ -126,7 +127,7 @@ class Controller(ABC):
         self._tasks = tasks
         self._node_id = topic_policy.broker_config.node_id
         self._publishers = MetadataPublishers()
-        self._publishers.subscribe(self._report_usage)
+        self._publishers.subscribe(self._usage.on_metadata_update)
         self._failure: BaseException | None = None
         self._started = False
         self._auto_create_log = LogRateLimiter(AUTO_CREATE_WARNING_INTERVAL_NS)
@@ -196,13 +197,13 @@ class Controller(ABC):
         *,
         validate_only: bool = False,
         charge_quota: ChargeMutationQuota = unlimited_quota,
-        tenant: str = UNKNOWN_TENANT,
+        principal: str = "",
     ) -> list[CreateTopicResult]:
         """Create topics.
 
         Args:
             charge_quota: Charges the new partitions to the client's mutation quota.
-            tenant: The client's tenant, unless the broker itself needs the change.
+            principal: The client's principal, unless the broker itself needs the change.
 
         Returns:
             One result per distinct name, in request order.
@@ -211,11 +212,11 @@ class Controller(ABC):
             return []
         default_count = self._topic_policy.broker_config.num_partitions
         with charge_mutations(charge_quota) as plan_within_quota:
-            return await self._execute_growth(
-                tenant,
-                lambda image, policy: plan_within_quota(
+            return await self.execute_growth(
+                principal,
+                lambda image, policy, create_budget: plan_within_quota(
                     lambda charge: plan_create_topics(
-                        image, topics, policy, self._new_topic_id, charge, MetadataBudget(image, self._limit, tenant)
+                        image, topics, policy, self._new_topic_id, charge, create_budget()
                     )
                 ),
                 validate_only=validate_only,
@@ -233,7 +234,7 @@ class Controller(ABC):
         *,
         access: DeletionAccess | None = None,
         charge_quota: ChargeMutationQuota = unlimited_quota,
-        tenant: str = UNKNOWN_TENANT,
+        principal: str = "",
     ) -> list[DeleteTopicResult]:
         """Delete topics.
 
@@ -241,7 +242,7 @@ class Controller(ABC):
             topics: The topics, each identified by name or id.
             access: The client's access to those topics, or None if it may delete every topic.
             charge_quota: Charges the deleted partitions to the client's mutation quota.
-            tenant: The client's tenant, unless the broker itself needs the change.
+            principal: The client's principal, unless the broker itself needs the change.
 
         Returns:
             One result per distinct entry.
@@ -261,7 +262,7 @@ class Controller(ABC):
                 size += len(topic.partitions)
         with charge_mutations(charge_quota) as plan_within_quota:
             return await self._execute_in_turn(
-                tenant,
+                principal,
                 lambda image, _: plan_within_quota(
                     lambda charge: plan_delete_topics(image, topics, charge, access, self._protected_topics)
                 ),
@@ -275,13 +276,13 @@ class Controller(ABC):
         *,
         validate_only: bool = False,
         charge_quota: ChargeMutationQuota = unlimited_quota,
-        tenant: str = UNKNOWN_TENANT,
+        principal: str = "",
     ) -> list[CreatePartitionsResult]:
         """Add partitions to existing topics.
 
         Args:
             charge_quota: Charges the new partitions to the client's mutation quota.
-            tenant: The client's tenant, unless the broker itself needs the change.
+            principal: The client's principal, unless the broker itself needs the change.
 
         Returns:
             One result per distinct name, in request order.
@@ -289,9 +290,9 @@ class Controller(ABC):
         if not topics:
             return []
         with charge_mutations(charge_quota) as plan_within_quota:
-            return await self._execute_growth(
-                tenant,
-                lambda image, policy: plan_within_quota(
+            return await self.execute_growth(
+                principal,
+                lambda image, policy, create_budget: plan_within_quota(
                     lambda charge: plan_create_partitions(
                         image,
                         topics,
@@ -299,7 +300,7 @@ class Controller(ABC):
                         charge,
                         self._protected_topics,
                         policy.replicas,
-                        MetadataBudget(image, self._limit, tenant),
+                        create_budget(),
                     )
                 ),
                 validate_only=validate_only,
@@ -330,12 +331,12 @@ class Controller(ABC):
         )
 
     async def alter_configs(
-        self, entries: Sequence[ResourceChange], *, validate_only: bool = False, tenant: str = UNKNOWN_TENANT
+        self, entries: Sequence[ResourceChange], *, validate_only: bool = False, principal: str = ""
     ) -> list[AlterConfigResult]:
         """Alter dynamic configs.
 
         Args:
-            tenant: The client's tenant, unless the broker itself needs the change.
+            principal: The client's principal, unless the broker itself needs the change.
 
         Returns:
             One result per entry, in request order.
@@ -345,22 +346,22 @@ class Controller(ABC):
         size = len(entries) + _count_config_entries(change.value for entry in entries for change in entry.changes)
         stored = (self.image.configs.get(entry.resource, {}) for entry in entries[:MAX_INLINE_OPERATION_SIZE])
         size += _count_config_entries(value for configs in stored for value in configs.values())  # validated again
-        return await self._execute_growth(
-            tenant,
-            lambda image, policy: plan_alter_configs(
+        return await self.execute_growth(
+            principal,
+            lambda image, policy, create_budget: plan_alter_configs(
                 image,
                 entries,
                 policy.resolver(image),
                 self._node_id,
                 self._protected_topics,
-                MetadataBudget(image, self._limit, tenant),
+                create_budget(),
             ),
             validate_only=validate_only,
             size=size,
         )
 
     async def auto_create_topics(
-        self, names: Iterable[str], charge_quota: ChargeMutationQuota = unlimited_quota, tenant: str = UNKNOWN_TENANT
+        self, names: Iterable[str], charge_quota: ChargeMutationQuota = unlimited_quota, principal: str = ""
     ) -> list[CreateTopicResult]:
         """Create missing topics with the broker defaults, or with the fixed configs of an internal topic.
 
@@ -369,7 +370,7 @@ class Controller(ABC):
         Args:
             names: Topic names. Existing topics are skipped.
             charge_quota: Charges the new partitions to the client's mutation quota.
-            tenant: The client's tenant, unless the broker itself needs the change.
+            principal: The client's principal, unless the broker itself needs the change.
 
         Returns:
             One result per missing topic.
@@ -379,7 +380,7 @@ class Controller(ABC):
             async for name in sliced(dict.fromkeys(names))
             if name not in self.image.topics_by_name
         ]
-        results = await self.create_topics(missing, charge_quota=charge_quota, tenant=tenant)
+        results = await self.create_topics(missing, charge_quota=charge_quota, principal=principal)
         failed = [
             result
             for result in results
@@ -415,40 +416,36 @@ class Controller(ABC):
         Returns:
             The planner's result.
         """
-        return await self.execute_with_policy(lambda image, _: planner(image), validate_only=validate_only, size=size)
+        return await self._execute_in_turn("", lambda image, _: planner(image), validate_only=validate_only, size=size)
 
-    async def execute_with_policy(self, planner: Planner[R], *, validate_only: bool, size: int) -> R:
-        """Like `execute`, for a planner that also takes the defaults and constraints for topics."""
-        return await self._execute_in_turn(UNKNOWN_TENANT, planner, validate_only=validate_only, size=size)
+    async def execute_growth(self, principal: str, planner: GrowthPlanner[R], *, validate_only: bool, size: int) -> R:
+        """Like `execute`, for an operation that adds topics, partitions or configs within the state budget.
 
-    async def _execute_growth(
-        self, tenant: str, planner: Planner[list[G]], *, validate_only: bool, size: int
-    ) -> list[G]:
-        """Like `_execute_in_turn`, for a planner that uses a MetadataBudget. Counts a rejection as a hit."""
-        results = await self._execute_in_turn(tenant, planner, validate_only=validate_only, size=size)
-        if any(isinstance(result.error, MetadataLimitReached) for result in results):
-            self._limit.record_hit(tenant)
-        return results
+        Args:
+            principal: Empty if the broker itself needs the change, which is then never rejected.
+        """
 
-    def _report_usage(self, delta: MetadataDelta, image: MetadataImage) -> None:
-        if image.bytes_by_tenant != self._limit.used_by_tenant:
-            self._limit.set_usage(image.bytes_by_tenant)
+        async def execute(plan: Planner[R]) -> R:
+            return await self._execute_in_turn(principal, plan, validate_only=validate_only, size=size)
 
-    async def _execute_in_turn(self, tenant: str, planner: Planner[R], *, validate_only: bool, size: int) -> R:
-        """Like `_execute`, whose queue is first in, first out. A tenant may have only a few operations in it."""
+        if not principal:
+            return await execute(lambda image, policy: planner(image, policy, lambda: UNLIMITED_BUDGET))
+        return await self._usage.execute(planner, execute, principal, validate_only=validate_only)
+
+    async def _execute_in_turn(self, principal: str, planner: Planner[R], *, validate_only: bool, size: int) -> R:
+        """Like `_execute`, whose queue is first in, first out. A principal may have only a few operations in it."""
         with ExitStack() as held:
-            if tenant != UNKNOWN_TENANT:
+            if principal:
                 size += (len(self.image.topics_by_id) + len(self.image.configs)) // COPIED_RESOURCES_PER_ENTRY
                 slots = self._slots if size <= MAX_INLINE_OPERATION_SIZE else self._large_slots
-                must_wait = not slots.try_acquire(tenant)
+                must_wait = not slots.try_acquire(principal)
                 if must_wait:
                     try:
                         async with timeout(SLOT_TIMEOUT_S):
-                            await slots.acquire(tenant)
+                            await slots.acquire(principal)
                     except TimeoutError:
-                        slots.limit.record_hit(tenant)
                         raise ControllerUnavailable("Too many metadata changes are pending.") from None
-                held.callback(slots.release, tenant)
+                held.callback(slots.release, principal)
                 if must_wait and not self.is_available:  # otherwise the waiters would time out one after another
                     raise ControllerUnavailable("The metadata database is unavailable.")
             return await self._execute(planner, validate_only=validate_only, size=size, held=held)

@@ -48,7 +48,6 @@ from odradek.config.validation import (
     validate_topic_configs,
 )
 from odradek.protocol.stored.cluster import ConfigRecord
-from odradek.storage.limits import UNKNOWN_TENANT
 
 _OPERATIONS = frozenset(AlterConfigOpType)
 _NOT_A_LIST_TEMPLATE = "Can't {operation} to key {key} because its type is not LIST."
@@ -179,9 +178,9 @@ def _check_keeps_mirror_configs(values: Mapping[str, str | None], current: Mappi
             raise InvalidConfiguration(f"Only the broker can change {key}. Use `odradek mirrors`.")
 
 
-def topic_config_records(topic: str, configs: Mapping[str, str], tenant: str = UNKNOWN_TENANT) -> list[ConfigRecord]:
+def topic_config_records(topic: str, configs: Mapping[str, str]) -> list[ConfigRecord]:
     """Return one record per override."""
-    return list(config_records((TOPIC_RESOURCE, topic), configs.items(), tenant))
+    return list(config_records((TOPIC_RESOURCE, topic), configs.items()))
 
 
 def _plan_resource_change(
@@ -215,16 +214,12 @@ def _plan_resource_change(
         updated = _alter_client_metrics_configs(resource_change, current)
     else:
         raise InvalidRequest(f"Unknown resource type {resource_type}")
-    tenant = budget.reserve(
-        measure_configs(resource, updated),
-        previous_size=measure_configs(resource, current),
-        holder=image.config_tenants.get(resource, UNKNOWN_TENANT),
-    )
+    budget.reserve(name, measure_configs(resource, updated) - measure_configs(resource, current))
     if resource_type == TOPIC_RESOURCE:
         delivery_validator.update_topic(name, updated)
     changed: dict[str, str | None] = {key: value for key, value in updated.items() if current.get(key) != value}
     changed |= {key: None for key in current if key not in updated}
-    return config_records(resource, changed.items(), tenant)
+    return config_records(resource, changed.items())
 
 
 def check_well_formed(resource_change: ResourceChange, occurrence_count: int) -> None:

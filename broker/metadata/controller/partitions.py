@@ -31,7 +31,7 @@ from odradek.broker.metadata.errors import (
 from odradek.broker.metadata.image import BrokerImage, MetadataImage, PartitionImage
 from odradek.broker.metadata.snapshot import partition_record
 from odradek.broker.metadata.topic_names import TOPIC_PROTECTIONS
-from odradek.broker.metadata.usage import UNLIMITED_BUDGET, MetadataBudget, measure_topic
+from odradek.broker.metadata.usage import UNLIMITED_BUDGET, MetadataBudget
 from odradek.protocol.uuids import ZERO_UUID
 
 UNASSIGNED_DIR = ZERO_UUID
@@ -187,18 +187,13 @@ def plan_create_partitions(
                 raise PolicyViolation("Excessively large number of additional partitions per request.")
             added = _build_added_partitions(image, request, place, cordoned_brokers)
             topic = image.topics_by_name[name]
-            count = len(topic.partitions)
-            tenant = budget.reserve(
-                measure_topic(count + len(added)), previous_size=measure_topic(count), holder=topic.tenant
-            )
+            budget.reserve(name, partitions=added)
             if not charge_quota(len(added)):
                 raise ThrottlingQuotaExceeded
         except MetadataError as error:
             results.append(CreatePartitionsResult(name, error.detached()))
             continue
-        added_records = [partition_record(topic.topic_id, *entry) for entry in enumerate(added, count)]
-        added_records[0].tenant = tenant
-        records += added_records
+        records += (partition_record(topic.topic_id, *entry) for entry in enumerate(added, len(topic.partitions)))
         results.append(CreatePartitionsResult(name))
     return ControllerResult(records, results)
 

@@ -107,7 +107,7 @@ class QuorumController(Controller):
 
     Args:
         tasks: Owns the background tasks and receives their failures.
-        limits: Provides the limit on metadata and the slots for the operations of clients.
+        limits: Provides the state budget.
         can_snapshot: Returns False while a subscriber needs the next startup to replay the records since the latest
             snapshot.
     """

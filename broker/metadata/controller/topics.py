@@ -55,7 +55,7 @@ from odradek.broker.metadata.topic_names import (
     has_collision_chars,
     protected_topics,
 )
-from odradek.broker.metadata.usage import UNLIMITED_BUDGET, MetadataBudget, measure_configs, measure_topic
+from odradek.broker.metadata.usage import TOPIC_BYTES, UNLIMITED_BUDGET, MetadataBudget, measure_configs
 from odradek.config.resolver import ConfigResolver
 from odradek.config.views import BrokerConfig, GroupCoordinatorConfig, ShareCoordinatorConfig, TransactionConfig
 from odradek.protocol.stored.cluster import RemoveTopicRecord, TopicRecord
@@ -193,9 +193,8 @@ def plan_create_topics(
             _check_name(image, name, names_by_collision_key)
             configs = validate_new_topic_configs(topic.configs, resolver)
             created = TopicImage(name, new_topic_id(), tuple(_build_partitions(image, topic, policy, place)))
-            if topic != internal_topic(name, policy):  # all tenants need these, whichever client requests them first
-                size = measure_topic(len(created.partitions)) + measure_configs((TOPIC_RESOURCE, name), configs)
-                created = created._replace(tenant=budget.reserve(size))
+            if topic != internal_topic(name, policy):  # the broker needs these, whichever client requests them first
+                budget.reserve(name, TOPIC_BYTES + measure_configs((TOPIC_RESOURCE, name), configs), created.partitions)
             if not charge_quota(len(created.partitions)):
                 raise ThrottlingQuotaExceeded
         except MetadataError as error:
@@ -335,8 +334,8 @@ def _build_assigned_partitions(
 def _build_topic_records(topic: TopicImage, configs: Mapping[str, str]) -> list[object]:
     """Return the topic, config and partition records, in that order so that logs open with their configs."""
     return [
-        TopicRecord(name=topic.name, topic_id=topic.topic_id, tenant=topic.tenant),
-        *topic_config_records(topic.name, configs, topic.tenant),
+        TopicRecord(name=topic.name, topic_id=topic.topic_id),
+        *topic_config_records(topic.name, configs),
         *(
             partition_record(topic.topic_id, partition_id, partition)
             for partition_id, partition in enumerate(topic.partitions)

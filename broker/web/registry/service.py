@@ -138,7 +138,8 @@ class RegistryService:
                 raise RegistryError(Code.UNKNOWN_LEADER, f"The leader of {SCHEMAS_TOPIC} is changing.")
             return await self._forward(leader, request, principal, host)
         state = RegistryState(self._config.schema_compatibility_level) if leader is None else await self.store.read()
-        return RestResponse(200, await routed.execute(state, self._coordinator))
+        body = await self.store.budget.retry_while_busy(lambda: routed.execute(state, self._coordinator))
+        return RestResponse(200, body)
 
     async def _find_leader(self, *, should_create: bool) -> int | None:
         """Return the leader's node id, or None if the topic does not exist."""

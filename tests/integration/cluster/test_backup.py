@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
 import subprocess
 import sys
@@ -10,7 +9,6 @@ import sys
 import asyncpg
 import pytest
 
-from odradek.broker.cluster.controller import read_image
 from odradek.broker.cluster.schema import list_tables, migrate
 from odradek.protocol.errors import ErrorCode
 from tests.support.brokers.cluster import TIMEOUT_S, Cluster, ClusterFactory
@@ -54,14 +52,6 @@ def append(cluster: Cluster, topic: str, value: str) -> int:
 
 def read(cluster: Cluster, topic: str) -> list[bytes]:
     return [record.value for record in cluster.read_records(topic)]
-
-
-async def read_topic_tenant(cluster: Cluster, topic: str) -> str:
-    session = await asyncpg.connect(cluster.postgres.url(cluster.database))
-    try:
-        return (await read_image(session, "")).topics_by_name[topic].tenant
-    finally:
-        await session.close()
 
 
 def wait_for_offload(cluster: Cluster) -> None:
@@ -115,7 +105,6 @@ def test_a_snapshot_brings_back_a_deleted_topic_and_the_restore_can_be_undone(cl
     discard_expected_errors(cluster, "has been restored")
     cluster.start()
     assert read(cluster, "deleted") == read(cluster, "kept") == [b"before"]
-    assert asyncio.run(read_topic_tenant(cluster, "deleted")) == "127.0.0.1"
     assert append(cluster, "kept", "restored") == 1
     epochs.append(cluster.partitions("kept")[0].leader_epoch)
     with cluster.connect_routing() as producer.client:

@@ -27,7 +27,6 @@ from odradek.broker.metadata.errors import (
     TopicAlreadyExists,
 )
 from odradek.broker.metadata.image import TOPIC_RESOURCE, MetadataDelta, MetadataImage
-from odradek.broker.metadata.usage import measure_topic
 from odradek.broker.runtime.limits import ResourceLimits
 from odradek.broker.runtime.tasks import TaskOwner
 from odradek.config.resolver import ConfigResolver
@@ -35,6 +34,7 @@ from odradek.config.sources import SourcedValue
 from odradek.config.views import BrokerConfig, GroupCoordinatorConfig
 from odradek.protocol.stored.cluster import RemoveTopicRecord
 from odradek.storage.env.clock import SystemClock, SystemRng
+from tests.support.harnesses.budget_checks import run_budget
 from tests.support.runner.waiting import wait_until
 from tests.support.services.postgres import Postgres
 
@@ -158,20 +158,19 @@ async def test_an_operation_is_planned_again_after_a_conflict_and_charged_once(
     assert (charges, first.controller.conflict_count) == ([4, 3], 1)
 
 
-async def test_racing_brokers_enforce_one_share_of_the_metadata_limit(nodes: Nodes) -> None:
-    limits = [ResourceLimits() for _ in range(3)]
-    for each in limits:
-        each.metadata.resize(4 * measure_topic(10))
+async def test_racing_brokers_do_not_exceed_the_state_budget(nodes: Nodes) -> None:
+    limits = [ResourceLimits() for _ in range(2)]
     controllers = [(await nodes.start(node_id, 1, limits[node_id - 1])).controller for node_id in (1, 2)]
-    await asyncio.gather(
-        *(
-            controller.create_topics([NewTopic(f"t{index}", 10)], tenant="User:alice")
-            for index, controller in enumerate(controllers * 4)
+    topics = [NewTopic(f"t{index}", assignments=tuple((each, (1,)) for each in range(10))) for index in range(8)]
+    async with run_budget(limits[0].state, 200_000), run_budget(limits[1].state, 200_000):
+        await asyncio.gather(
+            *(
+                controller.create_topics([topic], principal="User:alice")
+                for topic, controller in zip(topics, controllers * 4, strict=True)
+            )
         )
-    )
-    await nodes.start(3, limits=limits[2])
-    await asyncio.gather(*(controller.catch_up() for controller in controllers))
-    assert [each.metadata.used_by_tenant for each in limits] == 3 * [{"User:alice": 3 * measure_topic(10)}]
+    await controllers[0].catch_up()
+    assert len(controllers[0].image.topics_by_name) == 3
 
 
 async def test_every_way_of_catching_up_sees_earlier_commits(nodes: Nodes) -> None:

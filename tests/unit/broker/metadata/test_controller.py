@@ -492,21 +492,21 @@ async def test_startup_elections_are_split_into_batches(node: Node, monkeypatch:
 
 @pytest.mark.parametrize(("partition_count", "max_ahead"), [(1, 14), (201, 1)])
 @pytest.mark.parametrize("disconnects", [False, True])
-async def test_a_tenant_queues_few_operations_ahead_of_another(
+async def test_a_principal_queues_few_operations_ahead_of_another(
     node: Node, partition_count: int, max_ahead: int, disconnects: bool
 ) -> None:
     controller, may_publish, tasks = node.controller(), asyncio.Event(), []
     controller.subscribe(lambda delta, image: None, lambda delta, image: may_publish.wait())
     controller.load(node.open_log())
     await controller.start(node.registration(), {})
-    for index, tenant in enumerate(["heavy"] * 20 + ["light"]):
+    for index, principal in enumerate(["heavy"] * 20 + ["light"]):
         topic = NewTopic(f"t{index}", partition_count, 1)
-        tasks.append(asyncio.create_task(controller.create_topics([topic], tenant=tenant)))
+        tasks.append(asyncio.create_task(controller.create_topics([topic], principal=principal)))
         await settle()
-        if disconnects and tenant == "heavy":
+        if disconnects and principal == "heavy":
             tasks[-1].cancel()
     may_publish.set()
     await asyncio.wait(tasks)
     assert list(controller.image.topics_by_name).index("t20") == max_ahead
-    await controller.create_topics([NewTopic("later", partition_count, 1)], tenant="heavy")
+    await controller.create_topics([NewTopic("later", partition_count, 1)], principal="heavy")
     await controller.close()

@@ -11,7 +11,6 @@ import pytest
 
 from odradek.broker.metadata.dynamic_config import DynamicBrokerConfig
 from odradek.broker.metadata.image import BROKER_RESOURCE, TOPIC_RESOURCE, MetadataDelta, MetadataImage
-from odradek.broker.metadata.usage import measure_topic
 from odradek.broker.runtime.limits import ResourceLimits
 from odradek.broker.server.publishers import DynamicConfigPublisher, accepts_replicas
 from odradek.config.resolver import ConfigResolver
@@ -83,11 +82,13 @@ def test_broker_config_change_reconfigures_components(harness: Harness) -> None:
     assert harness.publisher.metrics_config == MetricsConfig(("jmx",), per_partition=False)
 
 
-def test_metadata_limit_is_dynamic(harness: Harness) -> None:
-    harness.publisher.apply(MetadataImage("c", configs={(BROKER_RESOURCE, ""): {"odradek.metadata.max.bytes": "7"}}))
-    assert harness.resource_limits.metadata.maximum == 7
+def test_state_budget_is_dynamic(harness: Harness) -> None:
+    harness.publisher.apply(
+        MetadataImage("c", configs={(BROKER_RESOURCE, ""): {"odradek.state.memory.bytes": "7000000"}})
+    )
+    assert harness.resource_limits.state_memory.maximum == 7_000_000
     harness.publisher.apply(MetadataImage("c"))
-    assert harness.resource_limits.metadata.available("User:alice") >= 1_000 * measure_topic(50)
+    assert harness.resource_limits.state_memory.maximum > 7_000_000
 
 
 def test_accepts_replicas_while_an_online_directory_is_not_cordoned(harness: Harness) -> None:

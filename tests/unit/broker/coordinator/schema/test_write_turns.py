@@ -5,8 +5,8 @@ from pathlib import Path
 
 from odradek.broker.coordinator.schema.store import SchemaStore
 from odradek.broker.runtime.executors import Executors
+from odradek.broker.runtime.state_budget import StateBudget
 from odradek.config.views import LogConfig
-from odradek.storage.limits import ResourceLimit
 from tests.support.harnesses.partition_host import PartitionHost
 
 
@@ -16,7 +16,8 @@ async def test_change_does_not_wait_for_the_whole_queue_of_another_tenant(tmp_pa
     store = SchemaStore(
         partitions=host.manager,
         executors=host.executors,
-        limit=ResourceLimit(),
+        budget=StateBudget(),
+        memory_bytes=0,
         default_level="NONE",
         get_cluster_id=str,
         clock=host.clock,

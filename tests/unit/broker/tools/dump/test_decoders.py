@@ -60,7 +60,7 @@ def test_corrupt_or_unknown_record_yields_error_message() -> None:
 
 
 def test_metadata_has_no_keys() -> None:
-    topic = TopicRecord(name="t", topic_id=bytes(16), tenant="not printed by Kafka")
+    topic = TopicRecord(name="t", topic_id=bytes(16))
     assert cluster_metadata_decoder(record(None, encode_metadata_record(topic))) == (
         None,
         {"type": "TOPIC_RECORD", "version": 0, "data": {"name": "t", "topicId": "AAAAAAAAAAAAAAAAAAAAAA"}},
