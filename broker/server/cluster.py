@@ -162,7 +162,7 @@ class ClusterMode:
         self.storage = storage = StorageComponents(
             runtime=runtime,
             create_hosting=self._create_hosting,
-            find_tenant=lambda topic: self.controller.image.log_tenant(topic),
+            find_tenant=lambda topic: "",
             on_dir_failure=self._on_dir_failure,
             while_disk_blocked=while_disk_blocked,
             is_cache=True,

@@ -57,7 +57,7 @@ class SingleNodeMode:
         self.storage = storage = StorageComponents(
             runtime=runtime,
             create_hosting=self._create_hosting,
-            find_tenant=lambda topic: self.controller.image.log_tenant(topic),
+            find_tenant=lambda topic: "",
             on_dir_failure=lambda log_dir, failure: self._dir_reporter.on_dir_failure(log_dir, failure),
             while_disk_blocked=while_disk_blocked,
             on_flushed=self._on_flushed,

@@ -376,6 +376,19 @@ def test_schema_whose_id_another_registry_assigned_twice_gets_a_new_one() -> Non
         assert [client.register("Second", record("Second")) for _ in range(2)] == [8, 8]
 
 
+def test_schemas_beyond_the_state_budget_are_loaded_and_a_deletion_frees_it() -> None:
+    with EmbeddedBroker(schema_registry=True, config={"odradek.state.memory.bytes": 100_000}) as broker:
+        client = Client(broker)
+        large = [record(f"R{number}", "a" * 100_000) for number in range(4)]
+        broker.produce("_schemas", *(foreign_schema("old", n, n, body) for n, body in enumerate(large, 1)))
+        assert client("GET /subjects/old/versions") == [1, 2, 3, 4]
+        assert client.register("new", record("New")) == "error 42205"
+        assert "odradek.state.memory.bytes" in client.message
+        assert client("PUT /config/new", {"compatibility": "NONE"}) == "error 42205"
+        assert client("DELETE /subjects/old") == client("DELETE /subjects/old?permanent=true") == [1, 2, 3, 4]
+        assert client.register("new", record("New")) == 5
+
+
 def test_only_subject_selects_the_versions_of_one_subject() -> None:
     with EmbeddedBroker(schema_registry=True) as broker:
         call = Client(broker)
