@@ -210,7 +210,7 @@ def _parse_candidate(call: Call) -> Candidate:
     return Candidate(
         subject=call.subject,
         definition=definition._replace(references=references),
-        tenant=call.user.tenant,
+        tenant=call.user.principal,
         authorize_dependency=lambda subject: _authorize(call.user, TOPIC_DESCRIBE, acl_resource_name(subject)),
         should_normalize=call.has_flag("normalize"),
         id=schema_id if schema_id > 0 else None,
@@ -250,7 +250,9 @@ async def _format(call: Call, version: SchemaVersion) -> SchemaVersion:
     if requested == "resolved" and definition.references:
         raise _unsupported("format=resolved")
     if requested == "serialized" and definition.schema_type == PROTOBUF:
-        return version._replace(definition=await call.coordinator.serialize(call.state, definition, call.user.tenant))
+        return version._replace(
+            definition=await call.coordinator.serialize(call.state, definition, call.user.principal)
+        )
     return version
 
 
@@ -360,7 +362,9 @@ async def _look_up(call: Call) -> object:
 @_route("DELETE", "/subjects/{subject}", permission=TOPIC_DELETE)
 async def _delete_subject(call: Call) -> object:
     call.state.get_versions(call.subject, deleted=True)
-    return await call.coordinator.delete_subject(call.subject, call.user.tenant, permanent=call.has_flag("permanent"))
+    return await call.coordinator.delete_subject(
+        call.subject, call.user.principal, permanent=call.has_flag("permanent")
+    )
 
 
 @_route("GET", "/subjects/{subject}/versions")
@@ -404,7 +408,7 @@ async def _list_referrers(call: Call) -> object:
 async def _delete_version(call: Call) -> object:
     number, permanent = _parse_version(call), call.has_flag("permanent")
     call.state.get_versions(call.subject, deleted=True)
-    return await call.coordinator.delete_version(call.subject, number, call.user.tenant, permanent=permanent)
+    return await call.coordinator.delete_version(call.subject, number, call.user.principal, permanent=permanent)
 
 
 @_route("POST", "/compatibility/subjects/{subject}/versions", "/compatibility/subjects/{subject}/versions/{version}")
@@ -452,7 +456,7 @@ async def _update_config(call: Call) -> object:
     if level is not None or not response:
         level = _parse_choice(level, COMPATIBILITY_LEVELS, Code.INVALID_COMPATIBILITY_LEVEL, "compatibility level")
         response["compatibility"] = stored["compatibilityLevel"] = level
-    await call.coordinator.update_config(call.arguments.get("subject"), stored, call.user.tenant)
+    await call.coordinator.update_config(call.arguments.get("subject"), stored, call.user.principal)
     return response
 
 
@@ -461,7 +465,7 @@ async def _delete_config(call: Call) -> object:
     subject = _check_has_setting(call, CONFIG, Code.SUBJECT_NOT_FOUND)
     previous = call.state.get_config(subject)
     if RecordKey(CONFIG, subject) in call.state.settings:
-        await call.coordinator.update_config(subject, None, call.user.tenant)
+        await call.coordinator.update_config(subject, None, call.user.principal)
     return previous
 
 
@@ -473,7 +477,9 @@ async def _get_mode(call: Call) -> object:
 @_route("PUT", "/mode", "/mode/{subject}", permission=TOPIC_ALTER_CONFIGS)
 async def _set_mode(call: Call) -> object:
     mode = _parse_choice(_parse_body(call).get("mode"), MODES, Code.INVALID_MODE, "mode")
-    await call.coordinator.set_mode(call.arguments.get("subject"), mode, call.user.tenant, force=call.has_flag("force"))
+    await call.coordinator.set_mode(
+        call.arguments.get("subject"), mode, call.user.principal, force=call.has_flag("force")
+    )
     return {"mode": mode}
 
 
@@ -482,5 +488,5 @@ async def _delete_mode(call: Call) -> object:
     subject = _check_has_setting(call, MODE, Code.SUBJECT_NOT_FOUND)
     previous = call.state.get_mode(subject)
     if RecordKey(MODE, subject) in call.state.settings:
-        await call.coordinator.set_mode(subject, None, call.user.tenant)
+        await call.coordinator.set_mode(subject, None, call.user.principal)
     return {"mode": previous}
