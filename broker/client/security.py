@@ -11,16 +11,15 @@ import urllib.request
 from base64 import b64encode
 from collections.abc import Callable, Mapping
 from functools import partial
-from http.client import HTTPException
 from pathlib import Path  # noqa: TID251 - SASL is not simulated
 from typing import Any
-from urllib.error import HTTPError, URLError
 from urllib.parse import quote_plus, urlencode, urlsplit
 
 from odradek.broker.client.config import ClientConfig
 from odradek.broker.client.errors import AuthenticationError, ClientError
 from odradek.broker.security import jaas
 from odradek.broker.security.errors import describe_error
+from odradek.broker.security.http_client import HttpClient, HttpClientError
 from odradek.broker.security.jaas import LOGIN_MODULES
 from odradek.broker.security.keystores import InvalidSslConfig, load_keystore, load_truststore
 from odradek.broker.security.sasl_client import SaslExchange, SaslLogin, password_login
@@ -166,15 +165,8 @@ def _parse_token_source(
     scope = properties.get("sasl.oauthbearer.scope") or options.get("scope")
     form = urlencode({"grant_type": "client_credentials", **({"scope": scope} if scope else {})}).encode()
     # As in Java, the endpoint's ssl.* settings are JAAS options, not the client properties of the same names.
-    opener = urllib.request.build_opener(_NoRedirects, urllib.request.HTTPSHandler(context=_create_context(options)))  # noqa: TID251 - SASL is not simulated
-    return lambda: _request_token(opener, urllib.request.Request(url, form, headers), timeout_s)
-
-
-class _NoRedirects(urllib.request.HTTPRedirectHandler):
-    """Treats a redirect as an error, because following it would send the client secret to another address."""
-
-    def redirect_request(self, *_: Any) -> None:
-        return None
+    client = HttpClient(timeout_s=timeout_s, max_response_bytes=MAX_TOKEN_BYTES, ssl_context=_create_context(options))
+    return lambda: _request_token(client, url, headers, form)
 
 
 def _read_token(path: Path) -> str:
@@ -185,17 +177,15 @@ def _read_token(path: Path) -> str:
         raise AuthenticationError(f"Cannot read the token file {path}: {describe_error(error)}") from error
 
 
-def _request_token(opener: urllib.request.OpenerDirector, request: urllib.request.Request, timeout_s: float) -> str:
+def _request_token(client: HttpClient, url: str, headers: Mapping[str, str], form: bytes) -> str:
     """Obtain a token with the OAuth client credentials grant."""
     try:
-        with opener.open(request, timeout=timeout_s) as response:
-            return str(json.loads(response.read(MAX_TOKEN_BYTES))["access_token"])
-    except HTTPError as error:
-        error.close()
-        reason = f"HTTP status {error.code}"
-    except OSError as error:
-        cause = error.reason if isinstance(error, URLError) else error
-        reason = describe_error(cause) if isinstance(cause, OSError) else str(cause)
-    except (HTTPException, ValueError, LookupError, TypeError):
+        response = client.send("POST", url, headers=headers, body=form)
+        if response.status // 100 == 2:
+            return str(json.loads(response.body)["access_token"])
+        reason = f"HTTP status {response.status}"
+    except HttpClientError as error:
+        reason = str(error)
+    except (ValueError, LookupError, TypeError):
         reason = "the response has no access_token"
     raise AuthenticationError(f"Cannot obtain a token from {TOKEN_ENDPOINT_KEY}: {reason}")

@@ -8,11 +8,9 @@ from __future__ import annotations
 import asyncio
 import json
 import logging
-import time
 import urllib.request
 from collections.abc import Mapping
 from contextlib import suppress
-from http.client import HTTPException
 from typing import Any, NamedTuple
 from urllib.parse import urlsplit
 
@@ -22,6 +20,7 @@ from jwt.utils import base64url_decode, base64url_encode
 from odradek.broker.runtime.backoff import Backoff
 from odradek.broker.runtime.threads import run_in_daemon_thread
 from odradek.broker.runtime.timeouts import loop_time_s, timeout
+from odradek.broker.security.http_client import HttpClient, HttpClientError
 
 logger = logging.getLogger(__name__)
 
@@ -57,9 +56,17 @@ class VerificationKey(NamedTuple):
         )
 
 
-class _SameSchemeRedirectHandler(urllib.request.HTTPRedirectHandler):
-    def redirect_request(self, req: urllib.request.Request, *args: Any) -> urllib.request.Request | None:
-        return super().redirect_request(req, *args) if urlsplit(args[-1]).scheme == req.type else None
+def _read_url(url: str) -> bytes:
+    if urlsplit(url).scheme == "file":
+        with urllib.request.urlopen(url) as file:  # noqa: TID251 - SASL is not simulated
+            data: bytes = file.read(MAX_JWKS_BYTES + 1)
+        if len(data) > MAX_JWKS_BYTES:
+            raise JwksError(f"the file exceeds {MAX_JWKS_BYTES} bytes")
+        return data
+    response = HttpClient(timeout_s=LOAD_TIMEOUT_S, max_response_bytes=MAX_JWKS_BYTES).download(url)
+    if response.status // 100 != 2:
+        raise JwksError(f"HTTP status {response.status}")
+    return response.body
 
 
 def load_keys(url: str) -> list[VerificationKey]:
@@ -72,18 +79,10 @@ def load_keys(url: str) -> list[VerificationKey]:
         JwksError: The URL cannot be read or does not hold a key set.
     """
     try:
-        with urllib.request.build_opener(_SameSchemeRedirectHandler).open(url, timeout=LOAD_TIMEOUT_S) as response:  # noqa: TID251 - SASL is not simulated
-            deadline_s, data = time.monotonic() + LOAD_TIMEOUT_S, bytearray()  # noqa: TID251 - SASL is not simulated
-            while chunk := response.read1(MAX_JWKS_BYTES):
-                data += chunk
-                if len(data) > MAX_JWKS_BYTES or time.monotonic() > deadline_s:  # noqa: TID251 - SASL is not simulated
-                    raise JwksError("the response is too large or too slow")
-        document = json.loads(data)
-    except OSError as failure:
-        if isinstance(failure, urllib.request.HTTPError):
-            failure.close()
+        document = json.loads(_read_url(url))
+    except (OSError, HttpClientError) as failure:
         raise JwksError(str(failure)) from None
-    except (HTTPException, ValueError, RecursionError) as failure:  # the message may quote a URL with a secret
+    except (ValueError, RecursionError) as failure:  # the message may quote a URL with a secret
         raise JwksError(f"invalid URL or response: {type(failure).__name__}") from None
     entries = document.get("keys") if isinstance(document, dict) else None
     if not isinstance(entries, list) or len(entries) > MAX_KEYS:
