@@ -33,6 +33,7 @@ RESERVED_FDS = 256
 The reservation is capped at half of the descriptor limit.
 """
 MIN_SOCKETS = 8
+HTTP_CONNECTION_BYTES = 64 * 1024
 MAX_OPEN_SEGMENT_FILES = 20_480
 MIN_OPEN_SEGMENT_FILES = 8 * FILES_PER_SEGMENT
 
@@ -86,7 +87,6 @@ class ResourceLimits:
         self.telemetry_instances = fixed("telemetry.instances", 16_384)
         self.telemetry_series = fixed("telemetry.series", 2_500)  # each costs about 20 µs per scrape
         self.console_scans = fixed("console.scans", 9)
-        self.schema_processes = fixed("schema.processes", 2)
         self.producer_ids = configured("odradek.max.producer.ids")
         self.small_segments = configured("odradek.max.small.segments")
         self.rejected_producers = fixed("rejected.producers", 10_000)
@@ -102,15 +102,8 @@ class ResourceLimits:
         self.pinned_files = fixed("pinned.files", -1)  # closed files that responses or flushes keep open
         self.descriptors = fixed("file.descriptors", -1)  # counts only hits; the process metrics have the usage
         self.http_connections = fixed("http.connections", 64)
-        self.http_handshakes = fixed("http.handshakes", 1)  # first steps, which compute a signature
-        self.http_bodies = fixed("http.body.bytes", 16 * 1024 * 1024)
-        # A connection that holds one of these slots cannot be evicted, so their sum must be below http.connections.
-        self.http_logins = fixed("http.logins", 10)
-        self.http_login_slots = FairSemaphore(self.http_logins)  # for the monitoring port and the schema registry
-        self.http_scrapes = fixed("http.scrapes", 6)
-        self.http_console_requests = fixed("http.console.requests", 16)
+        self.http_bodies = self.request_memory.derive(max(self.request_memory.maximum // 8, 2 * 1024 * 1024))
         self.registry_connections = fixed("schema.registry.connections", -1)  # sized from the file descriptor limit
-        self.registry_requests = fixed("schema.registry.requests", 32)
         self.replay_count = 0  # coordinator partitions that are being replayed, and whose usage is not known yet
         self._last_logged: dict[ResourceLimit, tuple[int, float]] = {}  # hit count and time
 
@@ -167,9 +160,9 @@ def max_client_sockets(fd_limit: int) -> int:
     return max(MIN_SOCKETS, fd_limit - max_open_segment_files(fd_limit) - min(RESERVED_FDS, fd_limit // 2))
 
 
-def max_registry_connections(fd_limit: int) -> int:
+def max_registry_connections(fd_limit: int, request_memory_bytes: int) -> int:
     """Return the schema registry's part of `max_client_sockets`. It exceeds the slots for requests and logins."""
-    return max(64, min(1024, fd_limit // 8))
+    return max(64, min(8192, fd_limit // 8, request_memory_bytes // HTTP_CONNECTION_BYTES))
 
 
 def default_page_cache_bytes() -> int:

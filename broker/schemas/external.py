@@ -13,7 +13,6 @@ from functools import partial
 from typing import Any
 from urllib.parse import parse_qsl, quote, unquote
 
-from odradek.broker.runtime.fair_semaphore import FairSemaphore
 from odradek.broker.runtime.slicing import collect, sliced, sort_sliced
 from odradek.broker.runtime.threads import run_in_daemon_thread
 from odradek.broker.runtime.timeouts import loop_time_s, timeout
@@ -22,11 +21,10 @@ from odradek.broker.schemas.errors import RegistryErrorCode as Code
 from odradek.broker.schemas.errors import error_response
 from odradek.broker.schemas.interfaces import RestRequest, RestResponse
 from odradek.broker.schemas.subjects import acl_resource_name
-from odradek.broker.security.acl import TOPIC_DESCRIBE, get_tenant
+from odradek.broker.security.acl import TOPIC_DESCRIBE
 from odradek.broker.security.authorizer import StandardAuthorizer
 from odradek.protocol.stored.schema_registry import encode_json, has_too_many_values
 from odradek.storage.env.log_rate_limiter import LogRateLimiter
-from odradek.storage.limits import ResourceLimit
 
 logger = logging.getLogger(__name__)
 
@@ -42,7 +40,6 @@ class ExternalRegistry:
 
     Args:
         send: See `HttpTransport.send`.
-        limit: The number of threads. The callers bound the waiting requests.
         timeout_s: Includes the wait for a thread.
     """
 
@@ -51,12 +48,11 @@ class ExternalRegistry:
         send: Callable[[RestRequest], RestResponse],
         *,
         authorizer: StandardAuthorizer | None,
-        limit: ResourceLimit,
         timeout_s: float = TIMEOUT_S,
     ) -> None:
         self._send = send
         self._authorizer = authorizer
-        self._slots = FairSemaphore(limit)
+        self._slots = asyncio.Semaphore(MAX_THREADS)  # the callers bound the waiting requests
         self._timeout_s = timeout_s
         self._failure_log = LogRateLimiter(30.0)
 
@@ -79,7 +75,7 @@ class ExternalRegistry:
         path, _, query = target.partition("?")
         segments = [unquote(segment) for segment in path.strip("/").split("/")]
         flags = [name for name, value in parse_qsl(query) if name in _FORWARDED_FLAGS and value == "true"]
-        get, may_read = partial(self._get, get_tenant(principal, host)), partial(self._may_read, principal, host)
+        get, may_read = self._get, partial(self._may_read, principal, host)
         match segments:
             case ["subjects"]:
                 subjects = sliced(expect(parse_response(await get(segments, flags)), list))
@@ -111,20 +107,20 @@ class ExternalRegistry:
             principal, host, TOPIC_DESCRIBE, acl_resource_name(subject), -1 if is_audited else None
         )
 
-    async def _get(self, tenant: str, segments: list[str], flags: list[str]) -> RestResponse:
+    async def _get(self, segments: list[str], flags: list[str]) -> RestResponse:
         path = "".join(f"/{quote(segment, safe='')}" for segment in segments)
         query = "&".join(f"{name}=true" for name in flags)
         request = RestRequest("GET", f"{path}?{query}" if query else path)
 
         def release(finished: asyncio.Future[RestResponse]) -> None:
-            self._slots.release(tenant)
+            self._slots.release()
             finished.exception()  # a caller that has timed out does not retrieve it
 
-        await self._slots.acquire(tenant)
+        await self._slots.acquire()
         try:
             result = run_in_daemon_thread("schema-registry", partial(self._send_and_check, request))
         except RuntimeError as error:
-            self._slots.release(tenant)
+            self._slots.release()
             raise RegistryRequestError(f"cannot start a thread: {error}") from None
         # Name resolution cannot be interrupted, so the slot is held until the thread ends, even after a cancellation.
         result.add_done_callback(release)

@@ -7,13 +7,15 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
+from odradek._platform import memory_limit_bytes
 from odradek.broker.runtime.executors import RunInExecutor
 from odradek.broker.runtime.fair_semaphore import FairSemaphore
 from odradek.broker.runtime.tasks import TaskOwner
 from odradek.broker.schemas.interfaces import P, SchemaProcessUnavailable, T
-from odradek.broker.schemas.process import SchemaProcess
+from odradek.broker.schemas.process import SchemaProcess, size_process_limits
 from odradek.storage.limits import ResourceLimit
 
+MAX_PROCESSES = 2
 IDLE_TIMEOUT_S = 60
 
 
@@ -22,14 +24,12 @@ class SchemaProcessPool:
 
     Args:
         run_in_executor: Needs a thread for each process, and one more.
-        limit: The number of processes.
     """
 
-    def __init__(
-        self, run_in_executor: RunInExecutor, limit: ResourceLimit, idle_timeout_s: float = IDLE_TIMEOUT_S
-    ) -> None:
+    def __init__(self, run_in_executor: RunInExecutor, idle_timeout_s: float = IDLE_TIMEOUT_S) -> None:
         self._run_in_executor = run_in_executor
-        self._slots = FairSemaphore(limit)
+        self._slots = FairSemaphore(ResourceLimit(maximum=MAX_PROCESSES))
+        self._process_limits = size_process_limits(memory_limit_bytes())
         self._idle_timeout_s = idle_timeout_s
         self._tasks = TaskOwner("schema-processes")
         self._busy: set[SchemaProcess] = set()
@@ -46,7 +46,7 @@ class SchemaProcessPool:
             process, timer = self._idle.popitem()
             timer.cancel()
         else:
-            process = SchemaProcess()
+            process = SchemaProcess(self._process_limits)
         self._busy.add(process)
         result: asyncio.Future[T] = asyncio.get_running_loop().create_future()
         self._tasks.spawn("run", self._execute(tenant, process, partial(operation, *args, **kwargs), result))

@@ -34,6 +34,10 @@ NICENESS = 2
 """Less than the cleaner's, because requests wait for this process and would time out on a busy machine."""
 START_TIMEOUT_S = 60
 LENGTH_PREFIX_BYTES = 4
+MIN_MEMORY_BYTES = 64 << 20
+"""Enough for a schema with 5,000 fields."""
+MIN_REPLACED_BYTES = 52 << 20
+"""A process with less resident memory is always reused. The interpreter and the libraries alone take about 42 MiB."""
 
 
 class ProcessLimits(NamedTuple):
@@ -52,6 +56,12 @@ class ProcessLimits(NamedTuple):
 
 
 DEFAULT_LIMITS = ProcessLimits()
+
+
+def size_process_limits(machine_memory_bytes: int) -> ProcessLimits:
+    """Return the limits of a broker's schema process, which gets an eighth of the memory within fixed bounds."""
+    memory_bytes = max(MIN_MEMORY_BYTES, min(machine_memory_bytes // 8, DEFAULT_LIMITS.memory_bytes))
+    return ProcessLimits(memory_bytes=memory_bytes, result_bytes=min(memory_bytes // 8, DEFAULT_LIMITS.result_bytes))
 
 
 class _Response(NamedTuple):
@@ -213,9 +223,9 @@ def main() -> None:
         _platform.limit_memory(limits.memory_bytes)
         signal.setitimer(signal.ITIMER_PROF, limits.cpu_time_s)
         response = _execute(call)
-        # The schemas that one tenant leaves in the cache must not take the memory of the next tenant's operation.
+        # Cached schemas must not take the memory of the next operation.
         resident_bytes, _ = _platform.read_process_usage()
-        if resident_bytes > limits.memory_bytes // 3:
+        if resident_bytes > max(limits.memory_bytes // 3, MIN_REPLACED_BYTES):
             response = response._replace(is_reusable=False)
         message = pickle.dumps(response)
         signal.setitimer(signal.ITIMER_PROF, 0)

@@ -395,7 +395,6 @@ class Broker:
         gate = HttpAccessControl(
             config=config,
             security=security,
-            limits=runtime.stats.limits,
             rate_quotas=network.quotas.connections,
             tls_acceptor=network.tls_acceptor,
             is_loaded=lambda: self._coordinators is not None,

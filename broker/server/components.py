@@ -407,7 +407,9 @@ class NetworkComponents:
             runtime.executors, runtime.tasks, read_ahead_bytes, on_read_failure, storage.fs.disk_for
         )
         max_sockets = max_client_sockets(runtime.open_files_limit)
-        runtime.limits.registry_connections.resize(max_registry_connections(runtime.open_files_limit))
+        runtime.limits.registry_connections.resize(
+            max_registry_connections(runtime.open_files_limit, runtime.limits.request_memory.maximum)
+        )
         if runtime.config.schema_registry_listener is not None:
             max_sockets = max(MIN_SOCKETS, max_sockets - runtime.limits.registry_connections.maximum)
         self.socket_server = SocketServer(

@@ -10,7 +10,6 @@ from odradek._platform import memory_limit_bytes
 from odradek.broker.background.cleaner.child import CleanerProcess, CleanerWorker
 from odradek.broker.network.transport import SYSTEM_SOCKETS, Sockets
 from odradek.broker.runtime.executors import Executors, RunInExecutor
-from odradek.broker.runtime.limits import ResourceLimits
 from odradek.storage.env.clock import Clock, Rng, SystemClock, SystemRng, boot_time_s
 from odradek.storage.env.posix import PosixFileSystem
 from odradek.storage.env.threads import SYSTEM_THREADS, Threads
@@ -47,11 +46,11 @@ class Environment:
         """Start a child process that compacts logs. See `CleanerProcess.start`."""
         return await CleanerProcess.start(run_in_executor)
 
-    def create_schema_processor(self, executors: Executors, limits: ResourceLimits) -> SchemaProcessor:
+    def create_schema_processor(self, executors: Executors) -> SchemaProcessor:
         """Return the pool of child processes that handle schemas. Close it before the executors."""
         from odradek.broker.schemas.pool import SchemaProcessPool  # a broker without a registry does not import it
 
-        return SchemaProcessPool(partial(executors.run_io, "schemas"), limits.schema_processes)
+        return SchemaProcessPool(partial(executors.run_io, "schemas"))
 
     def open_store_backend(self, url: str) -> Backend:
         """Return the client of the object store at a valid odradek.object.store.url."""

@@ -18,17 +18,16 @@ from odradek.broker.web.registry.server import RegistryServer
 from odradek.broker.web.registry.service import RegistryService
 from odradek.broker.web.server import HttpGate
 from odradek.config.errors import InvalidConfig
-from odradek.storage.limits import ResourceLimit
 
 LOG_CHECK_INTERVAL_MS = 5_000
 
 
 def create_external_services(runtime: RuntimeComponents) -> SchemaServices:
     """Create the client of odradek.schema.registry.url without connecting, or raise InvalidConfig."""
-    from odradek.broker.schemas.external import MAX_THREADS, TIMEOUT_S, ExternalRegistry
+    from odradek.broker.schemas.external import TIMEOUT_S, ExternalRegistry
     from odradek.broker.schemas.transport import HttpTransport
 
-    get, limits = runtime.static_resolver.get, runtime.limits
+    get = runtime.static_resolver.get
     try:
         transport = HttpTransport(
             get("odradek.schema.registry.url"),
@@ -38,9 +37,8 @@ def create_external_services(runtime: RuntimeComponents) -> SchemaServices:
         )
     except SchemaError as error:
         raise InvalidConfig(f"odradek.schema.registry.url cannot be used: {error}") from None
-    threads = ResourceLimit("", MAX_THREADS, limits.shares)
-    registry = ExternalRegistry(transport.send, authorizer=runtime.authorizer, limit=threads)
-    return SchemaServices(registry, runtime.environment.create_schema_processor(runtime.executors, limits))
+    registry = ExternalRegistry(transport.send, authorizer=runtime.authorizer)
+    return SchemaServices(registry, runtime.environment.create_schema_processor(runtime.executors))
 
 
 class RegistryComponents:
@@ -70,12 +68,13 @@ class RegistryComponents:
             clock=runtime.clock,
         )
         runtime.limits.state.sources.append(StateSource(StateKind.SCHEMAS, store.measure))
-        processor = runtime.environment.create_schema_processor(runtime.executors, runtime.limits)
+        processor = runtime.environment.create_schema_processor(runtime.executors)
         self.service = RegistryService(
             config=runtime.config,
             controller=mode.controller,
             store=store,
             processor=processor,
+            request_memory=runtime.limits.request_memory,
             authorizer=runtime.authorizer,
             get_groups=get_groups,
             get_forwarder=get_forwarder,

@@ -17,7 +17,6 @@ from odradek.broker.network.memory import RequestMemory
 from odradek.broker.network.transport import PlaintextTransport, Transport
 from odradek.broker.quota.connections import ConnectionRateQuotas
 from odradek.broker.runtime.fair_semaphore import FairSemaphore
-from odradek.broker.runtime.limits import ResourceLimits
 from odradek.broker.security.acl import CLUSTER_DESCRIBE, CLUSTER_RESOURCE_NAME, WILDCARD
 from odradek.broker.security.credentials import OAUTHBEARER, AuthenticationError, CredentialVerifier, Identity
 from odradek.broker.web.health import METRICS_PATH, PROBE_PATHS
@@ -36,7 +35,7 @@ class HttpAccessControl:
 
     Args:
         is_loaded: Returns whether the credentials and ACLs have been loaded.
-        rate_quotas: Each login counts against the broker-wide connection rate.
+        rate_quotas: The first login on a connection counts against the broker-wide connection rate.
         tls_acceptor: None if no listener uses TLS.
     """
 
@@ -46,18 +45,17 @@ class HttpAccessControl:
         config: HttpSecurityConfig,
         security: BrokerSecurity,
         is_loaded: Callable[[], bool],
-        limits: ResourceLimits,
         rate_quotas: ConnectionRateQuotas,
         tls_acceptor: TlsAcceptor | None = None,
     ) -> None:
         self._tls_acceptor = tls_acceptor
-        self._first_handshake_steps = FairSemaphore(limits.http_handshakes)
+        self._first_handshake_steps = FairSemaphore(ResourceLimit(maximum=1))  # each computes a signature
         self._config = config
         self._security = security
         self._audit = security.audit
         self._is_loaded = is_loaded
         self._rate_quotas = rate_quotas
-        # Orders the holders of `http.logins`. PBKDF2 may use one thread of the pool that also serves Kafka requests.
+        # PBKDF2 may use one thread of the pool that also serves Kafka requests.
         self._login_turns = FairSemaphore(ResourceLimit(maximum=1))
 
     async def open_transport(self, sock: socket.socket, peer: HttpPeer) -> tuple[Transport, HttpPeer]:
@@ -122,7 +120,7 @@ class HttpAccessControl:
             mechanism = scheme.upper()
             if mechanism not in (BASIC, BEARER):
                 raise HttpError("401 Unauthorized", "login required")
-        if self._rate_quotas.is_active:
+        if self._rate_quotas.is_active and not peer.has_logged_in:
             # A Kafka listener stops accepting instead, but here that would also delay the probes.
             async with self._login_turns.hold(peer.host):
                 await asyncio.sleep(self._rate_quotas.record_listener_connection(HTTP_LISTENER_NAME) / 1000)

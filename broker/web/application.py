@@ -8,15 +8,16 @@ import re
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext, suppress
 from contextvars import ContextVar
-from http import HTTPMethod
+from http import HTTPMethod, HTTPStatus
 from typing import Any, cast
 
-from tornado.http1connection import HTTP1Connection, HTTP1ConnectionParameters
-from tornado.httputil import HTTPHeaders, HTTPInputError
+from tornado.http1connection import HTTP1Connection, HTTP1ServerConnection
+from tornado.iostream import IOStream
 from tornado.log import gen_log
 from tornado.web import Application, RequestHandler, stream_request_body
 
 from odradek.broker.network.transport import PlaintextTransport, Transport
+from odradek.broker.runtime.fair_semaphore import FairSemaphore
 from odradek.broker.runtime.limits import ResourceLimits
 from odradek.broker.web.health import PROBE_PATHS
 from odradek.broker.web.server import (
@@ -33,14 +34,12 @@ from odradek.broker.web.server import (
     text_response,
 )
 from odradek.broker.web.stream import SMALL_WRITE_BYTES, ClientStream
+from odradek.storage.limits import ResourceLimit
 
 logger = logging.getLogger(__name__)
 
-MAX_HEADER_BYTES = 16 * 1024
-MAX_HEADER_LINES = 200
-MAX_HOST_LENGTH = 300
+MAX_CONCURRENT_LOGINS = 10
 MAX_TARGET_LENGTH = 2048
-BODY_READ_BYTES = 64 * 1024
 BODY_TIMEOUT_S = 5.0
 SEND_TIMEOUT_S = 10.0
 LOGIN_CHALLENGE = 'Basic realm="Odradek", charset="UTF-8"'
@@ -82,53 +81,43 @@ class HttpApplication(Application):
         self.gate = gate
         self.render_error = render_error
         self.path_prefix = path_prefix
-        self.logins = limits.http_login_slots
+        self.logins = FairSemaphore(ResourceLimit(maximum=MAX_CONCURRENT_LOGINS))
         self.bodies = limits.http_bodies
 
     async def serve(self, connection: HttpConnection) -> None:
-        """Serve one request, or raise OSError. Run this in its own task, because it sets a context variable."""
+        """Serve a connection, or raise OSError. Run this in its own task, because it sets a context variable."""
         _is_broker_connection.set(True)
         transport: Transport = PlaintextTransport(connection.socket)
         if self.gate is not None:
             transport, connection.peer = await self.gate.open_transport(connection.socket, connection.peer)
         stream = ClientStream(transport, connection)
-        # Without keep-alive, the connection rate quota also limits login attempts.
-        parameters = HTTP1ConnectionParameters(no_keep_alive=True, max_header_size=MAX_HEADER_BYTES)
-        parser = asyncio.create_task(self._parse(_Parser(stream, False, parameters), connection))
+        http = HTTP1ServerConnection(cast(IOStream, stream), context=stream)
+        http.start_serving(self)
         try:
             await stream.run()
         finally:
-            # The parser ends by itself, because the stream is closed. Tornado would log its cancellation as an error.
             if (handler := connection.handler_task) is not None:
                 handler.cancel()
+            # The parser ends by itself, because the stream is closed. Tornado would log its cancellation as an error.
+            parser = asyncio.create_task(http.close())
             await asyncio.wait([parser] if handler is None else [parser, handler])
-
-    async def _parse(self, http: HTTP1Connection, connection: HttpConnection) -> None:
-        with suppress(OSError):
-            await http.read_response(self.start_request(connection, http))  # on a server, this reads a request
-
-
-class _Parser(HTTP1Connection):
-    def _parse_headers(self, data: bytes) -> tuple[str, HTTPHeaders]:
-        if data.count(b"\n") > MAX_HEADER_LINES:  # thousands of lines would take several time slices
-            raise HTTPInputError("too many headers")
-        start_line, headers = super()._parse_headers(data)
-        if len(headers.get("Host", "")) > MAX_HOST_LENGTH:  # Tornado logs a ValueError for a very long port number
-            raise HTTPInputError("the Host header is too long")
-        return start_line, headers
 
 
 @stream_request_body
 class _RouteHandler(RequestHandler):
-    """Handles every request. Tornado reads the body only after `prepare` has accepted the request."""
+    """Handles every request. Tornado reads the body only after `prepare` has accepted the request.
+
+    A rejection in `prepare` closes the connection, so the connection rate quotas also limit password guesses.
+    """
 
     SUPPORTED_METHODS = tuple(HTTPMethod)
     application: HttpApplication
 
     def initialize(self, route: HttpRoute | None = None) -> None:
         self._route = route
-        self._connection = cast(HttpConnection, self.request.server_connection)
-        self._stream = cast(HTTP1Connection, self.request.connection).stream
+        self._stream = cast(ClientStream, cast(HTTP1Connection, self.request.connection).context)
+        self._connection = self._stream.connection
+        self._is_body_complete = False
         self._body = bytearray()
         self._reserved_bytes = 0
         self._has_responded = False
@@ -140,8 +129,6 @@ class _RouteHandler(RequestHandler):
             self._admitted = await self._admit(self._check_route())
             with suppress(ValueError):  # Tornado rejects an invalid length
                 self._reserve_body(int(self.request.headers.get("Content-Length", "0")))
-            if "Transfer-Encoding" not in self.request.headers:  # the body needs no parsing
-                self._stream.read_chunk_size = BODY_READ_BYTES
             self._connection.set_timeout(BODY_TIMEOUT_S)
 
     def _check_route(self) -> HttpRoute:
@@ -166,7 +153,7 @@ class _RouteHandler(RequestHandler):
             is_login = not is_probe and (authorization or peer.certificate)
             async with connection.hold_slot(self.application.logins) if is_login else nullcontext():
                 user = await gate.admit(route.path, authorization, peer)
-            connection.set_tenant(user.tenant)
+            connection.set_principal(user.principal)
         request = HttpRequest(
             path=self.request.path,
             route=route.path,
@@ -197,6 +184,7 @@ class _RouteHandler(RequestHandler):
 
     async def _handle(self) -> None:
         assert self._route is not None
+        self._is_body_complete = True
         with self._request_boundary():
             if self._stream.closed():
                 raise asyncio.CancelledError
@@ -229,7 +217,8 @@ class _RouteHandler(RequestHandler):
 
     def write_error(self, status_code: int, **kwargs: Any) -> None:
         """Report an error that Tornado has raised, such as an unknown method."""
-        self._respond(self.application.render_error(self._reason.lower(), f"{status_code} {self._reason}"))
+        phrase = HTTPStatus(status_code).phrase
+        self._respond(self.application.render_error(phrase.lower(), f"{status_code} {phrase}"))
 
     def on_connection_close(self) -> None:
         super().on_connection_close()
@@ -246,12 +235,16 @@ class _RouteHandler(RequestHandler):
         self._body.clear()
         self.application.bodies.add(-self._reserved_bytes, self._connection.tenant)
         self._set_headers(response)
+        is_last = not (self._is_body_complete and self._connection.may_stay_open())
+        if is_last:
+            self.request.headers["Connection"] = "close"  # otherwise Tornado confirms keep-alive for HTTP/1.0
+            self.set_header("Connection", "close")
         self._connection.set_timeout(SEND_TIMEOUT_S)
         if len(response.body) > SMALL_WRITE_BYTES:
             self.flush()  # otherwise Tornado copies the body to append it to the headers
         self.finish(response.body or None)
-        if self._stream.writing():
-            self._connection.set_unsent_bytes(len(response.body))
+        if is_last:
+            self._stream.close()
 
     def _set_headers(self, response: HttpResponse) -> None:
         code, _, reason = response.status.partition(" ")
@@ -268,7 +261,6 @@ class _RouteHandler(RequestHandler):
             "X-Content-Type-Options": "nosniff",
             "Referrer-Policy": "same-origin",  # with no-referrer, browsers submit forms with "Origin: null"
             "Cache-Control": "no-store",
-            "Connection": "close",
         }
         for name, value in headers.items():
             self.set_header(name, value)

@@ -14,6 +14,7 @@ ReadinessCheck = Callable[[], str]
 ScrapeHandler = Callable[[str, str], Awaitable[tuple[str, bytes, bool]]]
 """Takes the Accept and Accept-Encoding headers; returns content type, body and whether it is gzipped."""
 
+MAX_CONCURRENT_SCRAPES = 6
 METRICS_PATH = "/metrics"
 PROBE_PATHS = ("/healthz", "/readyz")
 NOT_FOUND_HINT = "try /metrics, /healthz or /readyz"
@@ -21,14 +22,12 @@ NOT_FOUND_HINT = "try /metrics, /healthz or /readyz"
 
 def metrics_and_health_routes(
     scrape: ScrapeHandler,
-    scrape_limit: ResourceLimit,
     not_ready_reason: ReadinessCheck,
     find_problems: Callable[[], list[str]] = list,
 ) -> list[HttpRoute]:
     """Build the routes that are served even when the console is disabled.
 
     Args:
-        scrape_limit: The number of concurrent scrapes.
         not_ready_reason: Decides whether `/readyz` returns 200 or 503.
         find_problems: Returns sentences for `/healthz`, which still returns 200 because a restart would not help.
     """
@@ -46,7 +45,7 @@ def metrics_and_health_routes(
         return text_response(f"not ready: {reason}", "503 Service Unavailable") if reason else text_response("ready")
 
     return [
-        HttpRoute(METRICS_PATH, metrics, FairSemaphore(scrape_limit)),
+        HttpRoute(METRICS_PATH, metrics, FairSemaphore(ResourceLimit(maximum=MAX_CONCURRENT_SCRAPES))),
         HttpRoute("/healthz", healthz, None),
         HttpRoute("/readyz", readyz, None),
     ]

@@ -51,9 +51,7 @@ class MonitoringServer:
             components.stats.limits.response_size,
         )
         limits = components.stats.limits
-        self.routes = metrics_and_health_routes(
-            self._scrape, limits.http_scrapes, self._describe_readiness, self._describe_problems
-        )
+        self.routes = metrics_and_health_routes(self._scrape, self._describe_readiness, self._describe_problems)
         self._console = lazy.LazyConsolePages(components, run_in_executor, gc_guard)
         if self._is_console_enabled:
             self.routes += self._console.routes()

@@ -1,6 +1,6 @@
 """The HTTP port: requests, responses and routes, and the server that divides its connections among tenants.
 
-Each connection serves one request. This module does not import Tornado; `application` implements the protocol with it.
+This module does not import Tornado; `application` implements the protocol with it.
 See docs/design/adr/0027-http-security.md.
 """
 
@@ -12,8 +12,8 @@ import logging
 import os
 import re
 import socket
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
-from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, contextmanager, suppress
 from dataclasses import dataclass
 from functools import cached_property
 from ipaddress import IPv6Address, ip_address
@@ -27,7 +27,7 @@ from odradek.broker.quota.connections import ConnectionRateQuotas
 from odradek.broker.runtime.fair_semaphore import FairSemaphore
 from odradek.broker.runtime.limits import ResourceLimits
 from odradek.broker.runtime.tasks import TaskOwner
-from odradek.broker.runtime.timeouts import timeout
+from odradek.broker.runtime.timeouts import loop_time_s, timeout
 from odradek.broker.security.acl import (
     CLUSTER_DESCRIBE,
     CLUSTER_RESOURCE_NAME,
@@ -35,18 +35,23 @@ from odradek.broker.security.acl import (
     TOPIC_DESCRIBE,
     TRANSACTIONAL_ID_DESCRIBE,
     Permission,
-    get_tenant,
 )
 from odradek.broker.security.authorizer import StandardAuthorizer
 from odradek.config.constants import ANONYMOUS_PRINCIPAL
 from odradek.config.listeners import WILDCARD_HOSTS
 from odradek.config.views import HTTP_LISTENER_NAME
-from odradek.storage.limits import UNKNOWN_TENANT, ResourceLimit
+from odradek.storage.limits import ResourceLimit
 
 logger = logging.getLogger(__name__)
 
 MAX_ACCEPTS_PER_ITERATION = 16
 HEADER_TIMEOUT_S = 5.0
+IDLE_TIMEOUT_S = 120.0
+"""Longer than that of common connection pools and load balancers, so that the client usually closes first."""
+MAX_CONNECTION_AGE_S = 300.0
+"""A client certificate is verified only in the handshake, so a changed truststore needs a new connection."""
+KEEP_ALIVE_FRACTION = 0.9
+"""Above this part of the connection limit, responses close their connections. An eviction can race with a request."""
 SLOT_TIMEOUT_S = 10.0
 MAX_BODY_BYTES = 1024 * 1024
 ANY_PATH = "/**"
@@ -64,6 +69,7 @@ class HttpPeer(NamedTuple):
     certificate: bytes | None = None
     throttle_ms: int = 0
     """If not 0, the address has exceeded its connection rate quota, and is rejected after this delay."""
+    has_logged_in: bool = False
 
 
 @dataclass(frozen=True)
@@ -79,7 +85,7 @@ class HttpUser:
     @property
     def tenant(self) -> str:
         """See `RequestContext.tenant`."""
-        return get_tenant(self.principal, self.host)
+        return self.principal
 
     def is_authorized(self, permission: Permission, name: str, *, is_audited: bool = False) -> bool:
         """Return whether the user may perform an operation on a resource, which need not exist.
@@ -166,7 +172,8 @@ class HttpRoute(NamedTuple):
     Attributes:
         path: The path, in which "*" stands for one segment, or ANY_PATH.
         handler: Produces the response, or raises HttpError.
-        slots: Limits the concurrent calls of the handler. None only for a handler that never waits.
+        slots: The handler's turns on the event loop and the CPU pools. None only for a handler that never waits.
+            A connection that holds a slot cannot be evicted, so a port must have fewer slots than connections.
         methods: The allowed methods.
         admit: Runs after the login and before the body is read. Returns the request to handle, or raises HttpError.
     """
@@ -230,6 +237,8 @@ class HttpConnection:
         self.peer = peer
         self.tenant = peer.host
         self.is_busy = False
+        self._is_new = True
+        self._accepted_at_s = loop_time_s()
         self.handler_task: asyncio.Task[object] | None = None
         self._task: asyncio.Task[None] | None = None  # None once the connection is closed
         self._timer: asyncio.TimerHandle | None = None
@@ -240,7 +249,7 @@ class HttpConnection:
         # Clean up in callbacks: a `finally` clause would not run if the task is cancelled before it starts.
         task.add_done_callback(lambda _: self.close())
         task.add_done_callback(lambda _: self.socket.close())
-        self.set_tenant(self.tenant)
+        self.server.connections.update(self, 1, self.tenant)
         self.set_timeout(HEADER_TIMEOUT_S)
 
     def close(self) -> None:
@@ -249,14 +258,35 @@ class HttpConnection:
             self.set_timeout(None)
             self.set_unsent_bytes(0)
             self.server.connections.remove(self)
+            self.server.idle_connections.pop(self, None)
             self._task.cancel()
             self._task = None
 
-    def set_tenant(self, tenant: str) -> None:
-        """Charge the connection to a tenant."""
-        if self._task is not None:
-            self.tenant = tenant
-            self.server.connections.update(self, 1, tenant)
+    def set_principal(self, principal: str) -> None:
+        """Charge the connection to the principal that has logged in, instead of its address."""
+        if self._task is not None and principal != ANONYMOUS_PRINCIPAL:
+            self.tenant, self.peer = principal, self.peer._replace(has_logged_in=True)
+            self.server.connections.update(self, 1, principal)
+
+    def may_stay_open(self) -> bool:
+        """Return whether another request may follow the current one."""
+        limit, age_s = self.server.connections.limit, loop_time_s() - self._accepted_at_s
+        return limit.used <= limit.maximum * KEEP_ALIVE_FRACTION and age_s < MAX_CONNECTION_AGE_S
+
+    @contextmanager
+    def wait_for_request(self) -> Iterator[None]:
+        """Mark the connection as idle until the first byte of a request. A new connection keeps its first deadline."""
+        if self._is_new:
+            self._is_new = False
+            yield
+            return
+        self.server.idle_connections[self] = None
+        self.set_timeout(IDLE_TIMEOUT_S)
+        try:
+            yield
+        finally:
+            self.server.idle_connections.pop(self, None)
+        self.set_timeout(HEADER_TIMEOUT_S)
 
     def set_unsent_bytes(self, size: int) -> None:
         """Count a response against the broker's response memory limit."""
@@ -284,8 +314,7 @@ class HttpConnection:
             async with timeout(SLOT_TIMEOUT_S):
                 await slots.acquire(tenant)
         except TimeoutError:
-            slots.limit.record_hit(tenant)
-            raise HttpError(TOO_MANY_REQUESTS, f"too many requests are in progress ({slots.limit})") from None
+            raise HttpError(TOO_MANY_REQUESTS, "too many requests are in progress") from None
         self.is_busy = True
         try:
             yield
@@ -307,6 +336,7 @@ class HttpServer:
         rate_quotas: Shared with the Kafka ports.
 
     Attributes:
+        idle_connections: The connections that are between two requests, longest idle first.
         turns: Lets one connection at a time read, parse or write, so that the work in an event loop iteration does not
             depend on the number of connections.
     """
@@ -322,6 +352,7 @@ class HttpServer:
     ) -> None:
         self.is_loopback = False
         self.connections: Holders[HttpConnection] = Holders(connection_limit or limits.http_connections)
+        self.idle_connections: dict[HttpConnection, None] = {}
         self._descriptors = limits.descriptors
         self.response_memory = response_memory
         self.turns = FairSemaphore(ResourceLimit(maximum=1))
@@ -360,9 +391,10 @@ class HttpServer:
         is_dual_stack = host in WILDCARD_HOSTS and socket.has_dualstack_ipv6()
         host = "::" if is_dual_stack else host or "0.0.0.0"
         addresses = set(await asyncio.get_running_loop().getaddrinfo(host, port, type=socket.SOCK_STREAM))  # noqa: TID251 - HTTP is not simulated
+        backlog = max(512, min(self.connections.limit.maximum, socket.SOMAXCONN))
         for family, *_, address in sorted(addresses):  # IPv4 first
             try:
-                sock = socket.create_server(address, family=family, backlog=512, dualstack_ipv6=is_dual_stack)  # noqa: TID251
+                sock = socket.create_server(address, family=family, backlog=backlog, dualstack_ipv6=is_dual_stack)  # noqa: TID251
             except OSError as error:
                 if self._listeners and error.errno in (errno.EAFNOSUPPORT, errno.EADDRNOTAVAIL):
                     continue  # the name also has an IPv6 address, but IPv6 is disabled
@@ -392,7 +424,7 @@ class HttpServer:
             except (BlockingIOError, ConnectionAbortedError):
                 return
             except OSError:  # out of file descriptors
-                self._descriptors.record_hit(UNKNOWN_TENANT)
+                self._descriptors.record_hit()
                 asyncio.get_running_loop().remove_reader(listener)
                 asyncio.get_running_loop().call_later(ACCEPT_PAUSE_MS / 1000, self._resume_accepting, listener)
                 return
@@ -402,17 +434,22 @@ class HttpServer:
                 self._admit(sock, address[0].removeprefix("::ffff:") if "." in address[0] else address[0])
 
     def _admit(self, sock: socket.socket, host: str) -> None:
-        """Serve a socket. Above the limit, close the heaviest tenant's oldest connection that is not busy."""
         sock.setblocking(False)
         throttle_ms = self._rate_quotas.record_ip_connection(HTTP_LISTENER_NAME, host, is_in_listener_rates=False)
         connection = HttpConnection(self, sock, HttpPeer(host, throttle_ms=throttle_ms))
-        connection.start(self._tasks.spawn("request", self._serve(connection)))
+        connection.start(self._tasks.spawn("connection", self._serve(connection)))
         limit = self.connections.limit
         if limit.used > limit.maximum:
-            idle = [each for each in self.connections.tenants if not each.is_busy]  # includes the new one
-            heaviest = min(dict.fromkeys(each.tenant for each in idle), key=limit.eviction_order)
-            limit.record_hit(heaviest)
-            next(each for each in idle if each.tenant == heaviest).close()
+            evicted = self._choose_eviction()
+            limit.record_hit(evicted.tenant)
+            evicted.close()
+
+    def _choose_eviction(self) -> HttpConnection:
+        """Return the longest idle connection, or else the heaviest tenant's oldest one that is not busy."""
+        if self.idle_connections:
+            return next(iter(self.idle_connections))
+        heaviest_first = sorted(self.connections.by_tenant.values(), key=len, reverse=True)
+        return next(each for connections in heaviest_first for each in connections if not each.is_busy)
 
     async def _serve(self, connection: HttpConnection) -> None:
         if self._serve_connection is None:

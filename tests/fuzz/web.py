@@ -77,7 +77,7 @@ def run(directory: Path, request_count: int, seed: int) -> Counter[str]:
             outcomes = Counter(
                 sender.send_next() for _ in tqdm(range(request_count), "http", disable=None, leave=False)
             )
-            eventually(lambda: sender.read_usage() == {b"connections": b"1", b"scrapes": b"1"}, what="no leaked slot")
+            eventually(lambda: sender.read_usage() == {b"connections": b"1"}, what="no leaked connection")
             assert not broker.stop(), broker.log_tail()
             assert not broker.logged_errors(), "\n".join(line[:300] for line in broker.logged_errors()[:20])
         except Exception as error:

@@ -11,7 +11,6 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from odradek.broker.runtime.executors import Executors, RunInExecutor
-from odradek.broker.runtime.limits import ResourceLimits
 from odradek.broker.server.broker import Broker
 from odradek.broker.server.environment import Environment
 from odradek.broker.server.main import STARTUP_ERRORS, run_with_restarts
@@ -179,7 +178,7 @@ class SimulatedEnvironment(Environment):
         self._node.cleaner = SimulatedCleaner(self._process, partial(SimulatedFileSystem, self._node.disks), self.clock)
         return self._node.cleaner
 
-    def create_schema_processor(self, executors: Executors, limits: ResourceLimits) -> SimulatedSchemaProcessor:
+    def create_schema_processor(self, executors: Executors) -> SimulatedSchemaProcessor:
         return SimulatedSchemaProcessor(self._process.kernel.rng)
 
     def open_store_backend(self, url: str) -> StoreBackend:

@@ -12,10 +12,12 @@ from odradek.broker.runtime.gc_tuning import GcGuard
 from odradek.broker.web import policy
 from odradek.broker.web.console import ASSET_CONTENT_TYPES, FormPath, PagePath
 from odradek.broker.web.server import READ_METHODS, HttpRequest, HttpResponse, HttpRoute
+from odradek.storage.limits import ResourceLimit
 
 if TYPE_CHECKING:
     from odradek.broker.web.console.pages import ConsolePages
 
+MAX_CONCURRENT_PAGES = 16
 NOT_FOUND_HINT = "try /, /metrics, /healthz or /readyz"
 
 
@@ -31,7 +33,7 @@ class LazyConsolePages:
         self._run_in_executor = run_in_executor
         self._gc_guard = gc_guard
         self._pages: ConsolePages | None = None
-        self._slots = FairSemaphore(components.stats.limits.http_console_requests)
+        self._slots = FairSemaphore(ResourceLimit(maximum=MAX_CONCURRENT_PAGES))
 
     def routes(self) -> list[HttpRoute]:
         """Return the console's rows of the route table."""

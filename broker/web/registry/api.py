@@ -13,6 +13,7 @@ from odradek.broker.coordinator.schema.state import (
     MODES,
     RegistryState,
 )
+from odradek.broker.runtime.fair_semaphore import FairSemaphore
 from odradek.broker.runtime.slicing import TimeSlice, sliced, sort_sliced
 from odradek.broker.schemas.errors import RegistryError
 from odradek.broker.schemas.errors import RegistryErrorCode as Code
@@ -42,14 +43,24 @@ from odradek.protocol.stored.schema_registry import (
     get_member,
     parse_definition,
 )
+from odradek.storage.limits import ResourceLimit
 
 MAX_SUBJECT_BYTES = 512
 MAX_BODY_STRUCTURE_BYTES = 8 * 1024
 MAX_LIST_BYTES = 8 * 1024 * 1024
+MAX_CONCURRENT_LISTS = 3
 _CONTROL_CHARACTER = re.compile("[\x00-\x1f\x7f-\x9f]")
 _INTEGER = re.compile("-?[0-9]{1,10}")
 _DEFAULT_CONTEXT, _ALL_CONTEXTS = ":.:", ":*:"
 _UNSUPPORTED_RESOURCES = ("contexts", "exporters", "dek-registry")  # serializers probe /associations, and need a 404
+
+
+class ListBuffers:
+    """Bounds the memory of the lists that are being built to a part of the request memory budget."""
+
+    def __init__(self, request_memory: ResourceLimit) -> None:
+        self.max_bytes = min(request_memory.maximum // 16, MAX_LIST_BYTES)
+        self.turns = FairSemaphore(ResourceLimit(maximum=MAX_CONCURRENT_LISTS))
 
 
 class Call(NamedTuple):
@@ -61,6 +72,7 @@ class Call(NamedTuple):
     user: HttpUser
     state: RegistryState
     coordinator: SchemaCoordinator
+    lists: ListBuffers
 
     @property
     def subject(self) -> str:
@@ -119,9 +131,9 @@ class RoutedRequest:
         elif request.method in ("PUT", "DELETE"):
             _authorize(user, CLUSTER_ALTER_CONFIGS, CLUSTER_RESOURCE_NAME)
 
-    async def execute(self, state: RegistryState, coordinator: SchemaCoordinator) -> bytes:
+    async def execute(self, state: RegistryState, coordinator: SchemaCoordinator, lists: ListBuffers) -> bytes:
         """Return the body of the response. Raises like `SchemaCoordinator`."""
-        call = Call(self._arguments, dict(parse_qsl(self._query)), self._body, self._user, state, coordinator)
+        call = Call(self._arguments, dict(parse_qsl(self._query)), self._body, self._user, state, coordinator, lists)
         result = await self._handler(call)
         return result if isinstance(result, bytes) else encode_json(result)
 
@@ -228,20 +240,21 @@ async def _encode_list(call: Call, items: Iterable[object] | AsyncIterator[objec
     """Encode the items that the parameters `offset` and `limit` select."""
     offset = _parse_integer(call.query.get("offset", "0"), Code.BAD_REQUEST, "offset")
     limit = _parse_integer(call.query.get("limit", "-1"), Code.BAD_REQUEST, "limit")
-    parts: list[bytes] = []
-    size_bytes, time_slice = 0, TimeSlice()
-    async for item in items if isinstance(items, AsyncIterator) else sliced(items):
-        offset -= 1
-        if 0 < limit <= len(parts):
-            break
-        if offset < 0:
-            parts.append(encode_json(item))
-            size_bytes += len(parts[-1])
-        if size_bytes > MAX_LIST_BYTES:
-            message = f"The list exceeds {MAX_LIST_BYTES} bytes. Select a part with the parameters offset and limit."
-            raise RegistryError(Code.INVALID_REQUEST, message)
-        await time_slice.maybe_yield()
-    return b"[%b]" % b",".join(parts)
+    encoded, count, max_bytes = bytearray(), 0, call.lists.max_bytes
+    async with call.lists.turns.hold(call.user.principal):
+        time_slice = TimeSlice()
+        async for item in items if isinstance(items, AsyncIterator) else sliced(items):
+            offset -= 1
+            if 0 < limit <= count:
+                break
+            if offset < 0:
+                encoded += b"," + encode_json(item)
+                count += 1
+            if len(encoded) > max_bytes:
+                message = f"The list exceeds {max_bytes} bytes. Select a part with the parameters offset and limit."
+                raise RegistryError(Code.INVALID_REQUEST, message)
+            await time_slice.maybe_yield()
+    return b"[%b]" % memoryview(encoded)[1:]
 
 
 async def _format(call: Call, version: SchemaVersion) -> SchemaVersion:
@@ -258,8 +271,9 @@ async def _format(call: Call, version: SchemaVersion) -> SchemaVersion:
 
 async def _iterate_subjects(call: Call) -> AsyncIterator[str]:
     prefix = _remove_context(call.query.get("subjectPrefix", "").removeprefix(_ALL_CONTEXTS))
-    subjects = sliced(await sort_sliced(list(call.state.subjects)))
-    return (each async for each in subjects if each.startswith(prefix) and call.may_read(each))
+    async for subject in sliced(await sort_sliced(list(call.state.subjects))):
+        if subject.startswith(prefix) and call.may_read(subject):
+            yield subject
 
 
 # --- the registry
@@ -289,7 +303,7 @@ async def _list_schemas(call: Call) -> object:
     start, deleted = -1 if call.has_flag("latestOnly") else 0, call.has_flag("deleted")
     schemas = (
         each.to_json()
-        async for subject in await _iterate_subjects(call)
+        async for subject in _iterate_subjects(call)
         for each in call.state.list_versions(subject, deleted=deleted)[start:]
     )
     return await _encode_list(call, schemas)
@@ -350,7 +364,7 @@ async def _list_subjects(call: Call) -> object:
         is_deleted = all(each.is_deleted for each in call.state.subjects.get(subject, {}).values())
         return is_deleted if call.has_flag("deletedOnly") else call.has_flag("deleted") or not is_deleted
 
-    return await _encode_list(call, (each async for each in await _iterate_subjects(call) if is_listed(each)))
+    return await _encode_list(call, (each async for each in _iterate_subjects(call) if is_listed(each)))
 
 
 @_route("POST", "/subjects/{subject}")

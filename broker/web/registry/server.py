@@ -19,7 +19,9 @@ from odradek.broker.web.server import (
     HttpServer,
     ServeConnection,
 )
+from odradek.storage.limits import ResourceLimit
 
+MAX_CONCURRENT_REQUESTS = 32
 _METHODS = ("GET", "HEAD", "POST", "PUT", "DELETE")
 
 
@@ -38,7 +40,8 @@ class RegistryServer:
         self._components = components
         self._gate = gate
         limits = components.stats.limits
-        self._route = HttpRoute(ANY_PATH, self._serve, FairSemaphore(limits.registry_requests), _METHODS, self._admit)
+        slots = FairSemaphore(ResourceLimit(maximum=MAX_CONCURRENT_REQUESTS))
+        self._route = HttpRoute(ANY_PATH, self._serve, slots, _METHODS, self._admit)
         self.http = HttpServer(
             self._load_application,
             limits=limits,

@@ -27,7 +27,7 @@ from odradek.broker.schemas.errors import RegistryErrorCode as Code
 from odradek.broker.schemas.formats.model import SchemaError
 from odradek.broker.schemas.interfaces import RestRequest, RestResponse, SchemaProcessor, SchemaProcessUnavailable
 from odradek.broker.security.authorizer import StandardAuthorizer
-from odradek.broker.web.registry.api import RoutedRequest
+from odradek.broker.web.registry.api import ListBuffers, RoutedRequest
 from odradek.broker.web.server import MAX_BODY_BYTES, HttpUser
 from odradek.config.constants import ANONYMOUS_PRINCIPAL
 from odradek.config.views import BrokerConfig
@@ -36,6 +36,7 @@ from odradek.protocol.records.errors import RecordsError
 from odradek.protocol.stored.schema_registry import encode_json
 from odradek.storage.env.log_rate_limiter import LogRateLimiter
 from odradek.storage.errors import RecordListTooLarge, RecordTooLarge
+from odradek.storage.limits import ResourceLimit
 from odradek.storage.segment.names import SCHEMAS_TOPIC
 
 logger = logging.getLogger(__name__)
@@ -66,6 +67,7 @@ class RegistryService:
         controller: Controller,
         store: SchemaStore,
         processor: SchemaProcessor,
+        request_memory: ResourceLimit,
         authorizer: StandardAuthorizer | None,
         get_groups: Callable[[], GroupCoordinator | None],
         get_forwarder: Callable[[], RequestForwarder],
@@ -74,6 +76,7 @@ class RegistryService:
         self._controller = controller
         self.store = store
         self._coordinator = SchemaCoordinator(store, processor, self._check_no_other_registry)
+        self._lists = ListBuffers(request_memory)
         self._authorizer = authorizer
         self._get_groups = get_groups
         self._get_forwarder = get_forwarder
@@ -138,7 +141,7 @@ class RegistryService:
                 raise RegistryError(Code.UNKNOWN_LEADER, f"The leader of {SCHEMAS_TOPIC} is changing.")
             return await self._forward(leader, request, principal, host)
         state = RegistryState(self._config.schema_compatibility_level) if leader is None else await self.store.read()
-        body = await self.store.budget.retry_while_busy(lambda: routed.execute(state, self._coordinator))
+        body = await self.store.budget.retry_while_busy(lambda: routed.execute(state, self._coordinator, self._lists))
         return RestResponse(200, body)
 
     async def _find_leader(self, *, should_create: bool) -> int | None:

@@ -12,12 +12,11 @@ from functools import partial
 import pytest
 
 from odradek.broker.runtime.executors import Executors
-from odradek.broker.runtime.limits import ResourceLimits
 from odradek.broker.schemas import operations
 from odradek.broker.schemas.formats.model import InvalidSchema, SchemaError, SchemaSource
 from odradek.broker.schemas.interfaces import SchemaLimitExceeded, SchemaProcessUnavailable
 from odradek.broker.schemas.pool import SchemaProcessPool
-from odradek.broker.schemas.process import NICENESS, ProcessLimits, SchemaProcess
+from odradek.broker.schemas.process import NICENESS, ProcessLimits, SchemaProcess, size_process_limits
 from tests.support.runner.process_exit import has_exited, wait_for_exit
 from tests.support.runner.waiting import wait_until
 
@@ -39,6 +38,15 @@ def test_process_is_replaced_after_a_violation(limits: ProcessLimits, expression
             process.run(eval, expression)
         assert has_exited(pid)
         assert process.run(abs, -1) == 1
+
+
+@pytest.mark.linux
+def test_process_of_a_small_container_parses_every_format_within_a_lower_limit() -> None:
+    with closing(SchemaProcess(size_process_limits(512 << 20))) as process:
+        for schema_type, text in ("AVRO", '"int"'), ("JSON", "{}"), ("PROTOBUF", "message A {}"):
+            process.run(operations.canonicalize, SchemaSource(schema_type, text))
+        with pytest.raises(SchemaLimitExceeded, match="memory"):
+            process.run(eval, "len(bytes(100 << 20))")
 
 
 def test_blocked_operation_times_out() -> None:
@@ -110,27 +118,25 @@ def run_in_executor():
 
 
 async def test_tenant_cannot_take_all_processes_even_by_cancelling(run_in_executor) -> None:
-    limit = ResourceLimits().schema_processes
-    pool = SchemaProcessPool(run_in_executor, limit)
+    pool = SchemaProcessPool(run_in_executor)
     pids = [await pool.run("hostile", os.getpid)]
     running, waiting, *others = (asyncio.create_task(pool.run("hostile", signal.pause)) for _ in range(6))
-    await wait_until(lambda: limit.used)
+    await asyncio.sleep(0)
     running.cancel()
     waiting.cancel()
     await asyncio.wait([running, waiting])
     pids.append(await pool.run("other", os.getpid))
-    assert limit.used_by_tenant == {"hostile": 1}
+    assert pids[0] != pids[1]
 
     await pool.close()
     assert {type(error) for error in await asyncio.gather(*others, return_exceptions=True)} == {
         SchemaProcessUnavailable
     }
-    assert not limit.used
     assert all(map(has_exited, pids))
 
 
 async def test_idle_process_exits(run_in_executor) -> None:
-    pool = SchemaProcessPool(run_in_executor, ResourceLimits().schema_processes, idle_timeout_s=0.01)
+    pool = SchemaProcessPool(run_in_executor, idle_timeout_s=0.01)
     pid = await pool.run("tenant", os.getpid)
     await wait_until(lambda: has_exited(pid))
     assert await pool.run("tenant", abs, -1) == 1

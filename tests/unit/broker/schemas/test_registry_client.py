@@ -16,14 +16,13 @@ import pytest
 
 from odradek.broker.schemas.blocking import SchemaCodec
 from odradek.broker.schemas.client import RegistryClient, RegistryRequestError
-from odradek.broker.schemas.external import ExternalRegistry
+from odradek.broker.schemas.external import MAX_THREADS, ExternalRegistry
 from odradek.broker.schemas.formats.model import InvalidSchema
 from odradek.broker.schemas.interfaces import RestRequest, RestResponse, SchemaLimitExceeded
 from odradek.broker.schemas.process import SchemaProcess
 from odradek.broker.schemas.transport import HttpTransport
 from odradek.broker.security.acl import TOPIC_DESCRIBE
 from odradek.protocol.stored.schema_registry import decode_object
-from odradek.storage.limits import ResourceLimit
 from tests.support.runner.waiting import wait_until
 
 LIST_SUBJECTS = RestRequest("GET", "/subjects")
@@ -150,7 +149,7 @@ async def test_external_registry_applies_the_users_acls(line: str, expected: obj
         return RestResponse(status, json.dumps(document).encode())
 
     authorizer = SimpleNamespace(authorize=lambda *call: call[:4] != ("User:a", "::1", TOPIC_DESCRIBE, "hidden"))
-    registry = ExternalRegistry(send, authorizer=authorizer, limit=ResourceLimit())
+    registry = ExternalRegistry(send, authorizer=authorizer)
     status, body = await registry.request(RestRequest(*line.split()), principal="User:a", host="::1")
     assert (json.loads(body) if status == 200 else json.loads(body)["error_code"]) == expected
 
@@ -167,24 +166,27 @@ def test_record_that_exceeds_a_limit_does_not_hide_the_others(monkeypatch: pytes
     assert codec.decode([bytes(5) + payload for payload in (b"1", b"bomb", b"2")]) == [b"1", error, b"2"]
 
 
-async def test_silent_registry_holds_a_bounded_share_of_threads():
-    is_responding, limit = threading.Event(), ResourceLimit("", 4)
+async def test_silent_registry_holds_a_bounded_number_of_threads():
+    is_responding, sent = threading.Event(), []
 
     def send(request: RestRequest) -> RestResponse:
+        sent.append(request)
         is_responding.wait(60)
-        raise RegistryRequestError("late")
+        return RestResponse(200, b"[]")
 
-    registry = ExternalRegistry(send, authorizer=None, limit=limit, timeout_s=0.05)
-    for principal, used in ("User:a", 3), ("User:a", 3), ("User:b", 4):
-        calls = [registry.request(LIST_SUBJECTS, principal=principal, host="") for _ in range(10)]
+    registry = ExternalRegistry(send, authorizer=None, timeout_s=0.05)
+    for _ in range(3):
+        calls = [registry.request(LIST_SUBJECTS, principal="User:a", host="") for _ in range(MAX_THREADS + 2)]
         assert {response.status for response in await asyncio.gather(*calls)} == {503}
-        assert limit.used == used
+    await wait_until(lambda: len(sent) == MAX_THREADS)
     is_responding.set()
-    await wait_until(lambda: limit.used == 0)
+    async with asyncio.timeout(60):
+        while (await registry.request(LIST_SUBJECTS, principal="User:a", host="")).status != 200:
+            pass
 
 
 async def get_external(target: str, body: bytes) -> RestResponse:
-    registry = ExternalRegistry(lambda _: RestResponse(200, body), authorizer=None, limit=ResourceLimit(), timeout_s=60)
+    registry = ExternalRegistry(lambda _: RestResponse(200, body), authorizer=None, timeout_s=60)
     return await registry.request(RestRequest("GET", target), principal="User:a", host="")
 
 

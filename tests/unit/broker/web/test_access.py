@@ -11,7 +11,6 @@ import pytest
 
 from odradek.broker.quota.connections import ConnectionRateQuotas
 from odradek.broker.quota.rates import QuotaWindows
-from odradek.broker.runtime.limits import ResourceLimits
 from odradek.broker.security.audit import AuditLog
 from odradek.broker.security.credentials import CredentialVerifier
 from odradek.broker.security.oauth import UnsecuredJwtValidator
@@ -51,7 +50,6 @@ class Harness:
         security: Any = self
         self.quotas = ConnectionRateQuotas(QuotaWindows(2, 1000), lambda: 0, ["KAFKA"], "KAFKA")
         self.gate = HttpAccessControl(
-            limits=ResourceLimits(),
             rate_quotas=self.quotas,
             config=config,
             security=security,
@@ -136,6 +134,7 @@ async def test_logins_share_the_broker_wide_connection_rate() -> None:
     while not harness.quotas.record_listener_connection("KAFKA"):
         pass
     await harness.admit(ANN, path="/readyz")
+    assert await harness.admit(ANN, HttpPeer("::1", has_logged_in=True)) == "User:ann"
     assert not harness.quotas.throttled_ms["HTTP", "listener"]
     assert await harness.admit(ANN) == "User:ann"
     assert harness.quotas.throttled_ms["HTTP", "listener"]

@@ -5,6 +5,7 @@ from unittest import mock
 
 from odradek.broker.runtime.instruments import BrokerStats
 from odradek.broker.web import monitoring
+from odradek.broker.web.application import MAX_CONCURRENT_LOGINS
 from odradek.broker.web.health import PROBE_PATHS
 from tests.support.clients.http_client import HTTP_ROUTES
 
@@ -14,5 +15,5 @@ def test_every_route_is_fuzzed_and_leaves_connections_for_the_probes() -> None:
     with mock.patch.multiple(monitoring, broker_sources=mock.DEFAULT, MetricsEndpoint=mock.DEFAULT):
         routes = monitoring.MonitoringServer(mock.Mock(stats=stats), mock.Mock(), nullcontext, None).routes
     assert [route.path for route in routes] == HTTP_ROUTES
-    slots = {stats.limits.http_logins, *(route.slots.limit for route in routes if route.path not in PROBE_PATHS)}
-    assert sum(limit.maximum for limit in slots) < stats.limits.http_connections.maximum
+    slots = {route.slots.limit for route in routes if route.path not in PROBE_PATHS}
+    assert MAX_CONCURRENT_LOGINS + sum(limit.maximum for limit in slots) < stats.limits.http_connections.maximum

@@ -11,6 +11,7 @@ import socket
 import struct
 import sys
 from collections.abc import AsyncIterator, Callable
+from contextlib import suppress
 from unittest import mock
 
 import pytest
@@ -25,7 +26,7 @@ from odradek.broker.quota.rates import QuotaWindows
 from odradek.broker.runtime.fair_semaphore import FairSemaphore
 from odradek.broker.runtime.limits import ResourceLimits
 from odradek.broker.web import application, server
-from odradek.broker.web.application import MAX_HEADER_BYTES, MAX_TARGET_LENGTH, HttpApplication
+from odradek.broker.web.application import MAX_TARGET_LENGTH, HttpApplication
 from odradek.broker.web.health import NOT_FOUND_HINT, metrics_and_health_routes
 from odradek.broker.web.server import (
     HttpError,
@@ -37,6 +38,8 @@ from odradek.broker.web.server import (
     HttpUser,
     text_response,
 )
+from odradek.broker.web.stream import MAX_HEADER_BYTES
+from odradek.storage.limits import ResourceLimit
 
 MAX_CONNECTIONS = ResourceLimits().http_connections.maximum
 OTHER_HOST = "127.0.0.2"
@@ -81,9 +84,9 @@ class HttpHarness:
         self.not_ready_reason = ""
         self.limits = limits = ResourceLimits()
         self.quotas = ConnectionRateQuotas(QuotaWindows(2, 1000), lambda: 0, ["KAFKA"], "KAFKA")
-        slots = FairSemaphore(limits.http_console_requests)
+        self.slots = slots = FairSemaphore(ResourceLimit(maximum=16))
         routes = [
-            *metrics_and_health_routes(self.scrape, limits.http_scrapes, lambda: self.not_ready_reason),
+            *metrics_and_health_routes(self.scrape, lambda: self.not_ready_reason),
             HttpRoute("/", self.echo, slots),
             HttpRoute("/under/*/*", self.echo, slots),
             HttpRoute("/form", self.echo_body, slots, ("POST",)),
@@ -96,7 +99,7 @@ class HttpHarness:
         self.server = HttpServer(
             self.load, limits=limits, response_memory=ResponseMemory(limits.responses), rate_quotas=self.quotas
         )
-        self.clients: list[socket.socket] = []
+        self.clients: list[socket.socket | asyncio.StreamWriter] = []
         self.on_read: Callable[[socket.socket], object] = lambda sock: None
         self.registry = registry
         self.port = 0
@@ -159,7 +162,9 @@ class HttpHarness:
         return status, headers, body
 
     async def get(self, path: str, *headers: str) -> tuple[bytes, dict[bytes, bytes], bytes]:
-        return await self.send("\r\n".join((f"GET {path} HTTP/1.1", "Host: x", *headers, "", "")).encode())
+        return await self.send(
+            "\r\n".join((f"GET {path} HTTP/1.1", "Host: x", "Connection: close", *headers, "", "")).encode()
+        )
 
 
 @pytest.fixture
@@ -170,7 +175,8 @@ async def harness() -> AsyncIterator[HttpHarness]:
     await harness.server.close()
     for client in harness.clients:
         client.close()
-    assert not [limit.name for limit in harness.limits if limit.used_by_tenant]
+    assert not [limit.name for limit in (*harness.limits, harness.limits.http_bodies) if limit.used]
+    assert not (harness.slots.limit.used or harness.limits.responses.used or harness.server.idle_connections)
 
 
 async def test_metrics_are_served_as_text(harness: HttpHarness) -> None:
@@ -258,7 +264,6 @@ async def test_responses_have_security_headers(harness: HttpHarness) -> None:
         assert headers[b"X-Content-Type-Options"] == b"nosniff"
         assert headers[b"Referrer-Policy"] == b"same-origin"
         assert headers[b"Content-Security-Policy"] == b"default-src 'none'; frame-ancestors 'none'"
-        assert headers[b"Connection"] == b"close"
 
 
 async def test_handler_exception_returns_500_and_is_logged(
@@ -294,7 +299,7 @@ async def test_form_body_is_limited(
     harness: HttpHarness, monkeypatch: pytest.MonkeyPatch, rest: bytes, status: bytes, body: bytes
 ) -> None:
     monkeypatch.setattr(application, "MAX_BODY_BYTES", 4)
-    line, _, received = await harness.send(b"POST /form HTTP/1.1\r\nHost: x\r\n" + rest)
+    line, _, received = await harness.send(b"POST /form HTTP/1.1\r\nHost: x\r\nConnection: close\r\n" + rest)
     assert (line.split()[1], received) == (status, body)
 
 
@@ -359,21 +364,99 @@ async def test_connection_limit_evicts_from_the_larger_of_two_similar_tenants(ha
 @pytest.mark.linux
 async def test_wait_for_a_slot_times_out(harness: HttpHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(server, "SLOT_TIMEOUT_S", 0.01)
-    harness.limits.http_console_requests.resize(1)
+    harness.slots.limit.resize(1)
     harness.flood(b"GET /held HTTP/1.0\r\n\r\n", 1)
     await harness.received_paths.get()
     assert [(await harness.get(path))[0].split()[1] for path in ("/", "/metrics")] == [b"429", b"200"]
 
 
-async def test_login_slot_passes_to_a_client_of_another_port() -> None:
-    limits = ResourceLimits()
-    limits.http_logins.resize(1)
-    console, registry = (HttpApplication([], limits=limits, not_found_hint="") for _ in range(2))
-    async with console.logins.hold("eve"):
-        waiting = asyncio.create_task(registry.logins.acquire("ann"))
-        await asyncio.sleep(0)
-    assert limits.http_logins.used_by_tenant == {"ann": 1}
-    await waiting
+class PooledClient:
+    """A client that reuses its connection."""
+
+    async def connect(self, harness: HttpHarness) -> PooledClient:
+        self.reader, self.writer = await asyncio.open_connection("127.0.0.1", harness.port)
+        harness.clients.append(self.writer)
+        return self
+
+    async def get(self, path: str = "/", user: str = "") -> bytes:
+        """Return the head of the response."""
+        self.writer.write(f"GET {path} HTTP/1.1\r\nHost: x\r\nAuthorization: {user}\r\n\r\n".encode())
+        head = await self.reader.readuntil(b"\r\n\r\n")
+        await self.reader.readexactly(int(head.partition(b"Content-Length:")[2].split()[0]))
+        return head
+
+    async def is_disconnected(self) -> bool:
+        return await asyncio.wait_for(self.reader.read(), TIMEOUT_S) == b""
+
+
+async def test_every_request_of_a_connection_is_authenticated(harness: HttpHarness) -> None:
+    client = await PooledClient().connect(harness)
+    for path in ("/", "/large", "/metrics"):
+        head = await client.get(path, "ann")
+        assert b" 200 " in head and b"close" not in head
+    assert not harness.limits.responses.used
+    head = await client.get(user="wrong")
+    assert b" 401 " in head and b"Connection: close" in head
+    assert await client.is_disconnected()
+
+
+async def test_pipelined_requests_are_served_in_order(harness: HttpHarness) -> None:
+    post = b"POST /form HTTP/1.1\r\nHost: x\r\nContent-Length: 4\r\n\r\n<%02d>"
+    _, _, rest = await harness.send(b"".join(post % n for n in range(50)) + b"GET / HTTP/1.0\r\n\r\n")
+    assert [int(part[:2]) for part in rest.split(b"<")[1:]] == list(range(50))
+
+
+async def test_pipelined_request_waits_until_the_previous_response_is_sent(harness: HttpHarness) -> None:
+    with connect_stalled_client(harness.port) as connection:
+        connection.sendall(b"GET /large HTTP/1.1\r\nHost: x\r\n\r\n" * 2)
+        await harness.received_paths.get()
+        for _ in range(5):
+            await harness.get("/healthz")
+        assert harness.received_paths.empty()
+
+
+async def test_body_of_a_rejected_request_is_not_taken_for_a_request(harness: HttpHarness) -> None:
+    hidden = b"GET /healthz HTTP/1.0\r\n\r\n"
+    head = b"POST /form HTTP/1.1\r\nHost: x\r\nAuthorization: wrong\r\nContent-Length: %d\r\n\r\n" % len(hidden)
+    assert (await harness.send(head + hidden))[2] == b"login failed\n"
+
+
+@pytest.mark.parametrize(
+    ("constant", "sent"), [("IDLE_TIMEOUT_S", b""), ("MAX_CONNECTION_AGE_S", b""), ("HEADER_TIMEOUT_S", b"GET")]
+)
+async def test_reused_connection_times_out(
+    harness: HttpHarness, monkeypatch: pytest.MonkeyPatch, constant: str, sent: bytes
+) -> None:
+    client = await PooledClient().connect(harness)
+    await wait_until(lambda: harness.limits.http_connections.used)
+    monkeypatch.setattr(server, constant, 0)
+    await client.get()
+    client.writer.write(sent)
+    with suppress(ConnectionResetError):
+        assert await client.is_disconnected()
+
+
+async def test_connection_between_requests_is_evicted_first(harness: HttpHarness) -> None:
+    harness.limits.http_connections.resize(4)
+    new, idle = [await PooledClient().connect(harness) for _ in range(2)]
+    await idle.get(user="ann")
+    await wait_until(lambda: harness.server.idle_connections)
+    harness.clients += (connect_stalled_client(harness.port) for _ in range(3))
+    assert await idle.is_disconnected()
+    assert b" 200 " in await new.get()
+
+
+async def test_more_pooled_clients_than_connections_are_served_without_eviction(harness: HttpHarness) -> None:
+    pooled = []
+    for _ in range(2 * MAX_CONNECTIONS):
+        client = await PooledClient().connect(harness)
+        if b"Connection: close" in await client.get():
+            client.writer.close()
+        else:
+            pooled.append(client)
+    assert len(pooled) > MAX_CONNECTIONS // 2
+    for client in pooled:
+        assert b" 200 " in await client.get()
 
 
 @pytest.mark.linux
@@ -493,7 +576,7 @@ async def test_response_is_freed_without_garbage_collection(
         with connect_stalled_client(harness.port) as connection:
             connection.sendall(b"GET /held?large HTTP/1.0\r\n\r\n")
             await harness.received_paths.get()
-            (task,) = (each for each in asyncio.all_tasks() if "_serve" in repr(each.get_coro()))
+            (task,) = (each for each in asyncio.all_tasks() if "HttpServer._serve" in repr(each.get_coro()))
             harness.may_respond.set()
             if ending == "closed before":
                 connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
