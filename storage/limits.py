@@ -50,6 +50,8 @@ class ResourceLimit:
         shares: None gives every tenant the default share.
 
     Attributes:
+        parent: The limit under whose name the hits are reported.
+        budget: The limit towards which the usage also counts.
         used: Total usage. It can exceed `maximum`, for example if existing state was loaded under a lower limit.
         used_by_tenant: The usage of each tenant that holds something. Change it only with `add` or `set_usage`.
         hit_count: The number of operations that were rejected or delayed.
@@ -59,6 +61,7 @@ class ResourceLimit:
     __slots__ = (
         "_guaranteed",
         "_light_used",
+        "budget",
         "hit_count",
         "last_hit_tenant",
         "maximum",
@@ -72,6 +75,7 @@ class ResourceLimit:
     def __init__(self, name: str = "", maximum: int = -1, shares: TenantShares | None = None) -> None:
         self.name = name
         self.parent: ResourceLimit | None = None
+        self.budget: ResourceLimit | None = None
         self.shares = shares or TenantShares()
         self.used = 0
         self.used_by_tenant: dict[str, int] = {}
@@ -101,6 +105,10 @@ class ResourceLimit:
         unclaimed = MAX_GUARANTEED_TENANTS * self._guaranteed - self._light_used
         return max(share - held, min(self._guaranteed - held, unclaimed))
 
+    def can_grant(self, amount: int, tenant: str) -> bool:
+        """Return whether a tenant need not wait. Its first amount may exceed what is left, so that none starves."""
+        return self.used < self.maximum and (tenant not in self.used_by_tenant or amount <= self.available(tenant))
+
     def try_acquire(self, amount: int, tenant: str = UNKNOWN_TENANT) -> bool:
         """Add to a tenant's usage and return True, or record a hit and return False.
 
@@ -124,6 +132,8 @@ class ResourceLimit:
         self.used += amount
         guaranteed = self._guaranteed
         self._light_used += (after if after <= guaranteed else 0) - (before if before <= guaranteed else 0)
+        if self.budget is not None:
+            self.budget.add(amount, tenant)
 
     def set_usage(self, used_by_tenant: Mapping[str, int]) -> None:
         """Replace the usage of all tenants."""

@@ -71,7 +71,7 @@ class SaslGate:
         assert connection is not None
         run_queue = get_run_queue()
         if run_queue.is_congested(self._clock.monotonic_ns()):  # tokens are verified on the event loop
-            await run_queue.wait_for_turn(request.context.tenant)
+            await run_queue.wait_for_turn(request.context.client_host)
         response: list[Any] = []
         try:
             response = await authenticator.receive(frame)

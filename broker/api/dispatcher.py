@@ -19,7 +19,7 @@ from itertools import islice
 from typing import Any, Final
 
 from odradek.broker.network.connection import CloseConnection, PendingRequest
-from odradek.broker.network.memory import Holders
+from odradek.broker.network.memory import LONG_WAIT_S, Holders, ResponseMemory
 from odradek.broker.network.route import EncodedResponse, RequestContext, Route, RouteCodec
 from odradek.broker.network.run_queue import get_run_queue
 from odradek.broker.partition.purgatory import DelayedOperation
@@ -28,6 +28,7 @@ from odradek.broker.runtime.errors import exc_info_if_unexpected, is_descriptor_
 from odradek.broker.runtime.executors import RunForTenant
 from odradek.broker.runtime.fair_semaphore import FairSemaphore
 from odradek.broker.runtime.instruments import BrokerStats
+from odradek.broker.runtime.limits import MAX_LARGE_REQUESTS
 from odradek.broker.runtime.request_errors import RequestError
 from odradek.broker.runtime.slicing import TimeSlice, run_in_turns
 from odradek.broker.runtime.tasks import TaskOwner, start_inline
@@ -59,22 +60,16 @@ SMALL_RESPONSE_BYTES: Final = 64 * 1024
 """An unfinished response up to this size neither waits for a slot nor counts towards a limit."""
 ABANDONED_REQUEST_BYTES: Final = 16 * 1024
 """The estimated memory of a handler that outlives its connection, and that `max.connections` thus does not limit."""
+_DRAIN_POLL_INTERVAL_S: Final = 0.01
 _MAX_SCANNED_ERRORS: Final = 256
 _MALFORMED: Final = "malformed request"
 _TLS_HANDSHAKE_PREFIX: Final = 0x1603
 
 
-def _add_to_backlog(backlog: Holders[PendingRequest], request: PendingRequest, size: int) -> None:
-    """Record the memory of a request or unfinished response that has no slot yet, or raise CloseConnection."""
-    backlog.remove(request)
-    _check_backlog(backlog, size, request.context.tenant)
-    backlog.update(request, size, request.context.tenant)
-
-
 def _check_backlog(backlog: Holders[PendingRequest], size: int, tenant: str) -> None:
     if backlog.tenants and size > backlog.limit.available(tenant):
         backlog.limit.record_hit(tenant)
-        raise CloseConnection(f"too many large requests are waiting for {backlog.limit}")
+        raise CloseConnection(f"the unfinished requests exceed their part of {backlog.limit.name}")
 
 
 class _ResponseEncoder:
@@ -137,6 +132,7 @@ class _RouteEntry:
         "_request_type",
         "api_key",
         "has_group_id",
+        "is_latest_response_large",
         "listing_slots",
         "response_limit",
         "route",
@@ -148,8 +144,9 @@ class _RouteEntry:
         self.route = route
         limits = stats.limits
         self.slots = limits.large_rebalance_slots if route.is_rebalance else limits.large_request_slots
-        listings = ResourceLimit("", limits.large_requests.maximum, limits.shares)
-        self.listing_slots = FairSemaphore(listings) if route.is_listing else None
+        may_list = bool(route.is_listing) or route.api_key is ApiKey.METADATA
+        self.listing_slots = FairSemaphore(ResourceLimit("", MAX_LARGE_REQUESTS + 1)) if may_list else None
+        self.is_latest_response_large = False
         self.api_key = int(route.api_key)
         self.stats = stats.for_api(route.api_key.name.lower())
         self.response_limit = stats.limits.response_size
@@ -159,6 +156,8 @@ class _RouteEntry:
         self._broker_stats = stats
 
     def is_listing(self, request: Any) -> bool:
+        if self.is_latest_response_large:  # a burst of similar requests must wait instead of exhausting the memory
+            return True
         is_listing = self.route.is_listing
         return is_listing if isinstance(is_listing, bool) else is_listing(request)
 
@@ -184,6 +183,7 @@ class _RouteEntry:
         if type(response) is EncodedResponse:
             body = response.with_throttle_time(throttle_ms).body if throttle_ms else response.body
             _check_response_size(len(body), self.response_limit, context)
+            self.is_latest_response_large = len(body) > SMALL_RESPONSE_BYTES
             buffers = encode_response_frame(body, self.api_key, context.api_version, context.correlation_id)
         else:
             if throttle_ms and hasattr(response, "throttle_time_ms"):
@@ -195,7 +195,9 @@ class _RouteEntry:
                     response, codec = message, None
             if codec is None:
                 encoder = _ResponseEncoder(response, context, self, quotas)
-                return [encoder.frame] if encoder.advance(SMALL_RESPONSE_BYTES) else encoder
+                is_complete = encoder.advance(SMALL_RESPONSE_BYTES)
+                self.is_latest_response_large = not is_complete or len(encoder.frame) > SMALL_RESPONSE_BYTES
+                return [encoder.frame] if is_complete else encoder
             self._count_errors(codec, response, context)
             buffers = codec.encode(response, context.api_version, context.correlation_id)
         if quotas is not None:
@@ -272,16 +274,12 @@ class _DispatchedRequest(PendingRequest):
         """Also count a handler that continues."""
         backlog, task = self._dispatcher.request_backlog, self.waiter
         if self.survives_disconnect and isinstance(task, asyncio.Task):
-            size = backlog.remove(self) + ABANDONED_REQUEST_BYTES
-            backlog.update(self, size, self.context.tenant)
+            backlog.update(self, ABANDONED_REQUEST_BYTES, self.context.tenant)
             task.add_done_callback(lambda _: backlog.remove(self))
         super().abandon()
 
-    async def _acquire_slot(self, backlog: Holders[PendingRequest]) -> None:
-        try:
-            await self._slots.acquire(self.context.tenant)
-        finally:
-            backlog.remove(self)
+    async def _acquire_slot(self) -> None:
+        await self._slots.acquire(self.context.tenant)
         self._lease = asyncio.get_running_loop().call_later(SLOT_LEASE_S, self._release_slot)
 
     def _release_slot(self) -> None:
@@ -306,7 +304,7 @@ class _DispatchedRequest(PendingRequest):
         await continuation
 
     async def _handle_with_slot(self, handle: Callable[[], Coroutine[Any, Any, Any]]) -> None:
-        await self._acquire_slot(self._dispatcher.request_backlog)
+        await self._acquire_slot()
         try:
             await self.await_handler(handle())
             if self._is_operation_working():
@@ -324,6 +322,10 @@ class _DispatchedRequest(PendingRequest):
         return await self._call_handler(request)
 
     async def _handle_decoded(self, request: Any, size: int) -> Any:
+        for _ in range(round(LONG_WAIT_S / _DRAIN_POLL_INTERVAL_S)):
+            if not (self._entry.is_latest_response_large and self._dispatcher.unsent.is_draining(self.context.tenant)):
+                break
+            await asyncio.sleep(_DRAIN_POLL_INTERVAL_S)
         self._dispatcher.attach_quotas(self._entry, self.context, size, self._dispatcher.monotonic_ns())
         return await self._call_handler(request)
 
@@ -358,7 +360,10 @@ class _DispatchedRequest(PendingRequest):
 
     def _count_response(self, encoder: _ResponseEncoder) -> None:
         if self._lease is None and len(encoder.frame) > SMALL_RESPONSE_BYTES:
-            _add_to_backlog(self._dispatcher.response_backlog, self, len(encoder.frame))
+            backlog = self._dispatcher.response_backlog
+            backlog.remove(self)
+            _check_backlog(backlog, len(encoder.frame), self.context.tenant)
+            backlog.update(self, len(encoder.frame), self.context.tenant)
 
     def _encode_without_slot(self, encoder: _ResponseEncoder) -> bool:
         """Encode for one time slice. Return False if the response is complete or needs a slot."""
@@ -369,14 +374,23 @@ class _DispatchedRequest(PendingRequest):
         self._count_response(encoder)
         return True
 
+    def _encode_until(self, encoder: _ResponseEncoder, pause_bytes: int) -> asyncio.Future[None]:
+        return get_run_queue().repeat(
+            lambda: not encoder.advance(pause_bytes) and len(encoder.frame) <= pause_bytes, self.context.tenant
+        )
+
     async def _encode(self, encoder: _ResponseEncoder) -> None:
         run_queue, tenant = get_run_queue(), self.context.tenant
         try:
             await run_queue.repeat(partial(self._encode_without_slot, encoder), tenant)
             if not encoder.is_complete:
                 if self._lease is None:
-                    await self._acquire_slot(self._dispatcher.response_backlog)
-                await run_queue.repeat(lambda: not encoder.advance(self._entry.response_limit.maximum), tenant)
+                    await self._acquire_slot()
+                    self._dispatcher.response_backlog.remove(self)
+                await self._encode_until(encoder, self._dispatcher.response_backlog.limit.maximum)
+            if not encoder.is_complete:
+                async with self._dispatcher.oversized_response_slot.hold(tenant):
+                    await self._encode_until(encoder, self._entry.response_limit.maximum)
         except Exception as failure:
             self._on_error(failure)
             return
@@ -457,6 +471,7 @@ class RequestDispatcher:
         routes: The handler table. It must include ApiVersions.
         run_in_executor: Decodes large requests.
         authorizer: Enforces ACLs. None allows every operation.
+        unsent: The responses that clients are reading. Listings wait while they use much memory.
     """
 
     def __init__(
@@ -467,7 +482,10 @@ class RequestDispatcher:
         monotonic_ns: Callable[[], int],
         run_in_executor: RunForTenant,
         authorizer: StandardAuthorizer | None = None,
+        unsent: ResponseMemory | None = None,
     ) -> None:
+        self.unsent = unsent or ResponseMemory(stats.limits.responses)
+        self.oversized_response_slot = FairSemaphore(ResourceLimit("", 1))  # for one that exceeds the whole backlog
         self._authorizer = authorizer
         self._run_in_executor = run_in_executor
         self._inline_elements = min(MAX_INLINE_ELEMENTS, stats.limits.request_elements.maximum)
@@ -509,9 +527,7 @@ class RequestDispatcher:
             request = entry.decode(frame, header.body_position, version, self._inline_elements)
         except MessageTooLarge:
             pending = _DispatchedRequest(entry, context, started_ns, self)
-            if not context.owns_frame:  # the copy has no reservation, and outlives its connection
-                _add_to_backlog(self.request_backlog, pending, len(frame))
-                pending.is_frame_counted = True
+            _check_backlog(self.request_backlog, 0, context.tenant)
             pending.handler = pending.handle_large(
                 frame if context.owns_frame else memoryview(bytearray(frame)), header.body_position
             )

@@ -21,21 +21,19 @@ from odradek.broker.api.routes import ROUTES
 from odradek.broker.client.peers import MAX_ENVELOPE_CONNECTIONS, MAX_SCHEMA_LOOKUP_CONNECTIONS, Peers, PeerUnavailable
 from odradek.broker.network.route import RequestContext, Route
 from odradek.broker.network.socket_server import SocketServer
-from odradek.broker.runtime.fair_semaphore import FairSemaphore
-from odradek.broker.runtime.limits import ResourceLimits
 from odradek.broker.runtime.timeouts import timeout
 from odradek.broker.schemas.subjects import SCHEMA_ID_LOOKUP
-from odradek.broker.security.acl import CLUSTER_ACTION, CLUSTER_RESOURCE_NAME, PRINCIPAL_WITHOUT_ACLS, get_tenant
+from odradek.broker.security.acl import CLUSTER_ACTION, CLUSTER_RESOURCE_NAME, PRINCIPAL_WITHOUT_ACLS
 from odradek.config.constants import ANONYMOUS_PRINCIPAL
 from odradek.protocol.api_keys import ApiKey
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.headers import SIZE_PREFIX_BYTES
 from odradek.protocol.messages.envelope import EnvelopeRequest, EnvelopeResponse
-from odradek.storage.limits import ResourceLimit
 
 MAX_RESPONSE_BYTES = 15 * 1024 * 1024
 """Leaves room for the Envelope within the limit of `PeerClient`."""
 TIMEOUT_S = 15.0
+MAX_LOCAL_REQUESTS = 16
 FORWARDED_APIS = frozenset(key for key, route in ROUTES.items() if route.is_forwardable)
 """The APIs that an Envelope may contain."""
 CONSOLE_READ_PREFIX = b"\xff\xff"
@@ -59,7 +57,6 @@ class RequestForwarder:
     Args:
         socket_server: Serves the requests for this broker.
         read_console: Given a call, a principal and a host, runs a console reader and returns the encoded reply.
-        limits: Provides the slots for the requests that this broker executes.
         serve_registry: Like `read_console`, for the schema registry.
     """
 
@@ -68,19 +65,17 @@ class RequestForwarder:
         socket_server: SocketServer,
         peers: Peers,
         read_console: Callable[[bytes, str, str], Awaitable[bytes]] | None = None,
-        limits: ResourceLimits | None = None,
         serve_registry: Callable[[bytes, str, str], Awaitable[bytes]] | None = None,
     ) -> None:
         self._services = {CONSOLE_READ_PREFIX: read_console, SCHEMA_REGISTRY_PREFIX: serve_registry}
         self._socket_server = socket_server
         self._peers = peers
-        local = (limits or ResourceLimits()).forwarded_requests
         # Per destination, so that two brokers cannot deadlock and a frozen one does not delay requests for the others.
-        self._slots: dict[int | None, FairSemaphore] = defaultdict(
-            partial(_create_slots, local, MAX_ENVELOPE_CONNECTIONS), {None: FairSemaphore(local)}
+        self._slots: dict[int | None, asyncio.Semaphore] = defaultdict(
+            partial(asyncio.Semaphore, MAX_ENVELOPE_CONNECTIONS), {None: asyncio.Semaphore(MAX_LOCAL_REQUESTS)}
         )
-        self._schema_lookup_slots: dict[int | None, FairSemaphore] = defaultdict(
-            partial(_create_slots, local, MAX_SCHEMA_LOOKUP_CONNECTIONS)
+        self._schema_lookup_slots: dict[int | None, asyncio.Semaphore] = defaultdict(
+            partial(asyncio.Semaphore, MAX_SCHEMA_LOOKUP_CONNECTIONS)
         )
 
     def routes(self) -> dict[ApiKey, Route]:
@@ -115,10 +110,9 @@ class RequestForwarder:
         Raises:
             ForwardingError: The broker is unavailable, rejected the request or sent too large a response.
         """
-        tenant = get_tenant(principal, host)
         slots = self._schema_lookup_slots if _SCHEMA_LOOKUP.fullmatch(frame) else self._slots
         try:
-            async with timeout(TIMEOUT_S), slots[node_id].hold(tenant):
+            async with timeout(TIMEOUT_S), slots[node_id]:
                 if node_id is None:
                     return await self._send_locally(frame, principal, host)
                 return await self._send_to_peer(frame, principal, host, node_id)
@@ -172,10 +166,10 @@ class RequestForwarder:
         if not principal or not (api_key in self._services or int.from_bytes(api_key) in FORWARDED_APIS):
             return EnvelopeResponse(response_data=None, error_code=ErrorCode.INVALID_REQUEST)
         # Without an authorizer, any client can send an Envelope and could charge another user's quota.
-        # The registry then uses the identity only for its limits. Without it, all forwarded requests have one tenant.
-        # A forged tenant gains nothing that writing to _schemas or altering the shares does not (ADR 31).
-        keeps_tenant = api_key == SCHEMA_REGISTRY_PREFIX and len(principal) <= _MAX_UNVERIFIED_PRINCIPAL_LENGTH
-        if context.authorizer is None and not keeps_tenant:
+        # The registry uses the identity only to admit new state. A forged one gains nothing that writing to _schemas
+        # does not (ADR 31).
+        keeps_user = api_key == SCHEMA_REGISTRY_PREFIX and len(principal) <= _MAX_UNVERIFIED_PRINCIPAL_LENGTH
+        if context.authorizer is None and not keeps_user:
             principal, host = context.principal, context.client_host
         frame = bytes(request.request_data)
         try:
@@ -183,11 +177,6 @@ class RequestForwarder:
         except ForwardingError:
             return EnvelopeResponse(response_data=None, error_code=ErrorCode.UNKNOWN_SERVER_ERROR)
         return EnvelopeResponse(response_data=response)
-
-
-def _create_slots(model: ResourceLimit, count: int) -> FairSemaphore:
-    limit = ResourceLimit(model.name, count, model.shares)
-    return FairSemaphore(limit)
 
 
 async def _receive(sock: socket.socket, size: int) -> bytes:

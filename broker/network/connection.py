@@ -95,7 +95,6 @@ class PendingRequest:
         handler: The rest of a suspended handler, which the connection runs in a task. It calls `delay` or `finish`.
         is_awaiting_task: Whether the handler has suspended, and its task has not started yet.
         waiter: The handler's task or the delayed operation.
-        is_frame_counted: Whether the dispatcher accounts for its copy of the frame.
         is_pipelined: Whether later requests of the same API may be processed.
         outcome: The response buffers, the reason to close the connection, or None while waiting.
         size_bytes: The amount that counts towards MAX_PIPELINED_BYTES.
@@ -107,7 +106,6 @@ class PendingRequest:
         "context",
         "handler",
         "is_awaiting_task",
-        "is_frame_counted",
         "is_pipelined",
         "outcome",
         "size_bytes",
@@ -119,7 +117,6 @@ class PendingRequest:
         self.handler: Coroutine[Any, Any, None] | None = None
         self.is_awaiting_task = False
         self.waiter: Cancellable | None = None
-        self.is_frame_counted = False
         self.is_pipelined = False
         self.outcome: list[Any] | Exception | None = None
         self.size_bytes = 0
@@ -335,6 +332,7 @@ class Connection:
             timeout_s: Time from `complete_handshake` in which the client must authenticate.
         """
         self._gate, self._resources, self._login_timeout_s = gate, resources, timeout_s
+        self.context.needs_login = True
 
     def complete_handshake(self) -> None:
         """Start the login deadline, if a login is required, because the transport can now carry requests."""
@@ -356,6 +354,7 @@ class Connection:
         buffered = self.recv_buffer
         self._set_recv_buffer(_EMPTY)
         self.context.principal = principal
+        self.context.needs_login = False
         self._resources = self._resources_after_login
         self._set_recv_buffer(buffered)
         if self.on_authenticated is not None:
@@ -381,6 +380,8 @@ class Connection:
     def close_if_stalled(self, now: float, timeout_s: float, are_files_scarce: bool) -> bool:
         """Close the connection and return True if it holds a large frame or scarce files for too long."""
         idle_s, contended_timeout_s = now - self.last_active, timeout_s * CONTENDED_TIMEOUT_FRACTION
+        if self._is_resume_scheduled:
+            idle_s = 0.0  # the client is waiting for the broker
         is_stalled = are_files_scarce and idle_s > contended_timeout_s and bool(self.send_queue.list_files())
         if self._large_buffer is not None and not is_stalled:
             memory = self._resources.request_memory
@@ -652,11 +653,7 @@ class Connection:
             if result.handler is not None:
                 task = self._resources.tasks.spawn(f"request-{self.id}", result.handler)
                 result.waiter = task
-                if (
-                    self._large_buffer is None
-                    and not result.is_frame_counted
-                    and len(frame) > RESTRICTED_THRESHOLD_BYTES
-                ):
+                if self._large_buffer is None and len(frame) > RESTRICTED_THRESHOLD_BYTES:
                     self._resources.request_memory.add_buffered_until_done(task, len(frame), context.tenant)
         else:
             if context.throttle_ms:
@@ -805,9 +802,7 @@ class Connection:
 
     async def _load_cold_region(self) -> None:
         try:
-            await self._resources.page_loader.load(
-                *self.send_queue.cold_range(), self.send_queue.plan_prefetch(), self.context.tenant
-            )
+            await self._resources.page_loader.load(*self.send_queue.cold_range(), self.send_queue.plan_prefetch())
         except StorageFailure as failure:
             self._page_load_task = None
             self._close_on_error(failure)

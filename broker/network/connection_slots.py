@@ -1,6 +1,8 @@
 """Keeps one tenant's connections from locking out the others.
 
 As in Kafka, a tenant may open connections up to the limit. A connection of a lighter tenant then replaces one of them.
+The tenant of an anonymous connection is its address here, unlike for memory and turns.
+
 Until its TLS handshake and SASL login are complete, a connection is *pending*, and its tenant is its address. A client
 without credentials cannot disconnect an authenticated one, because the limit applies in two steps:
 
@@ -26,6 +28,11 @@ PROTECTED_FRACTION = 0.1
 _Groups = dict[tuple[str, str], dict[Connection, None]]  # by listener and tenant, oldest first
 
 
+def get_connection_tenant(principal: str, host: str) -> str:
+    """Return the name under which a connection counts: its principal, or its address if it is anonymous."""
+    return host if principal == ANONYMOUS_PRINCIPAL else principal
+
+
 class ConnectionSlots:
     """The open connections of each tenant, which count towards `limit`."""
 
@@ -37,7 +44,7 @@ class ConnectionSlots:
     def add(self, connection: Connection, *, is_pending: bool = False) -> None:
         """Count a connection towards its current tenant, instead of any previous one."""
         self.remove(connection)
-        tenant = connection.context.tenant
+        tenant = get_connection_tenant(connection.context.principal, connection.client_host)
         self._holders.update(connection, 1, tenant)
         groups = self._pending if is_pending else self._established
         groups.setdefault((connection.listener.name, tenant), {})[connection] = None
@@ -51,6 +58,10 @@ class ConnectionSlots:
                 del groups[key][connection]
                 if not groups[key]:
                     del groups[key]
+
+    def list_connections(self, tenant: str) -> list[Connection]:
+        """Return a tenant's connections, newest first."""
+        return list(reversed(self._holders.by_tenant.get(tenant, {})))
 
     def count_pending(self, listeners: Collection[str]) -> int:
         """Return the number of pending connections on some listeners. Scans their addresses."""
@@ -88,9 +99,9 @@ class ConnectionSlots:
             for key, count in counts.items()
             if count > threshold and key[0] != exempt_listener
         ]
-        return min(
+        return max(
             (each for each in candidates if not is_anonymous or each.context.principal == ANONYMOUS_PRINCIPAL),
-            key=lambda each: self._holders.limit.eviction_order(each.context.tenant),
+            key=lambda each: self._holders.limit.used_by_tenant[self._holders.tenants[each]],
             default=None,
         )
 

@@ -1,26 +1,26 @@
 """Broker-wide limits on the memory of requests and responses (docs/design/adr/0022-resource-limits.md).
 
-`queued.max.request.bytes` has three independent pools, so that one kind of request cannot block another:
+The memory for requests has independent pools, so that one kind of request cannot block another:
 
 - A quarter is for the connections' receive buffers. When it is used up, connections read only a little at a time.
   Long pipelines of Produce requests may use half of it, which is divided among the tenants.
 - A quarter is for large frames of up to POOLED_BUFFER_BYTES, which include the requests of ordinary producers.
 - Half is for frames above that size.
+- Frames that are too large for both pools are received one at a time, in addition to the limit.
 
 A large frame reserves its whole size, and is not read while it waits for the reservation. It never needs a second one,
-so partly received frames cannot deadlock. The waiting tenants are served in turn. A tenant's first frame may exceed a
-pool by a tenth, because a single frame of another tenant can fill it. If a frame still does not fit, the heaviest
-tenant loses its slow connections (see `RequestMemory.is_starving_lighter_tenant`).
+so partly received frames cannot deadlock. The waiting tenants are served in turn. One tenant cannot fill a pool, so
+another tenant's first frame does not wait for it (see `ResourceLimit.can_grant`).
 """
 
 from __future__ import annotations
 
 import asyncio
 import mmap
-from collections import OrderedDict
 from typing import Final, Generic, Protocol, TypeVar
 
 from odradek._platform import advise_huge_pages
+from odradek.broker.runtime.round_robin import RoundRobinQueue
 from odradek.storage.limits import ResourceLimit
 
 POOLED_BUFFER_BYTES: Final = 4 * 1024 * 1024
@@ -28,6 +28,10 @@ MAX_POOLED_BUFFERS: Final = 3
 """Number of large frame buffers kept for reuse. Faulting in new pages takes longer than receiving a frame."""
 MAX_UNTRIMMED_BUFFERS: Final = 8
 """Number of buffers in use that may hold more memory than their frames have reserved."""
+MAX_FRAME_PERCENT: Final = 40
+"""The largest part of a pool that one frame takes. Two such frames fit into a share, so one slow client blocks none."""
+LONG_WAIT_S: Final = 1.0
+"""A shorter wait for memory is ordinary back-pressure, and does not count as a hit."""
 
 
 K = TypeVar("K")
@@ -81,7 +85,7 @@ class Holders(Generic[K]):
 
     def find_heaviest_tenant(self) -> str:
         """Return the heaviest of the tenants that have a holder. There must be one."""
-        return min(self.by_tenant, key=self.limit.eviction_order)
+        return max(self.by_tenant, key=lambda tenant: self.limit.used_by_tenant.get(tenant, 0))
 
     def evict(self, tenant: str) -> K:
         """Remove and return a tenant's least recently updated holder, and record a hit."""
@@ -92,49 +96,34 @@ class Holders(Generic[K]):
 
 
 class _FramePool:
-    """The reservations for one range of frame sizes. A frame that exceeds the whole pool counts as filling it."""
+    """The reservations for one range of frame sizes."""
 
-    def __init__(self, limit: ResourceLimit) -> None:
-        self.limit = limit
-        self.overdraft_bytes = limit.maximum // 10
-        self.waiters: dict[str, OrderedDict[MemoryUser, _Frame]] = {}  # by tenant, in the order of their turns
-
-    def fits(self, size: int, tenant: str) -> bool:
-        limit = self.limit
-        if tenant in limit.used_by_tenant:
-            return size <= limit.available(tenant)
-        return limit.used + min(size, limit.maximum) <= limit.maximum + self.overdraft_bytes
-
-    def find_next(self) -> MemoryUser | None:
-        """Return the next waiter that fits. Only much smaller first frames may pass a tenant that holds nothing."""
-        is_draining = False
-        for tenant, queue in self.waiters.items():
-            user = next(iter(queue))
-            size = queue[user].size
-            is_first = tenant not in self.limit.used_by_tenant
-            if is_first and size <= self.overdraft_bytes:
-                return user if self.fits(size, tenant) else None
-            if not is_draining and self.fits(size, tenant):
-                return user
-            is_draining = is_draining or is_first
-        return None
+    def __init__(self, size_bytes: int) -> None:
+        self.limit = ResourceLimit("", size_bytes)
+        self.max_frame_bytes = size_bytes * MAX_FRAME_PERCENT // 100
+        self.waiters: RoundRobinQueue[_Frame] = RoundRobinQueue()
+        self.is_grant_scheduled = False
 
 
 class _Frame:
     """A large frame that has a reservation or waits for one."""
 
-    def __init__(self, pool: _FramePool, size: int, tenant: str) -> None:
+    def __init__(self, user: MemoryUser, pool: _FramePool, size: int, tenant: str) -> None:
+        self.user = user
         self.pool = pool
         self.size = size
         self.tenant = tenant
         self.queued_at = 0.0  # event loop time
+
+    def fits(self) -> bool:
+        return self.pool.limit.can_grant(self.size, self.tenant)
 
 
 class RequestMemory:
     """Accounts for received bytes and provides the buffers of large frames.
 
     Args:
-        limit: `queued.max.request.bytes`.
+        limit: A part of the request budget, or `queued.max.request.bytes`.
 
     Attributes:
         is_buffering_restricted: Whether the receive buffers have used up their pool.
@@ -145,9 +134,12 @@ class RequestMemory:
         self._max_buffered_bytes = limit.maximum // 4
         self._buffered_bytes = 0
         self.is_buffering_restricted = False
-        self._pipelines = ResourceLimit("", self._max_buffered_bytes // 2, limit.shares)
-        self._ordinary = _FramePool(ResourceLimit("", max(1, limit.maximum // 4), limit.shares))
-        self._oversized = _FramePool(ResourceLimit("", max(1, limit.maximum // 2), limit.shares))
+        self._pipelines = ResourceLimit("", self._max_buffered_bytes // 2)
+        self._ordinary = _FramePool(limit.maximum // 4)
+        self._ordinary.max_frame_bytes = min(self._ordinary.max_frame_bytes, POOLED_BUFFER_BYTES)
+        self._oversized = _FramePool(limit.maximum // 2)
+        self._exclusive = _FramePool(1)
+        self._pools = [self._ordinary, self._oversized, self._exclusive]
         self._reserved: dict[MemoryUser, _Frame] = {}
         self._waiting: dict[MemoryUser, _Frame] = {}
         self.buffer_pool: list[mmap.mmap] = []
@@ -193,55 +185,54 @@ class RequestMemory:
         Returns:
             Whether the memory is reserved now.
         """
-        pool = self._ordinary if size <= POOLED_BUFFER_BYTES else self._oversized
+        pool = self._ordinary
+        if size > pool.max_frame_bytes:
+            pool = self._oversized if size <= self._oversized.max_frame_bytes else self._exclusive
         if not is_buffer_full and pool.limit.used + size > pool.limit.maximum // 3:
             return False
-        frame = _Frame(pool, size, tenant)
-        if pool.waiters or not pool.fits(size, tenant):
-            if not is_buffer_full:
-                return False
+        frame = _Frame(user, pool, size, tenant)
+        if frame.fits() and tenant not in pool.waiters and not pool.is_grant_scheduled:
+            self._reserve(frame)
+            return True
+        if is_buffer_full:
             frame.queued_at = asyncio.get_running_loop().time()
             self._waiting[user] = frame
-            pool.waiters.setdefault(tenant, OrderedDict())[user] = frame
-            if pool.find_next() is not user:
-                self._limit.record_hit(tenant)
-                return False
-            self._dequeue(user)
-        self._reserve(user, frame)
-        return True
+            pool.waiters.add(frame, tenant)
+        return False
 
-    def _reserve(self, user: MemoryUser, frame: _Frame) -> None:
-        self._reserved[user] = frame
-        self._count(frame, 1)
+    def _reserve(self, frame: _Frame) -> None:
+        self._reserved[frame.user] = frame
+        self._count(frame, frame.size)
 
-    def _count(self, frame: _Frame, sign: int) -> None:
-        frame.pool.limit.add(sign * min(frame.size, frame.pool.limit.maximum), frame.tenant)
-        self._limit.add(sign * frame.size, frame.tenant)
-
-    def _dequeue(self, user: MemoryUser) -> _Frame:
-        """Remove a waiter, which ends its tenant's turn."""
-        frame = self._waiting.pop(user)
-        queue = frame.pool.waiters.pop(frame.tenant)
-        del queue[user]
-        if queue:
-            frame.pool.waiters[frame.tenant] = queue
-        return frame
+    def _count(self, frame: _Frame, delta_bytes: int) -> None:
+        frame.pool.limit.add(delta_bytes, frame.tenant)
+        self._limit.add(delta_bytes, frame.tenant)
 
     def release(self, user: MemoryUser) -> None:
         """Release a connection's reservation, or remove it from the queue."""
         frame = self._reserved.pop(user, None)
         if frame is not None:
-            self._count(frame, -1)
+            self._count(frame, -frame.size)
         elif user in self._waiting:
-            frame = self._dequeue(user)
-        if frame is not None and frame.pool.waiters:
+            frame = self._waiting.pop(user)
+            frame.pool.waiters.discard(frame, frame.tenant)
+        if frame is not None and frame.pool.waiters.size and not frame.pool.is_grant_scheduled:
+            frame.pool.is_grant_scheduled = True
             asyncio.get_running_loop().call_soon(self._grant, frame.pool)
 
     def _grant(self, pool: _FramePool) -> None:
-        while (user := pool.find_next()) is not None:
-            frame = self._dequeue(user)
-            self._reserve(user, frame)
-            user.on_frame_reserved(frame.size)
+        pool.is_grant_scheduled = False
+        while (frame := pool.waiters.pop_eligible(lambda waiting, _: waiting.fits())) is not None:
+            del self._waiting[frame.user]
+            self._reserve(frame)
+            frame.user.on_frame_reserved(frame.size)
+
+    def record_long_waits(self, now: float) -> None:
+        """Record a hit for each tenant and pool with a frame that has waited for LONG_WAIT_S of event loop time."""
+        for pool in self._pools:
+            for frame in pool.waiters.list_first_items():
+                if now - frame.queued_at >= LONG_WAIT_S:
+                    self._limit.record_hit(frame.tenant)
 
     def is_blocking_others(self, user: MemoryUser) -> bool:
         """Return whether a tenant waits for the pool in which `user` has a reservation.
@@ -252,7 +243,7 @@ class RequestMemory:
         if frame is None:
             return False
         held = frame.pool.limit.used_by_tenant
-        return any(held.get(tenant, 0) <= held[frame.tenant] for tenant in frame.pool.waiters)
+        return any(held.get(each.tenant, 0) <= held[frame.tenant] for each in frame.pool.waiters.list_first_items())
 
     def is_starving_lighter_tenant(self, user: MemoryUser, queued_before: float) -> bool:
         """Return whether `user` belongs to the heaviest tenant, and a lighter tenant's next frame does not fit.
@@ -265,17 +256,16 @@ class RequestMemory:
         """
         frame = self._reserved[user]
         pool, held = frame.pool, frame.pool.limit.used_by_tenant
-        for tenant, queue in pool.waiters.items():
-            waiting = queue[next(iter(queue))]
-            is_lighter = held.get(tenant, 0) + waiting.size < held[frame.tenant]
-            if is_lighter and waiting.queued_at < queued_before and not pool.fits(waiting.size, tenant):
+        for waiting in pool.waiters.list_first_items():
+            is_lighter = held.get(waiting.tenant, 0) + waiting.size < held[frame.tenant]
+            if is_lighter and waiting.queued_at < queued_before and not waiting.fits():
                 return frame.tenant == pool.limit.find_heaviest_tenant()
         return False
 
     def evict_for_waiters(self) -> None:
         """In each pool for which a tenant without a reservation waits, close the heaviest tenant's connections."""
-        for pool in [self._ordinary, self._oversized]:
-            if any(tenant not in pool.limit.used_by_tenant for tenant in pool.waiters):
+        for pool in self._pools:
+            if any(each.tenant not in pool.limit.used_by_tenant for each in pool.waiters.list_first_items()):
                 heaviest = pool.limit.find_heaviest_tenant()
                 for user, frame in list(self._reserved.items()):
                     if frame.pool is pool and frame.tenant == heaviest:
@@ -284,10 +274,14 @@ class RequestMemory:
     def try_demote(self, user: MemoryUser) -> bool:
         """Move a long-lived reservation out of the pool that ordinary producers need."""
         frame = self._reserved.get(user)
-        if frame is None or frame.pool is self._oversized or not self._oversized.fits(frame.size, frame.tenant):
+        if (
+            frame is None
+            or frame.pool is not self._ordinary
+            or not self._oversized.limit.can_grant(frame.size, frame.tenant)
+        ):
             return False
         self.release(user)
-        self._reserve(user, _Frame(self._oversized, frame.size, frame.tenant))
+        self._reserve(_Frame(user, self._oversized, frame.size, frame.tenant))
         return True
 
     def acquire_buffer(self, size: int) -> mmap.mmap:
@@ -318,31 +312,55 @@ class RequestMemory:
 class ResponseMemory:
     """Accounts for responses that their sockets could not accept immediately.
 
-    The size of a response is known only once it is in memory, so the limit is enforced by closing connections.
+    Above half of the limit, fetch responses shrink and listings wait, which slows down the clients that are reading.
+    The size of a response is known only once it is in memory, so the limit itself is enforced by closing connections.
+    The largest response is exempt, so that a response of any size can be sent.
 
     Args:
-        limit: `odradek.queued.max.response.bytes`.
+        limit: A part of the request budget.
     """
 
     def __init__(self, limit: ResourceLimit) -> None:
         self._holders: Holders[Closeable] = Holders(limit)
+        self._updated_at: dict[Closeable, float] = {}  # event loop time
 
     def update(self, user: Closeable, size: int, tenant: str) -> None:
-        """Record a connection's usage. Above the limit, close the heaviest tenant's longest stalled connections.
+        """Record a connection's progress. Above the limit, close the heaviest tenant's longest stalled connections.
 
         Args:
-            user: The connection. It is never closed by its own call, so one response can exceed the limit.
+            user: The connection. It is never closed by its own call.
             size: Bytes in memory. 0 releases the usage.
         """
         holders, limit = self._holders, self._holders.limit
         holders.remove(user)
         if not size:
+            self._updated_at.pop(user, None)
             return
-        limit.add(size, tenant)
-        while limit.used > limit.maximum and holders.tenants:
-            heaviest = holders.find_heaviest_tenant()
-            if limit.used - size <= limit.maximum and min([heaviest, tenant], key=limit.eviction_order) != heaviest:
+        while holders.tenants and limit.used + size > limit.maximum:
+            largest = max([max(sizes.values()) for sizes in holders.by_tenant.values()])
+            if limit.used + size - max(size, largest) <= limit.maximum:
                 break
-            holders.evict(heaviest).close()
-        limit.add(-size, tenant)
+            holders.evict(holders.find_heaviest_tenant()).close()
         holders.update(user, size, tenant)
+        self._updated_at[user] = asyncio.get_running_loop().time()
+
+    def is_draining(self, tenant: str) -> bool:
+        """Return whether a tenant's clients are reading so much that its next large response should wait.
+
+        Stalled clients and the largest response do not count, so that no single client delays the others.
+        """
+        holders = self._holders
+        if not holders.limit.is_half_used or tenant not in holders.by_tenant:
+            return False
+        active_since = asyncio.get_running_loop().time() - LONG_WAIT_S
+        sizes = [size for user, size in holders.by_tenant[tenant].items() if self._updated_at[user] > active_since]
+        return bool(sizes) and sum(sizes) - max(sizes) > holders.limit.maximum // 2
+
+    def close_stalled(self, updated_before: float) -> None:
+        """While memory is scarce, close the connections that have read nothing since an event loop time."""
+        limit = self._holders.limit
+        for user, tenant in list(self._holders.tenants.items()):
+            if limit.is_half_used and self._updated_at[user] < updated_before:
+                limit.record_hit(tenant)
+                self.update(user, 0, tenant)
+                user.close()

@@ -6,6 +6,7 @@ the kernel to read the data.
 
 from __future__ import annotations
 
+import asyncio
 from collections import defaultdict
 from collections.abc import Callable
 from contextlib import suppress
@@ -13,13 +14,11 @@ from functools import partial
 from typing import Any, Protocol
 
 from odradek.broker.runtime.executors import IO_THREADS_PER_DIR, Executors
-from odradek.broker.runtime.fair_semaphore import FairSemaphore
 from odradek.broker.runtime.stalls import unless_stalled
 from odradek.broker.runtime.tasks import TaskOwner
 from odradek.storage.env.disk import Disk
 from odradek.storage.env.page_cache import advise_will_need, load
 from odradek.storage.errors import StorageFailure
-from odradek.storage.limits import UNKNOWN_TENANT, ResourceLimit
 
 COLD_READ_EXECUTOR = "cold reads"
 """Name of the executor for data that is not in the page cache.
@@ -34,9 +33,7 @@ class PageCacheLoader(Protocol):
     max_prefetch_bytes: int
     """Maximum number of bytes to prefetch beyond the range being read."""
 
-    async def load(
-        self, region: Any, position: int, size: int, prefetch_end: int, tenant: str = UNKNOWN_TENANT
-    ) -> None:
+    async def load(self, region: Any, position: int, size: int, prefetch_end: int) -> None:
         """Load a range of a file into the page cache.
 
         Args:
@@ -44,7 +41,6 @@ class PageCacheLoader(Protocol):
             position: Start of the range in the file.
             size: Length of the range in bytes.
             prefetch_end: The file position up to which the kernel is advised to prefetch, or 0 for no advice.
-            tenant: The reader. The tenants that wait for a disk are served in turn.
 
         Raises:
             StorageFailure: The file could not be read.
@@ -78,13 +74,9 @@ class ExecutorPageLoader:
         self.max_prefetch_bytes = max_prefetch_bytes
         self._on_failure = on_failure
         self._find_disk = find_disk
-        self._slots: dict[str, FairSemaphore] = defaultdict(
-            lambda: FairSemaphore(ResourceLimit("", IO_THREADS_PER_DIR + 1))
-        )
+        self._slots: dict[str, asyncio.Semaphore] = defaultdict(lambda: asyncio.Semaphore(IO_THREADS_PER_DIR))
 
-    async def load(
-        self, region: Any, position: int, size: int, prefetch_end: int, tenant: str = UNKNOWN_TENANT
-    ) -> None:
+    async def load(self, region: Any, position: int, size: int, prefetch_end: int) -> None:
         """Load a range into the page cache. The caller retains ownership of the region.
 
         A read error takes the log directory offline, so that the client's next fetch gets an error code. The current
@@ -101,7 +93,7 @@ class ExecutorPageLoader:
             load(region.fd, position, size)
 
         try:
-            await self._run(region.path, run, tenant)
+            await self._run(region.path, run)
         except OSError as error:
             failure = StorageFailure(f"cannot read {region.path}: {error}", region.path)
             self._on_failure(failure)
@@ -118,9 +110,9 @@ class ExecutorPageLoader:
         finally:
             region.release()
 
-    async def _run(self, path: str, read: Callable[[], None], tenant: str = UNKNOWN_TENANT) -> None:
+    async def _run(self, path: str, read: Callable[[], None]) -> None:
         disk = self._find_disk(path)
         if disk.queue is not None:
             read = partial(disk.queue.run, read, path, is_read=True)
-        async with self._slots[disk.path].hold(tenant):
+        async with self._slots[disk.path]:
             await unless_stalled(partial(self._executors.run_io, f"{COLD_READ_EXECUTOR}:{disk.path}", read), disk)

@@ -74,11 +74,13 @@ class RequestContext:
     """Monotonic time at which a long-running handler should yield to other connections."""
     group_id: str = ""
     """Set by the dispatcher for the APIs whose requests name one group, and not cleared by other requests."""
+    needs_login: bool = False
+    """True on a SASL listener until the client has authenticated."""
 
     @property
     def tenant(self) -> str:
-        """The name under which limits account for this client: its principal, or its address if it is anonymous."""
-        return self.client_host if self.principal == ANONYMOUS_PRINCIPAL else self.principal
+        """The name under which this client gets memory and turns: its principal, or its address before its login."""
+        return self.client_host if self.needs_login else self.principal
 
     def begin_request(self, api_key: int, api_version: int, correlation_id: int, client_id: str) -> None:
         """Store the header fields of the next request and reset the per-request flags.

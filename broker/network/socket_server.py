@@ -13,23 +13,26 @@ from functools import partial
 from typing import TYPE_CHECKING, NamedTuple
 
 from odradek.broker.network.connection import Connection, ConnectionResources, Dispatcher, RequestGate
-from odradek.broker.network.connection_slots import GUARANTEED_PENDING_CONNECTIONS, ConnectionSlots
+from odradek.broker.network.connection_slots import (
+    GUARANTEED_PENDING_CONNECTIONS,
+    ConnectionSlots,
+    get_connection_tenant,
+)
 from odradek.broker.network.memory import Holders, RequestMemory, ResponseMemory
 from odradek.broker.network.prefetch import PageCacheLoader
 from odradek.broker.network.route import RequestContext
-from odradek.broker.network.run_queue import RoundRobinQueue
 from odradek.broker.network.transport import SYSTEM_SOCKETS, PlaintextTransport, Sockets
 from odradek.broker.quota.connections import ConnectionRateQuotas
 from odradek.broker.runtime.errors import is_descriptor_shortage
 from odradek.broker.runtime.limits import ResourceLimits
+from odradek.broker.runtime.round_robin import RoundRobinQueue
 from odradek.broker.runtime.scheduler import Scheduler
 from odradek.broker.runtime.tasks import TaskOwner
-from odradek.broker.security.acl import get_tenant
 from odradek.config.constants import ANONYMOUS_PRINCIPAL
 from odradek.config.listeners import WILDCARD_HOSTS
 from odradek.config.views import ConnectionLimits, ListenerConfig, NetworkConfig
 from odradek.storage.env.log_rate_limiter import LogRateLimiter
-from odradek.storage.limits import UNKNOWN_TENANT
+from odradek.storage.limits import ResourceLimit
 
 if TYPE_CHECKING:
     from odradek.broker.network.tls_transport import TlsAcceptor
@@ -43,6 +46,7 @@ REJECTION_LOG_INTERVAL_MS = 1_000
 ACCEPT_PAUSE_MS = 100
 """Back-off after accept() fails, for example because the process is out of file descriptors."""
 MAX_THROTTLED_CONNECTIONS = 2048
+MAX_SAMPLED_CLIENTS = 3
 
 
 class _AcceptedSocket(NamedTuple):
@@ -94,6 +98,11 @@ class SocketServer:
         self._login_memory = RequestMemory(self._resource_limits.login_requests)
         self._logins: dict[str, tuple[LoginPolicy, ConnectionResources]] = {}  # by listener name; set by open()
         self._slots = ConnectionSlots(self._resource_limits.connections)
+        self._resource_limits.samplers |= {
+            self._resource_limits.connections: lambda tenant: _sample_clients(self._slots.list_connections(tenant)),
+            self._resource_limits.request_memory: self._sample_memory_users,
+            self._resource_limits.queued_requests: self._sample_memory_users,
+        }
         self._rate_quotas = rate_quotas
         self._scheduler = scheduler
         self._loop = asyncio.get_running_loop()
@@ -108,8 +117,9 @@ class SocketServer:
         self._counts_by_host: Counter[str] = Counter()
         self._counts_by_listener: Counter[str] = Counter()
         # Accepted sockets that exceeded a connection rate limit and are waiting to be admitted or closed.
-        self._throttled_sockets: Holders[socket.socket] = Holders(self._resource_limits.throttled_connections)
-        self._throttled_sockets.limit.resize(min(MAX_THROTTLED_CONNECTIONS, max_sockets // 5))
+        self._throttled_sockets: Holders[socket.socket] = Holders(
+            ResourceLimit(maximum=min(MAX_THROTTLED_CONNECTIONS, max_sockets // 5))
+        )
         self._max_connection_fds = max_sockets - self._throttled_sockets.limit.maximum
         self._admission_queues: dict[str, RoundRobinQueue[_AcceptedSocket]] = {}  # of the listeners that are throttled
         self.update_limits(config.limits)
@@ -240,7 +250,7 @@ class SocketServer:
                 return
             except OSError as failure:
                 if is_descriptor_shortage(failure):
-                    self._resource_limits.descriptors.record_hit(UNKNOWN_TENANT)
+                    self._resource_limits.descriptors.record_hit()
                 else:
                     logger.error("accept failed listener=%s reason=%s", listener.name, failure)
                 self._loop.remove_reader(listening_socket)
@@ -256,6 +266,8 @@ class SocketServer:
             elif self._hold_throttled(client_socket, host):
                 # Accepting continues, because one address could fill the kernel's queue.
                 self._admission_queues[listener.name].add(accepted, host)
+            else:
+                self._record_rejection(listener, host, "max.connection.creation.rate")
 
     def _throttle_listener(self, listener: ListenerConfig) -> bool:
         """Count a connection towards the listener's rates. If it must wait, schedule an admission and return True."""
@@ -269,7 +281,6 @@ class SocketServer:
         """Count a socket that has to wait and return True, or close it if its address has too many."""
         throttled = self._throttled_sockets
         if throttled.limit.available(host) < 1:
-            throttled.limit.record_hit(host)
             client_socket.close()
             return False
         throttled.update(client_socket, 1, host)
@@ -401,7 +412,7 @@ class SocketServer:
         limit = self._find_reached_limit(listener.name, counts_pending=False)
         if limit is None:
             return True
-        tenant, inter_broker = get_tenant(principal, host), self._config.inter_broker_listener_name
+        tenant, inter_broker = get_connection_tenant(principal, host), self._config.inter_broker_listener_name
         is_exempt = listener.name != inter_broker and self._is_protected_listener(inter_broker)
         victim = self._slots.find_established_victim(
             tenant,
@@ -415,7 +426,9 @@ class SocketServer:
         self, victim: Connection | None, limit: _ReachedLimit, listener: ListenerConfig, host: str, tenant: str
     ) -> bool:
         """Close the victim and return True. Without a victim, record that the new connection is rejected."""
-        self._resource_limits.connections.record_hit(tenant if victim is None else victim.context.tenant)
+        if victim is not None:
+            tenant = get_connection_tenant(victim.context.principal, victim.client_host)
+        self._resource_limits.connections.record_hit(tenant)
         if victim is None:
             self._record_rejection(listener, host, limit.name)
             return False
@@ -454,14 +467,16 @@ class SocketServer:
 
     def reclaim_resources(self) -> None:
         """Close stalled connections and release idle buffers. Call about once per second."""
-        self._request_memory.release_idle_pool()
-        self._login_memory.release_idle_pool()
+        now, timeout_ms = self._loop.time(), self._config.stall_timeout_ms
+        for memory in (self._request_memory, self._login_memory):
+            memory.release_idle_pool()
+            memory.record_long_waits(now)
         self._login_memory.evict_for_waiters()
-        self._divide_pinned_files()
+        self.response_memory.close_stalled(now - timeout_ms / 1000)
+        self._reclaim_pinned_files()
         are_files_scarce = self._resource_limits.pinned_files.is_half_used
         if not are_files_scarce and not self._resource_limits.requests.used:
             return
-        now, timeout_ms = self._loop.time(), self._config.stall_timeout_ms
         stalled = [
             connection
             for connection in tuple(self)
@@ -475,33 +490,22 @@ class SocketServer:
                 timeout_ms,
             )
 
-    def _divide_pinned_files(self) -> None:
-        """While files are scarce, charge them to the tenants. If none is left for others, disconnect the heaviest.
-
-        A file begins to count when the log closes it, at which time its readers are unknown. A disconnected tenant
-        stays charged until the next call. Otherwise the metrics would never name it, and it could take all files again.
-        """
+    def _reclaim_pinned_files(self) -> None:
+        """If unsent responses leave no files for the other tenants, disconnect readers of the tenant that has most."""
         limit = self._resource_limits.pinned_files
         files: dict[str, set[int]] = {}
-        for connection in self if limit.is_half_used else ():
+        for connection in self if limit.used >= limit.maximum else ():
             files.setdefault(connection.context.tenant, set()).update(connection.send_queue.list_files())
-        tenants = sorted(files, key=lambda tenant: len(files[tenant]), reverse=True)
-        for tenant, count in tuple(limit.used_by_tenant.items()):
-            limit.add(-count, tenant)
-            limit.add(count, UNKNOWN_TENANT)
-        for tenant in tenants:
-            count = min(len(files[tenant]), limit.used_by_tenant.get(UNKNOWN_TENANT, 0))
-            limit.add(-count, UNKNOWN_TENANT)
-            limit.add(count, tenant)
-        if len(tenants) > 1 and limit.used >= limit.maximum:
+        if len(files) > 1:
+            heaviest = max(files, key=lambda tenant: len(files[tenant]))
             for connection in tuple(self):
-                if (
-                    limit.is_half_used
-                    and connection.context.tenant == tenants[0]
-                    and connection.send_queue.list_files()
-                ):
-                    limit.record_hit(tenants[0])
+                if limit.is_half_used and connection.context.tenant == heaviest and connection.send_queue.list_files():
+                    self._resource_limits.descriptors.record_hit(heaviest)
                     connection.close()
+
+    def _sample_memory_users(self, tenant: str) -> list[str]:
+        connections = [connection for connection in self if connection.context.tenant == tenant]
+        return _sample_clients(sorted(connections, key=_estimate_memory, reverse=True))
 
     def _close_idle(self) -> None:
         """Close connections that exceed connections.max.idle.ms, including those whose client has stopped reading."""
@@ -554,6 +558,18 @@ class SocketServer:
         for connection in tuple(self._connections.values()):
             connection.close()
         await self._tasks.close()
+
+
+def _estimate_memory(connection: Connection) -> int:
+    received_bytes = len(connection.large_frame or connection.recv_buffer)
+    unsent_bytes = connection.send_queue.memory_bytes() if connection.send_queue else 0
+    return received_bytes + sum(request.size_bytes for request in connection.pending) + unsent_bytes
+
+
+def _sample_clients(connections: list[Connection]) -> list[str]:
+    """Describe the first few connections as `client id@address`."""
+    sample = connections[:MAX_SAMPLED_CLIENTS]
+    return list(dict.fromkeys(f"{each.context.client_id[:100]}@{each.client_host}" for each in sample))
 
 
 def _build_listener_error(action: str, listener: ListenerConfig, exc: OSError) -> OSError:

@@ -12,7 +12,7 @@ from typing import TypeVar
 
 from odradek.broker.runtime.threads import current_thread_predicate, current_threads
 from odradek.storage.errors import StorageFailure
-from odradek.storage.limits import UNKNOWN_TENANT, ResourceLimit
+from odradek.storage.limits import ResourceLimit
 from odradek.storage.segment.open_files import OpenSegmentCache
 
 T = TypeVar("T")
@@ -47,7 +47,7 @@ class DescriptorShortageHandler:
         return True
 
     def _reclaim(self) -> None:
-        self._limit.record_hit(UNKNOWN_TENANT)
+        self._limit.record_hit()
         if self.may_evict:
             self._open_files.shrink()
 

@@ -3,17 +3,17 @@
 from __future__ import annotations
 
 import asyncio
-from collections import OrderedDict
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
+from odradek.broker.runtime.round_robin import RoundRobinQueue
 from odradek.storage.limits import ResourceLimit
 
 
 class FairSemaphore:
     """Grants slots to the waiting tenants in turn, and to the waiters of one tenant in arrival order.
 
-    A tenant gets a second slot only within its share, so by default it never takes the last free one. The caller bounds
+    A tenant gets a second slot only within its share, so it never takes the last free one. The caller bounds
     the number of waiters.
 
     Args:
@@ -22,7 +22,7 @@ class FairSemaphore:
 
     def __init__(self, limit: ResourceLimit) -> None:
         self.limit = limit
-        self._waiters: OrderedDict[str, OrderedDict[asyncio.Future[None], None]] = OrderedDict()
+        self._waiters: RoundRobinQueue[tuple[asyncio.Future[None], str]] = RoundRobinQueue()
 
     @asynccontextmanager
     async def hold(self, tenant: str) -> AsyncIterator[None]:
@@ -35,7 +35,7 @@ class FairSemaphore:
 
     def is_locked(self, tenant: str) -> bool:
         """Return whether a tenant would have to wait for a slot."""
-        return tenant in self._waiters or not self._has_slot_for(tenant)
+        return tenant in self._waiters or not self.limit.can_grant(1, tenant)
 
     def try_acquire(self, tenant: str) -> bool:
         """Take a slot if that needs no waiting."""
@@ -49,17 +49,15 @@ class FairSemaphore:
         if self.try_acquire(tenant):
             return
         waiter = asyncio.get_running_loop().create_future()
-        queue = self._waiters.setdefault(tenant, OrderedDict())
-        queue[waiter] = None
+        entry = waiter, tenant
+        self._waiters.add(entry, tenant)
         try:
             await waiter
         except BaseException:
-            if waiter in queue:
-                del queue[waiter]
-                if not queue:
-                    del self._waiters[tenant]
-            elif not waiter.cancelled():
+            if waiter.done() and not waiter.cancelled():
                 self.release(tenant)
+            else:
+                self._waiters.discard(entry, tenant)
             raise
 
     def release(self, tenant: str) -> None:
@@ -67,15 +65,8 @@ class FairSemaphore:
         limit, waiters = self.limit, self._waiters
         limit.add(-1, tenant)
         # While a slot is free, only tenants that hold one are skipped, so the search is short.
-        while limit.used < limit.maximum and (chosen := next(filter(self._has_slot_for, waiters), None)) is not None:
-            queue = waiters.pop(chosen)
-            waiter, _ = queue.popitem(last=False)
-            if queue:
-                waiters[chosen] = queue
+        while limit.used < limit.maximum and (entry := waiters.pop_eligible(lambda _, key: limit.can_grant(1, key))):
+            waiter, chosen = entry
             if not waiter.cancelled():
                 limit.add(1, chosen)
                 waiter.set_result(None)
-
-    def _has_slot_for(self, tenant: str) -> bool:
-        limit = self.limit
-        return limit.used < limit.maximum and (tenant not in limit.used_by_tenant or limit.available(tenant) > 0)

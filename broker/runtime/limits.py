@@ -8,11 +8,12 @@ from __future__ import annotations
 
 import logging
 import sys
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass
 
 from odradek._platform import memory_limit_bytes
 from odradek.broker.runtime.fair_semaphore import FairSemaphore
-from odradek.broker.runtime.state_budget import STATE_BUDGET_KEY, StateBudget
+from odradek.broker.runtime.state_budget import STATE_BUDGET_KEY, WARNING_FRACTION, StateBudget
 from odradek.storage.limits import ResourceLimit, TenantShares
 from odradek.storage.segment.open_files import FILES_PER_SEGMENT
 
@@ -21,8 +22,15 @@ logger = logging.getLogger(__name__)
 PRODUCER_BYTES = 500
 SEGMENT_MEMORY_BYTES = 2000
 FETCHED_PARTITION_BYTES = 400
+SHARE_SESSION_PARTITION_BYTES = 200
+MIN_LOGIN_BYTES = 4 * 1024 * 1024
+MAX_LOGIN_BYTES = 16 * 1024 * 1024
+
 HIT_LOG_INTERVAL_MS = 10_000
+USAGE_LOG_INTERVAL_MS = 600_000
 RECENT_HIT_MS = 300_000
+SUSTAINED_USAGE_MS = 30_000
+"""A high usage that lasts for less than this is ordinary back-pressure, and is not reported."""
 
 MAX_LARGE_REQUESTS = 2
 """How many large requests of one tenant are processed at a time. There is one more slot for the other tenants."""
@@ -41,11 +49,25 @@ PAGE_CACHE_FRACTION = 0.5
 """The default limit on recently written log data in the page cache, as a fraction of the memory limit."""
 
 
+@dataclass
+class _Warnings:
+    """What has been reported about one limit. The times are monotonic."""
+
+    hit_count: int = 0
+    hit_message: str = ""
+    hit_logged_ms: float = float("-inf")
+    high_since_ms: float = float("inf")
+    usage_logged_ms: float = float("-inf")
+
+
 class ResourceLimits:
     """The broker-wide limits. Metrics, health checks and log messages are derived from this table.
 
     Args:
         maximums: The result of `build_resource_limits`. None disables all limits.
+
+    Attributes:
+        samplers: For a limit, a function that returns some client ids and addresses of a tenant that uses it.
     """
 
     def __init__(self, maximums: Mapping[str, int] | None = None) -> None:
@@ -61,22 +83,28 @@ class ResourceLimits:
         self.state_memory = self.state.limit
         self.request_memory = configured("odradek.request.memory.bytes")
 
-        self.requests = configured("queued.max.request.bytes")
-        self.responses = configured("odradek.queued.max.response.bytes")
-        self.login_requests = fixed("login.request.bytes", 16 * 1024 * 1024)
+        # The parts are independent, so that one use cannot block another. They are rarely all full, so they add up to
+        # more than the budget.
+        budget_bytes = self.request_memory.maximum
+        self._budget_parts: dict[str, ResourceLimit] = {}
+        self.queued_requests = configured("queued.max.request.bytes")
+        self.queued_requests.budget = self.request_memory
+        is_configured = self.queued_requests.maximum < sys.maxsize
+        self.requests = self.queued_requests if is_configured else self._add_part("requests", budget_bytes // 4 * 3)
+        self.responses = self._add_part("unsent responses", budget_bytes // 2)
+        self.waiting_responses = self._add_part("unfinished responses", budget_bytes // 4)
+        self.waiting_requests = self._add_part("requests of closed connections", budget_bytes // 8)
+        self.waiting_fetches = self._add_part("delayed fetches", budget_bytes // 2)
+        self.login_requests = self._add_part("logins", max(MIN_LOGIN_BYTES, min(budget_bytes // 16, MAX_LOGIN_BYTES)))
+        self.fetch_sessions = self.request_memory.derive(budget_bytes // 4 // FETCHED_PARTITION_BYTES)
+        self.share_session_partitions = self.request_memory.derive(budget_bytes // 4 // SHARE_SESSION_PARTITION_BYTES)
+        self.large_request_slots = FairSemaphore(ResourceLimit(maximum=MAX_LARGE_REQUESTS + 1))
+        self.large_rebalance_slots = FairSemaphore(ResourceLimit(maximum=MAX_LARGE_REQUESTS + 1))
+
         self.tls_handshakes = fixed("tls.handshakes", 1024)
-        self.waiting_requests = fixed("waiting.request.bytes", self.requests.maximum // 2)
-        self.waiting_responses = fixed("waiting.response.bytes", self.responses.maximum // 2)
-        self.large_requests = fixed("large.requests", MAX_LARGE_REQUESTS + 1)
-        self.large_request_slots = FairSemaphore(self.large_requests)
-        self.large_rebalances = fixed("large.rebalance.requests", MAX_LARGE_REQUESTS + 1)
-        self.large_rebalance_slots = FairSemaphore(self.large_rebalances)
-        self.connections = fixed("max.connections", -1)  # the socket server sizes this limit and the next
-        self.throttled_connections = fixed("throttled.connections", -1)
+        self.connections = fixed("max.connections", -1)  # sized by the socket server
         self.request_elements = configured("odradek.request.max.elements")  # per request, so it has no usage
         self.response_size = configured("odradek.response.max.bytes")  # per response, so it has no usage
-        self.fetch_sessions = configured("odradek.fetch.sessions.max.partitions")
-        self.waiting_fetches = fixed("waiting.fetch.partitions", self.fetch_sessions.maximum)
         self.share_ranges = fixed("share.offset.ranges", min(2 * self.fetch_sessions.maximum, sys.maxsize))
         self.fetch_session_slots = fixed("max.incremental.fetch.session.cache.slots", -1)  # sized by its cache
         self.share_sessions = fixed("group.share.max.share.sessions", -1)  # sized by its cache
@@ -91,7 +119,6 @@ class ResourceLimits:
         self.small_segments = configured("odradek.max.small.segments")
         self.rejected_producers = fixed("rejected.producers", 10_000)
         self.quota_sensors = fixed("quota.sensors", 40_000)
-        self.forwarded_requests = fixed("forwarded.requests", 16)
         self.remote_downloads = fixed("remote.downloads", -1)  # derived from remote.log.reader.max.pending.tasks
         self.remote_searches = fixed("remote.searches", 9)  # each holds a chunk in memory
         self.coordinator_queues = configured("odradek.coordinator.queued.max.bytes")
@@ -99,46 +126,94 @@ class ResourceLimits:
         self.tail_caches = configured("odradek.log.tail.caches.max.bytes")
         self.recompressions = fixed("recompressed.requests", MAX_LARGE_REQUESTS + 1)
         self.recompression_slots = FairSemaphore(self.recompressions)
-        self.pinned_files = fixed("pinned.files", -1)  # closed files that responses or flushes keep open
+        self.pinned_files = ResourceLimit()  # closed files that responses or flushes keep open
         self.descriptors = fixed("file.descriptors", -1)  # counts only hits; the process metrics have the usage
         self.http_connections = fixed("http.connections", 64)
         self.http_bodies = self.request_memory.derive(max(self.request_memory.maximum // 8, 2 * 1024 * 1024))
         self.registry_connections = fixed("schema.registry.connections", -1)  # sized from the file descriptor limit
         self.replay_count = 0  # coordinator partitions that are being replayed, and whose usage is not known yet
-        self._last_logged: dict[ResourceLimit, tuple[int, float]] = {}  # hit count and time
+        self.samplers: dict[ResourceLimit, Callable[[str], list[str]]] = {}
+        self._warnings = {limit: _Warnings() for limit in self}
+
+    def _add_part(self, use: str, maximum: int) -> ResourceLimit:
+        part = self._budget_parts[use] = self.request_memory.derive(maximum)
+        part.budget = self.request_memory
+        return part
 
     def __iter__(self) -> Iterator[ResourceLimit]:
-        return (
-            limit
-            for limit in vars(self).values()
-            if isinstance(limit, ResourceLimit) and limit.name and not limit.parent
-        )
+        limits = dict.fromkeys(limit for limit in vars(self).values() if isinstance(limit, ResourceLimit))
+        return (limit for limit in limits if limit.name and not limit.parent)
 
     def log_hits(self, now_ms: float) -> None:
-        """Log the limits that took effect, each at most once per HIT_LOG_INTERVAL_MS.
-
-        Args:
-            now_ms: Monotonic time.
-        """
-        for limit in self:
-            count, logged_ms = self._last_logged.get(limit, (0, float("-inf")))
-            if limit.hit_count > count and now_ms - logged_ms >= HIT_LOG_INTERVAL_MS:
-                self._last_logged[limit] = limit.hit_count, now_ms
-                logger.warning(
-                    "limit reached %s hits=%d tenant=%.200r", limit, limit.hit_count - count, limit.last_hit_tenant
-                )
+        """Log the limits that took effect or stay nearly used up. Call every second with the monotonic time."""
+        for limit, state in self._warnings.items():
+            if limit.hit_count > state.hit_count and now_ms - state.hit_logged_ms >= HIT_LOG_INTERVAL_MS:
+                affected = f" affected={limit.last_hit_tenant[:200]!r}" if limit.last_hit_tenant else ""
+                hit_count = limit.hit_count - state.hit_count
+                state.hit_message = f"limit reached {limit} hits={hit_count}{affected}{self._explain(limit)}"
+                state.hit_count, state.hit_logged_ms = limit.hit_count, now_ms
+                logger.warning("%s", state.hit_message)
+            state.high_since_ms = min(state.high_since_ms, now_ms) if self._is_nearly_used(limit) else float("inf")
+            is_due = now_ms - state.usage_logged_ms >= USAGE_LOG_INTERVAL_MS
+            if is_due and (message := self._describe_sustained_usage(limit, now_ms)):
+                state.usage_logged_ms = now_ms
+                logger.warning("%s", message)
 
     def list_warnings(self, now_ms: float) -> list[str]:
-        """Return a message for each limit that was recently reached. `now_ms` is the monotonic time."""
-        return [f"limit reached {limit}" for limit in self.recently_hit(now_ms)]
+        """Return a message for each limit that was recently reached or stays nearly used up.
 
-    def recently_hit(self, now_ms: float) -> list[ResourceLimit]:
-        """Return the limits that `log_hits` reported within RECENT_HIT_MS.
+        The messages name principals and clients. `StateBudget.report_growth` covers a high usage of the state budget.
 
         Args:
             now_ms: Monotonic time.
         """
-        return [limit for limit, (_, logged_ms) in self._last_logged.items() if now_ms - logged_ms < RECENT_HIT_MS]
+        reached = self.recently_hit(now_ms)
+        messages = [
+            state.hit_message if limit in reached else self._describe_sustained_usage(limit, now_ms)
+            for limit, state in self._warnings.items()
+        ]
+        return [message for message in messages if message]
+
+    def recently_hit(self, now_ms: float) -> list[ResourceLimit]:
+        """Return the limits whose hits were logged within RECENT_HIT_MS before the monotonic time `now_ms`."""
+        return [limit for limit, state in self._warnings.items() if now_ms - state.hit_logged_ms < RECENT_HIT_MS]
+
+    def _is_nearly_used(self, limit: ResourceLimit) -> bool:
+        if limit in (self.state_memory, self.fetch_session_slots):  # a full fetch session cache is normal
+            return False
+        return max(_get_percent(limit), _get_percent(self._find_fullest_part(limit)[1])) >= 100 * WARNING_FRACTION
+
+    def _find_fullest_part(self, limit: ResourceLimit) -> tuple[str, ResourceLimit]:
+        parts = self._budget_parts if limit is self.request_memory else {"": limit}
+        return max(parts.items(), key=lambda item: _get_percent(item[1]))
+
+    def _describe_sustained_usage(self, limit: ResourceLimit, now_ms: float) -> str | None:
+        if now_ms - self._warnings[limit].high_since_ms < SUSTAINED_USAGE_MS:
+            return None
+        return f"limit nearly reached {limit}{self._explain(limit)}"
+
+    def _explain(self, limit: ResourceLimit) -> str:
+        """Return the end of a warning: what is using a limit, and how to raise it."""
+        use, part = self._find_fullest_part(limit)
+        details = ""
+        if percent := _get_percent(part):
+            details = (f" use={use!r}" if use else "") + f" used_percent={percent}"
+            if tenant := part.find_heaviest_tenant():
+                details += f" largest_user={tenant[:200]!r}"
+                if limit in self.samplers:
+                    details += f" clients={self.samplers[limit](tenant)}"
+        setting = {
+            self.connections: "max.connections and ulimit -n",
+            self.descriptors: "ulimit -n",
+            self.registry_connections: "ulimit -n",
+            self.tls_handshakes: None,
+            self.http_connections: None,
+        }.get(limit, limit.name)
+        return f"{details}; fix the clients" + (f" or raise {setting}" if setting else "")
+
+
+def _get_percent(limit: ResourceLimit) -> int:
+    return 100 * limit.used // max(1, limit.maximum)
 
 
 def max_open_segment_files(fd_limit: int) -> int:

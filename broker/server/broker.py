@@ -369,9 +369,7 @@ class Broker:
             has_peer_calls = self._runtime.config.is_console_enabled and self._runtime.static_resolver.is_clustered
             read_console = self._monitoring.read_for_peer if has_peer_calls else None
             serve_registry = None if self._registry is None else self._registry.service.serve_peer
-            self._forwarder = RequestForwarder(
-                self._network.socket_server, self._peers, read_console, self._runtime.limits, serve_registry
-            )
+            self._forwarder = RequestForwarder(self._network.socket_server, self._peers, read_console, serve_registry)
         return self._forwarder
 
     def _create_http_security(self) -> tuple[MonitoredSecurity | None, HttpGate | None]:
@@ -497,6 +495,7 @@ class Broker:
         )
         create_dispatcher = partial(
             RequestDispatcher,
+            unsent=network.socket_server.response_memory,
             run_in_executor=runtime.executors.run_cpu,
             authorizer=runtime.authorizer,
             stats=runtime.stats,

@@ -207,7 +207,7 @@ def _create_share_fetch_api(
         services=services,
         config=config,
         session_limit=runtime.limits.share_sessions,
-        partition_limit=runtime.limits.fetch_sessions,
+        partition_limit=runtime.limits.share_session_partitions,
         watch_connection=network.socket_server.watch_connection,
     )
     return ShareFetchApi(

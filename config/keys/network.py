@@ -134,11 +134,11 @@ KEYS: tuple[ConfigKey, ...] = (
     broker_key(
         "queued.max.request.bytes",
         LONG,
-        209_715_200,
+        -1,
         None,
         MEDIUM,
         "Maximum memory for requests that are being received or processed. At the limit, large requests wait and small "
-        "ones continue. -1, which is Kafka's default, means no limit.",
+        "ones continue. With -1, only odradek.request.memory.bytes limits this memory.",
     ),
     broker_key(
         "fetch.max.bytes",

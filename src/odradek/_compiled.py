@@ -84,6 +84,7 @@ MODULES = (
     "odradek.broker.partition.single_node",
     "odradek.broker.quota.rates",
     "odradek.broker.runtime.instruments",
+    "odradek.broker.runtime.round_robin",
     "odradek.broker.runtime.slicing",
     "odradek.broker.runtime.tasks",
     "odradek.broker.security.authorizer",

@@ -62,7 +62,7 @@ from odradek.broker.partition.errors import (
 from odradek.broker.partition.manager import PartitionManager
 from odradek.broker.partition.partition import READ_COMMITTED, Partition
 from odradek.broker.partition.purgatory import DelayedOperation, Purgatory
-from odradek.broker.runtime.limits import ResourceLimits
+from odradek.broker.runtime.limits import FETCHED_PARTITION_BYTES, ResourceLimits
 from odradek.broker.runtime.threads import current_threads
 from odradek.broker.security.acl import CLUSTER_ACTION, TOPIC_ALTER_CONFIGS, TOPIC_READ
 from odradek.protocol.api_keys import ApiKey
@@ -102,6 +102,9 @@ PARTITIONS_PER_STEP: Final = 4096
 
 REDUCED_FETCH_BYTES: Final = 1024 * 1024
 """The response size limit while response memory is scarce, and the most copied data with which a fetch waits."""
+MIN_FETCH_BYTES: Final = 32 * 1024
+"""A response of this size fits into a socket buffer, and so needs no response memory."""
+FREE_MEMORY_DIVISOR: Final = 64
 
 DISK_WAIT_MS: Final = 1_000
 """A fetch without records waits this long for a slow disk or a segment check, even if its max_wait_ms is lower."""
@@ -141,8 +144,9 @@ class FetchApi:
         self.remote_reader = remote_reader
         limits = limits or ResourceLimits()
         self.pinned_files = limits.pinned_files
+        self._descriptors = limits.descriptors
         self.response_memory = limits.responses
-        self.waiting_partitions = limits.waiting_fetches
+        self.waiting_memory = limits.waiting_fetches
         self.run_queue = get_run_queue()
         self.partitions = partitions
         self.image = image
@@ -175,12 +179,22 @@ class FetchApi:
         limit = self.pinned_files
         if not limit.is_half_used:
             return True
-        tenant = context.tenant
-        is_over_share = tenant in limit.used_by_tenant and limit.available(tenant) <= 0
-        if is_first and limit.used < limit.maximum and not is_over_share:
-            return True
-        limit.record_hit(tenant)
+        if is_first:
+            if limit.used < limit.maximum:
+                return True
+            self._descriptors.record_hit(context.tenant)
+        limit.record_hit()
         return False
+
+    def limit_response_bytes(self, requested_bytes: int, context: RequestContext) -> int:
+        """Return the size limit of a response. It shrinks as the tenant's unsent responses fill their memory."""
+        max_bytes, memory = min(requested_bytes, self.max_bytes), self.response_memory
+        if memory.is_half_used:
+            free_bytes = memory.maximum - memory.used_by_tenant.get(context.tenant, 0)
+            max_bytes = min(max_bytes, REDUCED_FETCH_BYTES, max(MIN_FETCH_BYTES, free_bytes // FREE_MEMORY_DIVISOR))
+        if context.request_quotas is not None:
+            max_bytes = min(max_bytes, context.request_quotas.fetch_limit_bytes())
+        return max_bytes
 
     def fetch(
         self, request: FetchParams, context: RequestContext
@@ -229,7 +243,7 @@ class DelayedFetch(DelayedOperation):
         "_opening_callbacks",
         "_reader",
         "_request",
-        "_reserved_count",
+        "_reserved_bytes",
         "_session",
         "_stale",
         "_unread",
@@ -242,7 +256,7 @@ class DelayedFetch(DelayedOperation):
         self._context = context
         self._session = session
         self._reader = _FetchReader(api, request, context)
-        self._reserved_count = 0
+        self._reserved_bytes = 0
         self._is_queued = False  # whether it is in the run queue
         self._may_wait = request.max_wait_ms > 0 and session.size > 0 and not api.is_stopping
         self._apply_acl_changes()
@@ -300,9 +314,9 @@ class DelayedFetch(DelayedOperation):
     def cancel(self) -> None:
         """Leave the purgatory and the session, and release the regions that no response owns."""
         super().cancel()
-        if self._reserved_count:
-            self._api.waiting_partitions.add(-self._reserved_count, self._context.tenant)
-            self._reserved_count = 0
+        if self._reserved_bytes:
+            self._api.waiting_memory.add(-self._reserved_bytes, self._context.tenant)
+            self._reserved_bytes = 0
         self._reader.release()
         if self._opening_callbacks is not None:
             for opening, callback in self._opening_callbacks.items():
@@ -335,9 +349,10 @@ class DelayedFetch(DelayedOperation):
                 reader.read(unread.pop())
             if unread and monotonic_ns() >= deadline_ns:
                 break
-        if self._may_wait and not (self._session.is_cached or self._reserved_count or reader.can_respond()):
-            self._may_wait = self._api.waiting_partitions.try_acquire(self._session.size, self._context.tenant)
-            self._reserved_count = self._session.size if self._may_wait else 0
+        if self._may_wait and not (self._session.is_cached or self._reserved_bytes or reader.can_respond()):
+            size_bytes = self._session.size * FETCHED_PARTITION_BYTES
+            self._may_wait = self._api.waiting_memory.try_acquire(size_bytes, self._context.tenant)
+            self._reserved_bytes = size_bytes if self._may_wait else 0
         if not unread and (reader.can_respond() or not self._may_wait) and not reader.storage_wait_ms():
             response = self._build_response()
             self.cancel()
@@ -383,7 +398,7 @@ class DelayedFetch(DelayedOperation):
         ):
             return FetchResult([], session.id)  # the session is unchanged, so the next response reports the changes
         if self._request.session_epoch == INITIAL_EPOCH and not reader.unauthorized_count:
-            self._api.sessions.try_add(session, context.tenant)
+            self._api.sessions.try_add(session)
         response.session_id = session.id
         if session.is_cached:
             session.record_response(results)
@@ -445,11 +460,7 @@ class _FetchReader:
     )
 
     def __init__(self, api: FetchApi, request: FetchParams, context: RequestContext) -> None:
-        max_bytes = min(request.max_bytes, api.max_bytes)
-        if api.response_memory.is_half_used:
-            max_bytes = min(max_bytes, REDUCED_FETCH_BYTES)
-        if context.request_quotas is not None:
-            max_bytes = min(max_bytes, context.request_quotas.fetch_limit_bytes())
+        max_bytes = api.limit_response_bytes(request.max_bytes, context)
         self._api = api
         self._context = context
         self._is_read_committed = request.isolation_level == READ_COMMITTED

@@ -33,7 +33,6 @@ from odradek.broker.partition.errors import RemoteLookupTimeout
 from odradek.broker.partition.manager import PartitionManager
 from odradek.broker.partition.partition import Partition
 from odradek.broker.runtime.executors import IO_THREADS_PER_DIR, Executors
-from odradek.broker.runtime.fair_semaphore import FairSemaphore
 from odradek.broker.runtime.slicing import TimeSlice, sliced
 from odradek.broker.runtime.stalls import unless_stalled
 from odradek.broker.runtime.tasks import TaskOwner
@@ -65,7 +64,6 @@ from odradek.protocol.messages.offset_for_leader_epoch import (
 )
 from odradek.protocol.records.errors import PoolLimitExceeded
 from odradek.storage.errors import LogClosed, RemoteStorageError, StorageError, StorageFailure
-from odradek.storage.limits import UNKNOWN_TENANT, ResourceLimit
 from odradek.storage.log.partition_log import PartitionLog
 from odradek.storage.log.timestamp_search import TimestampAndOffset, TimestampSearch
 
@@ -117,7 +115,7 @@ class ListOffsetsApi:
         self._remote_reader = remote_reader
         self._partitions = partitions
         self._executors = executors
-        self._search_slots: dict[str, FairSemaphore] = {}  # by executor name
+        self._search_slots: dict[str, asyncio.Semaphore] = {}  # by executor name
 
     async def list_offsets(self, request: ListOffsetsRequest, context: RequestContext) -> ListOffsetsResponse:
         """Find offsets by timestamp."""
@@ -142,7 +140,7 @@ class ListOffsetsApi:
 
         async def look_up(name: str, entry: ListOffsetsPartition, response: ListOffsetsPartitionResponse) -> None:
             try:
-                result = await self._find_offset(name, entry, request, deadline, context.tenant)
+                result = await self._find_offset(name, entry, request, deadline)
                 self._partitions.ensure_lease()
                 response.timestamp, response.offset, response.leader_epoch = result
             except Exception as failure:
@@ -192,10 +190,10 @@ class ListOffsetsApi:
         entry = ListOffsetsPartition(partition_index=partition.tp.partition, timestamp=timestamp)
         request = ListOffsetsRequest(replica_id=CONSUMER_REPLICA_ID)
         deadline = asyncio.get_running_loop().time() + DEFAULT_TIMEOUT_MS / 1000
-        return (await self._find_offset(partition.tp.topic, entry, request, deadline, UNKNOWN_TENANT))[1]
+        return (await self._find_offset(partition.tp.topic, entry, request, deadline))[1]
 
     async def _find_offset(
-        self, topic: str, entry: ListOffsetsPartition, request: ListOffsetsRequest, deadline: float, tenant: str
+        self, topic: str, entry: ListOffsetsPartition, request: ListOffsetsRequest, deadline: float
     ) -> OffsetLookupResult:
         """Find one partition's offset, retrying if a concurrent log change invalidates the search.
 
@@ -214,9 +212,9 @@ class ListOffsetsApi:
             max_offset = _get_max_offset(partition, request)
             try:
                 if entry.timestamp == MAX_TIMESTAMP:
-                    result = await self._find_max_timestamp(partition, deadline, tenant)
+                    result = await self._find_max_timestamp(partition, deadline)
                 else:
-                    result = await self._find_by_timestamp(partition, entry.timestamp, max_offset, deadline, tenant)
+                    result = await self._find_by_timestamp(partition, entry.timestamp, max_offset, deadline)
             except LogClosed:
                 continue  # a segment was renamed, replaced or deleted during the search
             if partition.is_leader and not partition.is_deleted:
@@ -224,38 +222,34 @@ class ListOffsetsApi:
         raise LogClosed(f"{topic}-{entry.partition_index} was modified during every search attempt")
 
     async def _find_by_timestamp(
-        self, partition: Partition, timestamp: int, max_offset: int, deadline: float, tenant: str
+        self, partition: Partition, timestamp: int, max_offset: int, deadline: float
     ) -> OffsetLookupResult | None:
         if _needs_remote_search(partition, timestamp):
             reader = require_remote_reader(self._remote_reader)
-            result = await _await_remote(reader.timestamps.find_offset(partition, timestamp, tenant), deadline)
+            result = await _await_remote(reader.timestamps.find_offset(partition, timestamp, ""), deadline)
             if result is not None and result.offset < partition.log.log_start_offset:
                 raise LogClosed("the log start offset has passed the result")
             if result is not None:
                 return result
         log = partition.log
-        return await self._search_local(log, tenant, log.plan_timestamp_search(timestamp, max_offset=max_offset))
+        return await self._search_local(log, log.plan_timestamp_search(timestamp, max_offset=max_offset))
 
-    async def _find_max_timestamp(
-        self, partition: Partition, deadline: float, tenant: str
-    ) -> OffsetLookupResult | None:
+    async def _find_max_timestamp(self, partition: Partition, deadline: float) -> OffsetLookupResult | None:
         """Search the local log first, so that a segment that local retention deletes meanwhile is not missed."""
         log = partition.log
-        local = await self._search_local(log, tenant, log.plan_max_timestamp_search(log.log_end_offset))
+        local = await self._search_local(log, log.plan_max_timestamp_search(log.log_end_offset))
         if not _needs_remote_search(partition, MAX_TIMESTAMP):
             return local
         reader = require_remote_reader(self._remote_reader)
-        search = reader.timestamps.find_max_timestamp(partition, 0 if local is None else local[0], tenant)
+        search = reader.timestamps.find_max_timestamp(partition, 0 if local is None else local[0], "")
         return await _await_remote(search, deadline) or local
 
-    async def _search_local(
-        self, log: PartitionLog, tenant: str, search: TimestampSearch | None
-    ) -> OffsetLookupResult | None:
+    async def _search_local(self, log: PartitionLog, search: TimestampSearch | None) -> OffsetLookupResult | None:
         """Run a search of the local segments, or raise LogClosed if they change meanwhile."""
         if search is None:
             return None
         try:
-            result = await unless_stalled(partial(self._search, os.path.dirname(log.path), tenant, search), log.disk)
+            result = await unless_stalled(partial(self._search, os.path.dirname(log.path), search), log.disk)
             if log.is_search_valid(search):
                 return result
         except StorageError:
@@ -263,20 +257,20 @@ class ListOffsetsApi:
                 raise
         raise LogClosed(f"{log.path} was modified during the search")
 
-    async def _search(self, log_dir: str, tenant: str, search: TimestampSearch) -> OffsetLookupResult | None:
+    async def _search(self, log_dir: str, search: TimestampSearch) -> OffsetLookupResult | None:
         """Run a search. If it reaches an expensive batch, repeat it where it delays no flush or ordinary search."""
         search.run_expensive = None
         with suppress(PoolLimitExceeded):
-            return await self._run_in_turn(log_dir, IO_THREADS_PER_DIR, tenant, search)
+            return await self._run_with_slot(log_dir, IO_THREADS_PER_DIR, search)
         search.run_expensive = self._executors.run_serial_blocking
-        return await self._run_in_turn(f"search:{log_dir}", 1, tenant, search)
+        return await self._run_with_slot(f"search:{log_dir}", 1, search)
 
-    async def _run_in_turn(
-        self, executor: str, slot_count: int, tenant: str, search: TimestampSearch
+    async def _run_with_slot(
+        self, executor: str, slot_count: int, search: TimestampSearch
     ) -> OffsetLookupResult | None:
         if executor not in self._search_slots:
-            self._search_slots[executor] = FairSemaphore(ResourceLimit("", slot_count))
-        async with self._search_slots[executor].hold(tenant):
+            self._search_slots[executor] = asyncio.Semaphore(slot_count)
+        async with self._search_slots[executor]:
             return await self._executors.run_io(executor, search.run)
 
     def _handle_error(self, failure: Exception, context: RequestContext) -> ErrorCode:

@@ -6,7 +6,6 @@ and send a full fetch. A session belongs to the client that created it; for othe
 The cache is limited by max.incremental.fetch.session.cache.slots. When it is full, a new session evicts one that has
 been idle for two minutes or has fewer partitions. If no session can be evicted, the fetch is sessionless. The same
 happens if the sessions have too many partitions in total, or if a session names many partitions that do not exist.
-Unlike in Kafka, a new session also evicts one of a much heavier tenant, and never an active one of a lighter tenant.
 
 A request reads only the *active* partitions of its session. A partition becomes *idle* once the client has all of its
 records and offsets, and active again when the partition changes or a request names it. The cost of a request therefore
@@ -26,7 +25,6 @@ from odradek.broker.runtime.limits import ResourceLimits
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.fast.fetch import FetchParams, PartitionParams, PartitionResult, TopicKey
 from odradek.storage.env.clock import Rng
-from odradek.storage.limits import UNKNOWN_TENANT, ResourceLimit
 from odradek.storage.segment.names import MAX_TOPIC_LENGTH
 
 NO_SESSION_ID: Final = 0
@@ -112,7 +110,6 @@ class FetchSession:
         "last_used_ms",
         "owner",
         "size",
-        "tenant",
         "topics",
         "uses_topic_ids",
     )
@@ -120,7 +117,6 @@ class FetchSession:
     def __init__(self, uses_topic_ids: bool, owner: object) -> None:
         self.id = NO_SESSION_ID
         self.owner = owner
-        self.tenant = UNKNOWN_TENANT  # set when it is cached
         self.has_grown = False  # whether the latest request added partitions
         self.acl_epoch = -1  # the authorizer's epoch at the last read, or -1 before the first
         self.epoch = 1  # expected in the next request
@@ -293,7 +289,7 @@ class FetchSessionCache:
         previous_size = session.size
         session.update(request)
         if session.size != previous_size:
-            self._limit.add(session.size - previous_size, session.tenant)
+            self._limit.add(session.size - previous_size)
         if (session.size > previous_size or session.has_invalid_topic) and not self._make_space(session, 0):
             self._remove(session)
             self.evicted_count += 1
@@ -311,14 +307,13 @@ class FetchSessionCache:
             self._remove(session)
         session.id = NO_SESSION_ID
 
-    def try_add(self, session: FetchSession, tenant: str) -> None:
-        """Cache a tenant's new session and assign its id, unless the cache is full and nothing can be evicted."""
-        session.tenant = tenant
+    def try_add(self, session: FetchSession) -> None:
+        """Cache a new session and assign its id, unless the cache is full and nothing can be evicted."""
         if not self._make_space(session, session.size):
             return
         if self._slots.used < self._slots.maximum or self._try_free_slot(session):
-            self._limit.add(session.size, tenant)
-            self._slots.add(1, tenant)
+            self._limit.add(session.size)
+            self._slots.add(1)
             while session.id == NO_SESSION_ID or session.id in self._sessions:
                 session.id = self._new_session_id()
             session.is_cached = True
@@ -329,20 +324,18 @@ class FetchSessionCache:
         """Return whether a session is within the partition limits, after evicting others if necessary."""
         if session.has_invalid_topic or session.size > self._count_partitions() + MAX_UNKNOWN_PARTITIONS:
             return False
-        while self._limit.available(session.tenant) < added_count:
+        while self._limit.available() < added_count:
             victim = self._find_idle()
-            if victim is None and added_count:  # the growth of a cached session has not been authorized yet
-                victim = self._find_heavier(self._limit, session.tenant, added_count)
             if victim is None or victim is session:
-                self._limit.record_hit(session.tenant)
+                self._limit.record_hit()
                 return False
             self._remove(victim)
             self.evicted_count += 1
         return True
 
     def _remove(self, session: FetchSession) -> None:
-        self._limit.add(-session.size, session.tenant)
-        self._slots.add(-1, session.tenant)
+        self._limit.add(-session.size)
+        self._slots.add(-1)
         del self._sessions[session.id]
         session.is_cached = False
         if session.fetch is not None:
@@ -350,7 +343,7 @@ class FetchSessionCache:
         session.close_if_unused()
 
     def _try_free_slot(self, session: FetchSession) -> bool:
-        victim = self._find_idle() or self._find_heavier(self._slots, session.tenant, 1) or self._find_smaller(session)
+        victim = self._find_idle() or self._find_smaller(session)
         if victim is not None:
             self._remove(victim)
             self.evicted_count += 1
@@ -361,24 +354,10 @@ class FetchSessionCache:
             return oldest if self._now_ms() - oldest.last_used_ms > EVICTABLE_AFTER_IDLE_MS else None
         return None
 
-    def _find_heavier(self, limit: ResourceLimit, tenant: str, amount: int) -> FetchSession | None:
-        """Return the heaviest tenant's oldest session and record a hit, if it holds over twice what `tenant` would.
-
-        The margin keeps similar tenants from evicting each other's sessions in turn.
-        """
-        heaviest = limit.find_heaviest_tenant()
-        if limit.used_by_tenant.get(heaviest, 0) > 2 * (limit.used_by_tenant.get(tenant, 0) + amount):
-            for session in self._sessions.values():
-                if session.tenant == heaviest:
-                    limit.record_hit(heaviest)
-                    return session
-        return None
-
     def _find_smaller(self, session: FetchSession) -> FetchSession | None:
-        """Return the smallest session of the same tenant or of one with more sessions, if `session` is larger."""
-        counts, smallest = self._slots.used_by_tenant, session
-        own_count = counts.get(session.tenant, 0)
+        """Return the smallest session, if `session` is larger."""
+        smallest = session
         for other in self._sessions.values():
-            if other.size < smallest.size and (other.tenant == session.tenant or counts[other.tenant] > own_count):
+            if other.size < smallest.size:
                 smallest = other
         return None if smallest is session else smallest

@@ -21,7 +21,7 @@ from itertools import chain
 from typing import Any, Final
 
 from odradek.broker.api.errors import to_error_code
-from odradek.broker.api.fetch.handler import REDUCED_FETCH_BYTES, FetchApi
+from odradek.broker.api.fetch.handler import FetchApi
 from odradek.broker.api.share_fetch.reader import ShareLogReader, ShareRead
 from odradek.broker.api.share_fetch.sessions import (
     FINAL_EPOCH,
@@ -231,7 +231,7 @@ class ShareFetchApi:
                 raise ShareError(
                     ErrorCode.INVALID_REQUEST, "A request that opens a session cannot acknowledge records."
                 )
-            session = self.sessions.open(group_id, member_id, context.connection_id, context.tenant)
+            session = self.sessions.open(group_id, member_id, context.connection_id)
         else:
             _check_partition_count(request.forgotten_topics_data)
             forgotten = [(topic.topic_id, i) for topic in request.forgotten_topics_data for i in topic.partitions]
@@ -363,11 +363,7 @@ class DelayedShareFetch(DelayedOperation):
         self._acknowledged = acknowledged
         self._partitions: dict[TopicIdPartition, SharePartition] = {}  # those without an error, in read order
         self._errors: dict[TopicIdPartition, Exception] = {}
-        max_bytes = min(request.max_bytes, api.fetch.max_bytes)
-        if api.fetch.response_memory.is_half_used:
-            max_bytes = min(max_bytes, REDUCED_FETCH_BYTES)
-        if context.request_quotas is not None:
-            max_bytes = min(max_bytes, context.request_quotas.fetch_limit_bytes())
+        max_bytes = api.fetch.limit_response_bytes(request.max_bytes, context)
         self._max_bytes = max_bytes
         self.min_bytes = min(request.min_bytes, max_bytes)
 
@@ -439,7 +435,7 @@ class DelayedShareFetch(DelayedOperation):
                     group.partitions[key].verify()
                 if wants_records:
                     self._partitions[key] = group.partitions.get(key) or group.load(
-                        key, api.get_partition(topic, key), self._session.tenant
+                        key, api.get_partition(topic, key), self._context.tenant
                     )
                     self._partitions[key].can_acquire()  # skipping deleted records starts a write
             except (ShareError, PartitionError) as failure:

@@ -2,8 +2,7 @@
 
 A session belongs to a group and a member id, and lasts until the member closes it or its connection closes. The
 member's records are then released. When a group's last session ends, its share-partitions are unloaded, so that a
-change of the group's offsets takes effect. They first store their changes and write their dead letters. Unlike in
-Kafka, a new session in a full cache replaces one of a tenant that has more than twice as many.
+change of the group's offsets takes effect. They first store their changes and write their dead letters.
 
 See Kafka's ShareSessionCache and SharePartitionManager.
 """
@@ -15,7 +14,6 @@ from collections.abc import Callable, Collection, Mapping
 from typing import Final
 
 from odradek.broker.coordinator.share.state import SharePartitionKey
-from odradek.broker.network.memory import Holders
 from odradek.broker.partition.partition import Partition
 from odradek.broker.runtime.slicing import TimeSlice
 from odradek.broker.runtime.tasks import start_inline
@@ -121,13 +119,12 @@ class ShareSession:
         fetch: The delayed fetch. Only one may wait, because its partitions count once towards the limit.
     """
 
-    __slots__ = ("connection_id", "epoch", "fetch", "group", "is_open", "member_id", "partitions", "tenant")
+    __slots__ = ("connection_id", "epoch", "fetch", "group", "is_open", "member_id", "partitions")
 
-    def __init__(self, group: ShareGroupCache, member_id: str, connection_id: int, tenant: str) -> None:
+    def __init__(self, group: ShareGroupCache, member_id: str, connection_id: int) -> None:
         self.group = group
         self.member_id = member_id
         self.connection_id = connection_id
-        self.tenant = tenant
         self.epoch = 1
         self.partitions: dict[TopicIdPartition, bool] = {}
         self.is_open = True
@@ -145,7 +142,7 @@ class ShareSessionCache:
 
     Args:
         session_limit: Counts the sessions. Its maximum follows the config.
-        partition_limit: Counts the partitions in these sessions together with those in fetch sessions.
+        partition_limit: Counts the partitions in these sessions.
         watch_connection: Takes a connection id and a callback for when it closes. Returns False if it is closed.
     """
 
@@ -162,12 +159,12 @@ class ShareSessionCache:
         self._stats = services.stats
         self._config = config
         self._partition_limit = partition_limit
-        self._slots: Holders[ShareSession] = Holders(session_limit)
+        self._slots = session_limit
         self._watch_connection = watch_connection
         self._groups: dict[str, ShareGroupCache] = {}
         self._by_connection: dict[int, dict[ShareSession, None]] = {}
 
-    def open(self, group_id: str, member_id: str, connection_id: int, tenant: str) -> ShareSession:
+    def open(self, group_id: str, member_id: str, connection_id: int) -> ShareSession:
         """Create an empty session. It replaces the member's previous one, whose records stay acquired.
 
         Raises:
@@ -179,26 +176,21 @@ class ShareSessionCache:
         if previous is not None:
             self._remove(previous)
         else:
-            self._free_slot(tenant)
+            self._check_slots()
         group = self._groups.get(group_id)
         if group is None:
             group = self._groups[group_id] = ShareGroupCache(group_id, self._services, self._groups.pop)
-        session = group.sessions[member_id] = ShareSession(group, member_id, connection_id, tenant)
-        self._slots.update(session, 1, tenant)
+        session = group.sessions[member_id] = ShareSession(group, member_id, connection_id)
+        self._slots.add(1)
         self._by_connection.setdefault(connection_id, {})[session] = None
         self._stats.session_count += 1
         return session
 
-    def _free_slot(self, tenant: str) -> None:
-        limit, maximum = self._slots.limit, self._config().max_share_sessions
-        if limit.maximum != maximum:
-            limit.resize(maximum)
-        if limit.used >= maximum:
-            heaviest = limit.find_heaviest_tenant()
-            if limit.used_by_tenant.get(heaviest, 0) <= 2 * (limit.used_by_tenant.get(tenant, 0) + 1):
-                limit.record_hit(tenant)
-                raise ShareError(ErrorCode.SHARE_SESSION_LIMIT_REACHED)
-            self.close(self._slots.evict(heaviest))
+    def _check_slots(self) -> None:
+        self._slots.resize(self._config().max_share_sessions)
+        if self._slots.available() <= 0:
+            self._slots.record_hit()
+            raise ShareError(ErrorCode.SHARE_SESSION_LIMIT_REACHED)
 
     def resume(self, group_id: str, member_id: str, epoch: int) -> ShareSession:
         """Return the session of a request that does not open one, and advance its epoch.
@@ -225,12 +217,12 @@ class ShareSessionCache:
         for key in forgotten:
             partitions.pop(key, None)
         growth, limit = len(partitions) - previous_count, self._partition_limit
-        if len(partitions) > MAX_SESSION_PARTITIONS or not limit.try_acquire(growth, session.tenant):
-            limit.add(growth, session.tenant)  # closing subtracts all partitions
+        if len(partitions) > MAX_SESSION_PARTITIONS or not limit.try_acquire(growth):
+            limit.add(growth)  # closing subtracts all partitions
             self.close(session)
             raise ShareError(ErrorCode.SHARE_SESSION_LIMIT_REACHED, "The share sessions have too many partitions.")
         if growth < 0:
-            limit.add(growth, session.tenant)
+            limit.add(growth)
 
     def close(self, session: ShareSession) -> None:
         """End a session, unless it has already ended, and release the member's records."""
@@ -258,8 +250,8 @@ class ShareSessionCache:
         siblings.pop(session, None)
         if not siblings:
             del self._by_connection[session.connection_id]
-        self._partition_limit.add(-len(session.partitions), session.tenant)
-        self._slots.remove(session)
+        self._partition_limit.add(-len(session.partitions))
+        self._slots.add(-1)
         self._stats.session_count -= 1
 
     def _on_disconnect(self, connection_id: int) -> None:

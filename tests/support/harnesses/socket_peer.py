@@ -10,6 +10,7 @@ from typing import Any
 from odradek.broker.network.connection import Connection, ConnectionResources, Dispatcher
 from odradek.broker.network.transport import PlaintextTransport
 from odradek.broker.runtime.tasks import TaskOwner
+from odradek.config.constants import ANONYMOUS_PRINCIPAL
 from tests.support.harnesses.partition_host import LISTENER
 
 MIN_BUFFER_BYTES = 200 << 10
@@ -33,11 +34,12 @@ def create_resources(dispatcher: Dispatcher, **memory: Any) -> ConnectionResourc
 class SocketPeer:
     """A non-blocking client. A socket pair delivers data synchronously, so progress does not depend on timing."""
 
-    def __init__(self, resources: ConnectionResources, host: str = "127.0.0.1") -> None:
+    def __init__(self, resources: ConnectionResources, principal: str = ANONYMOUS_PRINCIPAL) -> None:
         self.socket, server_socket = create_socket_pair()
         self.socket.setblocking(False)
         server_socket.setblocking(False)
-        self.connection = Connection(resources, PlaintextTransport(server_socket), LISTENER, host, 1)
+        self.connection = Connection(resources, PlaintextTransport(server_socket), LISTENER, "127.0.0.1", 1)
+        self.connection.context.principal = principal
         self.connection.start()
         self.unsent = bytearray()
         self.responses: list[bytes] = []  # complete frames, without the size prefix

@@ -417,28 +417,51 @@ async def test_large_requests_wait_for_a_slot_that_cancellation_frees(harness: D
 LARGE_LIST_GROUPS = to_frame(ListGroupsRequest(states_filter=[""] * (MAX_INLINE_ELEMENTS + 1)), 4)[4:]
 
 
-def run_on_new_connection(harness: DispatcherHarness, frame: bytes, host: str = "10.0.0.9") -> Any:
-    harness.context = RequestContext(3, LISTENER, host)
+def run_on_new_connection(harness: DispatcherHarness, frame: bytes, principal: str = "User:app") -> Any:
+    harness.context = RequestContext(3, LISTENER, "10.0.0.9", principal=principal)
     return harness.run(frame)
 
 
-async def test_requests_that_wait_for_a_slot_are_limited(harness: DispatcherHarness) -> None:
-    harness.stats.limits.waiting_requests.resize(42 * len(LARGE_LIST_GROUPS) // 10)
-    for _ in range(2):
-        waiting = [run_on_new_connection(harness, LARGE_LIST_GROUPS) for _ in range(3)]
-        with pytest.raises(CloseConnection):
-            run_on_new_connection(harness, LARGE_LIST_GROUPS)
-        waiting.append(run_on_new_connection(harness, LARGE_LIST_GROUPS, "neighbour"))
-        await asyncio.gather(*(pending.handler for pending in waiting))
+async def test_a_burst_of_large_requests_waits(harness: DispatcherHarness) -> None:
+    harness.stats.limits.waiting_requests.resize(len(LARGE_LIST_GROUPS))
+    waiting = [run_on_new_connection(harness, LARGE_LIST_GROUPS) for _ in range(10)]
+    await asyncio.gather(*(pending.handler for pending in waiting))
+    assert all(isinstance(pending.outcome, list) for pending in waiting)
+
+
+async def test_a_burst_with_large_responses_waits() -> None:
+    harness = DispatcherHarness(is_listing=lambda request: False)
+    harness.stats.limits.waiting_responses.resize(200_000)
+    harness.make_response = lambda: ListGroupsResponse(groups=[ListedGroup(group_id="x" * 30_000)] * 20)
+    waiting = [run_on_new_connection(harness, LIST_GROUPS_V0) for _ in range(30)]
+    await asyncio.gather(*(pending.handler for pending in waiting if pending.handler is not None))
+    await harness.dispatcher.tasks.join()
+    assert all(len(pending.outcome[0]) > 600_000 for pending in waiting)
+
+
+async def test_large_listing_waits_while_its_tenant_reads_earlier_responses() -> None:
+    harness = DispatcherHarness(is_listing=True)
+    harness.stats.limits.responses.resize(1_000_000)
+    harness.make_response = lambda: EncodedResponse(bytes(300_000))
+    readers: list[Any] = [object() for _ in range(3)]
+    for reader in readers:
+        assert isinstance(run_on_new_connection(harness, LIST_GROUPS_V0), list)
+        harness.dispatcher.unsent.update(reader, 300_000, "User:app")
+    pending = run_on_new_connection(harness, LIST_GROUPS_V0)
+    assert pending.outcome is None
+    assert isinstance(run_on_new_connection(harness, LIST_GROUPS_V0, "User:neighbour"), list)
+    harness.dispatcher.unsent.update(readers[0], 0, "User:app")
+    await pending.handler
+    assert isinstance(pending.outcome, list)
 
 
 @pytest.mark.parametrize("option", ["is_listing", "is_pipelined"])
 async def test_one_tenant_cannot_take_every_slot(option: str) -> None:
     harness = DispatcherHarness(**{option: True})
     frame, tasks = LIST_GROUPS_V0 if option == "is_listing" else LARGE_LIST_GROUPS, []
-    for host in ["heavy"] * 5 + ["neighbour"]:
+    for principal in ["heavy"] * 5 + ["neighbour"]:
         harness.gate = asyncio.get_running_loop().create_future()
-        tasks.append(asyncio.ensure_future(run_on_new_connection(harness, frame, host).handler))
+        tasks.append(asyncio.ensure_future(run_on_new_connection(harness, frame, principal).handler))
     await wait_until(lambda: len(harness.contexts) > MAX_LARGE_REQUESTS)
     assert sorted(context.tenant for context in harness.contexts) == ["heavy", "heavy", "neighbour"]
     await asyncio.sleep(0)  # like `abandon`, lets the tasks start
@@ -452,10 +475,10 @@ async def test_requests_that_outlive_their_connection_are_limited() -> None:
     limit, tasks = harness.stats.limits.waiting_requests, []
     limit.resize(100_000)
 
-    def send_and_disconnect(host: str, count: int) -> None:
+    def send_and_disconnect(principal: str, count: int) -> None:
         for _ in range(count):
             harness.gate = asyncio.ensure_future(asyncio.sleep(0))
-            pending = run_on_new_connection(harness, LIST_GROUPS_V0, host)
+            pending = run_on_new_connection(harness, LIST_GROUPS_V0, principal)
             pending.context.continues_after_disconnect = True
             pending.waiter = asyncio.ensure_future(pending.handler)
             tasks.append(pending.waiter)

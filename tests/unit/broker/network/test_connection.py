@@ -142,7 +142,7 @@ class FakePageLoader:
         self.prefetched_ranges: list[tuple[int, int]] = []
         self.loading: asyncio.Future[None] | None = None
 
-    async def load(self, region: Region, position: int, size: int, prefetch_end: int, tenant: str) -> None:
+    async def load(self, region: Region, position: int, size: int, prefetch_end: int) -> None:
         self.loaded.append((position, size))
         if prefetch_end:
             self.prefetched_ranges.append((position, prefetch_end))

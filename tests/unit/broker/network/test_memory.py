@@ -1,11 +1,12 @@
 """The limits on request and response memory."""
 
 import asyncio
+from unittest.mock import Mock
 
 import pytest
 
 from odradek.broker.network.connection import PendingRequest
-from odradek.broker.network.memory import RequestMemory, ResponseMemory
+from odradek.broker.network.memory import LONG_WAIT_S, RequestMemory, ResponseMemory
 from odradek.storage.limits import ResourceLimit
 from tests.support.harnesses.socket_peer import SocketPeer, create_resources
 from tests.support.runner.waiting import settle
@@ -32,12 +33,12 @@ class Server:
         body = bytes(2 * MIB) if frame == b"big" else b"ok"
         return [len(body).to_bytes(4, "big") + body]
 
-    def connect(self, host="heavy"):
-        self.peers.append(SocketPeer(self.resources, host))
+    def connect(self, principal="heavy"):
+        self.peers.append(SocketPeer(self.resources, principal))
         return self.peers[-1]
 
-    async def send(self, size, *, missing=0, host="heavy"):
-        peer = self.connect(host)
+    async def send(self, size, *, missing=0, principal="heavy"):
+        peer = self.connect(principal)
         peer.unsent += size.to_bytes(4, "big") + bytes(size - missing)
         await peer.exchange()
         return peer
@@ -76,9 +77,15 @@ async def test_size_prefixes_alone_do_not_block_producers(server):
 
 
 async def test_partial_small_frames_count_towards_the_limit(server):
+    started_at = asyncio.get_running_loop().time()
     for _ in range(80):
         await server.send(120_000, missing=1)
-    assert 0 < server.requests.used <= server.requests.maximum and server.requests.hit_count
+    assert 0 < server.requests.used <= server.requests.maximum
+    now = asyncio.get_running_loop().time()
+    server.memory.record_long_waits(started_at)
+    assert not server.requests.hit_count, "a short wait is ordinary back-pressure"
+    server.memory.record_long_waits(now + LONG_WAIT_S)
+    assert server.requests.hit_count
     assert (await server.send(1_000)).responses == [b"ok"]
 
 
@@ -101,14 +108,14 @@ async def test_buffer_pool_is_released_only_when_idle(server):
     assert not server.memory.buffer_pool
 
 
-@pytest.mark.parametrize(("hosts", "closed"), [("aaa", 0), ("abb", 1)])
-async def test_response_limit_closes_the_longest_stalled_connection_of_the_heaviest_tenant(server, hosts, closed):
-    peers = [server.connect(host) for host in hosts]
+@pytest.mark.parametrize(("principals", "closed"), [("aaaa", 0), ("abbb", 1)])
+async def test_response_limit_closes_the_longest_stalled_connection_of_the_heaviest_tenant(server, principals, closed):
+    peers = [server.connect(principal) for principal in principals]
     for peer in peers:
         peer.queue(b"big")
         peer.write()
         await settle()
-    assert [peer.connection.closed for peer in peers] == [index == closed for index in range(3)]
+    assert [peer.connection.closed for peer in peers] == [index == closed for index in range(4)]
     for peer in peers:
         while peer.connection.is_busy():
             await peer.exchange()
@@ -119,20 +126,34 @@ async def test_response_limit_closes_the_longest_stalled_connection_of_the_heavi
 async def test_half_sent_frames_do_not_block_another_tenant(server, size):
     while not server.requests.hit_count:
         await server.send(size, missing=1)
-    light = await server.send(200_000, missing=1, host="light")
+        server.memory.record_long_waits(float("inf"))
+    light = await server.send(min(2 * size, MIB), missing=1, principal="light")
     assert not is_closed_after(light, TIMEOUT_S / 2)
     light.unsent += bytes(1)
     await light.exchange()
     assert light.responses == [b"ok"]
 
 
-async def test_frame_that_needs_the_whole_pool_is_not_starved(server):
-    heavy = [await server.send(900_000, missing=1) for _ in range(6)]
-    light = await server.send(3 * MIB, host="light")
-    for peer in heavy[:3]:
-        peer.close()
-        await light.exchange()
-    assert light.responses == [b"ok"]
+@pytest.mark.parametrize("stalled_size", [800_000, 1_600_000, 100 * MIB])
+async def test_one_stalled_client_does_not_block_its_own_tenant(server, stalled_size):
+    await server.send(stalled_size, missing=stalled_size - 500_000)
+    for size in (800_000, 1_600_000):
+        assert (await server.send(size)).responses == [b"ok"]
+
+
+async def test_request_may_exceed_the_limit(server):
+    assert (await server.send(2 * server.requests.maximum)).responses == [b"ok"]
+
+
+async def test_one_large_response_is_closed_only_after_it_has_stalled():
+    memory, large, small = ResponseMemory(ResourceLimit("", MIB)), Mock(), Mock()
+    started_at = asyncio.get_running_loop().time()
+    memory.update(large, 10 * MIB, "tenant")
+    memory.update(small, 1000, "tenant")
+    memory.close_stalled(started_at)
+    assert not large.close.called and not memory.is_draining("tenant")
+    memory.close_stalled(float("inf"))
+    assert large.close.called and not small.close.called
 
 
 def close_trickling(peers, seconds):
@@ -146,15 +167,15 @@ def close_trickling(peers, seconds):
 @pytest.mark.parametrize(
     ("held", "size", "closed"),
     [
-        pytest.param([("heavy", 20)], 5, [True], id="one frame fills the pool"),
-        pytest.param([("other", 5), ("heavy", 6), ("heavy", 6)], 7, [False, True, False], id="only as many as needed"),
+        pytest.param([("heavy", 20)], 9, [True], id="one frame fills the pool"),
+        pytest.param([("heavy", 8), ("heavy", 8), ("other", 5)], 7, [True, False, False], id="only as many as needed"),
         pytest.param([("heavy", 10)], 15, [False], id="the waiting tenant would be heavier"),
     ],
 )
 async def test_trickling_connections_of_the_heaviest_tenant_yield_to_a_lighter_one(held, size, closed):
     server = Server(request_bytes=40 * MIB)
-    peers = [await server.send(mib * MIB, missing=(mib - 1) * MIB, host=host) for host, mib in held]
-    light = await server.send(size * MIB, host="light")
+    peers = [await server.send(mib * MIB, missing=(mib - 1) * MIB, principal=principal) for principal, mib in held]
+    light = await server.send(size * MIB, principal="light")
     assert not any(close_trickling(peers, TIMEOUT_S / 20)) and not light.responses
     assert close_trickling(peers, TIMEOUT_S / 5) == closed
     await light.exchange()
@@ -175,7 +196,7 @@ async def test_suspended_handler_yields_to_a_lighter_tenant_only_if_that_frees_m
 
     server.execute = suspend
     heavy = await server.send(20 * MIB)
-    await server.send(5 * MIB, missing=4 * MIB, host="light")
+    await server.send(9 * MIB, missing=8 * MIB, principal="light")
     assert close_trickling([heavy], TIMEOUT_S / 5) == [not continues_after_disconnect]
     released.set()
     for peer in server.peers:

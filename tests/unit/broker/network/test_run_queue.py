@@ -59,7 +59,7 @@ async def test_many_readable_connections_do_not_delay_a_different_request(light:
     )
     burst = [("busy", b"\0\x58")] * 50
     requests = [*burst, light, *burst]
-    peers = [SocketPeer(resources, host) for host, _ in requests]
+    peers = [SocketPeer(resources, principal) for principal, _ in requests]
     for peer, (_, api_key) in zip(peers, requests, strict=True):
         peer.queue(api_key)
         peer.write()

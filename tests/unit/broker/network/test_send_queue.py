@@ -52,7 +52,7 @@ class FakePageLoader:
         self.max_prefetch_bytes = max_prefetch_bytes
         self.prefetched_ranges: list[tuple[int, int]] = []
 
-    async def load(self, region: Any, position: int, size: int, prefetch_end: int, tenant: str) -> None:
+    async def load(self, region: Any, position: int, size: int, prefetch_end: int) -> None:
         raise AssertionError("SendQueue must not call load()")
 
     def start_prefetch(self, region: Any, position: int, end: int) -> None:

@@ -19,7 +19,7 @@ from odradek.broker.network.route import RequestContext
 from odradek.broker.network.socket_server import LoginPolicy, SocketServer
 from odradek.broker.quota.connections import ConnectionRateQuotas
 from odradek.broker.quota.rates import QuotaWindows
-from odradek.broker.runtime.limits import ResourceLimits
+from odradek.broker.runtime.limits import SUSTAINED_USAGE_MS, ResourceLimits
 from odradek.broker.runtime.scheduler import Scheduler
 from odradek.config.views import ConnectionLimits, ListenerConfig, ListenerLimits, NetworkConfig
 from odradek.storage.env.posix import PosixFileSystem
@@ -76,7 +76,7 @@ class UnusedPageLoader:
 
     max_prefetch_bytes = 0
 
-    async def load(self, region: Any, position: int, size: int, prefetch_end: int, tenant: str) -> None:
+    async def load(self, region: Any, position: int, size: int, prefetch_end: int) -> None:
         raise AssertionError("no file was expected")
 
     def start_prefetch(self, region: Any, position: int, end: int) -> None:
@@ -517,10 +517,31 @@ async def test_tenant_that_is_disconnected_for_pinned_files_is_reported(harness:
         heavy.send_queue.add([FileRegion(file, 0, 1)])
         file.close()
     harness.server.reclaim_resources()
-    assert (limit.used, limit.list_top_tenants()) == (0, [("User:heavy", 10)])
+    assert (limit.used, harness.limits.descriptors.last_hit_tenant) == (0, "User:heavy")
     assert await harness.list_open(peers) == [False, True]
-    harness.server.reclaim_resources()
-    assert not limit.used_by_tenant
+
+
+async def test_address_is_the_tenant_only_before_a_login(harness: ServerHarness) -> None:
+    sasl, plaintext = harness.open(SASL, listener())
+    await harness.log_in(sasl, "alice")
+    for bound in (sasl, plaintext):
+        await harness.round_trip(await harness.connect(bound), b"hello")
+    assert [each.context.tenant for each in harness.server] == ["User:alice", "127.0.0.1", "User:ANONYMOUS"]
+
+
+async def test_warnings_name_the_clients_and_the_key(harness: ServerHarness) -> None:
+    limits = harness.limits
+    limits.responses.resize(1 << 20)
+    [sasl] = harness.open(SASL, limits=ConnectionLimits(max_connections=5))
+    peers = [await harness.log_in(sasl, "etl") for _ in range(5)]
+    for index, connection in enumerate(harness.server):
+        connection.context.client_id = f"job-{index}"
+    harness.echo.execute = lambda data, context: [bytes(32 << 20)]
+    await harness.round_trip(peers[3], b"hello")
+    limits.log_hits(0)
+    memory, connections = limits.list_warnings(SUSTAINED_USAGE_MS)
+    assert all(text in memory for text in ("User:etl", "job-3@127.0.0.1", "raise odradek.request.memory.bytes"))
+    assert all(text in connections for text in ("User:etl", "job-4@127.0.0.1", "raise max.connections"))
 
 
 @pytest.mark.linux

@@ -12,15 +12,16 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from odradek.broker.api.fetch.handler import READS_PER_CLOCK_CHECK
-from odradek.broker.network.route import TIME_SLICE_NS
+from odradek.broker.network.route import TIME_SLICE_NS, RequestContext
 from odradek.broker.partition.partition import READ_COMMITTED, Partition
 from odradek.broker.partition.purgatory import DelayedOperation
+from odradek.broker.runtime.limits import FETCHED_PARTITION_BYTES
 from odradek.config.views import LogConfig
 from odradek.protocol.messages.fetch import FetchPartition, FetchRequest, FetchResponse, FetchTopic, ForgottenTopic
 from odradek.storage.env.threads import SYSTEM_THREADS
 from odradek.storage.segment.region import FileRegion
 from tests.support.harnesses.clocks import NOW_MS
-from tests.support.harnesses.partition_host import NODE_ID, OTHER_ID, PartitionHost, topic_id_for
+from tests.support.harnesses.partition_host import LISTENER, NODE_ID, OTHER_ID, PartitionHost, topic_id_for
 from tests.support.harnesses.scheduled_topic import CLOCK_UNCERTAINTY_MS, SCHEDULED
 from tests.support.runner.waiting import wait_until
 from tests.unit.broker.api.fetch.test_handler import (
@@ -397,10 +398,20 @@ async def test_append_between_iterations_of_a_wide_fetch_is_not_lost(hosted: Par
 async def test_sessionless_fetch_does_not_wait_above_the_partition_limit(hosted: PartitionHost) -> None:
     hosted.create("a")
     fetcher = Fetcher(hosted)
-    fetcher.api.waiting_partitions.resize(2)
+    fetcher.api.waiting_memory.resize(2 * FETCHED_PARTITION_BYTES)
     request = FetchRequest(max_wait_ms=60_000, min_bytes=1, topics=[fetch_topic("a", fetch_partition(0, 0))])
     for _ in range(2):
         waiting = fetcher.begin(request, VERSION)
         assert isinstance(waiting, DelayedOperation)
         assert not isinstance(fetcher.begin(request, VERSION), DelayedOperation)
         waiting.cancel()
+
+
+async def test_responses_shrink_so_that_many_slow_consumers_fit(hosted: PartitionHost) -> None:
+    api, context = Fetcher(hosted).api, RequestContext(1, LISTENER, "10.0.0.1")
+    api.response_memory.resize(32 << 20)
+    for _ in range(200):
+        api.response_memory.add(api.limit_response_bytes(1 << 20, context), context.tenant)
+    assert api.response_memory.available() > 0
+    context.principal = "User:neighbour"
+    assert api.limit_response_bytes(500_000, context) == 500_000

@@ -46,10 +46,10 @@ def resolve(
     return cache.resolve(decode_fetch_request(memoryview(encode_bytes(message, version)), 0, version), "User:alice")
 
 
-def create_session(cache: FetchSessionCache, *partitions: tuple[str, int], tenant: str = "heavy") -> FetchSession:
+def create_session(cache: FetchSessionCache, *partitions: tuple[str, int]) -> FetchSession:
     session = resolve(cache, request(*partitions))
     assert isinstance(session, FetchSession)
-    cache.try_add(session, tenant)
+    cache.try_add(session)
     return session
 
 
@@ -160,21 +160,9 @@ def test_session_cannot_grow_through_unknown_partitions() -> None:
 def test_partition_limit_evicts_only_idle_sessions() -> None:
     clock = ManualClock()
     limits = ResourceLimits()
-    limits.fetch_sessions.resize(3)
+    limits.fetch_sessions.resize(2)
     cache = FetchSessionCache(10, count(1).__next__, clock.now_ms, limits)
     first = create_session(cache, ("a", 0), ("a", 1))
     assert not create_session(cache, ("a", 0)).is_cached and first.is_cached
     clock.wall_ms += EVICTABLE_AFTER_IDLE_MS + 1
     assert create_session(cache, ("a", 0)).is_cached and not first.is_cached
-
-
-@pytest.mark.parametrize(("slots", "max_partitions"), [(10, -1), (100, 23)])
-def test_heavy_tenant_loses_sessions_and_cannot_evict_a_light_one(slots: int, max_partitions: int) -> None:
-    limits = ResourceLimits()
-    limits.fetch_sessions.resize(max_partitions)
-    cache = FetchSessionCache(slots, count(1).__next__, ManualClock().now_ms, limits)
-    for _ in range(20):
-        create_session(cache, ("a", 0), ("a", 1))
-    light = [create_session(cache, ("a", 0), tenant="light") for _ in range(3)]
-    create_session(cache, ("a", 0), ("a", 1), ("a", 2))
-    assert all(session.is_cached for session in light)
