@@ -541,7 +541,7 @@ async def test_stalled_client_is_dropped_after_timeout(harness: HttpHarness, mon
 
 @pytest.mark.linux
 async def test_stalled_client_is_dropped_at_response_memory_limit(harness: HttpHarness) -> None:
-    harness.limits.responses.resize(len(LARGE_BODY))
+    harness.limits.responses.resize(len(LARGE_BODY) // 2)
     reader, writer = await asyncio.open_connection("127.0.0.1", harness.port)  # older, but has no unsent bytes
     with connect_stalled_client(harness.port) as first, connect_stalled_client(harness.port) as second:
         first.sendall(b"GET /large HTTP/1.0\r\n\r\n")
