@@ -118,9 +118,7 @@ def _check_response_size(size: int, limit: ResourceLimit, context: RequestContex
 def _record_unread_request(stats: BrokerStats, context: RequestContext, api_key: int, reason: str) -> None:
     """Record a request that closes its connection before the client id is known."""
     if stats.request_errors is not None:
-        stats.request_errors.add(
-            RequestError(api_key, reason, "", "", "", context.client_host, context.principal), context.tenant
-        )
+        stats.request_errors.add(RequestError(api_key, reason, "", "", "", context.client_host, context.principal))
 
 
 class _RouteEntry:
@@ -225,8 +223,7 @@ class _RouteEntry:
             log.add(
                 RequestError(
                     self.api_key, error, topic, group_id, context.client_id, context.client_host, context.principal
-                ),
-                context.tenant,
+                )
             )
 
     def record_failure(self, failure: Exception, context: RequestContext) -> CloseConnection:
@@ -562,7 +559,7 @@ class RequestDispatcher:
         """Start recording a request's quota usage, if its client has a quota."""
         if self._quotas.is_active and self._quotas.has_quota(context.principal, context.client_id):
             context.request_quotas = self._quotas.create_request_quotas(
-                context.principal, context.client_id, size, started_ns, context.tenant
+                context.principal, context.client_id, size, started_ns
             )
             if entry.route.is_quota_exempt:
                 context.request_quotas.exempt_from_request_quota()

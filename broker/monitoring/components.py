@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections import Counter, defaultdict
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -35,7 +36,6 @@ from odradek.broker.partition.transactions import TransactionVerifier
 from odradek.broker.quota.clients import ClientQuotas
 from odradek.broker.quota.connections import ConnectionRateQuotas
 from odradek.broker.runtime.executors import IO_THREADS_PER_DIR, Executors
-from odradek.broker.runtime.fair_semaphore import FairSemaphore
 from odradek.broker.runtime.instruments import BrokerStats
 from odradek.broker.runtime.lifecycle import Lifecycle
 from odradek.broker.runtime.loggers import RecentLogHandler
@@ -49,7 +49,6 @@ from odradek.config.views import BrokerConfig, MetricsConfig
 from odradek.storage.dirs.log_dir import LogDir
 from odradek.storage.dirs.manager import LogManager
 from odradek.storage.env.clock import Clock
-from odradek.storage.limits import ResourceLimit, TenantShares
 
 if TYPE_CHECKING:
     from odradek.broker.api.forwarding import RequestForwarder
@@ -181,16 +180,15 @@ class MonitoredComponents:
         self.recent_logs = RecentLogHandler()
         self.console_tasks = TaskOwner("console")  # work that outlives the request that started it
         self.health_history = HealthHistory()
-        self.request_errors = RequestErrorLog(self.clock.now_ms, self.stats.limits.shares)
-        shares = self.stats.limits.shares
-        self.console_readers = _create_reader_slots(MAX_CONSOLE_READERS, shares)
-        self.console_disk_readers: dict[str, FairSemaphore] = defaultdict(
-            partial(_create_reader_slots, MAX_CONSOLE_DISK_READERS, shares)
+        self.request_errors = RequestErrorLog(self.clock.now_ms)
+        self.console_readers = asyncio.Semaphore(MAX_CONSOLE_READERS)
+        self.console_disk_readers: dict[str, asyncio.Semaphore] = defaultdict(
+            partial(asyncio.Semaphore, MAX_CONSOLE_DISK_READERS)
         )
         self.peer_offsets = (
             PeerOffsets(self.config.node_id, self.clock) if self.cluster is None else self.cluster.peer_offsets
         )
-        self.lag_history = LagHistory(self.partitions, self.peer_offsets, self.clock)
+        self.lag_history = LagHistory(self.partitions, self.peer_offsets, self.clock, self.stats.limits.cache_bytes)
         self.lag_monitor = LagMonitor(
             self.partitions, self.executors, self.clock, self.remote_timestamps, peers=self.peer_offsets
         )
@@ -269,8 +267,3 @@ class MonitoredComponents:
             return self.describe_unavailability()
         progress = self.recovery.describe_progress()
         return f"{phase}: {progress}" if progress else phase
-
-
-def _create_reader_slots(count: int, shares: TenantShares) -> FairSemaphore:
-    reader_limit = ResourceLimit(maximum=count, shares=shares)
-    return FairSemaphore(reader_limit)

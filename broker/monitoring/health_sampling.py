@@ -78,7 +78,7 @@ def _add_requests(builder: _SampleBuilder, components: MonitoredComponents) -> N
             builder.add("produce_timeouts", api_stats.errors.get(ErrorCode.REQUEST_TIMED_OUT, 0))
             builder.add_slow("slow_produce", api_stats.latency)
     for manager in components.client_quotas.managers:
-        sensors = manager.most_throttled(manager.sensor_count)
+        sensors = manager.iter_sensors()
         builder.add("throttle_seconds", sum(sensor.throttled_ms for _, sensor in sensors) / 1000, manager.name)
     for limit in stats.limits:
         if limit.used > MAX_LIMIT_USAGE * limit.maximum > 0:

@@ -15,6 +15,7 @@ RequestHandlerHelper.
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable, Coroutine, Generator
 from types import coroutine
 from typing import Any
@@ -25,11 +26,8 @@ from odradek.broker.quota.manager import (
     ClientQuotaManager,
     EntityQuotas,
     QuotaSensor,
-    SensorKey,
 )
 from odradek.broker.quota.rates import INT_MAX, QuotaWindows, SampledRate, TokenBucket
-from odradek.storage.fair_eviction import FairEvictionPolicy
-from odradek.storage.limits import UNKNOWN_TENANT, ResourceLimit
 
 NS_PER_PERCENT = 10_000_000
 """One percent of a second, in nanoseconds."""
@@ -101,7 +99,7 @@ class ClientQuotas:
     Args:
         windows: Sampling windows for the byte rate and request time quotas.
         controller_windows: Sampling windows for the controller mutation quota.
-        sensor_limit: Limits the sensors of all quota types. None means no limit.
+        cache_bytes: Limits the sensors that clients can create by making up client ids.
     """
 
     def __init__(
@@ -109,7 +107,7 @@ class ClientQuotas:
         windows: QuotaWindows,
         controller_windows: QuotaWindows,
         monotonic_ns: Callable[[], int],
-        sensor_limit: ResourceLimit | None = None,
+        cache_bytes: int = sys.maxsize,
     ) -> None:
         self.windows = windows
         self.monotonic_ns = monotonic_ns
@@ -117,15 +115,15 @@ class ClientQuotas:
         def new_rate(limit: float, now_ms: int) -> SampledRate:
             return SampledRate(windows, now_ms)
 
-        eviction = FairEvictionPolicy[tuple[ClientQuotaManager[Any], SensorKey]](sensor_limit or ResourceLimit())
-        self.produce = ClientQuotaManager("producer_byte_rate", "produce", new_rate, eviction)
-        self.fetch = ClientQuotaManager("consumer_byte_rate", "fetch", new_rate, eviction)
-        self.request = ClientQuotaManager("request_percentage", "request", new_rate, eviction)
+        max_bytes = cache_bytes // 4  # for each quota type
+        self.produce = ClientQuotaManager("producer_byte_rate", "produce", new_rate, max_bytes)
+        self.fetch = ClientQuotaManager("consumer_byte_rate", "fetch", new_rate, max_bytes)
+        self.request = ClientQuotaManager("request_percentage", "request", new_rate, max_bytes)
         self.mutation = ClientQuotaManager(
             "controller_mutation_rate",
             "controller_mutation",
             lambda limit, now_ms: TokenBucket(controller_windows, limit, now_ms),
-            eviction,
+            max_bytes,
         )
         self.managers: tuple[ClientQuotaManager[Any], ...] = (self.produce, self.fetch, self.request, self.mutation)
         self.is_active = False
@@ -177,7 +175,7 @@ class ClientQuotas:
         return self.request.has_quotas
 
     def create_request_quotas(
-        self, principal: str, client_id: str, request_bytes: int, started_ns: int, tenant: str = UNKNOWN_TENANT
+        self, principal: str, client_id: str, request_bytes: int, started_ns: int
     ) -> RequestQuotas:
         """Start recording a request's quota usage.
 
@@ -185,12 +183,11 @@ class ClientQuotas:
             principal: The principal with its type prefix, such as "User:alice".
             client_id: The client id, or "" if the request has none.
             started_ns: Monotonic time at which processing began.
-            tenant: Holds the sensors that the request creates.
 
         Returns:
             The object that records this request's usage and computes its throttle time.
         """
-        return RequestQuotas(self, _get_user_name(principal), client_id, request_bytes, started_ns, tenant)
+        return RequestQuotas(self, _get_user_name(principal), client_id, request_bytes, started_ns)
 
 
 def _get_user_name(principal: str) -> str:
@@ -204,7 +201,6 @@ class RequestQuotas:
         user: The principal name without its "User:" prefix.
         client_id: The client id, or "" if the request has none.
         started_ns: Monotonic time at which processing began.
-        tenant: Holds the sensors that the request creates.
     """
 
     __slots__ = (
@@ -217,18 +213,14 @@ class RequestQuotas:
         "_request_time_sensor",
         "_running_since_ns",
         "_skip_request_time",
-        "_tenant",
         "_throttle_ms",
         "_throttling_sensor",
         "_user",
     )
 
-    def __init__(
-        self, quotas: ClientQuotas, user: str, client_id: str, request_bytes: int, started_ns: int, tenant: str
-    ) -> None:
+    def __init__(self, quotas: ClientQuotas, user: str, client_id: str, request_bytes: int, started_ns: int) -> None:
         self._quotas = quotas
         self._user = user
-        self._tenant = tenant
         self._client_id = client_id
         self._request_bytes = request_bytes
         self._busy_ns = 0
@@ -249,7 +241,7 @@ class RequestQuotas:
             expects_response: False for acks=0, which is exempt from the request time quota.
         """
         now_ms = self._quotas.now_ms()
-        sensor = self._quotas.produce.get_or_create_sensor(self._user, self._client_id, self._tenant, now_ms)
+        sensor = self._quotas.produce.get_or_create_sensor(self._user, self._client_id, now_ms)
         if sensor is not None:
             sensor.stat.record(self._request_bytes, now_ms)
             self._update_throttle(sensor.stat.throttle_ms(sensor.limit, now_ms), sensor)
@@ -258,9 +250,7 @@ class RequestQuotas:
 
     def fetch_limit_bytes(self) -> int:
         """Return the largest fetch size that an otherwise idle client can use without exceeding its quota."""
-        sensor = self._quotas.fetch.get_or_create_sensor(
-            self._user, self._client_id, self._tenant, self._quotas.now_ms()
-        )
+        sensor = self._quotas.fetch.get_or_create_sensor(self._user, self._client_id, self._quotas.now_ms())
         if sensor is None:
             return INT_MAX
         return int(min(sensor.limit * self._quotas.windows.burst_seconds, INT_MAX))
@@ -280,7 +270,7 @@ class RequestQuotas:
         """
         now_ms = self._quotas.now_ms()
         self._record_request_time(now_ms)
-        sensor = self._quotas.fetch.get_or_create_sensor(self._user, self._client_id, self._tenant, now_ms)
+        sensor = self._quotas.fetch.get_or_create_sensor(self._user, self._client_id, now_ms)
         if sensor is not None:
             size = compute_response_size()
             was_idle = not sensor.stat.per_second(now_ms)
@@ -313,7 +303,7 @@ class RequestQuotas:
             The quota, or None if the client has none.
         """
         quotas = self._quotas
-        sensor = quotas.mutation.get_or_create_sensor(self._user, self._client_id, self._tenant, quotas.now_ms())
+        sensor = quotas.mutation.get_or_create_sensor(self._user, self._client_id, quotas.now_ms())
         if sensor is None:
             return None
         return StrictMutationQuota(sensor, quotas.now_ms) if strict else PermissiveMutationQuota(sensor, quotas.now_ms)
@@ -388,7 +378,7 @@ class RequestQuotas:
             return
         self._skip_request_time = True
         quotas = self._quotas
-        sensor = quotas.request.get_or_create_sensor(self._user, self._client_id, self._tenant, now_ms)
+        sensor = quotas.request.get_or_create_sensor(self._user, self._client_id, now_ms)
         if sensor is None:
             return
         now_ns = quotas.monotonic_ns()

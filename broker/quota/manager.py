@@ -5,18 +5,20 @@ by all users with that id. A (user, client id) quota is tracked per pair. A defa
 entity gets the full amount. A client without a client id matches only user quotas.
 
 A sensor tracks the recent usage of the clients that share a quota. Sensors expire after an hour of inactivity. A client
-can make up any number of client ids, so the number of sensors is limited. The tenant that has created the most loses
-its least recently used one.
+can make up any number of client ids, so the number of sensors is limited. Sensors of a default client id quota have
+their own cache, so that new client ids cannot evict the sensor of a user or of a configured client id.
 
 See KIP-55 and Kafka's ClientQuotaManager.DefaultQuotaCallback.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
-from typing import Any, Generic, NamedTuple, Protocol, TypeVar
+import heapq
+from collections.abc import Callable, Iterator, Mapping
+from itertools import chain, takewhile
+from typing import Generic, NamedTuple, Protocol, TypeVar
 
-from odradek.storage.fair_eviction import FairEvictionPolicy
+from odradek.broker.runtime.lru import LruCache
 
 USER, CLIENT_ID, IP = "user", "client-id", "ip"
 
@@ -29,7 +31,8 @@ EntityQuotas = Mapping[Entity, Mapping[str, float]]
 
 SENSOR_EXPIRY_MS = 3_600_000
 MAX_SENSORS = 20_000
-"""The limit for connection rate quotas. Client quotas are limited by `ResourceLimits.quota_sensors`."""
+"""The most sensors in one cache."""
+SENSOR_BYTES = 1024
 MAX_CACHED_CLIENTS = 20_000
 MAX_CACHED_NAME_LENGTH = 256
 """A client's quota lookup is not cached if its user name and client id together are longer than this.
@@ -38,8 +41,6 @@ A client id can be up to 32 KiB long.
 """
 KEY_LENGTH_PER_SENSOR = 400
 """A sensor counts once more towards the limit for each this many characters of its user name and client id."""
-ACTIVE_SENSOR_MS = 60_000
-"""Evicting a sensor that has been inactive for longer is normal, and does not count as a hit of the limit."""
 
 
 class SensorKey(NamedTuple):
@@ -54,6 +55,8 @@ class Quota(NamedTuple):
 
     limit: float
     sensor_key: SensorKey
+    is_client_id_default: bool
+    """Whether every new client id gets a new sensor."""
 
 
 def resolve_quota(limits: Mapping[Entity, float], user: str, client_id: str) -> Quota | None:
@@ -62,7 +65,8 @@ def resolve_quota(limits: Mapping[Entity, float], user: str, client_id: str) -> 
         limit = limits.get(entity)
         if limit is not None:
             types = [entity_type for entity_type, _ in entity]
-            return Quota(limit, SensorKey(user if USER in types else "", client_id if CLIENT_ID in types else ""))
+            key = SensorKey(user if USER in types else "", client_id if CLIENT_ID in types else "")
+            return Quota(limit, key, is_client_id_default=(CLIENT_ID, None) in entity)
     return None
 
 
@@ -108,13 +112,11 @@ class QuotaSensor(Generic[StatT]):
     Args:
         stat: Tracks the usage, as a sampled rate or a token bucket.
         now_ms: Monotonic creation time in milliseconds.
-        tenant: The tenant of the first client.
     """
 
-    __slots__ = ("last_used_ms", "limit", "stat", "tenant", "throttled_count", "throttled_ms")
+    __slots__ = ("last_used_ms", "limit", "stat", "throttled_count", "throttled_ms")
 
-    def __init__(self, stat: StatT, now_ms: int, tenant: str) -> None:
-        self.tenant = tenant
+    def __init__(self, stat: StatT, now_ms: int) -> None:
         self.stat = stat
         self.limit = 0.0  # the current quota; set by get_or_create_sensor
         self.last_used_ms = now_ms
@@ -134,7 +136,7 @@ class ClientQuotaManager(Generic[StatT]):
         config_key: Quota config key, such as "producer_byte_rate".
         name: Quota type name, such as "produce".
         stat_factory: Creates a usage statistic from the limit and the current time in milliseconds.
-        eviction: Shared by the managers of all quota types.
+        max_bytes: Limits the sensors of default client id quotas.
     """
 
     def __init__(
@@ -142,7 +144,7 @@ class ClientQuotaManager(Generic[StatT]):
         config_key: str,
         name: str,
         stat_factory: Callable[[float, int], StatT],
-        eviction: FairEvictionPolicy[tuple[ClientQuotaManager[Any], SensorKey]],
+        max_bytes: int,
     ) -> None:
         self.config_key = config_key
         self.name = name
@@ -150,8 +152,8 @@ class ClientQuotaManager(Generic[StatT]):
         self._limits: dict[Entity, float] = {}
         # Results of `resolve_quota`, cleared when the limits change.
         self._quota_cache: dict[tuple[str, str], Quota | None] = {}
-        self._sensors: dict[SensorKey, QuotaSensor[StatT]] = {}  # least recently used first
-        self._eviction = eviction
+        self._named_sensors = LruCache[SensorKey, QuotaSensor[StatT]](MAX_SENSORS)
+        self._default_sensors = LruCache[SensorKey, QuotaSensor[StatT]](min(MAX_SENSORS, max_bytes // SENSOR_BYTES))
 
     @property
     def has_quotas(self) -> bool:
@@ -161,11 +163,15 @@ class ClientQuotaManager(Generic[StatT]):
     @property
     def sensor_count(self) -> int:
         """Number of active sensors."""
-        return len(self._sensors)
+        return len(self._named_sensors) + len(self._default_sensors)
+
+    def iter_sensors(self) -> Iterator[tuple[SensorKey, QuotaSensor[StatT]]]:
+        """Iterate over all (key, sensor) pairs."""
+        return chain(self._named_sensors.items(), self._default_sensors.items())
 
     def most_throttled(self, max_count: int) -> list[tuple[SensorKey, QuotaSensor[StatT]]]:
         """Return up to `max_count` (key, sensor) pairs in descending order of total throttle time."""
-        return sorted(self._sensors.items(), key=lambda item: -item[1].throttled_ms)[:max_count]
+        return heapq.nlargest(max_count, self.iter_sensors(), key=lambda item: item[1].throttled_ms)
 
     def update_quotas(self, quotas: EntityQuotas) -> None:
         """Replace the limits. Recorded usage is retained unless no limits remain."""
@@ -174,7 +180,7 @@ class ClientQuotaManager(Generic[StatT]):
             self._limits = limits
             self._quota_cache.clear()
         if not limits:
-            for key in list(self._sensors):
+            for key, _ in list(self.iter_sensors()):
                 self._remove_sensor(key)
 
     def get_quota(self, user: str, client_id: str) -> Quota | None:
@@ -187,41 +193,29 @@ class ClientQuotaManager(Generic[StatT]):
         except KeyError:
             return self._resolve_and_cache(client)
 
-    def get_or_create_sensor(self, user: str, client_id: str, tenant: str, now_ms: int) -> QuotaSensor[StatT] | None:
+    def get_or_create_sensor(self, user: str, client_id: str, now_ms: int) -> QuotaSensor[StatT] | None:
         """Return a client's sensor, or None if no quota applies to it."""
         quota = self.get_quota(user, client_id)
         if quota is None:
             return None
-        sensor = self._sensors.pop(quota.sensor_key, None)
-        if sensor is None:
-            sensor = QuotaSensor(self._stat_factory(quota.limit, now_ms), now_ms, tenant)
-            self._reserve_capacity(quota.sensor_key, tenant, now_ms)
-        else:
-            self._eviction.touch((self, quota.sensor_key))
-        self._sensors[quota.sensor_key] = sensor
+        key, sensors = quota.sensor_key, self._default_sensors if quota.is_client_id_default else self._named_sensors
+        if (sensor := sensors.get(key)) is None:
+            # After a change of the quotas, the sensor may be in the other cache.
+            sensor = self._remove_sensor(key) or QuotaSensor(self._stat_factory(quota.limit, now_ms), now_ms)
+            sensors.put(key, sensor, 1 + (len(key.user) + len(key.client_id)) // KEY_LENGTH_PER_SENSOR)
         sensor.limit = quota.limit
         sensor.last_used_ms = now_ms
         return sensor
 
     def expire_idle(self, now_ms: int) -> None:
         """Remove sensors that have been inactive for an hour."""
-        idle_keys = []
-        for key, sensor in self._sensors.items():
-            if now_ms - sensor.last_used_ms < SENSOR_EXPIRY_MS:
-                break
-            idle_keys.append(key)
-        for key in idle_keys:
-            self._remove_sensor(key)
+        for sensors in (self._named_sensors, self._default_sensors):
+            idle = takewhile(lambda item: now_ms - item[1].last_used_ms >= SENSOR_EXPIRY_MS, sensors.items())
+            for key, _ in list(idle):
+                sensors.pop(key)
 
-    def _reserve_capacity(self, key: SensorKey, tenant: str, now_ms: int) -> None:
-        size = 1 + (len(key.user) + len(key.client_id)) // KEY_LENGTH_PER_SENSOR
-        for (manager, evicted), heaviest in self._eviction.add((self, key), tenant, size):
-            if now_ms - manager._sensors.pop(evicted).last_used_ms < ACTIVE_SENSOR_MS:  # noqa: SLF001
-                self._eviction.limit.record_hit(heaviest)
-
-    def _remove_sensor(self, key: SensorKey) -> None:
-        del self._sensors[key]
-        self._eviction.remove((self, key))
+    def _remove_sensor(self, key: SensorKey) -> QuotaSensor[StatT] | None:
+        return self._named_sensors.pop(key) or self._default_sensors.pop(key)
 
     def _resolve_and_cache(self, client: tuple[str, str]) -> Quota | None:
         quota = resolve_quota(self._limits, *client)

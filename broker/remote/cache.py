@@ -8,7 +8,6 @@ them too. A chunk is kept in a small amount of memory instead if no disk has spa
 A chunk that a consumer is about to read is *leased*: it cannot be evicted until it has been read to its end or the
 lease expires. A download starts only once its space is reserved. If the working set exceeds the cache, partitions
 therefore take turns instead of evicting each other's unread chunks. One chunk is always admitted, whatever its size.
-A tenant that finds the cache fully leased revokes leases of the tenant that holds the most.
 
 Memory that no chunk needs can hold *blocks*: aligned, unverified parts of packs, from which the small segments of
 several partitions are copied. A block is never leased, and is evicted before any chunk.
@@ -20,7 +19,7 @@ from __future__ import annotations
 
 import logging
 import os.path
-from collections import Counter, OrderedDict
+from collections import OrderedDict
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
@@ -34,7 +33,7 @@ from odradek.broker.runtime.tasks import TaskOwner
 from odradek.storage.dirs.log_dir import LogDir
 from odradek.storage.env.fs import File, FileSystem
 from odradek.storage.errors import CorruptRemoteObject, RemoteStorageError, StorageFailure
-from odradek.storage.limits import UNKNOWN_TENANT, ResourceLimit
+from odradek.storage.limits import ResourceLimit
 from odradek.storage.remote.chunks import BatchTable, SegmentIndex
 from odradek.storage.remote.layout import find_packed_range
 from odradek.storage.remote.metadata import ObjectRange, RemoteSegment
@@ -100,7 +99,6 @@ class CachedChunk:
         "log_dir",
         "read_offset",
         "table",
-        "tenant",
         "usage",
     )
 
@@ -111,12 +109,10 @@ class CachedChunk:
         table: BatchTable,
         content: File | memoryview,
         log_dir: LogDir | None,
-        tenant: str,
     ) -> None:
         self.key: ChunkKey = (index.segment.segment_id, number)
         self.index = index  # keeps the index, without which the chunk cannot be found, in the IndexCache
         self.table = table
-        self.tenant = tenant
         self.content = content
         self.log_dir = log_dir
         self.lease_end_s = self.lease_limit_s = 0.0
@@ -306,6 +302,7 @@ class ChunkCache:
 
     Args:
         max_bytes: Returns the current limit on the size of the files.
+        budget_bytes: Lowers the limits on memory for a small broker. See `ResourceLimits.cache_bytes`.
         pinned_files: The broker's limit on files that are open for responses.
         now_s: Returns monotonic time in seconds.
     """
@@ -315,11 +312,13 @@ class ChunkCache:
         *,
         disks: CacheDisks,
         max_bytes: Callable[[], int],
+        budget_bytes: int,
         pinned_files: ResourceLimit,
         now_s: Callable[[], float],
     ) -> None:
         self._disks = disks
         self._max_bytes = max_bytes
+        self._budget_bytes = budget_bytes
         self._pinned_files = pinned_files
         self._now_s = now_s
         self._tasks = TaskOwner("remote-cache")
@@ -332,6 +331,11 @@ class ChunkCache:
         self._block_usage = Usage()  # not part of `_total`
         self._disk_retry_s = 0.0  # until then, new chunks are kept in memory
         self.size_bytes = 0  # of the files
+
+    @property
+    def max_memory_bytes(self) -> int:
+        """The limit on the chunks and blocks that are not in files."""
+        return min(MAX_MEMORY_BYTES, self._budget_bytes)
 
     async def start(self) -> None:
         """Delete the files of an earlier run."""
@@ -354,7 +358,7 @@ class ChunkCache:
 
     def has_space_for_block(self) -> bool:
         """Return whether the chunks leave enough memory for a block."""
-        return self._total.memory_bytes + BLOCK_BYTES + BLOCK_OVERHEAD_BYTES <= MAX_MEMORY_BYTES
+        return self._total.memory_bytes + BLOCK_BYTES + BLOCK_OVERHEAD_BYTES <= self.max_memory_bytes
 
     def add_block(self, block: ObjectRange, data: bytes) -> None:
         """Keep a block that is not cached, for BLOCK_TTL_S or until its memory is needed."""
@@ -397,22 +401,19 @@ class ChunkCache:
         if key in self._evictable:
             self._discard(self._evictable[key])
 
-    def try_reserve(
-        self, size: int, tenant: str, *, is_read_ahead: bool, is_transient: bool, may_revoke: bool
-    ) -> Usage | None:
+    def try_reserve(self, size: int, *, is_read_ahead: bool, is_transient: bool) -> Usage | None:
         """Make space for a download.
 
         Args:
             size: The size of the chunk.
             is_read_ahead: Whether the download must leave half of the cache for chunks that consumers wait for.
             is_transient: Whether to prefer memory to a file.
-            may_revoke: False if the tenant has other reservations, which are not counted as its leases yet.
 
         Returns:
             A reservation that the caller must pass to `release`, or None if the space is leased or reserved.
         """
         has_disk = self._now_s() >= self._disk_retry_s
-        fits_in_memory = self._claimed.memory_bytes + size <= MAX_MEMORY_BYTES
+        fits_in_memory = self._claimed.memory_bytes + size <= self.max_memory_bytes
         is_file = has_disk and not (is_transient and fits_in_memory)
         usage = Usage(disk_bytes=size, files=1) if is_file else Usage(memory_bytes=size)
         limits = self._get_limits()
@@ -421,8 +422,6 @@ class ChunkCache:
             limits = halves._replace(memory_bytes=limits.memory_bytes) if has_disk else halves
         if not self._can_claim(usage, limits):
             self._expire_leases()
-            if may_revoke and not is_read_ahead:
-                self._revoke_leases(tenant, usage, limits)
             if not self._can_claim(usage, limits) and (is_read_ahead or any(self._claimed)):
                 return None
         self._claimed, self._total = self._claimed.plus(usage), self._total.plus(usage)
@@ -435,7 +434,7 @@ class ChunkCache:
         self._evict()
 
     async def add(
-        self, index: SegmentIndex, number: int, table: BatchTable, data: memoryview, reservation: Usage, tenant: str
+        self, index: SegmentIndex, number: int, table: BatchTable, data: memoryview, reservation: Usage
     ) -> None:
         """Store and lease a verified chunk that is not cached. If no disk accepts it, it stays in memory.
 
@@ -443,7 +442,6 @@ class ChunkCache:
             number: The chunk's number in the index.
             data: The chunk's content, which must not be modified afterwards.
             reservation: The result of `try_reserve`, which the caller must release afterwards.
-            tenant: Holds the lease.
         """
         content: File | memoryview = data
         log_dir = None
@@ -452,7 +450,7 @@ class ChunkCache:
                 content, log_dir = await self._disks.write(data)
             except StorageFailure as failure:
                 self._suspend_disks(failure)
-        chunk = CachedChunk(index, number, table, content, log_dir, tenant)
+        chunk = CachedChunk(index, number, table, content, log_dir)
         chunk.lease_end_s, chunk.lease_limit_s = self._now_s() + UNREAD_LEASE_S, self._now_s() + MAX_LEASE_S
         self._leased[chunk.key] = chunk
         self._claimed = self._claimed.plus(chunk.usage)
@@ -505,29 +503,13 @@ class ChunkCache:
 
     def _get_limits(self) -> Usage:
         max_files = min(MAX_FILES, self._pinned_files.maximum // PINNED_FILES_DIVISOR)
-        return Usage(self._max_bytes(), max_files, MAX_MEMORY_BYTES, MAX_TABLE_BYTES)
+        return Usage(self._max_bytes(), max_files, self.max_memory_bytes, min(MAX_TABLE_BYTES, self._budget_bytes // 2))
 
     def _can_claim(self, usage: Usage, limits: Usage) -> bool:
         """Return whether each resource that a download needs is available. The size of its table is not known yet."""
         needs = usage._replace(table_bytes=1)
         amounts = zip(self._claimed, needs, limits, strict=True)
         return all(claimed + needed <= limit for claimed, needed, limit in amounts if needed)
-
-    def _revoke_leases(self, tenant: str, usage: Usage, limits: Usage) -> None:
-        """End the oldest leases of the heaviest tenant until `usage` fits, or `tenant` would be the heaviest."""
-        for resource, needed in enumerate(usage._replace(table_bytes=1)):
-            if not needed or self._claimed[resource] + needed <= limits[resource]:
-                continue
-            held: Counter[str] = Counter()
-            for chunk in self._leased.values():
-                held[chunk.tenant] += chunk.usage[resource]
-            heaviest = max(held, key=held.__getitem__, default=tenant)
-            for chunk in [each for each in self._leased.values() if each.tenant == heaviest and each.usage[resource]]:
-                if self._claimed[resource] + needed <= limits[resource] or held[heaviest] <= held[tenant] + needed:
-                    break
-                held[heaviest] -= chunk.usage[resource]
-                chunk.lease_limit_s = 0.0  # so that it cannot be renewed
-                self.end_lease(chunk)
 
     def _chunks(self) -> list[CachedChunk]:
         return [*self._leased.values(), *self._evictable.values()]
@@ -540,7 +522,7 @@ class ChunkCache:
     def _evict(self) -> None:
         while self._blocks:
             block, cached = next(iter(self._blocks.items()))
-            fits = self._total.memory_bytes + self._block_usage.memory_bytes <= MAX_MEMORY_BYTES
+            fits = self._total.memory_bytes + self._block_usage.memory_bytes <= self.max_memory_bytes
             if fits and self._now_s() < cached.expiry_s:
                 break
             self.discard_block(block)
@@ -567,4 +549,4 @@ class ChunkCache:
     def _account(self, chunk: CachedChunk, factor: int) -> None:
         self._total = self._total.plus(chunk.usage, factor)
         self.size_bytes += factor * chunk.usage.disk_bytes
-        self._pinned_files.add(factor * chunk.usage.files, UNKNOWN_TENANT)
+        self._pinned_files.add(factor * chunk.usage.files)

@@ -4,11 +4,11 @@ A caller that misses the cache leaves a callback and retries when it is called. 
 caller, so it continues if a fetch times out, and all callers share it. A failure is remembered and raised to every
 caller until a retry succeeds.
 
-Each tenant has its own queue of remote.log.reader.max.pending.tasks downloads, and the tenants take turns.
+Up to remote.log.reader.max.pending.tasks downloads are queued. Further callers wait for space in the queue.
 
-In a cluster, the small segments of many partitions are neighbours in a pack. Once a tenant has requested segments of
-two partitions in the same block of a pack, the whole block is downloaded and cached, and further downloads copy from
-it. A tenant that reads one partition therefore downloads only its own segments, and each block download takes at least
+In a cluster, the small segments of many partitions are neighbours in a pack. Once segments of two partitions in the
+same block of a pack have been requested, the whole block is downloaded and cached, and further downloads copy from it.
+A lone consumer of one partition therefore downloads only its own segments, and each block download takes at least
 two cache misses. Data from a block is verified like any other, and a failed download is retried without its block.
 
 See Kafka's RemoteLogManager.asyncRead and RLMQuotaManager.
@@ -46,7 +46,6 @@ from odradek.broker.runtime.tasks import TaskOwner
 from odradek.broker.runtime.timeouts import loop_time_s, timeout_at
 from odradek.config.views import RemoteReaderConfig
 from odradek.storage.errors import CorruptRemoteObject, RemoteStorageError
-from odradek.storage.limits import ResourceLimit
 from odradek.storage.remote.chunks import (
     PackedSegment,
     SegmentIndex,
@@ -66,8 +65,6 @@ T = TypeVar("T")
 INDEX: Final = -1
 """The chunk number that stands for a segment's read index."""
 
-MAX_FULL_QUEUES: Final = 2
-"""The queues of all tenants together hold as much as this many full ones, and one more download per tenant."""
 MAX_QUEUED_READ_AHEAD: Final = 64
 MAX_SMALL_SEGMENT_BYTES: Final = 256 * 1024
 MAX_FAILURES: Final = 4096
@@ -83,7 +80,7 @@ Waiter = Callable[[], None]
 
 
 class Priority(IntEnum):
-    """Why data is downloaded. The first two share the tenant's first-in, first-out queue."""
+    """Why data is downloaded. The first two share a first-in, first-out queue."""
 
     LOOKUP = 0
     """The index for an estimate of consumer lag, to which the fetch quota does not apply."""
@@ -95,7 +92,6 @@ class Demand(NamedTuple):
     """A request for data. `waiter` is called when the download has ended or the queue has space again."""
 
     partition: Partition
-    tenant: str
     priority: Priority
     waiter: Waiter | None = None
     is_transient: bool = False
@@ -118,14 +114,12 @@ class _Download:
         "priority",
         "segment",
         "size",
-        "tenant",
         "waiters",
     )
 
     def __init__(self, demand: Demand, segment: RemoteSegment, index: SegmentIndex | None, number: int) -> None:
         self.key: ChunkKey = (segment.segment_id, number)
         self.partition = demand.partition
-        self.tenant = demand.tenant
         self.priority = demand.priority
         self.is_transient = demand.is_transient
         self.segment = segment
@@ -138,12 +132,12 @@ class _Download:
 
 
 class _BlockDemand(NamedTuple):
-    """A tenant's latest request for a segment in a block that is not cached."""
+    """The latest request for a segment in a block that is not cached."""
 
     partition: TopicIdPartition
     expiry_s: float
     is_shared: bool
-    """Whether the tenant has also requested a segment of another partition."""
+    """Whether a segment of another partition has also been requested."""
 
 
 class _RunningBlock(NamedTuple):
@@ -164,7 +158,6 @@ class Downloader:
     Args:
         packs: Is asked for a segment before the store.
         errors: Receives the outcome of each download.
-        queued: Counts the queued downloads, except read-ahead.
         now_s: Returns monotonic time in seconds.
     """
 
@@ -178,7 +171,6 @@ class Downloader:
         config: Callable[[], RemoteReaderConfig],
         stats: RemoteStats,
         errors: ReadErrorReporter,
-        queued: ResourceLimit,
         now_s: Callable[[], float],
     ) -> None:
         self._store = store
@@ -194,12 +186,10 @@ class Downloader:
         self._running: dict[ChunkKey, _Download] = {}
         self._queue: dict[ChunkKey, _Download] = {}
         self._read_ahead_queue: dict[ChunkKey, _Download] = {}
-        self._queued = queued
-        self._turns: dict[str, None] = {}  # the tenants in `_queue`, least recently served first
-        # By tenant, the callbacks that found its queue full: at most one per partition or running lookup.
-        self._rejected: dict[str, dict[Waiter, None]] = {}
+        # The callbacks that found the queue full: at most one per partition or running lookup.
+        self._rejected: dict[Waiter, None] = {}
         self._failures: dict[ChunkKey, _Failure] = {}
-        self._block_demands: OrderedDict[tuple[str, ObjectRange], _BlockDemand] = OrderedDict()  # by tenant and block
+        self._block_demands: OrderedDict[ObjectRange, _BlockDemand] = OrderedDict()
         self._running_blocks: dict[ObjectRange, _RunningBlock] = {}
         self._rate: SampledRate | None = None
         self._throttled_period_s = 0.0, 0.0  # not yet counted in the stats
@@ -241,9 +231,9 @@ class Downloader:
             self._request(demand, index.segment, index, number, None)
         return chunk
 
-    def forget(self, tenant: str, waiter: Waiter) -> None:
+    def forget(self, waiter: Waiter) -> None:
         """Drop a callback that waits for space in the queue."""
-        self._rejected.get(tenant, {}).pop(waiter, None)
+        self._rejected.pop(waiter, None)
 
     async def download(self, segment: RemoteSegment, location: ObjectRange) -> memoryview:
         """Download and count a range of a segment, bypassing the queue and the cache, or raise RemoteStorageError."""
@@ -292,7 +282,6 @@ class Downloader:
             download = self._running.get(key) or self._queue.get(key)
             if download is None and self._admit(demand):
                 download = self._read_ahead_queue.get(key) or _Download(demand, segment, index, number)
-                download.tenant = demand.tenant
                 self._enqueue(download, demand.priority)
                 if failure is None and demand.priority is not Priority.LOOKUP:
                     self._record_block_demand(download)
@@ -312,10 +301,10 @@ class Downloader:
         download.block = block = _find_block(find_packed_range(download.segment))
         if block is None or block in self._running_blocks or self._chunks.get_block(block) is not None:
             return
-        key, partition, now_s = (download.tenant, block), download.segment.partition, self._now_s()
-        last = self._block_demands.pop(key, None)
+        partition, now_s = download.segment.partition, self._now_s()
+        last = self._block_demands.pop(block, None)
         is_shared = last is not None and now_s < last.expiry_s and (last.is_shared or last.partition != partition)
-        self._block_demands[key] = _BlockDemand(partition, now_s + BLOCK_TTL_S, is_shared)
+        self._block_demands[block] = _BlockDemand(partition, now_s + BLOCK_TTL_S, is_shared)
         if len(self._block_demands) > MAX_BLOCK_DEMANDS:
             self._block_demands.popitem(last=False)
 
@@ -324,18 +313,11 @@ class Downloader:
         if demand.priority is Priority.READ_AHEAD:
             return len(self._read_ahead_queue) < MAX_QUEUED_READ_AHEAD
         share = 2 if demand.priority is Priority.LOOKUP else 1 if demand.may_fill_queue else 0.5
-        if self._has_space(demand.tenant, share * self._config().max_pending_tasks):
+        if len(self._queue) < share * self._config().max_pending_tasks:
             return True
         if demand.waiter is not None:
-            self._rejected.setdefault(demand.tenant, {})[demand.waiter] = None
+            self._rejected[demand.waiter] = None
         return False
-
-    def _has_space(self, tenant: str, max_length: float) -> bool:
-        queued, maximum = self._queued, MAX_FULL_QUEUES * self._config().max_pending_tasks
-        if queued.maximum != maximum:
-            queued.resize(maximum)
-        length = queued.used_by_tenant.get(tenant, 0)
-        return length == 0 or (length < max_length and queued.available(tenant) > 0)
 
     def _enqueue(self, download: _Download, priority: Priority) -> None:
         if priority is Priority.READ_AHEAD:
@@ -344,16 +326,8 @@ class Downloader:
         self._read_ahead_queue.pop(download.key, None)
         self._queue[download.key] = download
         self._stats.pending_reads = len(self._queue)
-        if priority is Priority.LOOKUP or download.tenant not in self._turns:
+        if priority is Priority.LOOKUP or len(self._queue) == 1:
             self._cancel_timer()
-        self._turns[download.tenant] = None
-        self._queued.add(1, download.tenant)
-
-    def _dequeue(self, download: _Download) -> None:
-        del self._queue[download.key], self._turns[download.tenant]
-        self._queued.add(-1, download.tenant)
-        if download.tenant in self._queued.used_by_tenant:
-            self._turns[download.tenant] = None
 
     def _cancel_timer(self) -> None:
         if self._timer is not None:
@@ -366,26 +340,21 @@ class Downloader:
             return
         config = self._config()
         self._cancel_timer()
-        blocked: set[str] = set()  # the tenants that wait for space in the cache
-        while (download := self._select_next(config, blocked)) is not None:
+        is_cache_full = False
+        while (download := self._select_next(config, is_cache_full=is_cache_full)) is not None:
             is_read_ahead = download.priority is Priority.READ_AHEAD
             reservation: Usage | None = Usage()
             if download.index is not None:
                 reservation = self._chunks.try_reserve(
-                    download.size,
-                    download.tenant,
-                    is_read_ahead=is_read_ahead,
-                    is_transient=download.is_transient,
-                    may_revoke=all(running.tenant != download.tenant for running in self._running.values()),
+                    download.size, is_read_ahead=is_read_ahead, is_transient=download.is_transient
                 )
             if reservation is None:
-                self._read_ahead_queue.clear()
-                blocked.add(download.tenant)
+                is_cache_full = True
                 continue
             if is_read_ahead:
                 del self._read_ahead_queue[download.key]
             else:
-                self._dequeue(download)
+                del self._queue[download.key]
             self._running[download.key] = download
             if download.priority is not Priority.LOOKUP:
                 self._get_rate(config).record(download.size, int(self._now_s() * 1000))
@@ -393,26 +362,24 @@ class Downloader:
         self._stats.pending_reads = len(self._queue)
         if self._queue:
             self._timer = asyncio.get_running_loop().call_later(BLOCKED_RETRY_S, self.start_downloads)
-        for tenant in [each for each in self._rejected if self._has_space(each, config.max_pending_tasks // 4 + 1)]:
-            for waiter in self._rejected.pop(tenant, ()):
+        if len(self._queue) <= config.max_pending_tasks // 4:
+            waiters, self._rejected = self._rejected, {}
+            for waiter in waiters:
                 waiter()
 
-    def _select_next(self, config: RemoteReaderConfig, blocked: set[str]) -> _Download | None:
-        """Return the download to start next. Read-ahead is dropped while the quota is exceeded."""
+    def _select_next(self, config: RemoteReaderConfig, *, is_cache_full: bool) -> _Download | None:
+        """Return the next download. Read-ahead is dropped while the quota is exceeded or the cache is full."""
         now_s = self._now_s()
         throttle_ms = self._get_rate(config).throttle_ms(config.max_bytes_per_second, int(now_s * 1000))
         throttled_since_s, throttled_until_s = self._throttled_period_s
         self._stats.fetch_throttle_seconds += min(now_s, throttled_until_s) - throttled_since_s
         self._throttled_period_s = now_s, now_s + throttle_ms / 1000
-        if throttle_ms:
+        if throttle_ms or is_cache_full:
             self._read_ahead_queue.clear()
             download = next((queued for queued in self._queue.values() if queued.priority is Priority.LOOKUP), None)
-        elif self._queue:
-            tenant = next((tenant for tenant in self._turns if tenant not in blocked), None)
-            download = next((queued for queued in self._queue.values() if queued.tenant == tenant), None)
         else:
-            download = next(iter(self._read_ahead_queue.values()), None)
-        if download is None or download.tenant in blocked:
+            download = next(iter((self._queue or self._read_ahead_queue).values()), None)
+        if download is None:
             return None
         if not self._running:
             return download
@@ -451,7 +418,7 @@ class Downloader:
         if index is not None:
             if (verified := download.chunk) is None:
                 verified = await self._read(download, index.chunk_range(number), partial(verify_chunk, index, number))
-            await self._chunks.add(index, number, verified.table, verified.data, reservation, download.tenant)
+            await self._chunks.add(index, number, verified.table, verified.data, reservation)
             return
         index, only_chunk = await self._read_index(download)
         self._indexes.add(index)
@@ -459,7 +426,7 @@ class Downloader:
             return
         # The chunk is queued even if the queue is full, or the index could be evicted before it is ever used.
         chunk = _Download(
-            Demand(download.partition, download.tenant, download.priority, is_transient=download.is_transient),
+            Demand(download.partition, download.priority, is_transient=download.is_transient),
             segment,
             index,
             number,
@@ -487,7 +454,7 @@ class Downloader:
 
     async def _download_range(self, download: _Download, location: ObjectRange) -> memoryview:
         if (block := download.block) is not None:
-            demand = self._block_demands.get((download.tenant, block))
+            demand = self._block_demands.get(block)
             get = partial(self._download_block, download) if demand is not None and demand.is_shared else None
             data, start = await self._get_block(block, get), location.position - block.position
             if data is not None and start + location.size <= len(data):  # the store reports a truncated pack below
@@ -495,7 +462,7 @@ class Downloader:
         return await self.download(download.segment, location)
 
     async def _download_block(self, download: _Download, block: ObjectRange) -> memoryview:
-        del self._block_demands[download.tenant, block]
+        del self._block_demands[block]
         data = await self._count(download.segment, self._store.get_partial_range(block))
         self._get_rate(self._config()).record(max(0, len(data) - download.size), int(self._now_s() * 1000))
         return data

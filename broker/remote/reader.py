@@ -23,7 +23,7 @@ from contextlib import suppress
 from typing import Final, NamedTuple, TypeVar
 
 from odradek.broker.partition.partition import Partition
-from odradek.broker.remote.cache import MAX_MEMORY_BYTES, CacheDisks, ChunkCache, ChunkKey, PackCache
+from odradek.broker.remote.cache import CacheDisks, ChunkCache, ChunkKey, PackCache
 from odradek.broker.remote.downloads import Demand, Downloader, Priority
 from odradek.broker.remote.read_errors import ReadErrorReporter
 from odradek.broker.remote.stats import RemoteStats
@@ -34,7 +34,6 @@ from odradek.broker.runtime.limits import ResourceLimits
 from odradek.broker.runtime.timeouts import loop_time_s
 from odradek.config.views import RemoteReaderConfig
 from odradek.storage.errors import RemoteStorageError, StorageFailure
-from odradek.storage.limits import UNKNOWN_TENANT
 from odradek.storage.log.partition_log import PartitionLog
 from odradek.storage.remote.chunks import SegmentIndex
 from odradek.storage.remote.metadata import RemoteSegment
@@ -116,6 +115,7 @@ class RemoteLogReader:
         self._chunks = chunks = ChunkCache(
             disks=disks,
             max_bytes=lambda: max(0, config().cache_bytes - packs.size_bytes),
+            budget_bytes=limits.cache_bytes,
             pinned_files=limits.pinned_files,
             now_s=now_s,
         )
@@ -127,12 +127,11 @@ class RemoteLogReader:
             config=config,
             stats=stats,
             errors=errors,
-            queued=limits.remote_downloads,
             now_s=now_s,
         )
         self.read_from_block = self._downloader.read_from_block
         self.timestamps = RemoteTimestampSearch(
-            downloader=self._downloader, chunks=chunks, errors=errors, executors=executors, slots=limits.remote_searches
+            downloader=self._downloader, chunks=chunks, errors=errors, executors=executors, max_bytes=limits.cache_bytes
         )
         self._sequences: OrderedDict[tuple[_PartitionKey, int], _Sequence] = OrderedDict()  # by end offset
         self._last_end_offsets: OrderedDict[_PartitionKey, int] = OrderedDict()
@@ -168,7 +167,6 @@ class RemoteLogReader:
         partition: Partition,
         offset: int,
         *,
-        tenant: str = UNKNOWN_TENANT,
         max_bytes: int,
         max_offset: int,
         min_one_batch: bool,
@@ -182,7 +180,6 @@ class RemoteLogReader:
         Args:
             partition: The partition. Its waiters are woken when a download that this call needs has ended.
             offset: An offset in [log_start_offset, local_log_start_offset). The first batch may begin before it.
-            tenant: Holds the downloads and leases.
             max_offset: Only batches that are entirely below this offset are returned.
             min_one_batch: Whether the first batch may exceed `max_bytes`.
             include_aborted: Whether to list the aborted transactions.
@@ -204,7 +201,7 @@ class RemoteLogReader:
         is_scan = exclusive_size >= MIN_SCAN_BYTES
         if is_scan:
             _put_bounded(self._scans, key, now_s)
-        demand = Demand(partition, tenant, Priority.FETCH, partition.wake_waiters, is_scan, is_first_partition)
+        demand = Demand(partition, Priority.FETCH, partition.wake_waiters, is_scan, is_first_partition)
         while True:
             segment = None if log.remote is None else log.remote.find(offset)
             if segment is None:
@@ -257,14 +254,15 @@ class RemoteLogReader:
         return RemoteReadResult(region, aborted)
 
     def _read_ahead(self, fetch: Demand, index: SegmentIndex, number: int, size: int) -> None:
-        demand = Demand(fetch.partition, fetch.tenant, Priority.READ_AHEAD, is_transient=fetch.is_transient)
+        demand = Demand(fetch.partition, Priority.READ_AHEAD, is_transient=fetch.is_transient)
         self._request_following(demand, index, number, size)
         self._downloader.start_downloads()
 
     def _get_read_ahead_limit(self, demand: Demand) -> int:
         if not demand.is_transient:
             return MAX_READ_AHEAD_BYTES
-        share = MAX_MEMORY_BYTES // len(self._scans) - 2 * CHUNK_BYTES  # for the current chunk, and for rounding up
+        share = self._chunks.max_memory_bytes // len(self._scans)
+        share -= 2 * CHUNK_BYTES  # for the current chunk, and for rounding up
         return min(max(share, MIN_SCAN_READ_AHEAD_BYTES), MAX_READ_AHEAD_BYTES)
 
     def _request_following(self, demand: Demand, current: SegmentIndex, number: int, size: int) -> None:

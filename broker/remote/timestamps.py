@@ -19,7 +19,6 @@ from odradek.broker.remote.cache import ChunkCache
 from odradek.broker.remote.downloads import Demand, Downloader, Priority
 from odradek.broker.remote.read_errors import ReadErrorReporter, is_readable
 from odradek.broker.runtime.executors import Executors
-from odradek.broker.runtime.fair_semaphore import FairSemaphore
 from odradek.config.views import LogConfig
 from odradek.protocol.records.batch import HEADER_SIZE, NO_TIMESTAMP, BatchHeader
 from odradek.protocol.records.errors import (
@@ -30,14 +29,15 @@ from odradek.protocol.records.errors import (
     RecordBodyTooLarge,
 )
 from odradek.storage.errors import CorruptRecord, CorruptRemoteObject, InvalidRecord, LogClosed, RemoteStorageError
-from odradek.storage.limits import UNKNOWN_TENANT, ResourceLimit
 from odradek.storage.log.timestamp_search import TimestampAndOffset, batch_timestamp, find_in_batch
 from odradek.storage.remote.chunks import BatchTable, SegmentIndex
 from odradek.storage.remote.metadata import RemoteSegment
+from odradek.storage.remote.read_index import CHUNK_BYTES
 from odradek.storage.segment.log_file import parse_header_any_magic
 
 T = TypeVar("T")
 
+MAX_SEARCHES: Final = 8
 SEGMENTS_PER_STEP: Final = 2048
 TIMESTAMP_PROBE_BYTES: Final = 128 * 1024
 """How much of an uncached chunk is downloaded to find the timestamp of an offset."""
@@ -51,7 +51,7 @@ class RemoteTimestampSearch:
 
     Args:
         errors: Reports the offsets that have no segment.
-        slots: Limits the searches that run at a time.
+        max_bytes: Limits the searches that run at a time, each of which holds a chunk in memory.
     """
 
     def __init__(
@@ -61,13 +61,13 @@ class RemoteTimestampSearch:
         chunks: ChunkCache,
         errors: ReadErrorReporter,
         executors: Executors,
-        slots: ResourceLimit,
+        max_bytes: int,
     ) -> None:
         self._downloader = downloader
         self._chunks = chunks
         self._errors = errors
         self._executors = executors
-        self._searches = FairSemaphore(slots)
+        self._searches = asyncio.Semaphore(min(MAX_SEARCHES, max_bytes // CHUNK_BYTES))
         self._waiters: dict[asyncio.Event, None] = {}
         self._is_stopping = False
 
@@ -111,7 +111,7 @@ class RemoteTimestampSearch:
                         best, timestamp = segment, largest
             if best is None:
                 return None
-            index = await self._get_index(partition, tenant, best)
+            index = await self._get_index(partition, best)
             actual[best.segment_id] = max(index.max_timestamps, default=NO_TIMESTAMP)
             if actual[best.segment_id] >= timestamp:
                 return await self._search_segment(partition, tenant, best, timestamp, 0)
@@ -122,7 +122,7 @@ class RemoteTimestampSearch:
         At most the start of a chunk is downloaded. For a later batch of an uncached chunk, the result is interpolated.
         """
         segment = self._find_segment(partition, offset)
-        index = await self._get_index(partition, UNKNOWN_TENANT, segment, Priority.LOOKUP)
+        index = await self._get_index(partition, segment, Priority.LOOKUP)
         if (number := index.find_chunk(offset)) == index.chunk_count:
             return segment.max_timestamp
         if (chunk := self._chunks.get((segment.segment_id, number))) is not None:
@@ -165,11 +165,11 @@ class RemoteTimestampSearch:
     async def _search_segment(
         self, partition: Partition, tenant: str, segment: RemoteSegment, timestamp: int, start_offset: int
     ) -> TimestampAndOffset | None:
-        async with self._searches.hold(tenant):
-            index = await self._get_index(partition, tenant, segment)
+        async with self._searches:
+            index = await self._get_index(partition, segment)
             for number in range(index.find_chunk(start_offset), index.chunk_count):
                 if index.max_timestamps[number] >= timestamp:
-                    table, data = await self._read_chunk(partition, tenant, index, number)
+                    table, data = await self._read_chunk(partition, index, number)
                     search = partial(_search_chunk, table, data, timestamp, start_offset, partition.log.config)
                     try:
                         found = await self._executors.run_cpu(partial(search, pooled=True), tenant)
@@ -180,17 +180,15 @@ class RemoteTimestampSearch:
         return None
 
     async def _get_index(
-        self, partition: Partition, tenant: str, segment: RemoteSegment, priority: Priority = Priority.FETCH
+        self, partition: Partition, segment: RemoteSegment, priority: Priority = Priority.FETCH
     ) -> SegmentIndex:
         return await self._wait_for(
-            partition, tenant, segment, lambda demand: self._downloader.get_index(demand, segment), priority
+            partition, segment, lambda demand: self._downloader.get_index(demand, segment), priority
         )
 
-    async def _read_chunk(
-        self, partition: Partition, tenant: str, index: SegmentIndex, number: int
-    ) -> tuple[BatchTable, bytes]:
+    async def _read_chunk(self, partition: Partition, index: SegmentIndex, number: int) -> tuple[BatchTable, bytes]:
         chunk = await self._wait_for(
-            partition, tenant, index.segment, lambda demand: self._downloader.get_chunk(demand, index, number)
+            partition, index.segment, lambda demand: self._downloader.get_chunk(demand, index, number)
         )
         self._chunks.end_lease(chunk)
         try:
@@ -201,7 +199,6 @@ class RemoteTimestampSearch:
     async def _wait_for(
         self,
         partition: Partition,
-        tenant: str,
         segment: RemoteSegment,
         get: Callable[[Demand], T | None],
         priority: Priority = Priority.FETCH,
@@ -211,14 +208,14 @@ class RemoteTimestampSearch:
         try:
             while is_readable(partition, segment):
                 changed.clear()
-                if (result := get(Demand(partition, tenant, priority, changed.set))) is not None:
+                if (result := get(Demand(partition, priority, changed.set))) is not None:
                     return result
                 if self._is_stopping:
                     raise RemoteStorageError("the broker is shutting down")
                 await changed.wait()
         finally:
             del self._waiters[changed]
-            self._downloader.forget(tenant, changed.set)
+            self._downloader.forget(changed.set)
         raise LogClosed(f"a remote segment of {partition.tp} was deleted during the search")
 
 

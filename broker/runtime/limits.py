@@ -45,6 +45,8 @@ HTTP_CONNECTION_BYTES = 64 * 1024
 MAX_OPEN_SEGMENT_FILES = 20_480
 MIN_OPEN_SEGMENT_FILES = 8 * FILES_PER_SEGMENT
 
+MIN_CACHE_BYTES = 16 * 1024 * 1024
+
 PAGE_CACHE_FRACTION = 0.5
 """The default limit on recently written log data in the page cache, as a fraction of the memory limit."""
 
@@ -105,22 +107,15 @@ class ResourceLimits:
         self.connections = fixed("max.connections", -1)  # sized by the socket server
         self.request_elements = configured("odradek.request.max.elements")  # per request, so it has no usage
         self.response_size = configured("odradek.response.max.bytes")  # per response, so it has no usage
-        self.share_ranges = fixed("share.offset.ranges", min(2 * self.fetch_sessions.maximum, sys.maxsize))
         self.fetch_session_slots = fixed("max.incremental.fetch.session.cache.slots", -1)  # sized by its cache
         self.share_sessions = fixed("group.share.max.share.sessions", -1)  # sized by its cache
         self.groups = configured("odradek.groups.max.bytes")
         self.members = configured("odradek.group.members.max.bytes")
         self.offsets = configured("odradek.group.offsets.max.bytes")
         self.open_transactions = configured("odradek.open.transactions.max.bytes")
-        self.telemetry_instances = fixed("telemetry.instances", 16_384)
-        self.telemetry_series = fixed("telemetry.series", 2_500)  # each costs about 20 µs per scrape
-        self.console_scans = fixed("console.scans", 9)
         self.producer_ids = configured("odradek.max.producer.ids")
         self.small_segments = configured("odradek.max.small.segments")
         self.rejected_producers = fixed("rejected.producers", 10_000)
-        self.quota_sensors = fixed("quota.sensors", 40_000)
-        self.remote_downloads = fixed("remote.downloads", -1)  # derived from remote.log.reader.max.pending.tasks
-        self.remote_searches = fixed("remote.searches", 9)  # each holds a chunk in memory
         self.coordinator_queues = configured("odradek.coordinator.queued.max.bytes")
         self.coordinator_threads = fixed("coordinator.threads", 4)  # for assignments and regular expressions
         self.tail_caches = configured("odradek.log.tail.caches.max.bytes")
@@ -139,6 +134,11 @@ class ResourceLimits:
         part = self._budget_parts[use] = self.request_memory.derive(maximum)
         part.budget = self.request_memory
         return part
+
+    @property
+    def cache_bytes(self) -> int:
+        """The memory that one large cache may use, such as that of remote reads, quota sensors or the lag history."""
+        return max(MIN_CACHE_BYTES, self.request_memory.maximum // 4)
 
     def __iter__(self) -> Iterator[ResourceLimit]:
         limits = dict.fromkeys(limit for limit in vars(self).values() if isinstance(limit, ResourceLimit))

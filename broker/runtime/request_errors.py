@@ -5,11 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import NamedTuple
 
+from odradek.broker.runtime.lru import LruCache
 from odradek.broker.runtime.names import is_long_name, shorten_name
 from odradek.protocol.api_keys import ApiKey
 from odradek.protocol.errors import ErrorCode
-from odradek.storage.fair_eviction import FairEvictionPolicy
-from odradek.storage.limits import ResourceLimit, TenantShares
 
 MAX_ENTRIES = 500
 RETENTION_MS = 15 * 60_000
@@ -52,34 +51,28 @@ class Occurrences(NamedTuple):
 
 
 class RequestErrorLog:
-    """Counts each distinct error, and drops the least recent ones of the heaviest tenant.
+    """Counts each distinct error, and drops the least recent ones.
 
     Args:
         now_ms: Wall clock.
     """
 
-    def __init__(self, now_ms: Callable[[], int], shares: TenantShares | None = None) -> None:
+    def __init__(self, now_ms: Callable[[], int]) -> None:
         self._now_ms = now_ms
-        self._entries: dict[RequestError, Occurrences] = {}
-        self._eviction = FairEvictionPolicy[RequestError](ResourceLimit(maximum=MAX_ENTRIES, shares=shares))
+        self._entries = LruCache[RequestError, Occurrences](MAX_ENTRIES)
 
-    def add(self, error: RequestError, tenant: str) -> None:
-        """Count one occurrence of `error` for a client of `tenant`."""
+    def add(self, error: RequestError) -> None:
+        """Count one occurrence of `error`."""
         if error.error in ROUTINE_ERRORS or (error.api_key, error.error) == _DESCRIBE_FALLBACK:
             return
         if any(type(field) is str and is_long_name(field) for field in error):
             error = RequestError._make(shorten_name(field) if isinstance(field, str) else field for field in error)
         now_ms = self._now_ms()
-        if error in self._entries:
-            self._eviction.touch(error)
-        else:
-            for evicted, _ in self._eviction.add(error, tenant):
-                del self._entries[evicted]
-        previous = self._entries.pop(error, Occurrences(0, now_ms))
+        previous = self._entries.get(error) or Occurrences(0, now_ms)
         total = previous.total if now_ms - previous.last_ms < RETENTION_MS else 0
-        self._entries[error] = Occurrences(total + 1, now_ms)
+        self._entries.put(error, Occurrences(total + 1, now_ms))
 
     def newest_first(self) -> list[tuple[RequestError, Occurrences]]:
         """Return the errors that have occurred within RETENTION_MS."""
         start_ms = self._now_ms() - RETENTION_MS
-        return [entry for entry in reversed(self._entries.items()) if entry[1].last_ms > start_ms]
+        return [entry for entry in reversed(list(self._entries.items())) if entry[1].last_ms > start_ms]

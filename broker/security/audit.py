@@ -1,8 +1,9 @@
 """The audit log and counters of logins and authorization decisions.
 
 Events go to the `odradek.audit` logger: logins and denials at INFO level, and allowed operations at DEBUG level. Each
-type of event has its own rate limit, so that a flood of failed logins cannot hide denials. Each limit is divided
-among the tenants. Counters are always exact.
+type of event has its own rate limit, so that a flood of failed logins cannot hide denials. Anonymous clients have
+separate limits, and no source of events (a principal, or an anonymous address) can use all of one.
+Counters are always exact.
 """
 
 from __future__ import annotations
@@ -10,19 +11,21 @@ from __future__ import annotations
 import json
 import logging
 import re
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator, Mapping
 from typing import Generic, NamedTuple, TypeVar
 
-from odradek.broker.security.acl import Permission, get_tenant
+from odradek.broker.security.acl import Permission
 from odradek.config.constants import ANONYMOUS_PRINCIPAL
 from odradek.protocol.api_keys import ApiKey
-from odradek.storage.fair_eviction import FairEvictionPolicy
-from odradek.storage.limits import ResourceLimit, TenantShares
 
 logger = logging.getLogger("odradek.audit")
 
 MAX_EVENTS_PER_SECOND = 200
+MAX_SOURCE_PERCENT = 90
+"""How much one source may log of what the others have left in the current second."""
+MAX_SOURCES_PER_SECOND = 200
+"""The first event of this many sources is logged even above MAX_EVENTS_PER_SECOND."""
 MAX_VALUE_LENGTH = 256
 MAX_RECENT_EVENTS = 10
 
@@ -54,24 +57,25 @@ Event = TypeVar("Event")
 
 
 class RecentEvents(Generic[Event]):
-    """Up to MAX_RECENT_EVENTS events, oldest first. A new one replaces the oldest one of the heaviest tenant."""
+    """Up to MAX_RECENT_EVENTS events, oldest first. A flood from one source replaces only its own events."""
 
     def __init__(self) -> None:
-        self._events: dict[object, Event] = {}
-        self._eviction = FairEvictionPolicy[object](ResourceLimit(maximum=MAX_RECENT_EVENTS))
+        self._events: list[Event] = []
+        self._sources: list[str] = []
 
     def __iter__(self) -> Iterator[Event]:
-        return iter(self._events.values())
+        return iter(self._events)
 
     def __reversed__(self) -> Iterator[Event]:
-        return reversed(self._events.values())
+        return reversed(self._events)
 
-    def add(self, event: Event, tenant: str) -> None:
-        """Add an `event` that a client of `tenant` has caused."""
-        key = object()
-        self._events[key] = event
-        for evicted, _ in self._eviction.add(key, tenant):
-            del self._events[evicted]
+    def add(self, event: Event, source: str) -> None:
+        """Add an `event` of `source`. If the list is full, drop the oldest event of the most frequent source."""
+        self._events.append(event)
+        self._sources.append(source)
+        if len(self._events) > MAX_RECENT_EVENTS:
+            index = self._sources.index(max(self._sources, key=self._sources.count))
+            del self._events[index], self._sources[index]
 
 
 class AuditLog:
@@ -87,7 +91,7 @@ class AuditLog:
         recent_failed_logins: The latest failed logins, oldest first.
     """
 
-    def __init__(self, monotonic_ns: Callable[[], int], shares: TenantShares | None = None) -> None:
+    def __init__(self, monotonic_ns: Callable[[], int]) -> None:
         self.successful_logins: Counter[tuple[str, str, bool]] = Counter()
         self.failed_logins: Counter[tuple[str, str, bool]] = Counter()
         self.denials: Counter[Permission] = Counter()
@@ -96,8 +100,9 @@ class AuditLog:
         self.recent_denials = RecentEvents[Denial]()
         self.recent_failed_logins = RecentEvents[FailedLogin]()
         self._monotonic_ns = monotonic_ns
-        self._shares = shares
-        self._windows: dict[str, tuple[int, ResourceLimit]] = {}  # by type: the latest second, and its logged events
+        self._current_second = 0
+        # The events logged in that second, by (type, whether the client is anonymous) and by source.
+        self._logged: defaultdict[tuple[str, bool], Counter[str]] = defaultdict(Counter)
         self._suppressed: Counter[str] = Counter()  # since the last logged event of each type
 
     def record_login(
@@ -155,7 +160,7 @@ class AuditLog:
             self.denials[permission] += 1
             self.recent_denials.add(
                 Denial(self._monotonic_ns(), _printable(principal), host, permission, _printable(name)),
-                get_tenant(principal, host),
+                _get_source(principal, host),
             )
         level, event = (logging.DEBUG, "operation allowed") if is_allowed else (logging.INFO, "operation denied")
         if self._admit(level, event, principal, host):
@@ -196,20 +201,29 @@ class AuditLog:
         if not logger.isEnabledFor(level):
             return False
         now_s = self._monotonic_ns() // 1_000_000_000
-        second, limit = self._windows.get(event, (0, None))
-        if limit is None or second != now_s:
-            limit = ResourceLimit(event, MAX_EVENTS_PER_SECOND, self._shares)
-            self._windows[event] = now_s, limit
-        if not limit.try_acquire(1, get_tenant(principal, host)):
+        if now_s != self._current_second:
+            self._current_second = now_s
+            self._logged.clear()
+        counts, source = self._logged[event, principal == ANONYMOUS_PRINCIPAL], _get_source(principal, host)
+        if count := counts[source]:
+            is_admitted = count < (MAX_EVENTS_PER_SECOND - counts.total() + count) * MAX_SOURCE_PERCENT // 100
+        else:
+            is_admitted = len(counts) < MAX_SOURCES_PER_SECOND
+        if is_admitted:
+            counts[source] += 1
+        else:
             self._suppressed[event] += 1
             self.suppressed_count += 1
-            return False
-        return True
+        return is_admitted
 
     def _write(self, level: int, event: str, **fields: str) -> None:
         if suppressed_count := self._suppressed.pop(event, 0):
             fields["suppressed"] = str(suppressed_count)
         logger.log(level, "%s %s", event, " ".join(f"{key}={_quote(value)}" for key, value in fields.items()))
+
+
+def _get_source(principal: str, host: str) -> str:
+    return host if principal == ANONYMOUS_PRINCIPAL else principal
 
 
 def _printable(value: str) -> str:

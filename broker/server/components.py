@@ -108,7 +108,7 @@ class RuntimeComponents:
         self.started_ns = self.clock.monotonic_ns()
         self.limits = ResourceLimits(build_resource_limits(static_resolver, environment.memory_bytes))
         self.stats = BrokerStats(self.limits)
-        self.audit = AuditLog(self.clock.monotonic_ns, self.limits.shares)
+        self.audit = AuditLog(self.clock.monotonic_ns)
         authorizer_config = build_authorizer_config(static_resolver)
         self.authorizer = None if authorizer_config is None else StandardAuthorizer(authorizer_config, self.audit)
         self.executors = Executors(self.limits.shares)
@@ -380,7 +380,7 @@ class NetworkComponents:
             get_scram_credentials=lambda: controller.image.access.credentials,
             run_in_executor=runtime.executors.run_cpu,
         )
-        self.client_metrics = ClientMetricsStore(runtime.limits.telemetry_series)
+        self.client_metrics = ClientMetricsStore()
         self.fetch_sessions = FetchSessionCache(
             runtime.config.max_incremental_fetch_session_cache_slots,
             partial(random_session_id, runtime.rng),
@@ -393,7 +393,7 @@ class NetworkComponents:
             config,
             runtime.clock.monotonic_ns,
             runtime.tasks,
-            runtime.limits.quota_sensors,
+            runtime.limits.cache_bytes,
         )
         read_ahead_bytes = build_log_config(runtime.static_resolver, {}).read_ahead_max_bytes
         self.tls_acceptor = tls_acceptor = _create_tls_acceptor(runtime, controller, config)

@@ -49,7 +49,6 @@ from odradek.config.describe import describe_topic
 from odradek.protocol.api_keys import ApiKey
 from odradek.protocol.uuids import random_uuid
 from odradek.storage.env.clock import monotonic_ms
-from odradek.storage.fair_eviction import FairEvictionPolicy
 
 if TYPE_CHECKING:
     from odradek.broker.schemas.interfaces import SchemaServices
@@ -74,7 +73,7 @@ def build_routes(
     partitions, groups, transactions = storage.partitions, coordinators.groups, coordinators.transactions
     now_ms = partial(monotonic_ms, runtime.clock)
     subscriptions = ClientMetricsManager(
-        now_ms, runtime.rng.random_bytes, network.client_metrics.remove, runtime.limits.telemetry_instances
+        now_ms, runtime.rng.random_bytes, network.client_metrics.remove, runtime.limits.cache_bytes // 4
     )
     fetch = FetchApi(
         partitions,
@@ -153,7 +152,7 @@ def build_routes(
 def _create_schema_verifier(runtime: RuntimeComponents, schemas: SchemaServices) -> SchemaIdVerifier:
     from odradek.broker.api.produce.schema_id_cache import SchemaIdCache
 
-    return SchemaIdCache(schemas.registry, runtime.tasks, runtime.limits.shares)
+    return SchemaIdCache(schemas.registry, runtime.tasks)
 
 
 def _create_share_fetch_api(
@@ -171,7 +170,7 @@ def _create_share_fetch_api(
     from odradek.broker.api.share_fetch.handler import ShareFetchApi
     from odradek.broker.api.share_fetch.sessions import ShareSessionCache
     from odradek.broker.share.dead_letters import PRODUCE_TIMEOUT_MS, PRODUCE_VERSION, DeadLetterWriter
-    from odradek.broker.share.partition import ShareServices
+    from odradek.broker.share.partition import RANGE_BYTES, RangeLimit, ShareServices
     from odradek.config.share_groups import build_share_group_config
 
     config = DynamicConfigCache(runtime.dynamic_config, lambda: coordinators.image, build_share_group_config)
@@ -189,7 +188,7 @@ def _create_share_fetch_api(
         scheduler=runtime.scheduler,
         now_ms=runtime.clock.now_ms,
         stats=runtime.stats.share,
-        eviction=FairEvictionPolicy(runtime.limits.share_ranges),
+        ranges=RangeLimit(runtime.limits.request_memory.derive(runtime.limits.cache_bytes // RANGE_BYTES)),
         dead_letters=DeadLetterWriter(
             node_id=runtime.config.node_id,
             controller=mode.controller,

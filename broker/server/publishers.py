@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import sys
 from collections.abc import Callable
 
 from odradek.broker.background.moves.manager import AlterLogDirsManager
@@ -34,7 +35,6 @@ from odradek.config.resolver import ConfigResolver
 from odradek.config.validation import find_delivery_conflict
 from odradek.config.views import MetricsConfig, NetworkConfig, QuotaConfig
 from odradek.storage.dirs.manager import LogManager
-from odradek.storage.limits import ResourceLimit
 
 logger = logging.getLogger(__name__)
 
@@ -56,11 +56,11 @@ class ClientQuotaPublisher:
         network: NetworkConfig,
         monotonic_ns: Callable[[], int],
         tasks: TaskOwner,
-        sensor_limit: ResourceLimit | None = None,
+        cache_bytes: int = sys.maxsize,
     ) -> None:
         windows = QuotaWindows(config.window_num, config.window_size_seconds * 1000)
         controller_windows = QuotaWindows(config.controller_window_num, config.controller_window_size_seconds * 1000)
-        self.clients = ClientQuotas(windows, controller_windows, monotonic_ns, sensor_limit)
+        self.clients = ClientQuotas(windows, controller_windows, monotonic_ns, cache_bytes)
         self.connections = ConnectionRateQuotas(
             windows,
             self.clients.now_ms,

@@ -29,7 +29,6 @@ from odradek.broker.partition.manager import PartitionManager
 from odradek.broker.partition.partition import ACKS_ALL, Partition
 from odradek.broker.runtime.backoff import Backoff
 from odradek.broker.runtime.executors import Executors
-from odradek.broker.runtime.fair_semaphore import FairSemaphore
 from odradek.broker.runtime.instruments import ShareStats
 from odradek.broker.runtime.timeouts import loop_time_s, timeout
 from odradek.broker.share.dead_letter_records import (
@@ -57,7 +56,6 @@ from odradek.protocol.records.errors import PoolLimitExceeded
 from odradek.storage.env.clock import Clock
 from odradek.storage.env.log_rate_limiter import LogRateLimiter
 from odradek.storage.errors import OffsetInRemoteTier
-from odradek.storage.limits import ResourceLimit
 from odradek.storage.segment.region import FileRegion, Region
 
 if TYPE_CHECKING:
@@ -82,8 +80,8 @@ _SIZE_ERRORS: Final = (ErrorCode.MESSAGE_TOO_LARGE, ErrorCode.RECORD_LIST_TOO_LA
 class DeadLetterWriter:
     """Implements `DeadLetterQueues`.
 
-    Each destination broker has a few slots, which the tenants take in turn. They bound the memory of the batches, and
-    a silent broker holds only its own.
+    Each destination broker has a few slots. They bound the memory of the batches, and a silent broker holds only
+    its own.
 
     Args:
         get_remote_reader: Raises RemoteStorageError if the broker has no remote tier.
@@ -115,9 +113,7 @@ class DeadLetterWriter:
         self._executors = executors
         self._clock = clock
         self._stats = stats
-        self._slots = defaultdict[int, FairSemaphore](
-            lambda: FairSemaphore(ResourceLimit(maximum=MAX_PRODUCE_CONNECTIONS))
-        )
+        self._slots = defaultdict[int, asyncio.Semaphore](partial(asyncio.Semaphore, MAX_PRODUCE_CONNECTIONS))
         self._failure_log = LogRateLimiter(LOG_INTERVAL_S)
 
     def is_enabled(self, group_id: str) -> bool:
@@ -156,7 +152,7 @@ class DeadLetterWriter:
             leader = topic.partitions[index].leader
             if leader == NO_LEADER:
                 raise DeadLetterError(f"Partition {index} of the topic has no leader.")
-            async with self._slots[leader].hold(source.tenant):
+            async with self._slots[leader]:
                 batch = await self._build_batch(source, letters, max_count, topic.name, copies_records)
                 error = None if batch is None else await self._send(leader, topic, index, batch.data, source.tenant)
             if batch is None:
@@ -213,7 +209,7 @@ class DeadLetterWriter:
         if deleted_count := bisect_left(offsets, partition.log.log_start_offset):
             del letters[deleted_count:]
         elif copies_records:
-            region = self._locate(partition, offsets[0], offsets[-1], tenant)
+            region = self._locate(partition, offsets[0], offsets[-1])
             if region is None:
                 return None
             try:
@@ -241,7 +237,7 @@ class DeadLetterWriter:
         except PoolLimitExceeded:
             return await executors.run_serial(partial(build, False), tenant)
 
-    def _locate(self, partition: Partition, first: int, last: int, tenant: str) -> Region | None:
+    def _locate(self, partition: Partition, first: int, last: int) -> Region | None:
         """Locate the batches from offset `first` onwards. Return None while they are being downloaded or checked."""
         log = partition.log
         if log.disk.is_stalled:
@@ -252,14 +248,13 @@ class DeadLetterWriter:
             region, _, local_offset = self._get_remote_reader().read(
                 partition,
                 first,
-                tenant=tenant,
                 max_bytes=READ_BYTES,
                 max_offset=log.high_watermark,
                 min_one_batch=True,
                 include_aborted=False,
                 last_offset=last,
             )
-        return region if local_offset < 0 else self._locate(partition, local_offset, last, tenant)
+        return region if local_offset < 0 else self._locate(partition, local_offset, last)
 
     async def _send(
         self, leader: int, topic: TopicImage, index: int, records: bytearray, tenant: str

@@ -33,10 +33,13 @@ from odradek.config.share_groups import DeadLetterQueue, PerShareGroupConfig
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.messages.list_offsets import EARLIEST, LATEST
 from odradek.storage.errors import StorageError
-from odradek.storage.fair_eviction import FairEvictionPolicy
+from odradek.storage.limits import ResourceLimit
 
 RETRY_BACKOFF_S: Final = 0.2
 MAX_DEAD_LETTER_BACKOFF_S: Final = 10.0
+RANGE_BYTES: Final = 160
+EVICTION_END_FRACTION: Final = 0.9
+"""Evicting more than is necessary makes the search for the largest share-partitions rare."""
 _INT32_MAX: Final = 0x7FFFFFFF
 
 _COORDINATOR_ERRORS: Final = (
@@ -71,6 +74,32 @@ class DeadLetterQueues(Protocol):
         """Write one or more of the first dead letters durably and return their number, or raise DeadLetterError."""
 
 
+class RangeLimit:
+    """Limits the offset ranges of all share-partitions by closing those that have the most."""
+
+    def __init__(self, limit: ResourceLimit) -> None:
+        self._limit = limit
+        self._counts: dict[SharePartition, int] = {}
+
+    def add(self, partition: SharePartition) -> None:
+        """Count the ranges of `partition`, and close other share-partitions if the limit is exceeded."""
+        limit, count = self._limit, 1 + partition.records.range_count
+        is_full = limit.used + count > limit.maximum
+        victims = sorted(self._counts, key=self._counts.__getitem__, reverse=True) if is_full else ()
+        self._counts[partition] = count
+        limit.add(count)
+        for victim in victims:
+            if limit.used <= limit.maximum * EVICTION_END_FRACTION:
+                break
+            limit.record_hit()
+            message = f"Share groups have too many records in flight for the broker's {limit.name}"
+            victim.close(ShareError(ErrorCode.NOT_LEADER_OR_FOLLOWER, message))
+
+    def remove(self, partition: SharePartition) -> None:
+        """Release the ranges of `partition`, if they are counted."""
+        self._limit.add(-self._counts.pop(partition, 0))
+
+
 class ShareServices(NamedTuple):
     """The collaborators of all share-partitions.
 
@@ -81,7 +110,7 @@ class ShareServices(NamedTuple):
         scheduler: Supplies monotonic time and the lock timers.
         now_ms: Returns the time in epoch milliseconds.
         stats: Receives the counters.
-        eviction: Limits their offset ranges in total.
+        ranges: Limits their offset ranges in total.
         dead_letters: Writes their dead letters.
     """
 
@@ -91,7 +120,7 @@ class ShareServices(NamedTuple):
     scheduler: Scheduler
     now_ms: Callable[[], int]
     stats: ShareStats
-    eviction: FairEvictionPolicy[SharePartition]
+    ranges: RangeLimit
     dead_letters: DeadLetterQueues
 
 
@@ -110,7 +139,7 @@ class SharePartition:
     Args:
         partition: The topic partition, which this broker leads.
         config: The group's config. The owner keeps it current.
-        tenant: The tenant that loads the share-partition, and that holds its offset ranges.
+        tenant: The tenant that loads the share-partition. Dead letters use its turns in the CPU pool.
         on_idle: Called when the share-partition has been closed, and whenever it has stored all changes.
 
     Attributes:
@@ -148,7 +177,6 @@ class SharePartition:
         self.tenant = tenant
         self._archiver: asyncio.Task[None] | None = None  # writes the dead letters
         self._archiving_count = 0  # as included in `services.stats`
-        self._is_counted = False  # by `services.eviction`
         self._services = services
         self._on_idle = on_idle
         self._leader_epoch = partition.leader_epoch
@@ -259,24 +287,17 @@ class SharePartition:
         return future
 
     def _count_ranges(self) -> None:
-        """Update the usage. Above the limit, close the heaviest tenant's least recently used share-partitions."""
         if self.failure is not None:
             return
         self._release_ranges()
-        self._is_counted, eviction = True, self._services.eviction
         self._archiving_count = self.records.archiving_count
         self._services.stats.pending_dead_letters += self._archiving_count
-        for evicted, tenant in eviction.add(self, self.tenant, 1 + self.records.range_count):
-            eviction.limit.record_hit(tenant)
-            evicted._is_counted = False  # noqa: SLF001
-            evicted.close(ShareError(ErrorCode.NOT_LEADER_OR_FOLLOWER, eviction.limit.describe_hit(tenant)))
+        self._services.ranges.add(self)
 
     def _release_ranges(self) -> None:
         self._services.stats.pending_dead_letters -= self._archiving_count
         self._archiving_count = 0
-        if self._is_counted:
-            self._is_counted = False
-            self._services.eviction.remove(self)
+        self._services.ranges.remove(self)
 
     def _run(self, coroutine: Coroutine[Any, Any, None]) -> None:
         is_done, continuation = start_inline(self._close_on_failure(coroutine))

@@ -1,8 +1,7 @@
 """A cache of the schema ids that are registered under each subject.
 
 Only registered ids are cached, so a new id is accepted immediately. An id that is in use is refreshed in the
-background. A cached id stays valid for as long as the registry responds to no lookup at all. A producer that delays
-only its own lookups therefore cannot keep using a deleted id.
+background. A cached id stays valid for as long as the registry responds to no lookup at all.
 """
 
 from __future__ import annotations
@@ -11,21 +10,19 @@ import asyncio
 import json
 import logging
 import math
+from collections import OrderedDict
 from http import HTTPStatus
 from typing import Final, NamedTuple
 from urllib.parse import quote
 
 from odradek.broker.api.produce.schema_validation import MAX_WAIT_S
 from odradek.broker.network.route import RequestContext
-from odradek.broker.runtime.fair_semaphore import FairSemaphore
 from odradek.broker.runtime.tasks import TaskOwner
 from odradek.broker.runtime.timeouts import timeout
 from odradek.broker.schemas.errors import RegistryErrorCode
 from odradek.broker.schemas.interfaces import RestRequest, SchemaRegistry
 from odradek.broker.schemas.subjects import SCHEMA_ID_LOOKUP
 from odradek.storage.env.log_rate_limiter import LogRateLimiter
-from odradek.storage.fair_eviction import FairEvictionPolicy
-from odradek.storage.limits import ResourceLimit, TenantShares
 
 logger = logging.getLogger(__name__)
 
@@ -36,6 +33,7 @@ LOOKUP_TIMEOUT_S: Final = 10
 LOG_INTERVAL_S: Final = 10
 MAX_CACHED_IDS = 20_000
 MAX_LOOKUPS: Final = 256
+"""The pending lookups of one principal. Principals do not share lookups, because the response depends on ACLs."""
 MAX_LOOKUPS_IN_FLIGHT: Final = 8
 """Further lookups wait before their timeout starts, so that a flood of lookups is not mistaken for an outage."""
 
@@ -50,21 +48,15 @@ class _Lookup(NamedTuple):
 
 
 class SchemaIdCache:
-    """The schema ids that are known to be registered. Implements `SchemaIdVerifier`.
+    """The schema ids that are known to be registered. Implements `SchemaIdVerifier`."""
 
-    Args:
-        shares: Divides the cache and the concurrent lookups among tenants.
-    """
-
-    def __init__(self, registry: SchemaRegistry, tasks: TaskOwner, shares: TenantShares) -> None:
+    def __init__(self, registry: SchemaRegistry, tasks: TaskOwner) -> None:
         self._registry = registry
         self._tasks = tasks
         self._loop = asyncio.get_running_loop()
-        self._checked_s: dict[_Key, float] = {}
-        self._eviction = FairEvictionPolicy[_Key](ResourceLimit("", MAX_CACHED_IDS, shares))
-        self._lookups: dict[tuple[_Key, str], _Lookup] = {}  # per tenant, because the response depends on ACLs
-        self._lookup_limit = ResourceLimit("", MAX_LOOKUPS, shares)
-        self._slots = FairSemaphore(ResourceLimit("", MAX_LOOKUPS_IN_FLIGHT, shares))
+        self._checked_s: OrderedDict[_Key, float] = OrderedDict()  # least recently checked first
+        self._lookups: dict[str, dict[_Key, _Lookup]] = {}  # by principal
+        self._slots = asyncio.Semaphore(MAX_LOOKUPS_IN_FLIGHT)
         self._silent_since_s = math.inf  # since this time, lookups have only been waiting or failing
         self._failure_log = LogRateLimiter(LOG_INTERVAL_S)
 
@@ -81,7 +73,7 @@ class SchemaIdCache:
     ) -> bool | None:
         """See `SchemaIdVerifier`."""
         key = subject, schema_id
-        was_running = (key, context.tenant) in self._lookups
+        was_running = key in self._lookups.get(context.principal, {})
         result = await self._wait_for_lookup(key, context, deadline_s)
         if result is False and was_running:  # that lookup may be older than the registration
             result = await self._wait_for_lookup(key, context, deadline_s)
@@ -99,16 +91,14 @@ class SchemaIdCache:
         return lookup.task.result() if lookup.task.done() and not lookup.task.cancelled() else None
 
     def _get_or_start_lookup(self, key: _Key, context: RequestContext) -> _Lookup | None:
-        tenant = context.tenant
-        if (key, tenant) not in self._lookups and self._lookup_limit.try_acquire(1, tenant):
-            refresh = self._refresh(key, tenant, context.principal, context.client_host)
-            self._lookups[key, tenant] = _Lookup(
-                self._tasks.spawn("schema id", refresh), self._loop.time() + MAX_WAIT_S
-            )
-        return self._lookups.get((key, tenant))
+        lookups = self._lookups.setdefault(context.principal, {})
+        if key not in lookups and len(lookups) < MAX_LOOKUPS:
+            refresh = self._refresh(key, context.principal, context.client_host)
+            lookups[key] = _Lookup(self._tasks.spawn("schema id", refresh), self._loop.time() + MAX_WAIT_S)
+        return lookups.get(key)
 
-    async def _refresh(self, key: _Key, tenant: str, principal: str, host: str) -> bool | None:
-        await self._slots.acquire(tenant)
+    async def _refresh(self, key: _Key, principal: str, host: str) -> bool | None:
+        await self._slots.acquire()
         (subject, schema_id), start_s = key, self._loop.time()
         self._silent_since_s = min(self._silent_since_s, start_s)
         try:
@@ -120,16 +110,16 @@ class SchemaIdCache:
                 self._checked_s[key] = start_s
             return None
         finally:
-            self._slots.release(tenant)
-            del self._lookups[key, tenant]
-            self._lookup_limit.add(-1, tenant)
+            self._slots.release()
+            del self._lookups[principal][key]
+            if not self._lookups[principal]:
+                del self._lookups[principal]
         self._silent_since_s = self._loop.time() if self._lookups else math.inf
-        if self._checked_s.pop(key, None) is not None:
-            self._eviction.remove(key)
+        self._checked_s.pop(key, None)
         if is_registered:
             self._checked_s[key] = start_s
-            for evicted, _ in self._eviction.add(key, tenant):
-                del self._checked_s[evicted]
+            if len(self._checked_s) > MAX_CACHED_IDS:
+                self._checked_s.popitem(last=False)
         return is_registered
 
     async def _fetch_subjects(self, subject: str, schema_id: int, principal: str, host: str) -> list[str]:

@@ -125,7 +125,7 @@ class TelemetryApi:
             except (RecordsError, MalformedMetricsError, MissingExtra):
                 instance.last_error = ErrorCode.INVALID_RECORD
                 return PushTelemetryResponse(error_code=ErrorCode.INVALID_RECORD)
-            self._store.put(instance.instance_id_str, instance.client.client_id, points, context.tenant)
+            self._store.put(instance.instance_id_str, instance.client.client_id, points)
         return PushTelemetryResponse()
 
     def _refresh_subscriptions(self) -> None:
@@ -157,7 +157,6 @@ def _to_client_metadata(context: RequestContext) -> ClientInstanceMetadata:
         context.software_version[:length],
         context.client_host,
         context.client_port,
-        context.tenant,
     )
 
 

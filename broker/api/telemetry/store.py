@@ -11,10 +11,11 @@ from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
 from odradek.broker.api.telemetry.otlp import DataPoint
-from odradek.storage.fair_eviction import FairEvictionPolicy
-from odradek.storage.limits import UNKNOWN_TENANT, ResourceLimit
+from odradek.broker.runtime.lru import LruCache
 
 MAX_CLIENTS = 200
+MAX_SERIES = 2_500
+"""Each series costs about 20 µs per scrape."""
 MAX_SERIES_PER_CLIENT = 500
 MAX_LABEL_CHARACTERS = 200
 
@@ -33,60 +34,52 @@ class ClientMetricSample(NamedTuple):
 
 
 class _ClientSeries:
-    __slots__ = ("client_id", "series", "tenant")
+    __slots__ = ("client_id", "series")
 
-    def __init__(self, client_id: str, tenant: str) -> None:
-        self.tenant = tenant
+    def __init__(self, client_id: str) -> None:
         self.client_id = client_id
         self.series: dict[_SeriesKey, float] = {}
 
 
 class ClientMetricsStore:
-    """The latest metric values pushed by each client instance.
+    """The latest metric values pushed by each client instance."""
 
-    Args:
-        series_limit: The number of series of all clients. None means no limit.
-    """
-
-    def __init__(self, series_limit: ResourceLimit | None = None) -> None:
-        self._clients: dict[str, _ClientSeries] = {}  # by instance id
-        self.series_limit = series_limit or ResourceLimit()
-        self._eviction = FairEvictionPolicy[str](ResourceLimit(maximum=MAX_CLIENTS, shares=self.series_limit.shares))
+    def __init__(self) -> None:
+        self._clients = LruCache[str, _ClientSeries](MAX_CLIENTS)  # by instance id
+        self.series_count = 0
         self.push_count = 0
         self.dropped_count = 0
 
     def __len__(self) -> int:
         return len(self._clients)
 
-    def put(self, instance_id: str, client_id: str, points: Iterable[DataPoint], tenant: str = UNKNOWN_TENANT) -> None:
+    def put(self, instance_id: str, client_id: str, points: Iterable[DataPoint]) -> None:
         """Store pushed data points. A delta is added to the stored value, and any other value replaces it.
 
-        If MAX_CLIENTS clients are already stored, a new client evicts the least recent one of the heaviest tenant.
+        If MAX_CLIENTS clients are already stored, a new client evicts the least recent one.
 
         Args:
             instance_id: The client instance ID (KIP-714), under which the series are stored.
-            client_id: The client.id. An instance keeps the tenant of its first push.
+            client_id: The client.id. An instance keeps the one of its first push.
             points: The pushed values. Those of new series beyond the limits are dropped and counted.
-            tenant: The tenant of the client. An instance keeps the tenant of its first push.
         """
         self.push_count += 1
         client = self._clients.get(instance_id)
         if client is None:
-            for evicted, heaviest in self._eviction.add(instance_id, tenant):
-                self.series_limit.add(-len(self._clients.pop(evicted).series), heaviest)
-            client = self._clients[instance_id] = _ClientSeries(_truncate_label(client_id), tenant)
-        self._eviction.touch(instance_id)
+            client = _ClientSeries(_truncate_label(client_id))
+            for evicted in self._clients.put(instance_id, client):
+                self.series_count -= len(evicted.series)
         for point in points:
             key = (
                 _truncate_label(point.name),
                 _truncate_label(",".join(f"{name}={value}" for name, value in point.attributes)),
             )
             previous = client.series.get(key)
-            if previous is None and (
-                len(client.series) >= MAX_SERIES_PER_CLIENT or not self.series_limit.try_acquire(1, client.tenant)
-            ):
-                self.dropped_count += 1
-                continue
+            if previous is None:
+                if len(client.series) >= MAX_SERIES_PER_CLIENT or self.series_count >= MAX_SERIES:
+                    self.dropped_count += 1
+                    continue
+                self.series_count += 1
             client.series[key] = point.value if previous is None or not point.is_delta else previous + point.value
 
     def remove(self, instance_id: str) -> None:
@@ -95,10 +88,9 @@ class ClientMetricsStore:
         Args:
             instance_id: The client instance id in string form. An unknown id is ignored.
         """
-        client = self._clients.pop(instance_id, None)
+        client = self._clients.pop(instance_id)
         if client is not None:
-            self._eviction.remove(instance_id)
-            self.series_limit.add(-len(client.series), client.tenant)
+            self.series_count -= len(client.series)
 
     def samples(self) -> Iterator[ClientMetricSample]:
         """Yield every series."""

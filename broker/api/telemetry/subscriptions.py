@@ -2,7 +2,7 @@
 
 Subscriptions are configured as client metrics resources. Each client instance pushes the union of the metrics in all
 matching subscriptions. An instance expires after it has been inactive for three push intervals and at least one minute.
-At the limit on instances, a new one evicts the least recently active instance of the heaviest tenant.
+If the cache is full, the least recently active instance is evicted. Its client's next request creates it again.
 
 See KIP-714 and Kafka's ClientMetricsManager, ClientMetricsInstance and ClientMetricsInstanceMetadata.
 """
@@ -10,23 +10,25 @@ See KIP-714 and Kafka's ClientMetricsManager, ClientMetricsInstance and ClientMe
 from __future__ import annotations
 
 import logging
+import sys
 import zlib
-from collections import OrderedDict
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any, NamedTuple
 
+from odradek.broker.runtime.lru import LruCache
 from odradek.config.definition import ConfigType, parse_value
 from odradek.config.errors import InvalidConfig
 from odradek.config.keys import CLIENT_METRICS_KEYS
 from odradek.config.validation import parse_match_patterns
 from odradek.protocol.errors import ErrorCode, KafkaError
 from odradek.protocol.uuids import ZERO_UUID, format_uuid, random_uuid
-from odradek.storage.fair_eviction import FairEvictionPolicy
-from odradek.storage.limits import UNKNOWN_TENANT, ResourceLimit
 
 logger = logging.getLogger(__name__)
 
 MIN_INSTANCE_EXPIRY_MS = 60_000
+INSTANCE_BYTES = 800
+"""The memory of an instance without the names that its client has chosen."""
+MAX_CACHE_BYTES = 16 * 1024 * 1024
 ALL_METRICS = "*"
 ACCEPTED_CODECS = (4, 3, 1, 2)
 """zstd, lz4, gzip and snappy, in order of preference. Uncompressed payloads are always accepted."""
@@ -40,14 +42,13 @@ _DEFAULT_INTERVAL_MS: int = CLIENT_METRICS_KEYS["interval.ms"].default
 
 
 class ClientInstanceMetadata(NamedTuple):
-    """The client attributes that subscription patterns are matched against, and its tenant."""
+    """The client attributes that subscription patterns are matched against."""
 
     client_id: str
     software_name: str
     software_version: str
     address: str
     port: int
-    tenant: str = UNKNOWN_TENANT
 
 
 class ClientMetricsSubscription(NamedTuple):
@@ -192,7 +193,7 @@ class ClientMetricsManager:
         now_ms: Clock in milliseconds, used to expire idle instances.
         random_bytes: Returns the given number of random bytes. Used to generate instance ids.
         on_removed: Called with the id, in string form, of each instance that expires or is evicted.
-        limit: The number of instances. None means no limit.
+        max_bytes: Limits the memory of the instances, up to MAX_CACHE_BYTES.
     """
 
     def __init__(
@@ -200,9 +201,8 @@ class ClientMetricsManager:
         now_ms: Callable[[], float],
         random_bytes: Callable[[int], bytes],
         on_removed: Callable[[str], None],
-        limit: ResourceLimit | None = None,
+        max_bytes: int = MAX_CACHE_BYTES,
     ) -> None:
-        self._eviction = FairEvictionPolicy[bytes](limit or ResourceLimit())
         self._now_ms = now_ms
         self._random_bytes = random_bytes
         self._on_removed = on_removed
@@ -210,8 +210,7 @@ class ClientMetricsManager:
         # Incremented whenever the subscriptions change. An instance that saw an older version recomputes its effective
         # subscription on its next request.
         self._subscriptions_version = 0
-        # By instance id, least recently active first.
-        self._instances: OrderedDict[bytes, ClientMetricsInstance] = OrderedDict()
+        self._instances = LruCache[bytes, ClientMetricsInstance](min(max_bytes, MAX_CACHE_BYTES))
 
     def __len__(self) -> int:
         return len(self._instances)
@@ -231,27 +230,22 @@ class ClientMetricsManager:
             instance_id = random_uuid(self._random_bytes)
         instance = self._instances.get(instance_id)
         if instance is None:
-            for evicted, heaviest in self._eviction.add(instance_id, client.tenant):
-                self._eviction.limit.record_hit(heaviest)
-                self._remove(evicted)
-            instance = self._instances[instance_id] = ClientMetricsInstance(instance_id, client)
+            instance = ClientMetricsInstance(instance_id, client)
+            name_bytes = sum(map(sys.getsizeof, (client.client_id, client.software_name, client.software_version)))
+            for evicted in self._instances.put(instance_id, instance, INSTANCE_BYTES + name_bytes):
+                self._on_removed(evicted.instance_id_str)
         if instance.subscriptions_version != self._subscriptions_version:
             instance.update_subscription(self._subscriptions, self._subscriptions_version)
         instance.last_seen_ms = now_ms
-        self._instances.move_to_end(instance_id)
-        self._eviction.touch(instance_id)
         return instance
 
     def _expire_idle(self, now_ms: float) -> None:
         while self._instances:
-            oldest = next(iter(self._instances.values()))
+            _, oldest = next(self._instances.items())
             if now_ms - oldest.last_seen_ms < max(MIN_INSTANCE_EXPIRY_MS, 3 * oldest.interval_ms):
                 return
-            self._eviction.remove(oldest.instance_id)
-            self._remove(oldest.instance_id)
-
-    def _remove(self, instance_id: bytes) -> None:
-        self._on_removed(self._instances.pop(instance_id).instance_id_str)
+            self._instances.pop(oldest.instance_id)
+            self._on_removed(oldest.instance_id_str)
 
 
 def parse_subscription(configs: Mapping[str, str]) -> ClientMetricsSubscription | None:

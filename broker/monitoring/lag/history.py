@@ -39,7 +39,8 @@ ACTIVE_MS = 75_000
 MAX_SAMPLES = 91
 """Fifteen minutes of history."""
 MAX_SERIES = 10_000
-"""Limit on the (group, topic) pairs, each of which takes about 3 KB. Active groups take priority."""
+"""Limit on the (group, topic) pairs. Active groups take priority."""
+SERIES_BYTES = 4096
 MAX_PARTITIONS = 100_000
 """Limit on the committed offsets in a sample."""
 MAX_UNCOMMITTED_TOPICS = 20
@@ -255,6 +256,7 @@ class LagHistory:
 
     Args:
         peers: The offsets of partitions that other brokers lead.
+        max_bytes: Lowers MAX_SERIES for a small broker.
 
     Attributes:
         partition_count: The number of committed offsets in the latest sample.
@@ -263,7 +265,8 @@ class LagHistory:
         not_ready_since_ms: For each streams group in the state NotReady, the time of the first sample in that state.
     """
 
-    def __init__(self, partitions: PartitionManager, peers: PeerOffsets, clock: Clock) -> None:
+    def __init__(self, partitions: PartitionManager, peers: PeerOffsets, clock: Clock, max_bytes: int) -> None:
+        self._max_bytes = max_bytes
         self._partitions = partitions
         self._peers = peers
         self._clock = clock
@@ -312,7 +315,8 @@ class LagHistory:
     async def take_sample(self, coordinator: GroupCoordinator, image: MetadataImage, *, is_serving: bool) -> None:
         """Add a sample for each group of `coordinator` that has offsets, and drop the history of all others."""
         shards = coordinator.shards()
-        groups = await select_active_groups(shards, MAX_SERIES)
+        free_series = min(MAX_SERIES, self._max_bytes // SERIES_BYTES)
+        groups = await select_active_groups(shards, free_series)
         if groups:
             await self._peers.refresh(image, shards)
         share_positions: dict[str, dict[str, list[_Position]]] = {}
@@ -327,7 +331,7 @@ class LagHistory:
             EndOffsets(self._partitions, self._peers),
             TimeSlice.for_scan(self._clock.monotonic_ns),
         )
-        now_ms, free_series, partition_count = self._clock.now_ms(), MAX_SERIES, 0
+        now_ms, partition_count = self._clock.now_ms(), 0
         histories, uncommitted, not_ready = {}, {}, {}
         offsets: Mapping[str, list[_Position] | Mapping[int, CommittedOffset]]
         for shard, group in groups:

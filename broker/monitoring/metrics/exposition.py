@@ -17,7 +17,7 @@ from odradek.broker.monitoring.metrics.table import Labels, Metric, MetricSource
 from odradek.broker.runtime.instruments import Histogram
 from odradek.broker.runtime.names import shorten_name
 from odradek.config.views import MetricsConfig
-from odradek.storage.limits import UNKNOWN_TENANT, ResourceLimit
+from odradek.storage.limits import ResourceLimit
 
 MIN_SIZE_LIMIT = 32 * 1024 * 1024
 """A low limit on Kafka responses must not cost an ordinary broker its metrics."""
@@ -60,7 +60,7 @@ def render_exposition(
         length = yield from _render_table(table.metrics, table.rows(), is_openmetrics, max_length)
         remaining -= length
         if length > max_length:
-            size_limit.record_hit(UNKNOWN_TENANT)
+            size_limit.record_hit()
 
 
 def _rank(metric: Metric) -> int:

@@ -64,7 +64,7 @@ class ConsolePages:
             path: HttpResponse("200 OK", content_type, _read_asset(path))
             for path, content_type in ASSET_CONTENT_TYPES.items()
         }
-        records = RecordBrowser(components.stats.limits.console_scans)
+        records = RecordBrowser()
         self._pages: dict[str, PageHandler] = {
             PagePath.OVERVIEW: self._read_overview_page,
             PagePath.STATUS: self._read_overview_page,

@@ -79,7 +79,7 @@ async def read_from(page: PageContext, node_id: int, reader: Reader[T], *args: o
 async def _call(page: PageContext, node_id: int, reader: Reader[T], *args: object) -> T:
     components, user = page.components, page.user
     if node_id == components.config.node_id:
-        async with components.console_readers.hold(user.tenant):
+        async with components.console_readers:
             return await reader(components, user, *args)
     reply = await send_call(components, user, node_id, reader, *args)
     return await page.run_in_executor(partial(decode_reply, reader, reply))
@@ -206,7 +206,7 @@ async def resolve_group(page: PageContext) -> PageContext:
 async def serve_read(components: MonitoredComponents, call: bytes, principal: str, host: str) -> bytes:
     """Run the reader that another broker has called, and return the reply for `decode_reply`."""
     user = HttpUser(principal, host, None if components.security is None else components.security.authorizer)
-    async with components.console_readers.hold(user.tenant):
+    async with components.console_readers:
         try:
             reader, args = decode_call(READERS, call)
             reply = ["", await reader(components, user, *args)]

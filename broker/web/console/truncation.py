@@ -11,7 +11,7 @@ from typing import Any
 from odradek.broker.runtime.names import MAX_NAME_BYTES, shorten_name
 
 MAX_TEXT_LENGTH = 2_048
-NAME_SUFFIXES = ("_id", "name", "topic", "protocol", "principal", "tenant", "user")
+NAME_SUFFIXES = ("_id", "name", "topic", "protocol", "principal", "user")
 """Fields with these endings hold names, which stay distinct when they are shortened."""
 EXEMPT_FIELDS = ("tokens", "next_url")
 """A record's content and the link that continues a search have their own limits."""

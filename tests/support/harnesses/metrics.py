@@ -102,7 +102,6 @@ class MetricsHarness:
             Any, SimpleNamespace(tp=TopicPartition("t", 1), read_bytes=70, remaining_bytes=30)
         )
         self.client_metrics = ClientMetricsStore()
-        self.stats.limits.telemetry_series.add(100, "User:ann")
         self.client_metrics.put("i", "app", [DataPoint("m.x", (("node", "1"),), 2.5, False)])
         self.now_ns = 0
         self.quotas = ClientQuotaPublisher(QuotaConfig(), NetworkConfig(), lambda: self.now_ns, cast(Any, None))

@@ -8,7 +8,6 @@ from typing import TypeVar
 
 from odradek.broker.monitoring.components import MonitoredComponents
 from odradek.broker.runtime.timeouts import timeout
-from odradek.broker.web.server import HttpUser
 from odradek.storage.errors import StorageError, StorageFailure
 
 T = TypeVar("T")
@@ -17,7 +16,7 @@ TIMEOUT_S = 2.0
 """Shorter than the time for which a page waits for another broker."""
 
 
-async def read_from_disk(components: MonitoredComponents, user: HttpUser, log_dir: str, read: Callable[[], T]) -> T:
+async def read_from_disk(components: MonitoredComponents, log_dir: str, read: Callable[[], T]) -> T:
     """Like `Executors.run_io`, but stop waiting upon cancellation, and raise StorageFailure after TIMEOUT_S.
 
     Disk I/O cannot be interrupted, so `read` runs in a task that can outlive the caller. That task holds a slot of
@@ -34,9 +33,9 @@ async def read_from_disk(components: MonitoredComponents, user: HttpUser, log_di
     slots = components.console_disk_readers[log_dir]
     try:
         async with timeout(TIMEOUT_S):
-            await slots.acquire(user.tenant)
+            await slots.acquire()
             task: asyncio.Task[T | StorageError] = components.console_tasks.spawn("disk-read", run())
-            task.add_done_callback(lambda _: slots.release(user.tenant))
+            task.add_done_callback(lambda _: slots.release())
             await asyncio.wait([task])
     except TimeoutError:
         raise StorageFailure(f"a read in {log_dir} timed out") from None

@@ -358,7 +358,7 @@ async def read_record_timestamps(
     """
     partitions, monotonic_ns = components.partitions, components.clock.monotonic_ns
     timestamps = RecordTimestampCache(
-        partial(read_from_disk, components, user),
+        partial(read_from_disk, components),
         monotonic_ns,
         partitions.handle_storage_failure,
         components.remote_timestamps,

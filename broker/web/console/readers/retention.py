@@ -172,9 +172,7 @@ class _SegmentList:
             return largest, first_ms if first_ms >= 0 else _read_first_timestamp(fs, active)
 
         if positions or self._first_ms < 0:
-            run = partial(
-                read_from_disk, self._components, user, os.path.dirname(log.path), partial(read, self._first_ms)
-            )
+            run = partial(read_from_disk, self._components, os.path.dirname(log.path), partial(read, self._first_ms))
             with suppress(StorageFailure):  # the disk is stalled
                 timestamps, self._first_ms = await unless_stalled(run, log.disk)
                 for at, timestamp_ms in zip(positions, timestamps, strict=True):

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
 import re
 import secrets
 from collections.abc import Callable, Hashable, Mapping, Sequence
 from typing import NamedTuple
 
-from odradek.broker.runtime.fair_semaphore import FairSemaphore
+from odradek.broker.runtime.lru import LruCache
 from odradek.broker.runtime.slicing import sliced
 from odradek.broker.schemas.formats.model import SchemaError
 from odradek.broker.security.acl import TOPIC_ALTER_CONFIGS, TOPIC_DESCRIBE, TOPIC_READ
@@ -42,9 +43,8 @@ from odradek.protocol.records.batch import BatchHeader, TimestampType
 from odradek.protocol.records.compression import CompressionType
 from odradek.protocol.records.errors import InvalidBatch
 from odradek.protocol.records.view import RecordView
-from odradek.storage.fair_eviction import FairEvictionPolicy
-from odradek.storage.limits import ResourceLimit
 
+MAX_SCANS = 8
 MAX_CURSOR_WEIGHT = 50_000
 """About 10 MB. A cursor weighs 1 per partition, and ROW_WEIGHT for itself and for each row."""
 ROW_WEIGHT = 5
@@ -105,24 +105,18 @@ class CursorCache:
     """The most recently used scan states. The positions in thousands of partitions would not fit into a URL."""
 
     def __init__(self) -> None:
-        self._entries: dict[tuple[Hashable, str], ScanState] = {}
-        self._eviction = FairEvictionPolicy[tuple[Hashable, str]](ResourceLimit(maximum=MAX_CURSOR_WEIGHT))
+        self._entries = LruCache[tuple[Hashable, str], ScanState](MAX_CURSOR_WEIGHT)
 
-    def add(self, owner: Hashable, state: ScanState, tenant: str) -> str:
+    def add(self, owner: Hashable, state: ScanState) -> str:
         """Store a state, which must not change afterwards, and return its cursor."""
         cursor = secrets.token_urlsafe(9)
         weight = len(state.ranges) + ROW_WEIGHT * (1 + len(state.matches) + len(state.earlier_rows))
-        self._entries[owner, cursor] = state
-        for evicted, _ in self._eviction.add((owner, cursor), tenant, min(weight, MAX_CURSOR_WEIGHT // MIN_CURSORS)):
-            del self._entries[evicted]
+        self._entries.put((owner, cursor), state, min(weight, MAX_CURSOR_WEIGHT // MIN_CURSORS))
         return cursor
 
     def get(self, owner: Hashable, cursor: str) -> ScanState | None:
         """Return a stored state, or None if it has been evicted or belongs to another owner."""
-        if (owner, cursor) not in self._entries:
-            return None
-        self._eviction.touch((owner, cursor))
-        return self._entries[owner, cursor]
+        return self._entries.get((owner, cursor))
 
 
 class _Topic(NamedTuple):
@@ -143,12 +137,12 @@ class _Topic(NamedTuple):
 
 
 class RecordBrowser:
-    """Serves the record pages of all topics, and runs at most `scan_limit` scans at a time."""
+    """Serves the record pages of all topics, and runs at most MAX_SCANS scans at a time."""
 
-    def __init__(self, scan_limit: ResourceLimit) -> None:
+    def __init__(self) -> None:
         self._cursors = CursorCache()
-        self._decode_lock = FairSemaphore(ResourceLimit(maximum=1))
-        self._scans = FairSemaphore(scan_limit)
+        self._decode_lock = asyncio.Lock()
+        self._scans = asyncio.Semaphore(MAX_SCANS)
 
     async def read_list(self, page: PageContext) -> PageRenderers:
         """Serve /topics/NAME/records. An invalid parameter is shown next to the form."""
@@ -183,7 +177,7 @@ class RecordBrowser:
         remaining_count = state.count_remaining_offsets(includes_failed=False)
         next_url = query.url() if query.is_live else None  # without a filter, each poll lists the newest records again
         if not state.is_page_complete or (query.is_search if query.is_live else remaining_count):
-            next_url = query.url(cursor=self._cursors.add(owner, state, page.user.tenant))
+            next_url = query.url(cursor=self._cursors.add(owner, state))
         return RecordList(
             rows=state.list_rows(),
             is_complete=state.is_page_complete,
@@ -205,14 +199,14 @@ class RecordBrowser:
         state: ScanState,
         on_record: Callable[[BatchHeader, RecordView], None] | None = None,
     ) -> None:
-        async with self._scans.hold(page.user.tenant):
+        async with self._scans:
             await RecordScanner(
                 state,
                 topic.client,
                 RecordFilter(query),
                 includes_markers=bool(query.markers),
                 run_in_executor=page.run_in_executor,
-                decode_lock=lambda: self._decode_lock.hold(page.user.tenant),
+                decode_lock=self._decode_lock,
                 decoder=topic.decoder,
                 on_record=on_record,
             ).run()

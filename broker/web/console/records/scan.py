@@ -18,7 +18,7 @@ import asyncio
 from bisect import insort
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import AbstractAsyncContextManager, suppress
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from heapq import heapify, heappop, heappush, nsmallest
 from operator import attrgetter
@@ -203,7 +203,7 @@ class RecordScanner:
         *,
         includes_markers: bool,
         run_in_executor: RunInExecutor,
-        decode_lock: Callable[[], AbstractAsyncContextManager[None]],
+        decode_lock: asyncio.Lock,
         decoder: RecordDecoder | None = None,
         on_record: Callable[[BatchHeader, RecordView], None] | None = None,
     ) -> None:
@@ -339,7 +339,7 @@ class RecordScanner:
             self._update(partition, end=result.high_watermark)
         elif result.records:
             self._update(partition, fetch_bytes=min(4 * remaining.fetch_bytes, MAX_FETCH_BYTES), empty_fetches=0)
-            async with self._decode_lock():
+            async with self._decode_lock:
                 deferred = await self._read_batches(partition, offset, result)
             if deferred:
                 await self._decode_and_add(partition, deferred)
@@ -405,7 +405,7 @@ class RecordScanner:
         self._decoder.registry_error = self._state.registry_error
         decoded = await self._decoder.decode(items, self._filter.content)
         self._state.registry_error = self._decoder.registry_error
-        async with self._decode_lock():
+        async with self._decode_lock:
             for found in deferred:
                 if self._now_s() >= self._time_slice_end_s:
                     await self._yield()

@@ -10,10 +10,9 @@ import pytest
 from odradek.broker.quota import clients as clients_module
 from odradek.broker.quota import manager as manager_module
 from odradek.broker.quota.clients import ClientQuotas, RequestQuotas
-from odradek.broker.quota.manager import MAX_CACHED_NAME_LENGTH, SENSOR_EXPIRY_MS, SensorKey
+from odradek.broker.quota.manager import MAX_CACHED_NAME_LENGTH, SENSOR_BYTES, SENSOR_EXPIRY_MS, Entity, SensorKey
 from odradek.broker.quota.rates import INT_MAX, QuotaWindows
 from odradek.broker.runtime.tasks import start_inline
-from odradek.storage.limits import ResourceLimit
 
 PRINCIPAL = "User:ann"
 DEFAULT_CLIENT_ENTITY = (("client-id", None),)
@@ -22,10 +21,9 @@ DEFAULT_CLIENT_ENTITY = (("client-id", None),)
 class QuotaHarness:
     """Quotas and their clock."""
 
-    def __init__(self) -> None:
+    def __init__(self, max_sensors: int = 1000) -> None:
         self.now_ns = 5_000_000_000
-        self.limit = ResourceLimit()
-        self.quotas = ClientQuotas(QuotaWindows(), QuotaWindows(), lambda: self.now_ns, self.limit)
+        self.quotas = ClientQuotas(QuotaWindows(), QuotaWindows(), lambda: self.now_ns, 4 * max_sensors * SENSOR_BYTES)
 
     def set_default_quotas(self, **values: float) -> None:
         self.quotas.update_quotas({DEFAULT_CLIENT_ENTITY: values} if values else {})
@@ -275,8 +273,8 @@ def test_sensors_expire_after_one_idle_hour(harness: QuotaHarness) -> None:
     assert [key for key, _ in harness.quotas.produce.most_throttled(9)] == [SensorKey("", "busy")]
 
 
-def test_least_recently_used_sensor_is_evicted(harness: QuotaHarness, monkeypatch: pytest.MonkeyPatch) -> None:
-    harness.limit.resize(2)
+def test_least_recently_used_sensor_is_evicted(monkeypatch: pytest.MonkeyPatch) -> None:
+    harness = QuotaHarness(max_sensors=2)
     monkeypatch.setattr(manager_module, "MAX_CACHED_CLIENTS", 2)
     harness.set_default_quotas(producer_byte_rate=100)
     for client_id in ("a", "b", "a", "c", "a"):
@@ -285,8 +283,8 @@ def test_least_recently_used_sensor_is_evicted(harness: QuotaHarness, monkeypatc
     assert harness.produce(0, client_id="a") == 2_000
 
 
-def test_total_key_length_limits_sensor_count(harness: QuotaHarness) -> None:
-    harness.limit.resize(5)
+def test_total_key_length_limits_sensor_count() -> None:
+    harness = QuotaHarness(max_sensors=5)
     harness.set_default_quotas(producer_byte_rate=100)
     for name in "abc":
         harness.produce(1, client_id=400 * name)
@@ -295,15 +293,26 @@ def test_total_key_length_limits_sensor_count(harness: QuotaHarness) -> None:
     assert [key.client_id[0] for key, _ in harness.quotas.produce.most_throttled(9)] == ["d"]
 
 
-def test_a_tenant_cannot_evict_the_sensors_of_another(harness: QuotaHarness) -> None:
-    harness.limit.resize(10)
-    harness.set_default_quotas(producer_byte_rate=100)
-    harness.produce(1200)
+@pytest.mark.parametrize(
+    ("entity", "client_id"),
+    [((("user", "ann"),), ""), ((("user", None),), ""), ((("client-id", "app"), ("user", "ann")), "app")],
+)
+def test_new_client_ids_do_not_reset_a_quota(entity: Entity, client_id: str) -> None:
+    harness, quota = QuotaHarness(max_sensors=10), {"producer_byte_rate": 100}
+    harness.quotas.update_quotas({entity: quota, (("client-id", None), ("user", "ann")): quota})
+    harness.produce(1200, client_id=client_id)
     for index in range(20):
-        harness.quotas.create_request_quotas(PRINCIPAL, str(index), 1, 0, "heavy").record_produce(expects_response=True)
-    assert (harness.produce(0), harness.limit.last_hit_tenant) == (2_000, "heavy")
+        harness.produce(1, client_id=str(index))
+    assert (harness.produce(0, client_id=client_id), harness.quotas.produce.sensor_count) == (2_000, 11)
     harness.quotas.update_quotas({})
-    assert harness.limit.used == 0
+    assert harness.quotas.produce.sensor_count == 0
+
+
+def test_usage_is_kept_when_a_client_id_gets_its_own_quota(harness: QuotaHarness) -> None:
+    harness.set_default_quotas(producer_byte_rate=1000)
+    harness.produce(1200)
+    harness.quotas.update_quotas({(("client-id", "app"),): {"producer_byte_rate": 100}})
+    assert (harness.produce(0), harness.quotas.produce.sensor_count) == (2_000, 1)
 
 
 def test_long_client_ids_are_not_cached(harness: QuotaHarness) -> None:

@@ -6,7 +6,7 @@ from itertools import combinations
 
 import pytest
 
-from odradek.broker.quota.manager import CLIENT_ID, USER, Entity, Quota, SensorKey, extract_limits, resolve_quota
+from odradek.broker.quota.manager import CLIENT_ID, USER, Entity, SensorKey, extract_limits, resolve_quota
 
 ANN, APP = "ann", "app"
 BY_PRECEDENCE: tuple[tuple[Entity, SensorKey], ...] = (
@@ -24,13 +24,13 @@ BY_PRECEDENCE: tuple[tuple[Entity, SensorKey], ...] = (
 @pytest.mark.parametrize(("high", "low"), [*combinations(range(8), 2)])
 def test_more_specific_quota_wins(high: int, low: int) -> None:
     limits = {BY_PRECEDENCE[low][0]: 1.0, BY_PRECEDENCE[high][0]: 2.0}
-    assert resolve_quota(limits, ANN, APP) == Quota(2.0, BY_PRECEDENCE[high][1])
+    assert resolve_quota(limits, ANN, APP)[:2] == (2.0, BY_PRECEDENCE[high][1])
 
 
 @pytest.mark.parametrize("level", range(8))
 def test_each_level_applies_only_to_matching_clients(level: int) -> None:
     entity, key = BY_PRECEDENCE[level]
-    assert resolve_quota({entity: 3.0}, ANN, APP) == Quota(3.0, key)
+    assert resolve_quota({entity: 3.0}, ANN, APP)[:2] == (3.0, key)
     other = resolve_quota({entity: 3.0}, "bob", "other")
     if None in dict(entity).values() and not {ANN, APP} & set(dict(entity).values()):
         assert other is not None and other.sensor_key == SensorKey("bob" if key.user else "", "other" * bool(key[1]))
@@ -40,8 +40,8 @@ def test_each_level_applies_only_to_matching_clients(level: int) -> None:
 
 def test_empty_client_id_matches_only_user_quotas() -> None:
     limits = {entity: float(number) for number, (entity, _) in enumerate(BY_PRECEDENCE)}
-    assert resolve_quota(limits, ANN, "") == Quota(2.0, SensorKey(ANN, ""))
-    assert resolve_quota(limits, "bob", "") == Quota(5.0, SensorKey("bob", ""))
+    assert resolve_quota(limits, ANN, "")[:2] == (2.0, SensorKey(ANN, ""))
+    assert resolve_quota(limits, "bob", "")[:2] == (5.0, SensorKey("bob", ""))
     del limits[((USER, None),)]
     assert resolve_quota(limits, "bob", "") is None
 

@@ -428,7 +428,7 @@ class FetchQuota:
         return self.quotas.create_request_quotas("User:ann", "app", 0, 0)
 
     def total(self) -> float:
-        return self.quotas.fetch.get_or_create_sensor("ann", "app", "", 0).stat.total  # type: ignore[union-attr]
+        return self.quotas.fetch.get_or_create_sensor("ann", "app", 0).stat.total  # type: ignore[union-attr]
 
 
 async def test_fetch_size_is_capped_at_quota_burst(consumer: Consumer) -> None:

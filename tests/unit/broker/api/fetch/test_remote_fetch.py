@@ -152,8 +152,7 @@ async def test_concurrent_scans_divide_the_memory_instead_of_writing_to_the_disk
     monkeypatch.setattr(reader, "MIN_SCAN_BYTES", 0)
     monkeypatch.setattr(reader, "MIN_SCAN_READ_AHEAD_BYTES", 1)
     monkeypatch.setattr(reader, "CHUNK_BYTES", 2 * BATCH_BYTES)
-    for module in (cache, reader):
-        monkeypatch.setattr(module, "MAX_MEMORY_BYTES", 16 * BATCH_BYTES)
+    monkeypatch.setattr(cache, "MAX_MEMORY_BYTES", 16 * BATCH_BYTES)
     tiered.create("t", 2)
     for index in range(2):
         fill(tiered, tiered.host.manager.get("t", index), size=20)
@@ -547,27 +546,15 @@ async def test_a_read_among_100_000_segments_downloads_only_its_own(tiered: Tier
     assert tiered.store.requests == [read_index_range(last), data_range(last)]
 
 
-@pytest.mark.parametrize("is_search", [False, True])
-async def test_a_tenant_that_fills_the_queue_and_the_cache_does_not_block_another(
-    tiered: TieredHost, consumer: Consumer, is_search: bool
-) -> None:
+async def test_lag_lookup_passes_downloads_that_wait_for_the_cache(tiered: TieredHost) -> None:
     """The clock stands still, so no lease expires."""
     tiered.configure(cache_bytes=8 * BATCH_BYTES, max_pending_tasks=3)
-    heavy, light, reader = tiered.create("heavy"), tiered.create("t"), tiered.reader
-    tiered.upload(heavy, [batch()] * 40)
-    fill(tiered, light)
+    busy, other = tiered.create("busy"), tiered.create("t")
+    tiered.upload(busy, [batch()] * 40)
+    fill(tiered, other)
     for offset in range(2, 40, 2):
-        reader.read(
-            heavy, offset, tenant="heavy", max_bytes=1, max_offset=40, min_one_batch=True, include_aborted=False
-        )
+        tiered.reader.read(busy, offset, max_bytes=1, max_offset=40, min_one_batch=True, include_aborted=False)
         await tiered.settle()
-    searches = [asyncio.create_task(reader.timestamps.find_offset(heavy, 0, "heavy")) for _ in range(20)]
-    await wait_until(lambda: tiered.limits.remote_searches.used)
-    assert tiered.limits.remote_downloads.used_by_tenant == {"heavy": 3}
-    if is_search:
-        assert await reader.timestamps.find_offset(light, 0, "light") is not None
-    else:
-        assert offsets(await consumer.fetch_partition(("t", 0, 0))) == [0, 1]
-    for search in searches:
-        search.cancel()
-    await asyncio.wait(searches)
+    lookup = asyncio.create_task(tiered.reader.timestamps.estimate_timestamp(other, 0))
+    await wait_until(lookup.done)
+    assert lookup.result() >= 0 and tiered.stats.pending_reads == 3

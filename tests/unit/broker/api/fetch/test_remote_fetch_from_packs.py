@@ -41,10 +41,10 @@ def get_value(partition: Partition) -> bytes:
     return bytes([ord("a") + partition.tp.partition])
 
 
-def try_read(tiered: TieredHost, partition: Partition, offset: int = 0, tenant: str = "a") -> bool:
+def try_read(tiered: TieredHost, partition: Partition, offset: int = 0) -> bool:
     """Return whether a record is cached, and check it."""
     options = {"max_bytes": 1 << 20, "max_offset": 1 << 60, "min_one_batch": True, "include_aborted": False}
-    region = tiered.reader.read(partition, offset, tenant=tenant, **options).region
+    region = tiered.reader.read(partition, offset, **options).region
     if region is not None:
         data = bytes(region.read())
         region.release()
@@ -53,12 +53,12 @@ def try_read(tiered: TieredHost, partition: Partition, offset: int = 0, tenant: 
     return region is not None
 
 
-async def read(tiered: TieredHost, partitions: Sequence[Partition], offset: int = 0, tenant: str = "a") -> None:
+async def read(tiered: TieredHost, partitions: Sequence[Partition], offset: int = 0) -> None:
     """Read one record of each partition, as one fetch does."""
     for partition in partitions:
-        try_read(tiered, partition, offset, tenant)
+        try_read(tiered, partition, offset)
     await tiered.settle()
-    assert all(try_read(tiered, partition, offset, tenant) for partition in partitions)
+    assert all(try_read(tiered, partition, offset) for partition in partitions)
 
 
 def count_blocks(tiered: TieredHost) -> int:
@@ -76,13 +76,13 @@ async def test_the_requests_follow_the_packs_and_not_the_partitions(
     assert len(tiered.store.requests) == tiered.stats.topic("t").fetch_requests == 3 * requests_per_pack
 
 
-@pytest.mark.parametrize("other_reader", ["none", "another tenant", "earlier"])
+@pytest.mark.parametrize("other_reader", ["none", "earlier"])
 async def test_a_consumer_of_one_partition_downloads_only_its_segments(tiered: TieredHost, other_reader: str) -> None:
     partitions = create_packs(tiered, 2)
     if other_reader != "none":
-        await read(tiered, partitions[:1], tenant="b" if other_reader == "another tenant" else "a")
+        await read(tiered, partitions[:1])
         await tiered.settle()
-        tiered.advance_seconds(cache.BLOCK_TTL_S if other_reader == "earlier" else 0)
+        tiered.advance_seconds(cache.BLOCK_TTL_S)
     previous_bytes = tiered.stats.topic("t").fetch_bytes
     for offset in range(2):
         await read(tiered, partitions[1:2], offset)

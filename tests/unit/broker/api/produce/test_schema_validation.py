@@ -19,7 +19,6 @@ from odradek.protocol.errors import ErrorCode
 from odradek.protocol.messages.produce import PartitionProduceData, ProduceRequest, TopicProduceData
 from odradek.protocol.records.builder import build_batch
 from odradek.protocol.records.scan import MAX_SCHEMA_IDS
-from odradek.storage.limits import TenantShares
 from tests.support.harnesses.clocks import NOW_MS, advance_loop_time
 from tests.support.harnesses.handlers import call_handler
 from tests.support.harnesses.partition_host import PartitionHost, request_context
@@ -44,7 +43,7 @@ class Harness:
         self.silenced: dict[int, asyncio.Event] = {}
         self.callers: list[str] = []
         self.tasks = TaskOwner("test")
-        self.cache = SchemaIdCache(self, self.tasks, TenantShares())
+        self.cache = SchemaIdCache(self, self.tasks)
         self.log = host.create("t", config=LogConfig(**{"value_schema_validation": True} | config)).log
         self.api = ProduceApi(
             host.manager,
@@ -157,7 +156,7 @@ async def test_later_batch_does_not_overtake_one_that_must_be_retried(hosted: Pa
             assert code == expected[sequence]
 
 
-async def test_silent_lookups_share_one_deadline_and_leave_slots_for_other_tenants(hosted: PartitionHost) -> None:
+async def test_silent_lookups_share_one_deadline_and_do_not_exclude_another_principal(hosted: PartitionHost) -> None:
     broker = Harness(hosted)
     broker.silenced = dict.fromkeys(range(10, 20 + MAX_LOOKUPS), asyncio.Event())
     flood = asyncio.create_task(broker.produce(*([(None, frame(schema_id))] for schema_id in broker.silenced)))
@@ -165,8 +164,11 @@ async def test_silent_lookups_share_one_deadline_and_leave_slots_for_other_tenan
     advance_loop_time(MAX_WAIT_S)
     await wait_until(flood.done)
     assert {result.error_code for result in flood.result()} == {RETRY}
-    assert len(broker.callers) <= schema_id_cache.MAX_LOOKUPS_IN_FLIGHT < len(broker.tasks) < MAX_LOOKUPS
-    assert await broker.send(1, user="User:b") == 0
+    assert len(broker.callers) <= schema_id_cache.MAX_LOOKUPS_IN_FLIGHT < len(broker.tasks) == MAX_LOOKUPS
+    other = asyncio.create_task(broker.send(1, user="User:b"))
+    await wait_until(lambda: len(broker.tasks) > MAX_LOOKUPS)
+    broker.silenced[10].set()
+    assert await other == 0
     await broker.tasks.close()
 
 
@@ -188,10 +190,10 @@ async def test_expired_id_is_accepted_only_if_all_lookups_are_silent(
     await broker.tasks.close()
 
 
-async def test_full_cache_evicts_from_the_heaviest_tenant(hosted: PartitionHost, monkeypatch) -> None:
+async def test_full_cache_evicts_the_oldest_id(hosted: PartitionHost, monkeypatch) -> None:
     monkeypatch.setattr(schema_id_cache, "MAX_CACHED_IDS", 10)
     broker = Harness(hosted)
     broker.subjects = {schema_id: ["t-value"] for schema_id in range(30)}
-    assert (await broker.send(0, user="User:b"), await broker.send(*range(1, 30))) == (0, 0)
+    assert await broker.send(*range(30)) == 0
     broker.failure = UNAVAILABLE
-    assert (await broker.send(0), await broker.send(1)) == (0, RETRY)
+    assert (await broker.send(29), await broker.send(1)) == (0, RETRY)

@@ -37,6 +37,7 @@ from odradek.broker.share.partition import (
     MAX_DEAD_LETTER_BACKOFF_S,
     RETRY_BACKOFF_S,
     DeadLetterError,
+    RangeLimit,
     ShareServices,
 )
 from odradek.config.share_groups import DeadLetterQueue, ShareGroupConfig
@@ -50,7 +51,6 @@ from odradek.protocol.messages.share_acknowledge import (
     ShareAcknowledgeRequest,
 )
 from odradek.protocol.messages.share_fetch import ForgottenTopic, ShareFetchRequest
-from odradek.storage.fair_eviction import FairEvictionPolicy
 from odradek.storage.limits import ResourceLimit
 from odradek.storage.types import AppendOrigin
 from tests.support.formats import batches
@@ -119,7 +119,7 @@ class Queue:
             Scheduler(),
             hosted.clock.now_ms,
             self.stats,
-            FairEvictionPolicy(self.range_limit),
+            RangeLimit(self.range_limit),
             self.dead_letters,
         )
         self.api = ShareFetchApi(

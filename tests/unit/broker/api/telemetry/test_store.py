@@ -7,7 +7,6 @@ import pytest
 from odradek.broker.api.telemetry import store
 from odradek.broker.api.telemetry.otlp import DataPoint
 from odradek.broker.api.telemetry.store import ClientMetricsStore
-from odradek.storage.limits import ResourceLimit
 
 
 def gauge(name: str, value: float, **attributes: str) -> DataPoint:
@@ -26,7 +25,7 @@ def test_gauges_are_replaced_and_deltas_accumulate() -> None:
     assert {item.client_id for item in metrics_store.samples()} == {"client"}
     assert (
         len(metrics_store),
-        metrics_store.series_limit.used,
+        metrics_store.series_count,
         metrics_store.push_count,
         metrics_store.dropped_count,
     ) == (
@@ -42,12 +41,13 @@ def test_remove_drops_all_client_series() -> None:
     metrics_store.put("i", "c", [gauge("g", 1)])
     metrics_store.remove("i")
     metrics_store.remove("never seen")
-    assert (series(metrics_store), len(metrics_store), metrics_store.series_limit.used) == ({}, 0, 0)
+    assert (series(metrics_store), len(metrics_store), metrics_store.series_count) == ({}, 0, 0)
 
 
 def test_series_limit_drops_new_series_but_updates_existing(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(store, "MAX_SERIES_PER_CLIENT", 2)
-    metrics_store = ClientMetricsStore(ResourceLimit(maximum=4))
+    monkeypatch.setattr(store, "MAX_SERIES", 3)
+    metrics_store = ClientMetricsStore()
     metrics_store.put("i", "c", [gauge(name, 1) for name in "abc"])
     metrics_store.put("j", "c", [gauge(name, 1) for name in "ab"])
     metrics_store.put("i", "c", [gauge("a", 7)])
@@ -61,7 +61,7 @@ def test_new_client_evicts_least_recently_active(monkeypatch: pytest.MonkeyPatch
     for instance in ("i", "j", "i", "k"):
         metrics_store.put(instance, "c", [gauge("g", 1)])
     assert {item[0] for item in series(metrics_store)} == {"i", "k"}
-    assert metrics_store.series_limit.used == 2
+    assert metrics_store.series_count == 2
 
 
 def test_labels_are_truncated() -> None:
@@ -69,12 +69,3 @@ def test_labels_are_truncated() -> None:
     metrics_store.put("i", "c" * 999, [gauge("g" * 999, 1, a="b" * 999)])
     [sample] = metrics_store.samples()
     assert {len(text) for text in (sample.client_id, sample.metric, sample.attributes)} == {store.MAX_LABEL_CHARACTERS}
-
-
-def test_one_tenant_cannot_displace_or_exclude_the_series_of_others() -> None:
-    metrics_store = ClientMetricsStore(ResourceLimit(maximum=100))
-    metrics_store.put("before", "c", [gauge("g", 1)], "a")
-    for index in range(2 * store.MAX_CLIENTS):
-        metrics_store.put(str(index), "c", [gauge("g", 1)], "heavy")
-    metrics_store.put("after", "c", [gauge("g", 1)], "b")
-    assert {("before", "g", ""), ("after", "g", "")} <= series(metrics_store).keys()

@@ -8,6 +8,7 @@ import pytest
 
 from odradek.broker.api.telemetry import subscriptions as subscriptions_module
 from odradek.broker.api.telemetry.subscriptions import (
+    INSTANCE_BYTES,
     ClientInstanceMetadata,
     ClientMetricsInstance,
     ClientMetricsManager,
@@ -15,7 +16,6 @@ from odradek.broker.api.telemetry.subscriptions import (
 )
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.uuids import ZERO_UUID, format_uuid
-from odradek.storage.limits import ResourceLimit
 
 E = ErrorCode
 CLIENT = ClientInstanceMetadata("app-1", "apache-kafka-java", "4.3.1", "10.0.0.7", 40_000)
@@ -25,12 +25,11 @@ ID = b"c" * 16
 class SubscriptionsHarness:
     """A client metrics manager with a simulated clock."""
 
-    def __init__(self, *configs: Mapping[str, str]) -> None:
+    def __init__(self, *configs: Mapping[str, str], max_bytes: int = 1 << 20) -> None:
         self.now_ms = 0.0
         self.removed: list[str] = []
-        self.limit = ResourceLimit()
         self.manager = ClientMetricsManager(
-            lambda: self.now_ms, lambda size: b"r" * size, self.removed.append, self.limit
+            lambda: self.now_ms, lambda size: b"r" * size, self.removed.append, max_bytes
         )
         self.manager.replace_subscriptions(configs)
 
@@ -199,9 +198,7 @@ def test_expiry_is_at_least_one_minute() -> None:
 
 
 def test_instance_count_is_bounded() -> None:
-    harness = SubscriptionsHarness()
-    harness.limit.resize(3)
-    harness.instance(b"o" * 16, CLIENT._replace(tenant="User:other"))
+    harness = SubscriptionsHarness(max_bytes=3 * INSTANCE_BYTES)
     for instance_id in (b"a" * 16, b"b" * 16, b"a" * 16, b"d" * 16):
         harness.instance(instance_id)
     assert harness.removed == [format_uuid(b"b" * 16)]

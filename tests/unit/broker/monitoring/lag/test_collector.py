@@ -302,14 +302,14 @@ async def test_refresh_does_nothing_after_close(harness: LagHarness) -> None:
 
 
 @pytest.mark.parametrize("limit", ["MAX_GROUPS", "MAX_SERIES"])
-async def test_limits_are_divided_among_tenants(
+async def test_groups_with_recent_commits_take_priority(
     harness: LagHarness, monkeypatch: pytest.MonkeyPatch, limit: str
 ) -> None:
     monkeypatch.setattr(collector_module, limit, 3)
     harness.host.create("t")
-    for group in ("long" * 100, *"abcde"):
+    for group in (*"abcde", "long" * 100):
+        harness.host.timers.advance_ms(1)
         harness.commit(group, "t", 0)
-    harness.groups["e"].tenant = "User:light"
     snapshot = await harness.refresh()
     for labels in (snapshot.topic_labels, snapshot.partition_labels):
-        assert [each[0] for each in labels] == ["a", "b", "e"]
+        assert [each[0] for each in labels] == (["e", "d"] if limit == "MAX_GROUPS" else ["e", "d", "c"])

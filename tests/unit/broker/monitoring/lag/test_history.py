@@ -77,11 +77,14 @@ async def test_history_is_bounded_and_prefers_active_groups(
 
 
 @pytest.mark.parametrize("limit", ["MAX_SERIES", "MAX_PARTITIONS"])
-async def test_limits_are_divided_among_tenants(
+async def test_abandoned_groups_do_not_displace_active_ones(
     harness: StatusHarness, monkeypatch: pytest.MonkeyPatch, limit: str
 ) -> None:
     monkeypatch.setattr(history, limit, 3)
     for name in "abcde":
-        harness.groups.add(ConsumerGroup(name, "light" if name == "e" else "heavy"), {"t": {0: 1}})
+        harness.groups.add(group := ConsumerGroup(name), {"t": {0: 1}})
+    group.members["m"] = ConsumerGroupMember("m")
+    commits = harness.groups.committed["d"]["t"]
+    commits[0] = commits[0]._replace(commit_timestamp_ms=commits[0].commit_timestamp_ms + 1)
     await harness.context.sample_lag()
-    assert list(filter(harness.context.lag_history.samples, "abcde")) == ["a", "b", "e"]
+    assert list(filter(harness.context.lag_history.samples, "abcde")) == ["a", "d", "e"]

@@ -6,7 +6,6 @@ import itertools
 import json
 import logging
 from collections.abc import Iterator
-from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -14,7 +13,6 @@ import pytest
 
 from odradek.broker.coordinator.group.consumer.group import ConsumerGroup
 from odradek.broker.coordinator.group.consumer.member import ConsumerGroupMember
-from odradek.broker.metadata.image import TOPIC_RESOURCE
 from odradek.broker.security.acl import (
     CLUSTER_DESCRIBE,
     CLUSTER_RESOURCE_NAME,
@@ -126,23 +124,6 @@ async def test_user_who_may_describe_everything_sees_everything(
     assert f"Logged in as {principal}" in page
     (denial,) = json.loads(await get(harness, user, "/status.json"))["security"]["denials"]
     assert (denial["resource_name"], denial["time_ms"]) == ("secret", NOW_MS)
-
-
-async def test_search_by_tenant_needs_describe_on_everything(harness: StatusHarness, security: FakeSecurity) -> None:
-    tenants = {"created": "User:etl", "configured": "User:bob", "longer": "User:etl2", "upper": "User:ETL"}
-    for name in tenants:
-        harness.host.create(name)
-    image = harness.host.image()
-    harness.host.current_image = replace(
-        image,
-        topics_by_name={
-            name: topic._replace(tenant=tenants.get(name, "")) for name, topic in image.topics_by_name.items()
-        },
-        config_tenants={(TOPIC_RESOURCE, "configured"): "User:etl"},
-    )
-    for acls, expected in (((CLUSTER, *WILDCARDS), ["configured", "created"]), (WILDCARDS, [])):
-        page = await get(harness, security.create_user(*acls), "/topics?q=tenant:User:etl", "application/json")
-        assert [row["name"] for row in json.loads(page)["rows"]] == expected
 
 
 async def test_broker_details_need_describe_on_the_cluster(

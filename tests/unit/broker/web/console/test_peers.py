@@ -18,6 +18,7 @@ import pytest
 from odradek.broker.api.forwarding import CONSOLE_READ_PREFIX, ForwardingError, RequestForwarder
 from odradek.broker.coordinator.errors import CoordinatorLoadInProgress
 from odradek.broker.coordinator.group.consumer.group import ConsumerGroup
+from odradek.broker.coordinator.group.consumer.member import ConsumerGroupMember
 from odradek.broker.coordinator.group.share.group import ShareGroup
 from odradek.broker.monitoring.lag.share import SharePartitionLag
 from odradek.broker.runtime.names import shorten_name
@@ -226,16 +227,18 @@ async def test_one_group_or_topic_of_another_broker_is_fetched_in_bounded_replie
     assert {**view, "broker": None} == {**expected, "broker": None}
 
 
-async def test_list_of_groups_is_bounded_and_divided_among_tenants(
+async def test_list_of_groups_is_bounded_and_prefers_those_with_members(
     harness: StatusHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(groups, "MAX_LIST_BYTES", 100_000)
     monkeypatch.setattr(peer_calls, "MAX_RESPONSE_BYTES", 100_000)
     for index in range(400):
-        harness.groups.add(ConsumerGroup(f"{index:1000}", "heavy"))
-    harness.groups.add(ConsumerGroup("last", "light"))
+        harness.groups.add(ConsumerGroup(f"{index:1000}"))
+    active = ConsumerGroup("last")
+    active.members["m"] = ConsumerGroupMember("m")
+    harness.groups.add(active)
     rows, error = await call(harness, "read_groups", None)
-    assert 200 < len(rows) < 400 and rows[-1].group_id == "last" and error
+    assert 200 < len(rows) < 400 and rows[0].group_id == "last" and error
     monkeypatch.setattr(peer_calls, "MAX_RESPONSE_BYTES", 1_000)
     with pytest.raises(HttpError, match="too much"):
         await call(harness, "read_groups", None)

@@ -86,9 +86,7 @@ async def test_restricted_user_sees_request_errors_of_own_resources_without_othe
         ("", "", "User:bob", "app"),
         ("", "", "User:ann", "app"),
     ):
-        harness.context.request_errors.add(
-            RequestError(0, 3, topic, group_id, client_id, "10.0.0.1", principal), principal
-        )
+        harness.context.request_errors.add(RequestError(0, 3, topic, group_id, client_id, "10.0.0.1", principal))
     rows = await read_request_errors(harness.context, FakeSecurity(lambda: 0).create_user(*OWN))
     assert [(row.topic, row.client_id, row.principal, row.total) for row in rows] == [
         ("", "app", "User:ann", 1),

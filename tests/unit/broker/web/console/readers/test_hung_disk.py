@@ -16,7 +16,6 @@ from odradek.broker.runtime.executors import IO_THREADS_PER_DIR, Executors
 from odradek.broker.web.console.peer_calls import encode_call
 from odradek.broker.web.console.peers import serve_read
 from odradek.broker.web.console.readers import disk, groups
-from odradek.broker.web.server import HttpUser
 from odradek.protocol.records.builder import build_batch
 from odradek.storage.errors import CorruptRecord
 from tests.support.harnesses.clocks import NOW_MS
@@ -54,12 +53,12 @@ async def test_calls_return_and_leave_an_io_thread_free(
     try:
         await asyncio.wait_for(asyncio.shield(asyncio.gather(*calls)), 30)
         monkeypatch.undo()
-        assert await disk.read_from_disk(harness.context, HttpUser(), "another directory", lambda: "read") == "read"
+        assert await disk.read_from_disk(harness.context, "another directory", lambda: "read") == "read"
     finally:
         disk_responds.set()
         await harness.context.console_tasks.join()
     assert 0 < len(reads) < IO_THREADS_PER_DIR
-    assert not any(slots.limit.used for slots in harness.context.console_disk_readers.values())
+    assert not any(slots.locked() for slots in harness.context.console_disk_readers.values())
     assert not partition.log.is_closed
 
 
@@ -68,9 +67,7 @@ async def test_storage_error_reaches_the_caller_and_is_not_logged(
 ) -> None:
     monkeypatch.setattr(disk, "TIMEOUT_S", 120)
     with pytest.raises(CorruptRecord):
-        await disk.read_from_disk(
-            StatusHarness(tmp_path).context, HttpUser(), "logs", Mock(side_effect=CorruptRecord("bad CRC"))
-        )
+        await disk.read_from_disk(StatusHarness(tmp_path).context, "logs", Mock(side_effect=CorruptRecord("bad CRC")))
     assert "bad CRC" not in caplog.text
 
 

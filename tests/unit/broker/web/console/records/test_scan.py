@@ -66,7 +66,7 @@ class FakeTopic:
         while self.state.count_remaining_offsets(includes_failed=False):
             self.state = self.state.resume()
             client: Any = self
-            options: Any = {"includes_markers": False, "run_in_executor": run_inline, "decode_lock": lambda: self.lock}
+            options: Any = {"includes_markers": False, "run_in_executor": run_inline, "decode_lock": self.lock}
             if self.schemas:
                 options["decoder"] = decoding.RecordDecoder(schema_access.SchemaAccess(self.schemas, HttpUser()))
             await RecordScanner(self.state, client, RecordFilter(query), **options).run()
@@ -243,10 +243,10 @@ async def test_scan_follows_retention_and_reports_a_failed_partition() -> None:
 
 def test_cursors_are_private_and_bounded() -> None:
     cache, state = pages.CursorCache(), ScanState(True, dict.fromkeys(range(5000), OffsetRange(0, 1, 1)))
-    cursor = cache.add("alice", state, "alice")
+    cursor = cache.add("alice", state)
     assert (cache.get("alice", cursor), cache.get("bob", cursor)) == (state, None)
-    cursors = [cache.add("bob", state, "bob") for _ in range(pages.MAX_CURSOR_WEIGHT // 5000)]
-    assert (cache.get("alice", cursor), cache.get("bob", cursors[0])) == (state, None)
+    cursors = [cache.add("bob", state) for _ in range(pages.MAX_CURSOR_WEIGHT // 5000)]
+    assert (cache.get("alice", cursor), cache.get("bob", cursors[-1])) == (None, state)
 
 
 async def test_throttled_scan_keeps_its_progress() -> None:

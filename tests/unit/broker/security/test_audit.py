@@ -1,0 +1,22 @@
+"""A flood of audit events is bounded and does not hide the events of others."""
+
+from __future__ import annotations
+
+import logging
+
+import pytest
+
+from odradek.broker.security.acl import TOPIC_READ
+from odradek.broker.security.audit import MAX_EVENTS_PER_SECOND, MAX_SOURCES_PER_SECOND, AuditLog
+from odradek.config.constants import ANONYMOUS_PRINCIPAL
+
+
+@pytest.mark.parametrize(("address_count", "principal"), [(50, ANONYMOUS_PRINCIPAL), (2_000, "User:bob")])
+def test_flood_from_many_addresses(caplog: pytest.LogCaptureFixture, address_count: int, principal: str) -> None:
+    caplog.set_level(logging.INFO)
+    audit = AuditLog(lambda: 0)
+    for index in range(2_000):
+        audit.record_decision(False, ANONYMOUS_PRINCIPAL, f"::{index % address_count}", TOPIC_READ, "flood", -1)
+    assert len(caplog.messages) <= MAX_EVENTS_PER_SECOND + MAX_SOURCES_PER_SECOND
+    audit.record_decision(False, principal, "10.0.0.1", TOPIC_READ, "payroll", -1)
+    assert "payroll" in caplog.messages[-1]
