@@ -9,7 +9,9 @@ from odradek.broker.monitoring.components import MonitoredComponents
 from odradek.broker.monitoring.health_history import HealthSample
 from odradek.broker.monitoring.mirrors import MirrorProgress
 from odradek.broker.runtime.instruments import Histogram
+from odradek.broker.runtime.limits import ResourceLimits
 from odradek.broker.runtime.slicing import sliced
+from odradek.broker.runtime.state_budget import StateKind
 from odradek.protocol.errors import ErrorCode
 from odradek.storage.types import TopicPartition
 
@@ -20,6 +22,8 @@ MAX_COMPACTION_DELAY_MS = 600_000
 MAX_LIMIT_USAGE = 0.8
 SLOW_SECONDS = {"slow_produce": 1.0, "slow_loop": 0.1, "late_deliveries": 1.0, "slow_syncs": 1.0, "slow_commits": 0.5}
 """For each series of slow observations, the histogram bound above which they count."""
+EXPIRING_KINDS = (StateKind.TRANSACTIONAL_IDS, StateKind.PRODUCER_IDS)
+"""The state that expires early. It may keep the budget nearly full without harm."""
 _SERVER_ERRORS = (ErrorCode.UNKNOWN_SERVER_ERROR, ErrorCode.KAFKA_STORAGE_ERROR, ErrorCode.CORRUPT_MESSAGE)
 
 
@@ -56,6 +60,7 @@ async def sample_health(components: MonitoredComponents) -> HealthSample:
     for topic, count in overdue_counts.most_common(MAX_OVERDUE_TOPICS):
         builder.add("overdue_partitions", count, topic)
     _add_requests(builder, components)
+    _add_limits(builder, components.stats.limits)
     _add_storage(builder, components)
     _add_security(builder, components)
     _add_cluster(builder, components)
@@ -80,9 +85,6 @@ def _add_requests(builder: _SampleBuilder, components: MonitoredComponents) -> N
     for manager in components.client_quotas.managers:
         sensors = manager.iter_sensors()
         builder.add("throttle_seconds", sum(sensor.throttled_ms for _, sensor in sensors) / 1000, manager.name)
-    for limit in stats.limits:
-        if limit.used > MAX_LIMIT_USAGE * limit.maximum > 0:
-            builder.add("limit_usage", limit.used / limit.maximum, limit.name)
     builder.add("scrape_seconds", stats.scrapes.duration_seconds.total)
     builder.add("scrape_seconds.total", stats.scrapes.duration_seconds.count)
     builder.add_slow("slow_loop", components.loop_monitor.lag)
@@ -91,6 +93,16 @@ def _add_requests(builder: _SampleBuilder, components: MonitoredComponents) -> N
         builder.add("waiting_markers", coordinators.transactions.retrying_marker_count)
     if components.registry is not None:
         builder.add("registry_failures", components.registry.response_counts[500])
+
+
+def _add_limits(builder: _SampleBuilder, limits: ResourceLimits) -> None:
+    for limit in limits:
+        is_normally_full = limit in (limits.state_memory, limits.fetch_session_slots)
+        if not is_normally_full and limit.used > MAX_LIMIT_USAGE * limit.maximum > 0:
+            builder.add("limit_usage", limit.used / limit.maximum, limit.name)
+    lasting_bytes = sum(usage.used_bytes for kind, usage in limits.state.usage.items() if kind not in EXPIRING_KINDS)
+    if lasting_bytes > MAX_LIMIT_USAGE * limits.state_memory.maximum > 0:
+        builder.add("state_usage", lasting_bytes / limits.state_memory.maximum)
 
 
 def _add_storage(builder: _SampleBuilder, components: MonitoredComponents) -> None:

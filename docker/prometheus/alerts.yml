@@ -393,8 +393,21 @@ groups:
           summary: "{{ $labels.instance }} is using {{ $value | humanizePercentage }} of its file descriptors"
           description: "At the file descriptor limit, the broker cannot accept connections or open segments."
           runbook: docs/how-to/alerts.md#odradekfiledescriptors
+      # Idle transactional ids and producer ids expire early, so they may keep the budget nearly full.
+      - alert: OdradekStateNearBudget
+        expr: |
+          sum without (kind) (odradek_state_bytes{job="odradek", kind!~"transactional ids|producer ids"})
+            / ignoring (limit) odradek_limit_max{job="odradek", limit="odradek.state.memory.bytes"} > 0.8
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "State that cannot expire early uses {{ $value | humanizePercentage }} of its budget on {{ $labels.instance }}"
+          description: "At odradek.state.memory.bytes, the broker will reject new topics, groups and offsets."
+          runbook: docs/how-to/alerts.md#odradekstatenearbudget
       - alert: OdradekLimitNear
-        expr: odradek_limit_used{job="odradek"} / odradek_limit_max{job="odradek"} > 0.8
+        expr: |
+          odradek_limit_used{job="odradek", limit!~"odradek.state.memory.bytes|max.incremental.fetch.session.cache.slots"}
+            / odradek_limit_max{job="odradek"} > 0.8
         for: 10m
         labels: {severity: warning}
         annotations:

@@ -398,14 +398,41 @@ class ClusterSummary(NamedTuple):
     snapshot_age_seconds: float | None
 
 
-class TenantUsageRow(NamedTuple):
-    """A tenant's usage of a broker-wide limit. `allowed` is the most that it may hold while the others keep theirs."""
+class BudgetRow(NamedTuple):
+    """A memory budget. `max_bytes` is None if it is unlimited."""
 
-    limit: str
-    maximum: int
-    tenant: str
-    used: int
-    allowed: int
+    name: str
+    config_key: str
+    used_bytes: int
+    max_bytes: int | None
+
+
+class StateRow(NamedTuple):
+    """A kind of stored state. `expired_count` is None if this kind never expires early."""
+
+    kind: str
+    used_bytes: int
+    expired_count: int | None
+
+
+class StateGrowth(NamedTuple):
+    """What is filling the budget for stored state, who has created most of it, and some recent ids or client ids."""
+
+    kind: str
+    principal: str
+    samples: tuple[str, ...]
+    can_expire: bool
+
+
+class LimitsSummary(NamedTuple):
+    """The memory budgets of a broker, and the warnings about its limits. `growth` is None below 80 %."""
+
+    state_budget: BudgetRow
+    request_budget: BudgetRow
+    state: tuple[StateRow, ...]
+    min_idle_ms: int
+    growth: StateGrowth | None
+    warnings: tuple[str, ...]
 
 
 class Overview(NamedTuple):
@@ -425,7 +452,7 @@ class Overview(NamedTuple):
     moves: tuple[LogDirMoveRow, ...] = ()
     move_count: int = 0
     jobs: tuple[BackgroundJobRow, ...] = ()
-    tenant_usage: tuple[TenantUsageRow, ...] = ()
+    limits: LimitsSummary | None = None
     recent_logs: tuple[RecentLogEntry, ...] = ()
     security: SecuritySummary | None = None
     """None if the broker uses no security feature."""

@@ -28,7 +28,7 @@ from odradek.broker.web.console.mirrors import show_mirrors
 from odradek.broker.web.console.model import Overview, Visibility
 from odradek.broker.web.console.pagination import decode_path_segment
 from odradek.broker.web.console.peers import resolve_group
-from odradek.broker.web.console.readers.activity import read_jobs, read_log_dir_moves, read_tenant_usage, read_traffic
+from odradek.broker.web.console.readers.activity import read_jobs, read_limits, read_log_dir_moves, read_traffic
 from odradek.broker.web.console.readers.cluster import read_cluster
 from odradek.broker.web.console.readers.diagnosis import start_diagnosis
 from odradek.broker.web.console.readers.health import read_broker_summary
@@ -173,7 +173,7 @@ class ConsolePages:
                 moves=read_log_dir_moves(components),
                 move_count=len(components.log_dir_moves.active_moves()),
                 jobs=read_jobs(components),
-                tenant_usage=read_tenant_usage(components),
+                limits=read_limits(components),
                 recent_logs=components.recent_logs.newest_first(),
             )
         return PageRenderers(

@@ -69,6 +69,8 @@ PEER_LOG_START = series("odradek_cluster_peer_log_start_offset", 'topic="t", par
 OPENING = series("odradek_cluster_partitions", 'state="opening"')
 MERGE_FAILURES = series("odradek_cluster_store_failures_total", 'operation="merge"')
 COMMITS = "odradek_cluster_wal_commit_seconds"
+STATE_BUDGET = 'limit="odradek.state.memory.bytes"'
+OFFSET_BYTES = series("odradek_state_bytes", 'kind="offsets"')
 MIRROR_FAILED = series("odradek_mirror_failed_partitions", 'mirror="m", reason="truncated"')
 MIRROR_RETRYING = series("odradek_mirror_retrying_partitions", 'mirror="m"')
 MIRROR_LAG = series("odradek_mirror_max_lag_seconds", 'mirror="m"')
@@ -103,6 +105,12 @@ HEALTHY: Mapping[str, str] = {
     JWKS_FAILURES: constant(0),
     REGISTRY_FAILURES: step_change(5, 0, 50),  # a failover
     series("odradek_schema_registry_responses_total", 'status="404"'): growing(60),
+    series("odradek_limit_max", STATE_BUDGET): constant(100),
+    series("odradek_limit_used", STATE_BUDGET): constant(95),  # ids expire early
+    series("odradek_state_bytes", 'kind="transactional ids"'): step_change(15, 85, 0),
+    series("odradek_state_bytes", 'kind="producer ids"'): step_change(15, 0, 85),
+    series("odradek_state_bytes", 'kind="groups"'): constant(9),
+    OFFSET_BYTES: constant(1),
     SHARE_START: growing(10),
     SHARE_LAG: constant(5),
     BLOCKED_DEAD_LETTERS: "0x20 1x2 0x130",  # a leader change must not trigger an alert
@@ -305,6 +313,7 @@ CASES = (
             series("odradek_limit_max", 'limit="l"'): constant(10),
         },
     ),
+    Case("OdradekStateNearBudget", 20, {OFFSET_BYTES: step_change(10, 1, 75)}),
     Case("OdradekLimitReached", 15, {series("odradek_limit_hits_total", 'limit="l"'): growing_from(10, 1)}),
     Case("OdradekFileDescriptors", 20, {series("process_open_fds"): step_change(10, 100, 17_000)}),
     Case("OdradekCertificateExpiring", 11, {CERTIFICATE_EXPIRY: constant(14 * DAY_S + 630)}),

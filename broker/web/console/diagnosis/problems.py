@@ -351,12 +351,18 @@ class Problem(Enum):
         unknown("Both connections and segments use file descriptors. At the limit, new connections wait."),
         "Raise ulimit -n or LimitNOFILE, and look for a client that leaks connections.",
     )
+    STATE_NEAR_BUDGET = ProblemType(
+        _WARNING,
+        "StateNearBudget",
+        "Topics, segments, groups, offsets and schemas use memory. At the budget, the broker rejects new ones.",
+        "See what is growing under Limits on that broker's overview. Fix that application, or raise "
+        "odradek.state.memory.bytes.",
+    )
     RESOURCE_LIMIT = ProblemType(
         _WARNING,
         "LimitNear LimitReached",
         "The limit protects the broker's memory. At the limit, the broker delays or rejects clients.",
-        "Find the tenant under Limits on that broker's overview. If its usage is intended, raise its share or the "
-        "limit.",
+        "See what uses it under Limits on that broker's overview. Fix that application, or raise the limit.",
     )
 
     # Security

@@ -127,6 +127,14 @@ RULES = (
     Rule(_P.THROTTLING, "throttle_seconds", Exceeds(Window.rate, 0.5), 14, "A {label} quota keeps throttling clients"),
     Rule(_P.EVENT_LOOP_LAGS, "slow_loop", _is_p99_slow, 9, "The event loop is often delayed by over 100 ms"),
     Rule(_P.SLOW_SCRAPES, "scrape_seconds", Exceeds(Window.ratio, 2), 9, "Scraping the metrics takes over 2 seconds"),
+    Rule(
+        _P.STATE_NEAR_BUDGET,
+        "state_usage",
+        _is_set,
+        9,
+        "Stored state that cannot expire early uses {value:.0%} of its memory budget",
+        _EVERYTHING,
+    ),
     Rule(_P.RESOURCE_LIMIT, "limit_usage", _is_set, 9, "{value:.0%} of the limit {label} is used", _EVERYTHING),
     Rule(
         _P.LOGINS_FAILING, "failed_logins", Exceeds(Window.rate, 0.1), 9, "Logins keep failing on the listener {label}"

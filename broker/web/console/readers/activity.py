@@ -2,14 +2,26 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Iterator
 
 from odradek.broker.monitoring.components import MonitoredComponents
+from odradek.broker.monitoring.health_sampling import EXPIRING_KINDS
 from odradek.broker.monitoring.sampler import SAMPLE_INTERVAL_MS
 from odradek.broker.runtime.instruments import Histogram
 from odradek.broker.web.console.formatting import format_run_time
-from odradek.broker.web.console.model import BackgroundJobRow, BrokerTraffic, LogDirMoveRow, TenantUsageRow, TimeSeries
+from odradek.broker.web.console.model import (
+    BackgroundJobRow,
+    BrokerTraffic,
+    BudgetRow,
+    LimitsSummary,
+    LogDirMoveRow,
+    StateGrowth,
+    StateRow,
+    TimeSeries,
+)
 from odradek.broker.web.server import HttpError, HttpUser
+from odradek.storage.limits import ResourceLimit
 
 _TRAFFIC_CHARTS = (
     ("records_in", "Records in", ""),
@@ -175,13 +187,24 @@ def _format_latency(histogram: Histogram) -> str:
     return f"{count:,} completed, {1000 * histogram.total / count:.1f} ms on average" if count else "none yet"
 
 
-def read_tenant_usage(components: MonitoredComponents) -> tuple[TenantUsageRow, ...]:
-    """Return the heaviest tenants of each limit that is half used, or that has recently delayed or rejected clients."""
-    limits = components.stats.limits
-    recently_hit = limits.recently_hit(components.clock.monotonic_ns() / 1e6)
-    return tuple(
-        TenantUsageRow(limit.name, limit.maximum, tenant, used, allowed=used + limit.available(tenant))
-        for limit in limits
-        if limit.is_half_used or limit in recently_hit
-        for tenant, used in limit.list_top_tenants()
+def read_limits(components: MonitoredComponents) -> LimitsSummary:
+    """Return the usage of the limits. It names ids and principals, so the user must have `Visibility.EVERYTHING`."""
+    limits, growth = components.stats.limits, None
+    if report := limits.state.report_growth():
+        growth = StateGrowth(report.kind.value, report.principal, report.samples, report.kind in EXPIRING_KINDS)
+    return LimitsSummary(
+        state_budget=_build_budget_row("Stored state", limits.state_memory),
+        request_budget=_build_budget_row("Requests and responses", limits.request_memory),
+        state=tuple(
+            StateRow(kind.value, usage.used_bytes, usage.expired_count if kind in EXPIRING_KINDS else None)
+            for kind, usage in limits.state.usage.items()
+            if usage.used_bytes or usage.expired_count
+        ),
+        min_idle_ms=limits.state.min_idle_ms,
+        growth=growth,
+        warnings=tuple(limits.list_warnings(components.clock.monotonic_ns() / 1e6)),
     )
+
+
+def _build_budget_row(name: str, limit: ResourceLimit) -> BudgetRow:
+    return BudgetRow(name, limit.name, limit.used, None if limit.maximum == sys.maxsize else limit.maximum)

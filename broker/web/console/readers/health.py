@@ -225,8 +225,7 @@ def _check_performance(components: MonitoredComponents) -> Iterator[Finding]:
         yield Finding(Problem.EVENT_LOOP_LAGS, f"{message} in the last minute", everything)
     for limit in components.stats.limits.recently_hit(components.clock.monotonic_ns() / 1e6):
         message = f"Clients were recently delayed or rejected by the limit {limit}"
-        detail = limit.last_hit_tenant and f"The latest was the tenant {limit.last_hit_tenant}"
-        yield Finding(Problem.RESOURCE_LIMIT, message, everything, detail=detail)
+        yield Finding(Problem.RESOURCE_LIMIT, message, everything)
 
 
 def _by_topic(problem: Problem, template: str, details: Mapping[Any, str]) -> Iterator[Finding]:

@@ -92,7 +92,7 @@ async def read_retention(
     page = min(max(page, 1), page_count) if position is None else position // SEGMENTS_PER_PAGE + 1
     shown = range((page - 1) * SEGMENTS_PER_PAGE, min(page * SEGMENTS_PER_PAGE, len(rows)))
     if shown:
-        await segments.read_timestamps(user, rows[shown[0]].base_offset, rows[shown[-1]].base_offset)
+        await segments.read_timestamps(rows[shown[0]].base_offset, rows[shown[-1]].base_offset)
     bytes_per_ms = segments.estimate_write_rate(now_ms)
 
     async def predict(rows: Sequence[SegmentRow], indexes: range, policy: RetentionPolicy) -> list[Forecast]:
@@ -159,7 +159,7 @@ class _SegmentList:
             tail = [_cut(row, remote_end_offset)._replace(roll_timestamp_ms=offload_ms) for row in tail]
         return self.remote + tail
 
-    async def read_timestamps(self, user: HttpUser, first_offset: int, last_offset: int) -> None:
+    async def read_timestamps(self, first_offset: int, last_offset: int) -> None:
         """Read missing timestamps in an executor: first those of a range of offsets, then those that precede it."""
         local, log, fs = self.local, self._log, self._log.fs
         first, last = find_segment(local, first_offset), find_segment(local, last_offset)

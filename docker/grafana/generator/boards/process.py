@@ -62,14 +62,26 @@ BOARD = Dashboard(
                     (series("process_max_fds"), "{{instance}} limit"),
                 ),
                 time_series(
-                    "Limits by tenant",
-                    "The part of each broker-wide limit that its heaviest tenants hold.",
-                    (
-                        f"{series('odradek_limit_tenant_used')} / ignoring(tenant) group_left "
-                        f"{series('odradek_limit_max')}",
-                        "{{instance}} {{limit}} {{tenant}}",
-                    ),
+                    "Limits",
+                    "Usage of the two memory budgets and the other broker-wide limits.",
+                    (f"{series('odradek_limit_used')} / {series('odradek_limit_max')}", "{{instance}} {{limit}}"),
                     unit="percentunit",
+                ),
+                time_series(
+                    "Limit hits",
+                    "Operations per second that a limit has rejected or delayed.",
+                    (per_second("odradek_limit_hits_total"), "{{instance}} {{limit}}"),
+                ),
+                time_series(
+                    "Stored state",
+                    "Estimated memory by kind. The sum counts towards odradek.state.memory.bytes.",
+                    (series("odradek_state_bytes"), "{{instance}} {{kind}}"),
+                    unit="bytes",
+                ),
+                time_series(
+                    "Early expiry",
+                    "Idle ids per second that expire early to keep the stored state within its budget.",
+                    (per_second("odradek_state_expired_ids_total"), "{{instance}} {{kind}}"),
                 ),
                 time_series(
                     "Disk I/O",

@@ -13,6 +13,8 @@ import pytest
 
 from odradek.broker.coordinator.group.consumer.group import ConsumerGroup
 from odradek.broker.coordinator.group.consumer.member import ConsumerGroupMember
+from odradek.broker.monitoring.health_sampling import sample_health
+from odradek.broker.runtime.state_budget import StateKind, StateSource
 from odradek.broker.security.acl import (
     CLUSTER_DESCRIBE,
     CLUSTER_RESOURCE_NAME,
@@ -168,3 +170,27 @@ def test_access_to_all_resources_agrees_with_single_decisions(allows_by_default:
         assert user.authorizer is not None
         is_allowed = all(user.is_authorized(TOPIC_DESCRIBE, name) for name in ("a", "bb", "c"))
         assert user.authorizer.authorize_all_resources(user.principal, user.host, TOPIC_DESCRIBE) == is_allowed, acls
+
+
+@pytest.mark.parametrize("kind", [StateKind.TRANSACTIONAL_IDS, StateKind.GROUPS])
+async def test_growing_state_is_explained_only_to_users_who_may_describe_everything(
+    harness: StatusHarness, security: FakeSecurity, kind: StateKind
+) -> None:
+    limits = harness.stats.limits
+    limits.state_memory.resize(1000)
+    limits.state.sources[:] = [StateSource(kind, lambda: [("<b>nightly", 930)])]
+    limits.state.admit(kind, "<b>nightly", 930, "User:etl")
+    await limits.state.check(NOW_MS)
+    limits.connections.record_hit("User:leaky")
+    limits.log_hits(harness.host.clock.monotonic_ns() / 1e6)
+    expected = (kind.value, "nightly", "User:etl", limits.state_memory.name, limits.connections.name)
+    for acls, is_shown in (((CLUSTER, *WILDCARDS), True), ((CLUSTER, *WILDCARDS[:2]), False), (WILDCARDS, False)):
+        user = security.create_user(*acls)
+        summary = json.loads(await get(harness, user, "/", "application/json"))["limits"]
+        page = await get(harness, user, "/")
+        section = page.partition('id="state-growth"')[2].partition("<table")[0]
+        assert "<b>" not in page
+        for text in expected:
+            assert (text in str(summary), text in (section if is_shown else page)) == (is_shown, is_shown)
+    problems = (await sample_health(harness.context)).series.keys() & {"state_usage", "limit_usage"}
+    assert problems == ({"state_usage"} if kind is StateKind.GROUPS else set())

@@ -43,6 +43,7 @@ CONSTANTS = {
     "LimitNear": [sampling.MAX_LIMIT_USAGE],
     "MemoryNearLimit": [diagnosis.MAX_MEMORY_USAGE],
     "RemoteCopyLagging": [diagnosis.UPLOAD_BACKLOG_MS / 1000],
+    "StateNearBudget": [sampling.MAX_LIMIT_USAGE],
 }
 
 
