@@ -305,11 +305,11 @@ async def test_refresh_does_nothing_after_close(harness: LagHarness) -> None:
 async def test_groups_with_recent_commits_take_priority(
     harness: LagHarness, monkeypatch: pytest.MonkeyPatch, limit: str
 ) -> None:
-    monkeypatch.setattr(collector_module, limit, 3)
+    monkeypatch.setattr(collector_module, limit, 5)
     harness.host.create("t")
     for group in (*"abcde", "long" * 100):
         harness.host.timers.advance_ms(1)
         harness.commit(group, "t", 0)
     snapshot = await harness.refresh()
     for labels in (snapshot.topic_labels, snapshot.partition_labels):
-        assert [each[0] for each in labels] == (["e", "d"] if limit == "MAX_GROUPS" else ["e", "d", "c"])
+        assert [each[0] for each in labels] == ["long" * 100, "e", "d"]  # the long id counts three times

@@ -183,13 +183,13 @@ async def test_growing_state_is_explained_only_to_users_who_may_describe_everyth
     await limits.state.check(NOW_MS)
     limits.connections.record_hit("User:leaky")
     limits.log_hits(harness.host.clock.monotonic_ns() / 1e6)
-    expected = (kind.value, "nightly", "User:etl", limits.state_memory.name, limits.connections.name)
+    expected = ("nightly", "User:etl", limits.state_memory.name, limits.connections.name)
     for acls, is_shown in (((CLUSTER, *WILDCARDS), True), ((CLUSTER, *WILDCARDS[:2]), False), (WILDCARDS, False)):
         user = security.create_user(*acls)
         summary = json.loads(await get(harness, user, "/", "application/json"))["limits"]
         page = await get(harness, user, "/")
         section = page.partition('id="state-growth"')[2].partition("<table")[0]
-        assert "<b>" not in page
+        assert "<b>" not in page and (kind.value in section) == is_shown
         for text in expected:
             assert (text in str(summary), text in (section if is_shown else page)) == (is_shown, is_shown)
     problems = (await sample_health(harness.context)).series.keys() & {"state_usage", "limit_usage"}
