@@ -154,8 +154,9 @@ class _RouteEntry:
         self._broker_stats = stats
 
     def is_listing(self, request: Any) -> bool:
-        if self.is_latest_response_large:  # a burst of similar requests must wait instead of exhausting the memory
-            return True
+        limits = self._broker_stats.limits
+        if self.is_latest_response_large and (limits.waiting_responses.is_half_used or limits.responses.is_half_used):
+            return True  # a burst of similar requests waits instead of exhausting the memory
         is_listing = self.route.is_listing
         return is_listing if isinstance(is_listing, bool) else is_listing(request)
 

@@ -431,7 +431,7 @@ async def test_a_burst_of_large_requests_waits(harness: DispatcherHarness) -> No
 
 async def test_a_burst_with_large_responses_waits() -> None:
     harness = DispatcherHarness(is_listing=lambda request: False)
-    harness.stats.limits.waiting_responses.resize(200_000)
+    harness.stats.limits.waiting_responses.resize(1_000_000)
     harness.make_response = lambda: ListGroupsResponse(groups=[ListedGroup(group_id="x" * 30_000)] * 20)
     waiting = [run_on_new_connection(harness, LIST_GROUPS_V0) for _ in range(30)]
     await asyncio.gather(*(pending.handler for pending in waiting if pending.handler is not None))
