@@ -91,7 +91,6 @@ def list_groups(
     states: Iterable[str] = (),
     types: Iterable[str] = (),
     protocol_types: Collection[str] | None = CONSUMER_PROTOCOL_TYPES,
-    tenant: str | None = None,
 ) -> list[ConsumerGroupListing]:
     """List the groups on all brokers.
 
@@ -99,7 +98,6 @@ def list_groups(
         states: Group states to include. Empty means all.
         types: Group types to include. Empty means all.
         protocol_types: Protocol types to include, or None for all. The default selects consumer groups.
-        tenant: Include only the groups that this tenant created. Kafka reports no tenants, so none match.
 
     Returns:
         The groups, sorted by group id.
@@ -107,15 +105,13 @@ def list_groups(
     Raises:
         ResponseError: A broker returned an error.
     """
-    request = ListGroupsRequest(
-        states_filter=list(states), types_filter=list(types), include_tenants=tenant is not None
-    )
+    request = ListGroupsRequest(states_filter=list(states), types_filter=list(types))
     listings = {}
     for broker in client.fetch_metadata([]).brokers:
         response = client.request_with_retries(request, broker=broker)
         raise_for_error(response.error_code)
         for group in response.groups:
-            if (protocol_types is None or group.protocol_type in protocol_types) and tenant in (None, group.tenant):
+            if protocol_types is None or group.protocol_type in protocol_types:
                 listings[group.group_id] = ConsumerGroupListing(
                     group.group_id,
                     group.protocol_type,

@@ -1,6 +1,6 @@
 """Copies committed offsets from a source into the shards of the group coordinator on this broker.
 
-A *copy* is an offset that was committed as MIRROR_TENANT. A local commit has another sender, so the log records which
+A *copy* is an offset that was committed with `is_mirrored`. A local commit lacks that flag, so the log records which
 offsets a mirror may change. Copies follow the source in both directions, and are deleted when the source's offset is.
 
 A shard is *complete* if a step has handled all of its groups. Promotion waits until every shard is.
@@ -18,7 +18,6 @@ from weakref import WeakKeyDictionary
 from odradek.broker.client.errors import ClientError, format_error_code
 from odradek.broker.coordinator.errors import CoordinatorError, CoordinatorLoadInProgress, CoordinatorNotAvailable
 from odradek.broker.coordinator.group.coordinator import NO_LEADER_EPOCH, GroupCoordinator
-from odradek.broker.coordinator.group.offsets import MIRROR_TENANT
 from odradek.broker.coordinator.group.records import CommittedOffset, OffsetKey, offset_tombstone
 from odradek.broker.coordinator.group.shard import (
     NO_RETENTION_TIME,
@@ -150,16 +149,13 @@ class _Step:
                     list(shard.offsets.get_group_offsets(group_id).items()), self.time_slice
                 ):
                     for index, committed in offsets.items() if name in self.topics else ():
-                        if (
-                            committed.sender == MIRROR_TENANT
-                            and (tp := TopicPartition(name, index)) in self.end_offsets
-                        ):
+                        if committed.is_mirrored and (tp := TopicPartition(name, index)) in self.end_offsets:
                             self.copies.setdefault(group_id, {})[tp] = committed
 
     async def _load_shard(self, index: int) -> None:
         try:
             # An operation waits for the writes that a cancelled step may have left in the queue.
-            self.shards[index] = await self._groups.execute(index, CoordinatorResult, tenant=MIRROR_TENANT)
+            self.shards[index] = await self._groups.execute(index, CoordinatorResult)
         except CoordinatorLoadInProgress:  # usual in a new cluster, so all shards share one message
             _report(self.response.errors, "Group offsets will be copied once the destination has loaded its groups.")
         except CoordinatorError as error:
@@ -201,7 +197,7 @@ class _Step:
         async def write_shard(index: int) -> None:
             try:
                 for batch in split(by_shard[index], OFFSETS_PER_WRITE):
-                    await self._groups.execute(index, partial(self._plan, index, batch), tenant=MIRROR_TENANT)
+                    await self._groups.execute(index, partial(self._plan, index, batch))
                     await asyncio.sleep(0)
             except CoordinatorError as error:
                 self.fail_shard(index, _describe(error))
@@ -242,7 +238,7 @@ class _Step:
         entries, tombstones, is_changed, has_local_offsets = [], [], False, False
         for _, tp, position in changes:
             existing = shard.offsets.get_group_offsets(group_id).get(tp.topic, {}).get(tp.partition)
-            if existing is not None and existing.sender != MIRROR_TENANT:
+            if existing is not None and not existing.is_mirrored:
                 has_local_offsets = True
             elif existing != self.copies.get(group_id, {}).get(tp):  # changed since the step began
                 self.incomplete.add(self.shard_for(group_id))
@@ -262,7 +258,7 @@ class _Step:
             group_instance_id=None,
             retention_time_ms=NO_RETENTION_TIME,
             entries=entries,
-            tenant=MIRROR_TENANT,
+            is_mirrored=True,
         )
         result = shard.commit_offsets(request)
         if code := next(filter(None, result.response), None):

@@ -109,15 +109,11 @@ class ResourceLimits:
         self.response_size = configured("odradek.response.max.bytes")  # per response, so it has no usage
         self.fetch_session_slots = fixed("max.incremental.fetch.session.cache.slots", -1)  # sized by its cache
         self.share_sessions = fixed("group.share.max.share.sessions", -1)  # sized by its cache
-        self.groups = configured("odradek.groups.max.bytes")
-        self.members = configured("odradek.group.members.max.bytes")
-        self.offsets = configured("odradek.group.offsets.max.bytes")
-        self.open_transactions = configured("odradek.open.transactions.max.bytes")
         self.producer_ids = configured("odradek.max.producer.ids")
         self.small_segments = configured("odradek.max.small.segments")
         self.rejected_producers = fixed("rejected.producers", 10_000)
-        self.coordinator_queues = configured("odradek.coordinator.queued.max.bytes")
-        self.coordinator_threads = fixed("coordinator.threads", 4)  # for assignments and regular expressions
+        self.coordinator_queues = self._add_part("coordinator queues", budget_bytes // 4)
+        self.coordinator_threads = ResourceLimit(maximum=4)  # for assignments and regular expressions
         self.tail_caches = configured("odradek.log.tail.caches.max.bytes")
         self.recompressions = fixed("recompressed.requests", MAX_LARGE_REQUESTS + 1)
         self.recompression_slots = FairSemaphore(self.recompressions)
@@ -126,7 +122,6 @@ class ResourceLimits:
         self.http_connections = fixed("http.connections", 64)
         self.http_bodies = self.request_memory.derive(max(self.request_memory.maximum // 8, 2 * 1024 * 1024))
         self.registry_connections = fixed("schema.registry.connections", -1)  # sized from the file descriptor limit
-        self.replay_count = 0  # coordinator partitions that are being replayed, and whose usage is not known yet
         self.samplers: dict[ResourceLimit, Callable[[str], list[str]]] = {}
         self._warnings = {limit: _Warnings() for limit in self}
 

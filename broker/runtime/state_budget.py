@@ -8,6 +8,7 @@ checked.
     80 %    The log and the console report what is growing.
     95 %    Idle transactional ids and producer ids expire early, until the usage is 90 %.
     100 %   Growth is rejected. Principals that have created little use a reserve of another 10 %.
+            Group members may still grow to 10 % of the budget, and open transactions to 5 %.
 
 Only this module knows who has created what, and it stores nothing. State without a known creator, such as loaded state,
 counts as created by the anonymous principal. A broker without authentication therefore keeps no entry per object.
@@ -68,6 +69,10 @@ class StateKind(enum.Enum):
     OPEN_TRANSACTIONS = "open transactions"
     PRODUCER_IDS = "producer ids"
     SCHEMAS = "schemas"
+
+
+GUARANTEED_FRACTIONS: Final = {StateKind.MEMBERS: 0.1, StateKind.OPEN_TRANSACTIONS: 0.05}
+"""Short-lived state may always use these fractions of the budget, so that a leak does not stop running applications."""
 
 
 class StateBudgetExceeded(KafkaError, code=ErrorCode.POLICY_VIOLATION):
@@ -214,6 +219,8 @@ class StateBudget:
         """Return how much more state of a kind a principal may create, including its part of the reserve."""
         maximum = self.limit.maximum
         free, reserve = max(0, maximum - self.limit.used), maximum * RESERVE_FRACTION
+        if free < (guaranteed := int(maximum * GUARANTEED_FRACTIONS.get(kind, 0))):
+            free = max(free, guaranteed - self.usage[kind].used_bytes)
         if free >= reserve * RESERVE_SHARE or self.usage[kind].created_bytes[principal] >= maximum * HEAVY_FRACTION:
             return free
         taken = {
@@ -264,6 +271,11 @@ class StateBudget:
                 async with timeout(MAX_BUSY_WAIT_S / 10):  # the check may have finished before the attempt returned
                     await self._check_finished.wait()
         return await attempt()
+
+    def find_creator(self, kind: StateKind, key: StateKey) -> str:
+        """Return the principal that has created most of an object, for growth that no request can be charged for."""
+        charges = Counter({name: account.charges[hash(key)] for name, account in self.usage[kind].accounts.items()})
+        return max(+charges, key=charges.__getitem__, default=ANONYMOUS_PRINCIPAL)
 
     def _count_created(self, principal: str) -> int:
         return sum(usage.created_bytes[principal] for usage in self.usage.values())

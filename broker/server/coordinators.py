@@ -144,6 +144,7 @@ class CoordinatorComponents:
             shards_move=is_distributed,
         )
         self.all: tuple[Coordinator[Any], ...] = (self.share_state, self.groups, self.transactions)
+        runtime.limits.state.sources += self.groups.list_state_sources() + self.share_state.list_state_sources()
         self.marker_appender.register_handler(CONSUMER_OFFSETS_TOPIC, self.groups.end_transaction)
         self.is_usage_known = False  # whether all state has been loaded and measured
 

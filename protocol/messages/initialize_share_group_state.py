@@ -14,8 +14,8 @@ class PartitionData:
     partition: int = field(INT32)
     state_epoch: int = field(INT32)
     start_offset: int = field(INT64)
-    tenant: str = field(STRING, tag=10_000)
-    """An extension of Odradek: the tenant whose request has caused the initialization."""
+    principal: str = field(STRING, tag=10_000)
+    """An extension of Odradek: the principal whose request has caused the initialization."""
 
 
 @message

@@ -10,7 +10,7 @@
 from typing import ClassVar
 
 from odradek.protocol.api_keys import ApiKey
-from odradek.protocol.codec.primitives import BOOL, INT16, INT32, STRING, array
+from odradek.protocol.codec.primitives import INT16, INT32, STRING, array
 from odradek.protocol.codec.schema import field, message
 
 
@@ -25,8 +25,6 @@ class ListGroupsRequest:
 
     states_filter: list[str] = field(array(STRING), since=4)
     types_filter: list[str] = field(array(STRING), since=5)
-    include_tenants: bool = field(BOOL, since=5, tag=10_000)
-    """An extension of Odradek, which needs DESCRIBE on the cluster."""
 
 
 @message
@@ -37,8 +35,6 @@ class ListedGroup:
     protocol_type: str = field(STRING)
     group_state: str = field(STRING, since=4)
     group_type: str = field(STRING, since=5)
-    tenant: str = field(STRING, since=5, tag=10_000)
-    """With `include_tenants`: the tenant that created the group."""
 
 
 @message

@@ -42,8 +42,6 @@ class GroupAdminApi:
     async def list_groups(self, request: ListGroupsRequest, context: RequestContext) -> ListGroupsResponse:
         """List every group that passes the filters and that the client may describe."""
         may_list_all = context.is_authorized(CLUSTER_DESCRIBE, audit=False)
-        if request.include_tenants and not context.is_authorized(CLUSTER_DESCRIBE):
-            return ListGroupsResponse(error_code=ErrorCode.CLUSTER_AUTHORIZATION_FAILED)
         states = {state.strip().lower() async for state in sliced(request.states_filter)}
         types = {name.strip().lower() async for name in sliced(request.types_filter)}
         try:
@@ -53,7 +51,6 @@ class GroupAdminApi:
                     protocol_type=group.protocol_type or "",
                     group_state=group.state.value,
                     group_type=group.group_type,
-                    tenant=group.tenant if request.include_tenants else "",
                 )
                 async for group in sliced(self._coordinator.groups())
                 if (not states or group.state.value.lower() in states)
@@ -103,7 +100,7 @@ class GroupAdminApi:
         if context.authorizer is not None:
             code = ErrorCode.GROUP_AUTHORIZATION_FAILED
             denied = {name: code async for name in sliced(names) if not context.is_authorized(GROUP_DELETE, name)}
-        codes = await self._coordinator.delete_groups([name for name in names if name not in denied], context.tenant)
+        codes = await self._coordinator.delete_groups([name for name in names if name not in denied], context.principal)
         codes.update(denied)
         return DeleteGroupsResponse(
             results=lazy_map(

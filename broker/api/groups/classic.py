@@ -83,7 +83,7 @@ class ClassicGroupApi:
             protocol_type=request.protocol_type,
             protocol_name=request.protocol_name,
             assignments={entry.member_id: entry.assignment for entry in request.assignments},
-            tenant=context.tenant,
+            principal=context.principal,
         )
         request.assignments = []  # no limit covers them while the request waits
         try:
@@ -103,7 +103,7 @@ class ClassicGroupApi:
             return HeartbeatResponse(error_code=ErrorCode.GROUP_AUTHORIZATION_FAILED)
         try:
             code = await self._coordinator.heartbeat(
-                request.group_id, request.member_id, request.group_instance_id, request.generation_id, context.tenant
+                request.group_id, request.member_id, request.group_instance_id, request.generation_id, context.principal
             )
         except CoordinatorError as exc:
             code = exc.error_code
@@ -122,7 +122,7 @@ class ClassicGroupApi:
             leaving_members = [LeavingMember(request.member_id)]
         context.continues_after_disconnect = True
         try:
-            results = await self._coordinator.leave(request.group_id, leaving_members, context.tenant)
+            results = await self._coordinator.leave(request.group_id, leaving_members, context.principal)
         except CoordinatorError as exc:
             return LeaveGroupResponse(error_code=exc.error_code)
         if not is_batched:
@@ -146,7 +146,7 @@ def _to_join_request(request: JoinGroupRequest, context: RequestContext) -> Join
         group_instance_id=request.group_instance_id,
         client_id=context.client_id,
         client_host=f"/{context.client_host}",
-        tenant=context.tenant,
+        principal=context.principal,
         session_timeout_ms=request.session_timeout_ms,
         rebalance_timeout_ms=request.rebalance_timeout_ms if has_rebalance_timeout else request.session_timeout_ms,
         protocol_type=request.protocol_type,

@@ -230,7 +230,7 @@ async def _to_heartbeat_request(
         owned_partitions=await _to_owned_partitions(request.topic_partitions),
         client_id=context.client_id,
         client_host=f"/{context.client_host}",
-        tenant=context.tenant,
+        principal=context.principal,
         may_describe_topic=context.get_filter(TOPIC_DESCRIBE),
     )
 

@@ -154,7 +154,7 @@ class GroupOffsetsApi:
                 await asyncio.sleep(0)
         if entries:
             context.continues_after_disconnect = True
-            codes = await self._commit(request, context.api_version, entries, context.tenant)
+            codes = await self._commit(request, context.api_version, entries, context.principal)
             for partition_response, code in zip(pending_responses, codes, strict=True):
                 partition_response.error_code = code
         return OffsetCommitResponse(topics=topics)
@@ -192,7 +192,7 @@ class GroupOffsetsApi:
         )
 
     async def _commit(
-        self, request: OffsetCommitRequest, version: int, entries: list[OffsetCommitEntry], tenant: str
+        self, request: OffsetCommitRequest, version: int, entries: list[OffsetCommitEntry], principal: str
     ) -> Sequence[ErrorCode]:
         commit = CommitRequest(
             group_id=request.group_id,
@@ -201,7 +201,7 @@ class GroupOffsetsApi:
             group_instance_id=request.group_instance_id,
             retention_time_ms=request.retention_time_ms,
             entries=entries,
-            tenant=tenant,
+            principal=principal,
             supports_member_epochs=version >= FIRST_COMMIT_VERSION_WITH_MEMBER_EPOCHS,
         )
         try:
@@ -263,7 +263,7 @@ class GroupOffsetsApi:
                 require_stable=require_stable,
                 member_id=group.member_id,
                 member_epoch=group.member_epoch,
-                tenant=context.tenant,
+                principal=context.principal,
             )
         except CoordinatorError as exc:
             return _GroupFetchResult(exc.error_code, [])
@@ -445,7 +445,7 @@ class TxnOffsetCommitApi:
                 await asyncio.sleep(0)
         if entries:
             context.continues_after_disconnect = True
-            codes = await self._commit(request, context.api_version, entries, context.tenant)
+            codes = await self._commit(request, context.api_version, entries, context.principal)
             for partition_response, code in zip(pending_responses, codes, strict=True):
                 partition_response.error_code = code
         return TxnOffsetCommitResponse(topics=topics)
@@ -481,7 +481,7 @@ class TxnOffsetCommitApi:
         )
 
     async def _commit(
-        self, request: TxnOffsetCommitRequest, version: int, entries: list[OffsetCommitEntry], tenant: str
+        self, request: TxnOffsetCommitRequest, version: int, entries: list[OffsetCommitEntry], principal: str
     ) -> Sequence[ErrorCode]:
         commit = CommitRequest(
             group_id=request.group_id,
@@ -490,14 +490,14 @@ class TxnOffsetCommitApi:
             group_instance_id=request.group_instance_id,
             retention_time_ms=NO_RETENTION_TIME,
             entries=entries,
-            tenant=tenant,
+            principal=principal,
         )
         producer = TransactionalProducer(
             request.transactional_id,
             request.producer_id,
             request.producer_epoch,
             _get_transaction_supported_operation(version),
-            tenant,
+            principal,
         )
         try:
             return await self._coordinator.commit_transactional_offsets(commit, producer)
@@ -544,7 +544,7 @@ class OffsetDeleteApi:
             codes = dict(
                 zip(
                     existing,
-                    await self._coordinator.delete_offsets(request.group_id, existing, context.tenant),
+                    await self._coordinator.delete_offsets(request.group_id, existing, context.principal),
                     strict=True,
                 )
             )

@@ -131,7 +131,7 @@ class ShareGroupApi:
             topic_names=None if names is None else frozenset(names),
             client_id=context.client_id,
             client_host=f"/{context.client_host}",
-            tenant=context.tenant,
+            principal=context.principal,
         )
         try:
             validate_share_heartbeat(heartbeat)
@@ -285,7 +285,7 @@ class ShareGroupApi:
         try:
             if not await self._coordinator.ensure_topic():
                 raise CoordinatorNotAvailable
-            failures = await self._coordinator.share_groups.alter_offsets(group_id, start_offsets, context.tenant)
+            failures = await self._coordinator.share_groups.alter_offsets(group_id, start_offsets, context.principal)
         except CoordinatorError as exc:
             code = exc.error_code
             return AlterShareGroupOffsetsResponse(error_code=code, error_message=str(exc) or code.text)
@@ -324,7 +324,9 @@ class ShareGroupApi:
         }
         topic_ids = {topic_id async for code, topic_id, _ in sliced(resolved.values()) if not code}
         try:
-            outcomes = await self._coordinator.share_groups.delete_offsets(request.group_id, topic_ids, context.tenant)
+            outcomes = await self._coordinator.share_groups.delete_offsets(
+                request.group_id, topic_ids, context.principal
+            )
         except CoordinatorError as exc:
             code = exc.error_code
             return DeleteShareGroupOffsetsResponse(error_code=code, error_message=str(exc) or code.text)

@@ -52,7 +52,7 @@ class ShareStateApi:
     """Handles the share state APIs.
 
     Args:
-        peer_listener: The listener on which other brokers name the tenants of their clients. None on a single node.
+        peer_listener: The listener on which other brokers name the principals of their clients. None on a single node.
     """
 
     def __init__(self, coordinator: ShareCoordinator, peer_listener: str | None = None) -> None:
@@ -77,8 +77,8 @@ class ShareStateApi:
                 code = ErrorCode.CLUSTER_AUTHORIZATION_FAILED
                 return row.partition, (code, code.text)
             key = SharePartitionKey(request.group_id, topic_id, row.partition)
-            if api_key is ApiKey.INITIALIZE_SHARE_GROUP_STATE and not (is_from_peer and row.tenant):
-                row.tenant = context.tenant
+            if api_key is ApiKey.INITIALIZE_SHARE_GROUP_STATE and not (is_from_peer and row.principal):
+                row.principal = context.principal
             try:
                 if api_key is not ApiKey.WRITE_SHARE_GROUP_STATE:
                     return row.partition, await self._coordinator.execute(api_key, key, parse_row(row))

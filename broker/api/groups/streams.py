@@ -107,7 +107,7 @@ class StreamsGroupApi:
                 version=context.api_version,
                 client_id=context.client_id,
                 client_host=f"/{context.client_host}",
-                tenant=context.tenant,
+                principal=context.principal,
             )
             response, missing_topics = await self._coordinator.streams_group_heartbeat(heartbeat)
         except CoordinatorError as exc:

@@ -45,6 +45,12 @@ def parse_subscribed_topics(*subscriptions: bytes) -> frozenset[str] | None:
     return frozenset(topics)
 
 
+def count_subscribed_topics(metadata: bytes) -> int:
+    """Return the number of topics in a serialized subscription without decoding it, or 0 if that number is invalid."""
+    count = int.from_bytes(metadata[_VERSION_SIZE : _VERSION_SIZE + 4], "big")
+    return count if count <= min(len(metadata) // 2, MAX_SUBSCRIBED_TOPICS) else 0
+
+
 def parse_subscription(metadata: bytes) -> ConsumerProtocolSubscription:
     """Decode a subscription, treating newer versions as the latest known one.
 

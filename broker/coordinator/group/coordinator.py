@@ -13,7 +13,6 @@ import asyncio
 import uuid
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from functools import cached_property
-from operator import methodcaller
 from typing import TYPE_CHECKING, TypeVar
 
 from odradek.broker.coordinator.errors import (
@@ -28,7 +27,6 @@ from odradek.broker.coordinator.errors import (
     UnknownMemberId,
     WriteFailed,
 )
-from odradek.broker.coordinator.group.classic.group import ClassicGroup
 from odradek.broker.coordinator.group.classic.requests import (
     JoinRequest,
     JoinResult,
@@ -65,12 +63,13 @@ from odradek.broker.runtime.executors import RunInExecutor
 from odradek.broker.runtime.fair_semaphore import FairSemaphore
 from odradek.broker.runtime.limits import ResourceLimits
 from odradek.broker.runtime.slicing import collect, sliced
+from odradek.broker.runtime.state_budget import StateKind, StateSource
 from odradek.config.builders import build_per_group_config
+from odradek.config.constants import ANONYMOUS_PRINCIPAL
 from odradek.config.views import ConsumerGroupConfig, GroupCoordinatorConfig, PerGroupConfig
 from odradek.protocol.errors import ErrorCode
 from odradek.storage.env.clock import Rng
 from odradek.storage.errors import StorageError
-from odradek.storage.limits import UNKNOWN_TENANT
 from odradek.storage.segment.names import CONSUMER_OFFSETS_TOPIC
 from odradek.storage.types import TopicPartition
 
@@ -245,6 +244,15 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
             self._remove_share_topics(partition, lambda topic_id: topic_id not in self._image().topics_by_id)
             self._submit_with_retries(partition, lambda current: current.delete_orphaned_offsets(self._image()))
 
+    def list_state_sources(self) -> list[StateSource]:
+        """Return the sources through which the state budget measures the loaded shards."""
+        return [
+            self._build_state_source(StateKind.GROUPS, lambda shard: shard.measure_groups()),
+            self._build_state_source(StateKind.MEMBERS, lambda shard: shard.measure_members()),
+            self._build_state_source(StateKind.OFFSETS, lambda shard: shard.measure_offsets()),
+            self._build_state_source(StateKind.OPEN_TRANSACTIONS, lambda shard: shard.offsets.measure_pending()),
+        ]
+
     def get_group_config(self, group_id: str) -> PerGroupConfig:
         """Return a consumer group's effective config: broker defaults plus group overrides.
 
@@ -287,14 +295,14 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
             await self._runtime.execute(
                 partition,
                 lambda shard: shard.delete_replaceable_group(group_id),
-                tenant=request.tenant,
+                tenant=request.principal,
                 size_bytes=len(group_id),
             )
         return await self._execute_and_await_response(
             partition,
             lambda shard, respond: shard.join(request, respond),
             lambda code: JoinResult(code, request.member_id),
-            tenant=request.tenant,
+            principal=request.principal,
             size_bytes=request_bytes(request),
         )
 
@@ -315,7 +323,7 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
             partition,
             lambda shard, respond: shard.sync(request, respond),
             SyncResult,
-            tenant=request.tenant,
+            principal=request.principal,
             size_bytes=size_bytes,
         )
 
@@ -325,7 +333,7 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
         operation: Callable[[GroupCoordinatorShard, Callable[[R], None]], CoordinatorResult[None]],
         build_error_response: Callable[[ErrorCode], R],
         *,
-        tenant: str,
+        principal: str,
         size_bytes: int,
     ) -> R:
         """Run `operation` on the shard for a JoinGroup or SyncGroup request and wait for its response.
@@ -338,7 +346,7 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
             write_future = self._runtime.schedule(
                 partition,
                 lambda shard: operation(shard, lambda response: _complete_future(response_future, response)),
-                tenant=tenant,
+                tenant=principal,
                 size_bytes=size_bytes,
             )
         except WriteFailed as error:
@@ -368,7 +376,7 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
         member_id: str,
         group_instance_id: str | None,
         generation_id: int,
-        tenant: str = UNKNOWN_TENANT,
+        principal: str = ANONYMOUS_PRINCIPAL,
     ) -> ErrorCode:
         """Handle a classic Heartbeat and reset the member's session timeout.
 
@@ -388,14 +396,14 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
             return await self._runtime.execute(
                 partition,
                 lambda shard: shard.heartbeat(group_id, member_id, group_instance_id, generation_id),
-                tenant=tenant,
+                tenant=principal,
                 size_bytes=len(group_id) + len(member_id) + len(group_instance_id or ""),
             )
         except CoordinatorLoadInProgress:
             return ErrorCode.NONE
 
     async def leave(
-        self, group_id: str, leaving: Sequence[LeavingMember], tenant: str = UNKNOWN_TENANT
+        self, group_id: str, leaving: Sequence[LeavingMember], principal: str = ANONYMOUS_PRINCIPAL
     ) -> list[LeaveResult]:
         """Handle LeaveGroup.
 
@@ -417,7 +425,7 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
             lambda chunk: self._runtime.execute(
                 partition,
                 lambda shard: shard.leave(group_id, chunk),
-                tenant=tenant,
+                tenant=principal,
                 size_bytes=len(group_id) + sum(map(_fields_bytes, chunk)),
             ),
         )
@@ -438,7 +446,7 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
         return await self._runtime.execute(
             partition,
             lambda shard: shard.consumer_group_heartbeat(request),
-            tenant=request.tenant,
+            tenant=request.principal,
             size_bytes=request_bytes(request),
         )
 
@@ -473,7 +481,7 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
         return await self._runtime.execute(
             await self._prepare_heartbeat(request.common, None if topology is None else topology.required_topics),
             lambda shard: shard.streams_manager.heartbeat(request),
-            tenant=request.common.tenant,
+            tenant=request.common.principal,
             size_bytes=request.size_bytes,
         )
 
@@ -494,13 +502,13 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
         async def execute(
             group_id: str,
             operation: Callable[[ShareGroupManager], CoordinatorResult[R]],
-            tenant: str,
+            principal: str,
             size_bytes: int = 0,
         ) -> R:
             return await self._runtime.execute(
                 self.partition_for(group_id),
                 lambda shard: operation(shard.share_manager),
-                tenant=tenant,
+                tenant=principal,
                 size_bytes=len(group_id) + size_bytes,
             )
 
@@ -548,7 +556,7 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
             partition,
             lambda shard: shard.commit_offsets(request),
             is_batchable=True,
-            tenant=request.tenant,
+            tenant=request.principal,
             size_bytes=_commit_bytes(request),
         )
 
@@ -586,7 +594,7 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
             partition,
             lambda shard: shard.commit_transactional_offsets(request),
             TransactionalWrite(producer.producer_id, producer.producer_epoch, verification),
-            tenant=request.tenant,
+            tenant=request.principal,
             size_bytes=_commit_bytes(request),
         )
 
@@ -614,7 +622,7 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
         require_stable: bool,
         member_id: str | None = None,
         member_epoch: int = -1,
-        tenant: str = UNKNOWN_TENANT,
+        principal: str = ANONYMOUS_PRINCIPAL,
     ) -> Collection[OffsetFetchTopicResult]:
         """Handle OffsetFetch for one group.
 
@@ -645,12 +653,12 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
             size_bytes = len(group_id) + len(member_id or "")
             size_bytes += sum(len(query.topic) + ENTRY_BYTES * (1 + len(query.partitions)) for query in topics or ())
             return await self._runtime.execute(
-                partition, lambda shard: CoordinatorResult(fetch(shard)), tenant=tenant, size_bytes=size_bytes
+                partition, lambda shard: CoordinatorResult(fetch(shard)), tenant=principal, size_bytes=size_bytes
             )
         return fetch(self._runtime.get_shard(partition))
 
     async def delete_offsets(
-        self, group_id: str, partitions: Sequence[tuple[str, int]], tenant: str = UNKNOWN_TENANT
+        self, group_id: str, partitions: Sequence[tuple[str, int]], principal: str = ANONYMOUS_PRINCIPAL
     ) -> list[ErrorCode]:
         """Handle OffsetDelete.
 
@@ -664,16 +672,19 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
         """
         _validate_group_id(group_id)
         partition = self.partition_for(group_id)
-        return await _run_in_chunks(
+        codes = await _run_in_chunks(
             group_id,
             partitions,
             lambda chunk: self._runtime.execute(
                 partition,
                 lambda shard: shard.delete_offsets(group_id, chunk),
-                tenant=tenant,
+                tenant=principal,
                 size_bytes=len(group_id) + sum(map(_fields_bytes, chunk)),
             ),
         )
+        if ErrorCode.NONE in codes:
+            self._limits.state.invalidate()
+        return codes
 
     def on_topics_deleted(self, topic_ids: dict[str, bytes]) -> None:
         """Delete the offsets of deleted topics in every group, given their ids by name."""
@@ -694,38 +705,13 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
         """Return the partitions of the shards on this broker, including those that are not loaded."""
         return sorted(self._runtime.partitions())
 
-    async def execute(
-        self, partition: int, operation: Callable[[GroupCoordinatorShard], CoordinatorResult[R]], *, tenant: str
-    ) -> R:
+    async def execute(self, partition: int, operation: Callable[[GroupCoordinatorShard], CoordinatorResult[R]]) -> R:
         """Run an operation of a background job on a shard, and return its response once its records are committed."""
-        return await self._runtime.execute(partition, operation, tenant=tenant)
+        return await self._runtime.execute(partition, operation)
 
     async def expire_offsets(self) -> None:
         """Delete offsets and groups past their retention."""
-        await self._submit_to_all_shards(lambda shard: shard.expire_offsets({}))
-
-    async def expire_tenants(self, retention_ms: Mapping[str, int]) -> None:
-        """Delete the offsets and groups that are past the retention of their tenant.
-
-        Args:
-            retention_ms: The retention by tenant. 0 also removes the tenant's members and its empty share groups.
-
-        Raises:
-            CoordinatorError: A shard has become unavailable.
-        """
-        evicted = {tenant for tenant, duration_ms in retention_ms.items() if not duration_ms}
-        for shard in self.shards() if evicted else ():
-            async for group in sliced(list(shard.all_groups())):
-                holders = {member_id: member.tenant for member_id, member in group.members.items()}
-                if isinstance(group, ClassicGroup):
-                    holders |= {member_id: pending.tenant for member_id, pending in group.pending_members.items()}
-                async for member_id in sliced([key for key, tenant in holders.items() if tenant in evicted]):
-                    operation = methodcaller("evict_member", group.group_id, member_id)
-                    await self._runtime.execute(self.partition_for(group.group_id), operation)
-                share_group = shard.share_groups.get(group.group_id)
-                if share_group is not None and evicted >= {share_group.tenant, *share_group.topic_tenants.values()}:
-                    await self.delete_groups([group.group_id])
-        await self._submit_to_all_shards(lambda shard: shard.expire_offsets(retention_ms))
+        await self._submit_to_all_shards(lambda shard: shard.expire_offsets())
 
     def _expire_periodically(self) -> None:
         self._expiration_timer.start(self._config.offsets_retention_check_interval_ms)
@@ -782,7 +768,9 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
         if shards != self.shards():  # an unloaded shard has no groups
             raise CoordinatorLoadInProgress
 
-    async def delete_groups(self, group_ids: Sequence[str], tenant: str = UNKNOWN_TENANT) -> dict[str, ErrorCode]:
+    async def delete_groups(
+        self, group_ids: Sequence[str], principal: str = ANONYMOUS_PRINCIPAL
+    ) -> dict[str, ErrorCode]:
         """Delete empty groups and their offsets.
 
         Args:
@@ -803,19 +791,21 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
         for partition, partition_group_ids in by_partition.items():
             for start in range(0, len(partition_group_ids), GROUPS_PER_DELETION):
                 chunk = partition_group_ids[start : start + GROUPS_PER_DELETION]
-                codes.update(await self._delete_groups_in_partition(partition, chunk, tenant))
+                codes.update(await self._delete_groups_in_partition(partition, chunk, principal))
                 if len(codes) > 1:
                     await asyncio.sleep(0)
+        if ErrorCode.NONE in codes.values():
+            self._limits.state.invalidate()
         return codes
 
     async def _delete_groups_in_partition(
-        self, partition: int, group_ids: list[str], tenant: str
+        self, partition: int, group_ids: list[str], principal: str
     ) -> dict[str, ErrorCode]:
         try:
             codes = await self._runtime.execute(
                 partition,
                 lambda shard: shard.delete_groups(group_ids),
-                tenant=tenant,
+                tenant=principal,
                 size_bytes=_fields_bytes(group_ids),
             )
         except CoordinatorError as error:
@@ -823,7 +813,7 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
         for group_id in group_ids:
             if group_id not in codes:
                 try:
-                    await self.share_groups.delete_group(group_id, tenant)
+                    await self.share_groups.delete_group(group_id, principal)
                     codes[group_id] = ErrorCode.NONE
                 except CoordinatorError as error:
                     codes[group_id] = error.error_code

@@ -1,7 +1,6 @@
 """Memory estimates and admission checks for groups and their members.
 
-A group is held by the tenant that created it, a member by the tenant that last changed it, and the assignments of a
-classic group by the leader that sent them. Tenants that share a group therefore each pay for their own part.
+All state is counted under its group id. The `admit` functions raise CoordinatorError if the growth does not fit.
 """
 
 from __future__ import annotations
@@ -10,122 +9,111 @@ from collections.abc import Collection, Iterable, Iterator
 from sys import getsizeof
 
 from odradek.broker.coordinator.group.classic.group import ClassicGroup, ClassicGroupMember, ClassicGroupState
-from odradek.broker.coordinator.group.classic.limits import measure_subscribed_topics
 from odradek.broker.coordinator.group.classic.requests import JoinRequest, Protocols, SyncRequest
 from odradek.broker.coordinator.group.consumer.group import ConsumerGroup
-from odradek.broker.coordinator.group.consumer.limits import assignment_bytes, reserved_bytes, target_bytes
+from odradek.broker.coordinator.group.consumer.limits import (
+    assignment_bytes,
+    partitions_bytes,
+    reserved_bytes,
+    target_bytes,
+)
 from odradek.broker.coordinator.group.consumer.member import NO_STREAMS_INFO, ConsumerGroupMember, StreamsMemberInfo
-from odradek.broker.coordinator.group.consumer.requests import JOIN_GROUP_MEMBER_EPOCH, ConsumerHeartbeatRequest
+from odradek.broker.coordinator.group.consumer.metadata_hash import find_existing_topics
+from odradek.broker.coordinator.group.consumer.requests import ConsumerHeartbeatRequest
+from odradek.broker.coordinator.group.consumer_protocol import CONSUMER_PROTOCOL_TYPE, count_subscribed_topics
 from odradek.broker.coordinator.group.sizes import ENTRY_BYTES, MIN_METADATA_BYTES, topic_names_bytes
-from odradek.broker.coordinator.runtime.admission import Admission
-from odradek.broker.runtime.limits import ResourceLimits
-from odradek.broker.runtime.usage import Usage
-from odradek.protocol.errors import ErrorCode
-from odradek.storage.limits import UNKNOWN_TENANT
+from odradek.broker.coordinator.runtime.budget import admit_state, check_state
+from odradek.broker.metadata.image import MetadataImage
+from odradek.broker.runtime.state_budget import StateBudget, StateKind
 
 AnyGroup = ClassicGroup | ConsumerGroup
 
-GROUP_BYTES = 1_200
-MEMBER_BYTES = 600
+GROUP_BYTES = 1_500
+MEMBER_BYTES = 600 + MIN_METADATA_BYTES
+"""Includes a small assignment."""
 
 
-def admit_group(admission: Admission, group_id: str) -> None:
-    """Charge for a new group, or raise CoordinatorError."""
-    admission.acquire(admission.limits.groups, _group_bytes(group_id))
+def group_bytes(group_id: str) -> int:
+    """Estimate the memory of a group without its members and offsets."""
+    return GROUP_BYTES + getsizeof(group_id)
 
 
-def admit_join(admission: Admission, group: ClassicGroup | None, request: JoinRequest) -> JoinRequest:
-    """Charge for a JoinGroup request, or raise CoordinatorError. Return it with the member's holder as its tenant."""
+def admit_group(budget: StateBudget, group_id: str, principal: str) -> None:
+    """Admit a new group."""
+    admit_state(budget, group_id, {StateKind.GROUPS: group_bytes(group_id)}, principal)
+
+
+def admit_join(budget: StateBudget, group: ClassicGroup | None, request: JoinRequest) -> None:
+    """Admit a new or changed member of a classic group."""
     member = _find_member(group, request.member_id, request.group_instance_id)
     member_id = request.member_id or request.group_instance_id or request.client_id
     instance_id, client_id = request.group_instance_id, request.client_id
     if request.member_id and isinstance(member, ClassicGroupMember):  # a member that rejoins keeps these
         instance_id, client_id = member.group_instance_id, member.client_id
-    size = _member_bytes((member_id, instance_id, client_id, request.protocol_type), request.protocols)
-    holder, previous_size = request.tenant, 0
+    growth = _classic_member_bytes((member_id, instance_id, client_id), request.protocol_type, request.protocols)
     if member is not None:
-        holder, previous_size = member.tenant, _stored_member_bytes(member)
+        growth -= _stored_member_bytes(member)
     elif group is not None and request.member_id in group.pending_members:
-        holder, previous_size = group.pending_members[request.member_id].tenant, _member_bytes((request.member_id,))
+        growth -= _member_bytes((member_id,))
     elif request.member_id:
-        return request  # an unknown member id is rejected
+        return  # an unknown member id is rejected
     elif group is None:
-        admit_group(admission, request.group_id)
-    only_gets_id = not request.member_id and request.group_instance_id is None and request.requires_known_member_id
-    if only_gets_id and size <= admission.limits.members.available(request.tenant):
-        size = _member_bytes((member_id,))
-    return request._replace(tenant=_admit_member(admission, size, holder, previous_size))
+        admit_group(budget, request.group_id, request.principal)
+    if not request.member_id and instance_id is None and request.requires_known_member_id:
+        # The request only gets a member id. A pending member that cannot join would delay the group's rebalances.
+        check_state(budget, StateKind.MEMBERS, growth, request.principal)
+        growth = _member_bytes((member_id,))
+    admit_state(budget, request.group_id, {StateKind.MEMBERS: growth}, request.principal)
 
 
-def admit_member(admission: Admission, group: ConsumerGroup, member: ConsumerGroupMember) -> str:
-    """Charge for the new state of a member and return its holder, or raise CoordinatorError."""
+def admit_sync(budget: StateBudget, group: ClassicGroup, request: SyncRequest) -> None:
+    """Admit the assignments in a SyncGroup request."""
+    if group.leader_id == request.member_id and group.state is ClassicGroupState.COMPLETING_REBALANCE:
+        size = sum(len(request.assignments.get(member_id, b"")) for member_id in group.members)
+        growth = _excess_bytes(group, size) - _stored_excess_bytes(group)
+        admit_state(budget, group.group_id, {StateKind.MEMBERS: growth}, request.principal)
+
+
+def admit_member(
+    budget: StateBudget, image: MetadataImage, group: ConsumerGroup, member: ConsumerGroupMember, principal: str
+) -> None:
+    """Admit a new or changed member of a consumer, share or streams group.
+
+    The partitions of the topics that it adds to the group must fit too, although they are counted only when they are
+    assigned. The client then gets an error instead of waiting for an assignment.
+    """
     old = _find_member(group, member.member_id, member.instance_id)
-    holder, previous_size = (admission.tenant, 0) if old is None else (old.tenant, _stored_member_bytes(old))
-    return _admit_member(admission, _stored_member_bytes(member), holder, previous_size)
+    if member == old:
+        return
+    growth = _stored_member_bytes(member) - (0 if old is None else _stored_member_bytes(old))
+    topics = image.topics_by_name
+    added_counts = [
+        len(topics[name].partitions)
+        for name in find_existing_topics(member.topic_names - group.subscribed_topic_names, topics)
+        if topics[name].topic_id not in group.reserved_partition_counts
+    ]
+    check_state(budget, StateKind.MEMBERS, growth + partitions_bytes(added_counts), principal)
+    admit_state(budget, group.group_id, {StateKind.MEMBERS: growth}, principal)
 
 
-def admit_sync(admission: Admission, group: ClassicGroup, request: SyncRequest) -> SyncRequest:
-    """Charge for the assignments in a SyncGroup request, or raise CoordinatorError. Return it with their holder."""
-    if group.leader_id != request.member_id or group.state is not ClassicGroupState.COMPLETING_REBALANCE:
-        return request
-    holder = admission.replace(
-        admission.limits.members,
-        _excess_bytes(group, sum(len(request.assignments.get(member_id, b"")) for member_id in group.members)),
-        holder=group.assignment_tenant,
-        previous_size=_stored_excess_bytes(group),
-        code=ErrorCode.COORDINATOR_NOT_AVAILABLE,
-    )
-    return request._replace(tenant=holder)
-
-
-def admit_heartbeat(
-    admission: Admission, group: AnyGroup | None, request: ConsumerHeartbeatRequest
-) -> ConsumerHeartbeatRequest:
-    """Charge for a heartbeat, or raise CoordinatorError. Return it with the member's holder as its tenant."""
-    member = _find_member(group, request.member_id, request.instance_id)
-    names, regex, rack_id, instance_id = request.topic_names, request.topic_regex, request.rack_id, request.instance_id
-    if request.epoch != JOIN_GROUP_MEMBER_EPOCH:
-        if request.epoch < 0 or not isinstance(member, ConsumerGroupMember):
-            return request  # leaving or unknown
-        if (
-            not (names or regex or rack_id)
-            and request.client_id == member.client_id
-            and request.tenant == member.tenant
-        ):
-            return request
-    if group is None:
-        admit_group(admission, request.group_id)
-    if isinstance(member, ConsumerGroupMember):  # omitted fields are unchanged
-        names, regex, rack_id = names or member.topic_names, regex or member.topic_regex, rack_id or member.rack_id
-        instance_id = instance_id or member.instance_id
-    size = _member_bytes((request.member_id, instance_id, request.client_id, rack_id, regex), (), names or ())
-    holder, previous_size = (request.tenant, 0) if member is None else (member.tenant, _stored_member_bytes(member))
-    return request._replace(tenant=_admit_member(admission, size, holder, previous_size))
-
-
-def measure_group(limits: ResourceLimits, group: AnyGroup) -> Iterator[Usage]:
-    """Yield parts of the estimated memory of a group and its members. The group may change between two parts."""
-    yield limits.groups, _group_bytes(group.group_id), group.tenant
-    limit = limits.members
+def measure_members(group: AnyGroup) -> Iterator[int]:
+    """Yield parts of the estimated memory of a group's members. The group may change between two parts."""
     if isinstance(group, ClassicGroup):
-        if group.protocol_type is not None:
-            yield limit, getsizeof(group.protocol_type), group.protocol_tenant
-            yield limit, *measure_subscribed_topics(group)
-        for member_id, pending in list(group.pending_members.items()):
-            yield limit, _member_bytes((member_id,)), pending.tenant
+        yield len(group.protocol_type or "") + _stored_excess_bytes(group)
+        if group.state is ClassicGroupState.PREPARING_REBALANCE:  # the subscribers may have left
+            yield topic_names_bytes(group.subscribed_topic_names)
+        for member_id in list(group.pending_members):
+            yield _member_bytes((member_id,))
         for classic_member in list(group.members.values()):
-            yield limit, _stored_member_bytes(classic_member) + MIN_METADATA_BYTES, classic_member.tenant
-        if group.members:
-            yield limit, _stored_excess_bytes(group), group.assignment_tenant
-    elif group.members:
-        yield limit, max(0, reserved_bytes(group) - target_bytes(group)), group.assignment_tenant
-        regexes = dict(group.resolved_regexes)  # each is held by its first subscriber
+            yield _stored_member_bytes(classic_member)
+    elif not group.members:
+        yield 0  # lets the caller yield to the event loop
+    else:
+        matched_count = sum(len(resolved.topics) for resolved in group.resolved_regexes.values())
+        yield max(0, reserved_bytes(group) - target_bytes(group)) + ENTRY_BYTES * matched_count
         for member in list(group.members.values()):
             size = _stored_member_bytes(member) + assignment_bytes(member.pending_revocation) // 2
-            size += max(assignment_bytes(member.assigned), assignment_bytes(group.target_assignment(member)))
-            if resolved := regexes.pop(member.topic_regex or "", None):
-                size += ENTRY_BYTES * len(resolved.topics)
-            yield limit, size, member.tenant
+            yield size + max(assignment_bytes(member.assigned), assignment_bytes(group.target_assignment(member)))
 
 
 def request_bytes(request: JoinRequest | ConsumerHeartbeatRequest) -> int:
@@ -147,10 +135,6 @@ def streams_info_bytes(info: StreamsMemberInfo) -> int:
     return ENTRY_BYTES * (2 + len(info.client_tags)) + sum(map(getsizeof, texts))
 
 
-def _group_bytes(group_id: str) -> int:
-    return GROUP_BYTES + getsizeof(group_id)
-
-
 def _find_member(
     group: AnyGroup | None, member_id: str, instance_id: str | None
 ) -> ClassicGroupMember | ConsumerGroupMember | None:
@@ -159,21 +143,17 @@ def _find_member(
     return group.members.get(member_id if instance_id is None else group.static_members.get(instance_id, member_id))
 
 
-def _admit_member(admission: Admission, size: int, holder: str, previous_size: int) -> str:
-    # Clients treat GROUP_MAX_SIZE_REACHED as fatal, so a running consumer gets a retriable error instead.
-    code = ErrorCode.COORDINATOR_NOT_AVAILABLE if previous_size else ErrorCode.GROUP_MAX_SIZE_REACHED
-    limit = admission.limits.members
-    holder = admission.replace(limit, size, holder=holder, previous_size=previous_size, code=code)
-    if holder in (admission.tenant, UNKNOWN_TENANT):
-        return holder
-    admission.acquire(limit, size, code)  # another tenant must not pay for the assignment that this request causes
-    return admission.tenant
+def _classic_member_bytes(texts: Iterable[str | None], protocol_type: str, protocols: Protocols) -> int:
+    size = _member_bytes((*texts, protocol_type), protocols)
+    if protocol_type == CONSUMER_PROTOCOL_TYPE and protocols:  # the group keeps the parsed topic names
+        size += ENTRY_BYTES * max([count_subscribed_topics(metadata) for _, metadata in protocols])
+    return size
 
 
 def _stored_member_bytes(member: ClassicGroupMember | ConsumerGroupMember) -> int:
     if isinstance(member, ClassicGroupMember):
-        return _member_bytes(
-            (member.member_id, member.group_instance_id, member.client_id, member.protocol_type), member.protocols
+        return _classic_member_bytes(
+            (member.member_id, member.group_instance_id, member.client_id), member.protocol_type, member.protocols
         )
     texts = (member.member_id, member.instance_id, member.client_id, member.rack_id, member.topic_regex)
     size = _member_bytes(texts, member.classic_info.protocols if member.classic_info else (), member.topic_names)

@@ -19,11 +19,8 @@ from typing import Final, NamedTuple
 from odradek.broker.coordinator.group.classic.group import ClassicGroup, ClassicGroupState
 from odradek.broker.coordinator.group.consumer.group import ConsumerGroup
 from odradek.broker.coordinator.group.records import NO_TIMESTAMP, CommittedOffset, OffsetKey, offset_tombstone
-from odradek.broker.coordinator.runtime.admission import Admission
 from odradek.broker.coordinator.runtime.interfaces import CoordinatorRecord
 from odradek.broker.metadata.image import MetadataImage
-from odradek.broker.runtime.limits import ResourceLimits
-from odradek.broker.runtime.usage import Usage
 from odradek.protocol.codec.lazy import lazy_collection
 from odradek.protocol.uuids import ZERO_UUID
 
@@ -35,8 +32,6 @@ TOPIC_BYTES: Final = 450
 SHORT_METADATA_BYTES: Final = 113
 """Metadata of up to 64 ASCII characters counts as this size, so that ordinary commits continue at the limit."""
 NO_OFFSET = -1
-MIRROR_TENANT: Final = "mirrors"
-"""The sender of the offsets that mirrors have copied (ADR 37). It is neither a principal nor an IP address."""
 
 PartitionOffsets = dict[int, CommittedOffset]
 TopicOffsets = dict[str, PartitionOffsets]
@@ -159,40 +154,33 @@ class OffsetMetadataManager:
 
     # -- memory estimates --
 
-    def admit(self, admission: Admission, key: OffsetKey, metadata: str, is_first_of_topic: bool) -> str:
-        """Charge for a commit and return the offset's holder, or raise CoordinatorError."""
+    def estimate_growth(self, key: OffsetKey, metadata: str, is_first_of_topic: bool) -> int:
+        """Return the bytes that a commit would add, or 0."""
         group_id, topic, partition = key
         partitions = self._offsets_by_group.get(group_id, _EMPTY_TOPICS).get(topic)
-        existing = None if partitions is None else partitions.get(partition)
-        size = _offset_bytes(metadata)
-        if existing is None:
-            topic_size = TOPIC_BYTES + len(topic) if partitions is None and is_first_of_topic else 0
-            admission.acquire(admission.limits.offsets, size + topic_size)
-            return admission.tenant
-        holder, previous_size = existing.tenant, _offset_bytes(existing.metadata)
-        if size <= previous_size and holder == admission.tenant:
-            return holder
-        return admission.replace(admission.limits.offsets, size, holder=holder, previous_size=previous_size)
+        if partitions is None:
+            return _offset_bytes(metadata) + (TOPIC_BYTES + len(topic) if is_first_of_topic else 0)
+        if partition not in partitions:
+            return _offset_bytes(metadata)
+        return max(0, _offset_bytes(metadata) - _offset_bytes(partitions[partition].metadata)) if metadata else 0
 
-    def measure_committed(self, limits: ResourceLimits, group_id: str) -> Iterator[Usage]:
-        """Yield the estimated memory of a group's offsets, topic by topic."""
-        for topic, partitions in list(self._offsets_by_group.get(group_id, _EMPTY_TOPICS).items()):
-            sizes: dict[str, int] = {}
-            for committed in partitions.values():
-                size = sizes.get(committed.tenant, 0) if sizes else TOPIC_BYTES + len(topic)
-                sizes[committed.tenant] = size + _offset_bytes(committed.metadata)
-            for tenant, size in sizes.items():
-                yield limits.offsets, size, tenant
-
-    def measure_pending(self, limits: ResourceLimits) -> Iterator[Usage]:
-        """Yield the estimated memory of the pending offsets, and the growth that their commit will cause."""
+    def measure_committed(self) -> Iterator[tuple[str, int]]:
+        """Yield group ids with the memory of their offsets, including the growth when their transactions commit."""
+        for group_id, topics in self._offsets_by_group.copy().items():
+            for topic, partitions in topics.copy().items():
+                size = sum(_offset_bytes(committed.metadata) for committed in partitions.values())
+                yield group_id, TOPIC_BYTES + len(topic) + size
         for pending in list(self._pending_by_producer.values()):
-            for key, committed in pending.copy().items():
-                sender = committed.sender
-                yield limits.open_transactions, pending_offset_bytes(key.group_id, committed.metadata), sender
-                existing = self.get_group_offsets(key.group_id).get(key.topic, {}).get(key.partition)
-                previous_size = 0 if existing is None else _offset_bytes(existing.metadata)
-                yield limits.offsets, max(0, _offset_bytes(committed.metadata) - previous_size), sender
+            previous_topic = ""
+            for key, offset in pending.copy().items():
+                yield key.group_id, self.estimate_growth(key, offset.metadata, key.topic != previous_topic)
+                previous_topic = key.topic
+
+    def measure_pending(self) -> Iterator[tuple[str, int]]:
+        """Yield group ids with the memory of their pending offsets."""
+        for pending in list(self._pending_by_producer.values()):
+            for key, offset in pending.copy().items():
+                yield key.group_id, pending_offset_bytes(key.group_id, offset.metadata)
 
     # -- deleting ---------------------------------------------------------------------------------------------------
 
@@ -361,7 +349,7 @@ def is_offset_expired(
         retention_start_ms = (
             committed.commit_timestamp_ms if group.state_timestamp_ms is None else group.state_timestamp_ms
         )
-        if committed.sender == MIRROR_TENANT:
+        if committed.is_mirrored:
             retention_start_ms = max(retention_start_ms, committed.commit_timestamp_ms)
     return now_ms - retention_start_ms >= retention_ms
 
@@ -373,7 +361,6 @@ def expired_offsets(
     *,
     now_ms: int,
     retention_ms: int,
-    tenant_retention_ms: Mapping[str, int],
 ) -> Iterator[OffsetKey]:
     """Yield a group's expired offsets, excluding subscribed topics, pending commits and those that a mirror follows."""
     if not may_expire_offsets(group):
@@ -382,16 +369,8 @@ def expired_offsets(
         if group.is_subscribed_to(topic) and not group.is_empty:
             continue
         for partition, committed in partitions.items():
-            override_ms = tenant_retention_ms.get(committed.sender)
-            is_evicted = (
-                override_ms is not None
-                and now_ms - committed.commit_timestamp_ms >= override_ms  # an empty group can receive commits
-                and is_offset_expired(
-                    group, committed._replace(expire_timestamp_ms=NO_TIMESTAMP), now_ms=now_ms, retention_ms=override_ms
-                )
-            )
-            if is_evicted or is_offset_expired(group, committed, now_ms=now_ms, retention_ms=retention_ms):
+            if is_offset_expired(group, committed, now_ms=now_ms, retention_ms=retention_ms):
                 key = OffsetKey(group.group_id, topic, partition)
-                is_mirrored = committed.sender == MIRROR_TENANT and image.is_mirror_topic(topic)
+                is_mirrored = committed.is_mirrored and image.is_mirror_topic(topic)
                 if not is_mirrored and not offsets.is_pending(key):
                     yield key

@@ -16,9 +16,8 @@ from functools import lru_cache
 from struct import Struct
 from typing import Final, NamedTuple
 
-from odradek.broker.coordinator.runtime.interfaces import CoordinatorRecord
+from odradek.broker.coordinator.runtime.interfaces import NO_HEADERS, CoordinatorRecord
 from odradek.broker.coordinator.runtime.internal_topics import MAX_CACHED_KEY_LENGTH, VERSION_SIZE, prefix_version
-from odradek.broker.coordinator.runtime.tenant_headers import NO_TENANTS
 from odradek.protocol.codec.serde import decode, encode_bytes
 from odradek.protocol.errors import ProtocolError
 from odradek.protocol.records.varint import encode_uvarint
@@ -26,7 +25,6 @@ from odradek.protocol.records.view import read_int32, read_int64
 from odradek.protocol.stored.framing import decode_versioned
 from odradek.protocol.stored.group import GroupMetadataKey, GroupMetadataValue, OffsetCommitKey, OffsetCommitValue
 from odradek.protocol.uuids import ZERO_UUID
-from odradek.storage.limits import UNKNOWN_TENANT
 
 LEGACY_OFFSET_TYPE: Final = 0
 OFFSET_TYPE: Final = 1
@@ -48,6 +46,9 @@ _INT: Final = Struct(">i")
 _NO_TAGS: Final = b"\x00"
 _TOPIC_ID_TAG: Final = b"\x01\x00\x10"
 """Tagged field header: one field, tag 0, 16 bytes."""
+_MIRROR_HEADER: Final = b"\x0ctenant\x0emirrors"
+"""The last record header of an offset that a mirror has copied. Earlier releases read and write the same header."""
+_MIRROR_HEADERS: Final = b"\x02" + _MIRROR_HEADER
 
 
 class OffsetKey(NamedTuple):
@@ -62,7 +63,7 @@ class CommittedOffset(NamedTuple):
     """A committed offset and its metadata.
 
     `record_offset` is the offset of the commit record in `__consumer_offsets`, or -1 until that record is written.
-    `tenant` holds the offset, and `sender` has committed it. They differ if the sender had used up its share.
+    `is_mirrored` is True if a mirror has copied the offset from its source (ADR 37).
     """
 
     offset: int
@@ -71,8 +72,7 @@ class CommittedOffset(NamedTuple):
     commit_timestamp_ms: int
     expire_timestamp_ms: int = NO_TIMESTAMP
     topic_id: bytes = ZERO_UUID
-    tenant: str = UNKNOWN_TENANT
-    sender: str = UNKNOWN_TENANT
+    is_mirrored: bool = False
     record_offset: int = NO_RECORD_OFFSET
 
 
@@ -84,12 +84,12 @@ class ParsedOffset(NamedTuple):
 
 
 def offset_record(key: OffsetKey, committed: CommittedOffset) -> CoordinatorRecord:
-    """Build an offset commit record. Its tenants are the offset's holder and the sender, which holds a pending copy."""
-    tenants = (committed.tenant, committed.sender)
+    """Build an offset commit record."""
+    headers = _MIRROR_HEADERS if committed.is_mirrored else NO_HEADERS
     if committed.expire_timestamp_ms == NO_TIMESTAMP:
         parsed = _new_tuple(ParsedOffset, (key, committed))
         return _new_tuple(
-            CoordinatorRecord, (_encode_offset_key(key), _encode_offset_value(committed), parsed, tenants)
+            CoordinatorRecord, (_encode_offset_key(key), _encode_offset_value(committed), parsed, headers)
         )
     value = OffsetCommitValue(
         offset=committed.offset,
@@ -99,13 +99,13 @@ def offset_record(key: OffsetKey, committed: CommittedOffset) -> CoordinatorReco
     )
     version = OFFSET_VALUE_VERSION_WITH_EXPIRY
     return CoordinatorRecord(
-        _encode_offset_key(key), prefix_version(version, encode_bytes(value, version)), None, tenants
+        _encode_offset_key(key), prefix_version(version, encode_bytes(value, version)), None, headers
     )
 
 
 def _encode_offset_value(committed: CommittedOffset) -> bytes:
     """Encode an OffsetCommitValue at OFFSET_VALUE_VERSION, ten times faster than the generic codec."""
-    offset, leader_epoch, metadata, commit_timestamp_ms, _, topic_id, _, _, _ = committed
+    offset, leader_epoch, metadata, commit_timestamp_ms, _, topic_id, _, _ = committed
     tags = _NO_TAGS if topic_id == ZERO_UUID else _TOPIC_ID_TAG + topic_id
     if not metadata:
         return (
@@ -165,7 +165,7 @@ def _read_string(data: bytes, position: int) -> tuple[str, int]:
     return data[position + 2 : end].decode(), end
 
 
-def parse_offset_value(value: bytes, *, record_offset: int, tenants: tuple[str, ...] = NO_TENANTS) -> CommittedOffset:
+def parse_offset_value(value: bytes, *, record_offset: int, headers: bytes = NO_HEADERS) -> CommittedOffset:
     """Decode an offset commit value, raising ProtocolError if it is malformed."""
     version = parse_type_or_version(value)
     # Nearly all values have the layout of _OFFSET_VALUE_WITHOUT_METADATA, which needs no generic decoding.
@@ -184,8 +184,7 @@ def parse_offset_value(value: bytes, *, record_offset: int, tenants: tuple[str, 
         timestamp_ms,
         expiry_ms,
         _intern_topic_id(topic_id),
-        tenants[0],
-        tenants[-1],
+        headers.endswith(_MIRROR_HEADER),
         record_offset,
     )
     return _new_tuple(CommittedOffset, fields)

@@ -12,11 +12,8 @@ Mirrors Kafka's GroupCoordinatorShard.
 from __future__ import annotations
 
 import logging
-from collections import Counter
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from functools import partial
-from itertools import chain, repeat
-from typing import TYPE_CHECKING, Any, NamedTuple
+from collections.abc import Callable, Iterator, Sequence
+from typing import TYPE_CHECKING, NamedTuple
 
 from odradek.broker.coordinator.errors import (
     ApiError,
@@ -25,7 +22,6 @@ from odradek.broker.coordinator.errors import (
     NonEmptyGroup,
 )
 from odradek.broker.coordinator.group.classic.group import ClassicGroup, ClassicGroupMember, ClassicGroupState
-from odradek.broker.coordinator.group.classic.limits import measure_subscribed_topics
 from odradek.broker.coordinator.group.classic.manager import ClassicGroupManager, Rebalancer
 from odradek.broker.coordinator.group.classic.requests import (
     JoinCallback,
@@ -48,12 +44,10 @@ from odradek.broker.coordinator.group.consumer.records import (
 from odradek.broker.coordinator.group.consumer.requests import ConsumerHeartbeatRequest, ConsumerHeartbeatResult
 from odradek.broker.coordinator.group.consumer_protocol import CONSUMER_PROTOCOL_TYPE
 from odradek.broker.coordinator.group.limits import (
-    admit_group,
-    admit_heartbeat,
     admit_join,
-    admit_member,
     admit_sync,
-    measure_group,
+    group_bytes,
+    measure_members,
 )
 from odradek.broker.coordinator.group.offsets import OffsetMetadataManager, expired_offsets, pending_offset_bytes
 from odradek.broker.coordinator.group.records import (
@@ -74,7 +68,7 @@ from odradek.broker.coordinator.group.records import (
     parse_offset_value,
     parse_type_or_version,
 )
-from odradek.broker.coordinator.runtime.admission import Admission
+from odradek.broker.coordinator.runtime.budget import admit_state
 from odradek.broker.coordinator.runtime.interfaces import (
     CoordinatorRecord,
     CoordinatorResult,
@@ -84,11 +78,11 @@ from odradek.broker.coordinator.runtime.interfaces import (
 from odradek.broker.coordinator.runtime.internal_topics import VERSION_SIZE, java_string_length
 from odradek.broker.coordinator.runtime.timers import TimerQueue
 from odradek.broker.metadata.image import MetadataImage
-from odradek.broker.runtime.usage import Usage
+from odradek.broker.runtime.state_budget import StateKind
+from odradek.config.constants import ANONYMOUS_PRINCIPAL
 from odradek.config.views import GroupCoordinatorConfig
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.stored.group import GroupMetadataValue, MemberMetadata
-from odradek.storage.limits import UNKNOWN_TENANT
 
 if TYPE_CHECKING:
     from odradek.broker.coordinator.group.share.group import ShareGroup
@@ -131,7 +125,9 @@ class CommitRequest(NamedTuple):
     entries: Sequence[OffsetCommitEntry]
     supports_member_epochs: bool = True
     """True for OffsetCommit v9 and later, which KIP-848 members must use."""
-    tenant: str = UNKNOWN_TENANT
+    principal: str = ANONYMOUS_PRINCIPAL
+    is_mirrored: bool = False
+    """True if a mirror copies the offsets from its source."""
 
 
 AnyGroup = ClassicGroup | ConsumerGroup
@@ -203,9 +199,8 @@ class GroupCoordinatorShard:
         self._last_consumer_tombstone = (-1, b"")  # the offset, and the key without its type
         self._downgraded_group_ids: set[str] = set()  # groups whose latest replayed record is a downgrade
         self.offsets = OffsetMetadataManager()
-        self._limits = context.limits
+        self._budget = context.limits.state
         self._image = context.image
-        self._loaded_topic_bytes: Counter[str] = Counter()  # by tenant; see `_limit_loaded_topics`
         self._stats = context.stats
         self._rebalancer = Rebalancer(
             self.classic_groups,
@@ -215,7 +210,6 @@ class GroupCoordinatorShard:
             submit,
             self._has_offsets,
             context.stats.rebalance_log,
-            context.limits,
         )
         self.classic_manager = ClassicGroupManager(
             groups=self.classic_groups,
@@ -288,17 +282,27 @@ class GroupCoordinatorShard:
         """Remove the topics whose id satisfies `is_deleted` from the share groups."""
         return self.share_manager.remove_deleted_topics(is_deleted) if self.share_groups else CoordinatorResult(None)
 
-    def measure_usage(self) -> Iterator[Usage]:
-        """Yield parts of the estimated memory. The shard may change between two parts."""
-        limits = self._limits
+    def measure_groups(self) -> Iterator[tuple[str, int]]:
+        """Yield group ids with the estimated memory of the groups. The shard may change between two items."""
         for group in list(self.all_groups()):
-            yield from measure_group(limits, group)
-            yield from self.offsets.measure_committed(limits, group.group_id)
-        for share_group in list(self.share_groups.values()):
-            yield from share_group.measure_state(limits.offsets)
+            yield group.group_id, group_bytes(group.group_id)
         for streams_group in list(self.streams_groups.values()):
-            yield from streams_group.measure_state(limits)
-        yield from self.offsets.measure_pending(limits)
+            if streams_group.topology is not None:
+                yield streams_group.group_id, streams_group.topology.size_bytes
+
+    def measure_members(self) -> Iterator[tuple[str, int]]:
+        """Like `measure_groups`, for the members and their assignments."""
+        for group in list(self.all_groups()):
+            for size in measure_members(group):
+                yield group.group_id, size
+        for streams_group in list(self.streams_groups.values()):
+            yield streams_group.group_id, sum(each.size_bytes for each in streams_group.task_offsets.values())
+
+    def measure_offsets(self) -> Iterator[tuple[str, int]]:
+        """Like `measure_groups`, for the offsets and the lists of share-partitions."""
+        yield from self.offsets.measure_committed()
+        for group in list(self.share_groups.values()):
+            yield group.group_id, group.state_partitions.size_bytes
 
     def consumer_group_heartbeat(self, request: ConsumerHeartbeatRequest) -> CoordinatorResult[ConsumerHeartbeatResult]:
         """Handle ConsumerGroupHeartbeat (KIP-848).
@@ -309,10 +313,7 @@ class GroupCoordinatorShard:
         """
         if request.group_id in self.streams_groups or request.group_id in self.share_groups:
             raise GroupIdNotFound(request.group_id, f"Group {request.group_id} is not a consumer group.")
-        with Admission(self._limits, request.tenant) as admission:
-            request = admit_heartbeat(admission, self.find_group(request.group_id), request)
-            result = self.consumer_manager.membership.heartbeat(request, admission)
-        return result
+        return self.consumer_manager.membership.heartbeat(request)
 
     # -- replay -----------------------------------------------------------------------------------------------------
 
@@ -322,9 +323,9 @@ class GroupCoordinatorShard:
         if parsed is not None:
             if type(parsed) is not ParsedOffset:
                 if parse_type_or_version(record.key) in STREAMS_GROUP_RECORD_TYPES:
-                    self.streams_manager.replayer.apply_parsed(parsed, record.tenants)
+                    self.streams_manager.replayer.apply_parsed(parsed)
                 else:
-                    self._consumer_replayer.apply_parsed(parsed, record.tenants)
+                    self._consumer_replayer.apply_parsed(parsed)
                 return
             key, committed = parsed
             self._replay_offset(key, _new_tuple(CommittedOffset, (*committed[:-1], offset)), producer_id)
@@ -335,15 +336,11 @@ class GroupCoordinatorShard:
             value = record.value
             self._replay_offset(
                 key,
-                None if value is None else parse_offset_value(value, record_offset=offset, tenants=record.tenants),
+                None if value is None else parse_offset_value(value, record_offset=offset, headers=record.headers),
                 producer_id,
             )
         elif record_type == GROUP_TYPE:
             group_id = parse_group_key(record.key)
-            if group_id in self.classic_groups:
-                size, tenant = measure_subscribed_topics(self.classic_groups[group_id])
-                if tenant in self._loaded_topic_bytes:
-                    self._loaded_topic_bytes[tenant] -= size
             self._remove_classic_group(group_id)
             self._downgraded_group_ids.discard(group_id)
             if record.value is not None:
@@ -351,9 +348,7 @@ class GroupCoordinatorShard:
                     self._downgraded_group_ids.add(group_id)
                 self.consumer_groups.pop(group_id, None)
                 self.streams_groups.pop(group_id, None)
-                self.classic_groups[group_id] = self._restore_classic_group(
-                    group_id, parse_group_value(record.value), record.tenants
-                )
+                self.classic_groups[group_id] = self._restore_classic_group(group_id, parse_group_value(record.value))
         elif record_type in CONSUMER_GROUP_RECORD_TYPES:
             self._consumer_replayer.apply(record)
             if record.value is None:
@@ -367,7 +362,7 @@ class GroupCoordinatorShard:
         self.offsets.replay(key, committed, producer_id)
         group_id = key.group_id
         if group_id not in self.classic_groups and committed is not None and self.find_modern_group(group_id) is None:
-            self.classic_groups[group_id] = self._rebalancer.new_group(group_id, committed.tenant)
+            self.classic_groups[group_id] = self._rebalancer.new_group(group_id)
 
     def replay_end_transaction(self, producer_id: int, *, is_commit: bool) -> None:
         """Apply a transaction's marker."""
@@ -404,10 +399,10 @@ class GroupCoordinatorShard:
         self.streams_groups.clear()
         self.offsets = OffsetMetadataManager()
 
-    def _maybe_create_simple_group(self, group_id: str, tenant: str) -> None:
+    def _maybe_create_simple_group(self, group_id: str) -> None:
         """Keep the offsets of a deleted consumer or streams group, if any, in a classic group without members."""
         if self.offsets.has_offsets(group_id):
-            self.classic_groups[group_id] = self._rebalancer.new_group(group_id, tenant)
+            self.classic_groups[group_id] = self._rebalancer.new_group(group_id)
 
     def _remove_classic_group(self, group_id: str) -> None:
         group = self.classic_groups.pop(group_id, None)
@@ -423,13 +418,8 @@ class GroupCoordinatorShard:
         for member_id in list(group.pending_members):
             group.remove_pending_member(member_id)
 
-    def _restore_classic_group(
-        self, group_id: str, value: GroupMetadataValue, stored_tenants: tuple[str, ...]
-    ) -> ClassicGroup:
-        tenants: Iterator[str] = chain(stored_tenants, repeat(stored_tenants[-1]))  # see `group_metadata_record`
-        group = self._rebalancer.new_group(group_id, next(tenants))
-        group.protocol_tenant = next(tenants)
-        group.assignment_tenant = next(tenants)
+    def _restore_classic_group(self, group_id: str, value: GroupMetadataValue) -> ClassicGroup:
+        group = self._rebalancer.new_group(group_id)
         group.generation_id = value.generation
         group.protocol_type = value.protocol_type or None
         group.protocol_name = value.protocol
@@ -440,23 +430,12 @@ class GroupCoordinatorShard:
             request = _to_join_request(group_id, value, stored_member)
             session_timer = self._rebalancer.create_session_timer(group_id, stored_member.member_id)
             member = ClassicGroupMember(stored_member.member_id, request, session_timer)
-            member.assignment, member.tenant = stored_member.assignment, next(tenants)
+            member.assignment = stored_member.assignment
             group.add(member, None)
         if value.members:
             group.state = ClassicGroupState.STABLE
         group.subscribed_topics = group.compute_subscribed_topics()
-        self._limit_loaded_topics(group)
         return group
-
-    def _limit_loaded_topics(self, group: ClassicGroup) -> None:
-        """Like `admit_subscribed_topics`, for a shard whose usage is not counted yet."""
-        size, tenant = measure_subscribed_topics(group)
-        if not size:
-            return
-        if self._loaded_topic_bytes[tenant] + size > self._limits.members.available(tenant):
-            group.subscribed_topics = None
-        else:
-            self._loaded_topic_bytes[tenant] += size
 
     # -- classic protocol requests, for both group types --
 
@@ -466,28 +445,19 @@ class GroupCoordinatorShard:
             respond(JoinResult(ErrorCode.INCONSISTENT_GROUP_PROTOCOL, ""))
             return CoordinatorResult(None)
         group = self.consumer_groups.get(request.group_id)
-        with Admission(self._limits, request.tenant) as admission:
-            respond = _cancel_on_rejection(admission, respond)
-            if group is None:
-                request = admit_join(admission, self.classic_groups.get(request.group_id), request)
-                result = self.classic_manager.join(request, respond)
-            else:
-                admit = partial(admit_member, admission, group)
-                result = self.consumer_manager.classic_member_handler.join(group, request, respond, admit)
-        return result
+        if group is None:
+            admit_join(self._budget, self.classic_groups.get(request.group_id), request)
+            return self.classic_manager.join(request, respond)
+        return self.consumer_manager.classic_member_handler.join(group, request, respond)
 
     def sync(self, request: SyncRequest, respond: SyncCallback) -> CoordinatorResult[None]:
         """Dispatch SyncGroup by group type."""
         group = self.consumer_groups.get(request.group_id)
         if group is None:
             classic_group = self.classic_groups.get(request.group_id)
-            with Admission(self._limits, request.tenant) as admission:
-                if classic_group is not None:
-                    request = admit_sync(admission, classic_group, request)
-                result = self.classic_manager.sync(request, respond)
-                if not result.records:
-                    admission.cancel()
-            return result
+            if classic_group is not None:
+                admit_sync(self._budget, classic_group, request)
+            return self.classic_manager.sync(request, respond)
         return self.consumer_manager.classic_member_handler.sync(group, request, respond)
 
     def heartbeat(
@@ -570,7 +540,7 @@ class GroupCoordinatorShard:
         )
 
     def _build_commit_result(
-        self, request: CommitRequest, *, is_transactional: bool
+        self, request: CommitRequest, *, is_transactional: bool, may_grow: bool = True
     ) -> CoordinatorResult[list[ErrorCode]]:
         now_ms = self._now_ms()
         has_expiry = request.retention_time_ms != NO_RETENTION_TIME
@@ -580,41 +550,43 @@ class GroupCoordinatorShard:
         records: list[CoordinatorRecord] = []
         if len(group_id) * len(request.entries) > MAX_COMMIT_KEY_BYTES:
             raise ApiError(ErrorCode.INVALID_COMMIT_OFFSET_SIZE, "the group id is too long for this many offsets")
-        previous_topic, sender = "", request.tenant
-        with Admission(self._limits, sender) as admission:
-            for entry in request.entries:
-                topic, topic_id, partition, offset, leader_epoch, metadata = entry
-                if metadata and java_string_length(metadata) > max_metadata_bytes:
-                    codes.append(ErrorCode.OFFSET_METADATA_TOO_LARGE)
+        previous_topic, growth_bytes, is_mirrored = "", 0, request.is_mirrored
+        for topic, topic_id, partition, offset, leader_epoch, metadata in request.entries:
+            if metadata and java_string_length(metadata) > max_metadata_bytes:
+                codes.append(ErrorCode.OFFSET_METADATA_TOO_LARGE)
+                continue
+            key = _new_tuple(OffsetKey, (group_id, topic, partition))
+            if size := self.offsets.estimate_growth(key, metadata, topic != previous_topic):
+                if not may_grow:
+                    codes.append(ErrorCode.POLICY_VIOLATION)
                     continue
-                codes.append(ErrorCode.NONE)
-                key = _new_tuple(OffsetKey, (group_id, topic, partition))
-                holder = self.offsets.admit(admission, key, metadata, topic != previous_topic)
-                previous_topic = topic
-                committed = _new_tuple(
-                    CommittedOffset,
-                    (
-                        offset,
-                        leader_epoch,
-                        metadata,
-                        now_ms,
-                        expire_timestamp_ms,
-                        topic_id,
-                        holder,
-                        sender,
-                        NO_RECORD_OFFSET,
-                    ),
-                )
-                records.append(offset_record(key, committed))
-            if records and self.find_group(group_id) is None:
-                admit_group(admission, group_id)
-            if is_transactional and records:
-                size = sum(
-                    pending_offset_bytes(group_id, each.metadata[:max_metadata_bytes]) for each in request.entries
-                )
-                admission.acquire(self._limits.open_transactions, size, ErrorCode.COORDINATOR_NOT_AVAILABLE)
+                previous_topic, growth_bytes = topic, growth_bytes + size
+            codes.append(ErrorCode.NONE)
+            committed = _new_tuple(
+                CommittedOffset,
+                (offset, leader_epoch, metadata, now_ms, expire_timestamp_ms, topic_id, is_mirrored, NO_RECORD_OFFSET),
+            )
+            records.append(offset_record(key, committed))
+        if growth_bytes or (is_transactional and records):
+            try:
+                self._admit_commit(request, growth_bytes, is_transactional=is_transactional)
+            except ApiError as error:
+                if is_transactional or is_mirrored or error.error_code is not ErrorCode.POLICY_VIOLATION:
+                    raise
+                # One new partition must not stop the commits for a consumer's other partitions.
+                return self._build_commit_result(request, is_transactional=False, may_grow=False)
         self._stats.offset_commits += len(records)
         return CoordinatorResult(codes, records)
+
+    def _admit_commit(self, request: CommitRequest, offset_bytes: int, *, is_transactional: bool) -> None:
+        group_id, growth = request.group_id, {StateKind.OFFSETS: offset_bytes}
+        if self.find_group(group_id) is None:
+            growth[StateKind.GROUPS] = group_bytes(group_id)
+        if is_transactional:
+            growth[StateKind.OPEN_TRANSACTIONS] = sum(
+                pending_offset_bytes(group_id, entry.metadata) for entry in request.entries
+            )
+        admit_state(self._budget, group_id, growth, request.principal)
 
     def delete_offsets(
         self, group_id: str, partitions: Sequence[tuple[str, int]]
@@ -656,11 +628,11 @@ class GroupCoordinatorShard:
             self._stats.offset_deletions += 1
             yield tombstone
 
-    def expire_offsets(self, tenant_retention_ms: Mapping[str, int]) -> CoordinatorResult[None]:
+    def expire_offsets(self) -> CoordinatorResult[None]:
         """Delete expired offsets, and empty groups that have no offsets left."""
-        return bulk_result(None, self._expired_tombstones(tenant_retention_ms))
+        return bulk_result(None, self._expired_tombstones())
 
-    def _expired_tombstones(self, tenant_retention_ms: Mapping[str, int]) -> Iterator[CoordinatorRecord]:
+    def _expired_tombstones(self) -> Iterator[CoordinatorRecord]:
         now_ms = self._now_ms()
         retention_ms = self._config.offsets_retention_minutes * 60_000
         offset_count = group_count = 0
@@ -669,14 +641,7 @@ class GroupCoordinatorShard:
             if group_id in self.share_groups:
                 continue  # as in Kafka, share groups never expire
             expired = list(
-                expired_offsets(
-                    group,
-                    self.offsets,
-                    self._image(),
-                    now_ms=now_ms,
-                    retention_ms=retention_ms,
-                    tenant_retention_ms=tenant_retention_ms,
-                )
+                expired_offsets(group, self.offsets, self._image(), now_ms=now_ms, retention_ms=retention_ms)
             )
             remaining_count = sum(map(len, self.offsets.get_group_offsets(group_id).values())) - len(expired)
             yield from map(offset_tombstone, expired)
@@ -719,15 +684,6 @@ class GroupCoordinatorShard:
             yield from self._count_deletions(self.offsets.tombstones_for_group(group_id))
             yield from self._group_metadata_tombstones(group)
 
-    def evict_member(self, group_id: str, member_id: str) -> CoordinatorResult[Any]:
-        """Remove a member of a group of any type, if it still exists."""
-        reason = "evicted by the retention of its tenant"
-        if group_id in self.share_groups:
-            return self.share_manager.fence_expired_member(group_id, member_id, reason, None)
-        if group_id in self.streams_groups:
-            return self.streams_manager.fence_expired_member(group_id, member_id, reason, None)
-        return self.leave(group_id, [LeavingMember(member_id, None, reason)])
-
     def has_replaceable_group(self, group_id: str) -> bool:
         """Return whether the id belongs to an empty consumer group or streams group."""
         group = self.find_modern_group(group_id)
@@ -744,15 +700,6 @@ class GroupCoordinatorShard:
         if isinstance(group, ConsumerGroup):
             return list(consumer_group_tombstones(group))
         return [classic_group_tombstone(group.group_id)]
-
-
-def _cancel_on_rejection(admission: Admission, respond: JoinCallback) -> JoinCallback:
-    def cancel_and_respond(result: JoinResult) -> None:
-        if result.error not in (ErrorCode.NONE, ErrorCode.MEMBER_ID_REQUIRED):
-            admission.cancel()
-        respond(result)
-
-    return cancel_and_respond
 
 
 def _to_join_request(group_id: str, value: GroupMetadataValue, stored_member: MemberMetadata) -> JoinRequest:

@@ -12,6 +12,7 @@ from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import Callable, Collection, Iterator
 from functools import partial
+from itertools import chain
 from typing import ClassVar, Generic, TypeVar
 
 from odradek.broker.coordinator.errors import CoordinatorLoadInProgress, CoordinatorNotAvailable
@@ -22,7 +23,7 @@ from odradek.broker.coordinator.runtime.runtime import CoordinatorRuntime, TaskS
 from odradek.broker.coordinator.runtime.timers import TimerQueue, TimeSource
 from odradek.broker.metadata.image import NO_LEADER, MetadataDelta, MetadataImage
 from odradek.broker.runtime.limits import ResourceLimits
-from odradek.broker.runtime.usage import Usage
+from odradek.broker.runtime.state_budget import StateKind, StateSource
 
 S = TypeVar("S", bound=CoordinatorShard)
 
@@ -154,9 +155,9 @@ class Coordinator(ABC, Generic[S]):
         """Return the shards that have been loaded."""
         return self._runtime.active_shards()
 
-    def measure_usage(self) -> Iterator[Usage]:
-        """Return the parts of the usage of the shards that are loaded now, for `UsageMeter`."""
-        return self._runtime.measure_usage()
+    def _build_state_source(self, kind: StateKind, measure: Callable[[S], Iterator[tuple[str, int]]]) -> StateSource:
+        """Return a source for the state budget that applies `measure` to each loaded shard."""
+        return StateSource(kind, lambda: chain.from_iterable(map(measure, self.shards())))
 
     def _ensure_all_loaded(self) -> None:
         """Raise a retriable error unless a listing of all shards would be complete and current."""

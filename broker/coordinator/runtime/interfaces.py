@@ -18,13 +18,13 @@ from dataclasses import dataclass
 from itertools import islice
 from typing import Any, Generic, NamedTuple, Protocol, TypeVar
 
-from odradek.broker.coordinator.runtime.tenant_headers import NO_TENANTS
 from odradek.broker.partition.partition import TransactionMarker
-from odradek.broker.runtime.usage import Usage
 from odradek.protocol.errors import ErrorCode
 from odradek.storage.producers.verification import VerificationGuard
 
 R = TypeVar("R")
+
+NO_HEADERS = b"\0"
 
 WriteCallback = Callable[[ErrorCode], None]
 """Called after a write with NONE if it was committed, otherwise with the error for the client."""
@@ -76,13 +76,13 @@ class CoordinatorRecord(NamedTuple):
         key: Serialized key, including its type prefix.
         value: Serialized value, including its version prefix, or None for a tombstone.
         parsed: The deserialized form if the operation has it, so that replay can skip decoding.
-        tenants: The holders of the state in the record; at least one. See `tenant_headers`.
+        headers: The encoded record headers, including their count.
     """
 
     key: bytes
     value: bytes | None
     parsed: Any = None
-    tenants: tuple[str, ...] = NO_TENANTS
+    headers: bytes = NO_HEADERS
 
 
 @dataclass(slots=True)
@@ -136,9 +136,6 @@ class CoordinatorShard(Protocol):
 
     def replay_end_transaction(self, producer_id: int, *, is_commit: bool) -> None:
         """Apply a commit or abort marker to a producer's open transaction."""
-
-    def measure_usage(self) -> Iterator[Usage]:
-        """Yield parts of the estimated memory. The shard may change between two parts."""
 
     def on_loaded(self) -> None:
         """Start timers. Called after the whole partition has been replayed."""

@@ -5,9 +5,6 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NamedTuple, Protocol
 
-from odradek.storage.fair_eviction import FairEvictionPolicy
-from odradek.storage.limits import ResourceLimit
-
 MAX_GROUPS = 1_000
 MAX_REBALANCES_PER_GROUP = 24
 MAX_TEXT_LENGTH = 120
@@ -19,7 +16,6 @@ class Group(Protocol):
     """A group of any type."""
 
     group_id: str
-    tenant: str
 
 
 class Member(Protocol):
@@ -46,11 +42,10 @@ class Rebalance(NamedTuple):
 
 
 class RebalanceLog:
-    """Keeps the latest rebalances of MAX_GROUPS groups, and drops the least recent group of the heaviest tenant."""
+    """Keeps the latest rebalances of the MAX_GROUPS groups that have rebalanced most recently."""
 
     def __init__(self) -> None:
         self._by_group: dict[str, tuple[Rebalance, ...]] = {}
-        self._eviction = FairEvictionPolicy[str](ResourceLimit(maximum=MAX_GROUPS))
 
     def add(
         self, group: Group, now_ms: int, reason: str, member: Member | None = None, client_reason: str | None = None
@@ -70,8 +65,8 @@ class RebalanceLog:
         rebalance = Rebalance(now_ms, reason, *(text[:MAX_TEXT_LENGTH] for text in texts))
         self.remove(group_id)
         self._by_group[group_id] = (*earlier[1 - MAX_REBALANCES_PER_GROUP :], rebalance)
-        for evicted, _ in self._eviction.add(group_id, group.tenant):
-            del self._by_group[evicted]
+        if len(self._by_group) > MAX_GROUPS:
+            self.remove(next(iter(self._by_group)))
 
     def get(self, group_id: str) -> Sequence[Rebalance]:
         """Return the recent rebalances of the group `group_id`, oldest first."""
@@ -83,5 +78,4 @@ class RebalanceLog:
 
     def remove(self, group_id: str) -> None:
         """Forget the deleted group `group_id`."""
-        if self._by_group.pop(group_id, None):
-            self._eviction.remove(group_id)
+        self._by_group.pop(group_id, None)

@@ -6,14 +6,12 @@ from collections.abc import Iterator
 from typing import Final
 
 from odradek.broker.coordinator.runtime.interfaces import CoordinatorRecord, CoordinatorShard
-from odradek.broker.coordinator.runtime.tenant_headers import NO_TENANTS, parse_tenants
 from odradek.protocol.records.batch import CONTROL_BIT, NO_PRODUCER_ID, TRANSACTIONAL_BIT
 from odradek.protocol.records.compression import MAX_DECOMPRESSED_BYTES
 from odradek.protocol.records.control import ControlRecordType
 from odradek.storage.segment.log_file import BatchView
 
 _RECORD_UNIT_BYTES: Final = 128
-_MAX_HEADERS: Final = 50_000
 _new_tuple: Final = tuple.__new__
 
 
@@ -29,8 +27,6 @@ class ShardReplayer:
         self._records_per_step = records_per_step
         self._remaining_in_step = records_per_step
         self._next_offset = 0
-        self._encoded_headers = b"\0"  # of the previous record, which usually has the same tenants
-        self._tenants = NO_TENANTS
         self.record_count = 0
 
     @property
@@ -52,17 +48,13 @@ class ShardReplayer:
             is_transactional = batch.attributes & TRANSACTIONAL_BIT != 0
             producer_id = batch.producer_id if is_transactional else NO_PRODUCER_ID
             for record in batch.records(MAX_DECOMPRESSED_BYTES):
-                encoded_headers = record.encoded_headers()
-                if encoded_headers != self._encoded_headers:
-                    self._tenants = parse_tenants(record.headers(max_count=_MAX_HEADERS))
-                    self._encoded_headers = encoded_headers
                 key = record.key()
                 if batch.attributes & CONTROL_BIT:
                     if is_transactional and key is not None and len(key) >= 4:
                         is_commit = int.from_bytes(key[2:4], "big") == ControlRecordType.COMMIT
                         self._shard.replay_end_transaction(producer_id, is_commit=is_commit)
                 elif key is not None:
-                    stored = _new_tuple(CoordinatorRecord, (key, record.value(), None, self._tenants))
+                    stored = _new_tuple(CoordinatorRecord, (key, record.value(), None, record.encoded_headers()))
                     replay_record(stored, offset=batch.base_offset + record.offset_delta, producer_id=producer_id)
                 self.record_count += 1
                 self._remaining_in_step -= 1 + record.body_size // _RECORD_UNIT_BYTES

@@ -25,11 +25,11 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections import Counter, deque
-from collections.abc import Callable, Collection, Coroutine, Hashable, Iterator, Sequence
+from collections import Counter, OrderedDict, deque
+from collections.abc import Callable, Collection, Coroutine, Iterator, Sequence
 from enum import Enum
 from functools import partial
-from itertools import chain, islice
+from itertools import islice
 from typing import Any, Final, Generic, NamedTuple, Protocol, TypeVar
 
 from odradek.broker.coordinator.errors import (
@@ -40,7 +40,6 @@ from odradek.broker.coordinator.errors import (
     WriteFailed,
     map_append_error,
 )
-from odradek.broker.coordinator.runtime.fair_queue import FairQueue
 from odradek.broker.coordinator.runtime.interfaces import (
     CoordinatorLog,
     CoordinatorRecord,
@@ -49,12 +48,11 @@ from odradek.broker.coordinator.runtime.interfaces import (
 )
 from odradek.broker.coordinator.runtime.metrics import CoordinatorRuntimeMetrics
 from odradek.broker.coordinator.runtime.replay import ShardReplayer
-from odradek.broker.coordinator.runtime.tenant_headers import encode_tenants
 from odradek.broker.partition.partition import TransactionMarker
 from odradek.broker.runtime.errors import exc_info_if_unexpected
 from odradek.broker.runtime.limits import ResourceLimits
+from odradek.broker.runtime.round_robin import RoundRobinQueue
 from odradek.broker.runtime.tasks import start_inline
-from odradek.broker.runtime.usage import Usage
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.records.batch import NO_PRODUCER_ID
 from odradek.protocol.records.builder import build_key_value_batch
@@ -159,15 +157,12 @@ class CoordinatorOperation(Generic[S]):
         # Monotonic enqueue time, or None if the operation ran immediately.
         self.enqueued_at_ms: float | None = None
 
-    def list_senders(self, queue: FairQueue[CoordinatorOperation[S]]) -> tuple[Hashable, ...]:
-        """Return the tenant and producer whose earlier operations this one must follow. See `FairQueue.append`."""
+    @property
+    def producer_id(self) -> int:
+        """The producer of a marker or transactional write, or NO_PRODUCER_ID."""
         if self.marker is not None:
-            # Markers share one turn, but a marker that waits for a tenant's backlog must not delay the others.
-            producer_id = self.marker.producer_id
-            return (producer_id,) if queue.has_sender(producer_id) else (UNKNOWN_TENANT, producer_id)
-        if self.transaction is not None:
-            return (self.tenant, self.transaction.producer_id)
-        return (self.tenant,) if self.is_awaited else ()
+            return self.marker.producer_id
+        return NO_PRODUCER_ID if self.transaction is None else self.transaction.producer_id
 
     def _mark_done(self) -> None:
         self.is_done = True
@@ -220,6 +215,62 @@ class CoordinatorOperation(Generic[S]):
         return self._future
 
 
+class OperationQueue(Generic[S]):
+    """The queued operations of a shard. Tenants take turns, because each write can take many milliseconds.
+
+    Two kinds of operation keep their order of arrival:
+
+    - A producer's transactional writes and markers. Otherwise a write could become part of another transaction.
+    - A background operation follows all earlier ones. Otherwise a session timeout could overtake a heartbeat.
+    """
+
+    def __init__(self) -> None:
+        self._first: CoordinatorOperation[S] | None = None  # never displaced, because its command may have run
+        self._others: OrderedDict[CoordinatorOperation[S], None] = OrderedDict()  # in order of arrival
+        self._turns: RoundRobinQueue[CoordinatorOperation[S]] = RoundRobinQueue()
+        # For each producer with an operation in `_turns`, its later operations.
+        self._successors: dict[int, deque[CoordinatorOperation[S]]] = {}
+
+    def __len__(self) -> int:
+        return 0 if self._first is None else 1 + len(self._others)
+
+    def append(self, operation: CoordinatorOperation[S]) -> None:
+        """Queue an operation."""
+        if self._first is None:
+            self._first = operation
+            return
+        self._others[operation] = None
+        producer_id = operation.producer_id
+        if producer_id in self._successors:
+            self._successors[producer_id].append(operation)
+        elif operation.is_awaited:
+            self._turns.add(operation, operation.tenant)
+            if producer_id != NO_PRODUCER_ID:
+                self._successors[producer_id] = deque()
+
+    def peek(self) -> CoordinatorOperation[S]:
+        """Return the next operation."""
+        assert self._first is not None
+        return self._first
+
+    def popleft(self) -> CoordinatorOperation[S]:
+        """Remove and return the next operation."""
+        operation = self.peek()
+        self._first = self._select_next() if len(self._others) else None
+        return operation
+
+    def _select_next(self) -> CoordinatorOperation[S]:
+        oldest = next(iter(self._others))
+        operation = self._turns.pop() if oldest.is_awaited else oldest
+        del self._others[operation]
+        if successors := self._successors.get(operation.producer_id):
+            successor = successors.popleft()
+            self._turns.add(successor, successor.tenant)
+        else:
+            self._successors.pop(operation.producer_id, None)
+        return operation
+
+
 class CoordinatorContext(Generic[S]):
     """A shard with its lifecycle state and operation queue."""
 
@@ -241,7 +292,7 @@ class CoordinatorContext(Generic[S]):
         self.shard = shard
         self.state = CoordinatorState.LOADING
         self.on_loaded_callbacks: deque[Callable[[], None]] = deque()
-        self.queue: FairQueue[CoordinatorOperation[S]] = FairQueue()
+        self.queue: OperationQueue[S] = OperationQueue()
         self.in_flight: list[CoordinatorOperation[S]] = []  # the operations that are being written
         # True while operations are queued or being written. New operations are then added to the queue.
         self.is_busy = False
@@ -282,10 +333,7 @@ class CoordinatorLoader(Generic[S]):
         monotonic_ms: Callable[[], float],
         stats: CoordinatorRuntimeMetrics,
         reload: Callable[[int], None],
-        limits: ResourceLimits,
     ) -> None:
-        self._limits = limits
-        self.counted_partitions: set[int] = set()  # whose state is part of the limits' usage, even if now unloaded
         self._name = name
         self._log = log
         self._monotonic_ms = monotonic_ms
@@ -302,11 +350,7 @@ class CoordinatorLoader(Generic[S]):
             is_opened = True
             async with self._replay_lock:
                 if context.state is CoordinatorState.LOADING:
-                    self._limits.replay_count += 1
-                    try:
-                        await self._replay(context, replayer)
-                    finally:
-                        self._limits.replay_count -= 1
+                    await self._replay(context, replayer)
         except Exception as error:  # Only this partition fails.
             if context.state is CoordinatorState.CLOSED:
                 return
@@ -331,17 +375,8 @@ class CoordinatorLoader(Generic[S]):
                 await asyncio.sleep(0)
                 if context.state is not CoordinatorState.LOADING:
                     return
-        usage: Counter[tuple[ResourceLimit, str]] = Counter()
-        for index, (limit, amount, tenant) in enumerate(context.shard.measure_usage(), start=1):
-            usage[limit, tenant] += amount
-            if index % LOAD_RECORDS_PER_YIELD == 0 or amount > MAX_SHARED_BATCH_BYTES:
-                await asyncio.sleep(0)
         if context.state is not CoordinatorState.LOADING or not self._log.is_current(context.partition):
             return
-        if context.partition not in self.counted_partitions:
-            self.counted_partitions.add(context.partition)
-            for (limit, tenant), amount in usage.items():
-                limit.add(amount, tenant)
         context.state = CoordinatorState.ACTIVE
         context.shard.on_loaded()
         while context.on_loaded_callbacks:
@@ -544,7 +579,7 @@ class CoordinatorAppender(Generic[S]):
         self, records: Sequence[CoordinatorRecord], partition: int, transaction: TransactionalWrite | None
     ) -> bytearray:
         timestamp, leader_epoch = self._wall_clock_ms(), self._log.leader_epoch(partition)
-        encoded = [(key, value, encode_tenants(tenants)) for key, value, _, tenants in records]
+        encoded = [(key, value, headers) for key, value, _, headers in records]
         if transaction is None:
             return build_key_value_batch(encoded, timestamp=timestamp, leader_epoch=leader_epoch)
         return build_key_value_batch(
@@ -561,10 +596,7 @@ class CoordinatorAppender(Generic[S]):
 def estimate_size(records: Sequence[CoordinatorRecord]) -> int:
     """Return an upper bound on the encoded size of the records, in bytes."""
     return sum(
-        [
-            len(key) + len(value or b"") + len(encode_tenants(tenants)) + RECORD_OVERHEAD_BYTES
-            for key, value, _, tenants in records
-        ]
+        [len(key) + len(value or b"") + len(headers) + RECORD_OVERHEAD_BYTES for key, value, _, headers in records]
     )
 
 
@@ -618,9 +650,7 @@ class CoordinatorRuntime(Generic[S]):
             stats=self.stats,
             check_active=self._check_active,
         )
-        self._loader: CoordinatorLoader[S] = CoordinatorLoader(
-            name, log, monotonic_ms, self.stats, self._reload, self._limits
-        )
+        self._loader: CoordinatorLoader[S] = CoordinatorLoader(name, log, monotonic_ms, self.stats, self._reload)
         # Updated by load and unload.
         self._contexts: dict[int, CoordinatorContext[S]] = {}
         # Shards whose `is_lingering` is True. `_flush_lingering` writes their queued operations.
@@ -648,12 +678,17 @@ class CoordinatorRuntime(Generic[S]):
         for context in new_contexts:
             self._contexts[context.partition] = context
             context.on_loaded_callbacks.append(partial(self._on_loaded, context.partition, context.shard))
+            context.on_loaded_callbacks.append(self._measure_if_loaded)
         # Load synchronously until the loader first has to wait. Small partitions are therefore already active when this
         # method returns.
         for context in new_contexts:
             is_done, continuation = start_inline(self._loader.load(context))
             if not is_done:
                 self._tasks.spawn(f"{self._name}-load", continuation)
+
+    def _measure_if_loaded(self) -> None:
+        if not self.is_loading:
+            self._limits.state.invalidate()
 
     def reload_stale(self) -> None:
         """Replace every stale shard. Otherwise this happens when the shard is next used."""
@@ -698,15 +733,11 @@ class CoordinatorRuntime(Generic[S]):
         """Fail the requests that are queued behind a write to a blocked partition, as if their own write had failed."""
         for context in self._contexts.values():
             if context.queue and context.is_writing and is_blocked(context.partition):
-                for operation in context.queue.remove_where(
-                    lambda queued: queued.is_awaited and queued.result is None and queued.marker is None
-                ):
-                    operation.fail(WriteFailed(ErrorCode.COORDINATOR_NOT_AVAILABLE))
-
-    def measure_usage(self) -> Iterator[Usage]:
-        """Return the usage of the shards that are active now. Shards that are loaded later add their own."""
-        self._loader.counted_partitions = set(self.active_partitions())
-        return chain.from_iterable(map(lambda shard: shard.measure_usage(), self.active_shards()))
+                for operation in [context.queue.popleft() for _ in range(len(context.queue))]:
+                    if operation.is_awaited and operation.result is None and operation.marker is None:
+                        operation.fail(WriteFailed(ErrorCode.COORDINATOR_NOT_AVAILABLE))
+                    else:
+                        context.queue.append(operation)
 
     def count_by_state(self) -> Counter[str]:
         """Count the partitions in each state, for metrics."""
@@ -898,9 +929,9 @@ class CoordinatorRuntime(Generic[S]):
         if context.is_writing and operation.is_awaited:
             limit = self._limits.coordinator_queues
             if not limit.try_acquire(operation.size_bytes, operation.tenant):
-                raise CoordinatorNotAvailable(limit.describe_hit(operation.tenant))
+                raise CoordinatorNotAvailable(f"Too many requests are queued within the budget {limit.name}")
             operation.charged_limit = limit
-        context.queue.append(operation, operation.list_senders(context.queue))
+        context.queue.append(operation)
         if context.is_busy:
             operation.enqueued_at_ms = self._monotonic_ms()
             return operation.future()

@@ -24,6 +24,7 @@ from odradek.broker.metadata.topic_names import SHARE_GROUP_STATE
 from odradek.broker.partition.errors import PartitionError
 from odradek.broker.partition.partition import Partition
 from odradek.broker.runtime.limits import ResourceLimits
+from odradek.broker.runtime.state_budget import StateKind, StateSource
 from odradek.config.views import ShareCoordinatorConfig
 from odradek.protocol.api_keys import ApiKey
 from odradek.protocol.errors import ErrorCode
@@ -126,7 +127,7 @@ class ShareCoordinator(Coordinator["ShareCoordinatorShard"]):
                     partition,
                     methodcaller(OPERATIONS[api_key], key, part),
                     is_batchable=is_write,
-                    tenant=request.tenant or shard.find_holder(key),
+                    tenant=request.principal or api_key.name,  # so that writes do not wait for a large deletion
                     size_bytes=BATCH_BYTES * len(part.batches),
                 )
             if needs_flush:
@@ -137,11 +138,20 @@ class ShareCoordinator(Coordinator["ShareCoordinatorShard"]):
             raise
         except CoordinatorError as error:
             raise ShareStateError(error.error_code) from None
+        if api_key is ApiKey.DELETE_SHARE_GROUP_STATE:
+            self._limits.state.invalidate()
         if is_write and shard.needs_snapshot(key, self._config.updates_per_snapshot):
             self._runtime.submit(partition, methodcaller("snapshot", key, self._config.updates_per_snapshot))
             if shard.end_offset - shard.pruned_offset > MAX_UNPRUNED_RECORDS + 4 * len(shard):
                 self._start_pruning(partition, snapshot_first=True)
         return state
+
+    def list_state_sources(self) -> list[StateSource]:
+        """Return the sources for the state budget. Records in flight are short-lived, so they count like members."""
+        return [
+            self._build_state_source(StateKind.OFFSETS, lambda shard: shard.measure_partitions()),
+            self._build_state_source(StateKind.MEMBERS, lambda shard: shard.measure_batches()),
+        ]
 
     @property
     def is_closed(self) -> bool:

@@ -11,9 +11,9 @@ from odradek.broker.coordinator.share.persister import ShareStateError
 from odradek.broker.coordinator.share.state import SharePartitionKey, ShareState
 from odradek.broker.runtime.slicing import gather_sliced
 from odradek.broker.runtime.timeouts import loop_time_s
+from odradek.config.constants import ANONYMOUS_PRINCIPAL
 from odradek.protocol.api_keys import ApiKey
 from odradek.protocol.errors import ErrorCode
-from odradek.storage.limits import UNKNOWN_TENANT
 
 ExecuteOperation = Callable[[ApiKey, SharePartitionKey, ShareState], Awaitable[ShareState]]
 """Runs `ShareCoordinator.execute` on the share-partition's coordinator."""
@@ -50,11 +50,12 @@ class DefaultStatePersister:
         self._retry_timeout_s = retry_timeout_s
 
     async def initialize(
-        self, start_offsets: Mapping[SharePartitionKey, int], *, state_epoch: int, tenant: str = UNKNOWN_TENANT
+        self, start_offsets: Mapping[SharePartitionKey, int], *, state_epoch: int, principal: str = ANONYMOUS_PRINCIPAL
     ) -> dict[SharePartitionKey, ShareStateError]:
         """See `Persister`."""
         requests = {
-            key: ShareState(state_epoch, start_offset=offset, tenant=tenant) for key, offset in start_offsets.items()
+            key: ShareState(state_epoch, start_offset=offset, principal=principal)
+            for key, offset in start_offsets.items()
         }
         results = await self._call_all(ApiKey.INITIALIZE_SHARE_GROUP_STATE, requests)
         return {key: result for key, result in results.items() if isinstance(result, ShareStateError)}

@@ -7,8 +7,8 @@ from typing import Protocol
 
 from odradek.broker.coordinator.errors import ApiError
 from odradek.broker.coordinator.share.state import SharePartitionKey, ShareState
+from odradek.config.constants import ANONYMOUS_PRINCIPAL
 from odradek.protocol.errors import ErrorCode
-from odradek.storage.limits import UNKNOWN_TENANT
 
 
 class ShareStateError(ApiError):
@@ -39,14 +39,14 @@ class Persister(Protocol):
     """
 
     async def initialize(
-        self, start_offsets: Mapping[SharePartitionKey, int], *, state_epoch: int, tenant: str = UNKNOWN_TENANT
+        self, start_offsets: Mapping[SharePartitionKey, int], *, state_epoch: int, principal: str = ANONYMOUS_PRINCIPAL
     ) -> dict[SharePartitionKey, ShareStateError]:
         """Create the state of share-partitions, replacing any that they have.
 
         Args:
             start_offsets: The start offset of each, or UNINITIALIZED to leave it to `share.auto.offset.reset`.
             state_epoch: The group epoch. Fences writes with an earlier one.
-            tenant: The tenant that will hold the state.
+            principal: The principal that the state budget charges.
 
         Returns:
             The failures.

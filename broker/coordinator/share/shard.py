@@ -19,8 +19,8 @@ from dataclasses import dataclass
 from sys import getsizeof
 from typing import Any, NamedTuple
 
-from odradek.broker.coordinator.errors import ApiError
-from odradek.broker.coordinator.runtime.admission import Admission
+from odradek.broker.coordinator.errors import CoordinatorError
+from odradek.broker.coordinator.runtime.budget import admit_state
 from odradek.broker.coordinator.runtime.interfaces import CoordinatorRecord, CoordinatorResult, bulk_result
 from odradek.broker.coordinator.share.persister import ShareStateError
 from odradek.broker.coordinator.share.state import (
@@ -33,23 +33,20 @@ from odradek.broker.coordinator.share.state import (
     split_update,
 )
 from odradek.broker.runtime.limits import ResourceLimits
-from odradek.broker.runtime.usage import Usage
+from odradek.broker.runtime.state_budget import StateKind
+from odradek.config.constants import ANONYMOUS_PRINCIPAL
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.stored import share_state as stored
 from odradek.protocol.stored.framing import UnknownRecord, decode_key, decode_versioned, encode_key, encode_versioned
-from odradek.storage.limits import UNKNOWN_TENANT
 from odradek.storage.log.partition_log import PartitionLog
 
 logger = logging.getLogger(__name__)
 
 MAX_STATE_BATCHES = 50_000
 """Per share-partition, so that its snapshot fits in a record batch."""
-MAX_UNCHECKED_BATCHES = 1_000
-"""A share-partition can have this many batches even at the memory limit, so that consumers make progress."""
-MIN_UNCHECKED_BATCHES = 4
-MAX_EXCESS_BYTES = 16 * 1024 * 1024
-"""If a tenant exceeds its share by this much, only MIN_UNCHECKED_BATCHES are unchecked."""
-ENTRY_BYTES = 700
+INCLUDED_BATCHES = 4
+"""The estimate of a share-partition covers this many batches, so that consumers always make progress."""
+ENTRY_BYTES = 700 + INCLUDED_BATCHES * BATCH_BYTES
 
 _KNOWN_EPOCH_ZERO = -1
 """Leader epoch 0 in a snapshot, because Kafka stores 0 after an initialization in any epoch. It reads -1 as none."""
@@ -90,7 +87,6 @@ class _Entry:
     is_epoch_known: bool = False
     min_leader_epoch: int = UNINITIALIZED
     min_progress: tuple[int, int] = _NO_PROGRESS
-    tenant: str = UNKNOWN_TENANT
 
 
 class ShareCoordinatorShard:
@@ -103,7 +99,7 @@ class ShareCoordinatorShard:
         partition_exists: Returns whether a share-partition's topic partition exists.
         find_log: Returns the log of a share-partition, or None if it is offline or cannot lose committed records.
         now_ms: Returns epoch milliseconds.
-        limits: The broker's limits. The state counts towards the limit on committed offsets.
+        limits: The broker's limits.
 
     Attributes:
         end_offset: The offset after the last replayed record.
@@ -121,8 +117,7 @@ class ShareCoordinatorShard:
         self._find_log = find_log
         self._partition_exists = partition_exists
         self._now_ms = now_ms
-        self._limits = limits
-        self._limit = limits.offsets
+        self._budget = limits.state
         self._entries: dict[SharePartitionKey, _Entry] = {}
         self.end_offset = 0
         self.pruned_offset = 0
@@ -139,17 +134,13 @@ class ShareCoordinatorShard:
         if entry is not None:
             _check_epoch(request.state_epoch, entry.state.state_epoch, ErrorCode.FENCED_STATE_EPOCH)
         self._check_partition(key)
-        size, holder = _entry_bytes(key), request.tenant if entry is None else entry.tenant
-        try:
-            with Admission(self._limits, request.tenant or holder) as admission:
-                holder = admission.replace(self._limit, size, holder=holder, previous_size=0 if entry is None else size)
-        except ApiError as error:
-            raise ShareStateError(error.error_code, str(error)) from None
+        if entry is None:
+            self._admit(StateKind.OFFSETS, key, _entry_bytes(key), request.principal or ANONYMOUS_PRINCIPAL)
         count = UNINITIALIZED if request.start_offset == UNINITIALIZED else 0
         log = self._find_log(key)
         state = ShareState(request.state_epoch, 0 if log is None else log.latest_epoch, request.start_offset, count)
         record = self._snapshot_record(key, state, is_epoch_known=log is not None)
-        return CoordinatorResult(_EMPTY, [record._replace(tenants=(holder,))])
+        return CoordinatorResult(_EMPTY, [record])
 
     def read(self, key: SharePartitionKey, request: ShareState) -> CoordinatorResult[ShareState]:
         """Return the state, after storing the request's leader epoch if it is new."""
@@ -176,9 +167,9 @@ class ShareCoordinatorShard:
             (state.start_offset, state.delivery_complete_count),
             (request.start_offset, request.delivery_complete_count),
         )
-        if len(batches) + len(state.batches) > self._get_unchecked_count(entry.tenant):
+        if len(batches) + len(state.batches) > INCLUDED_BATCHES:
             batches = combine_batches((), batches, start_offset)
-            self._admit_batches(state, batches, start_offset, entry.tenant)
+            self._admit_batches(key, state, batches, start_offset)
         entry.min_progress = start_offset, complete_count
         update = ShareState(0, state.leader_epoch, start_offset, complete_count, batches)
         return CoordinatorResult(_EMPTY, [_update_record(key, entry, update)])
@@ -209,27 +200,22 @@ class ShareCoordinatorShard:
         if not self._partition_exists(key):
             raise ShareStateError(ErrorCode.UNKNOWN_TOPIC_OR_PARTITION)
 
-    def _get_unchecked_count(self, tenant: str) -> int:
-        return MIN_UNCHECKED_BATCHES if self._limit.available(tenant) < -MAX_EXCESS_BYTES else MAX_UNCHECKED_BATCHES
+    def _admit_batches(
+        self, key: SharePartitionKey, state: ShareState, batches: Sequence[StateBatch], start_offset: int
+    ) -> None:
+        stored_count, count = len(state.batches), len(combine_batches(state.batches, batches, start_offset))
+        if len(batches) > MAX_STATE_BATCHES or count > max(stored_count, MAX_STATE_BATCHES):
+            raise ShareStateError(ErrorCode.INVALID_REQUEST, f"More than {MAX_STATE_BATCHES} state batches.")
+        if (growth := count - max(stored_count, INCLUDED_BATCHES)) > 0:
+            # A write comes from the partition's leader, and can combine the acknowledgements of several clients.
+            principal = self._budget.find_creator(StateKind.OFFSETS, key.group_id)
+            self._admit(StateKind.MEMBERS, key, growth * BATCH_BYTES, principal)
 
-    def _admit_batches(self, state: ShareState, batches: Sequence[StateBatch], start_offset: int, tenant: str) -> None:
-        stored_count = len(state.batches)
-        if (
-            stored_count + 2 * len(batches) > MAX_STATE_BATCHES
-            or self._limit.available(tenant) < self._limit.maximum // 2
-        ):
-            count = len(combine_batches(state.batches, batches, start_offset))
-            if len(batches) > MAX_STATE_BATCHES or count > max(stored_count, MAX_STATE_BATCHES):
-                raise ShareStateError(ErrorCode.INVALID_REQUEST, f"More than {MAX_STATE_BATCHES} state batches.")
-            growth = count - max(stored_count, self._get_unchecked_count(tenant))
-            if growth > 0 and growth * BATCH_BYTES > self._limit.available(tenant):
-                self._limit.record_hit(tenant)
-                raise ShareStateError(ErrorCode.POLICY_VIOLATION, self._limit.describe_hit(tenant))
-
-    def find_holder(self, key: SharePartitionKey) -> str:
-        """Return the tenant that has initialized a share-partition."""
-        entry = self._entries.get(key)
-        return UNKNOWN_TENANT if entry is None else entry.tenant
+    def _admit(self, kind: StateKind, key: SharePartitionKey, size_bytes: int, principal: str) -> None:
+        try:
+            admit_state(self._budget, key.group_id, {kind: size_bytes}, principal)
+        except CoordinatorError as error:
+            raise ShareStateError(error.error_code, str(error)) from None
 
     # -- maintenance ------------------------------------------------------------------------------------------------
 
@@ -305,10 +291,15 @@ class ShareCoordinatorShard:
         """Return the offset before which all records are redundant."""
         return min((entry.snapshot_offset for entry in self._entries.values()), default=self.end_offset)
 
-    def measure_usage(self) -> Iterator[Usage]:
-        """Yield parts of the estimated memory. The shard may change between two parts."""
-        for key, entry in list(self._entries.items()):
-            yield self._limit, _entry_bytes(key) + BATCH_BYTES * len(entry.state.batches), entry.tenant
+    def measure_partitions(self) -> Iterator[tuple[str, int]]:
+        """Yield group ids with the memory of their share-partitions. The shard may change between two items."""
+        for key in list(self._entries):
+            yield key.group_id, _entry_bytes(key)
+
+    def measure_batches(self) -> Iterator[tuple[str, int]]:
+        """Like `measure_partitions`, for the delivery state of the records in flight."""
+        for key, entry in self._entries.copy().items():
+            yield key.group_id, BATCH_BYTES * max(0, len(entry.state.batches) - INCLUDED_BATCHES)
 
     def _snapshot_record(
         self,
@@ -333,10 +324,7 @@ class ShareCoordinatorShard:
             state_batches=_to_stored(state.batches),
         )
         return CoordinatorRecord(
-            _encode_key(stored.ShareSnapshotKey, key),
-            encode_versioned(value, 0),
-            _Change(key, state, value),
-            (self.find_holder(key),),
+            _encode_key(stored.ShareSnapshotKey, key), encode_versioned(value, 0), _Change(key, state, value)
         )
 
     # -- CoordinatorShard -------------------------------------------------------------------------------------------
@@ -356,17 +344,13 @@ class ShareCoordinatorShard:
             entry = self._entries[key] = _Entry(_encode_key(stored.ShareUpdateKey, key), offset)
         entry.min_leader_epoch = max(entry.min_leader_epoch, state.leader_epoch)
         if snapshot is None:
-            previous_count = len(entry.state.batches)
             entry.state = entry.state.merge(state)
-            if record.parsed is not None:  # a shard that is loading is charged as a whole
-                self._limit.add(BATCH_BYTES * (len(entry.state.batches) - previous_count), entry.tenant)
             entry.update_count += 1
         else:
             entry.state, entry.snapshot_offset, entry.snapshot_epoch = state, offset, snapshot.snapshot_epoch
             entry.create_timestamp_ms, entry.write_timestamp_ms = snapshot.create_timestamp, snapshot.write_timestamp
             entry.update_count, entry.min_progress = 0, _NO_PROGRESS
             entry.is_epoch_known = snapshot.leader_epoch != 0
-            entry.tenant = record.tenants[0]
 
     def replay_end_transaction(self, producer_id: int, *, is_commit: bool) -> None:
         """Do nothing, because share state is not transactional."""

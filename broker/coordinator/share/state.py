@@ -10,7 +10,6 @@ from operator import attrgetter
 from typing import Final, NamedTuple
 
 from odradek.protocol.uuids import format_uuid, parse_uuid
-from odradek.storage.limits import UNKNOWN_TENANT
 
 # Delivery states, as in Kafka's RecordState. Acquisitions are not stored: after a restart the records are available.
 AVAILABLE: Final = 0
@@ -73,7 +72,7 @@ class ShareState(NamedTuple):
         delivery_complete_count: Number of acknowledged or archived records from start_offset onwards (KIP-1226).
         batches: Ranges from start_offset onwards. In a stored state they are sorted and do not overlap, but may have
             gaps, which have never been delivered.
-        tenant: Only in an initialization: the tenant that will hold the state.
+        principal: Only in an initialization: the principal that the state budget charges.
     """
 
     state_epoch: int = 0
@@ -81,7 +80,7 @@ class ShareState(NamedTuple):
     start_offset: int = UNINITIALIZED
     delivery_complete_count: int = UNINITIALIZED
     batches: Sequence[StateBatch] = ()
-    tenant: str = UNKNOWN_TENANT
+    principal: str = ""
 
     def merge(self, update: ShareState) -> ShareState:
         """Return the state after an update. Only an initialization changes the state epoch."""

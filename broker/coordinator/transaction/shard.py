@@ -39,7 +39,6 @@ from odradek.broker.coordinator.transaction.state import (
     retire_producer_ids,
 )
 from odradek.broker.runtime.state_budget import IdleId
-from odradek.broker.runtime.usage import Usage
 from odradek.protocol.errors import ErrorCode
 from odradek.storage.types import TopicPartition
 
@@ -146,10 +145,6 @@ class TransactionShard:
     ) -> dict[TopicPartition, ErrorCode]:
         """Return an error code per partition. See `rules.verify_partitions` for the codes and exceptions."""
         return rules.verify_partitions(self._find_transaction(transactional_id, producer), producer, partitions)
-
-    def measure_usage(self) -> Iterator[Usage]:
-        """Yield parts of the estimated memory. The shard may change between two parts."""
-        yield from ()
 
     def list_idle_ids(self, used_before_ms: int) -> Iterator[IdleId | None]:
         """Yield the ids that can expire, and None for the others. The shard may change between two items."""

@@ -18,7 +18,7 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping
 from typing import TYPE_CHECKING
 
 from odradek.broker.coordinator.group.classic.group import ClassicGroup
-from odradek.broker.coordinator.group.offsets import MIRROR_TENANT, NO_OFFSET
+from odradek.broker.coordinator.group.offsets import NO_OFFSET
 from odradek.broker.coordinator.group.records import CommittedOffset
 from odradek.broker.coordinator.group.shard import AnyGroup, GroupCoordinatorShard
 from odradek.broker.metadata.image import MetadataImage
@@ -217,9 +217,7 @@ class LagCollector:
                     )
                     continue
                 sum_committed += commit.offset
-                if commit.commit_timestamp_ms > last_commit_ms and not (
-                    ignores_copies and commit.sender == MIRROR_TENANT
-                ):
+                if commit.commit_timestamp_ms > last_commit_ms and not (ignores_copies and commit.is_mirrored):
                     last_commit_ms = commit.commit_timestamp_ms
                 if end_offset is None:
                     self._add_partition_row(

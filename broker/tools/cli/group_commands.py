@@ -45,11 +45,6 @@ def build_group_parser(
     add("--group", action="append", default=[], metavar="GROUP", help=f"{group_type} group to act on (repeatable)")
     add("--all-groups", action="store_true", help=f"apply to all {group_type} groups")
     add(
-        "--tenant",
-        metavar="TENANT",
-        help="with --list or --all-groups: only groups created by this principal, such as User:etl, or address",
-    )
-    add(
         f"--{topic_option}",
         dest="topic",
         action="append",
@@ -114,9 +109,7 @@ def select_group_ids(
 ) -> list[str]:
     """Return the sorted values of --group, or with --all-groups the groups of some protocol types."""
     if options.all_groups:
-        return [group.group_id for group in list_groups(client, protocol_types=protocol_types, tenant=options.tenant)]
-    if options.tenant is not None:
-        raise CommandError("--tenant cannot be used with --group")
+        return [group.group_id for group in list_groups(client, protocol_types=protocol_types)]
     return sorted(set(options.group))
 
 

@@ -224,7 +224,7 @@ def run(arguments: Sequence[str]) -> int:
 def _list(client: ClusterClient, options: Namespace) -> int:
     states = parse_choices("states", options.state, GROUP_STATES)
     types = parse_choices("types", options.type, GROUP_TYPES)
-    groups = list_groups(client, states, types, tenant=options.tenant)
+    groups = list_groups(client, states, types)
     if options.json:
         for group in groups:
             print_json({"group": group.group_id, "type": group.type, "state": group.state})

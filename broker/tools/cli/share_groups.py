@@ -100,7 +100,7 @@ def _print_table(columns: Sequence[Column], rows: Iterable[Sequence[object]]) ->
 
 def _list(client: ClusterClient, options: Namespace) -> int:
     states = parse_choices("states", options.state, GROUP_STATES)
-    groups = list_groups(client, states, protocol_types=(SHARE_PROTOCOL_TYPE,), tenant=options.tenant)
+    groups = list_groups(client, states, protocol_types=(SHARE_PROTOCOL_TYPE,))
     show_group_states(groups, options)
     return 0
 

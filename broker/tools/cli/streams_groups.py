@@ -131,7 +131,7 @@ def run(arguments: Sequence[str]) -> int:
 
 def _list(client: ClusterClient, options: Namespace) -> int:
     states = parse_choices("states", options.state, GROUP_STATES)
-    show_group_states(list_groups(client, states, ("Streams",), (STREAMS_PROTOCOL_TYPE,), options.tenant), options)
+    show_group_states(list_groups(client, states, ("Streams",), (STREAMS_PROTOCOL_TYPE,)), options)
     return 0
 
 

@@ -28,7 +28,7 @@ class FakePersister:
         self.gate.set()
 
     async def initialize(
-        self, start_offsets: Mapping[SharePartitionKey, int], *, state_epoch: int, tenant: str = ""
+        self, start_offsets: Mapping[SharePartitionKey, int], *, state_epoch: int, principal: str = ""
     ) -> dict[SharePartitionKey, ShareStateError]:
         failures = await self._find_failures(start_offsets)
         for key, offset in start_offsets.items():

@@ -273,6 +273,7 @@ class GroupRig:
             shards_move=is_clustered,
             limits=self.limits,
         )
+        self.limits.state.sources += self.coordinator.list_state_sources()
         handlers = (
             FindCoordinatorApi(self.coordinator, StubCoordinator(), NODE_ID, self.image, StubCoordinator()),
             ClassicGroupApi(self.coordinator),

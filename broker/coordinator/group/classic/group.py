@@ -42,7 +42,6 @@ from odradek.broker.coordinator.runtime.interfaces import CoordinatorRecord
 from odradek.broker.coordinator.runtime.timers import Timer
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.stored.group import GroupMetadataValue, MemberMetadata
-from odradek.storage.limits import UNKNOWN_TENANT
 
 
 class ClassicGroupMember:
@@ -69,7 +68,6 @@ class ClassicGroupMember:
         "session_timeout_ms",
         "session_timer",
         "sync_callback",
-        "tenant",
     )
 
     def __init__(self, member_id: str, request: JoinRequest, session_timer: Timer) -> None:
@@ -78,7 +76,6 @@ class ClassicGroupMember:
         self.protocol_type = request.protocol_type
         self.client_id = request.client_id
         self.client_host = request.client_host
-        self.tenant = request.tenant
         self.rebalance_timeout_ms = request.rebalance_timeout_ms
         self.session_timeout_ms = request.session_timeout_ms
         self.protocols: Protocols = request.protocols
@@ -158,13 +155,6 @@ class InitialRebalanceDelay(NamedTuple):
     remaining_ms: int
 
 
-class PendingMember(NamedTuple):
-    """The expiration timer and the tenant of a member id that has not been used yet."""
-
-    timer: Timer
-    tenant: str
-
-
 class ClassicGroup:
     """A group that uses the classic protocol. A new instance is in the Empty state.
 
@@ -180,7 +170,6 @@ class ClassicGroup:
     group_type: ClassVar[str] = "classic"
 
     __slots__ = (
-        "assignment_tenant",
         "awaiting_join_count",
         "generation_id",
         "group_id",
@@ -193,7 +182,6 @@ class ClassicGroup:
         "pending_members",
         "pending_sync_members",
         "protocol_name",
-        "protocol_tenant",
         "protocol_type",
         "released_assignment_bytes",
         "state",
@@ -201,14 +189,10 @@ class ClassicGroup:
         "static_members",
         "subscribed_topics",
         "sync_timer",
-        "tenant",
     )
 
     def __init__(self, group_id: str, *, now_ms: int, join_timer: Timer, sync_timer: Timer) -> None:
         self.group_id = group_id
-        self.tenant = UNKNOWN_TENANT  # the tenant that created the group
-        self.protocol_tenant = UNKNOWN_TENANT  # the tenant that chose the protocol type
-        self.assignment_tenant = UNKNOWN_TENANT  # the tenant that sent the assignments
         # The size of the assignments that were dropped since the last ones were stored. It stays reserved, so that the
         # remaining members can take over the partitions at the limit.
         self.released_assignment_bytes = 0
@@ -226,7 +210,7 @@ class ClassicGroup:
         self.members: dict[str, ClassicGroupMember] = {}
         self.static_members: dict[str, str] = {}
         # Ids issued with MEMBER_ID_REQUIRED but not yet used, with their expiration timers.
-        self.pending_members: dict[str, PendingMember] = {}
+        self.pending_members: dict[str, Timer] = {}
         self.pending_sync_members: set[str] = set()
         self.member_count_by_protocol: Counter[str] = Counter()
         self.awaiting_join_count = 0
@@ -300,7 +284,7 @@ class ClassicGroup:
             assert member.group_instance_id not in self.static_members
             self.static_members[member.group_instance_id] = member.member_id
         if not self.members:
-            self.protocol_type, self.protocol_tenant = member.protocol_type, member.tenant
+            self.protocol_type = member.protocol_type
         assert self.protocol_type == member.protocol_type
         if self.leader_id is None:
             self.leader_id = member.member_id
@@ -327,16 +311,16 @@ class ClassicGroup:
         self.remove_pending_member(member_id)
         self.pending_sync_members.discard(member_id)
 
-    def add_pending_member(self, member_id: str, timer: Timer, tenant: str) -> None:
+    def add_pending_member(self, member_id: str, timer: Timer) -> None:
         """Track a member id that was issued with MEMBER_ID_REQUIRED."""
         assert member_id not in self.members
-        self.pending_members[member_id] = PendingMember(timer, tenant)
+        self.pending_members[member_id] = timer
 
     def remove_pending_member(self, member_id: str) -> None:
         """Remove a pending member, if present, and cancel its timer."""
-        pending = self.pending_members.pop(member_id, None)
-        if pending is not None:
-            pending.timer.cancel()
+        timer = self.pending_members.pop(member_id, None)
+        if timer is not None:
+            timer.cancel()
 
     def replace_static_member(self, old_member_id: str, replacement: ClassicGroupMember) -> None:
         """Replace a static member with its restarted instance, which has a new member id.
@@ -363,7 +347,7 @@ class ClassicGroup:
     def update_member(self, member: ClassicGroupMember, request: JoinRequest, respond: JoinCallback) -> None:
         """Update a rejoining member's protocols and timeouts, and store its JoinGroup response callback."""
         self._update_protocol_counts(member, -1)
-        member.protocols, member.tenant = request.protocols, request.tenant
+        member.protocols = request.protocols
         self._update_protocol_counts(member, 1)
         member.rebalance_timeout_ms = request.rebalance_timeout_ms
         member.session_timeout_ms = request.session_timeout_ms
@@ -543,6 +527,4 @@ def group_metadata_record(group: ClassicGroup, assignments: dict[str, bytes] | N
         current_state_timestamp=NO_TIMESTAMP if timestamp_ms is None else timestamp_ms,
         members=members,
     )
-    member_tenants = [member.tenant for member in group.members.values()]
-    tenants = (group.tenant, group.protocol_tenant, group.assignment_tenant, *member_tenants)
-    return classic_group_record(group.group_id, value)._replace(tenants=tenants)
+    return classic_group_record(group.group_id, value)

@@ -25,7 +25,6 @@ from odradek.broker.coordinator.group.classic.group import (
     InitialRebalanceDelay,
     group_metadata_record,
 )
-from odradek.broker.coordinator.group.classic.limits import admit_subscribed_topics
 from odradek.broker.coordinator.group.classic.requests import (
     JoinCallback,
     JoinRequest,
@@ -40,7 +39,6 @@ from odradek.broker.coordinator.runtime.interfaces import CoordinatorResult, Sub
 from odradek.broker.coordinator.runtime.metrics import GroupCoordinatorMetrics
 from odradek.broker.coordinator.runtime.rebalance_log import RebalanceLog
 from odradek.broker.coordinator.runtime.timers import Timer, TimerQueue
-from odradek.broker.runtime.limits import ResourceLimits
 from odradek.config.views import GroupCoordinatorConfig
 from odradek.protocol.codec.primitives import MAX_STRING_BYTES
 from odradek.protocol.errors import ErrorCode
@@ -77,9 +75,7 @@ class Rebalancer:
         submit: SubmitOperation,
         has_offsets: Callable[[str], bool],
         rebalance_log: RebalanceLog,
-        limits: ResourceLimits,
     ) -> None:
-        self._limits = limits
         self._rebalance_log = rebalance_log
         self._groups = groups
         self._has_offsets = has_offsets
@@ -97,16 +93,14 @@ class Rebalancer:
 
     # -- factories --
 
-    def new_group(self, group_id: str, tenant: str) -> ClassicGroup:
+    def new_group(self, group_id: str) -> ClassicGroup:
         """Create an empty group without registering it in the shard."""
-        group = ClassicGroup(
+        return ClassicGroup(
             group_id,
             now_ms=self._now_ms(),
             join_timer=self._timers.create_timer(self._submit_join_timeout, group_id),
             sync_timer=self._timers.create_timer(self._submit_sync_timeout, group_id),
         )
-        group.tenant = group.protocol_tenant = group.assignment_tenant = tenant
-        return group
 
     def create_session_timer(self, group_id: str, member_id: str) -> Timer:
         """Create the session timer for a member or pending member."""
@@ -181,9 +175,7 @@ class Rebalancer:
             # Only static members remain and none has rejoined. Wait until they do or their sessions expire.
             group.join_timer.start(group.rebalance_timeout_ms)
             return CoordinatorResult(None)
-        previous_topics = group.subscribed_topics
         group.init_next_generation(now_ms=self._now_ms())
-        admit_subscribed_topics(self._limits, group, previous_topics)
         if group.is_empty:
             logger.info("group is empty group=%s generation=%d", group.group_id, group.generation_id)
             return CoordinatorResult(
@@ -353,7 +345,7 @@ class ClassicGroupManager:
         if group is None:
             if member_id:
                 return _reject_join(respond, ErrorCode.UNKNOWN_MEMBER_ID, member_id)
-            group = self._rebalancer.new_group(request.group_id, request.tenant)
+            group = self._rebalancer.new_group(request.group_id)
         if not self._can_accept_member(group, member_id):
             group.remove(member_id)
             return _reject_join(respond, ErrorCode.GROUP_MAX_SIZE_REACHED, "")
@@ -394,7 +386,7 @@ class ClassicGroupManager:
             return self._add_member(group, member_id, request, respond)
         timer = self._rebalancer.create_session_timer(group.group_id, member_id)
         timer.start(request.session_timeout_ms)
-        group.add_pending_member(member_id, timer, request.tenant)
+        group.add_pending_member(member_id, timer)
         return _reject_join(respond, ErrorCode.MEMBER_ID_REQUIRED, member_id)
 
     def _add_member(
@@ -529,7 +521,6 @@ class ClassicGroupManager:
 
     def _store_assignment(self, group: ClassicGroup, request: SyncRequest) -> CoordinatorResult[None]:
         assignments = {member_id: request.assignments.get(member_id, b"") for member_id in group.members}
-        group.assignment_tenant = request.tenant
 
         def on_written(code: ErrorCode) -> None:
             if (

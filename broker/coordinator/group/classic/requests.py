@@ -6,8 +6,8 @@ The API layer converts every wire version to these types.
 from collections.abc import Callable
 from typing import NamedTuple
 
+from odradek.config.constants import ANONYMOUS_PRINCIPAL
 from odradek.protocol.errors import ErrorCode
-from odradek.storage.limits import UNKNOWN_TENANT
 
 Protocols = tuple[tuple[str, bytes], ...]
 """The protocols a member supports with its metadata for each, most preferred first."""
@@ -34,7 +34,7 @@ class JoinRequest(NamedTuple):
     """True for v9 and later, where the response can make the leader skip the assignment (KIP-814)."""
     may_describe_topic: Callable[[str], bool] | None = None
     """Restricts the topics that a consumer group's regexes match if this request starts their resolution."""
-    tenant: str = UNKNOWN_TENANT
+    principal: str = ANONYMOUS_PRINCIPAL
 
 
 class JoinedMember(NamedTuple):
@@ -68,7 +68,7 @@ class SyncRequest(NamedTuple):
     protocol_type: str | None
     protocol_name: str | None
     assignments: dict[str, bytes]
-    tenant: str = UNKNOWN_TENANT
+    principal: str = ANONYMOUS_PRINCIPAL
 
 
 class SyncResult(NamedTuple):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 
@@ -14,9 +15,14 @@ from odradek.broker.metadata.image import MetadataImage
 from odradek.broker.runtime.executors import RunInExecutor
 from odradek.broker.runtime.fair_semaphore import FairSemaphore
 from odradek.broker.runtime.limits import ResourceLimits
+from odradek.broker.runtime.timeouts import loop_time_s
 from odradek.config.views import ConsumerGroupConfig, GroupCoordinatorConfig, PerGroupConfig
+from odradek.storage.env.log_rate_limiter import LogRateLimiter
+
+logger = logging.getLogger(__name__)
 
 TASK_BYTES = 4_000
+WARNING_INTERVAL_S = 10.0
 
 
 class ConsumerGroupContext:
@@ -48,6 +54,7 @@ class ConsumerGroupContext:
         # Metadata log offset of the latest image in which a topic was created or an ACL changed. Regexes that were
         # resolved against an earlier image must be resolved again.
         self.regex_refresh_offset = -1
+        self._postponement_log = LogRateLimiter(WARNING_INTERVAL_S)
 
     @asynccontextmanager
     async def take_turn(self, tenant: str, size_bytes: int) -> AsyncIterator[None]:
@@ -57,14 +64,20 @@ class ConsumerGroupContext:
             tenant: The tenant whose request has caused the work.
             size_bytes: The memory of the inputs, which can outlive their group.
         """
-        limit, size_bytes = self.limits.coordinator_queues, TASK_BYTES + size_bytes
+        limit = self.limits.coordinator_queues
+        size_bytes = min(TASK_BYTES + size_bytes, limit.maximum // 2)  # any task fits if nothing else is waiting
         if not limit.try_acquire(size_bytes, tenant):
-            raise CoordinatorNotAvailable(limit.describe_hit(tenant))
+            raise CoordinatorNotAvailable
         try:
             async with self.threads.hold(tenant):
                 yield
         finally:
             limit.add(-size_bytes, tenant)
+
+    def log_postponed_assignment(self, group_id: str, error: CoordinatorNotAvailable) -> None:
+        """Warn that the state budget has rejected additional partitions of a group."""
+        if self._postponement_log.allow(loop_time_s()):
+            logger.warning("postponed the assignment of new partitions group=%.200r reason=%s", group_id, error)
 
     def record_rebalance(self, group_type: str, group: Group, reason: str, member: Member | None = None) -> None:
         """Count the bump of a group epoch, and remember its reason and the member that caused it."""

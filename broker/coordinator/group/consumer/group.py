@@ -33,7 +33,6 @@ from odradek.broker.coordinator.group.consumer.member import (
 from odradek.broker.coordinator.group.consumer.metadata_hash import find_existing_topics
 from odradek.broker.coordinator.group.consumer_protocol import CONSUMER_PROTOCOL_TYPE
 from odradek.broker.metadata.image import MetadataImage, TopicImage
-from odradek.storage.limits import UNKNOWN_TENANT
 
 MAX_CACHED_SUBSCRIPTIONS, MAX_CACHED_TOPIC_NAMES = 64, 50_000
 """Limits on each group's `_topic_id_cache`: the number of entries, and the total number of topic names in them."""
@@ -72,15 +71,13 @@ class ConsumerGroup:
 
     Args:
         group_id: The group's id. The new group has no members and is at INITIAL_GROUP_EPOCH.
-        tenant: The tenant that created the group.
     """
 
     protocol_type: ClassVar[str] = CONSUMER_PROTOCOL_TYPE
     group_type: ClassVar[str] = "consumer"
 
-    def __init__(self, group_id: str, tenant: str = UNKNOWN_TENANT) -> None:
+    def __init__(self, group_id: str) -> None:
         self.group_id = group_id
-        self.tenant = tenant
         self.epoch = INITIAL_GROUP_EPOCH
         self.metadata_hash = 0
         self.assignment_epoch = INITIAL_GROUP_EPOCH
@@ -107,9 +104,8 @@ class ConsumerGroup:
         # Not persisted. The partitions of the latest target assignment, by topic id. Their memory stays reserved when a
         # member leaves, so that the others can take them over at the limit.
         self.reserved_partition_counts: Mapping[bytes, int] = {}
-        self.assignment_tenant = tenant
-        # Not persisted. The tenant whose share last prevented an assignment, and when.
-        self.assignment_rejection = (UNKNOWN_TENANT, 0)
+        # Not persisted. When the state budget rejected the latest assignment, or 0 if it was admitted.
+        self.assignment_rejected_ms = 0
 
     def __repr__(self) -> str:
         return (

@@ -83,8 +83,8 @@ from odradek.broker.coordinator.group.consumer_protocol import (
     parse_subscription,
     serialize_assignment,
 )
+from odradek.broker.coordinator.group.limits import admit_group, admit_member
 from odradek.broker.coordinator.group.records import classic_group_tombstone
-from odradek.broker.coordinator.runtime.admission import Admission
 from odradek.broker.coordinator.runtime.interfaces import CoordinatorRecord, CoordinatorResult, SubmitOperation
 from odradek.broker.coordinator.runtime.timers import TimerQueue
 from odradek.protocol.errors import ErrorCode, ProtocolError
@@ -95,8 +95,6 @@ logger = logging.getLogger(__name__)
 R = TypeVar("R")
 
 SpawnTask = Callable[[str, Coroutine[Any, Any, None]], object]
-AdmitMember = Callable[[ConsumerGroupMember], str]
-"""Charges for a new or changed member and returns its holder, or raises CoordinatorError."""
 
 
 class MemberUpdate:
@@ -134,7 +132,7 @@ class MemberUpdate:
         """Append a member metadata record if needed. Return whether the subscribed topic names changed."""
         if self.new == self.old:
             return False
-        self.records.append(member_metadata_record(self._group.group_id, self.new, self._group.tenant))
+        self.records.append(member_metadata_record(self._group.group_id, self.new))
         return self.new.topic_names != self.old.topic_names
 
     def changes_assignor(self) -> bool:
@@ -157,21 +155,21 @@ class MemberUpdate:
             self._context.record_member_update(
                 "consumer", group, self.new, has_subscription_changed=has_subscription_changed
             )
-            self.records.append(group_epoch_record(group.group_id, self.group_epoch, metadata_hash, group.tenant))
+            self.records.append(group_epoch_record(group.group_id, self.group_epoch, metadata_hash))
             logger.info("bumped group epoch group=%s epoch=%d", group.group_id, self.group_epoch)
         group.metadata_refresh_epoch = self.group_epoch
         if group.has_legacy_partition_metadata:
             self.records.append(partition_metadata_tombstone(group.group_id))
 
-    def maybe_update_target_assignment(self) -> tuple[int, MemberAssignment]:
+    def maybe_update_target_assignment(self, principal: str) -> tuple[int, MemberAssignment]:
         """Return the assignment epoch and the member's target, recomputing the group's assignment if due."""
         group = self._group
         if group.assignment_epoch >= self.group_epoch or not self._assignment_manager.is_due(
-            group, self._context.get_group_config(group.group_id).assignment_interval_ms, self.new.tenant
+            group, self._context.get_group_config(group.group_id).assignment_interval_ms
         ):
             return group.assignment_epoch, group.target_assignment(self.new)
         result = self._assignment_manager.assign_or_offload(
-            group, self._build_assignment_job(), self.records, self.new.tenant
+            group, self._build_assignment_job(), self.records, principal
         )
         if result is None:
             return group.assignment_epoch, group.target_assignment(self.new)
@@ -253,9 +251,7 @@ class ConsumerMembershipHandler(MembershipHandler[ConsumerGroup]):
 
     # -- heartbeat --------------------------------------------------------------------------------------------------
 
-    def heartbeat(
-        self, request: ConsumerHeartbeatRequest, admission: Admission
-    ) -> CoordinatorResult[ConsumerHeartbeatResult]:
+    def heartbeat(self, request: ConsumerHeartbeatRequest) -> CoordinatorResult[ConsumerHeartbeatResult]:
         """Handle ConsumerGroupHeartbeat, responding with the member's epoch and assignment.
 
         Raises:
@@ -271,24 +267,22 @@ class ConsumerMembershipHandler(MembershipHandler[ConsumerGroup]):
             left = ConsumerHeartbeatResult(request.member_id, request.epoch)
             return self.leave(self.get_group(request.group_id), request, left)
         records: list[CoordinatorRecord] = []
-        group = self._get_or_create_group(request, records, admission)
+        group = self._get_or_create_group(request, records)
         self.validate_capacity(group, request.member_id, request.instance_id)
         member_id = request.member_id or self._context.new_uuid()
         old = self.get_or_create_member(group, member_id, request, records)
-        update = MemberUpdate(
-            self._context, self.timers, self.assignment_manager, group, old, apply_heartbeat(old, request), records
-        )
+        new = apply_heartbeat(old, request)
+        admit_member(self._context.limits.state, self._context.image(), group, new, request.principal)
+        update = MemberUpdate(self._context, self.timers, self.assignment_manager, group, old, new, records)
         topic_names_changed = update.maybe_add_metadata_record()
-        regex_change = self._regex_resolver.update_subscription(
-            group, old, update.new, records, request.may_describe_topic
-        )
+        regex_change = self._regex_resolver.update_subscription(group, old, update.new, records, request)
         update.maybe_bump_group_epoch(
             has_subscription_changed=topic_names_changed
             or regex_change is RegexChange.CHANGED_RESOLVED
             or update.changes_assignor()
         )
         reconciled_member = update.reconcile(
-            update.maybe_update_target_assignment(),
+            update.maybe_update_target_assignment(request.principal),
             request.owned_partitions,
             has_subscription_changed=topic_names_changed or regex_change is not RegexChange.NONE,
         )
@@ -312,7 +306,7 @@ class ConsumerMembershipHandler(MembershipHandler[ConsumerGroup]):
         )
 
     def _get_or_create_group(
-        self, request: ConsumerHeartbeatRequest, records: list[CoordinatorRecord], admission: Admission
+        self, request: ConsumerHeartbeatRequest, records: list[CoordinatorRecord]
     ) -> ConsumerGroup:
         """Return the group. A join creates it if necessary, or converts a classic group."""
         group_id = request.group_id
@@ -324,13 +318,14 @@ class ConsumerMembershipHandler(MembershipHandler[ConsumerGroup]):
         if classic_group is None:
             if not is_joining:
                 raise GroupIdNotFound(group_id, f"Consumer group {group_id} not found.")
-            return ConsumerGroup(group_id, request.tenant)
+            admit_group(self._context.limits.state, group_id, request.principal)
+            return ConsumerGroup(group_id)
         if not is_joining:
             raise GroupIdNotFound(group_id, f"Group {group_id} is not a consumer group.")
         if classic_group.is_empty:
             records.append(classic_group_tombstone(group_id))
-            return ConsumerGroup(group_id, classic_group.tenant)
-        return self._migrator.upgrade(classic_group, records, admission)
+            return ConsumerGroup(group_id)
+        return self._migrator.upgrade(classic_group, records, request.principal)
 
     def _complete_upgrade(self, group: ConsumerGroup) -> None:
         """If the group was just upgraded from classic, fail its pending requests and start new session timers.
@@ -378,7 +373,7 @@ class ConsumerMembershipHandler(MembershipHandler[ConsumerGroup]):
         if self._migrator.can_downgrade(group, members):
             records, on_written = self._migrator.downgrade(group, members)
             return CoordinatorResult(response, records, on_written, replay_records=False)
-        reserve_assignment(group, members[0].tenant)
+        reserve_assignment(group)
         records = [record for member in members for record in member_tombstones(group_id, member.member_id)]
         remaining_regex_counts = group.regex_counts.copy()
         remaining_regex_counts.subtract(member.topic_regex for member in members if member.topic_regex)
@@ -389,7 +384,7 @@ class ConsumerMembershipHandler(MembershipHandler[ConsumerGroup]):
         )
         topics = group.subscribed_topics(excluding=members)
         metadata_hash = self._context.topic_hashes.group_hash(topics, self._context.image())
-        records.append(group_epoch_record(group_id, group.epoch + 1, metadata_hash, group.tenant))
+        records.append(group_epoch_record(group_id, group.epoch + 1, metadata_hash))
         if len(members) == len(group.members):  # without a timestamp, so that the next member is assigned immediately
             records.append(assignment_epoch_record(group_id, group.epoch + 1, 0))
         self._context.record_rebalance("consumer", group, reason, members[0])
@@ -425,24 +420,19 @@ class ClassicMemberHandler:
 
     # -- join -------------------------------------------------------------------------------------------------------
 
-    def join(
-        self, group: ConsumerGroup, request: JoinRequest, respond: JoinCallback, admit: AdmitMember
-    ) -> CoordinatorResult[None]:
+    def join(self, group: ConsumerGroup, request: JoinRequest, respond: JoinCallback) -> CoordinatorResult[None]:
         """Handle JoinGroup by adding the member or advancing its reconciliation.
 
         Args:
             respond: Receives the response. Coordinator errors are passed to it as error codes instead of being raised.
-            admit: Charges for the member, whose parsed subscription can be far larger than the request.
         """
         try:
-            return self._join(group, request, respond, admit)
+            return self._join(group, request, respond)
         except CoordinatorError as error:
             respond(JoinResult(error.error_code, request.member_id))
             return CoordinatorResult(None)
 
-    def _join(
-        self, group: ConsumerGroup, request: JoinRequest, respond: JoinCallback, admit: AdmitMember
-    ) -> CoordinatorResult[None]:
+    def _join(self, group: ConsumerGroup, request: JoinRequest, respond: JoinCallback) -> CoordinatorResult[None]:
         config = self._context.config
         if not config.allows_upgrade and not config.allows_downgrade:
             raise InconsistentGroupProtocol
@@ -463,19 +453,13 @@ class ClassicMemberHandler:
         else:
             old = self._membership.validate_static_member(group, member_id, instance_id)
         new = _apply_join_request(old, request, subscription)
+        admit_member(self._context.limits.state, self._context.image(), group, new, request.principal)
         update = MemberUpdate(
-            self._context,
-            self._membership.timers,
-            self._membership.assignment_manager,
-            group,
-            old,
-            new._replace(tenant=admit(new)),
-            records,
+            self._context, self._membership.timers, self._membership.assignment_manager, group, old, new, records
         )
         topic_names_changed = update.maybe_add_metadata_record()
         has_subscription_changed = (
-            self._regex_resolver.update_subscription(group, old, update.new, records, request.may_describe_topic)
-            is not RegexChange.NONE
+            self._regex_resolver.update_subscription(group, old, update.new, records, request) is not RegexChange.NONE
             or topic_names_changed
         )
         update.maybe_bump_group_epoch(has_subscription_changed=has_subscription_changed)
@@ -490,7 +474,9 @@ class ClassicMemberHandler:
                 group, update, owned_partitions, request, respond, has_subscription_changed=has_subscription_changed
             )
         reconciled_member = update.reconcile(
-            update.maybe_update_target_assignment(), owned_partitions, has_subscription_changed=has_subscription_changed
+            update.maybe_update_target_assignment(request.principal),
+            owned_partitions,
+            has_subscription_changed=has_subscription_changed,
         )
 
         def on_written(code: ErrorCode) -> None:

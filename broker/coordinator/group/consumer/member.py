@@ -19,7 +19,6 @@ from typing import NamedTuple
 
 from odradek.broker.coordinator.errors import FencedMemberEpoch
 from odradek.broker.coordinator.group.classic.requests import Protocols
-from odradek.storage.limits import UNKNOWN_TENANT
 
 LEAVE_GROUP_MEMBER_EPOCH = -1
 """Member epoch sent to leave the group."""
@@ -93,7 +92,6 @@ class ConsumerGroupMember(NamedTuple):
     state: MemberState = MemberState.STABLE
     assigned: AssignmentWithEpochs = NO_PARTITIONS
     pending_revocation: AssignmentWithEpochs = NO_PARTITIONS
-    tenant: str = UNKNOWN_TENANT
     streams_info: StreamsMemberInfo = NO_STREAMS_INFO
 
     def is_reconciled_to(self, assignment_epoch: int) -> bool:

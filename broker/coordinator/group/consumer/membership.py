@@ -27,9 +27,7 @@ R = TypeVar("R")
 class MemberRecords(Protocol):
     """Builds the records of a member. The `records` module of each group type implements it."""
 
-    def member_metadata_record(
-        self, group_id: str, member: ConsumerGroupMember, group_tenant: str
-    ) -> CoordinatorRecord:
+    def member_metadata_record(self, group_id: str, member: ConsumerGroupMember) -> CoordinatorRecord:
         """Build the record for a member's client details."""
 
     def target_assignment_record(self, group_id: str, member_id: str, target: MemberAssignment) -> CoordinatorRecord:
@@ -128,7 +126,7 @@ class MembershipHandler(ABC, Generic[G]):
         group_id = group.group_id
         if previous_member.member_id != member_id:  # replaying a tombstone would cancel the joining member's timers
             records.extend(self._records.member_tombstones(group_id, previous_member.member_id))
-        records.append(self._records.member_metadata_record(group_id, joining_member, group.tenant))
+        records.append(self._records.member_metadata_record(group_id, joining_member))
         records.append(
             self._records.target_assignment_record(group_id, member_id, group.target_assignment(previous_member))
         )
@@ -217,8 +215,7 @@ def apply_heartbeat(member: ConsumerGroupMember, request: ConsumerHeartbeatReque
         and request.server_assignor is None
         and request.topic_names is None
         and request.topic_regex is None
-        and (request.client_id, request.client_host, request.tenant)
-        == (member.client_id, member.client_host, member.tenant)
+        and (request.client_id, request.client_host) == (member.client_id, member.client_host)
         and member.classic_info is None
     )
     if is_unchanged:
@@ -236,6 +233,5 @@ def apply_heartbeat(member: ConsumerGroupMember, request: ConsumerHeartbeatReque
         topic_regex=or_default(request.topic_regex, member.topic_regex),
         client_id=request.client_id,
         client_host=request.client_host,
-        tenant=request.tenant,
         classic_info=None,
     )

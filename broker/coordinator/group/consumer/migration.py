@@ -45,8 +45,9 @@ from odradek.broker.coordinator.group.consumer_protocol import (
 )
 from odradek.broker.coordinator.group.records import classic_group_tombstone
 from odradek.broker.coordinator.group.sizes import MIN_METADATA_BYTES, topic_names_bytes
-from odradek.broker.coordinator.runtime.admission import Admission
+from odradek.broker.coordinator.runtime.budget import admit_state, check_state
 from odradek.broker.coordinator.runtime.interfaces import CoordinatorRecord, WriteCallback
+from odradek.broker.runtime.state_budget import StateKind
 from odradek.protocol.errors import ErrorCode, ProtocolError
 
 logger = logging.getLogger(__name__)
@@ -71,14 +72,12 @@ class GroupMigrator:
 
     # -- upgrade --
 
-    def upgrade(
-        self, classic_group: ClassicGroup, records: list[CoordinatorRecord], admission: Admission
-    ) -> ConsumerGroup:
+    def upgrade(self, classic_group: ClassicGroup, records: list[CoordinatorRecord], principal: str) -> ConsumerGroup:
         """Convert a classic group to a consumer group and append the conversion records.
 
         Raises:
             GroupIdNotFound: The group cannot be upgraded.
-            CoordinatorError: The parsed subscriptions and assignments exceed the sender's share.
+            CoordinatorError: The parsed subscriptions and assignments do not fit into the state budget.
         """
         group_id, config = classic_group.group_id, self._context.config
 
@@ -93,9 +92,10 @@ class GroupMigrator:
             raise upgrade_error("the group does not use the consumer embedded protocol")
         if len(classic_group.members) > config.max_size:
             raise upgrade_error("the group size exceeds the consumer group maximum size")
-        group = ConsumerGroup(group_id, classic_group.tenant)
+        group = ConsumerGroup(group_id)
         # A member that was given epoch 0 would appear to join again with each heartbeat.
         group.epoch = group.assignment_epoch = max(classic_group.generation_id, INITIAL_GROUP_EPOCH)
+        budget, growth = self._context.limits.state, 0
         for member in classic_group.members.values():
             try:
                 converted, target, has_user_data = self._to_consumer_member(classic_group, member)
@@ -109,10 +109,11 @@ class GroupMigrator:
                     "re-attempting the upgrade.",
                 )
             size = topic_names_bytes(converted.topic_names) + assignment_bytes(target)
-            growth = size - max(len(member.assignment), MIN_METADATA_BYTES)
-            admission.acquire(admission.limits.members, growth, ErrorCode.COORDINATOR_NOT_AVAILABLE)
+            growth += size - max(len(member.assignment), MIN_METADATA_BYTES)
+            check_state(budget, StateKind.MEMBERS, growth, principal)  # before more members are parsed
             group.target_assignments[converted.member_id] = target
             group.update_member(converted)
+        admit_state(budget, group_id, {StateKind.MEMBERS: growth}, principal)
         # The metadata hash stays unset, so that even the replacement of a static member bumps the group epoch. The
         # classic assignment is incomplete during a rebalance, and until its leader has noticed new partitions.
         records.append(classic_group_tombstone(group_id))
@@ -151,7 +152,6 @@ class GroupMigrator:
             rack_id=subscription.rack_id or None,
             client_id=member.client_id,
             client_host=member.client_host,
-            tenant=member.tenant,
             rebalance_timeout_ms=member.rebalance_timeout_ms,
             topic_names=frozenset(subscription.topics),
             classic_info=ClassicMemberInfo(member.session_timeout_ms, member.protocols),
@@ -232,7 +232,7 @@ class GroupMigrator:
     def _to_classic_group(
         self, group: ConsumerGroup, members: Iterable[ConsumerGroupMember], targets: dict[str, MemberAssignment]
     ) -> ClassicGroup:
-        classic_group = self._rebalancer.new_group(group.group_id, group.tenant)
+        classic_group = self._rebalancer.new_group(group.group_id)
         classic_group.generation_id = group.epoch
         classic_group.protocol_type = CONSUMER_PROTOCOL_TYPE
         for member in members:
@@ -243,7 +243,6 @@ class GroupMigrator:
                 group_instance_id=member.instance_id,
                 client_id=member.client_id,
                 client_host=member.client_host,
-                tenant=member.tenant,
                 session_timeout_ms=member.classic_info.session_timeout_ms,
                 rebalance_timeout_ms=member.rebalance_timeout_ms,
                 protocol_type=CONSUMER_PROTOCOL_TYPE,
@@ -264,7 +263,6 @@ class GroupMigrator:
             classic_member.assignment = serialize_assignment(
                 assigned, subscription=classic_member.metadata(classic_group.protocol_name)
             )
-        classic_group.assignment_tenant = max(classic_group.members.values(), key=lambda m: len(m.assignment)).tenant
         return classic_group
 
 

@@ -26,7 +26,6 @@ from odradek.broker.coordinator.group.consumer.member import (
     MemberState,
 )
 from odradek.broker.coordinator.runtime.interfaces import CoordinatorRecord
-from odradek.broker.coordinator.runtime.tenant_headers import NO_TENANTS
 from odradek.protocol.stored import consumer_group
 from odradek.protocol.stored.consumer_group import (
     ClassicMemberMetadata,
@@ -49,7 +48,6 @@ from odradek.protocol.stored.consumer_group import (
 )
 from odradek.protocol.stored.coordinator import collect_record_types
 from odradek.protocol.stored.framing import decode_key, decode_versioned, encode_key, encode_versioned
-from odradek.storage.limits import UNKNOWN_TENANT
 
 VALUE_VERSION = 0
 
@@ -103,9 +101,7 @@ ParsedConsumerRecord = ParsedMemberMetadata | ParsedTargetAssignment | ParsedCur
 # -- writing ---------------------------------------------------------------------------------------------------------
 
 
-def member_metadata_record(
-    group_id: str, member: ConsumerGroupMember, group_tenant: str = UNKNOWN_TENANT
-) -> CoordinatorRecord:
+def member_metadata_record(group_id: str, member: ConsumerGroupMember) -> CoordinatorRecord:
     """Build the record for a member's client details and subscription."""
     classic_info = member.classic_info
     value = ConsumerGroupMemberMetadataValue(
@@ -127,15 +123,13 @@ def member_metadata_record(
         ),
     )
     key = ConsumerGroupMemberMetadataKey(group_id=group_id, member_id=member.member_id)
-    return build_record(key, value, ParsedMemberMetadata(key, value), tenants=(group_tenant, member.tenant))
+    return build_record(key, value, ParsedMemberMetadata(key, value))
 
 
-def group_epoch_record(
-    group_id: str, epoch: int, metadata_hash: int, tenant: str = UNKNOWN_TENANT
-) -> CoordinatorRecord:
+def group_epoch_record(group_id: str, epoch: int, metadata_hash: int) -> CoordinatorRecord:
     """Build the record for the group epoch and metadata hash."""
     value = ConsumerGroupMetadataValue(epoch=epoch, metadata_hash=metadata_hash)
-    return build_record(ConsumerGroupMetadataKey(group_id=group_id), value, tenants=(tenant,))
+    return build_record(ConsumerGroupMetadataKey(group_id=group_id), value)
 
 
 def target_assignment_record(group_id: str, member_id: str, target: MemberAssignment) -> CoordinatorRecord:
@@ -223,8 +217,8 @@ def new_group_records(group: ConsumerGroup) -> Iterator[CoordinatorRecord]:
     """Yield the records that create a group with all its members."""
     group_id, members = group.group_id, group.members.values()
     for member in members:
-        yield member_metadata_record(group_id, member, group.tenant)
-    yield group_epoch_record(group_id, group.epoch, group.metadata_hash, group.tenant)
+        yield member_metadata_record(group_id, member)
+    yield group_epoch_record(group_id, group.epoch, group.metadata_hash)
     for member in members:
         yield target_assignment_record(group_id, member.member_id, group.target_assignment(member))
     yield assignment_epoch_record(group_id, group.assignment_epoch, group.assignment_timestamp_ms)
@@ -232,11 +226,9 @@ def new_group_records(group: ConsumerGroup) -> Iterator[CoordinatorRecord]:
         yield current_assignment_record(group_id, member)
 
 
-def build_record(
-    key: object, value: object, parsed: ParsedConsumerRecord | None = None, *, tenants: tuple[str, ...] = NO_TENANTS
-) -> CoordinatorRecord:
-    """Encode a record of a group or member. The first tenant is the group's, and the second the member's."""
-    return CoordinatorRecord(encode_key(key), encode_versioned(value, VALUE_VERSION), parsed, tenants)
+def build_record(key: object, value: object, parsed: ParsedConsumerRecord | None = None) -> CoordinatorRecord:
+    """Encode a record of a group or member."""
+    return CoordinatorRecord(encode_key(key), encode_versioned(value, VALUE_VERSION), parsed)
 
 
 def build_tombstone(key: object) -> CoordinatorRecord:
@@ -257,13 +249,6 @@ def _to_topic_partitions(assigned: AssignmentWithEpochs) -> list[TopicPartitions
 
 
 # -- reading ---------------------------------------------------------------------------------------------------------
-
-
-def apply_tenants(group: ConsumerGroup, key: object, tenants: tuple[str, ...]) -> None:
-    """Set the holders of a group and of the member in `key`, if a replayed record has them."""
-    group.tenant = tenants[0] or group.tenant
-    if tenants[-1] and (member := group.members.get(getattr(key, "member_id", ""))) is not None:
-        group.members[member.member_id] = member._replace(tenant=tenants[-1])
 
 
 def with_metadata(member: ConsumerGroupMember, value: ConsumerGroupMemberMetadataValue) -> ConsumerGroupMember:
@@ -339,7 +324,7 @@ class GroupReplayer(ABC, Generic[G]):
         groups: The groups by id, updated in place.
         on_created: Called with the id of each new group.
         on_member_removed: Called with the group id and member id of each removed member.
-        on_deleted: Called with the id and tenant of each deleted group.
+        on_deleted: Called with the id of each deleted group.
     """
 
     group_class: type[G]
@@ -350,7 +335,7 @@ class GroupReplayer(ABC, Generic[G]):
         groups: dict[str, G],
         on_created: Callable[[str], None],
         on_member_removed: Callable[[str, str], None],
-        on_deleted: Callable[[str, str], None],
+        on_deleted: Callable[[str], None],
     ) -> None:
         self._groups = groups
         self._on_created = on_created
@@ -382,14 +367,12 @@ class GroupReplayer(ABC, Generic[G]):
         if value is not None or key.group_id in self._groups:
             group = self._get_or_create_group(key.group_id)
             self._replay_methods[type(key)](group, key, value)
-            apply_tenants(group, key, record.tenants)
 
-    def apply_parsed(self, parsed: ParsedConsumerRecord, tenants: tuple[str, ...]) -> None:
+    def apply_parsed(self, parsed: ParsedConsumerRecord) -> None:
         """Apply a record that this broker just wrote, without decoding it."""
         group = self._get_or_create_group(parsed.group_id)
         if type(parsed) is ParsedMemberMetadata:
             self._replay_member_metadata(group, parsed.key, parsed.value)
-            apply_tenants(group, parsed.key, tenants)
         elif type(parsed) is ParsedTargetAssignment:
             group.target_assignments[parsed.member_id] = parsed.target
         elif type(parsed) is ParsedCurrentAssignment:
@@ -420,7 +403,7 @@ class GroupReplayer(ABC, Generic[G]):
             del self._groups[group.group_id]
             for member_id in group.members:
                 self._on_member_removed(group.group_id, member_id)
-            self._on_deleted(group.group_id, group.tenant)
+            self._on_deleted(group.group_id)
             return
         group.epoch = value.epoch
         group.metadata_hash = value.metadata_hash

@@ -20,14 +20,18 @@ from sys import getsizeof
 from typing import Any
 
 from odradek.broker.coordinator.errors import CoordinatorNotAvailable, InvalidRegularExpression
+from odradek.broker.coordinator.group.classic.requests import JoinRequest
 from odradek.broker.coordinator.group.consumer.context import ConsumerGroupContext
 from odradek.broker.coordinator.group.consumer.group import EMPTY_RESOLVED_REGEX, ConsumerGroup, ResolvedRegex
 from odradek.broker.coordinator.group.consumer.member import ConsumerGroupMember
 from odradek.broker.coordinator.group.consumer.records import group_epoch_record, regex_record, regex_tombstone
+from odradek.broker.coordinator.group.consumer.requests import ConsumerHeartbeatRequest
 from odradek.broker.coordinator.group.sizes import ENTRY_BYTES
 from odradek.broker.coordinator.runtime import regex
+from odradek.broker.coordinator.runtime.budget import admit_state
 from odradek.broker.coordinator.runtime.interfaces import CoordinatorRecord, CoordinatorResult, SubmitOperation
 from odradek.broker.runtime.slicing import sliced
+from odradek.broker.runtime.state_budget import StateKind
 
 logger = logging.getLogger(__name__)
 
@@ -84,7 +88,7 @@ class TopicRegexResolver:
         old: ConsumerGroupMember,
         new: ConsumerGroupMember,
         records: list[CoordinatorRecord],
-        may_describe_topic: Callable[[str], bool] | None,
+        request: ConsumerHeartbeatRequest | JoinRequest,
     ) -> RegexChange:
         """Apply a member's regex change and start a resolution if one is due.
 
@@ -93,7 +97,7 @@ class TopicRegexResolver:
             old: The member before the request.
             new: The member after the request.
             records: Receives the records that the change requires.
-            may_describe_topic: Selects the topics that the client may see. None selects all.
+            request: Determines which topics may match, and the principal that is charged for them.
 
         Raises:
             InvalidRegularExpression: The new regex does not compile.
@@ -103,7 +107,7 @@ class TopicRegexResolver:
         if old.topic_regex != new.topic_regex:
             change, is_new_regex = self._apply_regex_change(group, old.topic_regex, new.topic_regex, records)
         if is_new_regex or group.regex_counts:
-            self._resolve_if_due(group, old, new, may_describe_topic, is_new_regex=is_new_regex)
+            self._resolve_if_due(group, old, new, request, is_new_regex=is_new_regex)
         return change
 
     def _apply_regex_change(
@@ -130,7 +134,7 @@ class TopicRegexResolver:
         group: ConsumerGroup,
         old: ConsumerGroupMember,
         new: ConsumerGroupMember,
-        may_describe_topic: Callable[[str], bool] | None,
+        request: ConsumerHeartbeatRequest | JoinRequest,
         *,
         is_new_regex: bool,
     ) -> None:
@@ -155,20 +159,30 @@ class TopicRegexResolver:
             self._resolving_group_ids.add(group.group_id)
             self._spawn(
                 f"regexes-{group.group_id}",
-                self._resolve_in_turn(group.group_id, new.tenant, subscribed_regexes, may_describe_topic),
+                self._resolve_in_turn(
+                    group.group_id, request.principal, subscribed_regexes, request.may_describe_topic
+                ),
             )
 
     async def _resolve_in_turn(
-        self, group_id: str, tenant: str, expressions: Collection[str], may_describe_topic: Callable[[str], bool] | None
+        self,
+        group_id: str,
+        principal: str,
+        expressions: Collection[str],
+        may_describe_topic: Callable[[str], bool] | None,
     ) -> None:
         try:
-            async with self._context.take_turn(tenant, sum(map(getsizeof, (group_id, *expressions)))):
-                await self._resolve(group_id, expressions, may_describe_topic)
+            async with self._context.take_turn(principal, sum(map(getsizeof, (group_id, *expressions)))):
+                await self._resolve(group_id, principal, expressions, may_describe_topic)
         except CoordinatorNotAvailable:  # the next heartbeat retries
             self._resolving_group_ids.discard(group_id)
 
     async def _resolve(
-        self, group_id: str, expressions: Iterable[str], may_describe_topic: Callable[[str], bool] | None
+        self,
+        group_id: str,
+        principal: str,
+        expressions: Iterable[str],
+        may_describe_topic: Callable[[str], bool] | None,
     ) -> None:
         image = self._context.image()
         topics = list(image.topics_by_name)
@@ -191,26 +205,28 @@ class TopicRegexResolver:
             return
         finally:
             self._resolving_group_ids.discard(group_id)
-        self._submit(lambda: self.store_resolved_regexes(group_id, records))
+        self._submit(lambda: self.store_resolved_regexes(group_id, records, principal))
 
     def store_resolved_regexes(
-        self, group_id: str, regex_records: Sequence[CoordinatorRecord]
+        self, group_id: str, regex_records: Sequence[CoordinatorRecord], principal: str
     ) -> CoordinatorResult[None]:
-        """Store resolved regexes, skipping any that have no subscriber or exceed their first subscriber's share."""
+        """Store resolved regexes, skipping any that have no subscriber or do not fit into the state budget."""
         group = self._groups.get(group_id)
         if group is None:
             return CoordinatorResult(None)
         records: list[CoordinatorRecord] = []
         has_changed = False
         updated_regexes = dict(group.resolved_regexes)
-        tenants = {member.topic_regex: member.tenant for member in reversed(group.members.values())}
         for record in regex_records:
             _, expression, resolved_regex = record.parsed
             if not group.regex_counts[expression]:
                 continue
             previous_topics = updated_regexes.get(expression, EMPTY_RESOLVED_REGEX).topics
             growth = ENTRY_BYTES * (len(resolved_regex.topics) - len(previous_topics))
-            if not self._context.limits.members.try_acquire(growth, tenants[expression]):
+            try:
+                admit_state(self._context.limits.state, group_id, {StateKind.MEMBERS: growth}, principal)
+            except CoordinatorNotAvailable as error:  # a later heartbeat resolves the regex again
+                self._context.log_postponed_assignment(group_id, error)
                 continue
             has_changed |= previous_topics != resolved_regex.topics
             updated_regexes[expression] = resolved_regex
@@ -222,7 +238,7 @@ class TopicRegexResolver:
         if has_changed or metadata_hash != group.metadata_hash:
             epoch = group.epoch + 1
             self._context.record_rebalance("consumer", group, "the subscribed topics changed")
-            records.append(group_epoch_record(group_id, epoch, metadata_hash, group.tenant))
+            records.append(group_epoch_record(group_id, epoch, metadata_hash))
             group.metadata_refresh_epoch = epoch
             logger.info("bumped group epoch group=%s epoch=%d", group_id, epoch)
         return CoordinatorResult(None, records)

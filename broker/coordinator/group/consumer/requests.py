@@ -11,7 +11,7 @@ from odradek.broker.coordinator.group.consumer.member import (
     LEAVE_GROUP_STATIC_MEMBER_EPOCH,
     MemberAssignment,
 )
-from odradek.storage.limits import UNKNOWN_TENANT
+from odradek.config.constants import ANONYMOUS_PRINCIPAL
 
 MAX_SUBSCRIBED_TOPICS = 50_000
 """A subscription is applied in one step on the event loop, and stored in one record."""
@@ -36,7 +36,7 @@ class ConsumerHeartbeatRequest(NamedTuple):
     client_host: str = ""
     may_describe_topic: Callable[[str], bool] | None = None
     """Restricts the topics that regexes match if this request starts their resolution. None allows all topics."""
-    tenant: str = UNKNOWN_TENANT
+    principal: str = ANONYMOUS_PRINCIPAL
 
     @property
     def is_full_request(self) -> bool:

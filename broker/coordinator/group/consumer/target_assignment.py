@@ -145,49 +145,55 @@ class TargetAssignmentManager:
         because another change could take its epoch and count as assigned.
         """
         if self._computing.get(group.group_id) is group:
-            self._computing[group.group_id] = self._groups.get(group.group_id) if code is ErrorCode.NONE else None
+            stored = self._groups.get(group.group_id) if code is ErrorCode.NONE else None
+            self._computing[group.group_id] = stored
+            if stored is not None:
+                stored.reserved_partition_counts = group.reserved_partition_counts
 
-    def is_due(self, group: ConsumerGroup, interval_ms: int, tenant: str) -> bool:
+    def is_due(self, group: ConsumerGroup, interval_ms: int) -> bool:
         """Return whether the assignment interval has elapsed and no computation is in progress.
 
-        A rejected assignment also starts an interval for its tenant, because a large job takes long to prepare.
+        A rejected assignment also starts an interval, because a large job takes long to prepare.
         """
-        rejected_tenant, rejected_ms = group.assignment_rejection
-        starts_ms = (group.assignment_timestamp_ms, rejected_ms if tenant == rejected_tenant else 0)
+        starts_ms = (group.assignment_timestamp_ms, group.assignment_rejected_ms)
         # A backward clock jump must not block assignments.
         has_elapsed = not any(each and 0 <= self._context.now_ms() - each < interval_ms for each in starts_ms)
         return has_elapsed and not self.is_computing(group.group_id)
 
     def assign_or_offload(
-        self, group: ConsumerGroup, job: AssignmentJob, records: list[CoordinatorRecord], tenant: str
+        self, group: ConsumerGroup, job: AssignmentJob, records: list[CoordinatorRecord], principal: str
     ) -> tuple[int, Mapping[str, MemberAssignment]] | None:
         """Compute the targets now and append their records, or start a large job in an executor.
 
-        If the assignment would exceed the share of `tenant`, only the reserved partitions are reassigned. That
+        If the assignment does not fit into the state budget, only the reserved partitions are reassigned. That
         assignment stays one epoch behind the group, so that a later heartbeat tries the whole job again.
 
         Returns:
             The assignment epoch and the targets, or None if they are unchanged for now.
         """
-        if not admit_assignment(self._context.limits, group, job.partition_counts, tenant):
-            group.assignment_rejection = tenant, self._context.now_ms()
+        try:
+            admit_assignment(self._context.limits.state, group, job.partition_counts, principal)
+            group.assignment_rejected_ms = 0
+        except CoordinatorNotAvailable as error:
+            self._context.log_postponed_assignment(group.group_id, error)
+            group.assignment_rejected_ms = self._context.now_ms()
             # A bumped epoch must be written first. If that write failed, the restricted job would count as current.
             if job.group_epoch > group.epoch or job.group_epoch - 1 <= group.assignment_epoch:
                 return None
-            reserve_assignment(group, tenant)
+            reserve_assignment(group)
             job = job.restrict(group.reserved_partition_counts)
         if job.cost > MAX_INLINE_COST:
             self._computing[job.group_id] = group
-            self._spawn(f"assign-{job.group_id}", self._compute_in_executor(job, tenant))
+            self._spawn(f"assign-{job.group_id}", self._compute_in_executor(job, principal))
             return None
         result = job.compute()
         records.extend(result.records.values())
         records.append(self._log_and_build_epoch_record(job, len(result.records)))
         return job.group_epoch, result.targets
 
-    async def _compute_in_executor(self, job: AssignmentJob, tenant: str) -> None:
+    async def _compute_in_executor(self, job: AssignmentJob, principal: str) -> None:
         try:
-            async with self._context.take_turn(tenant, job.size_bytes):
+            async with self._context.take_turn(principal, job.size_bytes):
                 result: TargetAssignmentResult = await self._context.run_in_executor(job.compute)
         except Exception as error:  # The next heartbeat retries the computation.
             if not isinstance(error, CoordinatorNotAvailable):

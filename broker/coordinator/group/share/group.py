@@ -6,7 +6,7 @@ group only tracks which share-partitions have state.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Mapping
 from typing import ClassVar, NamedTuple, NoReturn
 
 from odradek.broker.coordinator.errors import GroupIdNotFound
@@ -16,8 +16,6 @@ from odradek.broker.coordinator.group.consumer.metadata_hash import find_existin
 from odradek.broker.coordinator.group.sizes import ENTRY_BYTES
 from odradek.broker.coordinator.share.state import SharePartitionKey
 from odradek.broker.metadata.image import MetadataImage
-from odradek.broker.runtime.usage import Usage
-from odradek.storage.limits import UNKNOWN_TENANT, ResourceLimit
 
 Partitions = Mapping[bytes, frozenset[int]]
 """Partition indexes by topic id."""
@@ -41,6 +39,12 @@ class StatePartitions(NamedTuple):
         """The topics in any of the three collections."""
         return self.deleting.union(self.initializing, self.initialized)
 
+    @property
+    def size_bytes(self) -> int:
+        """The estimated memory. A partition counts once while it is initialized again, so a reset needs no memory."""
+        partitions = merge_assignments((self.initializing, self.initialized))
+        return ENTRY_BYTES * (3 * len(partitions) + sum(map(len, partitions.values())))
+
 
 class ShareGroup(ConsumerGroup):
     """A share group: a KIP-848 group whose members may share partitions, never revoke them and commit no offsets."""
@@ -48,9 +52,8 @@ class ShareGroup(ConsumerGroup):
     protocol_type: ClassVar[str] = "share"
     group_type: ClassVar[str] = "share"
 
-    def __init__(self, group_id: str, tenant: str = UNKNOWN_TENANT) -> None:
-        super().__init__(group_id, tenant)
-        self.topic_tenants: dict[bytes, str] = {}  # the holders of the share-partitions, by topic id
+    def __init__(self, group_id: str) -> None:
+        super().__init__(group_id)
         self.state_partitions = StatePartitions()
         # Not persisted. These spare most heartbeats a scan of all partitions.
         self.may_need_initialization = True
@@ -89,12 +92,6 @@ class ShareGroup(ConsumerGroup):
     def initialized_keys(self) -> list[SharePartitionKey]:
         """Return the share-partitions that have state."""
         return to_keys(self.group_id, self.state_partitions.initialized)
-
-    def measure_state(self, limit: ResourceLimit) -> Iterator[Usage]:
-        """Yield the estimated memory of the group's share-partitions."""
-        for partitions in (self.state_partitions.initializing, self.state_partitions.initialized):
-            for topic_id, indexes in partitions.items():
-                yield limit, ENTRY_BYTES * len(indexes), self.topic_tenants.get(topic_id, self.tenant)
 
 
 def subtract(partitions: Partitions, removed: Partitions) -> Partitions:

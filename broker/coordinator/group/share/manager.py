@@ -35,12 +35,11 @@ from odradek.broker.coordinator.group.consumer.requests import (
 )
 from odradek.broker.coordinator.group.consumer.target_assignment import AssignmentJob, TargetAssignmentManager
 from odradek.broker.coordinator.group.consumer.timers import MemberTimers
-from odradek.broker.coordinator.group.limits import admit_group, admit_heartbeat
+from odradek.broker.coordinator.group.limits import admit_group, admit_member, group_bytes
 from odradek.broker.coordinator.group.share import records as share_records
 from odradek.broker.coordinator.group.share.assignor import ASSIGNOR_NAME, assign_simple
 from odradek.broker.coordinator.group.share.group import Partitions, ShareGroup, StatePartitions, subtract
-from odradek.broker.coordinator.group.sizes import ENTRY_BYTES
-from odradek.broker.coordinator.runtime.admission import Admission
+from odradek.broker.coordinator.runtime.budget import admit_state
 from odradek.broker.coordinator.runtime.interfaces import (
     CoordinatorRecord,
     CoordinatorResult,
@@ -49,7 +48,7 @@ from odradek.broker.coordinator.runtime.interfaces import (
 )
 from odradek.broker.coordinator.runtime.timers import TimerQueue
 from odradek.broker.metadata.image import GROUP_RESOURCE
-from odradek.storage.limits import UNKNOWN_TENANT
+from odradek.broker.runtime.state_budget import StateKind
 
 if TYPE_CHECKING:
     from odradek.config.share_groups import PerShareGroupConfig, ShareGroupConfig
@@ -109,15 +108,15 @@ class ShareGroupManager(MembershipHandler[ShareGroup]):
         """Apply a share group record."""
         share_records.replay(self.groups, record, self.timers.cancel_member)
 
-    def get_group(self, group_id: str, *, creator: str | None = None) -> ShareGroup:
-        """Return a share group, or raise GroupIdNotFound. With `creator`, a missing group is new and not stored."""
+    def get_group(self, group_id: str, *, may_create: bool = False) -> ShareGroup:
+        """Return a share group, or raise GroupIdNotFound. With `may_create`, a missing group is new and not stored."""
         if (group := self.groups.get(group_id)) is not None:
             return group
         if self._find_group(group_id) is not None:
             raise GroupIdNotFound(group_id, f"Group {group_id} is not a share group.")
-        if creator is None:
+        if not may_create:
             raise GroupIdNotFound(group_id)
-        return ShareGroup(group_id, creator)
+        return ShareGroup(group_id)
 
     def _get_config(self, group_id: str) -> PerShareGroupConfig:
         return self._config().for_group(self._context.image().configs.get((GROUP_RESOURCE, group_id), {}))
@@ -127,7 +126,7 @@ class ShareGroupManager(MembershipHandler[ShareGroup]):
 
     def _bump_epoch(self, group: ShareGroup, metadata_hash: int) -> CoordinatorRecord:
         logger.info("bumped group epoch group=%s epoch=%d", group.group_id, group.epoch + 1)
-        return share_records.group_epoch_record(group.group_id, group.epoch + 1, metadata_hash, group.tenant)
+        return share_records.group_epoch_record(group.group_id, group.epoch + 1, metadata_hash)
 
     # -- membership -------------------------------------------------------------------------------------------------
 
@@ -144,21 +143,21 @@ class ShareGroupManager(MembershipHandler[ShareGroup]):
         is_joining = request.epoch == JOIN_GROUP_MEMBER_EPOCH
         if request.epoch > JOIN_GROUP_MEMBER_EPOCH and self._find_group(group_id) is None:
             raise GroupIdNotFound(group_id, f"Share group {group_id} not found.")
-        group = self.get_group(group_id, creator=request.tenant if is_joining else None)
+        group = self.get_group(group_id, may_create=is_joining)
         if request.epoch < JOIN_GROUP_MEMBER_EPOCH:
             response = ConsumerHeartbeatResult(member_id, request.epoch)
             return self.fence_members(group, [group.get_member(member_id)], "left the group", response)
         old = self._validate_member(group, request)
-        with Admission(self._context.limits, request.tenant) as admission:
-            request = admit_heartbeat(admission, self.groups.get(group_id), request)
         new = old._replace(
             rack_id=request.rack_id or old.rack_id,
             client_id=request.client_id,
             client_host=request.client_host,
-            tenant=request.tenant,
             topic_names=old.topic_names if request.topic_names is None else request.topic_names,
         )
-        records = [] if new == old else [share_records.member_metadata_record(group_id, new, group.tenant)]
+        if group_id not in self.groups:
+            admit_group(self._context.limits.state, group_id, request.principal)
+        admit_member(self._context.limits.state, image, group, new, request.principal)
+        records = [] if new == old else [share_records.member_metadata_record(group_id, new)]
 
         has_changed = new.topic_names != old.topic_names or (
             group.epoch == group.assignment_epoch and group.has_unassigned_partitions(image)
@@ -176,9 +175,9 @@ class ShareGroupManager(MembershipHandler[ShareGroup]):
 
         config = self._get_config(group_id)
         target_epoch, target = group.assignment_epoch, group.target_assignment(new)
-        if group_epoch > target_epoch and self._assignments.is_due(group, config.assignment_interval_ms, new.tenant):
+        if group_epoch > target_epoch and self._assignments.is_due(group, config.assignment_interval_ms):
             result = self._assignments.assign_or_offload(
-                group, self._build_job(group, group_epoch, new), records, new.tenant
+                group, self._build_job(group, group_epoch, new), records, request.principal
             )
             if result is not None:
                 target_epoch, targets = result
@@ -236,7 +235,7 @@ class ShareGroupManager(MembershipHandler[ShareGroup]):
         [member] = members
         logger.info("member removed group=%s member=%s reason=%s", group.group_id, member.member_id, reason)
         self._context.record_rebalance("share", group, reason, member)
-        reserve_assignment(group, member.tenant)
+        reserve_assignment(group)
         topics = group.subscribed_topics(excluding=(member,))
         metadata_hash = self._context.topic_hashes.group_hash(topics, self._context.image())
         records = [
@@ -250,19 +249,22 @@ class ShareGroupManager(MembershipHandler[ShareGroup]):
     # -- share-partitions -------------------------------------------------------------------------------------------
 
     def _state_record(self, group: ShareGroup, state: StatePartitions) -> CoordinatorRecord:
-        return share_records.state_partitions_record(group, state, group.topic_tenants, self._context.image())
+        return share_records.state_partitions_record(group, state, self._context.image())
 
-    def begin_initialization(self, group_id: str, tenant: str) -> CoordinatorResult[tuple[Partitions, int]]:
-        """Mark the partitions without state to which a tenant subscribes as initializing.
+    def begin_initialization(
+        self, group_id: str, member_id: str, principal: str
+    ) -> CoordinatorResult[tuple[Partitions, int]]:
+        """Mark the subscribed partitions without state as initializing, after a member's heartbeat.
 
         Respond with the partitions and their state epoch.
         """
         group, image = self.get_group(group_id), self._context.image()
         partitions = group.find_uninitialized_partitions(image) if group.may_need_initialization else {}
         group.may_need_initialization = bool(partitions)
-        if partitions:
-            members = [member for member in group.members.values() if member.tenant in (tenant, UNKNOWN_TENANT)]
-            topic_ids = frozenset().union(*{group.subscribed_topic_ids(member, image) for member in members})
+        if partitions and self._context.limits.state.limit.is_half_used:
+            # The member's principal must not pay for the subscriptions of other principals when memory is scarce.
+            member = group.members.get(member_id)
+            topic_ids = frozenset() if member is None else group.subscribed_topic_ids(member, image)
             partitions = {topic_id: indexes for topic_id, indexes in partitions.items() if topic_id in topic_ids}
         if not partitions:
             return CoordinatorResult(({}, group.epoch))
@@ -271,35 +273,27 @@ class ShareGroupManager(MembershipHandler[ShareGroup]):
         records = [self._bump_epoch(group, group.metadata_hash)] if is_retry else []
         if is_retry:
             self._context.record_rebalance("share", group, "the initialization of partitions was retried")
-        records.append(self._mark_initializing(group, partitions, tenant))
+        records.append(self._mark_initializing(group, partitions, principal))
         return CoordinatorResult((partitions, group.epoch + is_retry), records)
 
-    def begin_reset(self, group_id: str, partitions: Partitions, tenant: str) -> CoordinatorResult[int]:
+    def begin_reset(self, group_id: str, partitions: Partitions, principal: str) -> CoordinatorResult[int]:
         """Mark partitions of an empty or new group as initializing. Respond with their state epoch."""
-        group = self.get_group(group_id, creator=tenant)
+        group = self.get_group(group_id, may_create=True)
         group.validate_delete_group()
         return CoordinatorResult(
-            group.epoch, [self._mark_initializing(group, partitions, tenant)] if partitions else ()
+            group.epoch, [self._mark_initializing(group, partitions, principal)] if partitions else ()
         )
 
-    def _mark_initializing(self, group: ShareGroup, partitions: Partitions, tenant: str) -> CoordinatorRecord:
+    def _mark_initializing(self, group: ShareGroup, partitions: Partitions, principal: str) -> CoordinatorRecord:
         initializing, initialized, deleting = group.state_partitions
-        tenants, existing = dict(group.topic_tenants), merge_assignments((initializing, initialized))
-        with Admission(self._context.limits, tenant) as admission:
-            if group.group_id not in self.groups:
-                admit_group(admission, group.group_id)
-            for topic_id, indexes in partitions.items():
-                previous = existing.get(topic_id, frozenset())
-                tenants[topic_id] = admission.replace(
-                    admission.limits.offsets,
-                    ENTRY_BYTES * len(previous | indexes),
-                    holder=tenants.get(topic_id, tenant),
-                    previous_size=ENTRY_BYTES * len(previous),
-                )
         state = StatePartitions(
             merge_assignments((initializing, partitions)), initialized, deleting.difference(partitions)
         )
-        return share_records.state_partitions_record(group, state, tenants, self._context.image())
+        growth = {StateKind.OFFSETS: state.size_bytes - group.state_partitions.size_bytes}
+        if group.group_id not in self.groups:
+            growth[StateKind.GROUPS] = group_bytes(group.group_id)
+        admit_state(self._context.limits.state, group.group_id, growth, principal)
+        return self._state_record(group, state)
 
     def complete_initialization(self, group_id: str, partitions: Partitions) -> CoordinatorResult[None]:
         """Mark partitions as initialized, unless they are no longer initializing."""

@@ -8,12 +8,11 @@ Mirrors Kafka's GroupCoordinatorRecordHelpers and GroupMetadataManager.replay.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
-from itertools import chain, repeat
+from collections.abc import Callable, Iterable
 from typing import Any
 
 from odradek.broker.coordinator.group.consumer.member import ConsumerGroupMember, with_epoch, without_epochs
-from odradek.broker.coordinator.group.consumer.records import apply_tenants, build_record, build_tombstone, to_entries
+from odradek.broker.coordinator.group.consumer.records import build_record, build_tombstone, to_entries
 from odradek.broker.coordinator.group.share.group import Partitions, ShareGroup, StatePartitions
 from odradek.broker.coordinator.runtime.interfaces import CoordinatorRecord
 from odradek.broker.metadata.image import MetadataImage
@@ -24,7 +23,7 @@ from odradek.protocol.stored.framing import decode_key, decode_versioned
 _VALUE_TYPES: dict[Any, Any] = dict(collect_record_types(stored).values())
 
 
-def member_metadata_record(group_id: str, member: ConsumerGroupMember, group_tenant: str) -> CoordinatorRecord:
+def member_metadata_record(group_id: str, member: ConsumerGroupMember) -> CoordinatorRecord:
     """Build the record for a member's client details and subscription."""
     value = stored.ShareGroupMemberMetadataValue(
         rack_id=member.rack_id,
@@ -32,17 +31,13 @@ def member_metadata_record(group_id: str, member: ConsumerGroupMember, group_ten
         client_host=member.client_host,
         subscribed_topic_names=sorted(member.topic_names),
     )
-    return build_record(
-        stored.ShareGroupMemberMetadataKey(group_id=group_id, member_id=member.member_id),
-        value,
-        tenants=(group_tenant, member.tenant),
-    )
+    return build_record(stored.ShareGroupMemberMetadataKey(group_id=group_id, member_id=member.member_id), value)
 
 
-def group_epoch_record(group_id: str, epoch: int, metadata_hash: int, tenant: str) -> CoordinatorRecord:
+def group_epoch_record(group_id: str, epoch: int, metadata_hash: int) -> CoordinatorRecord:
     """Build the record for the group epoch and metadata hash."""
     value = stored.ShareGroupMetadataValue(epoch=epoch, metadata_hash=metadata_hash)
-    return build_record(stored.ShareGroupMetadataKey(group_id=group_id), value, tenants=(tenant,))
+    return build_record(stored.ShareGroupMetadataKey(group_id=group_id), value)
 
 
 def assignment_epoch_record(group_id: str, epoch: int, timestamp_ms: int) -> CoordinatorRecord:
@@ -70,9 +65,7 @@ def current_assignment_record(group_id: str, member: ConsumerGroupMember) -> Coo
     )
 
 
-def state_partitions_record(
-    group: ShareGroup, state: StatePartitions, topic_tenants: Mapping[bytes, str], image: MetadataImage
-) -> CoordinatorRecord:
+def state_partitions_record(group: ShareGroup, state: StatePartitions, image: MetadataImage) -> CoordinatorRecord:
     """Build the record that lists a group's share-partitions, omitting deleted topics."""
     topics = image.topics_by_id
 
@@ -92,9 +85,8 @@ def state_partitions_record(
             if topic_id in topics
         ],
     )
-    tenants = [topic_tenants.get(topic_id, group.tenant) for topic_id in sorted(state.topic_ids) if topic_id in topics]
     key = stored.ShareGroupStatePartitionMetadataKey(group_id=group.group_id)
-    return build_record(key, value, tenants=(group.tenant, *tenants))
+    return build_record(key, value)
 
 
 def member_tombstones(group_id: str, member_id: str) -> list[CoordinatorRecord]:
@@ -131,10 +123,6 @@ def replay(
         value = decode_versioned(_VALUE_TYPES[type(key)], record.value)[0]
         group = group or groups.setdefault(key.group_id, ShareGroup(key.group_id))
         _apply_value(group, key, value)
-        apply_tenants(group, key, record.tenants)
-        if isinstance(key, stored.ShareGroupStatePartitionMetadataKey):
-            tenants = chain(record.tenants[1:], repeat(record.tenants[-1]))
-            group.topic_tenants = dict(zip(sorted(group.state_partitions.topic_ids), tenants, strict=False))
     elif group is not None:
         match key:
             case stored.ShareGroupMetadataKey():

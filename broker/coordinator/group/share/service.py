@@ -34,9 +34,9 @@ from odradek.broker.coordinator.share.persister import Persister, ShareStateErro
 from odradek.broker.coordinator.share.state import UNINITIALIZED, SharePartitionKey, ShareState
 from odradek.broker.runtime.slicing import sliced
 from odradek.broker.runtime.timeouts import timeout
+from odradek.config.constants import ANONYMOUS_PRINCIPAL
 from odradek.protocol.errors import ErrorCode
 from odradek.storage.env.log_rate_limiter import LogRateLimiter
-from odradek.storage.limits import UNKNOWN_TENANT
 
 logger = logging.getLogger(__name__)
 
@@ -58,10 +58,10 @@ class ExecuteOperation(Protocol):
         self,
         group_id: str,
         operation: Callable[[ShareGroupManager], CoordinatorResult[R]],
-        tenant: str,
+        principal: str,
         size_bytes: int = 0,
     ) -> R:
-        """Run the operation. See `CoordinatorRuntime.schedule` for `tenant` and `size_bytes`."""
+        """Run the operation in the principal's turn. See `CoordinatorRuntime.schedule` for `size_bytes`."""
 
 
 class SharePartitionOffsets(NamedTuple):
@@ -141,28 +141,31 @@ class ShareGroupService:
             may_need_initialization = bool(result.records) or manager.get_group(group_id).may_need_initialization
             return result
 
-        response = await self._execute(group_id, heartbeat, request.tenant, request_bytes(request))
+        response = await self._execute(group_id, heartbeat, request.principal, request_bytes(request))
         if may_need_initialization and response.epoch > 0 and group_id not in self._changes:
             self._changes[group_id] = asyncio.Event()
-            self._tasks.spawn("initialize-share-partitions", self._initialize_subscribed(group_id, request.tenant))
+            self._tasks.spawn(
+                "initialize-share-partitions",
+                self._initialize_subscribed(group_id, request.member_id, request.principal),
+            )
         return response
 
-    async def _initialize_subscribed(self, group_id: str, tenant: str) -> None:
+    async def _initialize_subscribed(self, group_id: str, member_id: str, principal: str) -> None:
         try:
             while True:  # subscriptions may change meanwhile
                 partitions, epoch = await self._execute(
-                    group_id, lambda manager: manager.begin_initialization(group_id, tenant), tenant
+                    group_id, lambda manager: manager.begin_initialization(group_id, member_id, principal), principal
                 )
                 if not partitions:
                     return
                 # A partition that was added to a topic starts at 0, so that `latest` does not skip its first records.
                 known = await self._execute(
-                    group_id, lambda m: CoordinatorResult(m.get_group(group_id).state_partitions.initialized), tenant
+                    group_id, lambda m: CoordinatorResult(m.get_group(group_id).state_partitions.initialized), principal
                 )
                 start_offsets = {
                     key: 0 if key.topic_id in known else UNINITIALIZED for key in to_keys(group_id, partitions)
                 }
-                for failure in (await self._initialize(group_id, start_offsets, epoch, tenant)).values():
+                for failure in (await self._initialize(group_id, start_offsets, epoch, principal)).values():
                     raise failure
         except CoordinatorError as error:  # the next heartbeat retries
             if self._failure_log.allow(asyncio.get_running_loop().time()):
@@ -171,20 +174,20 @@ class ShareGroupService:
             self._changes.pop(group_id).set()
 
     async def _initialize(
-        self, group_id: str, start_offsets: Mapping[SharePartitionKey, int], state_epoch: int, tenant: str
+        self, group_id: str, start_offsets: Mapping[SharePartitionKey, int], state_epoch: int, principal: str
     ) -> dict[SharePartitionKey, ShareStateError]:
         if not start_offsets:
             return {}
-        failures = await self._persister.initialize(start_offsets, state_epoch=state_epoch, tenant=tenant)
+        failures = await self._persister.initialize(start_offsets, state_epoch=state_epoch, principal=principal)
         if initialized := from_keys(key for key in start_offsets if key not in failures):
             await self._execute(
-                group_id, lambda manager: manager.complete_initialization(group_id, initialized), tenant
+                group_id, lambda manager: manager.complete_initialization(group_id, initialized), principal
             )
             await self._flush(group_id)
         return failures
 
     async def alter_offsets(
-        self, group_id: str, start_offsets: Mapping[SharePartitionKey, int], tenant: str = UNKNOWN_TENANT
+        self, group_id: str, start_offsets: Mapping[SharePartitionKey, int], principal: str = ANONYMOUS_PRINCIPAL
     ) -> dict[SharePartitionKey, ShareStateError]:
         """Set start offsets and discard the delivery state, creating the group if necessary.
 
@@ -202,12 +205,12 @@ class ShareGroupService:
         async with self._change_state(group_id):
             partitions = from_keys(start_offsets)
             epoch = await self._execute(
-                group_id, lambda manager: manager.begin_reset(group_id, partitions, tenant), tenant
+                group_id, lambda manager: manager.begin_reset(group_id, partitions, principal), principal
             )
-            return await self._initialize(group_id, start_offsets, epoch, tenant)
+            return await self._initialize(group_id, start_offsets, epoch, principal)
 
     async def delete_offsets(
-        self, group_id: str, topic_ids: Collection[bytes], tenant: str = UNKNOWN_TENANT
+        self, group_id: str, topic_ids: Collection[bytes], principal: str = ANONYMOUS_PRINCIPAL
     ) -> dict[bytes, ShareStateError | None]:
         """Delete a group's state for some topics.
 
@@ -222,26 +225,28 @@ class ShareGroupService:
             NonEmptyGroup: The group has members.
         """
         async with self._change_state(group_id):
-            outcomes = await self._delete_state(group_id, topic_ids, tenant)
+            outcomes = await self._delete_state(group_id, topic_ids, principal)
             if deleted := [topic_id for topic_id, error in outcomes.items() if error is None]:
-                await self._execute(group_id, lambda manager: manager.complete_deletion(group_id, deleted), tenant)
+                await self._execute(group_id, lambda manager: manager.complete_deletion(group_id, deleted), principal)
             return outcomes
 
-    async def delete_group(self, group_id: str, tenant: str = UNKNOWN_TENANT) -> None:
+    async def delete_group(self, group_id: str, principal: str = ANONYMOUS_PRINCIPAL) -> None:
         """Delete an empty group and its state.
 
         Raises:
             CoordinatorError: The group is missing or has members, or its state could not be deleted.
         """
         async with self._change_state(group_id):
-            for error in filter(None, (await self._delete_state(group_id, None, tenant)).values()):
+            for error in filter(None, (await self._delete_state(group_id, None, principal)).values()):
                 raise error
-            await self._execute(group_id, lambda manager: manager.delete_group(group_id), tenant)
+            await self._execute(group_id, lambda manager: manager.delete_group(group_id), principal)
 
     async def _delete_state(
-        self, group_id: str, topic_ids: Collection[bytes] | None, tenant: str
+        self, group_id: str, topic_ids: Collection[bytes] | None, principal: str
     ) -> dict[bytes, ShareStateError | None]:
-        partitions = await self._execute(group_id, lambda manager: manager.begin_deletion(group_id, topic_ids), tenant)
+        partitions = await self._execute(
+            group_id, lambda manager: manager.begin_deletion(group_id, topic_ids), principal
+        )
         if not partitions:
             return {}
         await self._flush(group_id)

@@ -17,14 +17,11 @@ from odradek.broker.coordinator.group.streams.assignor import Task
 from odradek.broker.coordinator.group.streams.tasks import TaskRole, parse_task_key, task_key
 from odradek.broker.coordinator.group.streams.topology import ConfiguredTopology, StreamsTopology, input_topics
 from odradek.broker.metadata.image import MetadataImage
-from odradek.broker.runtime.limits import ResourceLimits
-from odradek.broker.runtime.usage import Usage
 from odradek.protocol.codec.lazy import encoded_array
 from odradek.protocol.codec.serde import encode_bytes
 from odradek.protocol.messages.streams_group_heartbeat import EndpointToPartitions, Status, TopicPartition
 from odradek.protocol.stored.streams_group import StreamsGroupMetadataValue
 from odradek.protocol.streams import Endpoint
-from odradek.storage.limits import UNKNOWN_TENANT
 
 MAX_CACHED_BYTES_PER_TASK = 4 * ENTRY_BYTES
 """A member pays for its tasks, so its cached endpoint information must not be much larger than they are."""
@@ -70,8 +67,8 @@ class StreamsGroup(ConsumerGroup):
     protocol_type: ClassVar[str] = "streams"
     group_type: ClassVar[str] = "streams"
 
-    def __init__(self, group_id: str, tenant: str = UNKNOWN_TENANT) -> None:
-        super().__init__(group_id, tenant)
+    def __init__(self, group_id: str) -> None:
+        super().__init__(group_id)
         self.topology: StreamsTopology | None = None  # None only until the topology's record is replayed
         self.metadata = StreamsGroupMetadataValue()  # the latest record of the group epoch
         # The other attributes are not persisted.
@@ -196,10 +193,3 @@ class StreamsGroup(ConsumerGroup):
             standby_partitions=self.find_input_partitions(tasks, (TaskRole.STANDBY, TaskRole.WARMUP), image),
         )
         return encode_bytes(entry, 0)
-
-    def measure_state(self, limits: ResourceLimits) -> Iterator[Usage]:
-        """Yield the estimated memory of the topology and the task offsets."""
-        yield limits.groups, 0 if self.topology is None else self.topology.size_bytes, self.tenant
-        for member_id, offsets in list(self.task_offsets.items()):
-            if (member := self.members.get(member_id)) is not None:
-                yield limits.members, offsets.size_bytes, member.tenant

@@ -16,11 +16,18 @@ from __future__ import annotations
 import logging
 import zlib
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import NamedTuple, TypeVar
 
-from odradek.broker.coordinator.errors import GroupIdNotFound, GroupMaxSizeReached, InvalidRequest, UnknownMemberId
+from odradek.broker.coordinator.errors import (
+    CoordinatorNotAvailable,
+    GroupIdNotFound,
+    GroupMaxSizeReached,
+    InvalidRequest,
+    UnknownMemberId,
+)
 from odradek.broker.coordinator.group.classic.group import ClassicGroup
 from odradek.broker.coordinator.group.consumer.assignors import AssignmentMemberSpec
 from odradek.broker.coordinator.group.consumer.context import ConsumerGroupContext
@@ -38,7 +45,7 @@ from odradek.broker.coordinator.group.consumer.membership import MembershipHandl
 from odradek.broker.coordinator.group.consumer.requests import JOIN_GROUP_MEMBER_EPOCH, ConsumerHeartbeatRequest
 from odradek.broker.coordinator.group.consumer.target_assignment import AssignmentJob, TargetAssignmentManager
 from odradek.broker.coordinator.group.consumer.timers import MemberTimers
-from odradek.broker.coordinator.group.limits import AnyGroup, admit_group, admit_member
+from odradek.broker.coordinator.group.limits import AnyGroup, admit_member, group_bytes
 from odradek.broker.coordinator.group.records import classic_group_tombstone
 from odradek.broker.coordinator.group.sizes import ENTRY_BYTES
 from odradek.broker.coordinator.group.streams import records as streams_records
@@ -61,11 +68,12 @@ from odradek.broker.coordinator.group.streams.topology import (
     StreamsTopology,
     configure_topology,
 )
-from odradek.broker.coordinator.runtime.admission import Admission
+from odradek.broker.coordinator.runtime.budget import admit_state
 from odradek.broker.coordinator.runtime.interfaces import CoordinatorRecord, CoordinatorResult, SubmitOperation
 from odradek.broker.coordinator.runtime.timers import Timer, TimerQueue
 from odradek.broker.metadata.controller.topics import USE_DEFAULT, NewTopic
 from odradek.broker.metadata.image import GROUP_RESOURCE
+from odradek.broker.runtime.state_budget import StateKind
 from odradek.config.streams_groups import PerStreamsGroupConfig, StreamsGroupConfig
 from odradek.protocol.codec.lazy import lazy_map
 from odradek.protocol.errors import ErrorCode
@@ -133,7 +141,7 @@ class StreamsGroupManager(MembershipHandler[StreamsGroup]):
         find_group: Returns the shard's group of any type with an id, or None.
         submit: Schedules an operation on the shard.
         on_created: Called with the id of each group that a replayed record creates.
-        on_deleted: Called with the id and tenant of each group that a replayed record deletes.
+        on_deleted: Called with the id of each group that a replayed record deletes.
     """
 
     def __init__(
@@ -147,11 +155,12 @@ class StreamsGroupManager(MembershipHandler[StreamsGroup]):
         submit: SubmitOperation,
         spawn: SpawnTask,
         on_created: Callable[[str], None],
-        on_deleted: Callable[[str, str], None],
+        on_deleted: Callable[[str], None],
     ) -> None:
         super().__init__(groups, MemberTimers(timers, submit, self.fence_expired_member), streams_records)
         self._find_group = find_group
         self._context = context
+        self._budget = context.limits.state
         self._config = config
         self._timer_queue = timers
         self._submit = submit
@@ -182,10 +191,10 @@ class StreamsGroupManager(MembershipHandler[StreamsGroup]):
         """Return the records that delete an empty group, but not its offsets."""
         return streams_records.group_tombstones(group_id)
 
-    def _on_group_deleted(self, group_id: str, tenant: str) -> None:
+    def _on_group_deleted(self, group_id: str) -> None:
         if timer := self._initial_delays.pop(group_id, None):
             timer.cancel()
-        self._on_deleted(group_id, tenant)
+        self._on_deleted(group_id)
 
     def _get_config(self, group_id: str) -> PerStreamsGroupConfig:
         config, overrides = self._config(), self._context.image().configs.get((GROUP_RESOURCE, group_id))
@@ -219,25 +228,23 @@ class StreamsGroupManager(MembershipHandler[StreamsGroup]):
             result.on_written = partial(self._on_heartbeat_written, group, request)
             return result
         records: list[CoordinatorRecord] = []
-        with Admission(self._context.limits, common.tenant) as admission:
-            group = self._get_or_create_group(request, records, admission)
-            old = self.get_or_create_member(group, common.member_id, common, records)
-            new = _apply_streams_heartbeat(old, request)
-            if new != old or common.member_id not in group.members:
-                new = new._replace(tenant=admit_member(admission, group, new))
-            if new != old:
-                records.append(streams_records.member_metadata_record(group.group_id, new, group.tenant))
-            topology, configured = self._update_topology(group, request, records, admission)
-            if common.owned_partitions and configured.status is None:
-                validate_tasks(common.owned_partitions, configured.task_counts)
-            config = self._get_config(group.group_id)
-            group_epoch = self._maybe_bump_group_epoch(group, old, new, topology, config, records)
-            self._maybe_start_initial_delay(group, config)
-            statuses = _find_stale_topology(new, topology) + self._find_delay(group, group_epoch, new, config)
-            target_epoch, target = self._update_target(group, group_epoch, new, topology, config, records)
-            has_moved = common.epoch == JOIN_GROUP_MEMBER_EPOCH and _has_changed_process(old, new)
-            current = drop_process_tasks(group, new) if has_moved else new
-            reconciled = reconcile_tasks(group, current, target_epoch, target, common.owned_partitions)
+        group = self._get_or_create_group(request, records)
+        old = self.get_or_create_member(group, common.member_id, common, records)
+        new = _apply_streams_heartbeat(old, request)
+        admit_member(self._budget, self._context.image(), group, new, common.principal)
+        if new != old:
+            records.append(streams_records.member_metadata_record(group.group_id, new))
+        topology, configured = self._update_topology(group, request, records)
+        if common.owned_partitions and configured.status is None:
+            validate_tasks(common.owned_partitions, configured.task_counts)
+        config = self._get_config(group.group_id)
+        group_epoch = self._maybe_bump_group_epoch(group, old, new, topology, config, records)
+        self._maybe_start_initial_delay(group, config, common.principal)
+        statuses = _find_stale_topology(new, topology) + self._find_delay(group, group_epoch, config)
+        target_epoch, target = self._update_target(group, group_epoch, new, topology, config, records, common.principal)
+        has_moved = common.epoch == JOIN_GROUP_MEMBER_EPOCH and _has_changed_process(old, new)
+        current = drop_process_tasks(group, new) if has_moved else new
+        reconciled = reconcile_tasks(group, current, target_epoch, target, common.owned_partitions)
         if reconciled != new:
             records.append(streams_records.current_assignment_record(group.group_id, reconciled))
             self.timers.update_rebalance_timeout(group.group_id, reconciled)
@@ -258,17 +265,17 @@ class StreamsGroupManager(MembershipHandler[StreamsGroup]):
             group_id, f"Group {group_id} is not a streams group." if has_other_type else not_found_message
         )
 
-    def _get_or_create_group(
-        self, request: StreamsHeartbeatRequest, records: list[CoordinatorRecord], admission: Admission
-    ) -> StreamsGroup:
+    def _get_or_create_group(self, request: StreamsHeartbeatRequest, records: list[CoordinatorRecord]) -> StreamsGroup:
         """Return the group. A join creates it if necessary, or replaces an empty classic group, keeping its offsets."""
         common, existing = request.common, self._find_group(request.common.group_id)
         group_id, is_joining = common.group_id, common.epoch == JOIN_GROUP_MEMBER_EPOCH
         if is_joining and (existing is None or (isinstance(existing, ClassicGroup) and existing.is_empty)):
-            admit_group(admission, group_id)
+            size = 0 if request.topology is None else request.topology.size_bytes
+            size += group_bytes(group_id) if existing is None else 0
+            admit_state(self._budget, group_id, {StateKind.GROUPS: size}, common.principal)
             if existing is not None:
                 records.append(classic_group_tombstone(group_id))
-            return StreamsGroup(group_id, common.tenant)
+            return StreamsGroup(group_id)
         group, max_size = self._get_group(group_id, f"Streams group {group_id} not found."), self._config().max_size
         is_known = common.member_id in group.members or common.instance_id in group.static_members
         if is_joining and not is_known and len(group.members) >= max_size:
@@ -276,11 +283,7 @@ class StreamsGroupManager(MembershipHandler[StreamsGroup]):
         return group
 
     def _update_topology(
-        self,
-        group: StreamsGroup,
-        request: StreamsHeartbeatRequest,
-        records: list[CoordinatorRecord],
-        admission: Admission,
+        self, group: StreamsGroup, request: StreamsHeartbeatRequest, records: list[CoordinatorRecord]
     ) -> tuple[StreamsTopology, ConfiguredTopology]:
         """Return the group's topology and its configuration. The first member's topology becomes the group's."""
         topology, requested = group.topology or request.topology, request.topology
@@ -299,7 +302,6 @@ class StreamsGroupManager(MembershipHandler[StreamsGroup]):
             configured = configure_topology(topology, image.topics_by_name, metadata_hash)
             group.configured_topology, group.metadata_refresh_epoch = configured, group.epoch
         if group.topology is None:
-            admission.acquire(admission.limits.groups, topology.size_bytes)
             records.append(streams_records.topology_record(group, topology))
             if group.group_id not in self.groups:  # a temporary object, from which the response is built
                 group.topology = topology
@@ -358,9 +360,9 @@ class StreamsGroupManager(MembershipHandler[StreamsGroup]):
                 previous.offsets if request.task_offsets is None else request.task_offsets,
                 previous.end_offsets if request.task_end_offsets is None else request.task_end_offsets,
             )
-            # The offsets are only hints, so they are dropped at the tenant's memory limit.
-            growth_bytes = offsets.size_bytes - previous.size_bytes
-            if growth_bytes <= 0 or self._context.limits.members.try_acquire(growth_bytes, request.common.tenant):
+            growth = {StateKind.MEMBERS: offsets.size_bytes - previous.size_bytes}
+            with suppress(CoordinatorNotAvailable):  # the offsets are only hints
+                admit_state(self._budget, group.group_id, growth, request.common.principal)
                 group.task_offsets[member_id] = offsets
 
     def _build_response(
@@ -393,21 +395,22 @@ class StreamsGroupManager(MembershipHandler[StreamsGroup]):
 
     # -- target assignment ------------------------------------------------------------------------------------------
 
-    def _maybe_start_initial_delay(self, group: StreamsGroup, config: PerStreamsGroupConfig) -> None:
+    def _maybe_start_initial_delay(self, group: StreamsGroup, config: PerStreamsGroupConfig, principal: str) -> None:
         group_id = group.group_id
         if group.is_empty and config.initial_rebalance_delay_ms and group_id not in self._initial_delays:
-            timer = self._initial_delays[group_id] = self._timer_queue.create_timer(self._end_initial_delay, group_id)
+            timer = self._timer_queue.create_timer(self._end_initial_delay, group_id, principal)
+            self._initial_delays[group_id] = timer
             timer.start(config.initial_rebalance_delay_ms)
 
-    def _find_delay(
-        self, group: StreamsGroup, group_epoch: int, member: ConsumerGroupMember, config: PerStreamsGroupConfig
-    ) -> list[Status]:
-        """Return the status ASSIGNMENT_DELAYED if a configured delay postpones the next assignment."""
+    def _find_delay(self, group: StreamsGroup, group_epoch: int, config: PerStreamsGroupConfig) -> list[Status]:
+        """Return ASSIGNMENT_DELAYED if a configured delay or the state budget postpones the next assignment."""
         if group.group_id in self._initial_delays:
             cause = "initial rebalance delay"
+        elif group_epoch > group.assignment_epoch and group.assignment_rejected_ms:
+            cause = f"memory budget {self._budget.limit.name}"
         elif group_epoch > group.assignment_epoch and not (
             self._assignments.is_computing(group.group_id)
-            or self._assignments.is_due(group, config.assignment_interval_ms, member.tenant)
+            or self._assignments.is_due(group, config.assignment_interval_ms)
         ):
             cause = "assignment interval"
         else:
@@ -422,24 +425,23 @@ class StreamsGroupManager(MembershipHandler[StreamsGroup]):
         topology: StreamsTopology,
         config: PerStreamsGroupConfig,
         records: list[CoordinatorRecord],
+        principal: str,
     ) -> tuple[int, MemberAssignment]:
         """Return the assignment epoch and the member's target, recomputing the group's assignment if it is due."""
         if group.group_id in self._initial_delays:
             return group.assignment_epoch, EMPTY_ASSIGNMENT
-        if group_epoch > group.assignment_epoch and self._assignments.is_due(
-            group, config.assignment_interval_ms, member.tenant
-        ):
+        if group_epoch > group.assignment_epoch and self._assignments.is_due(group, config.assignment_interval_ms):
             job = _build_job(group, group_epoch, member, topology, config)
-            if result := self._assignments.assign_or_offload(group, job, records, member.tenant):
+            if result := self._assignments.assign_or_offload(group, job, records, principal):
                 epoch, targets = result
                 return epoch, targets[member.member_id]
         return group.assignment_epoch, group.target_assignment(member)
 
-    def _end_initial_delay(self, group_id: str) -> None:
+    def _end_initial_delay(self, group_id: str, principal: str) -> None:
         del self._initial_delays[group_id]
-        self._submit(partial(self._assign_after_initial_delay, group_id))
+        self._submit(partial(self._assign_after_initial_delay, group_id, principal))
 
-    def _assign_after_initial_delay(self, group_id: str) -> CoordinatorResult[None]:
+    def _assign_after_initial_delay(self, group_id: str, principal: str) -> CoordinatorResult[None]:
         """Compute the first assignment, so that it is ready for the next heartbeats. They retry if this fails."""
         group, config = self.groups.get(group_id), self._get_config(group_id)
         records: list[CoordinatorRecord] = []
@@ -447,7 +449,7 @@ class StreamsGroupManager(MembershipHandler[StreamsGroup]):
             configured = group.configured_topology
             if configured is not None and configured.metadata_hash == group.metadata_hash:
                 member = next(iter(group.members.values()))
-                self._update_target(group, group.epoch, member, group.topology, config, records)
+                self._update_target(group, group.epoch, member, group.topology, config, records, principal)
         return CoordinatorResult(None, records)
 
     # -- member removal ---------------------------------------------------------------------------------------------
@@ -463,7 +465,7 @@ class StreamsGroupManager(MembershipHandler[StreamsGroup]):
             records += streams_records.member_tombstones(group_id, member.member_id)
             group.has_unannounced_endpoints |= member.streams_info.user_endpoint is not None
         self._context.record_rebalance("streams", group, reason, members[0])
-        reserve_assignment(group, members[0].tenant)
+        reserve_assignment(group)
         records.append(streams_records.group_epoch_record(group, replace(group.metadata, epoch=epoch)))
         if len(members) == len(group.members):  # the next member need not wait for the assignment interval
             records.append(streams_records.assignment_epoch_record(group_id, epoch, 0))
@@ -488,7 +490,7 @@ def _apply_streams_heartbeat(member: ConsumerGroupMember, request: StreamsHeartb
 def _affects_assignment(old: ConsumerGroupMember, new: ConsumerGroupMember) -> bool:
     """Return whether a change of a member's metadata starts a rebalance. A static member's restart does not."""
     if new.instance_id is None:
-        return new is not old and new._replace(tenant=old.tenant) != old
+        return new is not old and new != old
     info = new.streams_info._replace(user_endpoint=old.streams_info.user_endpoint)
     return info != old.streams_info or new.rack_id != old.rack_id
 

@@ -54,7 +54,7 @@ _STORED_STATES = {
 _STATES_BY_STORED_VALUE = {value: state for state, value in _STORED_STATES.items()}
 
 
-def member_metadata_record(group_id: str, member: ConsumerGroupMember, group_tenant: str) -> CoordinatorRecord:
+def member_metadata_record(group_id: str, member: ConsumerGroupMember) -> CoordinatorRecord:
     """Build the record for a member's client details."""
     info = member.streams_info
     value = stored.StreamsGroupMemberMetadataValue(
@@ -69,18 +69,18 @@ def member_metadata_record(group_id: str, member: ConsumerGroupMember, group_ten
         client_tags=[KeyValue(*tag) for tag in info.client_tags.items()],
     )
     key = stored.StreamsGroupMemberMetadataKey(group_id=group_id, member_id=member.member_id)
-    return build_record(key, value, ParsedMemberMetadata(key, value), tenants=(group_tenant, member.tenant))
+    return build_record(key, value, ParsedMemberMetadata(key, value))
 
 
 def topology_record(group: StreamsGroup, topology: StreamsTopology) -> CoordinatorRecord:
     """Build the record for a group's topology."""
     value = stored.StreamsGroupTopologyValue(epoch=topology.epoch, subtopologies=list(topology.subtopologies.values()))
-    return build_record(stored.StreamsGroupTopologyKey(group_id=group.group_id), value, tenants=(group.tenant,))
+    return build_record(stored.StreamsGroupTopologyKey(group_id=group.group_id), value)
 
 
 def group_epoch_record(group: StreamsGroup, value: stored.StreamsGroupMetadataValue) -> CoordinatorRecord:
     """Build the record for the group epoch and the inputs of the assignment."""
-    return build_record(stored.StreamsGroupMetadataKey(group_id=group.group_id), value, tenants=(group.tenant,))
+    return build_record(stored.StreamsGroupMetadataKey(group_id=group.group_id), value)
 
 
 def assignment_epoch_record(group_id: str, epoch: int, timestamp_ms: int) -> CoordinatorRecord:

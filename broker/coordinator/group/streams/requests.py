@@ -82,7 +82,7 @@ class StreamsHeartbeatResult(NamedTuple):
 
 
 async def parse_heartbeat(
-    request: StreamsGroupHeartbeatRequest, *, version: int, client_id: str, client_host: str, tenant: str
+    request: StreamsGroupHeartbeatRequest, *, version: int, client_id: str, client_host: str, principal: str
 ) -> StreamsHeartbeatRequest:
     """Validate a heartbeat before its group is looked up, and convert it.
 
@@ -115,7 +115,7 @@ async def parse_heartbeat(
         owned_partitions=owned,
         client_id=client_id,
         client_host=client_host,
-        tenant=tenant,
+        principal=principal,
     )
     return StreamsHeartbeatRequest(
         common=common,

@@ -9,7 +9,6 @@ from functools import cache
 from odradek.broker.coordinator.group.classic.group import ClassicGroup, ClassicGroupMember, ClassicGroupState
 from odradek.broker.coordinator.group.consumer.group import ConsumerGroupState
 from odradek.broker.coordinator.group.consumer.member import ConsumerGroupMember
-from odradek.broker.coordinator.group.offsets import MIRROR_TENANT
 from odradek.broker.coordinator.group.shard import AnyGroup, GroupCoordinatorShard
 from odradek.broker.coordinator.group.streams.group import StreamsGroup
 from odradek.broker.coordinator.transaction.state import TransactionMetadata
@@ -112,7 +111,7 @@ class ConsumptionReader:
             shard, group = groups[group_id]
             if not group.members and self._components.is_mirror_topic(topic):
                 commits = shard.offsets.get_group_offsets(group_id).get(topic, {})
-                if commits and all(commit.sender == MIRROR_TENANT for commit in commits.values()):
+                if commits and all(commit.is_mirrored for commit in commits.values()):
                     continue  # its members are at the source
             commit_ages_ms = [each.commit_age_ms for each in partitions if each.commit_age_ms is not None]
             if last_commit_s := last_commits.get((group_id,)):

@@ -34,9 +34,6 @@ class ListShard:
     def replay_end_transaction(self, producer_id: int, *, is_commit: bool) -> None:
         self.markers.append((producer_id, is_commit))
 
-    def measure_usage(self) -> tuple[()]:
-        return ()
-
     def on_loaded(self) -> None:
         self.is_loaded = True
 

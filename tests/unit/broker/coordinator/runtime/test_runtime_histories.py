@@ -33,9 +33,6 @@ class RecordingShard:
     def replay_end_transaction(self, producer_id: int, *, is_commit: bool) -> None:
         self.ended.append(producer_id)
 
-    def measure_usage(self) -> tuple[()]:
-        return ()
-
     def on_loaded(self) -> None: ...
 
     def on_unloaded(self) -> None: ...

@@ -1,0 +1,31 @@
+"""Admits the state of a group to the state budget, and reports a rejection as a coordinator error."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from odradek.broker.coordinator.errors import ApiError, CoordinatorNotAvailable
+from odradek.broker.runtime.state_budget import GUARANTEED_FRACTIONS, StateBudget, StateKind
+
+
+def check_state(budget: StateBudget, kind: StateKind, size_bytes: int, principal: str) -> None:
+    """Check that growth would fit, without counting it.
+
+    Raises:
+        CoordinatorNotAvailable: Short-lived state does not fit. Clients retry this error in every group API.
+        ApiError: Long-lived state does not fit. The code is retriable while the budget may still free memory.
+    """
+    if size_bytes > 0 and size_bytes > budget.available_bytes(kind, principal):
+        error = budget.reject(size_bytes, principal)
+        if kind in GUARANTEED_FRACTIONS:
+            raise CoordinatorNotAvailable(str(error))
+        raise ApiError(error.error_code, str(error))
+
+
+def admit_state(budget: StateBudget, group_id: str, growth: Mapping[StateKind, int], principal: str) -> None:
+    """Count a request's growth in bytes for all kinds, or count nothing and raise the error of `check_state`."""
+    sizes = {kind: size for kind, size in growth.items() if size > 0}
+    for kind in sizes:
+        check_state(budget, kind, sum(sizes.values()), principal)
+    for kind, size in sizes.items():
+        budget.charge(kind, group_id, size, principal)
