@@ -32,8 +32,7 @@ WITHOUT_OWN_TAGS: Atoms = {
     "client_principal": st.just(""),  # our field in AddPartitionsToTxn
     "unavailable_reason": st.just(""),  # our field in DescribeTopicPartitions
     "expected_topic_id": st.just(bytes(16)),
-    "tenant": st.just(""),
-    "include_tenants": st.just(False),
+    "principal": st.just(""),
 }
 
 

@@ -18,11 +18,9 @@ def test_burst_of_changes_counts_as_its_first_rebalance() -> None:
 
 def test_groups_rebalances_and_text_are_bounded() -> None:
     log, member = RebalanceLog(), SimpleNamespace(client_id="x" * 30_000, client_host="/h")
-    log.add(ConsumerGroup("quiet", "User:other"), 0, "joined")
     for index in range(rebalance_log.MAX_GROUPS + 1):
         log.add(ConsumerGroup("busy"), index * MIN_INTERVAL_MS, "joined", member)
         log.add(ConsumerGroup(str(index)), 0, "joined")
     assert len(log.get("busy")) == rebalance_log.MAX_REBALANCES_PER_GROUP
     assert len(log.get("busy")[0].client_id) == rebalance_log.MAX_TEXT_LENGTH
     assert not log.get("0")
-    assert log.get("quiet")

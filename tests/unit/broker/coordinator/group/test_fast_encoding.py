@@ -11,7 +11,6 @@ from odradek.broker.coordinator.group.records import (
     parse_offset_key,
     parse_offset_value,
 )
-from odradek.broker.coordinator.runtime.tenant_headers import encode_tenants
 from odradek.protocol.codec.serde import encode_bytes
 from odradek.protocol.records.builder import build_batch, build_key_value_batch
 from odradek.protocol.stored.group import OffsetCommitKey, OffsetCommitValue
@@ -49,7 +48,7 @@ def test_offset_record_matches_codec(key: OffsetKey, committed: CommittedOffset)
     assert record.value == b"\x00\x04" + encode_bytes(value, 4)
     assert record.parsed == (
         parse_offset_key(record.key),
-        parse_offset_value(record.value, record_offset=committed.record_offset, tenants=record.tenants),
+        parse_offset_value(record.value, record_offset=committed.record_offset, headers=record.headers),
     )
 
 
@@ -68,9 +67,9 @@ def test_key_value_batch_matches_generic_builder(
         if is_transactional
         else {}
     )
-    rows = [(key, value, (("tenant", "é".encode()), ("tenant", b"b")), timestamp) for key, value in pairs]
+    rows = [(key, value, (("k", b"v"),), timestamp) for key, value in pairs]
     built = build_key_value_batch(
-        [(*pair, encode_tenants(("é", "b", "b"))) for pair in pairs],
+        [(*pair, b"\x02\x02k\x02v") for pair in pairs],
         timestamp=timestamp,
         leader_epoch=5,
         **producer_fields,

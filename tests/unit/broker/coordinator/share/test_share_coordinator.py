@@ -31,8 +31,10 @@ from odradek.broker.coordinator.share.state import (
 from odradek.broker.metadata.image import MetadataDelta, MetadataImage, TopicImage
 from odradek.broker.network.route import RequestContext
 from odradek.broker.runtime.limits import ResourceLimits
+from odradek.broker.runtime.state_budget import StateKind
 from odradek.broker.runtime.tasks import TaskOwner, start_inline
 from odradek.config.views import ShareCoordinatorConfig
+from odradek.protocol.api_keys import ApiKey
 from odradek.protocol.codec.serde import decode, encode_bytes
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.messages import write_share_group_state
@@ -61,7 +63,6 @@ class Rig:
         self.log, self.time, self.tasks = log or MemoryLog(), SimTime(), TaskOwner("test")
         self.image = image or MetadataImage("c", topics_by_id={TOPIC.topic_id: TOPIC})
         self.limits = ResourceLimits()
-        self.limit = self.limits.offsets
         starts = epoch_starts or []
         data_log = SimpleNamespace(
             tp="t", latest_epoch=len(starts) - 1, end_offset_for_epoch=lambda e: (e, starts[e + 1])
@@ -321,13 +322,24 @@ async def test_state_is_bounded(rig: Rig) -> None:
     batches = [StateBatch(2 * index, 2 * index, AVAILABLE, 1) for index in range(MAX_STATE_BATCHES + 1)]
     assert await error_of(rig.persister.write(KEY, ShareState(2, batches=batches))) is ErrorCode.INVALID_REQUEST
     await rig.persister.write(KEY, ShareState(2, batches=batches[:1] * 2000))
-    rig.limit.resize(rig.limit.used)
+    rig.limits.state.limit.resize(1)
     new_key = KEY._replace(group_id="new")
     failures = await rig.persister.initialize({KEY: 0, new_key: 0}, state_epoch=2)
     assert {key: error.error_code for key, error in failures.items()} == {new_key: ErrorCode.POLICY_VIOLATION}
-    write = rig.persister.write(KEY, ShareState(2, batches=batches[:2000]))
-    assert await error_of(write) is ErrorCode.POLICY_VIOLATION
+    write = rig.coordinator.execute(ApiKey.WRITE_SHARE_GROUP_STATE, KEY, ShareState(2, batches=batches[:2000]))
+    assert await error_of(write) is ErrorCode.COORDINATOR_NOT_AVAILABLE
     await rig.accept(1)
+
+
+async def test_state_and_its_batches_count_towards_the_principal_that_initialized_it(rig: Rig) -> None:
+    budget, key = rig.limits.state, KEY._replace(group_id="new")
+    budget.sources += rig.coordinator.list_state_sources()
+    await rig.persister.initialize({key: 0}, state_epoch=2, principal="User:a")
+    batches = [StateBatch(2 * index, 2 * index, AVAILABLE, 1) for index in range(100)]
+    await rig.persister.write(key, ShareState(2, batches=batches))
+    await budget.check(0)
+    assert budget.usage[StateKind.OFFSETS].created_bytes["User:a"] > 1000
+    assert list(budget.usage[StateKind.MEMBERS].created_bytes) == ["User:a"]
 
 
 async def test_a_range_over_many_stored_batches_is_merged_in_steps(rig: Rig) -> None:

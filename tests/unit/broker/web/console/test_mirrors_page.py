@@ -11,7 +11,6 @@ import pytest
 
 from odradek.broker.coordinator.group.consumer.group import ConsumerGroup
 from odradek.broker.coordinator.group.consumer.member import ConsumerGroupMember
-from odradek.broker.coordinator.group.offsets import MIRROR_TENANT
 from odradek.broker.metadata.image import TOPIC_RESOURCE
 from odradek.broker.web.console.client import ConsoleClient
 from odradek.broker.web.console.pagination import ROWS_PER_PAGE
@@ -82,16 +81,16 @@ async def test_failure_is_reported_immediately_and_other_problems_if_they_last(h
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("is_mirrored", "has_member", "sender", "expected"),
+    ("is_mirrored", "has_member", "is_copy", "expected"),
     [
-        (False, False, MIRROR_TENANT, {"hanging_transaction", "group_abandoned"}),
-        (True, False, "User:ann", {"group_abandoned"}),
-        (True, False, MIRROR_TENANT, set()),
-        (True, True, MIRROR_TENANT, {"group_stuck"}),
+        (False, False, True, {"hanging_transaction", "group_abandoned"}),
+        (True, False, False, {"group_abandoned"}),
+        (True, False, True, set()),
+        (True, True, True, {"group_stuck"}),
     ],
 )
 async def test_clients_of_the_source_are_not_diagnosed(
-    harness: StatusHarness, is_mirrored: bool, has_member: bool, sender: str, expected: set[str]
+    harness: StatusHarness, is_mirrored: bool, has_member: bool, is_copy: bool, expected: set[str]
 ) -> None:
     host, group = harness.host, ConsumerGroup("g")
     producer = {"producer_id": 7, "producer_epoch": 0, "base_sequence": 0, "is_transactional": True}
@@ -104,7 +103,7 @@ async def test_clients_of_the_source_are_not_diagnosed(
         group.members["m"] = ConsumerGroupMember("m")
     harness.groups.add(group, {"t": {0: 0}})
     commits = harness.groups.committed["g"]["t"]
-    commits[0] = commits[0]._replace(commit_timestamp_ms=NOW_MS, sender=sender)
+    commits[0] = commits[0]._replace(commit_timestamp_ms=NOW_MS, is_mirrored=is_copy)
 
     await diagnose_after(harness, 0)
     assert await diagnose_after(harness, 6) == expected

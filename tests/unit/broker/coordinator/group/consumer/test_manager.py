@@ -43,7 +43,6 @@ def stored_state(rig: GroupRig) -> dict[str, Any]:
         "metadata_refresh_epoch",
         "_topic_id_cache",
         "reserved_partition_counts",
-        "assignment_tenant",
         "assignment_rejection",
     )
     state = {k: v for k, v in vars(group).items() if k not in transient}

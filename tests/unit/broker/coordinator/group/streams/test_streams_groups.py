@@ -450,7 +450,8 @@ async def test_invalid_topology_changes_nothing(subtopologies: list[Subtopology]
     rig = await start_rig()
     assert (await Member(rig, subtopologies=subtopologies).heartbeat()).error_code == ErrorCode.STREAMS_INVALID_TOPOLOGY
     assert (list(rig.coordinator.groups()), set(rig.topics)) == ([], {"t", "u"})
-    assert not rig.limits.groups.used and not rig.limits.members.used
+    await rig.limits.state.check(0)
+    assert not rig.limits.state.limit.used
 
 
 async def test_topology_with_too_many_partitions_creates_no_topics() -> None:
