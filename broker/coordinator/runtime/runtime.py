@@ -228,8 +228,8 @@ class OperationQueue(Generic[S]):
         self._first: CoordinatorOperation[S] | None = None  # never displaced, because its command may have run
         self._others: OrderedDict[CoordinatorOperation[S], None] = OrderedDict()  # in order of arrival
         self._turns: RoundRobinQueue[CoordinatorOperation[S]] = RoundRobinQueue()
-        # For each producer with an operation in `_turns`, its later operations.
-        self._successors: dict[int, deque[CoordinatorOperation[S]]] = {}
+        self._by_producer: dict[int, deque[CoordinatorOperation[S]]] = {}  # in order of arrival
+        self._skipped: set[CoordinatorOperation[S]] = set()  # their turn came before that of their predecessor
 
     def __len__(self) -> int:
         return 0 if self._first is None else 1 + len(self._others)
@@ -240,13 +240,10 @@ class OperationQueue(Generic[S]):
             self._first = operation
             return
         self._others[operation] = None
-        producer_id = operation.producer_id
-        if producer_id in self._successors:
-            self._successors[producer_id].append(operation)
-        elif operation.is_awaited:
+        if operation.is_awaited:
             self._turns.add(operation, operation.tenant)
-            if producer_id != NO_PRODUCER_ID:
-                self._successors[producer_id] = deque()
+        if operation.producer_id != NO_PRODUCER_ID:
+            self._by_producer.setdefault(operation.producer_id, deque()).append(operation)
 
     def peek(self) -> CoordinatorOperation[S]:
         """Return the next operation."""
@@ -261,14 +258,24 @@ class OperationQueue(Generic[S]):
 
     def _select_next(self) -> CoordinatorOperation[S]:
         oldest = next(iter(self._others))
-        operation = self._turns.pop() if oldest.is_awaited else oldest
+        operation = self._pop_turn() if oldest.is_awaited else oldest
         del self._others[operation]
-        if successors := self._successors.get(operation.producer_id):
-            successor = successors.popleft()
-            self._turns.add(successor, successor.tenant)
-        else:
-            self._successors.pop(operation.producer_id, None)
+        if (related := self._by_producer.get(operation.producer_id)) is not None:
+            related.popleft()
+            if not related:
+                del self._by_producer[operation.producer_id]
+            elif related[0] in self._skipped:
+                self._skipped.remove(related[0])
+                self._turns.add(related[0], related[0].tenant)
         return operation
+
+    def _pop_turn(self) -> CoordinatorOperation[S]:
+        while True:
+            operation = self._turns.pop()
+            related = self._by_producer.get(operation.producer_id)
+            if related is None or related[0] is operation:
+                return operation
+            self._skipped.add(operation)
 
 
 class CoordinatorContext(Generic[S]):

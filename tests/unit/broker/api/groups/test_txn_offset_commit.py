@@ -145,7 +145,7 @@ async def test_verification_mode_depends_on_version(version: int) -> None:
     await commit(harness, 5, version=version)
     tp = TopicPartition("__consumer_offsets", partition_for("g", harness.partition_count))
     assert harness.verifier.calls == [
-        (TransactionalProducer("id", PRODUCER_ID, EPOCH, operation, "127.0.0.1"), {tp: -1})
+        (TransactionalProducer("id", PRODUCER_ID, EPOCH, operation, "User:ANONYMOUS"), {tp: -1})
     ]
     assert harness.log.verifications == [harness.verifier.verification]
 

@@ -30,4 +30,4 @@ def test_another_tenant_overtakes_a_backlog_but_a_background_operation_does_not(
 def test_marker_keeps_its_place_only_among_the_writes_of_its_own_producer():
     earlier, later = (build_backlog(transaction=TransactionalWrite(1, 0, None)) for _ in range(2))
     own, other = (CoordinatorOperation(noop_command, marker=TransactionMarker(pid, 0, True, 0, 2)) for pid in (1, 2))
-    assert serve(*earlier, own, *later, other) == [*earlier[:2], other, *earlier[2:], own, *later]
+    assert serve(*earlier, own, *later, other) == [*earlier[:3], other, *earlier[3:], own, *later]
