@@ -148,10 +148,6 @@ class AppendRejected(StorageError):
     """Base class of errors caused by the content of an appended batch."""
 
 
-class TooManyProducers(AppendRejected, code=ErrorCode.POLICY_VIOLATION):
-    """A new producer would exceed the producer id limit."""
-
-
 class CorruptRecord(AppendRejected, code=ErrorCode.CORRUPT_MESSAGE):
     """The CRC, size field or compressed payload is invalid."""
 

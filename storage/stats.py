@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from odradek.storage.limits import ResourceLimit
-from odradek.storage.segment_limit import SegmentLimit
 from odradek.storage.types import TopicPartition
 
 
@@ -19,30 +17,21 @@ class StorageStats:
         "deleted_segments",
         "had_transactions",
         "observe_delivery_lateness",
-        "producer_ids",
         "recovered_segments",
         "request_check",
         "restored_batches",
         "rolled_segments",
         "scanned_bytes",
         "scrubbed_bytes",
-        "small_segments",
     )
 
-    def __init__(
-        self,
-        producer_ids: ResourceLimit | None = None,
-        observe_delivery_lateness: Callable[[int], None] = lambda lateness_ms: None,
-        small_segments: SegmentLimit | None = None,
-    ) -> None:
+    def __init__(self, observe_delivery_lateness: Callable[[int], None] = lambda lateness_ms: None) -> None:
         self.appended_batches = 0
         self.rolled_segments = 0
         self.recovered_segments = 0
         self.scanned_bytes = 0  # read by recovery
         self.deleted_segments: dict[str, int] = {}  # keyed by deletion reason
         self.deleted_bytes: dict[str, int] = {}
-        self.producer_ids = producer_ids or ResourceLimit()
-        self.small_segments = small_segments or SegmentLimit()
         self.restored_batches = 0
         self.scrubbed_bytes = 0
         self.damaged_partitions: set[TopicPartition] = set()  # the damaged segments may have been deleted since

@@ -138,7 +138,7 @@ def record_rejection(
     elif isinstance(failure, OutOfOrderSequence) and hosting.follows_rejected_batch(_to_ref(batch), header):
         failure = NotEnoughReplicas("The producer's previous batch was rejected, and must be retried first.")
     if isinstance(failure, _RETRIABLE_ERRORS):
-        hosting.on_produce_rejected(_to_ref(batch), header, context.tenant)
+        hosting.on_produce_rejected(_to_ref(batch), header, context.principal)
     return failure
 
 

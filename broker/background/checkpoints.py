@@ -16,7 +16,7 @@ from odradek.broker.background.durability import LogFlusher
 from odradek.broker.partition.manager import PartitionManager
 from odradek.broker.runtime.executors import Executors
 from odradek.broker.runtime.scheduler import Scheduler
-from odradek.broker.runtime.slicing import collect, iter_snapshot, sliced
+from odradek.broker.runtime.slicing import TimeSlice, collect, iter_snapshot, sliced
 from odradek.broker.runtime.stalls import PerDirJob
 from odradek.config.constants import LONG_MAX
 from odradek.config.views import LogManagerConfig
@@ -24,7 +24,6 @@ from odradek.storage.dirs.log_dir import LogDir
 from odradek.storage.dirs.manager import LogManager
 from odradek.storage.env.clock import Clock, monotonic_ms
 from odradek.storage.errors import StorageFailure
-from odradek.storage.producers.tenants import should_save_tenants
 from odradek.storage.segment.names import (
     HIGH_WATERMARK_CHECKPOINT,
     LOG_START_CHECKPOINT,
@@ -36,8 +35,8 @@ CHECKPOINT_POOL = "checkpoints"
 CHECKPOINT_REQUEST_POLL_INTERVAL_MS = 1_000
 """Interval between checks whether a segment roll or a log directory move has requested an early checkpoint."""
 
-PRODUCER_TENANTS_INTERVAL_MS = 5_000
-"""Producers that were added within this time before a crash are loaded without a tenant."""
+PRODUCER_TIMES_INTERVAL_MS = 30_000
+PRODUCERS_PER_STEP = 500
 
 PURGE_INTERVAL_MS = 1_000
 """Interval between checks for deleted files whose file.delete.delay.ms has expired."""
@@ -121,6 +120,9 @@ class CheckpointScheduler:
         scheduler.schedule_periodic("purge", PURGE_INTERVAL_MS, self.purge)
         interval_ms = self._config.producer_id_expiration_check_interval_ms
         scheduler.schedule_periodic("producers", interval_ms, self.expire_producers)
+        scheduler.schedule_periodic(
+            "producer-times", PRODUCER_TIMES_INTERVAL_MS, self.save_producer_times, initial_delay_ms=5_000
+        )
 
     async def flush_and_checkpoint(self, only: LogDir | None = None) -> None:
         """Flush the logs of one or all directories, then checkpoint the recovery points."""
@@ -196,18 +198,23 @@ class CheckpointScheduler:
             await self._executors.run_io(log_dir.path, unlinks[0])
             del unlinks[0]
 
-    async def save_producer_tenants(self) -> None:
-        """Save the tenants of new producers, except on stalled or full disks."""
-        if not should_save_tenants(self._logs.stats.producer_ids):
+    async def save_producer_times(self) -> None:
+        """Save what early expiry needs after a restart. A broker that is far from its state budget writes nothing."""
+        limit = self._partitions.budget.limit
+        if limit.used < limit.maximum // 4:
             return
         async for partition in sliced(iter_snapshot(self._partitions)):
             try:
-                partition.log.save_producer_tenants()
+                partition.log.save_producer_times()
             except StorageFailure as failure:
                 self._partitions.handle_storage_failure(failure)
 
     async def expire_producers(self) -> None:
         """Remove producers that have been idle for longer than producer.id.expiration.ms."""
-        now_ms = self._clock.now_ms()
-        async for partition in sliced(iter_snapshot(self._partitions)):
-            partition.log.expire_producers(now_ms)
+        time_slice = TimeSlice()
+        async for partition in sliced(iter_snapshot(self._partitions), time_slice):
+            log = partition.log
+            ids = log.producer_state.list_ids()
+            async for start in sliced(range(0, len(ids), PRODUCERS_PER_STEP), time_slice):
+                if not log.is_closed:
+                    log.producer_state.remove_expired(self._clock.now_ms(), ids[start : start + PRODUCERS_PER_STEP])

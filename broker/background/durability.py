@@ -19,6 +19,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import os.path
+import sys
 import threading
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Sequence
@@ -36,7 +37,6 @@ from odradek.storage.dirs.manager import normalize_path
 from odradek.storage.env.clock import Clock
 from odradek.storage.env.disk import Disk
 from odradek.storage.errors import StorageFailure
-from odradek.storage.limits import UNKNOWN_TENANT, ResourceLimit
 from odradek.storage.log.durability import FlushPlan, WritebackPlan
 from odradek.storage.log.page_cache import PageCacheBudget, PageEviction
 from odradek.storage.log.partition_log import PartitionLog
@@ -121,19 +121,17 @@ class DirectWriteScheduler:
 
     Attributes:
         append_queues: The producers that wait because a disk is behind with its direct writes.
-        find_tenant: Returns the tenant that a topic's tail caches count towards.
     """
 
-    def __init__(self, runner: IoPlanRunner, tail_caches: ResourceLimit, find_tenant: Callable[[str], str]) -> None:
+    def __init__(self, runner: IoPlanRunner, tail_caches: TailCacheLimit) -> None:
         self._runner = runner
         self._tasks = TaskOwner("direct writes")
         self._is_closing = False
-        self._tail_caches = TailCacheLimit(tail_caches)
+        self._tail_caches = tail_caches
         self._writing_partitions: dict[Partition, tuple[Disk, int]] = {}  # the disk and the unwritten bytes
         self._unwritten_bytes = Counter[Disk]()
         self._writing_logs = Counter[Disk]()
         self.append_queues: dict[Disk, AppendQueue] = {}
-        self.find_tenant = find_tenant
         self.latency_seconds = Histogram()
 
     def start(self, partition: Partition) -> None:
@@ -180,7 +178,7 @@ class DirectWriteScheduler:
                         return
                 log.direct_writes.on_write_completed(plan)
                 if plan.file.direct_appender is not None and not self._is_closing:
-                    self._tail_caches.update(plan.file.direct_appender, self.find_tenant(partition.tp.topic))
+                    self._tail_caches.update(plan.file.direct_appender)
                 self._update_backlog(partition, is_writing=True)
                 partition.durability.on_written()
         except Exception as failure:  # The write will never complete, so fail the requests that are waiting for it.
@@ -530,7 +528,6 @@ class DurabilityManager:
         page_cache: Broker-wide limit on written data kept in the page cache.
         drop_cached: Evicts a (path, position, size) range from the page cache.
         tail_caches: Broker-wide limit on the tail caches of preallocated logs.
-        find_tenant: Returns the tenant that a topic's tail caches count towards.
     """
 
     def __init__(
@@ -540,15 +537,14 @@ class DurabilityManager:
         page_cache: PageCacheBudget,
         drop_cached: DropCached,
         on_flushed: Callable[[Partition], None] = lambda partition: None,
-        tail_caches: ResourceLimit | None = None,
-        find_tenant: Callable[[str], str] = lambda topic: UNKNOWN_TENANT,
+        tail_caches: TailCacheLimit | None = None,
     ) -> None:
         runner = IoPlanRunner(executors, clock.monotonic_ns)
         self.page_cache = page_cache
         self._evictor = PageCacheEvictor(page_cache, executors, drop_cached)
         self.flusher = LogFlusher(runner, clock.now_ms, self._evictor.start_eviction, on_flushed)
         self.writeback_scheduler = WritebackScheduler(runner, clock.monotonic_ns, self._evictor.start_eviction)
-        self.direct_writes = DirectWriteScheduler(runner, tail_caches or ResourceLimit(), find_tenant)
+        self.direct_writes = DirectWriteScheduler(runner, tail_caches or TailCacheLimit(sys.maxsize))
         self.start_direct_write = self.direct_writes.start
         self.request_flush = self.flusher.request_flush
         self.schedule_timed_flush = self.flusher.schedule_timed_flush

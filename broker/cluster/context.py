@@ -28,6 +28,7 @@ class OwnedPartition:
         remote: Its segments in the catalog, which are attached to the log.
         offloaded_offset: The end of those segments. Later records are only in WALs and in the local log.
         has_other_sources: Whether the partition lists other writers' WALs, which only an offload can end.
+        expired_producer_count: The number of expired producers that the offloaded state reflects.
     """
 
     id: TopicIdPartition
@@ -35,6 +36,7 @@ class OwnedPartition:
     remote: RemoteLog
     offloaded_offset: int
     has_other_sources: bool
+    expired_producer_count: int = 0
 
 
 @dataclass(frozen=True, slots=True)

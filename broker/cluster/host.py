@@ -44,7 +44,6 @@ from odradek.protocol.records.batch import BatchHeader
 from odradek.storage.dirs.creation import NewLog
 from odradek.storage.dirs.manager import LogManager
 from odradek.storage.errors import CorruptRecord, StorageError, StorageFailure
-from odradek.storage.limits import ResourceLimit
 from odradek.storage.log.partition_log import PartitionLog
 from odradek.storage.log.validator import ValidatedBatch
 from odradek.storage.remote.metadata import RemoteSegment, TopicIdPartition
@@ -116,7 +115,7 @@ class ClusterHosting:
         stop_maintenance: Stops the background work on a log, and returns whether it has ended.
         refresh_metadata: Catches up with the metadata, within a short time limit.
         remote_stats: Its `damaged_segments` include those that keep a partition offline.
-        rejected_producers: Limits what `on_produce_rejected` remembers.
+        max_rejected_producers: Limits what `on_produce_rejected` remembers.
 
     Attributes:
         failover_seconds: The time from election to service of the partitions that were replayed from other WALs.
@@ -136,7 +135,7 @@ class ClusterHosting:
         stop_maintenance: Callable[[TopicPartition], bool],
         refresh_metadata: Callable[[], Awaitable[None]],
         remote_stats: RemoteStats,
-        rejected_producers: ResourceLimit,
+        max_rejected_producers: int,
     ) -> None:
         self._context = context
         self._partitions = partitions
@@ -157,7 +156,7 @@ class ClusterHosting:
         self._has_queued = asyncio.Event()
         self._openings: dict[TopicPartition, _Opening] = {}
         self._started_s: dict[TopicPartition, float] = {}  # of the openings that are not queued, oldest first
-        self._rejections = RejectedBatches(rejected_producers)
+        self._rejections = RejectedBatches(max_rejected_producers)
         self._backoffs: dict[TopicPartition, Backoff] = {}  # of the partitions that have failed to open
         self._damaged_segments: dict[TopicPartition, RemoteSegment] = {}  # those that keep a partition offline
         self._open_errors: dict[TopicPartition, OfflineReason] = {}  # kept during retries
@@ -277,14 +276,14 @@ class ClusterHosting:
             if remaining_s > 0 and not ended.done():
                 await asyncio.wait([ended], timeout=remaining_s)
 
-    def on_produce_rejected(self, ref: PartitionRef, header: BatchHeader, tenant: str) -> None:
+    def on_produce_rejected(self, ref: PartitionRef, header: BatchHeader, principal: str) -> None:
         """Keep a new producer's later batches from overtaking this one, in case the partition is opened in between."""
         if len(ref[0]) > MAX_TOPIC_LENGTH:  # no topic can have this name, and it may take 32 KiB
             return
         partition = self._partitions.find(self._resolve(ref))
-        self._rejections.add(ref, header, tenant, self._loop.time(), is_served=partition is not None)
+        self._rejections.add(ref, header, self._loop.time(), is_served=partition is not None)
         if partition is not None:
-            partition.log.on_append_failed(ValidatedBatch(header, None, tenant))
+            self._partitions.budget.on_append_failed(partition.log, header, principal)
 
     def follows_rejected_batch(self, ref: PartitionRef, header: BatchHeader) -> bool:
         """Return whether this batch directly follows its producer's last rejected batch."""
@@ -402,7 +401,7 @@ class ClusterHosting:
             self._partitions.add(partition)
             for ref in (slot.tp, (slot.id.topic_id, slot.id.partition)):
                 for rejection in self._rejections.take_first(ref, self._loop.time()):
-                    partition.log.on_append_failed(ValidatedBatch(rejection.header, None, rejection.tenant))
+                    partition.log.on_append_failed(ValidatedBatch(rejection.header, None))
             self._end_opening(slot.tp)
         if (partition.leader_id, partition.leader_epoch) != (self._node_id, epoch):
             partition.update_leader_and_isr(self._node_id, epoch, (self._node_id,), 1)

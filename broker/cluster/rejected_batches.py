@@ -6,8 +6,6 @@ from collections import OrderedDict
 from typing import Final, NamedTuple
 
 from odradek.protocol.records.batch import MAX_SEQUENCE, BatchHeader
-from odradek.storage.fair_eviction import FairEvictionPolicy
-from odradek.storage.limits import ResourceLimit
 
 EXPIRY_S: Final = 300.0
 
@@ -19,7 +17,6 @@ class Rejection(NamedTuple):
     """A rejected batch."""
 
     header: BatchHeader
-    tenant: str
     expiry_s: float
 
 
@@ -27,23 +24,19 @@ class RejectedBatches:
     """Each producer's last rejected batch on a partition and, until the partition is served, its first one.
 
     Args:
-        limit: The number of pairs of a partition and a producer.
+        max_count: The number of pairs of a partition and a producer, above which the oldest is forgotten.
     """
 
-    def __init__(self, limit: ResourceLimit) -> None:
-        self._eviction = FairEvictionPolicy[tuple[PartitionRef, int]](limit)
+    def __init__(self, max_count: int) -> None:
+        self._max_count = max_count
         self._last: OrderedDict[tuple[PartitionRef, int], Rejection] = OrderedDict()  # oldest first
         self._first: dict[PartitionRef, dict[int, Rejection]] = {}  # by producer id
 
-    def add(self, ref: PartitionRef, header: BatchHeader, tenant: str, now_s: float, *, is_served: bool) -> None:
+    def add(self, ref: PartitionRef, header: BatchHeader, now_s: float, *, is_served: bool) -> None:
         """Record a rejection. The log of a partition that `is_served` remembers the first one itself."""
-        key, rejection = (ref, header.producer_id), Rejection(header, tenant, now_s + EXPIRY_S)
-        if self._last.pop(key, None) is not None:
-            self._eviction.touch(key)
-        else:
-            for evicted, heaviest in self._eviction.add(key, tenant):
-                self._eviction.limit.record_hit(heaviest)
-                self._forget(*evicted)
+        key, rejection = (ref, header.producer_id), Rejection(header, now_s + EXPIRY_S)
+        if self._last.pop(key, None) is None and len(self._last) >= self._max_count:
+            self._forget(*next(iter(self._last)))
         self._last[key] = rejection
         if not is_served:
             first = self._first.setdefault(ref, {}).get(header.producer_id)
@@ -66,7 +59,6 @@ class RejectedBatches:
     def expire(self, now_s: float) -> None:
         """Forget the producers that have had no rejection for EXPIRY_S."""
         while self._last and self._last[key := next(iter(self._last))].expiry_s < now_s:
-            self._eviction.remove(key)
             self._forget(*key)
 
     def _forget(self, ref: PartitionRef, producer_id: int) -> None:

@@ -10,12 +10,14 @@ import logging
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from typing import Final
 
-from odradek.broker.partition.errors import PartitionError
+from odradek.broker.partition.errors import NotEnoughReplicas, PartitionError
 from odradek.broker.partition.manager import PartitionManager
 from odradek.broker.partition.partition import Partition
 from odradek.broker.runtime.slicing import sliced
+from odradek.broker.runtime.state_budget import StateBudgetBusy, StateBudgetExceeded
 from odradek.broker.runtime.tasks import TaskOwner
 from odradek.broker.runtime.timeouts import timeout
+from odradek.config.constants import ANONYMOUS_PRINCIPAL
 from odradek.protocol.records.batch import (
     CODEC_MASK,
     CONTROL_BIT,
@@ -35,7 +37,6 @@ from odradek.protocol.records.compression import CompressionType
 from odradek.protocol.records.control import parse_marker
 from odradek.protocol.records.errors import RecordsError
 from odradek.storage.errors import CorruptRecord, InvalidRecord, StorageError
-from odradek.storage.limits import UNKNOWN_TENANT
 from odradek.storage.log.append import BatchSet
 from odradek.storage.log.partition_log import PartitionLog
 from odradek.storage.segment.indexes import MAX_RELATIVE_OFFSET
@@ -88,6 +89,7 @@ class _AppendPlan:
         self._ended_producer_ids: set[int] = set()
         self.writes: list[memoryview] = []
         self.leader_epoch, self.producer_id = log.latest_epoch, -1
+        self.max_timestamp = -1
         start = position = epoch_count = 0
         first_offset = end_offset = self.end_offset = log.log_end_offset
         max_bytes = min(MAX_WRITE_BYTES, log.config.segment_bytes)
@@ -104,6 +106,7 @@ class _AppendPlan:
                     self.writes.append(data[start:position])
                     start, first_offset = position, header.base_offset
                 position, self.end_offset = end, end_offset
+                self.max_timestamp = max(self.max_timestamp, header.max_timestamp)
         except (CorruptRecord, InvalidRecord):
             if not position:
                 raise
@@ -156,13 +159,6 @@ class _AppendPlan:
             raise _invalid(header, "ends a copied transaction, but compaction has removed the outcome")
 
 
-def _admit_roll(log: PartitionLog, end_offset: int) -> None:
-    """Raise InvalidRecord if a gap needs a segment beyond the limit. The log cannot postpone such a roll."""
-    needs_roll = end_offset - 1 - log.active_segment.base_offset > MAX_RELATIVE_OFFSET
-    if needs_roll and not log.stats.small_segments.try_acquire(log.tp.topic, log.count_small_segments()):
-        raise InvalidRecord(f"the gaps below offset {end_offset} exceed the limit on small segments")
-
-
 def _invalid(header: BatchHeader, problem: str) -> InvalidRecord:
     return InvalidRecord(f"the batch at offset {header.base_offset} {problem}")
 
@@ -187,7 +183,7 @@ class MirrorLogs:
             StorageFailure: The disk is full or not responding. This error is transient.
         """
         if not partition.durability.has_append_capacity:
-            await partition.durability.wait_to_produce(0, UNKNOWN_TENANT)
+            await partition.durability.wait_to_produce(0)
 
     def append(self, partition: Partition, data: memoryview, *, next_producer_id: int) -> int:
         """Append fetched batches unchanged. Even after an error, the next fetch must start at the log end offset.
@@ -215,10 +211,21 @@ class MirrorLogs:
         if size and (plan.leader_epoch >= partition.leader_epoch or plan.producer_id >= max(0, next_producer_id)):
             BatchSet(log.log_end_offset).parse(data[:size])  # checks the CRCs, because a reservation is permanent
             raise ReservationNeeded(plan.leader_epoch, plan.producer_id)
-        _admit_roll(log, plan.end_offset)
+        self._admit_roll(log, size, plan.end_offset, plan.max_timestamp)
         for batches in plan.writes:
             partition.append_copied(batches)
         return size
+
+    def _admit_roll(self, log: PartitionLog, size: int, end_offset: int, timestamp: int) -> None:
+        """Raise InvalidRecord if an append needs a segment that does not fit into the state budget."""
+        if size and log.would_seal_small_segment(size, end_offset - 1, timestamp):
+            try:
+                self._partitions.budget.check_roll(log, ANONYMOUS_PRINCIPAL)
+            except StateBudgetBusy as error:
+                raise NotEnoughReplicas(str(error)) from error
+            except StateBudgetExceeded as exceeded:
+                raise InvalidRecord(str(exceeded)) from exceeded
+            self._partitions.budget.on_rolled(log, ANONYMOUS_PRINCIPAL)
 
     def skip_to(self, partition: Partition, offset: int) -> None:
         """Raise the log end offset with an empty batch in the log's latest epoch. Raises like `append`.
@@ -231,7 +238,7 @@ class MirrorLogs:
         if offset > MAX_OFFSET:
             raise InvalidRecord(f"offset {offset} is too large")
         if offset > log.log_end_offset:
-            _admit_roll(log, offset)
+            self._admit_roll(log, HEADER_SIZE, offset, -1)
             template = build_key_value_batch(
                 [(None, None, None)], timestamp=-1, base_offset=offset - 1, leader_epoch=log.latest_epoch
             )

@@ -63,7 +63,7 @@ class PartitionWal(Protocol[P_contra]):
     def is_paused(self) -> bool:
         """Whether producers must call `wait_for_capacity` before they append."""
 
-    async def wait_for_capacity(self, tenant: str) -> None:
+    async def wait_for_capacity(self) -> None:
         """Wait, for a limited time, until a producer may try to append. It must then do so without suspending."""
 
     def accepts_append(self, is_from_client: bool) -> bool:
@@ -168,7 +168,7 @@ class Acknowledgement:
         """Whether producers must call `wait_for_capacity` before they append."""
         return False
 
-    async def wait_for_capacity(self, tenant: str) -> None:
+    async def wait_for_capacity(self) -> None:
         """Wait, for a limited time, while `is_paused`."""
 
     def find_rejection(self, is_from_client: bool) -> Exception | None:
@@ -281,10 +281,10 @@ class WalAcknowledgement(Acknowledgement, Generic[P_contra]):
         """True while the WAL is full."""
         return self._wal.is_paused
 
-    async def wait_for_capacity(self, tenant: str) -> None:
+    async def wait_for_capacity(self) -> None:
         """See `Acknowledgement`."""
         if self._wal.is_paused:
-            await self._wal.wait_for_capacity(tenant)
+            await self._wal.wait_for_capacity()
 
     def find_rejection(self, is_from_client: bool) -> Exception | None:
         """Reject the batches that the WAL would not commit."""

@@ -37,7 +37,6 @@ from odradek.broker.partition.acknowledgement import (
 from odradek.config.constants import LONG_MAX
 from odradek.storage.env.disk import STALL_POLL_INTERVAL_S, Disk
 from odradek.storage.env.fs import Buffer
-from odradek.storage.limits import UNKNOWN_TENANT
 from odradek.storage.log.partition_log import PartitionLog
 
 _PAUSE_BACKPRESSURE: Final = "backpressure"
@@ -75,17 +74,17 @@ class PartitionIo(Protocol[P_contra]):
 
 
 class AppendQueue:
-    """A queue of appends that are paused by backpressure or by a log replacement. Tenants take turns.
+    """A queue of appends that are paused by backpressure or by a log replacement.
 
     Appends are admitted one at a time, because each one can fill a writeback window and pause the queue again.
     """
 
-    __slots__ = ("_is_admission_scheduled", "_loop", "_on_empty", "_queues", "is_paused")
+    __slots__ = ("_is_admission_scheduled", "_loop", "_on_empty", "_waiters", "is_paused")
 
     def __init__(self, on_empty: Callable[[], None]) -> None:
         self._loop = asyncio.get_running_loop()
         self._on_empty = on_empty
-        self._queues: dict[str, deque[asyncio.Future[None]]] = {}
+        self._waiters: deque[asyncio.Future[None]] = deque()
         self._is_admission_scheduled = False  # an admission is scheduled for the next event loop iteration
         self.is_paused = True
 
@@ -98,21 +97,21 @@ class AppendQueue:
     def release_all(self) -> None:
         """Wake all waiters immediately."""
         self.is_paused = False
-        while self._queues:
-            _complete(self._pop())
+        while self._waiters:
+            _complete(self._waiters.popleft())
 
-    def wait(self, tenant: str = UNKNOWN_TENANT) -> asyncio.Future[None]:
+    def wait(self) -> asyncio.Future[None]:
         """Return a future for admission. The caller must then append without suspending."""
         future: asyncio.Future[None] = self._loop.create_future()
-        self._queues.setdefault(tenant, deque()).append(future)
+        self._waiters.append(future)
         return future
 
     def _admit_next(self) -> None:
         self._is_admission_scheduled = False
         if self.is_paused:
             return
-        while self._queues:
-            future = self._pop()
+        while self._waiters:
+            future = self._waiters.popleft()
             if not future.done():
                 future.set_result(None)
                 self._is_admission_scheduled = True
@@ -120,37 +119,30 @@ class AppendQueue:
                 return
         self._on_empty()
 
-    def _pop(self) -> asyncio.Future[None]:
-        tenant = next(iter(self._queues))
-        queue = self._queues.pop(tenant)
-        if len(queue) > 1:
-            self._queues[tenant] = queue
-        return queue.popleft()
-
 
 def _complete(future: asyncio.Future[None]) -> None:
     if not future.done():
         future.set_result(None)
 
 
-def _must_reject(disk: Disk, tenant: str) -> bool:
+def _must_reject(disk: Disk) -> bool:
     """Return whether a waiting Produce request must fail, which frees its memory for the other disks."""
     if disk.is_stalled or disk.is_full or (disk.queue is not None and disk.queue.failure is not None):
         return True
-    is_over_limit = disk.waiting_bytes.available(tenant) < 0
+    is_over_limit = disk.waiting_bytes > disk.max_waiting_bytes
     return is_over_limit and disk.queue is not None and disk.queue.blocked_seconds > MAX_EXCESS_WAIT_S
 
 
-def _watch_waiter(disk: Disk, tenant: str, future: asyncio.Future[None]) -> None:
+def _watch_waiter(disk: Disk, future: asyncio.Future[None]) -> None:
     if future.done():
         return
-    if _must_reject(disk, tenant):
+    if _must_reject(disk):
         future.set_exception(disk.unavailable_error())
     else:
-        future.get_loop().call_later(STALL_POLL_INTERVAL_S, _watch_waiter, disk, tenant, future)
+        future.get_loop().call_later(STALL_POLL_INTERVAL_S, _watch_waiter, disk, future)
 
 
-async def wait_for_disk(disk: Disk, request_bytes: int, tenant: str, operation: Awaitable[T]) -> T:
+async def wait_for_disk(disk: Disk, request_bytes: int, operation: Awaitable[T]) -> T:
     """Await an operation for a Produce request, and count the request's memory against an isolated disk meanwhile.
 
     Args:
@@ -162,20 +154,20 @@ async def wait_for_disk(disk: Disk, request_bytes: int, tenant: str, operation: 
     Raises:
         StorageFailure: The disk is slow and its share of request memory is used up. The operation was cancelled.
     """
-    disk.waiting_bytes.add(request_bytes, tenant)
+    disk.waiting_bytes += request_bytes
     try:
-        if disk.waiting_bytes.available(tenant) >= 0:
+        if disk.waiting_bytes <= disk.max_waiting_bytes:
             return await operation
         task = asyncio.ensure_future(operation)
         try:
             while not (await asyncio.wait([task], timeout=STALL_POLL_INTERVAL_S))[0]:
-                if _must_reject(disk, tenant):
+                if _must_reject(disk):
                     raise disk.unavailable_error()
             return task.result()
         finally:
             task.cancel()
     finally:
-        disk.waiting_bytes.add(-request_bytes, tenant)
+        disk.waiting_bytes -= request_bytes
 
 
 def _on_backlog_written(future: asyncio.Future[None], unused: int) -> None:
@@ -370,37 +362,36 @@ class PartitionDurability(Generic[P_contra]):
     def _get_direct_write_queue(self) -> AppendQueue | None:
         return self._background_io.get_direct_write_queue(self._log.disk) if self._log.config.preallocate else None
 
-    async def wait_to_produce(self, request_bytes: int, tenant: str) -> None:
+    async def wait_to_produce(self, request_bytes: int) -> None:
         """Wait until a producer may append. The caller must then append without suspending.
 
         Args:
             request_bytes: The request memory that the producer holds meanwhile.
-            tenant: The producer's tenant. A slow disk rejects the tenants that exceed their share of that memory.
 
         Raises:
             StorageFailure: The disk is full or not responding. This error is transient.
         """
-        await self.acknowledgement.wait_for_capacity(tenant)
+        await self.acknowledgement.wait_for_capacity()
         disk, queue = self._log.disk, self._io_queue
-        disk.waiting_bytes.add(request_bytes, tenant)
+        disk.waiting_bytes += request_bytes
         try:
-            if _must_reject(disk, tenant):
+            if _must_reject(disk):
                 raise disk.unavailable_error()
             while queue is not None and queue.is_backlogged:
                 future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
                 queue.notify(partial(_on_backlog_written, future))
-                _watch_waiter(disk, tenant, future)
+                _watch_waiter(disk, future)
                 await future
             if (direct_write_queue := self._get_direct_write_queue()) is not None:
-                future = direct_write_queue.wait(tenant)
-                _watch_waiter(disk, tenant, future)
+                future = direct_write_queue.wait()
+                _watch_waiter(disk, future)
                 await future
             if self._append_queue is not None:
                 future = self._append_queue.wait()
-                _watch_waiter(disk, tenant, future)
+                _watch_waiter(disk, future)
                 await future
         finally:
-            disk.waiting_bytes.add(-request_bytes, tenant)
+            disk.waiting_bytes -= request_bytes
 
     async def wait_for_append_capacity(self) -> None:
         """Wait in the append queue. The partition may be deleted or offline on return."""

@@ -16,8 +16,10 @@ from odradek.broker.metadata.image import (
 )
 from odradek.broker.partition.durability import PartitionIo
 from odradek.broker.partition.errors import LeaseExpired, NotLeader, PartitionError, PartitionOffline
+from odradek.broker.partition.log_budget import LogBudget
 from odradek.broker.partition.partition import DeliveryService, Partition
 from odradek.broker.partition.topic_stats import BrokerTopicStats
+from odradek.broker.runtime.state_budget import StateBudget
 from odradek.config.views import LogConfig
 from odradek.storage.dirs.log_dir import LogDir
 from odradek.storage.dirs.manager import LogManager
@@ -78,6 +80,7 @@ class PartitionManager:
         create_hosting: Called once, with this manager, which it must not use yet.
 
     Attributes:
+        budget: Admits new producer ids and segments.
         hosting: Adds and removes the partitions as the metadata changes.
         failed_dirs: The directory of each log that went offline while the broker was running.
     """
@@ -93,6 +96,7 @@ class PartitionManager:
         background_io: PartitionIo[Partition],
         delivery_scheduler: DeliveryService,
         create_hosting: Callable[[PartitionManager], PartitionHosting],
+        state_budget: StateBudget | None = None,
     ) -> None:
         self._logs = logs
         self._background_io = background_io
@@ -104,6 +108,7 @@ class PartitionManager:
         self._on_storage_failure = self.handle_storage_failure  # one bound method for all partitions
         self._reported_failed_dirs: set[str] = set()  # paths already passed to on_dir_failure
         self._hosted: dict[tuple[str, int], Partition] = {}
+        self.budget = LogBudget(state_budget or StateBudget(), self._hosted.values(), now_ms)
         self._offline: set[tuple[str, int]] = set()
         # Leader epoch of each partition that has neither a leader nor a log, because its directory was already offline
         # at startup.

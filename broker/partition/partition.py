@@ -41,6 +41,7 @@ from odradek.storage.errors import OffsetOutOfRange, StorageFailure
 from odradek.storage.log.append import AppendResult
 from odradek.storage.log.partition_log import PartitionLog
 from odradek.storage.log.validator import ValidatedBatch, try_skip_validation
+from odradek.storage.segment.indexes import MAX_INDEX_INTERVAL_BYTES
 from odradek.storage.types import AppendOrigin, TopicPartition
 
 logger: Final = logging.getLogger(__name__)
@@ -156,6 +157,15 @@ class Partition:
         self._waiters: dict[PartitionWatcher, None] | None = None
         self._delayed_produces: dict[PartitionWatcher, None] | None = None
         self._attach_log()
+        self._check_index_interval(log.config)
+
+    def _check_index_interval(self, config: LogConfig) -> None:
+        if config.index_interval_bytes > MAX_INDEX_INTERVAL_BYTES and self.tp.partition == 0:
+            logger.warning(
+                "indexing more densely than index.interval.bytes topic=%s interval_bytes=%d",
+                self.tp.topic,
+                MAX_INDEX_INTERVAL_BYTES,
+            )
 
     def __repr__(self) -> str:
         return f"Partition({self.tp}, leader={self.leader_id}, epoch={self.leader_epoch}, log={self.log!r})"
@@ -251,6 +261,8 @@ class Partition:
         """Use a new config for later appends. A change of delivery.mode affects consumers immediately."""
         was_scheduled = self.log.delivery is not None
         was_mirrored, self._is_mirrored = self._is_mirrored, bool(config.mirror_name)
+        if config.index_interval_bytes != self.log.config.index_interval_bytes:
+            self._check_index_interval(config)
         self.log.config = config
         if was_mirrored and self.is_leader:  # the epoch of a promotion may arrive before its config
             self.log.assign_epoch(self.leader_epoch)

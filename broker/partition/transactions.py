@@ -20,11 +20,12 @@ from odradek.broker.partition.errors import PartitionError
 from odradek.broker.partition.manager import PartitionManager
 from odradek.broker.partition.partition import Partition, TransactionMarker
 from odradek.broker.runtime.instruments import Histogram
+from odradek.broker.runtime.state_budget import StateBudgetExceeded
+from odradek.config.constants import ANONYMOUS_PRINCIPAL
 from odradek.config.views import VerificationConfig
 from odradek.protocol.errors import ErrorCode
 from odradek.storage.env.disk import Disk
-from odradek.storage.errors import InvalidRecord, TooManyProducers
-from odradek.storage.limits import UNKNOWN_TENANT
+from odradek.storage.errors import InvalidRecord
 from odradek.storage.producers.verification import VERIFICATION_DISABLED, VerificationGuard, VerificationRequest
 from odradek.storage.types import TopicPartition
 
@@ -107,12 +108,16 @@ class LocalMarkerAppender:
         if min(producer_id, producer_epoch) < 0:
             raise InvalidRecord(f"Invalid producer id {producer_id} or epoch {producer_epoch} in a transaction marker")
         marker = TransactionMarker(producer_id, producer_epoch, is_commit, coordinator_epoch, transaction_version)
+        log = self._partitions.get(*tp).log
+        is_new_producer = log.producer_state.is_new(producer_id)
         handler = self._handlers.get(tp.topic)
         if handler is None:
             await append_marker(self._partitions, tp, marker)
         else:
             self._partitions.get(*tp).ensure_leader()
             await handler(tp.partition, marker)
+        if is_new_producer and not log.is_closed:
+            self._partitions.budget.on_marker_added_producer(log, producer_id)
         if not is_commit:  # outside the handler, so that the coordinator's other writes do not wait
             partition = await get_writable_partition(self._partitions, tp)
             await partition.durability.flush()
@@ -150,7 +155,8 @@ class TransactionalProducer(NamedTuple):
     producer_id: int
     producer_epoch: int
     supported_operation: TransactionSupportedOperation
-    tenant: str = UNKNOWN_TENANT
+    principal: str = ANONYMOUS_PRINCIPAL
+    client_id: str = ""
 
 
 class VerifyPartitions(Protocol):
@@ -253,7 +259,7 @@ class TransactionVerifier:
                 retries_left -= 1
                 await self._sleep(config.retry_backoff_ms / 1000)
                 continue
-            unverified = [tp for tp, verification in results.items() if verification is not None]
+            unverified = [tp for tp, verification in results.items() if isinstance(verification, VerificationGuard)]
             if not unverified:
                 return results
             started_ms = self._monotonic_ms()
@@ -263,7 +269,7 @@ class TransactionVerifier:
                 producer.producer_epoch,
                 unverified,
                 add=adds_partitions,
-                principal=producer.tenant,
+                principal=producer.principal,
             )
             self.latency_seconds.observe((self._monotonic_ms() - started_ms) / 1000)
             if retries_left and ErrorCode.CONCURRENT_TRANSACTIONS in codes.values():
@@ -297,17 +303,16 @@ class TransactionVerifier:
                 producer.producer_epoch,
                 sequence,
                 producer.supported_operation is TransactionSupportedOperation.ADD_PARTITION,
-                producer.tenant,
             )
             try:
                 partition = self._partitions.get(*tp)
                 partition.ensure_leader()
+                self._partitions.budget.admit_producer(partition.log, request, producer.principal, producer.client_id)
                 guards[tp] = partition.log.transactions.maybe_start_verification(request)
             except PartitionError:
                 guards[tp] = None
-            except TooManyProducers as error:
-                # A producer's own append fails with the same error, and can report its message.
-                guards[tp] = error.error_code if sequence == NO_SEQUENCE else None
+            except StateBudgetExceeded as error:
+                guards[tp] = error.error_code
         return guards
 
     def _needs_new_guard(

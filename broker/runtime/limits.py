@@ -19,8 +19,6 @@ from odradek.storage.segment.open_files import FILES_PER_SEGMENT
 
 logger = logging.getLogger(__name__)
 
-PRODUCER_BYTES = 500
-SEGMENT_MEMORY_BYTES = 2000
 FETCHED_PARTITION_BYTES = 400
 SHARE_SESSION_PARTITION_BYTES = 200
 MIN_LOGIN_BYTES = 4 * 1024 * 1024
@@ -109,16 +107,10 @@ class ResourceLimits:
         self.response_size = configured("odradek.response.max.bytes")  # per response, so it has no usage
         self.fetch_session_slots = fixed("max.incremental.fetch.session.cache.slots", -1)  # sized by its cache
         self.share_sessions = fixed("group.share.max.share.sessions", -1)  # sized by its cache
-        self.producer_ids = configured("odradek.max.producer.ids")
-        self.small_segments = configured("odradek.max.small.segments")
-        self.rejected_producers = fixed("rejected.producers", 10_000)
         self.coordinator_queues = self._add_part("coordinator queues", budget_bytes // 4)
         self.coordinator_threads = ResourceLimit(maximum=4)  # for assignments and regular expressions
-        self.tail_caches = configured("odradek.log.tail.caches.max.bytes")
-        self.recompressions = fixed("recompressed.requests", MAX_LARGE_REQUESTS + 1)
-        self.recompression_slots = FairSemaphore(self.recompressions)
-        self.pinned_files = ResourceLimit()  # closed files that responses or flushes keep open
         self.descriptors = fixed("file.descriptors", -1)  # counts only hits; the process metrics have the usage
+        self.pinned_files = self.descriptors.derive(-1)  # closed files that responses or flushes keep open
         self.http_connections = fixed("http.connections", 64)
         self.http_bodies = self.request_memory.derive(max(self.request_memory.maximum // 8, 2 * 1024 * 1024))
         self.registry_connections = fixed("schema.registry.connections", -1)  # sized from the file descriptor limit

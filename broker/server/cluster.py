@@ -162,7 +162,6 @@ class ClusterMode:
         self.storage = storage = StorageComponents(
             runtime=runtime,
             create_hosting=self._create_hosting,
-            find_tenant=lambda topic: "",
             on_dir_failure=self._on_dir_failure,
             while_disk_blocked=while_disk_blocked,
             is_cache=True,
@@ -229,7 +228,7 @@ class ClusterMode:
             stop_maintenance=lambda tp: self.maintenance.stop_work_on(tp),
             refresh_metadata=lambda: self.controller.refresh(),
             remote_stats=self.remote_stats,
-            rejected_producers=self._runtime.limits.rejected_producers,
+            max_rejected_producers=max(10_000, self._runtime.limits.request_memory.maximum // 8192),
         )
         return self.host
 

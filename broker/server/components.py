@@ -75,8 +75,8 @@ from odradek.storage.env.disk_fs import DiskFileSystem
 from odradek.storage.env.posix import RunSync
 from odradek.storage.errors import CorruptCheckpoint, StorageFailure
 from odradek.storage.log.page_cache import PageCacheBudget
+from odradek.storage.segment.direct_io import TailCacheLimit
 from odradek.storage.segment.open_files import OpenSegmentCache
-from odradek.storage.segment_limit import SegmentLimit
 from odradek.storage.stats import StorageStats
 from odradek.storage.types import TopicPartition
 
@@ -121,7 +121,6 @@ class StorageComponents:
 
     Args:
         create_hosting: Returns the mode's hosting of the given partitions and logs.
-        find_tenant: Returns the tenant that the logs of a topic count towards.
         on_dir_failure: Called once per failed directory.
         while_disk_blocked: Called repeatedly while a disk is stalled or completely full.
         on_flushed: Called after each flush of a partition.
@@ -134,7 +133,6 @@ class StorageComponents:
         *,
         runtime: RuntimeComponents,
         create_hosting: Callable[[PartitionManager, LogManager], PartitionHosting],
-        find_tenant: Callable[[str], str],
         on_dir_failure: DirFailureCallback,
         while_disk_blocked: Callable[[], None],
         on_flushed: Callable[[Partition], None] = lambda partition: None,
@@ -163,16 +161,13 @@ class StorageComponents:
         log_manager_config = build_log_manager_config(runtime.static_resolver)
         budget_bytes = runtime.static_resolver.get("odradek.log.page.cache.budget.bytes")
         page_cache = PageCacheBudget(default_page_cache_bytes() if budget_bytes is None else budget_bytes)
-        small_segments = SegmentLimit(
-            limits.small_segments, find_tenant=find_tenant, count_logs=lambda: len(self.partitions)
-        )
         self.logs = log_manager_type(
             self.fs,
             runtime.clock,
             runtime.rng,
             runtime.config.log_dirs,
             producer_id_expiration_ms=log_manager_config.producer_id_expiration_ms,
-            stats=StorageStats(limits.producer_ids, runtime.stats.deliveries.observe_lateness, small_segments),
+            stats=StorageStats(runtime.stats.deliveries.observe_lateness),
             page_cache=page_cache,
             open_files=open_files,
         )
@@ -191,8 +186,7 @@ class StorageComponents:
             page_cache,
             self.fs.drop_cached,
             on_flushed,
-            limits.tail_caches,
-            find_tenant,
+            TailCacheLimit(limits.request_memory.maximum // 4),
         )
         self.delivery_scheduler = DeliveryScheduler(
             timers=runtime.scheduler,
@@ -210,6 +204,7 @@ class StorageComponents:
             background_io=self.background_io,
             delivery_scheduler=self.delivery_scheduler,
             create_hosting=lambda partitions: create_hosting(partitions, self.logs),
+            state_budget=limits.state,
         )
         self.log_dir_monitor = LogDirMonitor(
             self.logs, self.partitions, runtime.executors, log_manager_config.dir_min_free_bytes
@@ -286,8 +281,7 @@ def _create_disks(runtime: RuntimeComponents) -> list[Disk]:
     threads = runtime.environment.threads
     disks = [Disk(path, is_isolated=len(paths) > 1, threads=threads) for path in paths if path != metadata_path]
     for disk in disks:
-        disk.waiting_bytes.resize(runtime.limits.requests.maximum // (4 * len(disks)))
-        disk.waiting_bytes.shares = runtime.limits.shares
+        disk.max_waiting_bytes = runtime.limits.requests.maximum // (4 * len(disks))
     return [*disks, Disk(metadata_path, threads=threads)]
 
 

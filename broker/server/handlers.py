@@ -108,7 +108,6 @@ def build_routes(
         coordinators.verifier,
         internal_topics,
         runtime.clock,
-        recompression_slots=runtime.limits.recompression_slots,
         schema_verifier=None if schemas is None else _create_schema_verifier(runtime, schemas),
     )
     handlers = (

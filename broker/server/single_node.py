@@ -10,7 +10,6 @@ from odradek.broker.api.admin.log_dirs import AlterLogDirsApi
 from odradek.broker.api.admin.partitions import DeleteRecordsApi
 from odradek.broker.api.produce.handler import ProduceApi
 from odradek.broker.api.transactions.admin import PartitionTransactionsApi
-from odradek.broker.background.checkpoints import PRODUCER_TENANTS_INTERVAL_MS
 from odradek.broker.background.dir_monitor import LogDirReporter
 from odradek.broker.client.peers import NoPeers
 from odradek.broker.metadata.controller.quorum_controller import QuorumController
@@ -57,7 +56,6 @@ class SingleNodeMode:
         self.storage = storage = StorageComponents(
             runtime=runtime,
             create_hosting=self._create_hosting,
-            find_tenant=lambda topic: "",
             on_dir_failure=lambda log_dir, failure: self._dir_reporter.on_dir_failure(log_dir, failure),
             while_disk_blocked=while_disk_blocked,
             on_flushed=self._on_flushed,
@@ -156,9 +154,6 @@ class SingleNodeMode:
     def start_background(self) -> None:
         """See `BrokerMode`."""
         self._runtime.scheduler.schedule_periodic("postponed logs", LOG_CREATION_RETRY_MS, self._create_postponed_logs)
-        self._runtime.scheduler.schedule_periodic(
-            "producer-tenants", PRODUCER_TENANTS_INTERVAL_MS, self.maintenance.checkpoints.save_producer_tenants
-        )
         if self._remote is not None:
             self._remote.start()
 

@@ -20,7 +20,6 @@ from odradek.storage.env.io_queue import IoQueue
 from odradek.storage.env.posix import PosixFileSystem
 from odradek.storage.env.threads import SYSTEM_THREADS, Thread, Threads
 from odradek.storage.errors import SPACE_ERRNOS, DiskBusy, DiskFull, StorageFailure, SyncFailed
-from odradek.storage.limits import ResourceLimit
 
 MAX_EMERGENCY_BYTES: Final = 16 * 1024 * 1024
 EMERGENCY_STEP_BYTES: Final = 128 * 1024
@@ -49,7 +48,8 @@ class Disk:
         self.lock_path = ""  # this and `posix` are set once the directory is locked
         self.posix: PosixFileSystem | None = None
         self.emergency_bytes = 0  # the target size; 0 during startup, which may use all of it
-        self.waiting_bytes = ResourceLimit(maximum=0)  # size of the Produce requests that wait for this disk
+        self.waiting_bytes = 0  # size of the Produce requests that wait for this disk
+        self.max_waiting_bytes = 0
         self.postponed_renames: dict[str, str] = {}  # from a partition directory's new path to its actual one
         self._rename_lock = threads.create_lock()
         self._emergency_lock = threads.create_lock()

@@ -10,11 +10,10 @@ from typing import Any, cast
 
 from odradek import _platform
 from odradek.storage.env.disk import Disk
-from odradek.storage.env.fs import DirectFile, DirLock, File, FileSystem
+from odradek.storage.env.fs import DirectFile, DirLock, File, FileCounter, FileSystem
 from odradek.storage.env.io_queue import IoQueue, QueuedFile
 from odradek.storage.env.posix import PosixDirectFile, PosixFile, PosixFileSystem
 from odradek.storage.errors import DiskFull
-from odradek.storage.limits import ResourceLimit
 
 _NO_DISK = Disk("")
 
@@ -59,7 +58,7 @@ class DiskFileSystem:
         pinned_files: Counts the closed files that are still in use.
     """
 
-    def __init__(self, posix: PosixFileSystem, disks: Iterable[Disk], pinned_files: ResourceLimit) -> None:
+    def __init__(self, posix: PosixFileSystem, disks: Iterable[Disk], pinned_files: FileCounter) -> None:
         self._pinned_files = pinned_files
         self.posix = posix
         self._disks = sorted(disks, key=lambda disk: -len(disk.path))  # log directories may be nested

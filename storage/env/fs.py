@@ -28,6 +28,17 @@ class DiskSpace(NamedTuple):
     usable_bytes: int
 
 
+class FileCounter(Protocol):
+    """Counts the files that are open only because they are pinned."""
+
+    @property
+    def used(self) -> int:
+        """The number of files."""
+
+    def add(self, amount: int) -> None:
+        """Change the number."""
+
+
 class File(Protocol):
     """An open file with positional I/O.
 

@@ -34,10 +34,9 @@ from queue import Empty
 from typing import Any, Final, Protocol
 
 from odradek._platform import read_resident
-from odradek.storage.env.fs import Buffer, File
+from odradek.storage.env.fs import Buffer, File, FileCounter
 from odradek.storage.env.threads import BlockingQueue, Threads, WorkerSignal
 from odradek.storage.errors import DiskBusy, DiskFull, StorageFailure
-from odradek.storage.limits import UNKNOWN_TENANT, ResourceLimit
 
 MAX_WAIT_S: Final = 0.04
 WAIT_WINDOW_S: Final = 0.2
@@ -578,7 +577,7 @@ class QueuedFile:
         pinned_files: Counts the file while only pins keep it open.
     """
 
-    def __init__(self, queue: IoQueue, path: str, pinned_files: ResourceLimit) -> None:
+    def __init__(self, queue: IoQueue, path: str, pinned_files: FileCounter) -> None:
         self._pinned_files = pinned_files
         self.queue = queue
         self.path = path
@@ -712,7 +711,7 @@ class QueuedFile:
         """Release one pin. Releasing the last pin performs a deferred close."""
         self._pin_count -= 1
         if self._is_close_requested and not self._pin_count:
-            self._pinned_files.add(-1, UNKNOWN_TENANT)
+            self._pinned_files.add(-1)
             self.queue.clean_up(self._close_now, self)
 
     def close(self) -> None:
@@ -721,7 +720,7 @@ class QueuedFile:
             return
         self._is_close_requested = True
         if self._pin_count:
-            self._pinned_files.add(1, UNKNOWN_TENANT)
+            self._pinned_files.add(1)
         else:
             self.queue.clean_up(self._close_now, self)
 

@@ -12,10 +12,9 @@ from typing import Any, TypeVar
 
 from odradek import _platform
 from odradek._platform import IOV_MAX, preadv, pwritev
-from odradek.storage.env.fs import Buffer, DirEntry, DiskSpace
+from odradek.storage.env.fs import Buffer, DirEntry, DiskSpace, FileCounter
 from odradek.storage.env.page_cache import DIRECT_WRITE_CHUNK_BYTES, AlignedBufferPool
 from odradek.storage.errors import DESCRIPTOR_ERRNOS, SPACE_ERRNOS, SyncFailed
-from odradek.storage.limits import UNKNOWN_TENANT, ResourceLimit
 
 T = TypeVar("T")
 
@@ -49,10 +48,10 @@ class PosixFile:
     __slots__ = ("_is_close_requested", "_pin_count", "_pinned_files", "_run_sync", "fd", "path", "retry_when_full")
 
     def __init__(
-        self, fd: int, path: str, run_sync: RunSync = default_run_sync, pinned_files: ResourceLimit | None = None
+        self, fd: int, path: str, run_sync: RunSync = default_run_sync, pinned_files: FileCounter | None = None
     ) -> None:
         self.path = path
-        self._pinned_files = pinned_files or ResourceLimit()
+        self._pinned_files = pinned_files
         self._run_sync = run_sync
         self.fd = fd  # -1 once closed
         self.retry_when_full: Callable[[Callable[[], None], str], object] | None = None  # set by DiskFileSystem
@@ -142,13 +141,14 @@ class PosixFile:
             self._close_now()
         elif not self._is_close_requested and self.fd >= 0:
             self._is_close_requested = True
-            self._pinned_files.add(1, UNKNOWN_TENANT)
+            if self._pinned_files is not None:
+                self._pinned_files.add(1)
 
     def _close_now(self) -> None:
         fd, self.fd = self.fd, -1
         if fd >= 0:
-            if self._is_close_requested:
-                self._pinned_files.add(-1, UNKNOWN_TENANT)
+            if self._is_close_requested and self._pinned_files is not None:
+                self._pinned_files.add(-1)
             os.close(fd)
 
     def __del__(self) -> None:
@@ -288,7 +288,7 @@ class PosixFileSystem:
         self,
         run_sync: RunSync = default_run_sync,
         on_descriptor_shortage: Callable[[], bool] = lambda: False,
-        pinned_files: ResourceLimit | None = None,
+        pinned_files: FileCounter | None = None,
     ) -> None:
         self._on_descriptor_shortage = on_descriptor_shortage
         self._pinned_files = pinned_files

@@ -8,7 +8,7 @@ A leader append runs these steps in order:
    that timestamp for a client batch, also before any roll. A duplicate is acknowledged regardless of its timestamp.
    The check stays valid until step 7, because no other append can happen in between.
 4. Roll if needed. A roll writes a producer snapshot, which must not include the new batch. As in Kafka, the log
-   rolls even if step 5 then rejects the batch, which is harmless. `LogState.admit_roll` can postpone a roll.
+   rolls even if step 5 then rejects the batch, which is harmless. A duplicate does not roll the log.
 5. Check the producer state. A duplicate returns its original offsets. The batch has not been written yet.
 6. Assign the base offset and leader epoch, which the CRC does not cover.
 7. Write. On failure truncate the file, so that the next append starts on a batch boundary.
@@ -62,8 +62,8 @@ from odradek.storage.errors import (
 from odradek.storage.log.producer_replay import apply_appended_batch, read_txn_marker
 from odradek.storage.log.state import LogState
 from odradek.storage.log.validator import ValidatedBatch, validate
-from odradek.storage.producers.snapshot import snapshot_path, take_snapshot
-from odradek.storage.producers.state import BatchMetadata
+from odradek.storage.producers.snapshot import snapshot_path
+from odradek.storage.producers.state import MANY_PRODUCERS, BatchMetadata
 from odradek.storage.segment.indexes import MAX_RELATIVE_OFFSET, BatchLocation
 from odradek.storage.segment.log_file import ProducerBatchFilter, has_valid_crc, parse_header_any_magic
 from odradek.storage.segment.segment import LogSegment, check_index_size
@@ -219,8 +219,12 @@ class AppendResult:
         self.batch = batch
 
 
-def should_roll(segment: LogSegment, config: LogConfig, *, size: int, timestamp: int, now_ms: int) -> bool:
-    """Return whether the config asks for a new segment for a batch with this size and max timestamp."""
+def should_roll(
+    segment: LogSegment, config: LogConfig, *, size: int, last_offset: int, timestamp: int, now_ms: int
+) -> bool:
+    """Return whether a batch with this size, last offset and max timestamp needs a new segment."""
+    if not 0 <= last_offset - segment.base_offset <= MAX_RELATIVE_OFFSET:
+        return True
     segment_size = segment.log.size
     if segment_size > config.segment_bytes - size or segment.is_index_full:
         return True
@@ -257,9 +261,7 @@ def roll(state: LogState, new_base_offset: int, *, end_offset: int | None = None
             state.segments.remove(active)
         else:
             active.seal()
-            state.producers.map_end_offset = new_base_offset
-            # No fsync is needed, because loading detects and replaces a partially written snapshot.
-            take_snapshot(state.fs, state.path, state.producers, sync=False)
+            state.take_boundary_snapshot(new_base_offset)
             _mark_unflushed(state, active, state.offsets.log_end_offset if end_offset is None else end_offset)
             segment.create_files()
             state.segments.mark_used(active)
@@ -287,7 +289,9 @@ def roll(state: LogState, new_base_offset: int, *, end_offset: int | None = None
 def _mark_unflushed(state: LogState, segment: LogSegment, end_offset: int) -> None:
     """Create a roll marker if `segment` is mirrored or may hold a transaction marker, so recovery sees a lost tail."""
     entries = state.producers.producers.values()
-    has_transactions = any(entry.has_ongoing_transaction or entry.coordinator_epoch >= 0 for entry in entries)
+    has_transactions = len(entries) > MANY_PRODUCERS or any(
+        entry.has_ongoing_transaction or entry.coordinator_epoch >= 0 for entry in entries
+    )
     if segment.size and (has_transactions or segment.txn_index.size or state.config.mirror_name):
         create_roll_marker(state.fs, state.path, end_offset)
         state.roll_markers += (end_offset,)
@@ -336,10 +340,10 @@ class LogAppender:
             try:
                 delivery.validate_timestamp(max_timestamp, now_ms)
             except InvalidTimestamp:
-                duplicate = state.producers.check(header, origin, None, validated.tenant)
+                duplicate = state.producers.check(header, origin, None)
                 if duplicate is None:
                     raise
-                return self._duplicate_result(duplicate)
+                return self._on_duplicate(header, duplicate)
         if config is not self._config:
             self._apply_config(config)
         segment = state.segments.active
@@ -351,18 +355,18 @@ class LogAppender:
             or max_timestamp - first_timestamp > self._max_segment_ms - segment.jitter_ms
             or segment.is_index_full
             or last_offset - segment.base_offset > MAX_RELATIVE_OFFSET
-        ):
+        ) and not (origin is _CLIENT and state.producers.is_duplicate(header)):
             try:
                 segment = self._maybe_roll(size, base_offset, last_offset, max_timestamp)
             except StorageFailure:
-                state.producers.on_append_failed(header, state.clock.now_ms(), validated.tenant)
+                state.producers.on_append_failed(header, state.clock.now_ms())
                 raise
             segment_size = segment.log.size
 
         marker = read_txn_marker(header, batch) if header.attributes & CONTROL_BIT and header.producer_id >= 0 else None
-        duplicate = state.producers.check(header, origin, marker, validated.tenant)
+        duplicate = state.producers.check(header, origin, marker)
         if duplicate is not None:
-            return self._duplicate_result(duplicate)
+            return self._on_duplicate(header, duplicate)
 
         if isinstance(batch, bytes) or (not isinstance(batch, bytearray) and batch.readonly):
             batch = bytearray(batch)
@@ -377,10 +381,10 @@ class LogAppender:
                 self._prepare_large_append(segment, batch, validated)
             segment.append(batch, size, last_offset, max_timestamp)
         except (OSError, CorruptIndex) as error:
-            state.producers.on_append_failed(header, state.clock.now_ms(), validated.tenant)
+            state.producers.on_append_failed(header, state.clock.now_ms())
             raise self._undo_append(segment, segment_size, base_offset, error) from error
         if marker is None:
-            state.producers.append_at(header, base_offset, validated.tenant)
+            state.producers.append_at(header, base_offset, state.clock.now_ms() if header.producer_id >= 0 else 0)
         else:
             written = header._replace(base_offset=base_offset, partition_leader_epoch=leader_epoch)
             self._update_producer_state(segment, written, marker)
@@ -465,8 +469,9 @@ class LogAppender:
             raise CorruptRecord(str(error)) from error
         return data
 
-    def _duplicate_result(self, duplicate: BatchMetadata) -> AppendResult:
+    def _on_duplicate(self, header: BatchHeader, duplicate: BatchMetadata) -> AppendResult:
         state = self._state
+        state.producers.mark_used(header.producer_id, state.clock.now_ms())
         append_time = duplicate.timestamp if state.config.is_log_append_time else NO_TIMESTAMP
         return AppendResult(
             duplicate.first_offset,
@@ -508,9 +513,8 @@ class LogAppender:
         segment = state.segments.active
         config, now_ms = state.config, state.clock.now_ms()
         try:
-            if 0 <= last_offset - segment.base_offset <= MAX_RELATIVE_OFFSET and (
-                not should_roll(segment, config, size=size, timestamp=max_timestamp, now_ms=now_ms)
-                or (not state.admit_roll(now_ms) and segment.try_postpone_roll())
+            if not should_roll(
+                segment, config, size=size, last_offset=last_offset, timestamp=max_timestamp, now_ms=now_ms
             ):
                 return segment
             end_offset = state.offsets.log_end_offset
@@ -526,7 +530,7 @@ class LogAppender:
         try:
             self._disk.claim_space(len(batch))
         except StorageFailure:
-            state.producers.on_append_failed(validated.header, state.clock.now_ms(), validated.tenant)
+            state.producers.on_append_failed(validated.header, state.clock.now_ms())
             raise
         state.write_queue.written_end_offset = state.written_end_offset  # stale while the queue is empty
         segment.log.prepare_large_append(batch)

@@ -3,7 +3,7 @@
 Layout, big-endian: CRC-32C u32 of the rest, version i16 = 0, end offset i64, cleaner offset i64, delivery watermark
 i64, epoch count i32, producer count i32; the leader epochs (epoch i32, start offset i64); then the producers, each
 followed by its retained batches. Kafka's producer snapshot is not enough, because it has only the last of five batches.
-Any remaining bytes are the tenants of the producers (`encode_tenants`), which earlier releases ignore.
+Any remaining bytes are a JSON object that may have the `ProducerTimes`.
 
 A transaction whose marker is below the end offset counts as complete, so the state may be stored only once the end
 offset is committed. The largest timestamp is not included, because the remote segments have it.
@@ -11,6 +11,7 @@ offset is committed. The largest timestamp is not included, because the remote s
 
 from __future__ import annotations
 
+from binascii import hexlify, unhexlify
 from struct import Struct
 from struct import error as StructError
 from typing import Final, NamedTuple
@@ -20,7 +21,7 @@ from odradek.storage.errors import CorruptSnapshot
 from odradek.storage.log.partition_log import PartitionLog
 from odradek.storage.producers.snapshot import take_snapshot
 from odradek.storage.producers.state import BatchMetadata, ProducerStateEntry
-from odradek.storage.producers.tenants import encode_tenants, restore_tenants
+from odradek.storage.producers.times import NO_TIMES, ProducerTimes, decode_times
 from odradek.storage.remote.metadata import RemoteLog
 
 _VERSION: Final = 0
@@ -29,6 +30,8 @@ _HEADER: Final = Struct(">qqqii")
 _EPOCH: Final = Struct(">iq")
 _PRODUCER: Final = Struct(">qhiqqB")  # id, epoch, coordinator epoch, last timestamp, transaction start, batch count
 _BATCH: Final = Struct(">iiqiq")  # first sequence, last sequence, last offset, offset delta, timestamp
+_TIMES_START: Final = b'{"producers":[],"times":"'  # the previous release requires the first key
+_TIMES_END: Final = b'"}'
 
 
 class StoredState(NamedTuple):
@@ -39,6 +42,7 @@ class StoredState(NamedTuple):
     delivery_watermark: int
     epochs: list[tuple[int, int]]
     producers: list[ProducerStateEntry]
+    times: ProducerTimes = NO_TIMES
 
 
 def get_progress(log: PartitionLog) -> tuple[int, int]:
@@ -56,26 +60,29 @@ def has_progressed(log: PartitionLog) -> bool:
 def capture_state(log: PartitionLog) -> StoredState:
     """Return a copy of the state at the log end offset, which may be encoded in any thread. May raise LogClosed."""
     log._state.ensure_open()
-    return StoredState(log.log_end_offset, *get_progress(log), log.epoch_entries(), log._state.producers.copy_entries())
+    producers = log.producer_state
+    if producers.times.samples:
+        producers.sample_time(log._state.clock.now_ms())
+    return StoredState(
+        log.log_end_offset, *get_progress(log), log.epoch_entries(), producers.freeze_entries(), producers.times
+    )
 
 
 def encode_stored_state(state: StoredState) -> bytes:
     """Return the stored form of a state."""
-    end_offset, cleaner_offset, watermark, epochs, producers = state
-    parts = [_VERSION.to_bytes(2, "big")]
-    parts.append(_HEADER.pack(end_offset, cleaner_offset, watermark, len(epochs), len(producers)))
-    parts += [_EPOCH.pack(*entry) for entry in epochs]
+    end_offset, cleaner_offset, watermark, epochs, producers, times = state
+    body = bytearray(_VERSION.to_bytes(2, "big"))
+    body += _HEADER.pack(end_offset, cleaner_offset, watermark, len(epochs), len(producers))
+    body += b"".join(_EPOCH.pack(*entry) for entry in epochs)
     for entry in producers:
         fields = entry.producer_id, entry.producer_epoch, entry.coordinator_epoch, entry.last_timestamp
-        parts.append(_PRODUCER.pack(*fields, entry.current_txn_first_offset, len(entry.batches)))
-        parts += [
-            _BATCH.pack(
+        body += _PRODUCER.pack(*fields, entry.current_txn_first_offset, len(entry.batches))
+        for batch in entry.batches:
+            body += _BATCH.pack(
                 batch.first_sequence, batch.last_sequence, batch.last_offset, batch.offset_delta, batch.timestamp
             )
-            for batch in entry.batches
-        ]
-    parts.append(encode_tenants(producers, end_offset))
-    body = b"".join(parts)
+    if times.samples:
+        body += _TIMES_START + hexlify(times.encode()) + _TIMES_END
     return crc32c(body).to_bytes(4, "big") + body
 
 
@@ -109,7 +116,9 @@ def decode_state(data: bytes) -> StoredState:
             entry.batches += [BatchMetadata(*take(_BATCH)) for _ in range(batch_count)]
     except StructError as error:
         raise CorruptSnapshot("the partition state is incomplete") from error
-    restore_tenants({entry.producer_id: entry for entry in state.producers}, data[position:])
+    if data[position : position + len(_TIMES_START)] == _TIMES_START:
+        digits = data[position + len(_TIMES_START) : -len(_TIMES_END)]
+        state = state._replace(times=decode_times(unhexlify(digits)))
     return state
 
 
@@ -129,6 +138,7 @@ def restore_state(log: PartitionLog, stored: StoredState, remote: RemoteLog, log
     assert state.config.is_cache and log_start_offset <= offset, log
     assert state.local_log_start_offset == log.log_end_offset == offset, log
     state.producers.load(stored.producers, offset=offset, now_ms=0)  # only the periodic check expires producers
+    state.producers.times = stored.times
     if not state.producers.is_empty:  # for checks of the transaction index
         state.producers.last_snapshot_offset = 0
         state.with_storage_errors("restore", lambda: take_snapshot(state.fs, state.path, state.producers, sync=False))

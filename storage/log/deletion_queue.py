@@ -13,6 +13,7 @@ from collections.abc import Iterable, Sequence
 from heapq import heappop, heappush
 
 from odradek.storage.env.fs import FileSystem
+from odradek.storage.env.log_rate_limiter import LogRateLimiter
 from odradek.storage.errors import StorageFailure
 from odradek.storage.segment.quarantine import QUARANTINE_DIR
 
@@ -25,12 +26,13 @@ MAX_DELAYED_FILES = 100_000
 class FileDeletionQueue:
     """File paths ordered by deletion deadline."""
 
-    __slots__ = ("_file_count", "_pending", "_sequence")
+    __slots__ = ("_file_count", "_pending", "_sequence", "_warnings")
 
     def __init__(self) -> None:
         self._pending: list[tuple[int, int, Sequence[str]]] = []  # heap of (deadline, sequence, paths)
         self._sequence = 0
         self._file_count = 0
+        self._warnings = LogRateLimiter(600_000)
 
     def schedule(self, due_ms: int, paths: Sequence[str]) -> None:
         """Schedule files for deletion at `due_ms` on the monotonic clock."""
@@ -52,6 +54,8 @@ class FileDeletionQueue:
         while self._pending and self._pending[0][0] <= now_ms:
             due += heappop(self._pending)[2]
         if self._file_count - len(due) > MAX_DELAYED_FILES:
+            if self._warnings.allow(now_ms):
+                logger.warning("unlinking deleted segments before file.delete.delay.ms max_files=%d", MAX_DELAYED_FILES)
             self._pending.sort()  # a sorted list is also a heap
             while self._file_count - len(due) > MAX_DELAYED_FILES:
                 due += self._pending.pop()[2]

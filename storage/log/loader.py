@@ -27,6 +27,7 @@ from __future__ import annotations
 import logging
 import os.path
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from itertools import pairwise
 from typing import NamedTuple
 
@@ -54,9 +55,8 @@ from odradek.storage.producers.snapshot import (
     read_open_txns,
     remove_stray_snapshots,
     snapshot_path,
-    take_snapshot,
 )
-from odradek.storage.producers.tenants import MAX_TENANTS_FILE_BYTES, restore_tenants
+from odradek.storage.producers.times import NO_TIMES, decode_times
 from odradek.storage.segment.damage import MAX_EPOCH
 from odradek.storage.segment.indexes import MAX_RELATIVE_OFFSET
 from odradek.storage.segment.local_log import LogOffsets
@@ -69,7 +69,7 @@ from odradek.storage.segment.names import (
     LEADER_EPOCH_CHECKPOINT,
     LOG_SUFFIX,
     PARTITION_METADATA,
-    PRODUCER_TENANTS_FILE,
+    PRODUCER_TIMES_FILE,
     SWAP_SUFFIX,
     TEMPORARY_SUFFIXES,
     TIME_INDEX_SUFFIX,
@@ -89,7 +89,7 @@ COPY_BUFFER_BYTES = 1 << 20
 
 _REPLACEABLE_FILES = (
     FLUSHED_OFFSET_FILE,
-    PRODUCER_TENANTS_FILE,
+    PRODUCER_TIMES_FILE,
     PARTITION_METADATA + TMP_SUFFIX,
     *(LEADER_EPOCH_CHECKPOINT + suffix for suffix in ("", TMP_SUFFIX, FLUSH_TMP_SUFFIX)),
 )
@@ -244,6 +244,9 @@ def _load(state: LogState, parameters: LoadParameters, progress: LoadProgress) -
     if len(files) < len(entries):
         _check_non_regular_files(state, entries)
     state.epochs.load()
+    if PRODUCER_TIMES_FILE in files:
+        _load_producer_times(state)
+    state.producers.begin_loading(state.clock.now_ms())
     parsed_names = {name: file for name in files if (file := parse_segment_file(name)) is not None}
     state.roll_markers = tuple(parse_roll_markers(files))
     flushed = read_flushed_offset(state.fs, state.path) if FLUSHED_OFFSET_FILE in files else None
@@ -301,8 +304,8 @@ def _load(state: LogState, parameters: LoadParameters, progress: LoadProgress) -
         log_end_offset,
         is_producer_state_rebuilt=is_producer_state_rebuilt,
     )  # pass 8
-    if PRODUCER_TENANTS_FILE in files and not state.producers.is_empty:
-        _load_producer_tenants(state)
+    state.producers.finish_loading()
+    _truncate_producer_times(state, log_end_offset)
     recovery_point = (
         log_end_offset if parameters.had_clean_shutdown else min(parameters.recovery_point, log_end_offset)
     )  # pass 9
@@ -577,8 +580,7 @@ def _recover_and_replay(
     known to be complete below `indexed_offset`.
     """
     producers, epochs = state.producers, state.epochs
-    producers.map_end_offset = segment.base_offset
-    take_snapshot(state.fs, state.path, producers, sync=False)
+    state.take_boundary_snapshot(segment.base_offset)
     if state.config.remote_storage_enable:
         state.unsynced_files.append(snapshot_path(state.path, segment.base_offset))
     aborted_txns: list[AbortedTxn] = []
@@ -660,13 +662,18 @@ def _ensure_active_segment(state: LogState, parameters: LoadParameters) -> int:
     return log_start_offset
 
 
-def _load_producer_tenants(state: LogState) -> None:
-    try:
-        data = read_bounded(state.fs, os.path.join(state.path, PRODUCER_TENANTS_FILE), MAX_TENANTS_FILE_BYTES)
-    except CorruptCheckpoint as error:
-        logger.warning("ignoring damaged tenants of producers reason=%r", error)
-    else:
-        restore_tenants(state.producers.producers, data)
+def _load_producer_times(state: LogState) -> None:
+    with suppress(CorruptCheckpoint):
+        data = read_bounded(state.fs, os.path.join(state.path, PRODUCER_TIMES_FILE))
+        state.producers.times = state.saved_producer_times = decode_times(data)
+
+
+def _truncate_producer_times(state: LogState, log_end_offset: int) -> None:
+    """Durably remove the times of lost offsets, which would make the next producers at these offsets seem idle."""
+    if (times := state.producers.times.truncated_to(log_end_offset)) != state.producers.times:
+        state.producers.times, state.saved_producer_times = times, NO_TIMES
+        state.fs.unlink(os.path.join(state.path, PRODUCER_TIMES_FILE))
+        state.fs.sync_dir(state.path)
 
 
 def _load_producer_state(

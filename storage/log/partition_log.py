@@ -14,6 +14,7 @@ from __future__ import annotations
 import os.path
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import suppress
 from typing import Final
 
 from odradek.config.views import LogConfig
@@ -23,8 +24,8 @@ from odradek.storage.delivery.watermark import DeliveryTracker
 from odradek.storage.env.clock import Clock, Rng, monotonic_ms
 from odradek.storage.env.disk_fs import find_disk
 from odradek.storage.env.fs import Buffer, FileSystem
-from odradek.storage.errors import CorruptIndex, CorruptRecord, OffsetOutOfRange, StorageFailure
-from odradek.storage.log.append import AppendResult, LogAppender, roll
+from odradek.storage.errors import CorruptIndex, CorruptRecord, DiskFull, OffsetOutOfRange, StorageFailure
+from odradek.storage.log.append import AppendResult, LogAppender, roll, should_roll
 from odradek.storage.log.compaction import LogCompaction
 from odradek.storage.log.deletion_queue import FileDeletionQueue, remove_log_files
 from odradek.storage.log.direct_writes import LogDirectWrites
@@ -35,7 +36,7 @@ from odradek.storage.log.next_record import NextRecordLookup
 from odradek.storage.log.page_cache import PageCacheBudget
 from odradek.storage.log.reader import EMPTY_FETCH_DATA, FetchDataInfo, LogReader
 from odradek.storage.log.retention import SegmentDeletion, apply_retention, complete_deletion
-from odradek.storage.log.state import LogState
+from odradek.storage.log.state import SMALL_SEGMENT_BYTES, LogState
 from odradek.storage.log.tiering import attach_remote_log, find_remote_retention_start
 from odradek.storage.log.timestamp_search import (
     RecordTimestampLookup,
@@ -48,11 +49,12 @@ from odradek.storage.log.truncation import LogHistory, advance_log_start, trunca
 from odradek.storage.log.validator import ValidatedBatch
 from odradek.storage.producers.snapshot import take_snapshot
 from odradek.storage.producers.state import DEFAULT_PRODUCER_ID_EXPIRATION_MS, ProducerStateEntry, ProducerStateManager
-from odradek.storage.producers.tenants import save_tenants
+from odradek.storage.producers.times import NO_TIMES
 from odradek.storage.remote.metadata import RemoteLog
 from odradek.storage.segment.damage import DamagedRange
 from odradek.storage.segment.indexes import TIME_ENTRY
 from odradek.storage.segment.local_log import LogOffsets
+from odradek.storage.segment.names import PRODUCER_TIMES_FILE
 from odradek.storage.segment.open_files import OpenSegmentCache
 from odradek.storage.segment.segment import LogSegment
 from odradek.storage.stats import LoadProgress, StorageStats
@@ -153,7 +155,6 @@ class PartitionLog:
             stats=stats or StorageStats(),
             producers=producers,
         )
-        producers.limit = state.stats.producer_ids
         parameters = LoadParameters(
             recovery_point or 0, log_start_offset, high_watermark, clean, recovery_point is None, cleaner_offset
         )
@@ -350,9 +351,22 @@ class PartitionLog:
         """Return the local segment that contains `from_offset` and all later ones. Callers must not modify them."""
         return self._state.segments.from_offset(from_offset)
 
-    def count_small_segments(self) -> int:
-        """Return this log's usage of the `SegmentLimit`."""
-        return self._state.count_small_segments()
+    def would_seal_small_segment(self, size: int, last_offset: int, timestamp: int) -> bool:
+        """Return whether appending a batch with this size, last offset and max timestamp would roll a small segment."""
+        state, active = self._state, self._state.segments.active
+        if state.is_closed or not 0 < active.size < SMALL_SEGMENT_BYTES:
+            return False
+        try:
+            return should_roll(
+                active,
+                state.config,
+                size=size,
+                last_offset=last_offset,
+                timestamp=timestamp,
+                now_ms=state.clock.now_ms(),
+            )
+        except OSError:
+            return False  # the append reports it
 
     @property
     def first_segment_base_offset(self) -> int:
@@ -605,33 +619,31 @@ class PartitionLog:
         """The producer state entries by producer ID. Not a copy, so use `active_producers` to iterate."""
         return self._state.producers.producers
 
-    def measure_producers(self) -> dict[str, int]:
-        """Return the number of producers of each tenant. Scans all producers."""
-        return self._state.producers.measure()
+    @property
+    def producer_state(self) -> ProducerStateManager:
+        """The producers and verifications, for measuring and expiring them."""
+        return self._state.producers
 
-    def save_producer_tenants(self) -> None:
-        """Write the tenants of the producers if they have changed, without an fsync. Scans all producers if it does.
+    def save_producer_times(self) -> None:
+        """Sample the time if there are new producers, and write the `ProducerTimes` if they have changed.
 
         Raises:
             StorageFailure: The write failed.
         """
         state = self._state
-        if state.producers.has_unsaved_tenants and not state.is_closed:
-            state.with_storage_errors("write to", self._save_producer_tenants)
+        if not state.is_closed:
+            state.with_storage_errors("write to", self._save_producer_times)
 
-    def _save_producer_tenants(self) -> None:
+    def _save_producer_times(self) -> None:
         state = self._state
+        state.producers.sample_time(state.clock.now_ms())
+        times = state.producers.times
         # On a full disk, the write would use up emergency space or destroy the previous content.
-        if not (state.config.is_cache or self.disk.is_full or self.disk.is_blocked):
-            save_tenants(state.fs, state.path, state.producers)
-
-    def admit_producer(self, producer_id: int, tenant: str) -> None:
-        """Apply the producer id limit to a marker that a client requested. Appending a marker does not check it.
-
-        Raises:
-            TooManyProducers: The producer is new and the limit has been reached.
-        """
-        self._state.producers.admit(producer_id, tenant)
+        if times == state.saved_producer_times or state.config.is_cache or self.disk.is_full or self.disk.is_blocked:
+            return
+        with suppress(DiskFull):
+            state.fs.write_file(os.path.join(state.path, PRODUCER_TIMES_FILE), times.encode(), sync=False)
+            state.saved_producer_times = times
 
     def on_append_failed(self, batch: ValidatedBatch) -> None:
         """Keep a new producer's later batches from overtaking a batch that it will retry.
@@ -639,7 +651,7 @@ class PartitionLog:
         Args:
             batch: A batch that was rejected with a retriable error before it reached `append`.
         """
-        self._state.producers.on_append_failed(batch.header, self._state.clock.now_ms(), batch.tenant)
+        self._state.producers.on_append_failed(batch.header, self._state.clock.now_ms())
 
     def active_producers(self) -> Iterator[ProducerStateEntry]:
         """Iterate over the producer state entries, for DescribeProducers.
@@ -656,18 +668,6 @@ class PartitionLog:
             expiration_ms: The value of producer.id.expiration.ms.
         """
         self._state.producers.expiration_ms = expiration_ms
-
-    def expire_producers(self, now_ms: int, tenant_retention_ms: Mapping[str, int] | None = None) -> int:
-        """Remove the expired producers.
-
-        Args:
-            now_ms: Current time in epoch milliseconds.
-            tenant_retention_ms: The expiration times of individual tenants.
-
-        Returns:
-            The number of producers removed.
-        """
-        return self._state.producers.remove_expired(now_ms, tenant_retention_ms)
 
     # --- retention and truncation ---
 
@@ -783,7 +783,6 @@ class PartitionLog:
         paths = [os.path.join(state.path, os.path.basename(path)) for path in state.deletions.pop_due(sys.maxsize)]
         deletions.schedule(monotonic_ms(state.clock), paths)
         state.stats, state.deletions, state.page_cache = stats, deletions, page_cache
-        state.producers.limit = stats.producer_ids
         for segment in state.segments:
             segment.release_files()  # reopened and tracked on next use
         state.track_open_files(open_files)
@@ -804,18 +803,14 @@ class PartitionLog:
             self._state.recopy_from_offset = offset
 
     def inherit_from(self, previous: PartitionLog) -> None:
-        """Inherit the remote log, delivery watermark and producer tenants of a log that has the same records.
+        """Inherit the remote log, delivery watermark and producer times of a log that has the same records.
 
         Args:
             previous: The log that this one replaces in a log directory move.
         """
         self._state.remote = previous.remote
         self._state.inherit_delivery_state(previous._state)
-        producers = self._state.producers
-        for source in previous.active_producers():
-            if (entry := producers.producers.get(source.producer_id)) is not None:
-                entry.tenant, entry.sender = source.tenant, source.sender
-        producers.has_unsaved_tenants = True
+        self._state.producers.times = previous.producer_state.times
 
     def flush(self) -> None:
         """Flush the log synchronously.
@@ -854,7 +849,8 @@ class PartitionLog:
         self.durability.flush()
         active.seal()
         state.producers.map_end_offset = state.offsets.log_end_offset
-        self._save_producer_tenants()
+        if state.producers.times != NO_TIMES:
+            self._save_producer_times()
         if take_snapshot(state.fs, state.path, state.producers):
             state.fs.sync_dir(state.path)
 

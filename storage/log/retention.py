@@ -312,7 +312,7 @@ def _decide_local_retention(state: LogState, now_ms: int) -> RetentionDecision:
     for index, segment in enumerate(segments[: len(decision.reasons)]):
         if not is_locally_deletable(state, segment.base_offset, state.segment_end_offset(segment)):
             needs_roll = segment is segments[-1] and state.remote is not None and not config.remote_log_copy_disable
-            return RetentionDecision(decision.reasons[:index], needs_roll and state.admit_roll(now_ms), None)
+            return RetentionDecision(decision.reasons[:index], needs_roll, None)
     return decision
 
 

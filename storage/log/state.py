@@ -23,19 +23,21 @@ from odradek.storage.errors import OffsetInRemoteTier
 from odradek.storage.log.deletion_queue import FileDeletionQueue
 from odradek.storage.log.leader_epoch_cache import LeaderEpochCache
 from odradek.storage.log.page_cache import PageCacheBudget
-from odradek.storage.producers.state import ProducerStateManager
+from odradek.storage.producers.snapshot import take_snapshot
+from odradek.storage.producers.state import MANY_PRODUCERS, ProducerStateManager
+from odradek.storage.producers.times import NO_TIMES
 from odradek.storage.remote.metadata import RemoteLog
 from odradek.storage.segment.local_log import LocalLog
 from odradek.storage.segment.names import COORDINATOR_TOPICS
 from odradek.storage.segment.open_files import OpenSegmentCache
 from odradek.storage.segment.segment import LogSegment, LogSegments
-from odradek.storage.segment_limit import REMOTE_SEGMENTS_PER_SEGMENT, SMALL_SEGMENT_BYTES
 from odradek.storage.stats import StorageStats
 from odradek.storage.types import TopicPartition
 
 _INT32_MIN: Final = -(1 << 31)
-SNAPSHOT_PRODUCERS_PER_MS: Final = 100
-"""Limits how often a log with many producers rolls small segments, because each roll encodes a producer snapshot."""
+SMALL_SEGMENT_BYTES: Final = 8 * 1024 * 1024
+"""The memory of larger segments is negligible in relation to their data."""
+SNAPSHOT_PRODUCERS_PER_MS: Final = 10
 
 
 class LogState(LocalLog):
@@ -51,6 +53,7 @@ class LogState(LocalLog):
         "is_dir_dirty",
         "is_parent_dir_dirty",
         "is_topic_id_unsynced",
+        "large_snapshot_ms",
         "last_flush_ms",
         "may_have_been_compacted",
         "offloaded_offset",
@@ -69,6 +72,7 @@ class LogState(LocalLog):
         "rng",
         "roll_markers",
         "saved_delivery_watermark",
+        "saved_producer_times",
         "topic_id",
         "unsynced_files",
         "unsynced_index_offset",
@@ -124,6 +128,8 @@ class LogState(LocalLog):
         self.outdated_offsets = range(0)  # compacted here, but not yet in the remote tier; see cluster.compaction
         self.checkpointed_log_start_offset = 0  # set by loading and by the thread that writes the checkpoint
         self.producers = producers  # written by appends, recovery and truncation
+        self.saved_producer_times = NO_TIMES
+        self.large_snapshot_ms = 0
         producers.first_local_epoch = config.first_local_epoch
 
     def largest_remote_timestamp(self) -> int:
@@ -184,22 +190,21 @@ class LogState(LocalLog):
             segment.track_open_files(self.open_files)
         return segment
 
-    def count_small_segments(self) -> int:
-        """Return the number of sealed and remote segments that exceed one per SMALL_SEGMENT_BYTES of their data."""
-        count, size = len(self.segments) - 1, self.segments.sealed_bytes()
-        if self.remote is not None:
-            count += len(self.remote) // REMOTE_SEGMENTS_PER_SEGMENT
-            size += self.remote.size_bytes
-        return max(count - size // SMALL_SEGMENT_BYTES, 0)
+    def take_boundary_snapshot(self, base_offset: int) -> None:
+        """Write the producer snapshot at the start of a segment. Loading replaces a partial one, so it is not fsynced.
 
-    def admit_roll(self, now_ms: int) -> bool:
-        """Return whether a roll that the topic's config asks for may happen now. See `SegmentLimit`."""
-        active = self.segments.active
-        if not 0 < active.size < SMALL_SEGMENT_BYTES:
-            return True
-        if abs(now_ms - active.created_ms) < len(self.producers.producers) // SNAPSHOT_PRODUCERS_PER_MS:
-            return False
-        return self.stats.small_segments.try_acquire(self.tp.topic, self.count_small_segments())
+        A log with many producers skips snapshots that follow each other closely, because they would take most of the
+        broker's time and far more space than the records. Recovery then replays from an earlier snapshot.
+        """
+        count, now_ms = len(self.producers.producers), self.clock.now_ms()
+        self.producers.map_end_offset = base_offset
+        if count > MANY_PRODUCERS:
+            previous = self.segments.floor(base_offset - 1)
+            is_small = previous is not None and previous.size < SMALL_SEGMENT_BYTES
+            if is_small and abs(now_ms - self.large_snapshot_ms) < count // SNAPSHOT_PRODUCERS_PER_MS:
+                return
+            self.large_snapshot_ms = now_ms
+        take_snapshot(self.fs, self.path, self.producers, sync=False)
 
     def forget_roll_markers(self, end_offsets: Collection[int]) -> None:
         """Drop the roll markers whose files have been removed."""

@@ -41,14 +41,10 @@ class LogTransactions:
 
         Returns:
             The guard to pass to `use_guard`, or None if the transaction is already ongoing.
-
-        Raises:
-            TooManyProducers: The producer is new, and its tenant has used its share.
         """
         producers = self._state.producers
         if producers.has_ongoing_transaction(request.producer_id, request.producer_epoch):
             return None
-        producers.admit(request.producer_id, request.tenant)
         return producers.verifications.get_or_create_guard(request, self._state.clock.now_ms())
 
     @contextmanager
@@ -97,7 +93,7 @@ class LogTransactions:
 
     def list_open(self) -> list[ProducerStateEntry]:
         """Return the producers whose transaction has no marker yet. The entries must not be modified."""
-        return [entry for entry in self._state.producers.producers.values() if entry.has_ongoing_transaction]
+        return self._state.producers.list_open()
 
     def build_abort_markers(self, leader_epoch: int) -> list[bytearray]:
         """Return a marker for each open transaction, with offsets from the log end offset on."""

@@ -8,7 +8,7 @@ from contextlib import suppress
 from odradek.storage.env.fs import FileSystem
 from odradek.storage.errors import CorruptSnapshot
 from odradek.storage.log.state import LogState
-from odradek.storage.producers.snapshot import decode_snapshot, snapshot_path
+from odradek.storage.producers.snapshot import iter_snapshot_entries, snapshot_path
 from odradek.storage.segment.damage import (
     MISSING_BATCHES,
     WINDOW_BYTES,
@@ -33,7 +33,7 @@ def create_txn_checker(
     producers = open_txns
     if base_offset:
         with suppress(FileNotFoundError, CorruptSnapshot):
-            entries = decode_snapshot(fs.read_file(snapshot_path(directory, base_offset)))
+            entries = iter_snapshot_entries(fs.read_file(snapshot_path(directory, base_offset)))
             producers = [(entry.producer_id, entry.current_txn_first_offset) for entry in entries]
             if open_txns is not None:  # a snapshot still lists the transactions that compaction has removed
                 remaining = dict(open_txns)

@@ -67,7 +67,6 @@ from odradek.storage.errors import (
     RecordTooLarge,
     UnsupportedCompression,
 )
-from odradek.storage.limits import UNKNOWN_TENANT
 from odradek.storage.types import AppendOrigin
 
 UNRESTRICTED_PRODUCE_VERSION: Final = 99
@@ -104,16 +103,14 @@ class ValidatedBatch:
     Args:
         header: The header as it will be stored, except for base offset and leader epoch.
         buffer: The re-encoded batch, or None if the caller's bytes are to be stored (perhaps patched in place).
-        tenant: The sender, which is charged if the batch's producer is new.
 
     Attributes:
         unverified_ids: If the topic validates schemas, the ids that the caller has yet to look up in the registry.
     """
 
-    __slots__ = ("buffer", "header", "tenant", "unverified_ids")
+    __slots__ = ("buffer", "header", "unverified_ids")
 
-    def __init__(self, header: BatchHeader, buffer: bytearray | None, tenant: str = UNKNOWN_TENANT) -> None:
-        self.tenant = tenant
+    def __init__(self, header: BatchHeader, buffer: bytearray | None) -> None:
         self.header = header
         self.buffer = buffer
         self.unverified_ids: list[SchemaIds] | None = None

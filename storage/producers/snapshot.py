@@ -9,7 +9,7 @@ producer.
 
 import logging
 import os.path
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import suppress
 from struct import Struct
 
@@ -30,8 +30,10 @@ _ENTRY = Struct(">qhiqiqiq")
 
 def encode_snapshot(entries: Iterable[ProducerStateEntry]) -> bytes:
     """Encode a snapshot. Only the last batch of each producer is stored."""
-    packed_entries = [
-        _ENTRY.pack(
+    data = bytearray(_HEADER.size)
+    pack, extend = _ENTRY.pack, data.extend
+    for entry in entries:
+        packed = pack(
             entry.producer_id,
             entry.producer_epoch,
             entry.last_sequence,
@@ -41,10 +43,11 @@ def encode_snapshot(entries: Iterable[ProducerStateEntry]) -> bytes:
             entry.coordinator_epoch,
             entry.current_txn_first_offset,
         )
-        for entry in entries
-    ]
-    payload = len(packed_entries).to_bytes(4, "big") + b"".join(packed_entries)
-    return VERSION.to_bytes(2, "big") + crc32c(payload).to_bytes(4, "big") + payload
+        extend(packed)
+    count = (len(data) - _HEADER.size) // _ENTRY.size
+    _HEADER.pack_into(data, 0, VERSION, 0, count)
+    _HEADER.pack_into(data, 0, VERSION, crc32c(memoryview(data)[_CRC_DATA_START:]), count)
+    return bytes(data)
 
 
 def decode_snapshot(data: bytes) -> list[ProducerStateEntry]:
@@ -59,6 +62,11 @@ def decode_snapshot(data: bytes) -> list[ProducerStateEntry]:
     Raises:
         CorruptSnapshot: The version, CRC or length is invalid.
     """
+    return list(iter_snapshot_entries(data))
+
+
+def iter_snapshot_entries(data: bytes) -> Iterator[ProducerStateEntry]:
+    """Like `decode_snapshot`, but without holding all entries in memory. The first step checks the whole file."""
     if len(data) < _HEADER.size:
         raise CorruptSnapshot(f"{len(data)} bytes are too few for a producer snapshot")
     version, crc, count = _HEADER.unpack_from(data)
@@ -68,7 +76,6 @@ def decode_snapshot(data: bytes) -> list[ProducerStateEntry]:
         raise CorruptSnapshot("producer snapshot has a wrong CRC")
     if count < 0 or len(data) != _HEADER.size + count * _ENTRY.size:
         raise CorruptSnapshot(f"producer snapshot of {count} entries has {len(data)} bytes")
-    entries = []
     for fields in _ENTRY.iter_unpack(memoryview(data)[_HEADER.size :]):
         producer_id, epoch, last_sequence, last_offset, offset_delta, timestamp, coordinator_epoch, txn_first_offset = (
             fields
@@ -76,8 +83,7 @@ def decode_snapshot(data: bytes) -> list[ProducerStateEntry]:
         entry = ProducerStateEntry(producer_id, epoch, coordinator_epoch, timestamp, max(txn_first_offset, -1))
         if last_offset >= 0:
             entry.batches.append(batch_metadata_from_snapshot(last_sequence, last_offset, offset_delta, timestamp))
-        entries.append(entry)
-    return entries
+        yield entry
 
 
 def snapshot_path(directory: str, offset: int) -> str:
@@ -94,7 +100,7 @@ def read_snapshot(fs: FileSystem, directory: str, offset: int) -> bytes | None:
     """Return the content of a snapshot file, or None if it is missing or corrupt."""
     try:
         data = fs.read_file(snapshot_path(directory, offset))
-        decode_snapshot(data)
+        next(iter_snapshot_entries(data), None)
     except (FileNotFoundError, CorruptSnapshot):
         return None
     return data
@@ -237,7 +243,7 @@ def find_ended_txns(
         with suppress(FileNotFoundError, CorruptSnapshot):
             return {
                 entry.producer_id
-                for entry in decode_snapshot(fs.read_file(snapshot_path(directory, end_offset)))
+                for entry in iter_snapshot_entries(fs.read_file(snapshot_path(directory, end_offset)))
                 if entry.producer_id in producer_ids
                 and entry.coordinator_epoch >= 0  # set by a marker
                 and not 0 <= entry.current_txn_first_offset < first_offset
@@ -248,7 +254,7 @@ def find_ended_txns(
 def read_open_txns(fs: FileSystem, directory: str, offset: int) -> dict[int, int]:
     """Return the first offset by producer ID of the ongoing transactions in a snapshot, or none if it is unusable."""
     try:
-        entries = decode_snapshot(fs.read_file(snapshot_path(directory, offset)))
+        entries = iter_snapshot_entries(fs.read_file(snapshot_path(directory, offset)))
+        return {e.producer_id: e.current_txn_first_offset for e in entries if e.current_txn_first_offset >= 0}
     except (FileNotFoundError, CorruptSnapshot):
         return {}
-    return {e.producer_id: e.current_txn_first_offset for e in entries if e.current_txn_first_offset >= 0}

@@ -26,10 +26,9 @@ from odradek.storage.errors import (
     InvalidProducerEpoch,
     InvalidTxnState,
     OutOfOrderSequence,
-    TooManyProducers,
     TransactionCoordinatorFenced,
 )
-from odradek.storage.limits import UNKNOWN_TENANT, ResourceLimit
+from odradek.storage.producers.times import NO_TIMES, TimeSample
 from odradek.storage.producers.verification import VerificationRequest, VerificationTracker
 from odradek.storage.types import BATCHES_TO_RETAIN, NO_OFFSET, AppendOrigin, TopicPartition
 
@@ -41,8 +40,10 @@ logger: Final = logging.getLogger(__name__)
 DEFAULT_PRODUCER_ID_EXPIRATION_MS: Final = 86_400_000
 MAX_PRODUCER_EPOCH: Final = 32_767
 _TRANSACTIONAL_OR_CONTROL: Final = TRANSACTIONAL_BIT | CONTROL_BIT
-MIN_LIMITED_PRODUCERS: Final = 32
-"""A partition's own limit applies from this many producers, so most partitions need no accounting of their own."""
+MANY_PRODUCERS: Final = 10_000
+"""Above this number, a partition avoids work and memory that are proportional to its producers."""
+MAX_VERIFICATION_MS: Final = 300_000
+"""A verification counts as pending for this long after the producer's latest attempt."""
 
 _NO_TXNS: Final[dict[int, int]] = {}
 """Shared by the partitions without transactions, and never modified. An emptied dict would keep its table."""
@@ -109,11 +110,11 @@ class ProducerStateEntry:
         "batches",
         "coordinator_epoch",
         "current_txn_first_offset",
+        "generation",
         "last_timestamp",
+        "last_used_ms",
         "producer_epoch",
         "producer_id",
-        "sender",
-        "tenant",
     )
 
     def __init__(
@@ -125,8 +126,8 @@ class ProducerStateEntry:
         current_txn_first_offset: int = NO_OFFSET,
     ) -> None:
         self.producer_id = producer_id
-        self.tenant = UNKNOWN_TENANT  # not part of a snapshot; see tenants.py
-        self.sender = UNKNOWN_TENANT  # the tenant of the latest batch, whose retention applies
+        self.generation = 0  # see ProducerStateManager.freeze_entries
+        self.last_used_ms = 0  # on the broker's clock; 0 if the entry was loaded
         # Written by every append and marker of this producer.
         self.producer_epoch = producer_epoch
         self.coordinator_epoch = coordinator_epoch
@@ -192,6 +193,11 @@ def _is_expired(entry: ProducerStateEntry, now_ms: int, expiration_ms: int) -> b
     return not entry.has_ongoing_transaction and now_ms - entry.last_timestamp >= expiration_ms
 
 
+def _may_end_with_marker(entry: ProducerStateEntry) -> bool:
+    """Return whether `last_timestamp` may be that of a marker, whose offset is not stored."""
+    return entry.coordinator_epoch >= 0 or not entry.batches
+
+
 def _put(txns: dict[int, int], first_offset: int, value: int) -> dict[int, int]:
     """Add a transaction and return the dict, which is a new one if `txns` was empty and may be shared."""
     txns = txns or {}
@@ -208,16 +214,19 @@ class ProducerStateManager:
     """
 
     __slots__ = (
+        "_generation",
+        "_load_time_ms",
+        "_needs_time_sample",
         "_ongoing_txns",
-        "_partition_limit",
+        "_prune_count",
         "_unreplicated_txns",
         "expiration_ms",
+        "expired_count",
         "first_local_epoch",
-        "has_unsaved_tenants",
         "last_snapshot_offset",
-        "limit",
         "map_end_offset",
         "producers",
+        "times",
         "topic_partition",
         "verifications",
     )
@@ -240,90 +249,62 @@ class ProducerStateManager:
         # yet.
         self._unreplicated_txns = _NO_TXNS
         self.verifications = VerificationTracker()
-        self.limit = ResourceLimit()  # shared by all partitions; set by PartitionLog
-        self.has_unsaved_tenants = False
-        # A quarter of `limit`, which bounds the size of a snapshot. Exists only while there are many producers.
-        self._partition_limit: ResourceLimit | None = None
+        self.times = NO_TIMES
+        self.expired_count = 0
+        self._needs_time_sample = False  # producers were added after the latest sample
+        self._generation = 0
+        self._load_time_ms = 0
+        self._prune_count = 0  # while the log is loading, the number of producers at which expired ones are removed
 
-    @property
-    def count(self) -> int:
-        """The number of producers, including those whose first batch is not appended yet."""
-        return len(self.producers) + len(self.verifications)
+    def is_new(self, producer_id: int) -> bool:
+        """Return whether a batch or a verification with this producer id would add state."""
+        return producer_id >= 0 and producer_id not in self.producers and producer_id not in self.verifications
 
-    def measure(self) -> dict[str, int]:
-        """Return the number of producers of each tenant, and correct the usage of this partition's limit."""
-        counts: dict[str, int] = {}
-        for entry in self.producers.values():
-            counts[entry.tenant] = counts.get(entry.tenant, 0) + 1
-        for producer_id, guard in self.verifications.guards.items():
-            if producer_id not in self.producers:
-                counts[guard.tenant] = counts.get(guard.tenant, 0) + 1
-        self._partition_limit = None
-        if self.count >= MIN_LIMITED_PRODUCERS:
-            self._partition_limit = ResourceLimit(self.limit.name, self.limit.maximum // 4, self.limit.shares)
-            for tenant, count in counts.items():
-                self._partition_limit.add(count, tenant)
-        return counts
+    def list_ids(self) -> list[int]:
+        """Return the producer ids, including those whose first batch is not appended yet."""
+        ids = list(self.producers)
+        if len(self.verifications):
+            ids += [producer_id for producer_id in self.verifications.guards if producer_id not in self.producers]
+        return ids
 
-    def copy_entries(self) -> list[ProducerStateEntry]:
-        """Return copies of the entries, which later appends do not change."""
-        copies = []
-        for entry in self.producers.values():
-            copy = ProducerStateEntry(
-                entry.producer_id,
-                entry.producer_epoch,
-                entry.coordinator_epoch,
-                entry.last_timestamp,
-                entry.current_txn_first_offset,
+    def list_open(self) -> list[ProducerStateEntry]:
+        """Return the producers with an ongoing transaction, beginning with the oldest transaction."""
+        return [self.producers[producer_id] for producer_id in self._ongoing_txns.values()]
+
+    def freeze_entries(self) -> list[ProducerStateEntry]:
+        """Return the entries for encoding in another thread. Later appends change copies of them."""
+        self._generation += 1
+        return list(self.producers.values())
+
+    def _get_writable_entry(self, producer_id: int) -> ProducerStateEntry:
+        """Return a producer's entry, after creating it or replacing a frozen one."""
+        previous = self.producers.get(producer_id)
+        if previous is None:
+            entry = ProducerStateEntry(producer_id)
+            self.verifications.invalidate(producer_id)
+            self._needs_time_sample = True
+        elif previous.generation == self._generation:
+            return previous
+        else:
+            entry = ProducerStateEntry(
+                producer_id,
+                previous.producer_epoch,
+                previous.coordinator_epoch,
+                previous.last_timestamp,
+                previous.current_txn_first_offset,
             )
-            copy.tenant, copy.sender = entry.tenant, entry.sender
-            copy.batches.extend(entry.batches)
-            copies.append(copy)
-        return copies
-
-    def admit(self, producer_id: int, tenant: str) -> None:
-        """Count a producer if it is new.
-
-        Raises:
-            TooManyProducers: The tenant has used its share of the limit, or of this partition's quarter of it.
-        """
-        if producer_id in self.producers or producer_id in self.verifications:
-            return
-        limit = self.limit
-        if limit.available(tenant) < 1 or not self._try_acquire_in_partition(tenant):
-            limit.record_hit(tenant)
-            raise TooManyProducers(f"{limit.describe_hit(tenant)} in partition {self.topic_partition}")
-        limit.add(1, tenant)
-
-    def _try_acquire_in_partition(self, tenant: str) -> bool:
-        if self.count < MIN_LIMITED_PRODUCERS:
-            return True
-        if self._partition_limit is None or self._partition_limit.maximum != self.limit.maximum // 4:
-            self.measure()
-        assert self._partition_limit is not None
-        return self._partition_limit.try_acquire(1, tenant)
-
-    def _add_entry(self, producer_id: int, tenant: str) -> ProducerStateEntry:
-        entry = self.producers[producer_id] = ProducerStateEntry(producer_id)
-        guard = self.verifications.guards.get(producer_id)
-        entry.tenant = entry.sender = tenant if guard is None else guard.tenant
-        if entry.tenant:
-            self.has_unsaved_tenants = True
+            entry.last_used_ms = previous.last_used_ms
+            entry.batches.extend(previous.batches)
+        entry.generation = self._generation
+        self.producers[producer_id] = entry
         return entry
 
-    def _should_remember_marker(self, producer_id: int) -> bool:
-        """Return whether a marker creates an entry for a producer that has not written to this partition.
+    def mark_used(self, producer_id: int, now_ms: int) -> None:
+        """Record that a producer has sent a batch that was not appended."""
+        if producer_id in self.producers:
+            self._get_writable_entry(producer_id).last_used_ms = now_ms
 
-        No tenant pays for such an entry, and a marker cannot be rejected. The entry only fences late batches and the
-        late markers of a previous coordinator. Transaction verification also rejects late batches.
-        """
-        limit = self.limit
-        is_scarce = limit.is_half_used or self.count >= limit.maximum // 8
-        if not is_scarce or producer_id in self.verifications:
-            return True
-        return self.count < MIN_LIMITED_PRODUCERS and limit.used_by_tenant.get(UNKNOWN_TENANT, 0) < limit.maximum // 10
-
-    def on_append_failed(self, header: BatchHeader, now_ms: int, tenant: str = UNKNOWN_TENANT) -> None:
+    def on_append_failed(self, header: BatchHeader, now_ms: int) -> None:
         """Keep a new producer's later batches from overtaking a batch that it will retry.
 
         Args:
@@ -331,22 +312,15 @@ class ProducerStateManager:
             now_ms: Current time in epoch milliseconds.
         """
         producer_id = header.producer_id
+        self.mark_used(producer_id, now_ms)
         if producer_id >= 0 and producer_id not in self.producers and not header.attributes & _TRANSACTIONAL_OR_CONTROL:
-            try:
-                self.admit(producer_id, tenant)
-            except TooManyProducers:
-                return  # its later batches are rejected too, unless the tenant's usage falls
-            request = VerificationRequest(producer_id, header.producer_epoch, header.base_sequence, False, tenant)
+            request = VerificationRequest(producer_id, header.producer_epoch, header.base_sequence, False)
             self.verifications.get_or_create_guard(request, now_ms)
 
     # --- appends ---
 
     def check(
-        self,
-        header: BatchHeader,
-        origin: AppendOrigin = _CLIENT,
-        marker: EndTxnMarker | None = None,
-        tenant: str = UNKNOWN_TENANT,
+        self, header: BatchHeader, origin: AppendOrigin = _CLIENT, marker: EndTxnMarker | None = None
     ) -> BatchMetadata | None:
         """Validate a batch against the producer state without changing it.
 
@@ -354,7 +328,6 @@ class ProducerStateManager:
             header: The batch header. Batches without a producer ID always pass.
             origin: Source of the batch. Errors are not raised for REPLICATION, since the leader has accepted it.
             marker: The transaction marker if this is a control batch.
-            tenant: The sender of the batch, which is charged for a new producer.
 
         Returns:
             The metadata of the original batch if this one is a duplicate and must not be written, otherwise None.
@@ -369,17 +342,13 @@ class ProducerStateManager:
         if producer_id < 0:
             return None
         entry = self.producers.get(producer_id)
-        if entry is None and origin in (_CLIENT, _COORDINATOR) and not header.attributes & CONTROL_BIT:
-            self.admit(producer_id, tenant)
-            if not header.attributes & TRANSACTIONAL_BIT:
-                self.verifications.check_sequence(header, producer_has_batches=False)  # see on_append_failed
+        if entry is None and origin in (_CLIENT, _COORDINATOR) and not header.attributes & _TRANSACTIONAL_OR_CONTROL:
+            self.verifications.check_sequence(header, producer_has_batches=False)  # see on_append_failed
         if header.attributes & _TRANSACTIONAL_OR_CONTROL == TRANSACTIONAL_BIT and origin in (_CLIENT, _COORDINATOR):
             duplicate = self._check_transactional(entry, header, origin)
             if duplicate is not None:
                 return duplicate
         if entry is None:
-            if marker is not None and self._should_remember_marker(producer_id):
-                self.limit.add(1, UNKNOWN_TENANT)
             return None  # the state may have been lost to retention or expiry, so accept any sequence
         if origin is _CLIENT:
             if producer_epoch == entry.producer_epoch:
@@ -407,6 +376,16 @@ class ProducerStateManager:
                 f"its transaction is open since offset {entry.current_txn_first_offset}"
             )
         return None
+
+    def is_duplicate(self, header: BatchHeader) -> bool:
+        """Return whether a client's batch has the epoch and the sequences of a retained batch."""
+        entry = self.producers.get(header.producer_id)
+        last_sequence = (header.base_sequence + header.last_offset_delta) & MAX_SEQUENCE
+        return (
+            entry is not None
+            and header.base_sequence != (entry.last_sequence + 1) & MAX_SEQUENCE
+            and entry.find_duplicate(header.producer_epoch, header.base_sequence, last_sequence) is not None
+        )
 
     def _check_transactional(
         self, entry: ProducerStateEntry | None, header: BatchHeader, origin: AppendOrigin
@@ -462,6 +441,8 @@ class ProducerStateManager:
         Returns:
             The transaction that the marker completes, if it has records in this partition, otherwise None.
         """
+        if 0 < self._prune_count < len(self.producers):
+            self._prune()
         is_copied = self.first_local_epoch != 0 and header.partition_leader_epoch < self.first_local_epoch
         if is_copied and not header.attributes & TRANSACTIONAL_BIT and header.producer_id not in self.producers:
             self.map_end_offset = header.base_offset + header.last_offset_delta + 1
@@ -476,27 +457,21 @@ class ProducerStateManager:
                 del self.producers[header.producer_id]
         return completed
 
-    def append_at(self, header: BatchHeader, base_offset: int, tenant: str = UNKNOWN_TENANT) -> None:
+    def append_at(self, header: BatchHeader, base_offset: int, now_ms: int = 0) -> None:
         """Apply a written batch that is not a transaction marker.
 
         Args:
             header: The batch header, whose base offset is ignored.
             base_offset: The offset at which the batch was written.
+            now_ms: Current time in epoch milliseconds, or 0 if the batch is replayed.
         """
         attributes, last_offset_delta = header.attributes, header.last_offset_delta
         self.map_end_offset = base_offset + last_offset_delta + 1
         producer_id = header.producer_id
         if producer_id < 0 or attributes & CONTROL_BIT:
             return
-        entry = self.producers.get(producer_id)
-        if entry is None:
-            entry = self._add_entry(producer_id, tenant)
-            self.verifications.invalidate(producer_id)
-        elif tenant:
-            entry.sender = tenant
-            if not entry.tenant:  # it was loaded without one
-                entry.tenant = tenant
-                self.has_unsaved_tenants = True
+        entry = self._get_writable_entry(producer_id)
+        entry.last_used_ms = now_ms
         timestamp, producer_epoch, first_sequence = header.max_timestamp, header.producer_epoch, header.base_sequence
         if producer_epoch != entry.producer_epoch:
             entry.maybe_update_epoch(producer_epoch)
@@ -527,11 +502,8 @@ class ProducerStateManager:
                 yield completed
 
     def _end_transaction(self, header: BatchHeader, marker: EndTxnMarker) -> CompletedTxn | None:
-        entry = self.producers.get(header.producer_id)
-        if entry is None:
-            if not self._should_remember_marker(header.producer_id):
-                return None
-            entry = self._add_entry(header.producer_id, UNKNOWN_TENANT)
+        entry = self._get_writable_entry(header.producer_id)
+        entry.last_used_ms = header.max_timestamp  # a broker has set it
         self.verifications.invalidate(header.producer_id)
         first_offset = entry.current_txn_first_offset
         # If the epoch is unchanged the batches are retained, because sequences continue across transactions.
@@ -665,8 +637,10 @@ class ProducerStateManager:
         """
         self.reset(offset)
         self.last_snapshot_offset = offset
+        self._needs_time_sample = True
         for entry in entries:
             if not _is_expired(entry, now_ms, self.expiration_ms):
+                entry.generation = self._generation
                 self.producers[entry.producer_id] = entry
         ongoing = [entry for entry in self.producers.values() if entry.has_ongoing_transaction]
         for entry in sorted(ongoing, key=lambda producer: producer.current_txn_first_offset):
@@ -683,7 +657,70 @@ class ProducerStateManager:
         self.map_end_offset = offset
         self.last_snapshot_offset = 0
 
-    def remove_expired(self, now_ms: int, tenant_retention_ms: Mapping[str, int] | None = None) -> int:
+    def begin_loading(self, now_ms: int) -> None:
+        """Remove expired producers during the replay, because one segment can have more than fit into memory."""
+        self._load_time_ms, self._prune_count = now_ms, MANY_PRODUCERS
+
+    def finish_loading(self) -> None:
+        """Remove the loaded producers that had expired early."""
+        if self.times.expired.time_ms:
+            self._prune()
+        self._prune_count = 0
+
+    def _prune(self) -> None:
+        expired = self.times.expired
+        for entry in list(self.producers.values()):
+            if _is_expired(entry, self._load_time_ms, self.expiration_ms) or (
+                entry.last_offset < expired.end_offset
+                and not entry.has_ongoing_transaction
+                and (entry.last_timestamp <= expired.time_ms or not _may_end_with_marker(entry))
+            ):
+                del self.producers[entry.producer_id]
+        self._prune_count = len(self.producers) * 5 // 4 + MANY_PRODUCERS
+
+    # --- expiry ---
+
+    def sample_time(self, now_ms: int) -> None:
+        """Add the current offset to `times` if there are new producers."""
+        if self._needs_time_sample and self.producers:
+            self._needs_time_sample = False
+            self.times = self.times.with_sample(self.map_end_offset, now_ms)
+
+    def find_idle_since_ms(self, producer_id: int, now_ms: int) -> int | None:
+        """Return the latest time at which a producer may have been used, or None if it is in use or unknown."""
+        entry, guard = self.producers.get(producer_id), self.verifications.guards.get(producer_id)
+        if guard is not None and now_ms - guard.last_used_ms < MAX_VERIFICATION_MS:
+            return None
+        if entry is None:
+            return None if guard is None else guard.last_used_ms
+        if entry.has_ongoing_transaction:
+            return None
+        if not entry.last_used_ms:
+            batch_ms = self.times.find_time_ms(entry.last_offset, now_ms) if entry.batches else 0
+            entry.last_used_ms = min(now_ms, max(batch_ms, entry.last_timestamp if _may_end_with_marker(entry) else 0))
+        return max(entry.last_used_ms, 0 if guard is None else guard.last_used_ms)
+
+    def expire_early(self, producer_id: int, used_before_ms: int, now_ms: int) -> bool:
+        """Remove a producer if it has been idle since before a time, and return whether it was removed."""
+        used_ms = self.find_idle_since_ms(producer_id, now_ms)
+        if used_ms is None or used_ms >= used_before_ms:
+            return False
+        self.verifications.invalidate(producer_id)
+        entry = self.producers.pop(producer_id, None)
+        if entry is not None:
+            self.expired_count += 1
+            expired = self.times.expired
+            expired = TimeSample(max(expired.end_offset, entry.last_offset + 1), max(expired.time_ms, used_ms))
+            self.times = self.times._replace(expired=expired)
+        return True
+
+    def remove_if_unused(self, producer_id: int) -> None:
+        """Remove a producer that has neither batches nor an ongoing transaction."""
+        entry = self.producers.get(producer_id)
+        if entry is not None and not entry.batches and not entry.has_ongoing_transaction:
+            del self.producers[producer_id]
+
+    def remove_expired(self, now_ms: int, producer_ids: list[int] | None = None) -> int:
         """Remove expired producers without an ongoing transaction, and expired verifications.
 
         A producer's `last_timestamp` is first lowered to `now_ms` if it is in the future. Otherwise one record with a
@@ -691,26 +728,22 @@ class ProducerStateManager:
 
         Args:
             now_ms: Current time in epoch milliseconds.
-            tenant_retention_ms: The expiration times of individual tenants.
+            producer_ids: The producers to check, or None for all.
 
         Returns:
             The number of producers removed.
         """
-        for entry in self.producers.values():
-            if entry.last_timestamp > now_ms:
-                entry.last_timestamp = now_ms
-        overrides = tenant_retention_ms or {}
-        expired_ids = [
-            key
-            for key, entry in self.producers.items()
-            if _is_expired(entry, now_ms, overrides.get(entry.sender, self.expiration_ms))
-        ]
-        for producer_id in expired_ids:
-            del self.producers[producer_id]
-        self.verifications.remove_expired(now_ms, self.expiration_ms, overrides)
-        if expired_ids:
-            self._partition_limit = None
-        return len(expired_ids)
+        previous_count = self.expired_count
+        for producer_id in self.list_ids() if producer_ids is None else producer_ids:
+            entry, guard = self.producers.get(producer_id), self.verifications.guards.get(producer_id)
+            if guard is not None and now_ms - guard.last_used_ms >= self.expiration_ms:
+                self.verifications.invalidate(producer_id)
+            if entry is not None and entry.last_timestamp > now_ms:
+                self._get_writable_entry(producer_id).last_timestamp = now_ms
+            elif entry is not None and _is_expired(entry, now_ms, self.expiration_ms):
+                del self.producers[producer_id]
+                self.expired_count += 1
+        return self.expired_count - previous_count
 
     @property
     def is_empty(self) -> bool:

@@ -15,7 +15,6 @@ from typing import NamedTuple
 
 from odradek.protocol.records.batch import BatchHeader
 from odradek.storage.errors import InvalidTxnState, OutOfOrderSequence
-from odradek.storage.limits import UNKNOWN_TENANT
 
 
 class VerificationGuard:
@@ -24,19 +23,18 @@ class VerificationGuard:
     Args:
         producer_epoch: Epoch of the batch that started the verification.
         lowest_sequence: Base sequence of that batch.
-        started_ms: Start time in epoch milliseconds, used for expiry.
+        last_used_ms: Time of the latest attempt in epoch milliseconds, used for expiry.
         supports_epoch_bump: Whether the producer uses transaction version 2 or later.
     """
 
-    __slots__ = ("lowest_sequence", "producer_epoch", "started_ms", "supports_epoch_bump", "tenant")
+    __slots__ = ("last_used_ms", "lowest_sequence", "producer_epoch", "supports_epoch_bump")
 
     def __init__(
-        self, producer_epoch: int, lowest_sequence: int, started_ms: int, *, supports_epoch_bump: bool
+        self, producer_epoch: int, lowest_sequence: int, last_used_ms: int, *, supports_epoch_bump: bool
     ) -> None:
         self.producer_epoch = producer_epoch
         self.lowest_sequence = lowest_sequence
-        self.started_ms = started_ms
-        self.tenant = UNKNOWN_TENANT
+        self.last_used_ms = last_used_ms
         self.supports_epoch_bump = supports_epoch_bump  # each transaction has a new epoch and starts at sequence 0
 
     def update_lowest_sequence(self, producer_epoch: int, sequence: int) -> None:
@@ -58,7 +56,6 @@ class VerificationRequest(NamedTuple):
     producer_epoch: int
     sequence: int
     supports_epoch_bump: bool
-    tenant: str = UNKNOWN_TENANT
 
 
 _NO_GUARDS: dict[int, VerificationGuard] = {}  # shared by the partitions without verifications, and never modified
@@ -86,10 +83,10 @@ class VerificationTracker:
             guard = VerificationGuard(
                 request.producer_epoch, request.sequence, now_ms, supports_epoch_bump=request.supports_epoch_bump
             )
-            guard.tenant = request.tenant
             self._guards_by_producer_id = self._guards_by_producer_id or {}
             self._guards_by_producer_id[request.producer_id] = guard
         else:
+            guard.last_used_ms = now_ms
             guard.update_lowest_sequence(request.producer_epoch, request.sequence)
         return guard
 
@@ -121,14 +118,6 @@ class VerificationTracker:
         """Invalidate a producer's guard because its transaction has started or ended in this partition."""
         self._guards_by_producer_id.pop(producer_id, None)
         self._guards_by_producer_id = self._guards_by_producer_id or _NO_GUARDS
-
-    def remove_expired(self, now_ms: int, expiration_ms: int, tenant_retention_ms: Mapping[str, int]) -> None:
-        """Remove abandoned verifications. `tenant_retention_ms` has the expiration times of individual tenants."""
-        self._guards_by_producer_id = {
-            producer_id: guard
-            for producer_id, guard in self._guards_by_producer_id.items()
-            if now_ms - guard.started_ms < tenant_retention_ms.get(guard.tenant, expiration_ms)
-        } or _NO_GUARDS
 
     def inherit_from(self, previous: "VerificationTracker") -> None:
         """Inherit the verifications of the log that this one replaces.

@@ -16,13 +16,12 @@ from __future__ import annotations
 import errno
 import logging
 from bisect import bisect_right
+from collections import OrderedDict
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Final
 
 from odradek.storage.env.fs import Buffer, DirectFile, File
-from odradek.storage.fair_eviction import FairEvictionPolicy
-from odradek.storage.limits import ResourceLimit
 
 MAX_COPIED_BYTES: Final = 16 * 1024 * 1024
 """A client's batch above this size is written from its own buffer, because a copy would block the event loop."""
@@ -326,35 +325,35 @@ class DirectAppender:
 
 
 class TailCacheLimit:
-    """Limits the written bytes in all tail caches, by emptying the heaviest tenant's least recently written caches.
+    """Limits the written bytes in all tail caches, by emptying the least recently written caches. Not thread-safe."""
 
-    Evictions do not count as hits, because they are normal and the data is still on disk. Not thread-safe.
-    """
+    def __init__(self, max_bytes: int) -> None:
+        self.max_bytes = max_bytes
+        self.used_bytes = 0
+        self._sizes: OrderedDict[DirectAppender, int] = OrderedDict()
 
-    def __init__(self, limit: ResourceLimit) -> None:
-        self._policy = FairEvictionPolicy[DirectAppender](limit)
-
-    def update(self, appender: DirectAppender, tenant: str) -> None:
+    def update(self, appender: DirectAppender) -> None:
         """Count a file's cache after a write, and empty caches until the limit is met."""
-        if appender.on_closed is not None:
-            self._remove(appender)
+        self._remove(appender)
         size = appender.written_bytes - appender.cache.start
-        if 2 * size > self._policy.limit.maximum:  # one huge batch must not displace all other caches
+        if 2 * size > self.max_bytes:  # one huge batch must not displace all other caches
             appender.cache.evict_written(appender.written_bytes)
             return
         appender.on_closed = self._remove
-        for evicted, _ in self._policy.add(appender, tenant, size):
-            evicted.on_closed = None
-            evicted.cache.evict_written(evicted.written_bytes)
+        self._sizes[appender] = size
+        self.used_bytes += size
+        while self.used_bytes > self.max_bytes:
+            self._remove(oldest := next(iter(self._sizes)))
+            oldest.cache.evict_written(oldest.written_bytes)
 
     def close(self) -> None:
         """Stop counting, before the logs are handed to other threads to be closed."""
-        for appender in self._policy.list_keys():
+        for appender in list(self._sizes):
             self._remove(appender)
 
     def _remove(self, appender: DirectAppender) -> None:
         appender.on_closed = None
-        self._policy.remove(appender)
+        self.used_bytes -= self._sizes.pop(appender, 0)
 
 
 def try_reserve(file: File, size: int) -> bool:

@@ -71,6 +71,7 @@ The callback may read the bytes only for a control batch, and only during the ca
 Holes = tuple[tuple[int, int], ...]
 """The ascending (start, end) positions of the known damaged ranges of a file."""
 
+_MAX_FILTERED_PRODUCERS: Final = 10_000
 _NO_BYTES: Final = memoryview(b"")
 
 
@@ -651,6 +652,8 @@ class ProducerBatchFilter:
             batch: The encoded batch, which the callback reads only for control batches.
         """
         key = ~header.producer_id if header.is_transactional else header.producer_id
+        if len(self.headers_by_producer) >= _MAX_FILTERED_PRODUCERS:
+            self.drain_all()
         self._drain(key)
         self._drain(~key)
         self._on_batch(header, batch)

@@ -45,7 +45,7 @@ FIRST_FLUSHES_FILE = "first-flushes"
 LEADER_EPOCH_CHECKPOINT = "leader-epoch-checkpoint"
 PARTITION_METADATA = "partition.metadata"
 FLUSHED_OFFSET_FILE = "flushed-offset"
-PRODUCER_TENANTS_FILE = "producer-tenants"
+PRODUCER_TIMES_FILE = "producer-times"
 
 CLUSTER_METADATA_TOPIC = "__cluster_metadata"
 CONSUMER_OFFSETS_TOPIC = "__consumer_offsets"

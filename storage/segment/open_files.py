@@ -14,7 +14,7 @@ from __future__ import annotations
 from collections import OrderedDict
 from typing import Final, Protocol
 
-from odradek.storage.limits import ResourceLimit
+from odradek.storage.env.fs import FileCounter
 
 FILES_PER_SEGMENT: Final = 5
 """The maximum number of descriptors per segment: the `.log`, its direct I/O handle and three indexes."""
@@ -51,8 +51,8 @@ class OpenSegmentCache:
 
     __slots__ = ("_file_count", "_file_count_by_segment", "_pinned_files", "_size_by_segment", "max_files")
 
-    def __init__(self, max_files: int | None = None, pinned_files: ResourceLimit | None = None) -> None:
-        self._pinned_files = pinned_files or ResourceLimit()
+    def __init__(self, max_files: int | None = None, pinned_files: FileCounter | None = None) -> None:
+        self._pinned_files = pinned_files
         self.max_files = max_files
         self._size_by_segment: OrderedDict[OpenSegment, int] = OrderedDict()  # size of each segment when last checked
         self._file_count_by_segment: dict[OpenSegment, int] = {}
@@ -69,7 +69,8 @@ class OpenSegmentCache:
             self._file_count_by_segment[segment] = count + 1
             self._file_count += 1
         if self.max_files is not None:
-            max_files = max(self.max_files - self._pinned_files.used, self.max_files // 8)
+            pinned_count = 0 if self._pinned_files is None else self._pinned_files.used
+            max_files = max(self.max_files - pinned_count, self.max_files // 8)
             if self._file_count > max_files:
                 self._evict(max_files, exclude=segment)
 

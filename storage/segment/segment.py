@@ -32,7 +32,6 @@ from odradek.storage.segment.indexes import (
     MAX_INDEX_INTERVAL_BYTES,
     MAX_RELATIVE_OFFSET,
     OFFSET_ENTRY,
-    PAGE_ENTRIES,
     TIME_ENTRY,
     BatchLocation,
     OffsetIndex,
@@ -327,21 +326,6 @@ class LogSegment:
         self._update_index_full()
         self.page_cache_position = self.log.size
         self.start_writeback_window()
-
-    def try_postpone_roll(self) -> bool:
-        """Prepare for more appends although a roll is due, by extending the indexes if they are full.
-
-        Returns:
-            False if the log must roll, because an earlier roll failed after it had begun to seal this segment.
-        """
-        offset_file, time_file = self.offset_index.file, self.time_index.file
-        if not (offset_file.writable and time_file.writable):
-            return False
-        if self.is_index_full:
-            for file in (offset_file, time_file):
-                file.make_writable(max(file.max_entries, 2 * file.count + PAGE_ENTRIES) * file.entry_size)
-            self._update_index_full()
-        return True
 
     @property
     def largest_index_bytes(self) -> int:
@@ -778,14 +762,13 @@ class LogSegments:
         on_removed: Called with each removed segment, and by `close` with the others.
     """
 
-    __slots__ = ("_base_offsets", "_on_removed", "_open_sealed", "_sealed_bytes", "_segments", "active")
+    __slots__ = ("_base_offsets", "_on_removed", "_open_sealed", "_segments", "active")
 
     def __init__(self, on_removed: Callable[[LogSegment], None]) -> None:
         self._on_removed: Callable[[LogSegment], None] | None = on_removed
         self._base_offsets: list[int] = []
         self._segments: list[LogSegment] = []
         self._open_sealed: tuple[LogSegment, ...] = ()  # least recently used first
-        self._sealed_bytes = -1  # cached by sealed_bytes until the list changes
         self.active: LogSegment  # set by the first add; written by add and remove
 
     def add(self, segment: LogSegment) -> None:
@@ -798,7 +781,6 @@ class LogSegments:
         assert index == len(self._base_offsets) or self._base_offsets[index] != segment.base_offset, segment
         self._base_offsets.insert(index, segment.base_offset)
         self._segments.insert(index, segment)
-        self._sealed_bytes = -1
         self.active = self._segments[-1]
 
     def remove(self, segment: LogSegment) -> None:
@@ -810,7 +792,6 @@ class LogSegments:
         index = bisect_left(self._base_offsets, segment.base_offset)
         assert self._segments[index] is segment
         del self._base_offsets[index], self._segments[index]
-        self._sealed_bytes = -1
         self._open_sealed = tuple(self._other_open_sealed(segment))
         if self._segments:
             self.active = self._segments[-1]
@@ -824,7 +805,6 @@ class LogSegments:
         """
         removed = self._segments
         self._base_offsets, self._segments = [segment.base_offset], [segment]
-        self._sealed_bytes = -1
         self.active = segment
         self._open_sealed = ()
         for removed_segment in removed:
@@ -902,12 +882,6 @@ class LogSegments:
     def size_bytes(self) -> int:
         """Return the total size of the `.log` files."""
         return sum(segment.log.size for segment in self._segments)
-
-    def sealed_bytes(self) -> int:
-        """Like `size_bytes`, without the active segment. Cached, because each append calls it while a roll is due."""
-        if self._sealed_bytes < 0:
-            self._sealed_bytes = self.size_bytes() - self.active.size
-        return self._sealed_bytes
 
     def base_offsets(self) -> list[int]:
         """Return the base offsets, ascending."""

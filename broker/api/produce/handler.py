@@ -59,6 +59,7 @@ from odradek.broker.partition.errors import (
     UnknownPartition,
     UnknownTopicId,
 )
+from odradek.broker.partition.log_budget import SEGMENT_BYTES
 from odradek.broker.partition.manager import PartitionManager
 from odradek.broker.partition.partition import Partition
 from odradek.broker.partition.purgatory import Purgatory
@@ -66,6 +67,7 @@ from odradek.broker.partition.transactions import TransactionalProducer, Transac
 from odradek.broker.runtime.executors import Executors
 from odradek.broker.runtime.fair_semaphore import FairSemaphore
 from odradek.broker.runtime.slicing import TimeSlice
+from odradek.broker.runtime.state_budget import StateBudgetExceeded
 from odradek.broker.runtime.timeouts import loop_time_s
 from odradek.broker.security.acl import TOPIC_WRITE, TRANSACTIONAL_ID_WRITE
 from odradek.protocol.errors import ErrorCode
@@ -100,6 +102,7 @@ INTERNAL_TOPICS_CLIENT_ID: Final = "__admin_client"
 MAX_EXECUTOR_CALL_NS: Final = 250_000_000
 MAX_RECOMPRESSED_BYTES: Final = 32 * 1024 * 1024
 """An executor call ends early at either limit, so that one request can neither occupy a thread nor exhaust memory."""
+RECOMPRESSION_SLOTS: Final = 3
 MAX_GROWTH_WITHOUT_SLOT: Final = 2
 MIN_CPU_POOL_BYTES: Final = 16 * 1024
 """Smaller compressed batches are decompressed faster than two threads can exchange the GIL."""
@@ -196,6 +199,8 @@ class ProduceApi:
         schema_verifier: SchemaIdVerifier | None = None,
     ) -> None:
         self._partitions = partitions
+        self._budget = partitions.budget
+        self._state_limit: ResourceLimit = partitions.budget.limit
         self._image = image
         self._leader_hints = leader_hints
         self._executors = executors
@@ -206,7 +211,7 @@ class ProduceApi:
         self._run_queue = get_run_queue()
         self._purgatory = Purgatory(asyncio.get_running_loop())
         self._on_rejected = on_rejected or _keep_error
-        self._recompression_slots = recompression_slots or FairSemaphore(ResourceLimit())
+        self._recompression_slots = recompression_slots or FairSemaphore(ResourceLimit(maximum=RECOMPRESSION_SLOTS))
         self._schema_verifier = schema_verifier
 
     def produce(self, call: ProduceCall, context: RequestContext) -> ProduceResult | Awaitable[ProduceResult]:
@@ -267,12 +272,12 @@ class ProduceApi:
             durability = append.partition.durability
             if not durability.has_append_capacity and progress.admitted_position != progress.position:
                 progress.admitted_position = progress.position
-                progress.wait = partial(_wait_for_capacity, progress, append)
+                progress.wait = partial(self._wait_for_capacity, progress, append)
                 break
             is_buffer_in_use = self._append(progress.call, append, progress.pending, context)
             progress.position += 1
             if is_buffer_in_use:
-                progress.wait = partial(_wait_for_write, append.partition, context.tenant)
+                progress.wait = partial(_wait_for_write, append.partition)
                 break
         return False
 
@@ -406,7 +411,12 @@ class ProduceApi:
             if producer is None:
                 transactional_id = call.transactional_id or ""
                 producer = TransactionalProducer(
-                    transactional_id, header.producer_id, header.producer_epoch, operation, context.tenant
+                    transactional_id,
+                    header.producer_id,
+                    header.producer_epoch,
+                    operation,
+                    context.principal,
+                    context.client_id,
                 )
             elif header.producer_id != producer.producer_id or header.producer_epoch != producer.producer_epoch:
                 message = "All transactional batches of a request must come from one producer."
@@ -428,9 +438,7 @@ class ProduceApi:
             results = await verification
         else:
             try:
-                results = await wait_for_disk(
-                    disk, sum([len(append.records) for append in appends]), progress.context.tenant, verification
-                )
+                results = await wait_for_disk(disk, sum([len(append.records) for append in appends]), verification)
             except StorageError:
                 results = dict.fromkeys(first_sequences, ErrorCode.COORDINATOR_NOT_AVAILABLE)
         for append in appends:
@@ -449,8 +457,20 @@ class ProduceApi:
         if failure is not None:
             append.validation = failure
         if isinstance(failure, NotEnoughReplicas) and append.partition.failure is None:
-            validated.tenant = context.tenant
-            append.partition.log.on_append_failed(validated)
+            self._on_append_failed(append, validated, context)
+
+    async def _wait_for_capacity(self, progress: _Progress, append: _Append) -> None:
+        if not progress.size_bytes:
+            progress.size_bytes = sum([len(other.records) for other in progress.appends])
+        try:
+            await append.partition.durability.wait_to_produce(progress.size_bytes)
+        except StorageError as failure:
+            if isinstance(append.validation, ValidatedBatch):
+                self._on_append_failed(append, append.validation, progress.context)
+            append.validation = failure.with_traceback(None)
+
+    def _on_append_failed(self, append: _Append, validated: ValidatedBatch, context: RequestContext) -> None:
+        self._budget.on_append_failed(append.partition.log, validated.header, context.principal, context.client_id)
 
     async def _validate_in_executor(self, progress: _Progress) -> None:
         """Validate at least the next batch, or acquire the slot that it needs."""
@@ -503,6 +523,8 @@ class ProduceApi:
         """
         batch, partition = append.batch, append.partition
         validation, append.validation = append.validation, None
+        log, limit = partition.log, self._state_limit
+        active_segment = log.active_segment
         try:
             # The partition may have been deleted or gone offline while the handler was suspended.
             if partition.failure is not None and self._partitions.get(batch.topic_name, batch.index) is not partition:
@@ -513,16 +535,22 @@ class ProduceApi:
                 partition.ensure_leader()
                 self._reject_batch(call, context, batch, self._on_rejected(context, batch, append.records, validation))
                 return False
-            if validation is not None:
-                validation.tenant = context.tenant
+            if validation is not None and (
+                log.producer_state.is_new(validation.header.producer_id) or limit.used + SEGMENT_BYTES > limit.maximum
+            ):
+                partition.ensure_leader()
+                self._budget.admit_batch(log, validation.header, context.principal, context.client_id)
             if append.guard is None:
                 result = partition.append(append.records, acks=call.acks, validated=validation)
             else:
                 with partition.log.transactions.use_guard(append.guard):
                     result = partition.append(append.records, acks=call.acks, validated=validation)
-        except (PartitionError, StorageError) as failure:
+        except (PartitionError, StorageError, StateBudgetExceeded) as failure:
             self._reject_batch(call, context, batch, self._on_rejected(context, batch, append.records, failure))
             return False
+        finally:
+            if log.active_segment is not active_segment:  # a rejected batch can roll the log too
+                self._budget.on_rolled(log, context.principal)
         batch.base_offset = result.base_offset
         batch.log_append_time_ms = result.log_append_time_ms
         batch.log_start_offset = result.log_start_offset
@@ -594,22 +622,10 @@ def _is_recompressed(append: _Append) -> bool:
     return get_target_codec(append.config, codec) != codec
 
 
-async def _wait_for_capacity(progress: _Progress, append: _Append) -> None:
-    if not progress.size_bytes:
-        progress.size_bytes = sum([len(other.records) for other in progress.appends])
-    try:
-        await append.partition.durability.wait_to_produce(progress.size_bytes, progress.context.tenant)
-    except StorageError as failure:
-        if isinstance(append.validation, ValidatedBatch):
-            append.validation.tenant = progress.context.tenant
-            append.partition.log.on_append_failed(append.validation)
-        append.validation = failure.with_traceback(None)
-
-
-async def _wait_for_write(partition: Partition, tenant: str) -> None:
+async def _wait_for_write(partition: Partition) -> None:
     """Wait while a very large batch pauses its partition's appends, unless the disk is full or not responding."""
     with suppress(StorageError):  # the delayed response reports the failure
-        await partition.durability.wait_to_produce(0, tenant)
+        await partition.durability.wait_to_produce(0)
 
 
 def _is_worth_cpu_pool(append: _Append) -> bool:

@@ -36,14 +36,14 @@ class LocalProducer:
         self._timeout_ms = timeout_ms
 
     async def send(
-        self, topic: TopicImage, index: int, records: bytearray, tenant: str
+        self, topic: TopicImage, index: int, records: bytearray, principal: str
     ) -> PartitionProduceResponse | None:
         """Produce a batch with acks=all, and return the partition's response if it has an error."""
         call, entry = ProduceCall(None, ACKS_ALL, self._timeout_ms), ProduceTopic(topic.name, topic.topic_id)
         call.topics = [entry]
         call.batches = entry.batches = [ProduceBatch(entry, index, memoryview(records))]
         context = RequestContext(
-            -1, self._listener, "", ApiKey.PRODUCE, self._version, principal=tenant, owns_frame=True
+            -1, self._listener, "", ApiKey.PRODUCE, self._version, principal=principal, owns_frame=True
         )
         context.time_slice_end_ns = self._clock.monotonic_ns() + TIME_SLICE_NS
         await _wait_for_response(self._produce(call, context))

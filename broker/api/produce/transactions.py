@@ -6,6 +6,7 @@ See KIP-890 and Kafka's ReplicaManager.handleProduceAppend.
 from __future__ import annotations
 
 from odradek.broker.partition.transactions import TransactionSupportedOperation
+from odradek.broker.runtime.state_budget import STATE_BUDGET_KEY
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.records.batch import ATTRIBUTES_LOW_BYTE_OFFSET, HEADER_SIZE, TRANSACTIONAL_BIT
 
@@ -52,4 +53,6 @@ def map_verification_error(
         return ErrorCode.NOT_ENOUGH_REPLICAS, reason
     if code is ErrorCode.INVALID_TXN_STATE:
         return code, "Partition was not added to the transaction"
+    if code is ErrorCode.POLICY_VIOLATION:
+        return code, f"The producer would exceed the broker's memory budget {STATE_BUDGET_KEY}"
     return code, code.text

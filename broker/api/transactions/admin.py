@@ -241,9 +241,8 @@ class PartitionTransactionsApi:
         try:
             partition = self._partitions.get(*tp)
             partition.ensure_leader(leader_epoch)
-            if is_manual:  # the limit must not keep a coordinator from completing a transaction
+            if is_manual:
                 partition.ensure_writable()
-                partition.log.admit_producer(marker.producer_id, context.tenant)
             await self._marker_appender.write_marker(
                 tp,
                 marker.producer_id,

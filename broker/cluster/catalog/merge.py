@@ -9,7 +9,6 @@ coarser.
 - In other runs, sixteen adjacent segments of similar size become one, so each byte is rewritten only a few times.
 
 Only the second rule applies to compacted topics, whose segments are otherwise merged from the local log (`compaction`).
-A partition that has reached the `SegmentLimit` is merged regardless of its config and timestamps.
 
 The merges of many partitions form a batch. Inputs are read from the `PackCache` if possible. Of the others, those that
 are close together in a pack are downloaded with one request, but each is verified separately, so damage prevents only
@@ -30,7 +29,6 @@ from odradek.broker.cluster.catalog.packs import PlannedSegment, upload_segments
 from odradek.broker.cluster.context import ClusterContext, OwnedPartition
 from odradek.broker.cluster.errors import PreconditionFailed
 from odradek.broker.runtime.slicing import sliced
-from odradek.config.constants import LONG_MAX
 from odradek.config.views import LogConfig
 from odradek.storage.errors import CorruptRemoteObject, RemoteObjectMissing, RemoteStorageError
 from odradek.storage.log.upload import MemoryUpload, OffsetRange
@@ -61,9 +59,6 @@ MAX_GAP_BYTES: Final = 64 << 10
 """The most unneeded bytes that are downloaded to save one request."""
 MAX_INLINE_COPY_BYTES: Final = 256 << 10
 MAX_INLINE_PLAN_SEGMENTS: Final = 2_000
-GUARANTEED_SEGMENTS: Final = 4 * MERGE_FACTOR
-"""Merging by size alone can leave about this many segments, so the `SegmentLimit` applies only above it."""
-UNRESTRICTED_CONFIG: Final = LogConfig(segment_ms=LONG_MAX, retention_ms=-1)
 
 
 class Merge(NamedTuple):
@@ -226,10 +221,7 @@ class SegmentMerger:
             return []
         log, segments = owned.partition.log, owned.remote
         segments.compress()  # not in offloads, which apply the segments of all partitions without yielding
-        limit = log.stats.small_segments
-        is_within_limit = len(segments) <= GUARANTEED_SEGMENTS or limit.check(log.tp.topic, log.count_small_segments())
-        config = log.config if is_within_limit else UNRESTRICTED_CONFIG
-        plan = partial(plan_merges, iter(segments), config, self._overdue_ids, self.damaged_ids)
+        plan = partial(plan_merges, iter(segments), log.config, self._overdue_ids, self.damaged_ids)
         return plan() if len(owned.remote) <= MAX_INLINE_PLAN_SEGMENTS else await self._context.executors.run_cpu(plan)
 
     def _is_current(self, owned: OwnedPartition, merge: Merge) -> bool:

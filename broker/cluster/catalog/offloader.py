@@ -88,6 +88,7 @@ class _Capture(NamedTuple):
     owned: OwnedPartition
     start_offset: int
     progress: tuple[int, int]
+    expired_producer_count: int
     state: OffloadedState
     planned: list[PlannedSegment]
 
@@ -317,7 +318,8 @@ class Offloader:
 def _has_changed(owned: OwnedPartition) -> bool:
     log = owned.partition.log
     has_new_records = log.log_end_offset > owned.offloaded_offset
-    return has_new_records or owned.has_other_sources or has_progressed(log)
+    has_fewer_producers = log.producer_state.expired_count > owned.expired_producer_count
+    return has_new_records or has_fewer_producers or owned.has_other_sources or has_progressed(log)
 
 
 def _delays_cleaner(owned: OwnedPartition) -> bool:
@@ -332,12 +334,14 @@ async def _capture(owned: OwnedPartition, executors: Executors) -> _Capture:
     log = owned.partition.log
     state, epoch, start_offset = capture_state(log), log.latest_epoch, owned.offloaded_offset
     planned = plan_segments(owned.id, log, start_offset, state.end_offset)
+    expired_producer_count = log.producer_state.expired_count
     encode = partial(encode_stored_state, state)
     data = encode() if len(state.producers) <= MAX_INLINE_PRODUCERS else await executors.run_cpu(encode)
     return _Capture(
         owned=owned,
         start_offset=start_offset,
         progress=(state.cleaner_offset, state.delivery_watermark),
+        expired_producer_count=expired_producer_count,
         state=OffloadedState(owned.id, epoch, state.end_offset, data),
         planned=planned,
     )
@@ -347,4 +351,5 @@ def _apply(capture: _Capture, segments: list[RemoteSegment]) -> None:
     owned, log = capture.owned, capture.owned.partition.log
     owned.remote.replace((), [segment for segment in segments if segment.end_offset > log.log_start_offset])
     owned.offloaded_offset, owned.has_other_sources = capture.state.offset, False
+    owned.expired_producer_count = capture.expired_producer_count
     log.on_offloaded(owned.offloaded_offset, capture.progress)

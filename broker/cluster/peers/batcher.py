@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-from collections import OrderedDict, deque
 from collections.abc import Awaitable, Callable, Hashable, Mapping
-from itertools import chain, islice
 from typing import Generic, NamedTuple, TypeVar
 
 from odradek.broker.client.peers import PeerUnavailable
+from odradek.broker.runtime.round_robin import RoundRobinQueue
 from odradek.broker.runtime.tasks import TaskOwner
-from odradek.storage.limits import ResourceLimit
 
 K = TypeVar("K", bound=Hashable)
 T = TypeVar("T")
@@ -18,7 +16,7 @@ R = TypeVar("R")
 
 MAX_BATCH_CALLS = 500
 MAX_BATCH_SIZE = 10_000
-"""A request that is too large for the other broker would fail all calls, including those of other tenants."""
+"""A request that is too large for the other broker would fail all calls, including those of other clients."""
 MAX_QUEUED_CALLS = 100_000
 
 
@@ -30,25 +28,21 @@ class _Call(NamedTuple, Generic[K, T, R]):
 
 
 class _Queue(Generic[K, T, R]):
-    """The calls for one broker by source, in the order in which the sources are served."""
+    """The calls for one broker."""
 
     def __init__(self) -> None:
-        self.calls: OrderedDict[str, deque[_Call[K, T, R]]] = OrderedDict()
-        self.limit = ResourceLimit(maximum=MAX_QUEUED_CALLS)
+        self.calls: RoundRobinQueue[_Call[K, T, R]] = RoundRobinQueue()
+        self._next: _Call[K, T, R] | None = None  # its key was already in the previous batch
 
     def take_batch(self) -> list[_Call[K, T, R]]:
         batch: dict[K, _Call[K, T, R]] = {}
-        sources, size = deque(islice(self.calls, MAX_BATCH_CALLS)), 0
-        while sources and len(batch) < MAX_BATCH_CALLS and size < MAX_BATCH_SIZE:
-            source = sources.popleft()
-            if (call := self.calls[source][0]).key not in batch:
-                calls = self.calls.pop(source)
-                batch[call.key] = calls.popleft()
-                size += call.size
-                self.limit.add(-1, source)
-                if calls:
-                    self.calls[source] = calls
-                    sources.append(source)
+        size = 0
+        while (self._next or self.calls.size) and len(batch) < MAX_BATCH_CALLS and size < MAX_BATCH_SIZE:
+            call = self._next = self._next or self.calls.pop()
+            if call.key in batch:
+                break
+            batch[call.key], self._next = call, None
+            size += call.size
         return list(batch.values())
 
 
@@ -75,10 +69,10 @@ class PeerBatcher(Generic[K, T, R]):
         if queue is None:
             queue = self._queues[node_id] = _Queue()
             self._tasks.spawn("peer-requests", self._drain(node_id))
-        if not queue.limit.try_acquire(1, source):
+        if queue.calls.size >= MAX_QUEUED_CALLS:
             return None
         future: asyncio.Future[R | None] = asyncio.get_running_loop().create_future()
-        queue.calls.setdefault(source, deque()).append(_Call(key, item, size, future))
+        queue.calls.add(_Call(key, item, size, future), source)
         return await future
 
     async def _drain(self, node_id: int) -> None:
@@ -93,7 +87,9 @@ class PeerBatcher(Generic[K, T, R]):
             pass  # The queued calls fail too, instead of each batch waiting for its own timeout.
         finally:
             del self._queues[node_id]
-            for call in chain(batch, *queue.calls.values()):
+            while queued := queue.take_batch():
+                batch += queued
+            for call in batch:
                 _complete(call.result, None)
 
 

@@ -79,9 +79,9 @@ class WalCapacity:
         """Whether coordinators may append."""
         return not self._exceeds_limits(RESERVE_BYTES, OFFLOAD_BATCHES)
 
-    def wait(self, tenant: str) -> asyncio.Future[None]:
-        """Return a future that completes, in the tenant's turn, once there is capacity or `is_rejecting` is set."""
-        return self._queue.wait(tenant)
+    def wait(self) -> asyncio.Future[None]:
+        """Return a future that completes once there is capacity or `is_rejecting` is set."""
+        return self._queue.wait()
 
     def add_uncommitted(self, size_bytes: int, batch_count: int) -> None:
         """Count queued batches, or with negative arguments, those that have left the queue."""

@@ -246,9 +246,9 @@ class WriteAheadLog:
         """See `PartitionWal`."""
         return self.capacity.is_full and not self.capacity.is_rejecting
 
-    async def wait_for_capacity(self, tenant: str) -> None:
+    async def wait_for_capacity(self) -> None:
         """See `PartitionWal`."""
-        await self.capacity.wait(tenant)
+        await self.capacity.wait()
 
     def accepts_append(self, is_from_client: bool) -> bool:
         """See `PartitionWal`."""

@@ -26,10 +26,8 @@ from odradek.config.views import LogConfig
 from odradek.protocol.records.control import build_marker
 from odradek.storage.env.clock import SystemClock
 from odradek.storage.errors import RemoteStorageError
-from odradek.storage.limits import ResourceLimit
 from odradek.storage.log.partition_log import PartitionLog
 from odradek.storage.remote.layout import INDEXES_SUFFIX, LOG_SUFFIX, MANIFEST_SUFFIX, segment_key
-from odradek.storage.segment_limit import SegmentLimit
 from odradek.storage.types import AppendOrigin
 from tests.integration.cluster.test_offloads import CACHE, Node, TakeOver, take_over
 from tests.support.brokers.cluster import ClusterFactory
@@ -108,32 +106,6 @@ async def test_merged_segments_serve_the_same_records_and_aborted_transactions(
         data, aborted = await node.read_remote(owned, offset)
         assert aborted == expected.transactions.collect_aborted(offset, batch_headers(data)[-1].next_offset), offset
     expected.close()
-
-
-@pytest.mark.parametrize(("maximum", "expected_count"), [(-1, 66), (100, 6)])
-async def test_the_segment_limit_overrides_a_config_that_prevents_merges(
-    take_over: TakeOver, maximum: int, expected_count: int
-) -> None:
-    node = await take_over()
-    owned = await node.open(config=replace(CONFIG, segment_ms=1))
-    await add_segments(node, [owned], 66, step_ms=10)
-    content = await node.read_all(owned)
-    owned.partition.log.stats.small_segments = SegmentLimit(ResourceLimit("segments", maximum))
-    await SegmentMerger(node.context).run_once()
-    assert len(owned.remote) == expected_count
-    node = await take_over()
-    assert await node.read_all(await node.open(config=CONFIG)) == content
-
-
-async def test_old_segments_leave_their_shared_packs_at_the_segment_limit(take_over: TakeOver, monkeypatch) -> None:
-    node = await take_over()
-    owned, other = await node.open("first", CONFIG), await node.open("second", CONFIG)
-    await add_segments(node, [owned, other], 3)
-    owned.partition.log.stats.small_segments = SegmentLimit(ResourceLimit("segments", 0))
-    await query(node, "UPDATE odradek.objects SET registered_at = now() - interval '25 hours'")
-    monkeypatch.setattr("odradek.broker.cluster.catalog.merge.GUARANTEED_SEGMENTS", 0)
-    await SegmentMerger(node.context).run_once()
-    assert (len(owned.remote), len(other.remote)) == (1, 1)
 
 
 async def test_outputs_share_a_pack_until_they_are_old(take_over: TakeOver) -> None:

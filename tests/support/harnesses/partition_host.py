@@ -26,13 +26,14 @@ from odradek.broker.partition.partition import Partition
 from odradek.broker.partition.single_node import SingleNodeHosting
 from odradek.broker.runtime.executors import Executors
 from odradek.broker.runtime.instruments import DeliveryStats
+from odradek.broker.runtime.state_budget import StateBudget
 from odradek.config.views import ListenerConfig, LogConfig
 from odradek.protocol.api_keys import ApiKey
 from odradek.storage.dirs.manager import LogManager
 from odradek.storage.env.fs import FileSystem
 from odradek.storage.env.posix import PosixFileSystem
-from odradek.storage.limits import ResourceLimit
 from odradek.storage.log.page_cache import PageCacheBudget
+from odradek.storage.segment.direct_io import TailCacheLimit
 from odradek.storage.stats import StorageStats
 from odradek.storage.types import TopicPartition
 from tests.support.harnesses.clocks import NOW_MS, ManualClock, ManualTimers
@@ -112,7 +113,8 @@ class PartitionHost:
         self.default_config = LogConfig()
         self.failed_dirs: list[str] = []
         self.recording_disk = RecordingDiskIo()
-        self.tail_caches = ResourceLimit()
+        self.tail_caches = TailCacheLimit(1 << 40)
+        self.budget = StateBudget()
         self.disk: DurabilityManager | None = None
         if executors is not None:
             self.disk = DurabilityManager(
@@ -139,6 +141,7 @@ class PartitionHost:
             background_io=self.disk or self.recording_disk,
             delivery_scheduler=self.delivery_scheduler,
             create_hosting=self._create_hosting,
+            state_budget=self.budget,
         )
         self.current_image = MetadataImage(
             "cluster", brokers={node: broker_image(node) for node in (NODE_ID, OTHER_ID)}

@@ -56,7 +56,7 @@ async def read_open_transactions(
     now_ms, transactions = components.clock.now_ms(), {}
     async for tp, unstable in sliced(components.health_history.unstable_offsets.items()):
         partition = components.partitions.find(tp)
-        producers = () if partition is None else partition.log.active_producers()
+        producers = () if partition is None else partition.log.transactions.list_open()
         entries = (entry for entry in producers if 0 <= entry.current_txn_first_offset <= unstable.offset)
         if (entry := next(entries, None)) is not None:
             key = ids.get(entry.producer_id)

@@ -122,26 +122,25 @@ async def test_backlog_of_a_directory_blocks_only_its_preallocated_logs(
     assert all(partition.durability.has_append_capacity for partition in partitions)
 
 
-async def test_tail_caches_of_the_heaviest_tenant_are_evicted(gated: GatedProduceHarness) -> None:
+async def test_least_recently_written_tail_caches_are_evicted(gated: GatedProduceHarness) -> None:
     limit = gated.host.tail_caches
-    limit.resize(5000)
-    gated.disk.direct_writes.find_tenant = lambda topic: topic[0]
+    limit.max_bytes = 5000
     gated.executors.open()
-    sizes = {"light": 1000, **{f"heavy{index}": 1000 for index in range(8)}, "huge": 3000}
+    sizes = {**{f"small{index}": 1000 for index in range(8)}, "huge": 3000}
     logs = {topic: gated.host.create(topic, config=DIRECT).log for topic in sizes}
     for topic, size in sizes.items():
         assert await gated.send(topic, size=size) == [(0, 0)]
     caches = {topic: log._state.segments.active.log.direct_appender.cache for topic, log in logs.items()}
     cached = [topic for topic, cache in caches.items() if cache.start < cache.end]
-    assert cached == ["light", "heavy5", "heavy6", "heavy7"]
-    assert limit.used == sum(cache.end - cache.start for cache in caches.values())
-    assert await gated.send("heavy0") == [(0, 1)]
-    assert [header.base_offset for header in batch_headers(read_all(logs["heavy0"]))] == [0, 1]
+    assert cached == ["small4", "small5", "small6", "small7"]
+    assert limit.used_bytes == sum(cache.end - cache.start for cache in caches.values())
+    assert await gated.send("small0") == [(0, 1)]
+    assert [header.base_offset for header in batch_headers(read_all(logs["small0"]))] == [0, 1]
     await settle()
     for topic in sizes:
         gated.host.delete(topic)
     await settle()
-    assert limit.used == 0
+    assert limit.used_bytes == 0
 
 
 @pytest.mark.parametrize(("target", "grows"), [("uncompressed", True), ("snappy", True), ("gzip", False)])

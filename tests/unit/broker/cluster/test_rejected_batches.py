@@ -11,7 +11,6 @@ from odradek.broker.cluster.host import ClusterHosting
 from odradek.broker.cluster.rejected_batches import EXPIRY_S, RejectedBatches
 from odradek.protocol.records.batch import parse_header
 from odradek.protocol.records.builder import build_batch
-from odradek.storage.limits import ResourceLimit
 
 
 class Name(str):
@@ -25,7 +24,7 @@ async def test_impossible_topic_names_are_not_kept(length: int, is_kept: bool) -
     host = ClusterHosting(
         Mock(),
         partitions=Mock(find=lambda tp: None),
-        rejected_producers=ResourceLimit(),
+        max_rejected_producers=10,
         **dict.fromkeys(unused, Mock()),
     )
     batch = build_batch([(None, b"v")], timestamp=0, producer_id=1, producer_epoch=0, base_sequence=0)
@@ -36,16 +35,15 @@ async def test_impossible_topic_names_are_not_kept(length: int, is_kept: bool) -
     assert (reference() is not None) == is_kept
 
 
-def test_a_tenant_cannot_evict_the_rejections_of_another() -> None:
-    limit = ResourceLimit(maximum=10)
-    rejections = RejectedBatches(limit)
+def test_the_oldest_rejections_are_forgotten() -> None:
+    rejections = RejectedBatches(10)
     first = parse_header(build_batch([(None, b"v")], timestamp=0, producer_id=1, producer_epoch=0, base_sequence=0))
+    for index in range(10):
+        rejections.add(("u", index), first, 0, is_served=False)
     for sequence in range(2):
-        rejections.add(("t", 0), first._replace(base_sequence=sequence), "light", 0, is_served=False)
-    for index in range(20):
-        rejections.add(("u", index), first, "heavy", 0, is_served=False)
-    assert (limit.used, limit.last_hit_tenant, rejections.take_first(("u", 0), 0)) == (10, "heavy", [])
+        rejections.add(("t", 0), first._replace(base_sequence=sequence), 0, is_served=False)
+    assert [len(rejections.take_first(("u", index), 0)) for index in range(2)] == [0, 1]
     assert rejections.is_successor(("t", 0), first._replace(base_sequence=2))
     assert [rejection.header for rejection in rejections.take_first(("t", 0), 0)] == [first]
     rejections.expire(EXPIRY_S + 1)
-    assert limit.used == 0
+    assert not rejections.is_successor(("t", 0), first._replace(base_sequence=2))

@@ -15,14 +15,12 @@ from odradek.broker.partition.transactions import append_marker
 from odradek.broker.runtime.executors import Executors
 from odradek.config.views import LogConfig
 from odradek.storage.errors import CorruptRecord, InvalidRecord
-from odradek.storage.limits import ResourceLimit
 from odradek.storage.log.copier import LogCopier
 from odradek.storage.log.integrity import SegmentCheck
 from odradek.storage.log.partition_log import PartitionLog
 from odradek.storage.log.tiering import rebuild_snapshot
 from odradek.storage.producers.snapshot import decode_snapshot
 from odradek.storage.remote.metadata import RemoteLog
-from odradek.storage.segment_limit import SegmentLimit
 from tests.support.formats import batches
 from tests.support.formats.mirror_batches import (
     CONTROL,
@@ -268,7 +266,7 @@ async def test_copied_batches_are_delivered_on_schedule(mirror):
 
 @pytest.mark.parametrize("is_skipped", [False, True])
 async def test_gaps_cannot_create_unlimited_segments(mirror, is_skipped):
-    mirror.log.stats.small_segments = SegmentLimit(ResourceLimit(maximum=3))
+    mirror.host.budget.limit.resize(0)
     with pytest.raises(InvalidRecord):
         for offset in range(0, 6 << 32, 1 << 32):
             if is_skipped:

@@ -12,14 +12,12 @@ import pytest
 from odradek.config.views import LogConfig
 from odradek.storage.env.posix import PosixFileSystem
 from odradek.storage.errors import InvalidTimestamp, OffsetInRemoteTier, OffsetOutOfRange, OutOfOrderSequence
-from odradek.storage.limits import ResourceLimit
 from odradek.storage.log.copier import LogCopier
 from odradek.storage.log.partition_log import PartitionLog
 from odradek.storage.log.tiering import MAX_REMOTE_SEGMENTS_PER_DECISION
 from odradek.storage.log.upload import OffsetRange, SegmentUpload
 from odradek.storage.producers.snapshot import read_snapshot, snapshot_path
 from odradek.storage.remote.metadata import RemoteLog, TopicIdPartition
-from odradek.storage.segment_limit import SegmentLimit
 from tests.support.runner.sweeps import sampled
 from tests.support.sim.compaction import plan_cleaning, run_cleaning
 from tests.support.sim.crash_fs import CrashFS, SimulatedCrash
@@ -185,16 +183,6 @@ def test_active_segment_is_rolled_for_upload_once_it_alone_breaches_local_retent
     assert (run_retention(log, NOW + 1000), log.durability.sealed_end_offset) == (0, 1)
     assert (run_retention(log, NOW + 1001), log.durability.sealed_end_offset) == (1, 2)
     assert (starts(tier(log)), log.segment_count) == ((0, 2), 1)
-
-
-def test_remote_segments_count_towards_the_limit_that_postpones_the_roll_for_upload(tiered_log):
-    log = tier(tiered_log([NOW] * 8))
-    append(log)
-    assert (log.segment_count, log.count_small_segments()) == (1, 2)
-    for maximum, segment_count in ((100, 1), (150, 2)):
-        log.stats.small_segments = SegmentLimit(ResourceLimit("segments", maximum))
-        run_retention(log, LATER)
-        assert log.segment_count == segment_count
 
 
 def test_segments_that_were_not_uploaded_are_deleted_only_below_a_checkpointed_log_start(tiered_log):

@@ -9,7 +9,6 @@ from odradek.storage.errors import (
     InvalidProducerEpoch,
     InvalidTxnState,
     OutOfOrderSequence,
-    TooManyProducers,
     TransactionCoordinatorFenced,
 )
 from odradek.storage.producers.state import ProducerStateEntry, ProducerStateManager
@@ -256,45 +255,3 @@ def test_failed_check_leaves_state_unchanged(log):
         with pytest.raises((OutOfOrderSequence, InvalidProducerEpoch)):
             log.append(**attempt)
     assert repr(log.state.producers[PID]) == before
-
-
-def test_loaded_producers_leave_each_tenant_a_part_of_the_partition(log):
-    log.state.limit.resize(4000)
-    log.state.load([ProducerStateEntry(pid, last_timestamp=0) for pid in range(1000)], offset=0, now_ms=0)
-    with pytest.raises(TooManyProducers):
-        for pid in range(1000, 1020):
-            log.state.admit(pid, "greedy")
-    log.state.admit(2000, "other")
-
-
-def test_partition_without_producers_does_not_extend_a_share(log):
-    log.state.limit.resize(400)
-    log.state.limit.add(360, "greedy")  # in other partitions
-    with pytest.raises(TooManyProducers):
-        log.state.admit(1, "greedy")
-    log.state.admit(2, "other")
-
-
-@pytest.mark.parametrize(("unknown_count", "is_remembered"), [(30, True), (40, False)])
-def test_small_partition_remembers_markers_until_they_hold_a_tenth_of_the_limit(log, unknown_count, is_remembered):
-    log.state.limit.resize(400)
-    log.state.limit.add(300, "greedy")
-    log.state.limit.add(unknown_count, "")
-    log.end_transaction()
-    assert (PID in log.state.producers) == is_remembered
-
-
-def test_markers_of_producers_without_records_cannot_exhaust_the_limit(log):
-    log.state.limit.resize(400)
-    for pid in range(100):
-        log.end_transaction(pid=pid)
-    assert log.state.count == log.state.limit.used == 50
-
-
-def test_loaded_producer_counts_towards_its_first_sender_and_expires_with_its_last(log):
-    log.state.load([ProducerStateEntry(PID, last_timestamp=0)], offset=0, now_ms=0)
-    for offset, tenant in enumerate("ab"):
-        batch = build_batch([(b"k", b"v")], timestamp=0, producer_id=PID, producer_epoch=0, base_sequence=offset)
-        log.state.append_at(parse_header(batch), offset, tenant)
-    assert log.state.measure() == {"a": 1}
-    assert [log.state.remove_expired(1, {tenant: 0}) for tenant in "ab"] == [0, 1]

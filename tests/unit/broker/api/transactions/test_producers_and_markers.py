@@ -27,7 +27,6 @@ from odradek.protocol.messages.write_txn_markers import (
     WriteTxnMarkersRequest,
 )
 from odradek.protocol.records.builder import build_batch
-from odradek.storage.errors import TooManyProducers
 from odradek.storage.producers.verification import VERIFICATION_DISABLED
 from tests.support.harnesses.clocks import NOW_MS
 from tests.support.harnesses.partition_host import OTHER_ID, PartitionHost, request_context
@@ -279,20 +278,14 @@ async def test_markers_are_all_appended_before_any_is_awaited(harness: Transacti
     assert await response == {PRODUCER_ID: {"t": {0: 0, 1: 0}}}
 
 
-@pytest.mark.parametrize(
-    ("is_clustered", "sender_token", "is_limited"), [(False, 2, True), (True, 0, True), (True, 2, False)]
-)
-async def test_only_markers_of_other_brokers_bypass_the_producer_limit(
-    hosted: PartitionHost, is_clustered: bool, sender_token: int, is_limited: bool
+@pytest.mark.parametrize(("maximum", "producer_count"), [(-1, 1), (0, 0)])
+async def test_marker_at_the_state_budget_is_written_but_adds_no_producer(
+    hosted: PartitionHost, harness: TransactionsHarness, maximum: int, producer_count: int
 ) -> None:
-    harness = TransactionsHarness(hosted, is_clustered=is_clustered)
-    hosted.logs.stats.producer_ids.resize(0)
-    markers = [marker()]
-    for each in markers:
-        each.topics[0].leader_epochs = [0]
-    response = await harness.call(WriteTxnMarkersRequest(markers=markers, sender_token=sender_token), 2)
-    codes = [result.topics[0].partitions[0].error_code for result in response.markers]
-    assert codes == [TooManyProducers.error_code if is_limited else E.NONE]
+    hosted.budget.limit.resize(maximum)
+    response = await harness.call(WriteTxnMarkersRequest(markers=[marker()]), 2)
+    assert response.markers[0].topics[0].partitions[0].error_code == E.NONE
+    assert sum(len(partition.log.producers) for partition in hosted.manager) == producer_count
 
 
 async def test_listed_follower_reports_no_producers(harness: TransactionsHarness) -> None:

@@ -1,4 +1,4 @@
-"""The calls of one transaction or group neither delay nor fail those of the others."""
+"""The calls of one transaction or group do not delay those of the others."""
 
 from __future__ import annotations
 
@@ -15,8 +15,7 @@ from odradek.broker.runtime.tasks import TaskOwner
     [(range(2000), 1, batcher.MAX_BATCH_CALLS), ([0] * 20, 1, 2), (range(20), batcher.MAX_BATCH_SIZE // 2, 3)],
     ids=["many", "same key", "large"],
 )
-async def test_sources_take_turns(keys: list[int], size: int, max_length: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(batcher, "MAX_QUEUED_CALLS", 1000)
+async def test_sources_take_turns(keys: list[int], size: int, max_length: int) -> None:
     sent: list[list[int]] = []
 
     async def send(node_id: int, items: dict[int, int]) -> dict[int, int]:
@@ -28,4 +27,4 @@ async def test_sources_take_turns(keys: list[int], size: int, max_length: int, m
     *results, light = await asyncio.gather(*heavy, call(2, -1, -1, source="light"))
     assert light in sent[0]
     assert max(map(len, sent)) == max_length
-    assert [item for items in sent for item in items if item != light] == results[:900] == list(range(len(keys)))[:900]
+    assert [item for items in sent for item in items if item != light] == results == list(range(len(keys)))
