@@ -5,11 +5,11 @@ from __future__ import annotations
 from odradek.broker.cluster.wal.limits import WalCapacity
 
 
-async def test_tenants_resume_in_turn() -> None:
+async def test_producers_resume_one_at_a_time() -> None:
     capacity = WalCapacity(offload_bytes=1)
     capacity.add_uncommitted(10, 1)
-    *heavy, light = (capacity.wait(tenant) for tenant in ["heavy"] * 5 + ["light"])
+    waiters = [capacity.wait() for _ in range(4)]
     capacity.add_uncommitted(-10, -1)
-    await light
-    assert [waiter.done() for waiter in heavy] == [True, False, False, False, False]
-    await heavy[-1]
+    await waiters[1]
+    assert [waiter.done() for waiter in waiters] == [True, True, False, False]
+    await waiters[-1]

@@ -75,7 +75,8 @@ def test_a_producer_without_a_reliable_time_counts_as_used_at_startup(open_log, 
         Path(log.active_segment.log.path).write_bytes(b"")
         produce(log := open_log(), 1)
     log.close_without_flush()
-    assert idle_minutes(log := open_log(), clock) == {1: 0}
+    log = open_log()
+    assert idle_minutes(log, clock) == {1: 0}
     log.close()
 
 
@@ -118,6 +119,7 @@ def test_the_tenants_that_the_previous_release_stored_are_ignored(open_log):
     assert len(decode_state(crc32c(body).to_bytes(4, "big") + body).producers) == 1
     log.close()
     Path(log.path, "producer-tenants").write_bytes(tenants)
-    assert list((log := open_log(clean=True)).producers) == [1]
+    log = open_log(clean=True)
+    assert list(log.producers) == [1]
     log.delete()
     assert not Path(log.path).exists()
