@@ -110,7 +110,7 @@ class ResourceLimits:
         self.coordinator_queues = self._add_part("coordinator queues", budget_bytes // 4)
         self.coordinator_threads = ResourceLimit(maximum=4)  # for assignments and regular expressions
         self.descriptors = fixed("file.descriptors", -1)  # counts only hits; the process metrics have the usage
-        self.pinned_files = self.descriptors.derive(-1)  # closed files that responses or flushes keep open
+        self.pinned_files = ResourceLimit()  # closed files that responses or flushes keep open
         self.http_connections = fixed("http.connections", 64)
         self.http_bodies = self.request_memory.derive(max(self.request_memory.maximum // 8, 2 * 1024 * 1024))
         self.registry_connections = fixed("schema.registry.connections", -1)  # sized from the file descriptor limit

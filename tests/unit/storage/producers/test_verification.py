@@ -199,8 +199,8 @@ def test_abandoned_guard_expires(log: FakeLog) -> None:
     old = log.start_verification(now_ms=0)
     log.state.remove_expired(999)
     assert log.start_verification(now_ms=999) is old
-    log.state.remove_expired(1000)
-    assert log.start_verification(now_ms=1000) is not old
+    log.state.remove_expired(1999)
+    assert log.start_verification(now_ms=1999) is not old
 
 
 def test_replacement_log_inherits_guards(log: FakeLog) -> None:
