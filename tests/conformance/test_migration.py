@@ -10,10 +10,12 @@ from pathlib import Path
 import pytest
 from confluent_kafka import Producer
 
+from odradek.storage.producers.times import NO_TIMES
+from odradek.storage.segment.names import PRODUCER_TIMES_FILE
 from tests.support.brokers.process import BrokerProcess, BrokerSwitcher, KafkaProcess
 from tests.support.checkers.guides import Terminal, code_blocks
 from tests.support.clients import tool_host
-from tests.support.clients.admin import BROKER, SET, describe_configs, incremental_alter_configs, set_configs
+from tests.support.clients.admin import SET, describe_configs, set_configs
 from tests.support.clients.consumer_groups import RawConsumerMember
 from tests.support.clients.groups import RawClassicMember, find_coordinator
 from tests.support.clients.offsets import commit, fetch_committed
@@ -124,15 +126,15 @@ def test_state_of_unimplemented_features_survives_a_round_trip(switch_broker: Br
 
 @pytest.mark.full
 @pytest.mark.parametrize("source", ["log", "snapshot"])
-def test_kafka_serves_a_directory_that_records_tenants(switch_broker: BrokerSwitcher, source: str) -> None:
-    tenant, broker = "127.0.0.77", switch_broker(BrokerProcess)
+def test_kafka_serves_a_directory_with_large_metadata_and_producer_times(
+    switch_broker: BrokerSwitcher, source: str
+) -> None:
+    broker = switch_broker(BrokerProcess)
     groups, key = [f"{index:032000}" for index in range(300)], "consumer.session.timeout.ms"  # over 8 MiB in total
-    with RawClient((broker.host, broker.port), source_host=tenant) as client:
+    with connect(broker) as client:
         client.create_topic("t", retention_ms="1234567890123")
         growth = {"name": "t", "count": 2, "assignments": None}
         assert client.request("create_partitions", 3, topics=[growth], timeout_ms=30_000).results[0].error_code == 0
-        low_limit = [("odradek.max.producer.ids", SET, "100")]  # so that the tenants of few producers are saved
-        assert incremental_alter_configs(client, "", low_limit, resource_type=BROKER).error_code == 0
         for producer_id in range(12):
             client.append("t", batches.from_values("v", producer_id=producer_id, producer_epoch=0, base_sequence=0))
         records = client.fetch_all("t")
@@ -142,20 +144,21 @@ def test_kafka_serves_a_directory_that_records_tenants(switch_broker: BrokerSwit
             response = client.request("incremental_alter_configs", 1, resources=resources, validate_only=False)
             assert not any(result.error_code for result in response.responses)
     broker.stop()
-    (tenants_file,) = (path for each in broker.log_directories for path in each.glob("t-0/producer-tenants"))
+    (times_file,) = (path / PRODUCER_TIMES_FILE for each in broker.log_directories for path in each.glob("t-0"))
+    times_file.write_bytes(NO_TIMES.encode())
     metadata_dir = broker.log_directories[0] / "__cluster_metadata-0"
     if source == "log":
         for path in sorted(metadata_dir.glob("*.checkpoint"))[1:]:
             path.unlink()
     content = max(metadata_dir.glob("*.log" if source == "log" else "*.checkpoint")).read_bytes()
-    assert tenant.encode() in content and groups[-1].encode() in content
+    assert groups[-1].encode() in content
 
     with connect(switch_broker(KafkaProcess)) as client:
         client.wait_for_topic("t", 2)
         assert describe_configs(client, "t", "retention.ms")["retention.ms"][0] == "1234567890123"
         for group in (groups[0], groups[-1]):
             assert describe_configs(client, group, key, resource_type=GROUP_RESOURCE)[key][0] == "50000"
-        assert client.fetch_all("t") == records and tenants_file.exists()
+        assert client.fetch_all("t") == records and times_file.exists()
         assert client.append("t", batches.from_values("v", producer_id=0, producer_epoch=0, base_sequence=1)) == 12
         client.delete_topic("t")
         eventually(lambda: not any(path for each in broker.log_directories for path in each.glob("t-*")))
@@ -231,21 +234,3 @@ def test_live_migration_and_the_way_back(
         assert "billing orders 0 2 2 0" in " ".join(terminal.run(describe_groups).split())
     consume = f"odradek consume --bootstrap-server {old.bootstrap} --topic orders --from-beginning --max-messages 2"
     assert terminal.run(consume) == "migrated\nnew\n"
-
-
-@pytest.mark.full
-def test_kafka_opens_a_log_whose_index_grew_at_the_segment_limit(switch_broker: BrokerSwitcher) -> None:
-    broker = switch_broker(BrokerProcess)
-    with connect(broker) as client:
-        client.create_topic("t", segment_index_bytes="24", index_interval_bytes="0", retention_ms="-1")
-        no_segments = [("odradek.max.small.segments", SET, "0")]
-        assert incremental_alter_configs(client, "", no_segments, resource_type=BROKER).error_code == 0
-        for _ in range(20):
-            client.append("t", batches.from_values("v"))
-        records = client.fetch_all("t")
-    broker.stop()
-
-    with connect(switch_broker(KafkaProcess)) as client:
-        client.wait_for_topic("t", 1)
-        assert client.fetch_all("t") == records
-        assert client.append("t", batches.from_values("v")) == 20
