@@ -9,6 +9,7 @@ import pytest
 
 from odradek.broker.partition.partition import Partition
 from odradek.broker.remote import cache, downloads
+from odradek.broker.runtime.limits import ResourceLimits
 from odradek.storage.errors import CorruptRemoteObject, RemoteStorageError
 from odradek.storage.remote.layout import data_range, read_index_range
 from tests.support.harnesses.remote_reader import TieredHost
@@ -114,8 +115,12 @@ async def test_blocks_are_limited_in_age_and_memory(tiered: TieredHost, monkeypa
     assert (len(tiered.store.requests), count_blocks(tiered)) == (0 if event == "none" else 1, 0)
 
 
-async def test_no_block_is_downloaded_without_memory_for_it(tiered: TieredHost, monkeypatch) -> None:
-    monkeypatch.setattr(cache, "MAX_MEMORY_BYTES", cache.BLOCK_BYTES)
+@pytest.fixture
+def small_budget(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(ResourceLimits, "cache_bytes", cache.BLOCK_BYTES)
+
+
+async def test_no_block_is_downloaded_without_memory_for_it(small_budget: None, tiered: TieredHost) -> None:
     await read(tiered, create_packs(tiered))
     assert (len(tiered.store.requests), count_blocks(tiered)) == (PARTITION_COUNT, 0)
 

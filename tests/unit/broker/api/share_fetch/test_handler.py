@@ -502,6 +502,17 @@ async def test_a_fetch_does_not_wait_with_results_for_partitions_outside_its_ses
     assert (await queue.start_fetch("a", (0, 0, ACCEPT), partitions=range(50), forgotten_topics_data=forgotten)).done()
 
 
+@pytest.mark.parametrize("queue", [3], indirect=True)
+async def test_eviction_at_the_range_limit_spares_a_small_share_partition(queue: Queue) -> None:
+    queue.range_limit.resize(12)
+    for partition in (0, *(1, 2) * 6):
+        queue.append(1, partition)
+    for partition in range(3):
+        await queue.fetch("a" if partition == 0 else "b", partitions=(partition,), batch_size=1)
+    assert queue.range_limit.hit_count
+    assert await queue.acknowledge("a", (0, 0, ACCEPT)) == 0
+
+
 async def test_eviction_at_the_range_limit_discards_locks_and_keeps_acknowledgements(queue: Queue) -> None:
     queue.range_limit.resize(10)
     for partition in (0, 1) * 6:

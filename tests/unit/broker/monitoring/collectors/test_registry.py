@@ -244,9 +244,7 @@ def test_quota_usage_and_throttle_time(exported: MetricsHarness) -> None:
 
 def test_quota_series_limited_to_most_throttled(exported: MetricsHarness) -> None:
     for number in range(300):
-        request_quotas = exported.quotas.clients.create_request_quotas(
-            "User:ann", f"c{number}", 1_000 + number, 0, "heavy" if number else "light"
-        )
+        request_quotas = exported.quotas.clients.create_request_quotas("User:ann", f"c{number}", 1_000 + number, 0)
         request_quotas.record_produce(expects_response=True)
         request_quotas.record_and_get_throttle_ms()
     names = [
@@ -256,7 +254,7 @@ def test_quota_series_limited_to_most_throttled(exported: MetricsHarness) -> Non
         if sample.name == "odradek_quota_limit" and sample.labels["kind"] == "produce"
     ]
     assert len(names) == 200
-    assert {"a", "b", "c0", "c299", "c150"} <= set(names) and "c5" not in names
+    assert {"a", "b", "c299", "c150"} <= set(names) and "c5" not in names
 
 
 def test_families_match_config_values() -> None:
