@@ -142,13 +142,12 @@ async def test_short_lived_state_keeps_working_beside_a_leak(store, principal):
 
 
 async def test_state_that_is_written_after_a_measurement_still_counts_towards_its_creator(store):
-    store.create(GROUPS, "User:first")
-    store.create(IDS, "User:a")
+    store.create(IDS, "User:a", 10)
     in_flight, store.objects[IDS] = store.objects[IDS], {}
     await store.check()
     store.objects[IDS] = in_flight
     await store.check()
-    assert in_flight and not store.create(IDS, "User:a")
+    assert store.budget.usage[IDS].created_bytes == {"User:a": 10 * SIZE}
 
 
 async def test_creators_of_deleted_objects_are_forgotten(store):
