@@ -13,7 +13,7 @@ import os
 import re
 import socket
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
-from contextlib import AbstractAsyncContextManager, asynccontextmanager, contextmanager, suppress
+from contextlib import asynccontextmanager, contextmanager, suppress
 from dataclasses import dataclass
 from functools import cached_property
 from ipaddress import IPv6Address, ip_address
@@ -242,6 +242,7 @@ class HttpConnection:
         self.handler_task: asyncio.Task[object] | None = None
         self._task: asyncio.Task[None] | None = None  # None once the connection is closed
         self._timer: asyncio.TimerHandle | None = None
+        self._deadline_s = 0.0
 
     def start(self, task: asyncio.Task[None]) -> None:
         """Tie the connection's lifetime to the task that serves it."""
@@ -299,11 +300,19 @@ class HttpConnection:
             self._timer.cancel()
             self._timer = None
         if timeout_s is not None and self._task is not None:
+            self._deadline_s = loop_time_s() + timeout_s
             self._timer = asyncio.get_running_loop().call_later(timeout_s, self.close)
 
-    def hold_turn(self) -> AbstractAsyncContextManager[None]:
+    @asynccontextmanager
+    async def hold_turn(self) -> AsyncIterator[None]:
         """Wait until no other connection is working. A turn must last into the next event loop iteration."""
-        return self.server.turns.hold(self.tenant)
+        # The queue is not the client's delay. If it counted, a burst of thousands of clients would time out.
+        remaining_s = None if self._timer is None else self._deadline_s - loop_time_s()
+        self.set_timeout(None)
+        async with self.server.turns.hold(self.tenant):
+            if self._timer is None:
+                self.set_timeout(remaining_s)
+            yield
 
     @asynccontextmanager
     async def hold_slot(self, slots: FairSemaphore) -> AsyncIterator[None]:

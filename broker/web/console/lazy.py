@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from typing import TYPE_CHECKING
 
 from odradek.broker.monitoring.components import MonitoredComponents
@@ -33,6 +34,7 @@ class LazyConsolePages:
         self._run_in_executor = run_in_executor
         self._gc_guard = gc_guard
         self._pages: ConsolePages | None = None
+        self._loading = asyncio.Lock()  # concurrent loads would occupy the threads that scrapes need
         self._slots = FairSemaphore(ResourceLimit(maximum=MAX_CONCURRENT_PAGES))
 
     def routes(self) -> list[HttpRoute]:
@@ -71,9 +73,10 @@ class LazyConsolePages:
             return await (await self._load_pages()).serve(request)
 
     async def _load_pages(self) -> ConsolePages:
-        if self._pages is None:
-            self._pages = await self._run_in_executor(self._import_pages)
-        return self._pages
+        async with self._loading:
+            if self._pages is None:
+                self._pages = await self._run_in_executor(self._import_pages)
+            return self._pages
 
     def _import_pages(self) -> ConsolePages:
         from odradek.broker.web.console.pages import ConsolePages

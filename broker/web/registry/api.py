@@ -314,7 +314,7 @@ async def _find_by_id(call: Call, *, first_only: bool = False) -> list[SchemaVer
     schema_id = _parse_integer(call.arguments["id"], Code.NOT_FOUND, "id")
     _remove_context(call.query.get("subject", ""))  # the parameter only selects a context
     versions: Collection[SchemaVersion] = call.state.versions_by_id.get(schema_id, {}).values()
-    if versions and (subject := call.query.get("onlySubject")):  # other tenants may have many versions with this id
+    if versions and (subject := call.query.get("onlySubject")):  # other subjects may have many versions with this id
         versions = call.state.subjects.get(subject, {}).values()
     found = []
     async for each in sliced(list(versions)):
@@ -391,7 +391,7 @@ async def _list_versions(call: Call) -> object:
 @_route("POST", "/subjects/{subject}/versions", permission=TOPIC_WRITE)
 async def _register(call: Call) -> object:
     candidate = _parse_candidate(call)
-    if candidate.id is not None:  # all tenants share the ids, and one high id would exhaust them
+    if candidate.id is not None:  # all subjects share the ids, and one high id would exhaust them
         _authorize(call.user, CLUSTER_ALTER_CONFIGS, CLUSTER_RESOURCE_NAME)
     return {"id": (await call.coordinator.register(candidate)).id}
 

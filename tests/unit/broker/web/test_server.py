@@ -436,6 +436,19 @@ async def test_reused_connection_times_out(
         assert await client.is_disconnected()
 
 
+@pytest.mark.slow
+async def test_wait_for_a_turn_does_not_count_towards_the_timeout(
+    harness: HttpHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    client = await PooledClient().connect(harness)
+    await client.get()
+    monkeypatch.setattr(server, "HEADER_TIMEOUT_S", 1.0)
+    async with harness.server.turns.hold(OTHER_HOST):
+        response = asyncio.create_task(client.get())
+        await asyncio.sleep(1.1)
+    assert b" 200 " in await response
+
+
 async def test_connection_between_requests_is_evicted_first(harness: HttpHarness) -> None:
     harness.limits.http_connections.resize(4)
     new, idle = [await PooledClient().connect(harness) for _ in range(2)]
