@@ -1,44 +1,26 @@
 """A broker-wide limit on a resource that clients consume, and its fair division among tenants.
 
-A tenant is an authenticated principal, or the address of a client that has not authenticated. Two rules decide whether
-a tenant may acquire more:
+A tenant is a principal. Addresses are tenants only for connections and before a login. Two rules decide whether a
+tenant may acquire more:
 
-1. A tenant may hold its share, by default 90 %, of what the other tenants leave. Something is therefore always left,
+1. A tenant may hold its share, which is 90 %, of what the other tenants leave. Something is therefore always left,
    and the heaviest tenant is rejected first. Network switches divide their buffers in this way (Choudhury and Hahne,
    "Dynamic Queue Length Thresholds for Shared-Memory Packet Switches").
-2. A tenant may hold 1 % of the limit even if nothing is left, as after a broker has taken over the state of another.
+2. A tenant may hold 1 % of the limit even if nothing is left, as after another tenant's very large response.
    Such light tenants can exceed the limit by at most 10 % in total.
 """
 
 from __future__ import annotations
 
-import heapq
 import sys
-from collections.abc import Mapping
 from typing import Final
 
 UNKNOWN_TENANT: Final = ""
-"""Holds what the broker uses for itself, and loaded state whose tenant was not recorded."""
+"""Holds what the broker uses for itself, and the usage of a limit that is not divided."""
 
-DEFAULT_SHARE_PERCENT: Final = 90
+SHARE_PERCENT: Final = 90
 GUARANTEED_PERCENT: Final = 1
 MAX_GUARANTEED_TENANTS: Final = 10
-MAX_REPORTED_TENANTS: Final = 3
-
-
-class TenantShares:
-    """The configured shares, which apply to all limits of a broker.
-
-    Attributes:
-        default_percent: How much a tenant may hold of what the others leave.
-        overrides: The percentages of individual tenants.
-    """
-
-    __slots__ = ("default_percent", "overrides")
-
-    def __init__(self) -> None:
-        self.default_percent = DEFAULT_SHARE_PERCENT
-        self.overrides: Mapping[str, int] = {}
 
 
 class ResourceLimit:
@@ -47,13 +29,12 @@ class ResourceLimit:
     Args:
         name: The config key, or a name for a limit that has none.
         maximum: The limit. A negative value means no limit.
-        shares: None gives every tenant the default share.
 
     Attributes:
         parent: The limit under whose name the hits are reported.
         budget: The limit towards which the usage also counts.
         used: Total usage. It can exceed `maximum`, for example if existing state was loaded under a lower limit.
-        used_by_tenant: The usage of each tenant that holds something. Change it only with `add` or `set_usage`.
+        used_by_tenant: The usage of each tenant that holds something. Change it only with `add`.
         hit_count: The number of operations that were rejected or delayed.
         last_hit_tenant: The tenant of the latest such operation.
     """
@@ -67,16 +48,14 @@ class ResourceLimit:
         "maximum",
         "name",
         "parent",
-        "shares",
         "used",
         "used_by_tenant",
     )
 
-    def __init__(self, name: str = "", maximum: int = -1, shares: TenantShares | None = None) -> None:
+    def __init__(self, name: str = "", maximum: int = -1) -> None:
         self.name = name
         self.parent: ResourceLimit | None = None
         self.budget: ResourceLimit | None = None
-        self.shares = shares or TenantShares()
         self.used = 0
         self.used_by_tenant: dict[str, int] = {}
         self.hit_count = 0
@@ -98,8 +77,8 @@ class ResourceLimit:
         """Return how much more a tenant may acquire. The result is negative if it holds more than its share."""
         if not tenant:
             return self.maximum - self.used
-        held, shares = self.used_by_tenant.get(tenant, 0), self.shares
-        share = (self.maximum - self.used + held) * shares.overrides.get(tenant, shares.default_percent) // 100
+        held = self.used_by_tenant.get(tenant, 0)
+        share = (self.maximum - self.used + held) * SHARE_PERCENT // 100
         if share >= self._guaranteed:
             return share - held
         unclaimed = MAX_GUARANTEED_TENANTS * self._guaranteed - self._light_used
@@ -135,12 +114,6 @@ class ResourceLimit:
         if self.budget is not None:
             self.budget.add(amount, tenant)
 
-    def set_usage(self, used_by_tenant: Mapping[str, int]) -> None:
-        """Replace the usage of all tenants."""
-        self.used_by_tenant = dict(used_by_tenant)
-        self.used = sum(used_by_tenant.values())
-        self.resize(self.maximum)
-
     def record_hit(self, tenant: str = UNKNOWN_TENANT) -> None:
         """Count an operation of a tenant that was rejected, delayed or evicted."""
         self.hit_count += 1
@@ -154,22 +127,9 @@ class ResourceLimit:
         bound.parent = self
         return bound
 
-    def describe_hit(self, tenant: str) -> str:
-        """Return the error message for a tenant's rejected request."""
-        return f"Tenant '{tenant[:200]}' has used its share of the broker's limit {self}"
-
-    def eviction_order(self, tenant: str) -> tuple[int, int]:
-        """Return a key that sorts the heaviest tenant first. Rounding can leave different tenants the same amount."""
-        return self.available(tenant), -self.used_by_tenant.get(tenant, 0)
-
     def find_heaviest_tenant(self) -> str:
-        """Return the tenant with the least available, from which a cache or pool evicts. Scans all tenants."""
-        return min(self.used_by_tenant, key=self.eviction_order, default=UNKNOWN_TENANT)
-
-    def list_top_tenants(self) -> list[tuple[str, int]]:
-        """Return the known tenants that hold most, with their usage, for reports. Light tenants are omitted."""
-        heavy = [(tenant, held) for tenant, held in self.used_by_tenant.items() if held > self._guaranteed and tenant]
-        return heapq.nlargest(MAX_REPORTED_TENANTS, heavy, key=lambda entry: entry[1])
+        """Return the tenant that holds most. Scans all tenants."""
+        return max(self.used_by_tenant, key=lambda tenant: self.used_by_tenant[tenant], default=UNKNOWN_TENANT)
 
     def __str__(self) -> str:
         return f"{self.name}={self.maximum}"

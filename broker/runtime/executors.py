@@ -19,7 +19,7 @@ from odradek.broker.runtime.fair_semaphore import FairSemaphore
 from odradek.broker.runtime.threads import current_thread_predicate, current_threads
 from odradek.broker.runtime.timeouts import loop_time_s
 from odradek.storage.errors import StorageFailure
-from odradek.storage.limits import UNKNOWN_TENANT, ResourceLimit, TenantShares
+from odradek.storage.limits import UNKNOWN_TENANT, ResourceLimit
 
 logger = logging.getLogger(__name__)
 
@@ -100,18 +100,17 @@ class RunIo(Protocol):
 class Executors:
     """The broker's thread pools, each created on first use.
 
-    Args:
-        shares: Divides the CPU pool among tenants. It has a spare thread, so that one tenant can use every core.
+    Tenants take turns in the CPU pool. It has a spare thread, so that one tenant can use every core.
     """
 
-    def __init__(self, shares: TenantShares | None = None) -> None:
+    def __init__(self) -> None:
         self._threads = current_threads.get()
         self._io_pools: dict[str, Executor] = {}
         self._running: dict[asyncio.Future[Any], tuple[str, float]] = {}  # each I/O call's pool and submission time
         self.abandoned_dirs: set[str] = set()
         self._cpu_pool: Executor | None = None
         self._serial_pool = self._threads.create_pool("serial", 1)
-        self._cpu_slots = FairSemaphore(ResourceLimit("", min(self._threads.core_count, MAX_CPU_THREADS) + 1, shares))
+        self._cpu_slots = FairSemaphore(ResourceLimit("", min(self._threads.core_count, MAX_CPU_THREADS) + 1))
         self._serial_slots = FairSemaphore(ResourceLimit("", 1))
 
     async def run_io(self, log_dir: str, call: Callable[[], T]) -> T:

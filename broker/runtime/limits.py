@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from odradek._platform import memory_limit_bytes
 from odradek.broker.runtime.fair_semaphore import FairSemaphore
 from odradek.broker.runtime.state_budget import STATE_BUDGET_KEY, WARNING_FRACTION, StateBudget
-from odradek.storage.limits import ResourceLimit, TenantShares
+from odradek.storage.limits import ResourceLimit
 from odradek.storage.segment.open_files import FILES_PER_SEGMENT
 
 logger = logging.getLogger(__name__)
@@ -71,13 +71,8 @@ class ResourceLimits:
     """
 
     def __init__(self, maximums: Mapping[str, int] | None = None) -> None:
-        self.shares = TenantShares()
-
-        def fixed(name: str, maximum: int) -> ResourceLimit:
-            return ResourceLimit(name, maximum, self.shares)
-
         def configured(key: str) -> ResourceLimit:
-            return fixed(key, -1 if maximums is None else maximums[key])
+            return ResourceLimit(key, -1 if maximums is None else maximums[key])
 
         self.state = StateBudget(-1 if maximums is None else maximums[STATE_BUDGET_KEY])
         self.state_memory = self.state.limit
@@ -101,19 +96,19 @@ class ResourceLimits:
         self.large_request_slots = FairSemaphore(ResourceLimit(maximum=MAX_LARGE_REQUESTS + 1))
         self.large_rebalance_slots = FairSemaphore(ResourceLimit(maximum=MAX_LARGE_REQUESTS + 1))
 
-        self.tls_handshakes = fixed("tls.handshakes", 1024)
-        self.connections = fixed("max.connections", -1)  # sized by the socket server
+        self.tls_handshakes = ResourceLimit("tls.handshakes", 1024)
+        self.connections = ResourceLimit("max.connections")  # sized by the socket server
         self.request_elements = configured("odradek.request.max.elements")  # per request, so it has no usage
         self.response_size = configured("odradek.response.max.bytes")  # per response, so it has no usage
-        self.fetch_session_slots = fixed("max.incremental.fetch.session.cache.slots", -1)  # sized by its cache
-        self.share_sessions = fixed("group.share.max.share.sessions", -1)  # sized by its cache
+        self.fetch_session_slots = ResourceLimit("max.incremental.fetch.session.cache.slots")  # sized by its cache
+        self.share_sessions = ResourceLimit("group.share.max.share.sessions")  # sized by its cache
         self.coordinator_queues = self._add_part("coordinator queues", budget_bytes // 4)
         self.coordinator_threads = ResourceLimit(maximum=4)  # for assignments and regular expressions
-        self.descriptors = fixed("file.descriptors", -1)  # counts only hits; the process metrics have the usage
+        self.descriptors = ResourceLimit("file.descriptors")  # counts only hits; the process metrics have the usage
         self.pinned_files = ResourceLimit()  # closed files that responses or flushes keep open
-        self.http_connections = fixed("http.connections", 64)
+        self.http_connections = ResourceLimit("http.connections", 64)
         self.http_bodies = self.request_memory.derive(max(self.request_memory.maximum // 8, 2 * 1024 * 1024))
-        self.registry_connections = fixed("schema.registry.connections", -1)  # sized from the file descriptor limit
+        self.registry_connections = ResourceLimit("schema.registry.connections")  # sized from the file descriptor limit
         self.samplers: dict[ResourceLimit, Callable[[str], list[str]]] = {}
         self._warnings = {limit: _Warnings() for limit in self}
 
@@ -131,7 +126,7 @@ class ResourceLimits:
         limits = dict.fromkeys(limit for limit in vars(self).values() if isinstance(limit, ResourceLimit))
         return (limit for limit in limits if limit.name and not limit.parent)
 
-    def log_hits(self, now_ms: float) -> None:
+    def log_warnings(self, now_ms: float) -> None:
         """Log the limits that took effect or stay nearly used up. Call every second with the monotonic time."""
         for limit, state in self._warnings.items():
             if limit.hit_count > state.hit_count and now_ms - state.hit_logged_ms >= HIT_LOG_INTERVAL_MS:

@@ -9,8 +9,6 @@ from collections.abc import Mapping
 from enum import IntEnum
 from typing import Final, NamedTuple
 
-from odradek.config.constants import ANONYMOUS_PRINCIPAL
-
 WILDCARD: Final = "*"
 WILDCARD_PRINCIPAL: Final = "User:*"
 PRINCIPAL_WITHOUT_ACLS: Final = "User:\0"
@@ -147,8 +145,3 @@ ALL_AUTHORIZED_OPERATIONS: Final[Mapping[ResourceType, int]] = {
     for resource_type, permissions in SUPPORTED_PERMISSIONS.items()
 }
 """The value of an authorized-operations field if every operation is allowed."""
-
-
-def get_tenant(principal: str, host: str) -> str:
-    """Return the name under which limits account for a client: its `principal`, or its `host` if it is anonymous."""
-    return host if principal == ANONYMOUS_PRINCIPAL else principal

@@ -542,7 +542,7 @@ class Broker:
         self._network.socket_server.reclaim_resources()
         self._fetch_api.release_pinned_files()
         self._runtime.limits.state.tick()
-        self._runtime.limits.log_hits(monotonic_ms(self._runtime.clock))
+        self._runtime.limits.log_warnings(monotonic_ms(self._runtime.clock))
 
     async def _drain_listeners(self) -> None:
         self._is_serving = False

@@ -111,7 +111,7 @@ class RuntimeComponents:
         self.audit = AuditLog(self.clock.monotonic_ns)
         authorizer_config = build_authorizer_config(static_resolver)
         self.authorizer = None if authorizer_config is None else StandardAuthorizer(authorizer_config, self.audit)
-        self.executors = Executors(self.limits.shares)
+        self.executors = Executors()
         self.scheduler = Scheduler()
         self.tasks = TaskOwner("broker")
 

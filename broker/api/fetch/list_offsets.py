@@ -64,6 +64,7 @@ from odradek.protocol.messages.offset_for_leader_epoch import (
 )
 from odradek.protocol.records.errors import PoolLimitExceeded
 from odradek.storage.errors import LogClosed, RemoteStorageError, StorageError, StorageFailure
+from odradek.storage.limits import UNKNOWN_TENANT
 from odradek.storage.log.partition_log import PartitionLog
 from odradek.storage.log.timestamp_search import TimestampAndOffset, TimestampSearch
 
@@ -140,7 +141,7 @@ class ListOffsetsApi:
 
         async def look_up(name: str, entry: ListOffsetsPartition, response: ListOffsetsPartitionResponse) -> None:
             try:
-                result = await self._find_offset(name, entry, request, deadline)
+                result = await self._find_offset(name, entry, request, deadline, context.tenant)
                 self._partitions.ensure_lease()
                 response.timestamp, response.offset, response.leader_epoch = result
             except Exception as failure:
@@ -190,10 +191,10 @@ class ListOffsetsApi:
         entry = ListOffsetsPartition(partition_index=partition.tp.partition, timestamp=timestamp)
         request = ListOffsetsRequest(replica_id=CONSUMER_REPLICA_ID)
         deadline = asyncio.get_running_loop().time() + DEFAULT_TIMEOUT_MS / 1000
-        return (await self._find_offset(partition.tp.topic, entry, request, deadline))[1]
+        return (await self._find_offset(partition.tp.topic, entry, request, deadline, UNKNOWN_TENANT))[1]
 
     async def _find_offset(
-        self, topic: str, entry: ListOffsetsPartition, request: ListOffsetsRequest, deadline: float
+        self, topic: str, entry: ListOffsetsPartition, request: ListOffsetsRequest, deadline: float, tenant: str
     ) -> OffsetLookupResult:
         """Find one partition's offset, retrying if a concurrent log change invalidates the search.
 
@@ -212,9 +213,9 @@ class ListOffsetsApi:
             max_offset = _get_max_offset(partition, request)
             try:
                 if entry.timestamp == MAX_TIMESTAMP:
-                    result = await self._find_max_timestamp(partition, deadline)
+                    result = await self._find_max_timestamp(partition, deadline, tenant)
                 else:
-                    result = await self._find_by_timestamp(partition, entry.timestamp, max_offset, deadline)
+                    result = await self._find_by_timestamp(partition, entry.timestamp, max_offset, deadline, tenant)
             except LogClosed:
                 continue  # a segment was renamed, replaced or deleted during the search
             if partition.is_leader and not partition.is_deleted:
@@ -222,11 +223,11 @@ class ListOffsetsApi:
         raise LogClosed(f"{topic}-{entry.partition_index} was modified during every search attempt")
 
     async def _find_by_timestamp(
-        self, partition: Partition, timestamp: int, max_offset: int, deadline: float
+        self, partition: Partition, timestamp: int, max_offset: int, deadline: float, tenant: str
     ) -> OffsetLookupResult | None:
         if _needs_remote_search(partition, timestamp):
             reader = require_remote_reader(self._remote_reader)
-            result = await _await_remote(reader.timestamps.find_offset(partition, timestamp, ""), deadline)
+            result = await _await_remote(reader.timestamps.find_offset(partition, timestamp, tenant), deadline)
             if result is not None and result.offset < partition.log.log_start_offset:
                 raise LogClosed("the log start offset has passed the result")
             if result is not None:
@@ -234,14 +235,16 @@ class ListOffsetsApi:
         log = partition.log
         return await self._search_local(log, log.plan_timestamp_search(timestamp, max_offset=max_offset))
 
-    async def _find_max_timestamp(self, partition: Partition, deadline: float) -> OffsetLookupResult | None:
+    async def _find_max_timestamp(
+        self, partition: Partition, deadline: float, tenant: str
+    ) -> OffsetLookupResult | None:
         """Search the local log first, so that a segment that local retention deletes meanwhile is not missed."""
         log = partition.log
         local = await self._search_local(log, log.plan_max_timestamp_search(log.log_end_offset))
         if not _needs_remote_search(partition, MAX_TIMESTAMP):
             return local
         reader = require_remote_reader(self._remote_reader)
-        search = reader.timestamps.find_max_timestamp(partition, 0 if local is None else local[0], "")
+        search = reader.timestamps.find_max_timestamp(partition, 0 if local is None else local[0], tenant)
         return await _await_remote(search, deadline) or local
 
     async def _search_local(self, log: PartitionLog, search: TimestampSearch | None) -> OffsetLookupResult | None:

@@ -538,7 +538,7 @@ async def test_warnings_name_the_clients_and_the_key(harness: ServerHarness) -> 
         connection.context.client_id = f"job-{index}"
     harness.echo.execute = lambda data, context: [bytes(32 << 20)]
     await harness.round_trip(peers[3], b"hello")
-    limits.log_hits(0)
+    limits.log_warnings(0)
     memory, connections = limits.list_warnings(SUSTAINED_USAGE_MS)
     assert all(text in memory for text in ("User:etl", "job-3@127.0.0.1", "raise odradek.request.memory.bytes"))
     assert all(text in connections for text in ("User:etl", "job-4@127.0.0.1", "raise max.connections"))

@@ -19,7 +19,6 @@ def test_each_tenant_gets_its_share_of_what_the_others_leave():
     limit = ResourceLimit("l", 1000)
     assert [exhaust(limit, tenant) for tenant in "abcd"] == [900, 90, 10, 10]
     assert limit.find_heaviest_tenant() == "a"
-    assert limit.list_top_tenants() == [("a", 900), ("b", 90)]
     limit.add(-100, "a")
     assert limit.available("a") < limit.available("b") < limit.available("new")
 

@@ -20,7 +20,7 @@ def test_a_hit_names_the_key_that_bounds_requests(queued_bytes, maximum, key):
     limits.responses.add(20, "User:a")
     assert (limits.requests.maximum, limits.request_memory.used) == (maximum, 520)
     limits.requests.record_hit("User:a")
-    limits.log_hits(0)
+    limits.log_warnings(0)
     [warning] = limits.list_warnings(1)
     assert f"raise {key}" in warning
     assert not limits.list_warnings(RECENT_HIT_MS)
@@ -33,5 +33,5 @@ def test_only_a_sustained_usage_is_reported(caplog, percents, count):
     limits.fetch_session_slots.add(1)
     for step, percent in enumerate(percents):
         limits.responses.add(limits.responses.maximum * percent // 100 - limits.responses.used, "User:a")
-        limits.log_hits(now_ms := step * SUSTAINED_USAGE_MS / 2)
+        limits.log_warnings(now_ms := step * SUSTAINED_USAGE_MS / 2)
     assert len(caplog.messages) == count and limits.list_warnings(now_ms) == caplog.messages

@@ -21,7 +21,7 @@ from odradek.config.views import LogConfig
 from odradek.protocol.api_keys import ApiKey
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.headers import encode_request_header
-from odradek.storage.limits import DEFAULT_SHARE_PERCENT, ResourceLimit
+from odradek.storage.limits import SHARE_PERCENT, ResourceLimit
 from tests.support.harnesses.clocks import NOW_MS, advance_loop_time
 from tests.support.harnesses.log_dir_moves import LogDirMoveHarness
 from tests.support.harnesses.partition_host import NODE_ID, OTHER_ID
@@ -97,7 +97,7 @@ async def test_long_pipelines_share_a_part_of_the_request_memory(server, partiti
     first, second = server.connect(), server.connect()
     await first.exchange(*[produce("t")] * (GUARANTEED_PIPELINED_REQUESTS + 100))
     await second.exchange(*[produce("t")] * (GUARANTEED_PIPELINED_REQUESTS + 100))
-    share = 100 * DEFAULT_SHARE_PERCENT // 100  # of the 100 requests that all long pipelines may hold
+    share = 100 * SHARE_PERCENT // 100  # of the 100 requests that all long pipelines may hold
     assert partition.log.log_end_offset == 2 * GUARANTEED_PIPELINED_REQUESTS + share
     assert server.resources.request_memory.can_extend_pipeline("another tenant")
     if is_reset:

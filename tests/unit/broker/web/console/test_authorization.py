@@ -182,7 +182,7 @@ async def test_growing_state_is_explained_only_to_users_who_may_describe_everyth
     limits.state.admit(kind, "<b>nightly", 930, "User:etl")
     await limits.state.check(NOW_MS)
     limits.connections.record_hit("User:leaky")
-    limits.log_hits(harness.host.clock.monotonic_ns() / 1e6)
+    limits.log_warnings(harness.host.clock.monotonic_ns() / 1e6)
     expected = ("nightly", "User:etl", limits.state_memory.name, limits.connections.name)
     for acls, is_shown in (((CLUSTER, *WILDCARDS), True), ((CLUSTER, *WILDCARDS[:2]), False), (WILDCARDS, False)):
         user = security.create_user(*acls)
