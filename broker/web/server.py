@@ -82,11 +82,6 @@ class HttpUser:
     has_data_access: bool = False
     """Whether the console offers record contents and actions, subject to ACLs. See `policy.admit`."""
 
-    @property
-    def tenant(self) -> str:
-        """See `RequestContext.tenant`."""
-        return self.principal
-
     def is_authorized(self, permission: Permission, name: str, *, is_audited: bool = False) -> bool:
         """Return whether the user may perform an operation on a resource, which need not exist.
 

@@ -53,9 +53,9 @@ class PageContext(NamedTuple):
     def reserve_memory(self, view: object) -> None:
         """Count the rows in `view` as response memory until the page has been rendered, or raise HttpError (503)."""
         limit, size_bytes = self.components.stats.limits.responses, ROW_BYTES * _count_rows(view)
-        if not limit.try_acquire(size_bytes, self.user.tenant):
+        if not limit.try_acquire(size_bytes, self.user.principal):
             raise HttpError(UNAVAILABLE, f"the page exceeds your share of {limit.name}; try again later")
-        self.reservations.callback(limit.add, -size_bytes, self.user.tenant)
+        self.reservations.callback(limit.add, -size_bytes, self.user.principal)
 
     def page(self, template: str, /, **variables: object) -> PageRenderers:
         """Return an HTML page. The template also receives `broker`, which base.html needs."""

@@ -36,7 +36,7 @@ class SchemaAccess:
         """Call a function in a schema process."""
         try:
             async with timeout(PROCESS_TIMEOUT_S):
-                return await self._services.processor.run(self._user.tenant, operation, *args, **kwargs)
+                return await self._services.processor.run(self._user.principal, operation, *args, **kwargs)
         except TimeoutError:
             raise SchemaLimitExceeded("the schema processes are busy") from None
 
