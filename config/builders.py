@@ -267,24 +267,7 @@ def build_resource_limits(resolver: ConfigResolver, memory_bytes: int) -> dict[s
     Returns:
         The limits by config key. A negative value means no limit.
     """
-    keys = (
-        "odradek.state.min.idle.ms",
-        "odradek.queued.max.response.bytes",
-        "odradek.request.max.elements",
-        "odradek.response.max.bytes",
-        "odradek.fetch.sessions.max.partitions",
-        "odradek.log.tail.caches.max.bytes",
-        "odradek.groups.max.bytes",
-        "odradek.group.members.max.bytes",
-        "odradek.group.offsets.max.bytes",
-        "odradek.transactional.ids.max.bytes",
-        "odradek.open.transactions.max.bytes",
-        "odradek.max.producer.ids",
-        "odradek.max.small.segments",
-        "odradek.metadata.max.bytes",
-        "odradek.schema.registry.max.bytes",
-        "odradek.coordinator.queued.max.bytes",
-    )
+    keys = ("odradek.state.min.idle.ms", "odradek.request.max.elements", "odradek.response.max.bytes")
     limits = {key: resolver.get(key) for key in keys}
     for key, divisor in (("odradek.state.memory.bytes", 4), ("odradek.request.memory.bytes", 8)):
         limits[key] = memory_bytes // divisor if resolver.get(key) is None else resolver.get(key)

@@ -16,6 +16,7 @@ from odradek.config.builders import build_authorizer_config, build_broker_config
 from odradek.config.definition import HIDDEN, ConfigKey
 from odradek.config.errors import InvalidConfig, invalid_value
 from odradek.config.keys import BROKER_KEYS, RENAMED_KEYS, TOPIC_KEYS, find_broker_key
+from odradek.config.keys.extensions import REMOVED_KEYS
 from odradek.config.object_store import check_tiered_storage
 from odradek.config.providers import resolve_variables
 from odradek.config.resolver import ConfigResolver
@@ -110,6 +111,8 @@ def validate_static_config(
         config_key = find_broker_key(name)
         if config_key is not None:
             _check_value(name, config_key, value)
+        elif name in REMOVED_KEYS:
+            warnings.append(f"{name} was removed and is ignored; {REMOVED_KEYS[name]} replaces it ({value.origin})")
         elif not _PLAUSIBLE_KEY.fullmatch(name):
             warnings.append(f"Ignoring a line without a key; the previous one may lack a backslash ({value.origin})")
             del resolved[name]

@@ -30,6 +30,7 @@ from odradek.broker.runtime.fair_semaphore import FairSemaphore
 from odradek.broker.runtime.instruments import BrokerStats
 from odradek.broker.runtime.limits import MAX_LARGE_REQUESTS
 from odradek.broker.runtime.request_errors import RequestError
+from odradek.broker.runtime.resource_limit import ResourceLimit
 from odradek.broker.runtime.slicing import TimeSlice, run_in_turns
 from odradek.broker.runtime.tasks import TaskOwner, start_inline
 from odradek.broker.security.authorizer import StandardAuthorizer
@@ -47,7 +48,6 @@ from odradek.protocol.headers import (
 )
 from odradek.protocol.messages import REQUESTS
 from odradek.protocol.messages.api_versions import ApiVersion, ApiVersionsResponse
-from odradek.storage.limits import ResourceLimit
 
 logger: Final = logging.getLogger(__name__)
 

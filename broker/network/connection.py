@@ -35,12 +35,12 @@ from odradek.broker.network.run_queue import get_run_queue
 from odradek.broker.network.send_batch import SendBatch
 from odradek.broker.network.send_queue import SendQueue, SendStatus, TruncatedRegionError, release_if_region
 from odradek.broker.network.transport import Transport
+from odradek.broker.runtime.resource_limit import ResourceLimit
 from odradek.broker.runtime.tasks import TaskOwner
 from odradek.config.views import ListenerConfig
 from odradek.protocol.errors import ProtocolError
 from odradek.protocol.headers import SIZE_PREFIX_BYTES, unpack_size
 from odradek.storage.errors import StorageFailure
-from odradek.storage.limits import ResourceLimit
 
 logger: Final = logging.getLogger(__name__)
 

@@ -17,8 +17,8 @@ from collections.abc import Collection
 
 from odradek.broker.network.connection import Connection
 from odradek.broker.network.memory import Holders
+from odradek.broker.runtime.resource_limit import ResourceLimit
 from odradek.config.constants import ANONYMOUS_PRINCIPAL
-from odradek.storage.limits import ResourceLimit
 
 GUARANTEED_PENDING_CONNECTIONS = 16
 """This many connections may be pending even if they exceed the limit."""

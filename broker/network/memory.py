@@ -20,8 +20,8 @@ import mmap
 from typing import Final, Generic, Protocol, TypeVar
 
 from odradek._platform import advise_huge_pages
+from odradek.broker.runtime.resource_limit import ResourceLimit
 from odradek.broker.runtime.round_robin import RoundRobinQueue
-from odradek.storage.limits import ResourceLimit
 
 POOLED_BUFFER_BYTES: Final = 4 * 1024 * 1024
 MAX_POOLED_BUFFERS: Final = 3

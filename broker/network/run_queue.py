@@ -13,9 +13,9 @@ from typing import Final
 from weakref import WeakKeyDictionary
 
 from odradek.broker.network.route import TIME_SLICE_NS
+from odradek.broker.runtime.resource_limit import UNKNOWN_TENANT
 from odradek.broker.runtime.round_robin import RoundRobinQueue
 from odradek.broker.runtime.threads import current_threads
-from odradek.storage.limits import UNKNOWN_TENANT
 
 MAX_OVERRUN_NS: Final = 10_000_000
 """Time per event loop iteration for requests that overrun their time slice. Further expensive ones are queued."""

@@ -25,6 +25,7 @@ from odradek.broker.network.transport import SYSTEM_SOCKETS, PlaintextTransport,
 from odradek.broker.quota.connections import ConnectionRateQuotas
 from odradek.broker.runtime.errors import is_descriptor_shortage
 from odradek.broker.runtime.limits import ResourceLimits
+from odradek.broker.runtime.resource_limit import ResourceLimit
 from odradek.broker.runtime.round_robin import RoundRobinQueue
 from odradek.broker.runtime.scheduler import Scheduler
 from odradek.broker.runtime.tasks import TaskOwner
@@ -32,7 +33,6 @@ from odradek.config.constants import ANONYMOUS_PRINCIPAL
 from odradek.config.listeners import WILDCARD_HOSTS
 from odradek.config.views import ConnectionLimits, ListenerConfig, NetworkConfig
 from odradek.storage.env.log_rate_limiter import LogRateLimiter
-from odradek.storage.limits import ResourceLimit
 
 if TYPE_CHECKING:
     from odradek.broker.network.tls_transport import TlsAcceptor

@@ -23,6 +23,7 @@ from odradek.broker.network.memory import Holders, RequestMemory
 from odradek.broker.network.transport import ReadPoller
 from odradek.broker.runtime.executors import IO_THREADS_PER_DIR, RunInExecutor
 from odradek.broker.runtime.fair_semaphore import FairSemaphore
+from odradek.broker.runtime.resource_limit import ResourceLimit
 from odradek.broker.runtime.tasks import TaskOwner
 from odradek.broker.runtime.timeouts import timeout
 from odradek.broker.security.audit import AuditLog
@@ -30,7 +31,6 @@ from odradek.broker.security.errors import describe_error
 from odradek.broker.security.principal import NoMatchingRule
 from odradek.broker.security.tls_listeners import TlsListener, TlsListeners
 from odradek.broker.security.tls_server import MAX_PLAINTEXT_BYTES, TlsSession
-from odradek.storage.limits import ResourceLimit
 
 RECORD_HEADER_BYTES = 5
 MAX_RECORD_BYTES = RECORD_HEADER_BYTES + MAX_PLAINTEXT_BYTES + 2048

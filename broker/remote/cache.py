@@ -28,12 +28,12 @@ from typing import Final, NamedTuple, TypeVar
 from weakref import WeakValueDictionary
 
 from odradek.broker.runtime.executors import RunIo
+from odradek.broker.runtime.resource_limit import ResourceLimit
 from odradek.broker.runtime.stalls import unless_stalled
 from odradek.broker.runtime.tasks import TaskOwner
 from odradek.storage.dirs.log_dir import LogDir
 from odradek.storage.env.fs import File, FileSystem
 from odradek.storage.errors import CorruptRemoteObject, RemoteStorageError, StorageFailure
-from odradek.storage.limits import ResourceLimit
 from odradek.storage.remote.chunks import BatchTable, SegmentIndex
 from odradek.storage.remote.layout import find_packed_range
 from odradek.storage.remote.metadata import ObjectRange, RemoteSegment

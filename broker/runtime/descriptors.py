@@ -10,9 +10,9 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
+from odradek.broker.runtime.resource_limit import ResourceLimit
 from odradek.broker.runtime.threads import current_thread_predicate, current_threads
 from odradek.storage.errors import StorageFailure
-from odradek.storage.limits import ResourceLimit
 from odradek.storage.segment.open_files import OpenSegmentCache
 
 T = TypeVar("T")

@@ -16,10 +16,10 @@ from typing import Any, Protocol, TypeVar
 
 from odradek.broker.runtime.errors import exc_info_if_unexpected
 from odradek.broker.runtime.fair_semaphore import FairSemaphore
+from odradek.broker.runtime.resource_limit import UNKNOWN_TENANT, ResourceLimit
 from odradek.broker.runtime.threads import current_thread_predicate, current_threads
 from odradek.broker.runtime.timeouts import loop_time_s
 from odradek.storage.errors import StorageFailure
-from odradek.storage.limits import UNKNOWN_TENANT, ResourceLimit
 
 logger = logging.getLogger(__name__)
 

@@ -6,8 +6,8 @@ import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
+from odradek.broker.runtime.resource_limit import ResourceLimit
 from odradek.broker.runtime.round_robin import RoundRobinQueue
-from odradek.storage.limits import ResourceLimit
 
 
 class FairSemaphore:

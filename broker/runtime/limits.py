@@ -13,8 +13,8 @@ from dataclasses import dataclass
 
 from odradek._platform import memory_limit_bytes
 from odradek.broker.runtime.fair_semaphore import FairSemaphore
+from odradek.broker.runtime.resource_limit import ResourceLimit
 from odradek.broker.runtime.state_budget import STATE_BUDGET_KEY, WARNING_FRACTION, StateBudget
-from odradek.storage.limits import ResourceLimit
 from odradek.storage.segment.open_files import FILES_PER_SEGMENT
 
 logger = logging.getLogger(__name__)

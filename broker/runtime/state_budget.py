@@ -25,11 +25,11 @@ from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from typing import Any, Final, NamedTuple, TypeVar
 
+from odradek.broker.runtime.resource_limit import ResourceLimit
 from odradek.broker.runtime.slicing import iter_snapshot, sliced
 from odradek.broker.runtime.timeouts import loop_time_s, timeout
 from odradek.config.constants import ANONYMOUS_PRINCIPAL
 from odradek.protocol.errors import ErrorCode, KafkaError
-from odradek.storage.limits import ResourceLimit
 
 logger = logging.getLogger(__name__)
 

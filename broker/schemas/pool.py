@@ -10,10 +10,10 @@ from typing import Any
 from odradek._platform import memory_limit_bytes
 from odradek.broker.runtime.executors import RunInExecutor
 from odradek.broker.runtime.fair_semaphore import FairSemaphore
+from odradek.broker.runtime.resource_limit import ResourceLimit
 from odradek.broker.runtime.tasks import TaskOwner
 from odradek.broker.schemas.interfaces import P, SchemaProcessUnavailable, T
 from odradek.broker.schemas.process import SchemaProcess, size_process_limits
-from odradek.storage.limits import ResourceLimit
 
 MAX_PROCESSES = 2
 IDLE_TIMEOUT_S = 60

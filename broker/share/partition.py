@@ -25,6 +25,7 @@ from odradek.broker.partition.errors import NotLeader, PartitionError
 from odradek.broker.partition.partition import Partition
 from odradek.broker.runtime.backoff import Backoff
 from odradek.broker.runtime.instruments import BlockedDeadLetters, ShareStats
+from odradek.broker.runtime.resource_limit import ResourceLimit
 from odradek.broker.runtime.scheduler import Scheduler
 from odradek.broker.runtime.tasks import TaskOwner, start_inline
 from odradek.broker.share.dead_letter_records import DeadLetters
@@ -33,7 +34,6 @@ from odradek.config.share_groups import DeadLetterQueue, PerShareGroupConfig
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.messages.list_offsets import EARLIEST, LATEST
 from odradek.storage.errors import StorageError
-from odradek.storage.limits import ResourceLimit
 
 RETRY_BACKOFF_S: Final = 0.2
 MAX_DEAD_LETTER_BACKOFF_S: Final = 10.0

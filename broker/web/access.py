@@ -17,12 +17,12 @@ from odradek.broker.network.memory import RequestMemory
 from odradek.broker.network.transport import PlaintextTransport, Transport
 from odradek.broker.quota.connections import ConnectionRateQuotas
 from odradek.broker.runtime.fair_semaphore import FairSemaphore
+from odradek.broker.runtime.resource_limit import ResourceLimit
 from odradek.broker.security.acl import CLUSTER_DESCRIBE, CLUSTER_RESOURCE_NAME, WILDCARD
 from odradek.broker.security.credentials import OAUTHBEARER, AuthenticationError, CredentialVerifier, Identity
 from odradek.broker.web.health import METRICS_PATH, PROBE_PATHS
 from odradek.broker.web.server import HttpError, HttpPeer, HttpUser, is_loopback
 from odradek.config.views import HTTP_LISTENER_NAME, HttpSecurityConfig
-from odradek.storage.limits import ResourceLimit
 
 if TYPE_CHECKING:
     from odradek.broker.network.tls_transport import TlsAcceptor

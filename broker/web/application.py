@@ -19,6 +19,7 @@ from tornado.web import Application, RequestHandler, stream_request_body
 from odradek.broker.network.transport import PlaintextTransport, Transport
 from odradek.broker.runtime.fair_semaphore import FairSemaphore
 from odradek.broker.runtime.limits import ResourceLimits
+from odradek.broker.runtime.resource_limit import ResourceLimit
 from odradek.broker.web.health import PROBE_PATHS
 from odradek.broker.web.server import (
     MAX_BODY_BYTES,
@@ -34,7 +35,6 @@ from odradek.broker.web.server import (
     text_response,
 )
 from odradek.broker.web.stream import SMALL_WRITE_BYTES, ClientStream
-from odradek.storage.limits import ResourceLimit
 
 logger = logging.getLogger(__name__)
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 
 from odradek.broker.runtime.fair_semaphore import FairSemaphore
+from odradek.broker.runtime.resource_limit import ResourceLimit
 from odradek.broker.web.server import HttpRequest, HttpResponse, HttpRoute, text_response
-from odradek.storage.limits import ResourceLimit
 
 ReadinessCheck = Callable[[], str]
 """Returns the reason the broker is not ready, or an empty string if it is ready."""

@@ -26,6 +26,7 @@ from odradek.broker.network.transport import Transport
 from odradek.broker.quota.connections import ConnectionRateQuotas
 from odradek.broker.runtime.fair_semaphore import FairSemaphore
 from odradek.broker.runtime.limits import ResourceLimits
+from odradek.broker.runtime.resource_limit import ResourceLimit
 from odradek.broker.runtime.tasks import TaskOwner
 from odradek.broker.runtime.timeouts import loop_time_s, timeout
 from odradek.broker.security.acl import (
@@ -40,7 +41,6 @@ from odradek.broker.security.authorizer import StandardAuthorizer
 from odradek.config.constants import ANONYMOUS_PRINCIPAL
 from odradek.config.listeners import WILDCARD_HOSTS
 from odradek.config.views import HTTP_LISTENER_NAME
-from odradek.storage.limits import ResourceLimit
 
 logger = logging.getLogger(__name__)
 

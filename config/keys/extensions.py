@@ -22,6 +22,26 @@ from odradek.config.keys.helpers import (
 
 METRIC_FAMILIES = ("odradek", "jmx", "kafka_exporter")
 
+REMOVED_KEYS = {
+    "odradek.groups.max.bytes": "odradek.state.memory.bytes",
+    "odradek.group.members.max.bytes": "odradek.state.memory.bytes",
+    "odradek.group.offsets.max.bytes": "odradek.state.memory.bytes",
+    "odradek.transactional.ids.max.bytes": "odradek.state.memory.bytes",
+    "odradek.open.transactions.max.bytes": "odradek.state.memory.bytes",
+    "odradek.max.producer.ids": "odradek.state.memory.bytes",
+    "odradek.max.small.segments": "odradek.state.memory.bytes",
+    "odradek.metadata.max.bytes": "odradek.state.memory.bytes",
+    "odradek.schema.registry.max.bytes": "odradek.state.memory.bytes",
+    "odradek.tenant.share.percent": "odradek.state.memory.bytes",
+    "odradek.tenant.share.percent.overrides": "odradek.state.memory.bytes",
+    "odradek.tenant.retention.ms.overrides": "odradek.state.memory.bytes",
+    "odradek.queued.max.response.bytes": "odradek.request.memory.bytes",
+    "odradek.fetch.sessions.max.partitions": "odradek.request.memory.bytes",
+    "odradek.coordinator.queued.max.bytes": "odradek.request.memory.bytes",
+    "odradek.log.tail.caches.max.bytes": "odradek.request.memory.bytes",
+}
+"""Maps each key that no longer has an effect to its replacement."""
+
 UNSUPPORTED_FEATURES = {
     "other-brokers": "there is no replication, so records that only other brokers hold are unavailable",
     "tiered-storage": "Java tiered storage plugins are not supported, so the records that they stored are unavailable",
@@ -62,14 +82,6 @@ KEYS: tuple[ConfigKey, ...] = (
         LOW,
         "The group in which another registry on _schemas would elect its leader. While it has members, the built-in "
         "registry rejects writes. An empty value disables this check.",
-    ),
-    broker_key(
-        "odradek.schema.registry.max.bytes",
-        LONG,
-        134_217_728,
-        Range(-1),
-        LOW,
-        "Maximum estimated memory for the schema registry. At the limit, new schemas are rejected. -1 means no limit.",
     ),
     broker_key(
         "odradek.schema.registry.url",
@@ -330,147 +342,6 @@ KEYS: tuple[ConfigKey, ...] = (
         "eighth of the memory available to the process. -1 means no limit.",
     ),
     broker_key(
-        "odradek.queued.max.response.bytes",
-        LONG,
-        104_857_600,
-        Range(-1),
-        MEDIUM,
-        "Maximum memory for responses that clients have not read yet. Above it, the connections that have been "
-        "stalled for longest are closed. -1 means no limit.",
-    ),
-    broker_key(
-        "odradek.fetch.sessions.max.partitions",
-        LONG,
-        250_000,
-        Range(-1),
-        MEDIUM,
-        "Maximum number of partitions in all fetch sessions. Consumers that get no session send full fetch requests. "
-        "-1 means no limit.",
-    ),
-    broker_key(
-        "odradek.groups.max.bytes",
-        LONG,
-        67_108_864,
-        Range(-1),
-        MEDIUM,
-        "Maximum estimated memory for groups, excluding members and offsets. At the limit, new groups are rejected. "
-        "-1 means no limit.",
-        CLUSTER_WIDE,
-    ),
-    broker_key(
-        "odradek.group.members.max.bytes",
-        LONG,
-        134_217_728,
-        Range(-1),
-        MEDIUM,
-        "Maximum estimated memory for group members, their subscriptions and assignments. At the limit, new members "
-        "are rejected. -1 means no limit.",
-        CLUSTER_WIDE,
-    ),
-    broker_key(
-        "odradek.group.offsets.max.bytes",
-        LONG,
-        268_435_456,
-        Range(-1),
-        MEDIUM,
-        "Maximum estimated memory for committed offsets and share state. At the limit, groups can only update the "
-        "offsets that they already have. -1 means no limit.",
-        CLUSTER_WIDE,
-    ),
-    broker_key(
-        "odradek.transactional.ids.max.bytes",
-        LONG,
-        67_108_864,
-        Range(-1),
-        MEDIUM,
-        "Maximum estimated memory for transactional ids. At the limit, new ids are rejected. -1 means no limit.",
-        CLUSTER_WIDE,
-    ),
-    broker_key(
-        "odradek.open.transactions.max.bytes",
-        LONG,
-        134_217_728,
-        Range(-1),
-        MEDIUM,
-        "Maximum estimated memory for the partitions and offsets of open transactions. At the limit, adding more "
-        "fails with a retriable error. -1 means no limit.",
-        CLUSTER_WIDE,
-    ),
-    broker_key(
-        "odradek.max.producer.ids",
-        LONG,
-        400_000,
-        Range(-1),
-        MEDIUM,
-        "Maximum number of producer ids, counted once per partition. One partition may use a quarter. At the limit, "
-        "new producers are rejected. -1 means no limit.",
-        CLUSTER_WIDE,
-    ),
-    broker_key(
-        "odradek.max.small.segments",
-        LONG,
-        100_000,
-        Range(-1),
-        MEDIUM,
-        "Maximum number of sealed segments beyond one per 32 MiB of a partition's data. Four remote segments count as "
-        "one, and one partition may use 2 %. At the limit, segments roll only when they have 32 MiB, which delays "
-        "retention and compaction. -1 means no limit.",
-        CLUSTER_WIDE,
-    ),
-    broker_key(
-        "odradek.metadata.max.bytes",
-        LONG,
-        335_544_320,
-        Range(-1),
-        MEDIUM,
-        "Maximum estimated memory for topics, partitions and the configs of topics, groups and client metrics. At the "
-        "limit, new topics, new partitions and larger configs are rejected. -1 means no limit.",
-        CLUSTER_WIDE,
-    ),
-    broker_key(
-        "odradek.coordinator.queued.max.bytes",
-        LONG,
-        67_108_864,
-        Range(-1),
-        LOW,
-        "Maximum estimated memory for requests and computations that wait in the coordinators' queues. At the limit, "
-        "requests fail with a retriable error. -1 means no limit.",
-    ),
-    broker_key(
-        "odradek.tenant.share.percent",
-        INT,
-        90,
-        Range(1, 100),
-        MEDIUM,
-        "How much of each shared limit a tenant may use, as a percentage of what the other tenants leave. A tenant is "
-        "a principal, or the address of an anonymous client.",
-        CLUSTER_WIDE,
-    ),
-    broker_key(
-        "odradek.tenant.share.percent.overrides",
-        STRING,
-        "",
-        PatternValidator(
-            r"(\s*[^;\s][^;]*:(100|[1-9][0-9]?)\s*+(;|$))*+",
-            "tenant:percent pairs separated by semicolons, with percentages from 1 to 100",
-        ),
-        MEDIUM,
-        "The shares of individual tenants, for example User:etl:98;10.0.0.7:20.",
-        CLUSTER_WIDE,
-    ),
-    broker_key(
-        "odradek.tenant.retention.ms.overrides",
-        STRING,
-        "",
-        PatternValidator(
-            r"(\s*[^;\s][^;]*:[0-9]{1,15}\s*+(;|$))*+", "tenant:milliseconds pairs separated by semicolons"
-        ),
-        MEDIUM,
-        "Deletes the unused offsets, groups, transactional ids and producer ids of individual tenants early, for "
-        "example User:etl:3600000. 0 also removes the tenant's group members and share groups.",
-        CLUSTER_WIDE,
-    ),
-    broker_key(
         "odradek.logger.levels",
         LIST,
         (),
@@ -665,15 +536,6 @@ KEYS: tuple[ConfigKey, ...] = (
         Range(0),
         LOW,
         "Size of the in-memory cache of recent appends for a segment that is written with direct I/O (O_DIRECT).",
-    ),
-    broker_key(
-        "odradek.log.tail.caches.max.bytes",
-        LONG,
-        134_217_728,
-        Range(-1),
-        LOW,
-        "Maximum total size of the caches that odradek.log.tail.cache.bytes limits individually. Consumers read "
-        "evicted records from disk. -1 means no limit.",
     ),
     broker_key(
         "odradek.log.writeback.window.bytes",

@@ -33,6 +33,7 @@ from odradek.broker.partition.errors import RemoteLookupTimeout
 from odradek.broker.partition.manager import PartitionManager
 from odradek.broker.partition.partition import Partition
 from odradek.broker.runtime.executors import IO_THREADS_PER_DIR, Executors
+from odradek.broker.runtime.resource_limit import UNKNOWN_TENANT
 from odradek.broker.runtime.slicing import TimeSlice, sliced
 from odradek.broker.runtime.stalls import unless_stalled
 from odradek.broker.runtime.tasks import TaskOwner
@@ -64,7 +65,6 @@ from odradek.protocol.messages.offset_for_leader_epoch import (
 )
 from odradek.protocol.records.errors import PoolLimitExceeded
 from odradek.storage.errors import LogClosed, RemoteStorageError, StorageError, StorageFailure
-from odradek.storage.limits import UNKNOWN_TENANT
 from odradek.storage.log.partition_log import PartitionLog
 from odradek.storage.log.timestamp_search import TimestampAndOffset, TimestampSearch
 

@@ -66,6 +66,7 @@ from odradek.broker.partition.purgatory import Purgatory
 from odradek.broker.partition.transactions import TransactionalProducer, TransactionVerifier
 from odradek.broker.runtime.executors import Executors
 from odradek.broker.runtime.fair_semaphore import FairSemaphore
+from odradek.broker.runtime.resource_limit import ResourceLimit
 from odradek.broker.runtime.slicing import TimeSlice
 from odradek.broker.runtime.state_budget import StateBudgetExceeded
 from odradek.broker.runtime.timeouts import loop_time_s
@@ -90,7 +91,6 @@ from odradek.storage.errors import (
     RecordValidationError,
     StorageError,
 )
-from odradek.storage.limits import ResourceLimit
 from odradek.storage.log.validator import InlineLimitExceeded, ValidatedBatch, get_target_codec, validate
 from odradek.storage.producers.verification import VerificationGuard
 from odradek.storage.segment.direct_io import MAX_COPIED_BYTES

@@ -15,13 +15,13 @@ from typing import Final
 
 from odradek.broker.coordinator.share.state import SharePartitionKey
 from odradek.broker.partition.partition import Partition
+from odradek.broker.runtime.resource_limit import ResourceLimit
 from odradek.broker.runtime.slicing import TimeSlice
 from odradek.broker.runtime.tasks import start_inline
 from odradek.broker.share.in_flight import ShareError
 from odradek.broker.share.partition import ShareFetchWaiter, SharePartition, ShareServices
 from odradek.config.share_groups import PerShareGroupConfig, ShareGroupConfig
 from odradek.protocol.errors import ErrorCode
-from odradek.storage.limits import ResourceLimit
 
 INITIAL_EPOCH: Final = 0
 FINAL_EPOCH: Final = -1

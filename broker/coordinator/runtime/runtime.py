@@ -51,12 +51,12 @@ from odradek.broker.coordinator.runtime.replay import ShardReplayer
 from odradek.broker.partition.partition import TransactionMarker
 from odradek.broker.runtime.errors import exc_info_if_unexpected
 from odradek.broker.runtime.limits import ResourceLimits
+from odradek.broker.runtime.resource_limit import UNKNOWN_TENANT, ResourceLimit
 from odradek.broker.runtime.round_robin import RoundRobinQueue
 from odradek.broker.runtime.tasks import start_inline
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.records.batch import NO_PRODUCER_ID
 from odradek.protocol.records.builder import build_key_value_batch
-from odradek.storage.limits import UNKNOWN_TENANT, ResourceLimit
 from odradek.storage.producers.verification import VerificationGuard
 
 S = TypeVar("S", bound=CoordinatorShard)

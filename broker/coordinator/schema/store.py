@@ -22,6 +22,7 @@ from odradek.broker.partition.manager import PartitionManager
 from odradek.broker.partition.partition import Partition
 from odradek.broker.runtime.executors import Executors
 from odradek.broker.runtime.fair_semaphore import FairSemaphore
+from odradek.broker.runtime.resource_limit import ResourceLimit
 from odradek.broker.runtime.slicing import TimeSlice, iter_snapshot
 from odradek.broker.runtime.state_budget import StateBudget, StateBudgetBusy, StateBudgetExceeded, StateKind
 from odradek.broker.runtime.timeouts import loop_time_s
@@ -46,7 +47,6 @@ from odradek.protocol.stored.schema_registry import (
 )
 from odradek.storage.env.clock import Clock
 from odradek.storage.env.log_rate_limiter import LogRateLimiter
-from odradek.storage.limits import ResourceLimit
 from odradek.storage.log.hydration import needs_hydration
 from odradek.storage.segment.names import SCHEMAS_TOPIC
 

@@ -53,13 +53,13 @@ from odradek.broker.metadata.usage import UNLIMITED_BUDGET, CreateBudget, Metada
 from odradek.broker.runtime.executors import RunInExecutor
 from odradek.broker.runtime.fair_semaphore import FairSemaphore
 from odradek.broker.runtime.limits import ResourceLimits
+from odradek.broker.runtime.resource_limit import ResourceLimit
 from odradek.broker.runtime.slicing import sliced
 from odradek.broker.runtime.tasks import TaskOwner
 from odradek.broker.runtime.timeouts import timeout
 from odradek.protocol.uuids import random_uuid
 from odradek.storage.env.clock import Clock, Rng
 from odradek.storage.env.log_rate_limiter import LogRateLimiter
-from odradek.storage.limits import ResourceLimit
 from odradek.storage.types import TopicPartition
 
 logger = logging.getLogger(__name__)

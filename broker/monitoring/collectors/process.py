@@ -10,7 +10,7 @@ from odradek._platform import memory_limit_bytes, read_io_counter
 from odradek._version import VERSION
 from odradek.broker.monitoring.components import MonitoredComponents
 from odradek.broker.monitoring.metrics.table import MetricSet, Rows
-from odradek.storage.limits import ResourceLimit
+from odradek.broker.runtime.resource_limit import ResourceLimit
 
 _BROKER_STATE_BY_PHASE = {"running": 3, "log recovery": 2}
 _STARTING, _SHUTTING_DOWN = 1, 6

@@ -20,10 +20,10 @@ from odradek.broker.monitoring.metrics.exposition import render_exposition
 from odradek.broker.monitoring.metrics.table import MetricSource
 from odradek.broker.runtime.executors import RunInExecutor
 from odradek.broker.runtime.instruments import ScrapeStats
+from odradek.broker.runtime.resource_limit import ResourceLimit
 from odradek.broker.runtime.slicing import SCAN_SLICE_NS
 from odradek.broker.runtime.tasks import TaskOwner
 from odradek.config.views import MetricsConfig
-from odradek.storage.limits import ResourceLimit
 
 if TYPE_CHECKING:
     from odradek.broker.monitoring.metrics.prometheus_adapter import ExpositionFormat

@@ -16,8 +16,8 @@ from typing import Any
 from odradek.broker.monitoring.metrics.table import Labels, Metric, MetricSource, MetricType, Rows, Summary
 from odradek.broker.runtime.instruments import Histogram
 from odradek.broker.runtime.names import shorten_name
+from odradek.broker.runtime.resource_limit import ResourceLimit
 from odradek.config.views import MetricsConfig
-from odradek.storage.limits import ResourceLimit
 
 MIN_SIZE_LIMIT = 32 * 1024 * 1024
 """A low limit on Kafka responses must not cost an ordinary broker its metrics."""

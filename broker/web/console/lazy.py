@@ -10,10 +10,10 @@ from odradek.broker.monitoring.health_sampling import sample_health
 from odradek.broker.runtime.executors import RunInExecutor
 from odradek.broker.runtime.fair_semaphore import FairSemaphore
 from odradek.broker.runtime.gc_tuning import GcGuard
+from odradek.broker.runtime.resource_limit import ResourceLimit
 from odradek.broker.web import policy
 from odradek.broker.web.console import ASSET_CONTENT_TYPES, FormPath, PagePath
 from odradek.broker.web.server import READ_METHODS, HttpRequest, HttpResponse, HttpRoute
-from odradek.storage.limits import ResourceLimit
 
 if TYPE_CHECKING:
     from odradek.broker.web.console.pages import ConsolePages

@@ -14,6 +14,7 @@ from odradek.broker.coordinator.schema.state import (
     RegistryState,
 )
 from odradek.broker.runtime.fair_semaphore import FairSemaphore
+from odradek.broker.runtime.resource_limit import ResourceLimit
 from odradek.broker.runtime.slicing import TimeSlice, sliced, sort_sliced
 from odradek.broker.schemas.errors import RegistryError
 from odradek.broker.schemas.errors import RegistryErrorCode as Code
@@ -43,7 +44,6 @@ from odradek.protocol.stored.schema_registry import (
     get_member,
     parse_definition,
 )
-from odradek.storage.limits import ResourceLimit
 
 MAX_SUBJECT_BYTES = 512
 MAX_BODY_STRUCTURE_BYTES = 8 * 1024

@@ -6,6 +6,7 @@ from http import HTTPStatus
 
 from odradek.broker.monitoring.components import MonitoredComponents
 from odradek.broker.runtime.fair_semaphore import FairSemaphore
+from odradek.broker.runtime.resource_limit import ResourceLimit
 from odradek.broker.schemas.errors import error_response
 from odradek.broker.schemas.interfaces import CONTENT_TYPE, RestRequest, SchemaRegistry
 from odradek.broker.web import policy
@@ -19,7 +20,6 @@ from odradek.broker.web.server import (
     HttpServer,
     ServeConnection,
 )
-from odradek.storage.limits import ResourceLimit
 
 MAX_CONCURRENT_REQUESTS = 32
 _METHODS = ("GET", "HEAD", "POST", "PUT", "DELETE")

@@ -21,6 +21,7 @@ from odradek.broker.metadata.controller.base import Controller
 from odradek.broker.metadata.controller.topics import NewTopic
 from odradek.broker.metadata.errors import TopicAlreadyExists
 from odradek.broker.metadata.image import NO_LEADER
+from odradek.broker.runtime.resource_limit import ResourceLimit
 from odradek.broker.runtime.timeouts import loop_time_s, timeout
 from odradek.broker.schemas.errors import RegistryError, error_response
 from odradek.broker.schemas.errors import RegistryErrorCode as Code
@@ -36,7 +37,6 @@ from odradek.protocol.records.errors import RecordsError
 from odradek.protocol.stored.schema_registry import encode_json
 from odradek.storage.env.log_rate_limiter import LogRateLimiter
 from odradek.storage.errors import RecordListTooLarge, RecordTooLarge
-from odradek.storage.limits import ResourceLimit
 from odradek.storage.segment.names import SCHEMAS_TOPIC
 
 logger = logging.getLogger(__name__)

@@ -8,8 +8,8 @@ import math
 from collections.abc import Awaitable, Callable
 
 from odradek.broker.background.checkpoints import PRODUCER_TENANTS_INTERVAL_MS
+from odradek.broker.runtime.resource_limit import UNKNOWN_TENANT
 from odradek.protocol.errors import ErrorCode
-from odradek.storage.limits import UNKNOWN_TENANT
 from tests.simulation.checks.liveness import SHARD_COUNT, TOPIC
 from tests.simulation.client import COORDINATOR_ERRORS, GROUP, LEADER_ERRORS, TRANSACTION, Client, check_error
 from tests.simulation.faults.processes import Restart

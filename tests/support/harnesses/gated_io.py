@@ -12,10 +12,10 @@ from odradek.broker.api.produce.handler import ProduceApi
 from odradek.broker.background.durability import DurabilityManager
 from odradek.broker.runtime.executors import Executors
 from odradek.broker.runtime.fair_semaphore import FairSemaphore
+from odradek.broker.runtime.resource_limit import ResourceLimit
 from odradek.protocol.api_keys import ApiKey
 from odradek.protocol.messages.produce import PartitionProduceData, ProduceRequest, TopicProduceData
 from odradek.protocol.records.builder import build_batch
-from odradek.storage.limits import ResourceLimit
 from tests.support.harnesses.clocks import NOW_MS
 from tests.support.harnesses.handlers import call_handler
 from tests.support.harnesses.partition_host import PartitionHost, request_context

@@ -9,6 +9,7 @@ from odradek.broker.monitoring.components import MonitoredComponents
 from odradek.broker.monitoring.health_sampling import EXPIRING_KINDS
 from odradek.broker.monitoring.sampler import SAMPLE_INTERVAL_MS
 from odradek.broker.runtime.instruments import Histogram
+from odradek.broker.runtime.resource_limit import ResourceLimit
 from odradek.broker.web.console.formatting import format_run_time
 from odradek.broker.web.console.model import (
     BackgroundJobRow,
@@ -21,7 +22,6 @@ from odradek.broker.web.console.model import (
     TimeSeries,
 )
 from odradek.broker.web.server import HttpError, HttpUser
-from odradek.storage.limits import ResourceLimit
 
 _TRAFFIC_CHARTS = (
     ("records_in", "Records in", ""),

@@ -27,9 +27,9 @@ from odradek.broker.network.memory import POOLED_BUFFER_BYTES, RequestMemory
 from odradek.broker.network.route import TIME_SLICE_NS, RequestContext
 from odradek.broker.network.run_queue import MAX_OVERRUN_NS
 from odradek.broker.network.transport import PlaintextTransport
+from odradek.broker.runtime.resource_limit import ResourceLimit
 from odradek.broker.runtime.tasks import TaskOwner, start_inline
 from odradek.config.views import ListenerConfig
-from odradek.storage.limits import ResourceLimit
 from tests.support.harnesses.socket_peer import create_socket_pair
 from tests.support.runner.waiting import settle, wait_until
 

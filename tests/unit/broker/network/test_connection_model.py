@@ -19,7 +19,7 @@ from odradek.broker.network.connection import (
 )
 from odradek.broker.network.memory import RequestMemory, ResponseMemory
 from odradek.broker.network.route import TIME_SLICE_NS, RequestContext
-from odradek.storage.limits import ResourceLimit
+from odradek.broker.runtime.resource_limit import ResourceLimit
 from tests.support.harnesses.clocks import advance_loop_time
 from tests.support.harnesses.socket_peer import SocketPeer, create_resources
 from tests.support.runner.sweeps import sized

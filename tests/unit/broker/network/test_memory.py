@@ -7,7 +7,7 @@ import pytest
 
 from odradek.broker.network.connection import PendingRequest
 from odradek.broker.network.memory import LONG_WAIT_S, RequestMemory, ResponseMemory
-from odradek.storage.limits import ResourceLimit
+from odradek.broker.runtime.resource_limit import ResourceLimit
 from tests.support.harnesses.socket_peer import SocketPeer, create_resources
 from tests.support.runner.waiting import settle
 

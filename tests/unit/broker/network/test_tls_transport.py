@@ -23,12 +23,12 @@ from odradek.broker.network.connection import Connection, ConnectionResources
 from odradek.broker.network.memory import RequestMemory, ResponseMemory
 from odradek.broker.network.tls_transport import MAX_CONTROL_RECORDS, TlsAcceptor
 from odradek.broker.runtime.executors import Executors
+from odradek.broker.runtime.resource_limit import ResourceLimit
 from odradek.broker.runtime.tasks import TaskOwner
 from odradek.broker.security.audit import AuditLog
 from odradek.broker.security.tls import create_client_context
 from odradek.broker.security.tls_server import ServerContext, TlsSession, create_server_context
 from odradek.config.views import ListenerConfig
-from odradek.storage.limits import ResourceLimit
 from odradek.testing.certificates import CertificateAuthority
 from tests.support.faults.tls_records import RecordEncoder
 from tests.support.harnesses.socket_peer import create_socket_pair

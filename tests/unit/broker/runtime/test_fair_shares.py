@@ -6,7 +6,7 @@ import random
 import pytest
 
 from odradek.broker.runtime.fair_semaphore import FairSemaphore
-from odradek.storage.limits import UNKNOWN_TENANT, ResourceLimit
+from odradek.broker.runtime.resource_limit import UNKNOWN_TENANT, ResourceLimit
 
 
 def exhaust(limit, tenant):

@@ -4,12 +4,12 @@ from unittest.mock import Mock
 
 import pytest
 
+from odradek.broker.runtime.resource_limit import ResourceLimit
 from odradek.broker.schemas.errors import RegistryError
 from odradek.broker.schemas.interfaces import RestRequest
 from odradek.broker.web.registry.api import ListBuffers, RoutedRequest
 from odradek.broker.web.registry.service import RegistryService
 from odradek.broker.web.server import HttpUser
-from odradek.storage.limits import ResourceLimit
 
 
 async def test_unexpected_exception_counts_as_status_500():

@@ -25,6 +25,7 @@ from odradek.broker.quota.connections import ConnectionRateQuotas
 from odradek.broker.quota.rates import QuotaWindows
 from odradek.broker.runtime.fair_semaphore import FairSemaphore
 from odradek.broker.runtime.limits import ResourceLimits
+from odradek.broker.runtime.resource_limit import ResourceLimit
 from odradek.broker.web import application, server
 from odradek.broker.web.application import MAX_TARGET_LENGTH, HttpApplication
 from odradek.broker.web.health import NOT_FOUND_HINT, metrics_and_health_routes
@@ -39,7 +40,6 @@ from odradek.broker.web.server import (
     text_response,
 )
 from odradek.broker.web.stream import MAX_HEADER_BYTES
-from odradek.storage.limits import ResourceLimit
 
 MAX_CONNECTIONS = ResourceLimits().http_connections.maximum
 OTHER_HOST = "127.0.0.2"

@@ -13,11 +13,11 @@ from typing import Any
 
 import pytest
 
+from odradek.broker.runtime.resource_limit import ResourceLimit
 from odradek.storage.env import io_queue, posix
 from odradek.storage.env.disk import MIN_CALL_TIMEOUT_S, Disk
 from odradek.storage.env.disk_fs import DiskFileSystem
 from odradek.storage.errors import DiskBusy, DiskFull, StorageFailure
-from odradek.storage.limits import ResourceLimit
 from odradek.storage.segment.txn_index import AbortedTxn, TransactionIndex, encode_aborted_txns
 
 

@@ -17,11 +17,11 @@ from odradek.broker.network.connection import (
 )
 from odradek.broker.network.memory import RequestMemory
 from odradek.broker.network.stats import count_pending_requests
+from odradek.broker.runtime.resource_limit import SHARE_PERCENT, ResourceLimit
 from odradek.config.views import LogConfig
 from odradek.protocol.api_keys import ApiKey
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.headers import encode_request_header
-from odradek.storage.limits import SHARE_PERCENT, ResourceLimit
 from tests.support.harnesses.clocks import NOW_MS, advance_loop_time
 from tests.support.harnesses.log_dir_moves import LogDirMoveHarness
 from tests.support.harnesses.partition_host import NODE_ID, OTHER_ID

@@ -22,6 +22,7 @@ from odradek.broker.network.prefetch import ExecutorPageLoader
 from odradek.broker.partition.purgatory import DelayedOperation
 from odradek.broker.runtime import slicing
 from odradek.broker.runtime.instruments import ShareStats
+from odradek.broker.runtime.resource_limit import ResourceLimit
 from odradek.broker.runtime.scheduler import Scheduler
 from odradek.broker.runtime.tasks import TaskOwner
 from odradek.broker.share.in_flight import (
@@ -51,7 +52,6 @@ from odradek.protocol.messages.share_acknowledge import (
     ShareAcknowledgeRequest,
 )
 from odradek.protocol.messages.share_fetch import ForgottenTopic, ShareFetchRequest
-from odradek.storage.limits import ResourceLimit
 from odradek.storage.types import AppendOrigin
 from tests.support.formats import batches
 from tests.support.harnesses.clocks import NOW_MS, advance_loop_time

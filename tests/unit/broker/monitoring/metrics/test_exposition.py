@@ -24,8 +24,8 @@ from odradek.broker.monitoring.metrics import exposition
 from odradek.broker.monitoring.metrics.exposition import LINES_PER_CHUNK, format_value, render_exposition
 from odradek.broker.monitoring.metrics.table import Metric, MetricSource, MetricType
 from odradek.broker.runtime.instruments import Histogram
+from odradek.broker.runtime.resource_limit import ResourceLimit
 from odradek.config.views import MetricsConfig
-from odradek.storage.limits import ResourceLimit
 from tests.support.checkers.prometheus import build_registry
 from tests.support.harnesses.metrics import MetricsHarness
 
