@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from odradek.config.constants import LONG_MAX
 from odradek.protocol.records.compression import CompressionType
-from odradek.storage.compaction.task import CleaningTask, LastRecord, SourceSegment, TxnIndexSource
+from odradek.storage.compaction.task import CleaningTask, SourceSegment, TxnIndexSource
 from odradek.storage.segment.indexes import MAX_RELATIVE_OFFSET
 
 if TYPE_CHECKING:  # keeps the imports of the cleaner process small
@@ -184,11 +184,7 @@ def create_cleaning_task(
             for segment in log.segments
             if segment.txn_index.size
         ),
-        active_producers=tuple(
-            LastRecord(entry.producer_id, entry.producer_epoch, entry.last_offset)
-            for entry in producers.producers.values()
-            if entry.last_offset < dirty_range.first_uncleanable_offset
-        ),
+        active_producers=producers.list_last_records(dirty_range.first_uncleanable_offset),
         first_dirty_offset=dirty_range.first_dirty_offset,
         first_uncleanable_offset=dirty_range.first_uncleanable_offset,
         # A cache is rebuilt from its uploads, so its cleaned range keeps its end.

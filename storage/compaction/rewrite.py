@@ -43,6 +43,7 @@ from odradek.storage.compaction.task import (
     CleaningResult,
     CleaningStats,
     CleaningTask,
+    LastRecord,
     SourceSegment,
 )
 from odradek.storage.env.clock import Clock
@@ -142,7 +143,7 @@ class _Cleaner:
             transactions = CleanedTransactionMetadata(self._aborted_txns)
             batch_filter = BatchFilter(
                 transactions,
-                task.active_producers,
+                map(LastRecord, task.active_producers[::3], task.active_producers[1::3], task.active_producers[2::3]),
                 now_ms=task.now_ms,
                 upper_bound_offset=task.retained_end_offset,
             )

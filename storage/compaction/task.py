@@ -4,6 +4,7 @@ A pass compacts one log, one group of adjacent sealed (non-active) segments at a
 replacing its source segments with the cleaned ones.
 """
 
+from collections.abc import Sequence
 from typing import NamedTuple
 
 from odradek.storage.types import TopicPartition
@@ -44,7 +45,7 @@ class CleaningTask(NamedTuple):
     truncation_count: int
     sources: tuple[SourceSegment, ...]  # every sealed segment below first_uncleanable_offset, ascending
     txn_indexes: tuple[TxnIndexSource, ...]
-    active_producers: tuple[LastRecord, ...]
+    active_producers: Sequence[int]  # the fields of each LastRecord; pickling a million tuples would take seconds
     first_dirty_offset: int
     first_uncleanable_offset: int
     retained_end_offset: int  # a batch that ends here is kept even if it becomes empty

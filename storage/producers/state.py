@@ -271,6 +271,14 @@ class ProducerStateManager:
         """Return the producers with an ongoing transaction, beginning with the oldest transaction."""
         return [self.producers[producer_id] for producer_id in self._ongoing_txns.values()]
 
+    def list_last_records(self, end_offset: int) -> list[int]:
+        """Return the id, epoch and last offset of each producer without records from `end_offset` on, in one list."""
+        fields: list[int] = []
+        for entry in self.producers.values():
+            if (last_offset := entry.last_offset) < end_offset:
+                fields.extend((entry.producer_id, entry.producer_epoch, last_offset))
+        return fields
+
     def freeze_entries(self) -> list[ProducerStateEntry]:
         """Return the entries for encoding in another thread. Later appends change copies of them."""
         self._generation += 1

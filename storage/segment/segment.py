@@ -731,13 +731,17 @@ class LogSegment:
             self._fs.unlink(self._path(extension))
 
     def _update_paths(self) -> None:
-        self.log.path = self._path(LOG_SUFFIX)
-        self.offset_index.file.set_path(self._path(INDEX_SUFFIX))
-        self.time_index.file.set_path(self._path(TIME_INDEX_SUFFIX))
-        self.txn_index.set_path(self._path(TXN_INDEX_SUFFIX))
+        stem = self._path_with_suffix("", "")  # once, because renaming a directory updates all its segments
+        self.log.path = stem + self._ending(LOG_SUFFIX)
+        self.offset_index.file.set_path(stem + self._ending(INDEX_SUFFIX))
+        self.time_index.file.set_path(stem + self._ending(TIME_INDEX_SUFFIX))
+        self.txn_index.set_path(stem + self._ending(TXN_INDEX_SUFFIX))
+
+    def _ending(self, extension: str) -> str:
+        return extension if extension in self.renamed_extensions else extension + self.file_suffix
 
     def _path(self, extension: str) -> str:
-        return self._path_with_suffix(extension, "" if extension in self.renamed_extensions else self.file_suffix)
+        return self._path_with_suffix(self._ending(extension), "")
 
     def _path_with_suffix(self, extension: str, suffix: str) -> str:
         return os.path.join(self.directory, segment_file_name(self.base_offset, extension, suffix))

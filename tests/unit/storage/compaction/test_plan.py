@@ -161,7 +161,7 @@ def test_task_captures_sources_producers_and_config(filled_log, put, clock):
     assert (task.first_dirty_offset, task.first_uncleanable_offset) == (4, 8)
     assert (task.dedupe_buffer_bytes, task.io_buffer_bytes) == (4 << 20, 1 << 18)
     assert task.compression_levels == ((1, 9), (3, 9), (4, 3))
-    assert task.active_producers == ()
+    assert task.active_producers == []
 
 
 def test_task_includes_only_producers_with_cleanable_last_batch(open_log, put, clock):
@@ -171,7 +171,7 @@ def test_task_includes_only_producers_with_cleanable_last_batch(open_log, put, c
     task = log.compaction.create_task(
         log.compaction.compute_dirty_range(None, clock.now_ms()), now_ms=clock.now_ms(), cleaner_config=CleanerConfig()
     )
-    assert task.active_producers == (LastRecord(9, 1, 0),)
+    assert task.active_producers == [*LastRecord(9, 1, 0)]
 
 
 def segment_sizes(*rows):
