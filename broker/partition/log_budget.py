@@ -148,6 +148,8 @@ class LogBudget:
         for partition in iter_snapshot(self._partitions):
             log = partition.log
             for producer_id in log.producer_state.list_ids():
+                if log.is_closed:
+                    break
                 yield log, producer_id
 
     def _measure_producers(self) -> Iterator[tuple[int, int]]:

@@ -542,3 +542,18 @@ async def test_very_large_batch_is_offloaded_as_soon_as_it_is_committed(
     await node.offload_all()
     node = await take_over()
     assert await node.read_all(await node.open()) == result.batch
+
+
+async def test_successor_inherits_idle_times_but_no_expired_producers(take_over: TakeOver) -> None:
+    node, count = await take_over(), 2 * offloader.MAX_INLINE_PRODUCERS
+    owned = await node.open(config=replace(CACHE, segment_bytes=1 << 30))
+    for producer_id in range(count):
+        owned.partition.append(bytearray(batch(producer_id=producer_id, producer_epoch=0, base_sequence=0)))
+    log, used_ms = owned.partition.log, node.host.clock.now_ms()
+    log.save_producer_times()
+    await node.offload_all()
+    assert log.producer_state.expire_early(0, used_ms + 1, used_ms + 1)
+    await node.offload_all()
+    state = (await (await take_over()).open()).partition.log.producer_state
+    assert state.list_ids() == list(range(1, count))
+    assert state.find_idle_since_ms(1, used_ms + 60_000) == used_ms

@@ -272,3 +272,15 @@ async def test_idle_producers_expire(harness: CheckpointHarness) -> None:
     harness.host.clock.wall_ms += 2 * 86_400_000
     await harness.checkpoints.expire_producers()
     assert list(partition.log.active_producers()) == []
+
+
+@pytest.mark.parametrize(("used", "is_saved"), [(24, False), (25, True)])
+async def test_producer_times_are_saved_once_memory_may_become_scarce(
+    harness: CheckpointHarness, used: int, is_saved: bool
+) -> None:
+    partition = harness.host.create("t")
+    partition.append(batch(producer_id=5, producer_epoch=0, base_sequence=0))
+    harness.host.budget.limit.resize(100)
+    harness.host.budget.limit.add(used)
+    await harness.checkpoints.save_producer_times()
+    assert harness.host.fs.exists(f"{partition.log.path}/producer-times") == is_saved
