@@ -14,7 +14,7 @@ class PartitionData:
     partition: int = field(INT32)
     state_epoch: int = field(INT32)
     start_offset: int = field(INT64)
-    principal: str = field(STRING, tag=10_000)
+    client_principal: str = field(STRING, tag=10_000)
     """An extension of Odradek: the principal whose request has caused the initialization."""
 
 

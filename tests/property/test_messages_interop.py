@@ -29,10 +29,9 @@ WITHOUT_OWN_TAGS: Atoms = {
     "sender_token": st.just(0),
     "sequence": st.just(0),
     "leader_epochs": st.builds(list),
-    "client_principal": st.just(""),  # our field in AddPartitionsToTxn
+    "client_principal": st.just(""),  # our field in AddPartitionsToTxn and InitializeShareGroupState
     "unavailable_reason": st.just(""),  # our field in DescribeTopicPartitions
     "expected_topic_id": st.just(bytes(16)),
-    "principal": st.just(""),
 }
 
 

@@ -77,8 +77,8 @@ class ShareStateApi:
                 code = ErrorCode.CLUSTER_AUTHORIZATION_FAILED
                 return row.partition, (code, code.text)
             key = SharePartitionKey(request.group_id, topic_id, row.partition)
-            if api_key is ApiKey.INITIALIZE_SHARE_GROUP_STATE and not (is_from_peer and row.principal):
-                row.principal = context.principal
+            if api_key is ApiKey.INITIALIZE_SHARE_GROUP_STATE and not (is_from_peer and row.client_principal):
+                row.client_principal = context.principal
             try:
                 if api_key is not ApiKey.WRITE_SHARE_GROUP_STATE:
                     return row.partition, await self._coordinator.execute(api_key, key, parse_row(row))

@@ -28,7 +28,7 @@ from odradek.broker.runtime.state_budget import StateBudget, StateKind
 
 AnyGroup = ClassicGroup | ConsumerGroup
 
-GROUP_BYTES = 1_500
+GROUP_BYTES = 2_000
 MEMBER_BYTES = 600 + MIN_METADATA_BYTES
 """Includes a small assignment."""
 

@@ -127,7 +127,7 @@ class ShareCoordinator(Coordinator["ShareCoordinatorShard"]):
                     partition,
                     methodcaller(OPERATIONS[api_key], key, part),
                     is_batchable=is_write,
-                    tenant=request.principal or api_key.name,  # so that writes do not wait for a large deletion
+                    tenant=request.client_principal or api_key.name,  # writes must not wait for a large deletion
                     size_bytes=BATCH_BYTES * len(part.batches),
                 )
             if needs_flush:

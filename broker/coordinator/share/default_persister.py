@@ -54,7 +54,7 @@ class DefaultStatePersister:
     ) -> dict[SharePartitionKey, ShareStateError]:
         """See `Persister`."""
         requests = {
-            key: ShareState(state_epoch, start_offset=offset, principal=principal)
+            key: ShareState(state_epoch, start_offset=offset, client_principal=principal)
             for key, offset in start_offsets.items()
         }
         results = await self._call_all(ApiKey.INITIALIZE_SHARE_GROUP_STATE, requests)

@@ -9,7 +9,7 @@ from odradek.broker.coordinator.share.state import ShareState, StateBatch
 from odradek.protocol.api_keys import ApiKey
 from odradek.protocol.codec.lazy import lazy_map
 
-_SCALAR_FIELDS = ("state_epoch", "leader_epoch", "start_offset", "delivery_complete_count", "principal")
+_SCALAR_FIELDS = ("state_epoch", "leader_epoch", "start_offset", "delivery_complete_count", "client_principal")
 
 
 def load_messages(api_key: ApiKey) -> Any:

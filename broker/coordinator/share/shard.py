@@ -135,7 +135,7 @@ class ShareCoordinatorShard:
             _check_epoch(request.state_epoch, entry.state.state_epoch, ErrorCode.FENCED_STATE_EPOCH)
         self._check_partition(key)
         if entry is None:
-            self._admit(StateKind.OFFSETS, key, _entry_bytes(key), request.principal or ANONYMOUS_PRINCIPAL)
+            self._admit(StateKind.OFFSETS, key, _entry_bytes(key), request.client_principal or ANONYMOUS_PRINCIPAL)
         count = UNINITIALIZED if request.start_offset == UNINITIALIZED else 0
         log = self._find_log(key)
         state = ShareState(request.state_epoch, 0 if log is None else log.latest_epoch, request.start_offset, count)

@@ -72,7 +72,7 @@ class ShareState(NamedTuple):
         delivery_complete_count: Number of acknowledged or archived records from start_offset onwards (KIP-1226).
         batches: Ranges from start_offset onwards. In a stored state they are sorted and do not overlap, but may have
             gaps, which have never been delivered.
-        principal: Only in an initialization: the principal that the state budget charges.
+        client_principal: Only in an initialization: the principal that the state budget charges.
     """
 
     state_epoch: int = 0
@@ -80,7 +80,7 @@ class ShareState(NamedTuple):
     start_offset: int = UNINITIALIZED
     delivery_complete_count: int = UNINITIALIZED
     batches: Sequence[StateBatch] = ()
-    principal: str = ""
+    client_principal: str = ""
 
     def merge(self, update: ShareState) -> ShareState:
         """Return the state after an update. Only an initialization changes the state epoch."""

@@ -11,6 +11,8 @@ from odradek.broker.coordinator.group.consumer.requests import ConsumerHeartbeat
 from odradek.broker.coordinator.group.consumer_protocol import serialize_assignment
 from odradek.broker.coordinator.group.records import CommittedOffset, OffsetKey, offset_record
 from odradek.broker.coordinator.group.shard import CommitRequest, OffsetCommitEntry
+from odradek.broker.partition.partition import TransactionMarker
+from odradek.broker.partition.transactions import TransactionalProducer, TransactionSupportedOperation
 from odradek.config.constants import ANONYMOUS_PRINCIPAL
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.records.builder import build_batch
@@ -96,7 +98,7 @@ async def test_principals_pay_for_the_state_that_they_cause_and_loaded_state_is_
             await getattr(rig.coordinator, f"{kind}_group_heartbeat")(heartbeat(principal, topic))
             await rig.time.advance(2000)
     totals = await measure(rig)
-    assert totals[ANONYMOUS_PRINCIPAL] < 100 < totals["light"] < 6000 and totals["heavy"] > 40_000
+    assert totals[ANONYMOUS_PRINCIPAL] < 100 < totals["light"] < 7000 and totals["heavy"] > 40_000
     assert await measure(rig.restarted()) == {ANONYMOUS_PRINCIPAL: totals.total()}
 
 
@@ -118,6 +120,26 @@ async def test_leak_stops_neither_running_groups_nor_other_principals(restarts):
         await rig.coordinator.consumer_group_heartbeat(request._replace(epoch=-1))
         await measure(rig)
         await leak_groups(rig)
+
+
+async def test_pending_offsets_are_bounded_but_fit_into_a_full_budget():
+    rig = GroupRig()
+    await rig.commit("g", 1)
+    rig.limits.state.limit.resize(200_000)
+    await leak_groups(rig)
+    request = CommitRequest("g", -1, "", None, -1, [OffsetCommitEntry("t", rig.topics["t"].topic_id, 0, 2, 0, "")])
+
+    async def commit_in_transaction(producer_id):
+        await measure(rig)
+        producer = TransactionalProducer("id", producer_id, 0, TransactionSupportedOperation.ADD_PARTITION)
+        return await rig.coordinator.commit_transactional_offsets(request, producer)
+
+    with pytest.raises(CoordinatorNotAvailable):
+        for producer_id in range(20):
+            await commit_in_transaction(producer_id)
+    assert producer_id > 10
+    await rig.coordinator.end_transaction(rig.coordinator.partition_for("g"), TransactionMarker(0, 0, True, 0, 2))
+    assert await commit_in_transaction(producer_id) == [ErrorCode.NONE]
 
 
 async def test_new_partition_does_not_fail_the_other_offsets_of_its_commit():

@@ -200,7 +200,7 @@ async def test_offset_expiration_yields_between_partitions(
             iterations += 1
             await asyncio.sleep(0)
 
-    def record_scan(shard: GroupCoordinatorShard, retention_ms: object) -> CoordinatorResult[None]:
+    def record_scan(shard: GroupCoordinatorShard) -> CoordinatorResult[None]:
         scan_iterations.append(iterations)
         return CoordinatorResult(None)
 
