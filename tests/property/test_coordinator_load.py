@@ -30,8 +30,7 @@ COMMITS = st.builds(
         INT64,
         st.sampled_from([-1, -1, 5]),
         st.sampled_from([bytes(16), bytes(range(16))]),
-        st.just(""),
-        st.just(""),
+        st.just(False),
         st.just(-1),
     ),
 )
@@ -108,8 +107,7 @@ def test_offset_decoders_agree_with_the_generic_codec(record, byte):
             v.commit_timestamp,
             v.expire_timestamp,
             v.topic_id,
-            "",
-            "",
+            False,
             7,
         )
         assert try_decode(records.parse_offset_value, data, record_offset=7) == expected
