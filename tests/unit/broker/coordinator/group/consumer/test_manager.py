@@ -43,7 +43,7 @@ def stored_state(rig: GroupRig) -> dict[str, Any]:
         "metadata_refresh_epoch",
         "_topic_id_cache",
         "reserved_partition_counts",
-        "assignment_rejection",
+        "assignment_rejected_ms",
     )
     state = {k: v for k, v in vars(group).items() if k not in transient}
     return {k: dict(v) if isinstance(v, dict) else v for k, v in state.items()}
