@@ -67,6 +67,9 @@ class Workload(Plugin):
     kept_constants: Collection[str] = ()
     needs_flush_on_append: bool = True
 
+    async def prepare(self) -> None:
+        """Create old state before any workload is set up. The brokers are stopped before and after this step."""
+
     async def set_up(self) -> None:
         """Create topics. There are no faults yet."""
 

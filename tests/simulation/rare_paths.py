@@ -44,6 +44,7 @@ RARE_PATHS = (
     # Coordinators
     "aborted timed-out transaction",
     "completing a transaction after load",
+    "expired idle ids early",
     "failed to write transaction marker",
     "group member session expired",
     "static member replaced",

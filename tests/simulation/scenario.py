@@ -123,6 +123,8 @@ class Scenario:
         await self.run_workloads()
 
     async def set_up(self) -> None:
+        for workload in self.workloads:
+            await workload.prepare()
         await self.simulation.start_nodes()
         await self._run_all("set up", (workload.set_up() for workload in (*self.workloads, *self.checks)))
 

@@ -62,10 +62,10 @@ def test_sampled_seeds_select_every_size_workload_and_fault(simulate: Callable[.
 
 @pytest.mark.full
 @pytest.mark.external
-def test_a_greedy_tenant_does_not_disturb_the_others() -> None:
+def test_early_expiry_does_not_disturb_running_applications() -> None:
     """Seed 2 selects a cluster, and seed 6 a single node."""
     find_program("initdb")
-    names = ("greedy-tenant", "classic-group", "consumer-group", "streams-group", "transactions")
+    names = ("early-expiry", "idempotent", "transactions")
     workloads = (f"--workload={name}" for name in names)
     faults = (f"--fault={name}" for name in ("kill", "restart", "failover"))
     run_simulator("--seed", 2, 6, "--duration=30", *workloads, *faults)

@@ -46,6 +46,7 @@ class Harness:
             cast("Any", moves),
             MetricsConfig(),
             self.resource_limits,
+            memory_bytes=1 << 30,
         )
 
     def image(self, **values: str) -> MetadataImage:
