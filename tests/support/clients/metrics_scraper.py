@@ -19,3 +19,8 @@ def scrape(broker: BrokerProcess) -> dict[str, dict[Labels, float]]:
             assert labels not in series, sample
             series[labels] = sample.value
     return samples
+
+
+def count_expired_ids(broker: BrokerProcess, kind: str) -> int:
+    """Return how many "transactional ids" or "producer ids" have expired early since the broker's startup."""
+    return int(scrape(broker)["odradek_state_expired_ids_total"][frozenset({("kind", kind)})])

@@ -14,6 +14,7 @@ from typing import Any
 CLASSPATH_FILE = Path(__file__).resolve().parents[3] / "build" / "jvm-classpath.txt"
 PREVIOUS_CLASSPATH_FILE = CLASSPATH_FILE.with_name("jvm-classpath-previous.txt")
 REGISTRY_CLASSPATH_FILE = CLASSPATH_FILE.with_name("jvm-classpath-registry.txt")
+FLINK_CLASSPATH_FILE = CLASSPATH_FILE.with_name("jvm-classpath-flink.txt")
 # Class data sharing (CDS) archive of Kafka's classes, created by `make jvm`. See java_archive.py.
 ARCHIVE_FILE = CLASSPATH_FILE.with_name("jvm-classes.jsa")
 TIMEOUT_S = 120.0
