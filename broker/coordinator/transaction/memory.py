@@ -9,7 +9,7 @@ from odradek.broker.coordinator.errors import ApiError, CoordinatorLoadInProgres
 from odradek.broker.runtime.state_budget import StateBudget, StateBudgetExceeded, StateKind
 from odradek.storage.types import TopicPartition
 
-TRANSACTIONAL_ID_BYTES = 440
+TRANSACTIONAL_ID_BYTES = 450
 OPEN_TRANSACTION_BYTES = 400
 PARTITION_BYTES = 250
 

@@ -167,7 +167,9 @@ class TransactionRig:
         self.budget.sources += self.coordinator.state_sources()
         handlers = (
             InitProducerIdApi(self.producer_ids, self.coordinator),
-            TransactionsApi(self.coordinator, self.groups.coordinator, self.image),
+            TransactionsApi(
+                self.coordinator, self.groups.coordinator, self.image, LISTENER.name if is_clustered else None
+            ),
             TransactionAdminApi(self.coordinator),
             FindCoordinatorApi(self.groups.coordinator, self.coordinator, NODE_ID, self.image, StubCoordinator()),
         )

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+from types import SimpleNamespace
 
 import pytest
 
+from odradek.broker.cluster.peers.transactions import VerificationRouter
 from odradek.broker.coordinator.transaction import coordinator
 from odradek.broker.coordinator.transaction.coordinator import TransactionFilter
 from odradek.broker.coordinator.transaction.memory import estimate_id_bytes
@@ -145,3 +147,18 @@ async def test_failed_and_unloaded_transactions_use_no_memory(rig: TransactionRi
     await pending
     await check_budget(rig)
     assert rig.budget.limit.used == 0
+
+
+@pytest.mark.parametrize(("is_peer", "expected"), [(True, "User:client"), (False, ANONYMOUS_PRINCIPAL)])
+async def test_only_another_broker_adds_partitions_for_its_client(is_peer: bool, expected: str) -> None:
+    rig = TransactionRig(is_clustered=is_peer)
+    rig.budget.limit.resize(2_000)  # so that one transaction exceeds the allowance
+    verify = VerificationRouter(
+        node_id=2,
+        verify_locally=None,
+        find_coordinator=lambda key: 1,
+        peers=SimpleNamespace(request=lambda node_id, request, version: rig.call(request, version)),
+        tasks=rig.tasks,
+    )
+    await verify("x", *await rig.begin("x"), [TopicPartition("t", 0)], add=True, principal="User:client")
+    assert list(rig.budget.usage[StateKind.OPEN_TRANSACTIONS].created_bytes) == [expected]
