@@ -157,11 +157,11 @@ def write_with_kafka_python(bootstrap: str, topic: str, value: bytes, transactio
 
 
 def test_stock_clients_churn_ids_through_a_small_budget(broker_factory: BrokerFactory) -> None:
-    # The budget holds the ids of about 50 tasks. At most 20 tasks start within the minimum idle time.
-    task_count, task_interval_s = sized(120, full=1_000), 0.1
+    # The budget holds the ids of about 30 tasks. At most 10 tasks start within the minimum idle time.
+    task_count, task_interval_s = sized(60, full=300), 0.2
     broker = broker_factory(
         {
-            "odradek.state.memory.bytes": "80000",
+            "odradek.state.memory.bytes": "55000",
             "odradek.state.min.idle.ms": "2000",
             "transaction.state.log.num.partitions": "1",
         }

@@ -197,6 +197,7 @@ class TransactionsApi:
                 client_transaction_version=TRANSACTION_VERSION_2
                 if version >= FIRST_END_TXN_VERSION_WITH_EPOCH_BUMP
                 else 0,
+                tenant=context.tenant,
             )
         except CoordinatorError as exc:
             return EndTxnResponse(error_code=to_versioned_error_code(exc, version, FIRST_VERSION_WITH_PRODUCER_FENCED))

@@ -55,8 +55,10 @@ from odradek.broker.partition.errors import PartitionError
 from odradek.broker.runtime.executors import RunInExecutor
 from odradek.broker.runtime.fair_semaphore import FairSemaphore
 from odradek.broker.runtime.limits import ResourceLimits
+from odradek.broker.runtime.resource_limit import UNKNOWN_TENANT
 from odradek.broker.runtime.slicing import gather_sliced, sliced
 from odradek.broker.runtime.state_budget import IdleId, StateKind, StateSource
+from odradek.broker.runtime.timeouts import timeout
 from odradek.config.constants import ANONYMOUS_PRINCIPAL
 from odradek.config.views import TransactionConfig
 from odradek.protocol.errors import ErrorCode
@@ -262,6 +264,7 @@ class TransactionCoordinator(Coordinator[TransactionShard]):
             lambda shard, new_producer_id: shard.init_producer_id(
                 transactional_id, expected, timeout_ms, new_producer_id, principal
             ),
+            principal,
         )
         if producer is None:
             raise ConcurrentTransactions
@@ -294,6 +297,7 @@ class TransactionCoordinator(Coordinator[TransactionShard]):
                     lambda shard: shard.add_partitions(
                         transactional_id, producer, partitions, client_transaction_version, principal
                     ),
+                    principal,
                     PARTITION_BYTES * len(partitions),
                 )
             except ConcurrentTransactions:
@@ -355,6 +359,7 @@ class TransactionCoordinator(Coordinator[TransactionShard]):
         *,
         is_commit: bool,
         client_transaction_version: int,
+        tenant: str = UNKNOWN_TENANT,
     ) -> ProducerIdAndEpoch:
         """Handle EndTxn, returning once the PrepareCommit or PrepareAbort record is written.
 
@@ -386,6 +391,7 @@ class TransactionCoordinator(Coordinator[TransactionShard]):
                 client_transaction_version=client_transaction_version,
                 new_producer_id=new_producer_id,
             ),
+            tenant,
         )
         if self._has_remote_leaders:
             await self._wait_for_completion(transactional_id, is_required=next_producer == producer)
@@ -407,26 +413,28 @@ class TransactionCoordinator(Coordinator[TransactionShard]):
         partition: int,
         transactional_id: str,
         operation: Callable[[TransactionShard, int | None], CoordinatorResult[R]],
+        tenant: str = UNKNOWN_TENANT,
     ) -> R:
         """Run `operation(shard, new_producer_id)`, write its records and return its response.
 
         The first attempt passes None. If it raises ProducerIdNeeded, allocate a producer id and try again with that id.
         """
         try:
-            return await self._execute(partition, transactional_id, lambda shard: operation(shard, None))
+            return await self._execute(partition, transactional_id, lambda shard: operation(shard, None), tenant)
         except ProducerIdNeeded:
             new_producer_id = await self._producer_id_manager.generate_producer_id()
-        return await self._execute(partition, transactional_id, lambda shard: operation(shard, new_producer_id))
+        return await self._execute(partition, transactional_id, lambda shard: operation(shard, new_producer_id), tenant)
 
     def _execute(
         self,
         partition: int,
         transactional_id: str,
         operation: Callable[[TransactionShard], CoordinatorResult[R]],
+        tenant: str = UNKNOWN_TENANT,
         size_bytes: int = 0,
     ) -> Awaitable[R]:
         size_bytes += len(transactional_id)
-        return self._runtime.execute(partition, operation, is_batchable=True, size_bytes=size_bytes)
+        return self._runtime.execute(partition, operation, is_batchable=True, tenant=tenant, size_bytes=size_bytes)
 
     # -- markers ----------------------------------------------------------------------------------------------------
 
@@ -536,7 +544,7 @@ class TransactionCoordinator(Coordinator[TransactionShard]):
                     counts.append(await self._runtime.execute(partition, operation, size_bytes=getsizeof(batch)))
 
         with suppress(TimeoutError):
-            async with asyncio.timeout(EXPIRY_TIMEOUT_S):
+            async with timeout(EXPIRY_TIMEOUT_S):
                 await gather_sliced(expire_in_shard(*entry) for entry in keys_by_partition.items())
         return sum(counts)
 
@@ -580,7 +588,7 @@ class TransactionCoordinator(Coordinator[TransactionShard]):
         filters: TransactionFilter,
         id_pattern: str = "",
         may_describe: Callable[[str], bool] | None = None,
-        tenant: str = ANONYMOUS_PRINCIPAL,
+        tenant: str = UNKNOWN_TENANT,
     ) -> list[TransactionListing]:
         """Handle ListTransactions.
 

@@ -6,15 +6,12 @@ from collections.abc import Collection, Iterable
 from sys import getsizeof
 
 from odradek.broker.coordinator.errors import ApiError, CoordinatorLoadInProgress
-from odradek.broker.runtime.state_budget import StateBudget, StateBudgetExceeded, StateKind
+from odradek.broker.runtime.state_budget import GUARANTEED_FRACTIONS, StateBudget, StateBudgetExceeded, StateKind
 from odradek.storage.types import TopicPartition
 
 TRANSACTIONAL_ID_BYTES = 450
 OPEN_TRANSACTION_BYTES = 400
 PARTITION_BYTES = 250
-
-ALLOWANCE_FRACTION = 0.05
-"""Open transactions need no admission while all of them together use at most this fraction of the budget."""
 
 
 def estimate_id_bytes(transactional_id: str) -> int:
@@ -30,8 +27,9 @@ def _estimate_transaction_bytes(transactional_id: str, partitions: Collection[To
 class TransactionMemory:
     """Admits the state of all shards of a transaction coordinator.
 
-    Most transactions end long before the budget measures them, so this class keeps their exact total. They have an
-    allowance that other state cannot use up. Beyond it, they are admitted for the producer's principal.
+    Most transactions end long before the budget measures them, and charging each one would exhaust a nearly full budget
+    between two measurements. This class therefore keeps their exact total, and charges the producer's principal only
+    while the total exceeds the guaranteed fraction of the budget.
     """
 
     def __init__(self, budget: StateBudget) -> None:
@@ -51,7 +49,10 @@ class TransactionMemory:
         """Let a transaction grow to the given partitions, or raise CoordinatorLoadInProgress, which clients retry."""
         size_bytes = _estimate_transaction_bytes(transactional_id, partitions)
         growth_bytes = size_bytes - self._open_bytes_by_id.get(transactional_id, 0)
-        if self._open_bytes + growth_bytes > self._budget.limit.maximum * ALLOWANCE_FRACTION:
+        if (
+            self._open_bytes + growth_bytes
+            > self._budget.limit.maximum * GUARANTEED_FRACTIONS[StateKind.OPEN_TRANSACTIONS]
+        ):
             try:
                 self._budget.admit(StateKind.OPEN_TRANSACTIONS, transactional_id, growth_bytes, principal)
             except StateBudgetExceeded as error:

@@ -126,7 +126,7 @@ async def test_existing_ids_run_transactions_at_a_full_budget(rig: TransactionRi
 async def test_open_transactions_are_bounded_and_do_not_block_another_principal(rig: TransactionRig) -> None:
     for _ in range(2):
         codes = [await add(rig, key, "User:greedy") for key in IDS[1:]]
-        assert set(codes[10:]) == {ErrorCode.COORDINATOR_LOAD_IN_PROGRESS}
+        assert set(codes[20:]) == {ErrorCode.COORDINATOR_LOAD_IN_PROGRESS}
         assert await add(rig, IDS[0], "User:modest") == ErrorCode.NONE
         await commit(rig, IDS[0])
         rig = rig.restarted()
@@ -152,7 +152,7 @@ async def test_failed_and_unloaded_transactions_use_no_memory(rig: TransactionRi
 @pytest.mark.parametrize(("is_peer", "expected"), [(True, "User:client"), (False, ANONYMOUS_PRINCIPAL)])
 async def test_only_another_broker_adds_partitions_for_its_client(is_peer: bool, expected: str) -> None:
     rig = TransactionRig(is_clustered=is_peer)
-    rig.budget.limit.resize(2_000)  # so that one transaction exceeds the allowance
+    rig.budget.limit.resize(2_000)  # so that one transaction exceeds the guaranteed fraction
     verify = VerificationRouter(
         node_id=2,
         verify_locally=None,
@@ -162,3 +162,21 @@ async def test_only_another_broker_adds_partitions_for_its_client(is_peer: bool,
     )
     await verify("x", *await rig.begin("x"), [TopicPartition("t", 0)], add=True, principal="User:client")
     assert list(rig.budget.usage[StateKind.OPEN_TRANSACTIONS].created_bytes) == [expected]
+
+
+async def test_a_backlog_of_one_principal_does_not_delay_another() -> None:
+    rig = TransactionRig(partition_count=1)
+    for key in IDS:
+        await rig.begin(key)
+    rig.log.stall = asyncio.Event()
+    finished = []
+
+    async def run(key: str, principal: str) -> None:
+        await add(rig, key, principal)
+        finished.append(principal)
+
+    calls = asyncio.gather(*(run(key, "User:greedy") for key in IDS[1:]), run(IDS[0], "User:modest"))
+    await settle()
+    rig.log.stall.set()
+    await calls
+    assert "User:modest" in finished[:5]
