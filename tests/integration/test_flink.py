@@ -19,9 +19,10 @@ pytestmark = pytest.mark.jvm
 
 TOPIC = "numbers"
 PROPERTIES = {
-    "odradek.state.memory.bytes": "100000",
+    "odradek.state.memory.bytes": "120000",
     "odradek.state.min.idle.ms": "2000",
     "transaction.state.log.num.partitions": "2",
+    "offsets.topic.num.partitions": "1",  # the default of 50 would fill the budget
 }
 
 

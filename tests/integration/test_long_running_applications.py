@@ -174,6 +174,6 @@ def test_stock_clients_churn_ids_through_a_small_budget(broker_factory: BrokerFa
             write(broker.bootstrap, "tasks", value, f"task-{value.decode()}")
             time.sleep(max(0, next_start_s - time.monotonic()))
         wait_for_markers(client, "tasks")
-    assert [record.value for record in read_to_end(broker.bootstrap, "tasks")[0]] == values
     for kind in ("transactional ids", "producer ids"):
         assert count_expired_ids(broker, kind) >= task_count // 4
+    assert [record.value for record in read_to_end(broker.bootstrap, "tasks")[0]] == values
