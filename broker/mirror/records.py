@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 
 from odradek.broker.metadata.controller.producer_ids import plan_allocate_block
 from odradek.broker.metadata.controller.result import ControllerResult
+from odradek.broker.metadata.controller.usage import UNLIMITED_BUDGET, MetadataBudget, measure_configs
 from odradek.broker.metadata.errors import DuplicateResource, InvalidRequest, ResourceNotFound
 from odradek.broker.metadata.image import (
     MIRROR_RESOURCE,
@@ -21,7 +22,6 @@ from odradek.broker.metadata.image import (
     TopicImage,
 )
 from odradek.broker.metadata.snapshot import config_records, partition_record
-from odradek.broker.metadata.usage import UNLIMITED_BUDGET, MetadataBudget, measure_configs
 from odradek.broker.mirror.model import (
     MirrorDefinition,
     MirrorState,

@@ -10,11 +10,11 @@ from typing import NamedTuple, TypeVar
 from odradek.broker.metadata.controller.partitions import NewPartitions, plan_create_partitions
 from odradek.broker.metadata.controller.result import ControllerResult
 from odradek.broker.metadata.controller.topics import NewTopic, TopicControlContext, plan_create_topics
+from odradek.broker.metadata.controller.usage import CreateBudget, MetadataBudget
 from odradek.broker.metadata.errors import MetadataError, PolicyViolation
 from odradek.broker.metadata.image import TOPIC_RESOURCE, MetadataImage
 from odradek.broker.metadata.snapshot import config_records
 from odradek.broker.metadata.topic_names import TOPIC_PROTECTIONS, protected_topics
-from odradek.broker.metadata.usage import CreateBudget, MetadataBudget
 from odradek.broker.mirror.context import Findings, MirrorContext
 from odradek.broker.mirror.model import (
     MirrorDefinition,

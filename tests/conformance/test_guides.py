@@ -122,10 +122,10 @@ def test_limits(terminal: Terminal):
         terminal.run(
             "odradek topics --create --topic etl-scratch-17",
             "odradek topics --create --topic etl-events --config segment.ms=1000",
-            "odradek groups --reset-offsets --group leaked --topic etl-events --to-earliest --execute",
+            "odradek groups --reset-offsets --group etl-4711 --topic etl-events --to-earliest --execute",
         )
-        output = terminal.run(*(code.replace("User:etl", "127.0.0.1") for code in code_blocks("how-to/limits")))
-        assert output.startswith("leaked\n") and '"etl-scratch-17"' in output
+        output = terminal.run(*code_blocks("how-to/limits"))
+        assert "\netl-4711\n" in output and 'odradek_state_bytes{kind="groups"}' in output
         assert not terminal.run("odradek groups --list").strip()
 
 

@@ -38,6 +38,7 @@ from odradek.broker.metadata.controller.topics import (
     plan_create_topics,
     plan_delete_topics,
 )
+from odradek.broker.metadata.controller.usage import UNLIMITED_BUDGET, CreateBudget, MetadataUsage
 from odradek.broker.metadata.errors import (
     ControllerUnavailable,
     MetadataError,
@@ -49,7 +50,6 @@ from odradek.broker.metadata.image import MetadataImage
 from odradek.broker.metadata.log import Voter
 from odradek.broker.metadata.publishers import MetadataPublisher, MetadataPublishers, PrePublishHook
 from odradek.broker.metadata.topic_names import protected_topics
-from odradek.broker.metadata.usage import UNLIMITED_BUDGET, CreateBudget, MetadataUsage
 from odradek.broker.runtime.executors import RunInExecutor
 from odradek.broker.runtime.fair_semaphore import FairSemaphore
 from odradek.broker.runtime.limits import ResourceLimits

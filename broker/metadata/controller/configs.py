@@ -14,6 +14,7 @@ from typing import NamedTuple
 
 from odradek._extras import MissingExtra, require_extras
 from odradek.broker.metadata.controller.result import MAX_RECORDS_PER_OPERATION, ControllerResult
+from odradek.broker.metadata.controller.usage import UNLIMITED_BUDGET, MetadataBudget, measure_configs
 from odradek.broker.metadata.errors import (
     InvalidConfiguration,
     InvalidRequest,
@@ -31,7 +32,6 @@ from odradek.broker.metadata.image import (
 )
 from odradek.broker.metadata.snapshot import config_records
 from odradek.broker.metadata.topic_names import TOPIC_PROTECTIONS, check_topic_name
-from odradek.broker.metadata.usage import UNLIMITED_BUDGET, MetadataBudget, measure_configs
 from odradek.config.constants import MIRROR_TOPIC_CONFIGS
 from odradek.config.definition import AlterConfigOpType, ConfigKey, ConfigType, apply_list_operation
 from odradek.config.errors import InvalidConfig

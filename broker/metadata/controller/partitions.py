@@ -18,6 +18,7 @@ from odradek.broker.metadata.controller.result import (
     ControllerResult,
     unlimited_quota,
 )
+from odradek.broker.metadata.controller.usage import UNLIMITED_BUDGET, MetadataBudget
 from odradek.broker.metadata.errors import (
     InvalidPartitions,
     InvalidReplicaAssignment,
@@ -31,7 +32,6 @@ from odradek.broker.metadata.errors import (
 from odradek.broker.metadata.image import BrokerImage, MetadataImage, PartitionImage
 from odradek.broker.metadata.snapshot import partition_record
 from odradek.broker.metadata.topic_names import TOPIC_PROTECTIONS
-from odradek.broker.metadata.usage import UNLIMITED_BUDGET, MetadataBudget
 from odradek.protocol.uuids import ZERO_UUID
 
 UNASSIGNED_DIR = ZERO_UUID

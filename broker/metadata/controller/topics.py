@@ -25,6 +25,7 @@ from odradek.broker.metadata.controller.result import (
     ControllerResult,
     unlimited_quota,
 )
+from odradek.broker.metadata.controller.usage import TOPIC_BYTES, UNLIMITED_BUDGET, MetadataBudget, measure_configs
 from odradek.broker.metadata.errors import (
     InvalidPartitions,
     InvalidReplicaAssignment,
@@ -55,7 +56,6 @@ from odradek.broker.metadata.topic_names import (
     has_collision_chars,
     protected_topics,
 )
-from odradek.broker.metadata.usage import TOPIC_BYTES, UNLIMITED_BUDGET, MetadataBudget, measure_configs
 from odradek.config.resolver import ConfigResolver
 from odradek.config.views import BrokerConfig, GroupCoordinatorConfig, ShareCoordinatorConfig, TransactionConfig
 from odradek.protocol.stored.cluster import RemoveTopicRecord, TopicRecord

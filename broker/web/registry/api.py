@@ -254,7 +254,7 @@ async def _encode_list(call: Call, items: Iterable[object] | AsyncIterator[objec
                 message = f"The list exceeds {max_bytes} bytes. Select a part with the parameters offset and limit."
                 raise RegistryError(Code.INVALID_REQUEST, message)
             await time_slice.maybe_yield()
-    return b"[%b]" % memoryview(encoded)[1:]
+    return b"".join((b"[", memoryview(encoded)[1:], b"]"))
 
 
 async def _format(call: Call, version: SchemaVersion) -> SchemaVersion:

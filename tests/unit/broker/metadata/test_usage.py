@@ -7,12 +7,12 @@ from collections.abc import AsyncIterator, Callable, Sequence
 
 import pytest
 
-from odradek.broker.metadata import usage
-from odradek.broker.metadata.controller import base
+from odradek.broker.metadata.controller import base, usage
 from odradek.broker.metadata.controller.base import MAX_INLINE_OPERATION_SIZE, Controller
 from odradek.broker.metadata.controller.configs import ConfigChange, ResourceChange
 from odradek.broker.metadata.controller.partitions import NewPartitions
 from odradek.broker.metadata.controller.topics import NewTopic, TopicToDelete
+from odradek.broker.metadata.controller.usage import measure_configs
 from odradek.broker.metadata.errors import ControllerUnavailable, MetadataError
 from odradek.broker.metadata.image import (
     BROKER_RESOURCE,
@@ -26,7 +26,6 @@ from odradek.broker.metadata.image import (
     full_delta,
 )
 from odradek.broker.metadata.topic_names import CONSUMER_OFFSETS
-from odradek.broker.metadata.usage import measure_configs
 from odradek.broker.runtime import state_budget
 from odradek.broker.runtime.state_budget import IdleId, StateBudget, StateKind, StateSource
 from odradek.protocol.errors import ErrorCode
