@@ -551,9 +551,9 @@ async def test_successor_inherits_idle_times_but_no_expired_producers(take_over:
         owned.partition.append(bytearray(batch(producer_id=producer_id, producer_epoch=0, base_sequence=0)))
     log, used_ms = owned.partition.log, node.host.clock.now_ms()
     log.save_producer_times()
-    await node.offload_all()
+    await node.offloader.offload([owned])
     assert log.producer_state.expire_early(0, used_ms + 1, used_ms + 1)
-    await node.offload_all()
+    await node.offloader.offload([owned])
     state = (await (await take_over()).open()).partition.log.producer_state
     assert state.list_ids() == list(range(1, count))
     assert state.find_idle_since_ms(1, used_ms + 60_000) == used_ms
