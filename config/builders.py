@@ -269,7 +269,11 @@ def build_resource_limits(resolver: ConfigResolver, memory_bytes: int) -> dict[s
     """
     keys = ("odradek.state.min.idle.ms", "odradek.request.max.elements", "odradek.response.max.bytes")
     limits = {key: resolver.get(key) for key in keys}
-    for key, divisor in (("odradek.state.memory.bytes", 4), ("odradek.request.memory.bytes", 8)):
-        limits[key] = memory_bytes // divisor if resolver.get(key) is None else resolver.get(key)
+    defaults = {
+        # More state would make startup, producer snapshots and the offloads of a cluster take too long.
+        "odradek.state.memory.bytes": min(memory_bytes // 4, 2 * 1024**3),
+        "odradek.request.memory.bytes": memory_bytes // 8,
+    }
+    limits |= {key: default if resolver.get(key) is None else resolver.get(key) for key, default in defaults.items()}
     limits["queued.max.request.bytes"] = resolver.get("queued.max.request.bytes") or -1  # as in Kafka, 0 disables it
     return limits

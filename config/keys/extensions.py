@@ -319,7 +319,7 @@ KEYS: tuple[ConfigKey, ...] = (
         HIGH,
         "The memory budget for topics, segments, groups, offsets, transactions, producer ids and schemas. At the "
         "budget, idle transactional ids and producer ids expire early, and growth is rejected if there are none. "
-        "Defaults to a quarter of the memory available to the process. -1 means no limit.",
+        "Defaults to a quarter of the memory available to the process, at most 2 GiB. -1 means no limit.",
         CLUSTER_WIDE,
     ),
     broker_key(
