@@ -43,12 +43,7 @@ from odradek.broker.coordinator.group.consumer.records import (
 )
 from odradek.broker.coordinator.group.consumer.requests import ConsumerHeartbeatRequest, ConsumerHeartbeatResult
 from odradek.broker.coordinator.group.consumer_protocol import CONSUMER_PROTOCOL_TYPE
-from odradek.broker.coordinator.group.limits import (
-    admit_join,
-    admit_sync,
-    group_bytes,
-    measure_members,
-)
+from odradek.broker.coordinator.group.limits import admit_join, admit_sync, measure_members
 from odradek.broker.coordinator.group.offsets import OffsetMetadataManager, expired_offsets, pending_offset_bytes
 from odradek.broker.coordinator.group.records import (
     GROUP_TYPE,
@@ -68,7 +63,7 @@ from odradek.broker.coordinator.group.records import (
     parse_offset_value,
     parse_type_or_version,
 )
-from odradek.broker.coordinator.runtime.budget import admit_state
+from odradek.broker.coordinator.runtime.budget import admit_state, group_bytes
 from odradek.broker.coordinator.runtime.interfaces import (
     CoordinatorRecord,
     CoordinatorResult,

@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from sys import getsizeof
 
 from odradek.broker.coordinator.errors import ApiError, CoordinatorNotAvailable
 from odradek.broker.runtime.state_budget import GUARANTEED_FRACTIONS, StateBudget, StateKind
+
+GROUP_BYTES = 2_000
 
 
 def check_state(budget: StateBudget, kind: StateKind, size_bytes: int, principal: str) -> None:
@@ -29,3 +32,13 @@ def admit_state(budget: StateBudget, group_id: str, growth: Mapping[StateKind, i
         check_state(budget, kind, sum(sizes.values()), principal)
     for kind, size in sizes.items():
         budget.charge(kind, group_id, size, principal)
+
+
+def group_bytes(group_id: str) -> int:
+    """Estimate the memory of a group without its members and offsets."""
+    return GROUP_BYTES + getsizeof(group_id)
+
+
+def admit_group(budget: StateBudget, group_id: str, principal: str) -> None:
+    """Admit a new group."""
+    admit_state(budget, group_id, {StateKind.GROUPS: group_bytes(group_id)}, principal)

@@ -44,7 +44,7 @@ from odradek.broker.coordinator.group.consumer import records as consumer_record
 from odradek.broker.coordinator.group.consumer.assignors import AssignmentMemberSpec
 from odradek.broker.coordinator.group.consumer.context import ConsumerGroupContext
 from odradek.broker.coordinator.group.consumer.group import ConsumerGroup
-from odradek.broker.coordinator.group.consumer.limits import reserve_assignment
+from odradek.broker.coordinator.group.consumer.limits import admit_member, reserve_assignment
 from odradek.broker.coordinator.group.consumer.member import (
     EMPTY_ASSIGNMENT,
     ClassicMemberInfo,
@@ -83,8 +83,8 @@ from odradek.broker.coordinator.group.consumer_protocol import (
     parse_subscription,
     serialize_assignment,
 )
-from odradek.broker.coordinator.group.limits import admit_group, admit_member
 from odradek.broker.coordinator.group.records import classic_group_tombstone
+from odradek.broker.coordinator.runtime.budget import admit_group
 from odradek.broker.coordinator.runtime.interfaces import CoordinatorRecord, CoordinatorResult, SubmitOperation
 from odradek.broker.coordinator.runtime.timers import TimerQueue
 from odradek.protocol.errors import ErrorCode, ProtocolError

@@ -18,7 +18,7 @@ from odradek.broker.coordinator.errors import (
 )
 from odradek.broker.coordinator.group.consumer.assignors import AssignmentMemberSpec
 from odradek.broker.coordinator.group.consumer.context import ConsumerGroupContext
-from odradek.broker.coordinator.group.consumer.limits import reserve_assignment
+from odradek.broker.coordinator.group.consumer.limits import admit_member, reserve_assignment
 from odradek.broker.coordinator.group.consumer.manager import SpawnTask
 from odradek.broker.coordinator.group.consumer.member import (
     ConsumerGroupMember,
@@ -35,11 +35,10 @@ from odradek.broker.coordinator.group.consumer.requests import (
 )
 from odradek.broker.coordinator.group.consumer.target_assignment import AssignmentJob, TargetAssignmentManager
 from odradek.broker.coordinator.group.consumer.timers import MemberTimers
-from odradek.broker.coordinator.group.limits import admit_group, admit_member, group_bytes
 from odradek.broker.coordinator.group.share import records as share_records
 from odradek.broker.coordinator.group.share.assignor import ASSIGNOR_NAME, assign_simple
 from odradek.broker.coordinator.group.share.group import Partitions, ShareGroup, StatePartitions, subtract
-from odradek.broker.coordinator.runtime.budget import admit_state
+from odradek.broker.coordinator.runtime.budget import admit_group, admit_state, group_bytes
 from odradek.broker.coordinator.runtime.interfaces import (
     CoordinatorRecord,
     CoordinatorResult,

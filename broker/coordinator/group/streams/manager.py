@@ -32,7 +32,7 @@ from odradek.broker.coordinator.group.classic.group import ClassicGroup
 from odradek.broker.coordinator.group.consumer.assignors import AssignmentMemberSpec
 from odradek.broker.coordinator.group.consumer.context import ConsumerGroupContext
 from odradek.broker.coordinator.group.consumer.group import ConsumerGroupState
-from odradek.broker.coordinator.group.consumer.limits import reserve_assignment
+from odradek.broker.coordinator.group.consumer.limits import admit_member, reserve_assignment
 from odradek.broker.coordinator.group.consumer.manager import SpawnTask
 from odradek.broker.coordinator.group.consumer.member import (
     EMPTY_ASSIGNMENT,
@@ -45,7 +45,7 @@ from odradek.broker.coordinator.group.consumer.membership import MembershipHandl
 from odradek.broker.coordinator.group.consumer.requests import JOIN_GROUP_MEMBER_EPOCH, ConsumerHeartbeatRequest
 from odradek.broker.coordinator.group.consumer.target_assignment import AssignmentJob, TargetAssignmentManager
 from odradek.broker.coordinator.group.consumer.timers import MemberTimers
-from odradek.broker.coordinator.group.limits import AnyGroup, admit_member, group_bytes
+from odradek.broker.coordinator.group.limits import AnyGroup
 from odradek.broker.coordinator.group.records import classic_group_tombstone
 from odradek.broker.coordinator.group.sizes import ENTRY_BYTES
 from odradek.broker.coordinator.group.streams import records as streams_records
@@ -68,7 +68,7 @@ from odradek.broker.coordinator.group.streams.topology import (
     StreamsTopology,
     configure_topology,
 )
-from odradek.broker.coordinator.runtime.budget import admit_state
+from odradek.broker.coordinator.runtime.budget import admit_state, group_bytes
 from odradek.broker.coordinator.runtime.interfaces import CoordinatorRecord, CoordinatorResult, SubmitOperation
 from odradek.broker.coordinator.runtime.timers import Timer, TimerQueue
 from odradek.broker.metadata.controller.topics import USE_DEFAULT, NewTopic

@@ -6,13 +6,14 @@ from collections.abc import Collection, Mapping, Sequence
 from typing import NamedTuple
 
 from odradek.broker.coordinator.errors import InvalidRequest
+from odradek.broker.coordinator.group.consumer.limits import streams_info_bytes
 from odradek.broker.coordinator.group.consumer.member import LEAVE_GROUP_STATIC_MEMBER_EPOCH, StreamsMemberInfo
 from odradek.broker.coordinator.group.consumer.requests import (
     JOIN_GROUP_MEMBER_EPOCH,
     ConsumerHeartbeatRequest,
     ensure_not_blank,
 )
-from odradek.broker.coordinator.group.limits import request_bytes, streams_info_bytes
+from odradek.broker.coordinator.group.limits import request_bytes
 from odradek.broker.coordinator.group.streams.assignor import Task
 from odradek.broker.coordinator.group.streams.group import TaskOffsets
 from odradek.broker.coordinator.group.streams.tasks import from_task_ids
