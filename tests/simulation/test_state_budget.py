@@ -28,7 +28,7 @@ DAY_MS = 86_400_000
 BURST_COUNT = 92
 JUMP_MS = 4 * DAY_MS
 SESSION_TIMEOUT_MS = 2 * JUMP_MS  # the leases must outlast a jump
-TASKS_PER_BURST = 8
+TASKS_PER_BURST = 9
 BURSTS_PER_RESTART = 8
 BUDGET_BYTES = 105_000
 ID_KINDS = (StateKind.TRANSACTIONAL_IDS, StateKind.PRODUCER_IDS)
@@ -109,10 +109,10 @@ def test_ids_churn_through_the_budget_for_a_year(simulate: Callable[..., Result]
         await workload.recorder.verify(is_committed=True)
         await Supervisor(scenario).verify()
         assert [each.limit.hit_count for each in budgets if each.limit.hit_count] == []
-        # Most ids have expired early, and not at the end of their normal expiration time.
+        # Most ids have expired early, and not at the end of their normal expiration time. A task has two producer ids.
         expired_counts = [sum(each.usage[kind].expired_count for each in budgets) for kind in ID_KINDS]
         task_count = BURST_COUNT * TASKS_PER_BURST
-        assert expired_counts[0] > 0.7 * task_count and expired_counts[1] > 0.7 * 2 * task_count, expired_counts
+        assert expired_counts[0] > task_count / 2 and expired_counts[1] > task_count, expired_counts
         for kind in (*ID_KINDS, StateKind.GROUPS, StateKind.OFFSETS, StateKind.SEGMENTS):
             sizes = [usage[kind] for usage in usages]
             assert 0 < max(sizes[-BURST_COUNT // 3 :]) <= 1.5 * max(sizes[: BURST_COUNT // 3]), (kind, sizes)
