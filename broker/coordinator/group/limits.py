@@ -13,6 +13,7 @@ from odradek.broker.coordinator.group.consumer.group import ConsumerGroup
 from odradek.broker.coordinator.group.consumer.limits import (
     assignment_bytes,
     consumer_member_bytes,
+    min_assignment_bytes,
     reserved_bytes,
     target_bytes,
 )
@@ -73,7 +74,11 @@ def measure_members(group: AnyGroup) -> Iterator[int]:
         yield max(0, reserved_bytes(group) - target_bytes(group)) + ENTRY_BYTES * matched_count
         for member in list(group.members.values()):
             size = consumer_member_bytes(member) + assignment_bytes(member.pending_revocation) // 2
-            yield size + max(assignment_bytes(member.assigned), assignment_bytes(group.target_assignment(member)))
+            yield size + max(
+                assignment_bytes(member.assigned),
+                assignment_bytes(group.target_assignment(member)),
+                min_assignment_bytes(group, member),
+            )
 
 
 def request_bytes(request: JoinRequest | ConsumerHeartbeatRequest) -> int:

@@ -30,6 +30,7 @@ def admit_member(
     if member == old:
         return
     growth = consumer_member_bytes(member) - (0 if old is None else consumer_member_bytes(old))
+    growth += min_assignment_bytes(group, member) - (0 if old is None else min_assignment_bytes(group, old))
     topics = image.topics_by_name
     added_counts = [
         len(topics[name].partitions)
@@ -69,6 +70,11 @@ def reserved_bytes(group: ConsumerGroup) -> int:
 def target_bytes(group: ConsumerGroup) -> int:
     """Estimate the memory of a group's assignments once its members have reached their targets."""
     return sum(map(assignment_bytes, group.target_assignments.values()))
+
+
+def min_assignment_bytes(group: ConsumerGroup, member: ConsumerGroupMember) -> int:
+    """Return the bytes that a subscription reserves. Each share consumer may get a partition of each topic."""
+    return len(member.topic_names) * partitions_bytes([1]) if group.group_type == "share" else 0
 
 
 def assignment_bytes(assignment: Mapping[bytes, Sized]) -> int:

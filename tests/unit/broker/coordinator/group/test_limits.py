@@ -2,6 +2,7 @@
 
 import asyncio
 from collections import Counter
+from contextlib import suppress
 
 import pytest
 
@@ -173,6 +174,24 @@ async def test_subscription_whose_partitions_do_not_fit_gets_a_retriable_error(k
     with pytest.raises(CoordinatorNotAvailable, match="budget"):
         await getattr(rig.coordinator, f"{kind}_group_heartbeat")(heartbeat("a", "large"))
     assert not await measure(rig)
+
+
+async def test_share_consumers_that_all_get_every_partition_stay_within_the_budget():
+    rig, names = GroupRig(), [f"t{index}" for index in range(40)]
+    rig.limits.state.limit.resize(300_000)
+    for has_topics in (False, True, True, True):
+        for index in range(20):
+            request = heartbeat(str(index), *names[index % 2 :])._replace(principal="a")
+            with suppress(CoordinatorNotAvailable):
+                await rig.coordinator.share_group_heartbeat(request)
+            await measure(rig)
+        if not has_topics:
+            rig.limits.state.limit.resize(450_000)  # leaves memory for the share-partitions
+            for name in names:
+                create_topic(rig, name, 1)
+        await rig.time.advance(2000)
+    assert len(rig.coordinator.get_group("g").target_assignments["0"]) == 40
+    assert (await measure(rig)).total() < 500_000
 
 
 async def test_parsed_subscriptions_and_regex_matches_stay_within_the_budget(caplog):
