@@ -8,7 +8,7 @@ checked.
     80 %    The log and the console report what is growing.
     95 %    Idle transactional ids and producer ids expire early, until the usage is 90 %.
     100 %   Growth is rejected. Principals that have created little use a reserve of another 10 %.
-            Group members may still grow to 10 % of the budget, and open transactions to 5 %.
+            The state that running applications need may still grow to its GUARANTEED_FRACTIONS.
 
 Only this module knows who has created what, and it stores nothing. State without a known creator, such as loaded state,
 counts as created by the anonymous principal. A broker without authentication therefore keeps no entry per object.
@@ -71,8 +71,16 @@ class StateKind(enum.Enum):
     SCHEMAS = "schemas"
 
 
-GUARANTEED_FRACTIONS: Final = {StateKind.MEMBERS: 0.1, StateKind.OPEN_TRANSACTIONS: 0.05}
-"""Short-lived state may always use these fractions of the budget, so that a leak does not stop running applications."""
+GUARANTEED_FRACTIONS: Final = {
+    StateKind.MEMBERS: 0.1,
+    StateKind.OPEN_TRANSACTIONS: 0.05,
+    StateKind.TRANSACTIONAL_IDS: 0.01,
+    StateKind.PRODUCER_IDS: 0.02,
+}
+"""These kinds may always use a fraction of the budget, so that a leak does not stop running applications.
+
+The ids are included because a producer needs them again after they have expired early.
+"""
 
 
 class StateBudgetExceeded(KafkaError, code=ErrorCode.POLICY_VIOLATION):
@@ -186,7 +194,7 @@ class StateBudget:
         self._bytes_before_reserve: dict[
             str, int
         ] = {}  # what each principal had created when it first used the reserve
-        self._is_exhausted = False  # whether the latest check could not free enough
+        self._is_exhausted = False  # whether the latest check found too few idle ids
         self._rejected_bytes = 0  # the largest rejected growth since the latest check
         self._measured_bytes = 0
         self._scan_credit = SCANNED_OBJECTS_PER_TICK
@@ -328,9 +336,9 @@ class StateBudget:
         is_exhausted = False
         if limit.used + rejected_bytes > limit.maximum * EXPIRY_START_FRACTION:
             needed_bytes = limit.used + rejected_bytes
-            freed_bytes = await self._expire(needed_bytes - int(limit.maximum * EXPIRY_END_FRACTION), now_ms)
-            is_exhausted = needed_bytes - freed_bytes > limit.maximum
-            if freed_bytes:
+            idle_bytes = await self._expire(needed_bytes - int(limit.maximum * EXPIRY_END_FRACTION), now_ms)
+            is_exhausted = needed_bytes - idle_bytes > limit.maximum
+            if idle_bytes:
                 await self._measure()
         self._is_exhausted = is_exhausted and not self._is_stale
         if limit.used <= limit.maximum:
@@ -371,12 +379,12 @@ class StateBudget:
     # --- early expiry ---
 
     async def _expire(self, wanted_bytes: int, now_ms: int) -> int:
-        """Expire idle ids, and return about how many bytes that has freed."""
-        used_before_ms, freed_bytes = now_ms - self.min_idle_ms, 0
+        """Expire idle ids, and return their bytes. This includes failed expiries, which the next check repeats."""
+        used_before_ms, idle_bytes = now_ms - self.min_idle_ms, 0
         for source, ids in (await self._select_idle_ids(wanted_bytes, used_before_ms)).items():
             assert source.expire is not None
             count = await source.expire(ids, used_before_ms)
-            freed_bytes += sum(idle.size_bytes for idle in ids[:count])
+            idle_bytes += sum(idle.size_bytes for idle in ids)
             self.usage[source.kind].expired_count += count
             if count and self._is_log_due(source.kind, now_ms):
                 logger.warning(
@@ -387,7 +395,7 @@ class StateBudget:
                     self.usage[source.kind].expired_count,
                     (now_ms - max(idle.last_used_ms for idle in ids)) // 1000,
                 )
-        return freed_bytes
+        return idle_bytes
 
     async def _select_idle_ids(self, wanted_bytes: int, used_before_ms: int) -> dict[StateSource, list[IdleId]]:
         """Select the longest-idle ids of the principal that has created the most, then those of the next one."""

@@ -28,6 +28,7 @@ class Store:
     def __init__(self) -> None:
         self.objects: dict[StateKind, dict[str, int]] = {kind: {} for kind in StateKind}
         self.now_ms = 0
+        self.is_writable = True
         self.restart()
 
     def restart(self) -> None:
@@ -43,7 +44,7 @@ class Store:
         return [IdleId(key, used_ms, SIZE) for key, used_ms in self.objects[IDS].items() if used_ms < before_ms]
 
     async def _expire(self, ids, before_ms):
-        return len([self.objects[IDS].pop(idle.key) for idle in ids])
+        return len([self.objects[IDS].pop(idle.key) for idle in ids if self.is_writable])
 
     async def check(self) -> None:
         await self.budget.check(self.now_ms)
@@ -111,6 +112,26 @@ async def test_ids_expire_for_a_request_that_is_larger_than_the_free_memory(stor
         store.budget.admit(StateKind.TOPICS, "large", 500 * SIZE, "User:a")
     await store.check()
     store.budget.admit(StateKind.TOPICS, "large", 500 * SIZE, "User:a")
+
+
+async def test_rejection_stays_retriable_while_the_expiry_of_idle_ids_fails(store):
+    store.create(IDS, "User:a")
+    store.now_ms += 16 * MINUTE_MS
+    store.is_writable = False
+    await store.check()
+    with pytest.raises(StateBudgetBusy):
+        store.budget.admit(IDS, "new", SIZE, "User:a")
+    store.is_writable = True
+    await store.check()
+    store.budget.admit(IDS, "new", SIZE, "User:a")
+
+
+@pytest.mark.parametrize("kind", [IDS, StateKind.PRODUCER_IDS])
+async def test_producers_can_start_beside_a_leak_after_members_have_used_the_reserve(store, kind):
+    store.create(GROUPS, ANONYMOUS_PRINCIPAL)
+    store.create(StateKind.MEMBERS, ANONYMOUS_PRINCIPAL, 30)
+    await store.check()
+    assert 10 <= len(store.create(kind, ANONYMOUS_PRINCIPAL)) <= 20
 
 
 async def test_attacker_cannot_lock_out_another_principal_across_restarts(store):
