@@ -231,7 +231,7 @@ class ShareFetchApi:
                 raise ShareError(
                     ErrorCode.INVALID_REQUEST, "A request that opens a session cannot acknowledge records."
                 )
-            session = self.sessions.open(group_id, member_id, context.connection_id)
+            session = self.sessions.open(group_id, member_id, context.connection_id, context.tenant)
         else:
             _check_partition_count(request.forgotten_topics_data)
             forgotten = [(topic.topic_id, i) for topic in request.forgotten_topics_data for i in topic.partitions]

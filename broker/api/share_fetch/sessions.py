@@ -14,6 +14,7 @@ from collections.abc import Callable, Collection, Mapping
 from typing import Final
 
 from odradek.broker.coordinator.share.state import SharePartitionKey
+from odradek.broker.network.memory import Holders
 from odradek.broker.partition.partition import Partition
 from odradek.broker.runtime.resource_limit import ResourceLimit
 from odradek.broker.runtime.slicing import TimeSlice
@@ -159,12 +160,12 @@ class ShareSessionCache:
         self._stats = services.stats
         self._config = config
         self._partition_limit = partition_limit
-        self._slots = session_limit
+        self._slots: Holders[ShareSession] = Holders(session_limit)
         self._watch_connection = watch_connection
         self._groups: dict[str, ShareGroupCache] = {}
         self._by_connection: dict[int, dict[ShareSession, None]] = {}
 
-    def open(self, group_id: str, member_id: str, connection_id: int) -> ShareSession:
+    def open(self, group_id: str, member_id: str, connection_id: int, tenant: str) -> ShareSession:
         """Create an empty session. It replaces the member's previous one, whose records stay acquired.
 
         Raises:
@@ -176,21 +177,28 @@ class ShareSessionCache:
         if previous is not None:
             self._remove(previous)
         else:
-            self._check_slots()
+            self._free_slot(tenant)
         group = self._groups.get(group_id)
         if group is None:
             group = self._groups[group_id] = ShareGroupCache(group_id, self._services, self._groups.pop)
         session = group.sessions[member_id] = ShareSession(group, member_id, connection_id)
-        self._slots.add(1)
+        self._slots.update(session, 1, tenant)
         self._by_connection.setdefault(connection_id, {})[session] = None
         self._stats.session_count += 1
         return session
 
-    def _check_slots(self) -> None:
-        self._slots.resize(self._config().max_share_sessions)
-        if self._slots.available() <= 0:
-            self._slots.record_hit()
+    def _free_slot(self, tenant: str) -> None:
+        """At the limit, close a session of a much heavier tenant. A share consumer cannot work without a session."""
+        limit = self._slots.limit
+        limit.resize(self._config().max_share_sessions)
+        if limit.available() > 0:
+            return
+        heaviest, counts = limit.find_heaviest_tenant(), limit.used_by_tenant
+        if counts.get(heaviest, 0) <= 2 * (counts.get(tenant, 0) + 1):
+            limit.record_hit(tenant)
             raise ShareError(ErrorCode.SHARE_SESSION_LIMIT_REACHED)
+        limit.record_hit(heaviest)
+        self.close(next(iter(self._slots.by_tenant[heaviest])))
 
     def resume(self, group_id: str, member_id: str, epoch: int) -> ShareSession:
         """Return the session of a request that does not open one, and advance its epoch.
@@ -217,12 +225,13 @@ class ShareSessionCache:
         for key in forgotten:
             partitions.pop(key, None)
         growth, limit = len(partitions) - previous_count, self._partition_limit
-        if len(partitions) > MAX_SESSION_PARTITIONS or not limit.try_acquire(growth):
-            limit.add(growth)  # closing subtracts all partitions
+        tenant = self._slots.tenants[session]
+        if len(partitions) > MAX_SESSION_PARTITIONS or not limit.try_acquire(growth, tenant):
+            limit.add(growth, tenant)  # closing subtracts all partitions
             self.close(session)
             raise ShareError(ErrorCode.SHARE_SESSION_LIMIT_REACHED, "The share sessions have too many partitions.")
         if growth < 0:
-            limit.add(growth)
+            limit.add(growth, tenant)
 
     def close(self, session: ShareSession) -> None:
         """End a session, unless it has already ended, and release the member's records."""
@@ -250,8 +259,8 @@ class ShareSessionCache:
         siblings.pop(session, None)
         if not siblings:
             del self._by_connection[session.connection_id]
-        self._partition_limit.add(-len(session.partitions))
-        self._slots.add(-1)
+        self._partition_limit.add(-len(session.partitions), self._slots.tenants[session])
+        self._slots.remove(session)
         self._stats.session_count -= 1
 
     def _on_disconnect(self, connection_id: int) -> None:

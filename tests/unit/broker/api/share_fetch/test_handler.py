@@ -103,6 +103,7 @@ class Queue:
         self.tasks, self.partition_limit = TaskOwner("test"), ResourceLimit(maximum=100)
         self.config = ShareGroupConfig(max_share_sessions=3)
         self.epochs: dict[str, int] = {}
+        self.principal = "User:ann"
         self.dead_letters = FakeDeadLetterQueues()
         hosted.create("jobs", partition_count)
         self.persister.states = {KEY._replace(partition=i): ShareState(start_offset=0) for i in range(partition_count)}
@@ -152,7 +153,9 @@ class Queue:
         """Return {partition: acquired ranges or error code}, or the top-level error code."""
         limits = {"min_bytes": 1, "max_records": 500, "batch_size": 500}
         request = ShareFetchRequest(**self._request(member, rows, partitions) | limits | fields)
-        response = await self.api.share_fetch(request, request_context(ApiKey.SHARE_FETCH, 2))
+        context = request_context(ApiKey.SHARE_FETCH, 2)
+        context.principal = self.principal
+        response = await self.api.share_fetch(request, context)
         if isinstance(response, DelayedOperation):
             operation, future = response, asyncio.get_running_loop().create_future()
             operation.set_callbacks(future.set_result, future.set_exception)
@@ -544,6 +547,18 @@ async def test_sessions_and_their_partitions_are_limited(queue: Queue) -> None:
     assert not rejected.done()
     await advance_and_settle(1)
     assert rejected.result() == ErrorCode.SHARE_SESSION_LIMIT_REACHED
+
+
+@pytest.mark.parametrize("queue", [100], indirect=True)
+@pytest.mark.parametrize("partition_counts", [(1, 1, 1), (90, 10)], ids=["sessions", "partitions"])
+async def test_a_principal_cannot_lock_out_another(queue: Queue, partition_counts: tuple[int, ...]) -> None:
+    for member, count in enumerate(partition_counts):
+        await queue.fetch(str(member), partitions=range(count))
+    assert await queue.fetch("a") == ErrorCode.SHARE_SESSION_LIMIT_REACHED
+    queue.principal = "User:bob"
+    queue.append(1)
+    assert await queue.fetch("b") == {0: [(0, 0, 1)]}
+    assert queue.stats.session_count <= queue.config.max_share_sessions
 
 
 async def test_a_dead_letter_is_written_only_after_its_state_is_stored(queue: Queue) -> None:
