@@ -108,7 +108,7 @@ class ResourceLimits:
         self.pinned_files = ResourceLimit()  # closed files that responses or flushes keep open
         self.http_connections = ResourceLimit("http.connections", 64)
         self.http_bodies = self.request_memory.derive(max(self.request_memory.maximum // 8, 2 * 1024 * 1024))
-        self.registry_connections = ResourceLimit("schema.registry.connections")  # sized from the file descriptor limit
+        self.registry_connections = ResourceLimit("schema.registry.connections")  # see `max_registry_connections`
         self.samplers: dict[ResourceLimit, Callable[[str], list[str]]] = {}
         self._warnings = {limit: _Warnings() for limit in self}
 
@@ -187,7 +187,7 @@ class ResourceLimits:
         setting = {
             self.connections: "max.connections and ulimit -n",
             self.descriptors: "ulimit -n",
-            self.registry_connections: "ulimit -n",
+            self.registry_connections: f"ulimit -n and {self.request_memory.name}",
             self.tls_handshakes: None,
             self.http_connections: None,
         }.get(limit, limit.name)

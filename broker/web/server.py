@@ -11,6 +11,7 @@ import errno
 import logging
 import os
 import re
+import select  # noqa: TID251 - HTTP is not simulated
 import socket
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
 from contextlib import asynccontextmanager, contextmanager, suppress
@@ -45,6 +46,7 @@ from odradek.config.views import HTTP_LISTENER_NAME
 logger = logging.getLogger(__name__)
 
 MAX_ACCEPTS_PER_ITERATION = 16
+BACKLOG_POLL_INTERVAL_S = 0.01
 HEADER_TIMEOUT_S = 5.0
 IDLE_TIMEOUT_S = 120.0
 """Longer than that of common connection pools and load balancers, so that the client usually closes first."""
@@ -335,7 +337,8 @@ class HttpServer:
 
     Args:
         load_application: Imports the protocol's implementation. It runs in a thread when the first client connects.
-        connection_limit: Replaces that limit.
+        connection_limit: Replaces `limits.http_connections`.
+        max_backlog_wait_s: How long new clients wait at the connection limit before they replace active connections.
         response_memory: Shared with the Kafka ports.
         rate_quotas: Shared with the Kafka ports.
 
@@ -353,7 +356,10 @@ class HttpServer:
         response_memory: ResponseMemory,
         rate_quotas: ConnectionRateQuotas,
         connection_limit: ResourceLimit | None = None,
+        max_backlog_wait_s: float = 0.0,
     ) -> None:
+        self.max_backlog_wait_s = max_backlog_wait_s
+        self._backlog_since_s: dict[socket.socket, float] = {}  # for the listeners whose clients are waiting
         self.is_loopback = False
         self.connections: Holders[HttpConnection] = Holders(connection_limit or limits.http_connections)
         self.idle_connections: dict[HttpConnection, None] = {}
@@ -395,7 +401,7 @@ class HttpServer:
         is_dual_stack = host in WILDCARD_HOSTS and socket.has_dualstack_ipv6()
         host = "::" if is_dual_stack else host or "0.0.0.0"
         addresses = set(await asyncio.get_running_loop().getaddrinfo(host, port, type=socket.SOCK_STREAM))  # noqa: TID251 - HTTP is not simulated
-        backlog = max(512, min(self.connections.limit.maximum, socket.SOMAXCONN))
+        backlog = max(512, socket.SOMAXCONN) if self.max_backlog_wait_s else 512
         for family, *_, address in sorted(addresses):  # IPv4 first
             try:
                 sock = socket.create_server(address, family=family, backlog=backlog, dualstack_ipv6=is_dual_stack)  # noqa: TID251
@@ -421,16 +427,39 @@ class HttpServer:
         if listener in self._listeners:
             asyncio.get_running_loop().add_reader(listener, self._accept, listener)
 
+    def _pause_accepting(self, listener: socket.socket, delay_s: float) -> None:
+        asyncio.get_running_loop().remove_reader(listener)
+        asyncio.get_running_loop().call_later(delay_s, self._resume_accepting, listener)
+
+    def _must_wait(self, listener: socket.socket) -> bool:
+        """Return whether to leave new clients in the kernel's backlog until a connection closes."""
+        if not self.max_backlog_wait_s or self.idle_connections or self.connections.limit.available() > 0:
+            return False
+        if listener not in self._backlog_since_s:
+            self._backlog_since_s[listener] = loop_time_s()
+            self.connections.limit.record_hit()
+        return loop_time_s() - self._backlog_since_s[listener] < self.max_backlog_wait_s
+
     def _accept(self, listener: socket.socket) -> None:
+        self._accept_batch(listener)
+        if listener in self._backlog_since_s:
+            poller = select.poll()
+            poller.register(listener, select.POLLIN)
+            if not poller.poll(0):
+                del self._backlog_since_s[listener]
+
+    def _accept_batch(self, listener: socket.socket) -> None:
         for _ in range(MAX_ACCEPTS_PER_ITERATION):
+            if self._must_wait(listener):
+                self._pause_accepting(listener, BACKLOG_POLL_INTERVAL_S)
+                return
             try:
                 sock, address = listener.accept()
             except (BlockingIOError, ConnectionAbortedError):
                 return
             except OSError:  # out of file descriptors
                 self._descriptors.record_hit()
-                asyncio.get_running_loop().remove_reader(listener)
-                asyncio.get_running_loop().call_later(ACCEPT_PAUSE_MS / 1000, self._resume_accepting, listener)
+                self._pause_accepting(listener, ACCEPT_PAUSE_MS / 1000)
                 return
             if address is None:  # on macOS, the client reset the connection while it was in the backlog
                 sock.close()

@@ -22,6 +22,9 @@ from odradek.broker.web.server import (
 )
 
 MAX_CONCURRENT_REQUESTS = 32
+BACKLOG_WAIT_S = 10.0
+SECURED_BACKLOG_WAIT_S = 0.5
+"""The kernel's backlog is served in arrival order, so one client can delay all principals for this long."""
 _METHODS = ("GET", "HEAD", "POST", "PUT", "DELETE")
 
 
@@ -46,6 +49,7 @@ class RegistryServer:
             self._load_application,
             limits=limits,
             connection_limit=limits.registry_connections,
+            max_backlog_wait_s=BACKLOG_WAIT_S if gate is None else SECURED_BACKLOG_WAIT_S,
             response_memory=components.socket_server.response_memory,
             rate_quotas=components.connection_quotas,
         )

@@ -370,6 +370,21 @@ async def test_wait_for_a_slot_times_out(harness: HttpHarness, monkeypatch: pyte
     assert [(await harness.get(path))[0].split()[1] for path in ("/", "/metrics")] == [b"429", b"200"]
 
 
+async def test_burst_above_the_connection_limit_waits_in_the_backlog(harness: HttpHarness) -> None:
+    harness.limits.http_connections.resize(4)
+    harness.server.max_backlog_wait_s = TIMEOUT_S
+    responses = await asyncio.gather(*(harness.get("/") for _ in range(30)))
+    assert {status for status, _, _ in responses} == {b"HTTP/1.1 200 OK"}
+    assert harness.limits.http_connections.hit_count
+
+
+async def test_silent_clients_are_evicted_after_the_backlog_wait(harness: HttpHarness) -> None:
+    harness.limits.http_connections.resize(4)
+    harness.server.max_backlog_wait_s = 0.02
+    harness.clients += (connect_stalled_client(harness.port) for _ in range(30))
+    assert (await harness.get("/healthz"))[2] == b"ok\n"
+
+
 class PooledClient:
     """A client that reuses its connection."""
 
