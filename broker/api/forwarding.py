@@ -21,6 +21,8 @@ from odradek.broker.api.routes import ROUTES
 from odradek.broker.client.peers import MAX_ENVELOPE_CONNECTIONS, MAX_SCHEMA_LOOKUP_CONNECTIONS, Peers, PeerUnavailable
 from odradek.broker.network.route import RequestContext, Route
 from odradek.broker.network.socket_server import SocketServer
+from odradek.broker.runtime.fair_semaphore import FairSemaphore
+from odradek.broker.runtime.resource_limit import ResourceLimit
 from odradek.broker.runtime.timeouts import timeout
 from odradek.broker.schemas.subjects import SCHEMA_ID_LOOKUP
 from odradek.broker.security.acl import CLUSTER_ACTION, CLUSTER_RESOURCE_NAME, PRINCIPAL_WITHOUT_ACLS
@@ -71,11 +73,11 @@ class RequestForwarder:
         self._socket_server = socket_server
         self._peers = peers
         # Per destination, so that two brokers cannot deadlock and a frozen one does not delay requests for the others.
-        self._slots: dict[int | None, asyncio.Semaphore] = defaultdict(
-            partial(asyncio.Semaphore, MAX_ENVELOPE_CONNECTIONS), {None: asyncio.Semaphore(MAX_LOCAL_REQUESTS)}
+        self._slots: dict[int | None, FairSemaphore] = defaultdict(
+            partial(_create_slots, MAX_ENVELOPE_CONNECTIONS), {None: _create_slots(MAX_LOCAL_REQUESTS)}
         )
-        self._schema_lookup_slots: dict[int | None, asyncio.Semaphore] = defaultdict(
-            partial(asyncio.Semaphore, MAX_SCHEMA_LOOKUP_CONNECTIONS)
+        self._schema_lookup_slots: dict[int | None, FairSemaphore] = defaultdict(
+            partial(_create_slots, MAX_SCHEMA_LOOKUP_CONNECTIONS)
         )
 
     def routes(self) -> dict[ApiKey, Route]:
@@ -112,7 +114,7 @@ class RequestForwarder:
         """
         slots = self._schema_lookup_slots if _SCHEMA_LOOKUP.fullmatch(frame) else self._slots
         try:
-            async with timeout(TIMEOUT_S), slots[node_id]:
+            async with timeout(TIMEOUT_S), slots[node_id].hold(principal):
                 if node_id is None:
                     return await self._send_locally(frame, principal, host)
                 return await self._send_to_peer(frame, principal, host, node_id)
@@ -177,6 +179,10 @@ class RequestForwarder:
         except ForwardingError:
             return EnvelopeResponse(response_data=None, error_code=ErrorCode.UNKNOWN_SERVER_ERROR)
         return EnvelopeResponse(response_data=response)
+
+
+def _create_slots(count: int) -> FairSemaphore:
+    return FairSemaphore(ResourceLimit(maximum=count))
 
 
 async def _receive(sock: socket.socket, size: int) -> bytes:

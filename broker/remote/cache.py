@@ -8,6 +8,7 @@ them too. A chunk is kept in a small amount of memory instead if no disk has spa
 A chunk that a consumer is about to read is *leased*: it cannot be evicted until it has been read to its end or the
 lease expires. A download starts only once its space is reserved. If the working set exceeds the cache, partitions
 therefore take turns instead of evicting each other's unread chunks. One chunk is always admitted, whatever its size.
+A tenant that finds the cache fully leased revokes leases of the tenant that holds the most.
 
 Memory that no chunk needs can hold *blocks*: aligned, unverified parts of packs, from which the small segments of
 several partitions are copied. A block is never leased, and is evicted before any chunk.
@@ -19,7 +20,7 @@ from __future__ import annotations
 
 import logging
 import os.path
-from collections import OrderedDict
+from collections import Counter, OrderedDict
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
@@ -99,6 +100,7 @@ class CachedChunk:
         "log_dir",
         "read_offset",
         "table",
+        "tenant",
         "usage",
     )
 
@@ -109,10 +111,12 @@ class CachedChunk:
         table: BatchTable,
         content: File | memoryview,
         log_dir: LogDir | None,
+        tenant: str,
     ) -> None:
         self.key: ChunkKey = (index.segment.segment_id, number)
         self.index = index  # keeps the index, without which the chunk cannot be found, in the IndexCache
         self.table = table
+        self.tenant = tenant
         self.content = content
         self.log_dir = log_dir
         self.lease_end_s = self.lease_limit_s = 0.0
@@ -401,13 +405,16 @@ class ChunkCache:
         if key in self._evictable:
             self._discard(self._evictable[key])
 
-    def try_reserve(self, size: int, *, is_read_ahead: bool, is_transient: bool) -> Usage | None:
+    def try_reserve(
+        self, size: int, tenant: str, *, is_read_ahead: bool, is_transient: bool, may_revoke: bool
+    ) -> Usage | None:
         """Make space for a download.
 
         Args:
             size: The size of the chunk.
             is_read_ahead: Whether the download must leave half of the cache for chunks that consumers wait for.
             is_transient: Whether to prefer memory to a file.
+            may_revoke: False if the tenant has other reservations, which are not counted as its leases yet.
 
         Returns:
             A reservation that the caller must pass to `release`, or None if the space is leased or reserved.
@@ -422,6 +429,8 @@ class ChunkCache:
             limits = halves._replace(memory_bytes=limits.memory_bytes) if has_disk else halves
         if not self._can_claim(usage, limits):
             self._expire_leases()
+            if may_revoke and not is_read_ahead:
+                self._revoke_leases(tenant, usage, limits)
             if not self._can_claim(usage, limits) and (is_read_ahead or any(self._claimed)):
                 return None
         self._claimed, self._total = self._claimed.plus(usage), self._total.plus(usage)
@@ -434,7 +443,7 @@ class ChunkCache:
         self._evict()
 
     async def add(
-        self, index: SegmentIndex, number: int, table: BatchTable, data: memoryview, reservation: Usage
+        self, index: SegmentIndex, number: int, table: BatchTable, data: memoryview, reservation: Usage, tenant: str
     ) -> None:
         """Store and lease a verified chunk that is not cached. If no disk accepts it, it stays in memory.
 
@@ -442,6 +451,7 @@ class ChunkCache:
             number: The chunk's number in the index.
             data: The chunk's content, which must not be modified afterwards.
             reservation: The result of `try_reserve`, which the caller must release afterwards.
+            tenant: Holds the lease.
         """
         content: File | memoryview = data
         log_dir = None
@@ -450,7 +460,7 @@ class ChunkCache:
                 content, log_dir = await self._disks.write(data)
             except StorageFailure as failure:
                 self._suspend_disks(failure)
-        chunk = CachedChunk(index, number, table, content, log_dir)
+        chunk = CachedChunk(index, number, table, content, log_dir, tenant)
         chunk.lease_end_s, chunk.lease_limit_s = self._now_s() + UNREAD_LEASE_S, self._now_s() + MAX_LEASE_S
         self._leased[chunk.key] = chunk
         self._claimed = self._claimed.plus(chunk.usage)
@@ -510,6 +520,22 @@ class ChunkCache:
         needs = usage._replace(table_bytes=1)
         amounts = zip(self._claimed, needs, limits, strict=True)
         return all(claimed + needed <= limit for claimed, needed, limit in amounts if needed)
+
+    def _revoke_leases(self, tenant: str, usage: Usage, limits: Usage) -> None:
+        """End the oldest leases of the heaviest tenant until `usage` fits, or `tenant` would be the heaviest."""
+        for resource, needed in enumerate(usage._replace(table_bytes=1)):
+            if not needed or self._claimed[resource] + needed <= limits[resource]:
+                continue
+            held: Counter[str] = Counter()
+            for chunk in self._leased.values():
+                held[chunk.tenant] += chunk.usage[resource]
+            heaviest = max(held, key=held.__getitem__, default=tenant)
+            for chunk in [each for each in self._leased.values() if each.tenant == heaviest and each.usage[resource]]:
+                if self._claimed[resource] + needed <= limits[resource] or held[heaviest] <= held[tenant] + needed:
+                    break
+                held[heaviest] -= chunk.usage[resource]
+                chunk.lease_limit_s = 0.0  # so that it cannot be renewed
+                self.end_lease(chunk)
 
     def _chunks(self) -> list[CachedChunk]:
         return [*self._leased.values(), *self._evictable.values()]

@@ -4,7 +4,7 @@ A caller that misses the cache leaves a callback and retries when it is called. 
 caller, so it continues if a fetch times out, and all callers share it. A failure is remembered and raised to every
 caller until a retry succeeds.
 
-Up to remote.log.reader.max.pending.tasks downloads are queued. Further callers wait for space in the queue.
+Each tenant has its own queue of remote.log.reader.max.pending.tasks downloads, and the tenants take turns.
 
 In a cluster, the small segments of many partitions are neighbours in a pack. Once segments of two partitions in the
 same block of a pack have been requested, the whole block is downloaded and cached, and further downloads copy from it.
@@ -42,6 +42,8 @@ from odradek.broker.remote.stats import RemoteStats
 from odradek.broker.remote.store import ObjectStore
 from odradek.broker.runtime.backoff import Backoff
 from odradek.broker.runtime.executors import Executors
+from odradek.broker.runtime.resource_limit import ResourceLimit
+from odradek.broker.runtime.round_robin import RoundRobinQueue
 from odradek.broker.runtime.tasks import TaskOwner
 from odradek.broker.runtime.timeouts import loop_time_s, timeout_at
 from odradek.config.views import RemoteReaderConfig
@@ -65,6 +67,8 @@ T = TypeVar("T")
 INDEX: Final = -1
 """The chunk number that stands for a segment's read index."""
 
+MAX_FULL_QUEUES: Final = 2
+"""The queues of all tenants together hold as much as this many full ones, and one more download per tenant."""
 MAX_QUEUED_READ_AHEAD: Final = 64
 MAX_SMALL_SEGMENT_BYTES: Final = 256 * 1024
 MAX_FAILURES: Final = 4096
@@ -80,7 +84,7 @@ Waiter = Callable[[], None]
 
 
 class Priority(IntEnum):
-    """Why data is downloaded. The first two share a first-in, first-out queue."""
+    """Why data is downloaded. The first two share the tenant's first-in, first-out queue."""
 
     LOOKUP = 0
     """The index for an estimate of consumer lag, to which the fetch quota does not apply."""
@@ -92,6 +96,7 @@ class Demand(NamedTuple):
     """A request for data. `waiter` is called when the download has ended or the queue has space again."""
 
     partition: Partition
+    tenant: str
     priority: Priority
     waiter: Waiter | None = None
     is_transient: bool = False
@@ -114,12 +119,14 @@ class _Download:
         "priority",
         "segment",
         "size",
+        "tenant",
         "waiters",
     )
 
     def __init__(self, demand: Demand, segment: RemoteSegment, index: SegmentIndex | None, number: int) -> None:
         self.key: ChunkKey = (segment.segment_id, number)
         self.partition = demand.partition
+        self.tenant = demand.tenant
         self.priority = demand.priority
         self.is_transient = demand.is_transient
         self.segment = segment
@@ -186,8 +193,10 @@ class Downloader:
         self._running: dict[ChunkKey, _Download] = {}
         self._queue: dict[ChunkKey, _Download] = {}
         self._read_ahead_queue: dict[ChunkKey, _Download] = {}
-        # The callbacks that found the queue full: at most one per partition or running lookup.
-        self._rejected: dict[Waiter, None] = {}
+        self._queued = ResourceLimit()  # counts `_queue` by tenant
+        self._turns: RoundRobinQueue[None] = RoundRobinQueue()  # one item for each tenant in `_queue`
+        # By tenant, the callbacks that found its queue full: at most one per partition or running lookup.
+        self._rejected: dict[str, dict[Waiter, None]] = {}
         self._failures: dict[ChunkKey, _Failure] = {}
         self._block_demands: OrderedDict[ObjectRange, _BlockDemand] = OrderedDict()
         self._running_blocks: dict[ObjectRange, _RunningBlock] = {}
@@ -231,9 +240,9 @@ class Downloader:
             self._request(demand, index.segment, index, number, None)
         return chunk
 
-    def forget(self, waiter: Waiter) -> None:
+    def forget(self, tenant: str, waiter: Waiter) -> None:
         """Drop a callback that waits for space in the queue."""
-        self._rejected.pop(waiter, None)
+        self._rejected.get(tenant, {}).pop(waiter, None)
 
     async def download(self, segment: RemoteSegment, location: ObjectRange) -> memoryview:
         """Download and count a range of a segment, bypassing the queue and the cache, or raise RemoteStorageError."""
@@ -282,6 +291,7 @@ class Downloader:
             download = self._running.get(key) or self._queue.get(key)
             if download is None and self._admit(demand):
                 download = self._read_ahead_queue.get(key) or _Download(demand, segment, index, number)
+                download.tenant = demand.tenant
                 self._enqueue(download, demand.priority)
                 if failure is None and demand.priority is not Priority.LOOKUP:
                     self._record_block_demand(download)
@@ -313,11 +323,18 @@ class Downloader:
         if demand.priority is Priority.READ_AHEAD:
             return len(self._read_ahead_queue) < MAX_QUEUED_READ_AHEAD
         share = 2 if demand.priority is Priority.LOOKUP else 1 if demand.may_fill_queue else 0.5
-        if len(self._queue) < share * self._config().max_pending_tasks:
+        if self._has_space(demand.tenant, share * self._config().max_pending_tasks):
             return True
         if demand.waiter is not None:
-            self._rejected[demand.waiter] = None
+            self._rejected.setdefault(demand.tenant, {})[demand.waiter] = None
         return False
+
+    def _has_space(self, tenant: str, max_length: float) -> bool:
+        queued, maximum = self._queued, MAX_FULL_QUEUES * self._config().max_pending_tasks
+        if queued.maximum != maximum:
+            queued.resize(maximum)
+        length = queued.used_by_tenant.get(tenant, 0)
+        return length == 0 or (length < max_length and queued.available(tenant) > 0)
 
     def _enqueue(self, download: _Download, priority: Priority) -> None:
         if priority is Priority.READ_AHEAD:
@@ -326,8 +343,18 @@ class Downloader:
         self._read_ahead_queue.pop(download.key, None)
         self._queue[download.key] = download
         self._stats.pending_reads = len(self._queue)
-        if priority is Priority.LOOKUP or len(self._queue) == 1:
+        if priority is Priority.LOOKUP or download.tenant not in self._turns:
             self._cancel_timer()
+        if download.tenant not in self._turns:
+            self._turns.add(None, download.tenant)
+        self._queued.add(1, download.tenant)
+
+    def _dequeue(self, download: _Download) -> None:
+        del self._queue[download.key]
+        self._turns.discard(None, download.tenant)
+        self._queued.add(-1, download.tenant)
+        if download.tenant in self._queued.used_by_tenant:
+            self._turns.add(None, download.tenant)
 
     def _cancel_timer(self) -> None:
         if self._timer is not None:
@@ -340,21 +367,26 @@ class Downloader:
             return
         config = self._config()
         self._cancel_timer()
-        is_cache_full = False
-        while (download := self._select_next(config, is_cache_full=is_cache_full)) is not None:
+        blocked: set[str] = set()  # the tenants that wait for space in the cache
+        while (download := self._select_next(config, blocked)) is not None:
             is_read_ahead = download.priority is Priority.READ_AHEAD
             reservation: Usage | None = Usage()
             if download.index is not None:
                 reservation = self._chunks.try_reserve(
-                    download.size, is_read_ahead=is_read_ahead, is_transient=download.is_transient
+                    download.size,
+                    download.tenant,
+                    is_read_ahead=is_read_ahead,
+                    is_transient=download.is_transient,
+                    may_revoke=all(running.tenant != download.tenant for running in self._running.values()),
                 )
             if reservation is None:
-                is_cache_full = True
+                self._read_ahead_queue.clear()
+                blocked.add(download.tenant)
                 continue
             if is_read_ahead:
                 del self._read_ahead_queue[download.key]
             else:
-                del self._queue[download.key]
+                self._dequeue(download)
             self._running[download.key] = download
             if download.priority is not Priority.LOOKUP:
                 self._get_rate(config).record(download.size, int(self._now_s() * 1000))
@@ -362,24 +394,26 @@ class Downloader:
         self._stats.pending_reads = len(self._queue)
         if self._queue:
             self._timer = asyncio.get_running_loop().call_later(BLOCKED_RETRY_S, self.start_downloads)
-        if len(self._queue) <= config.max_pending_tasks // 4:
-            waiters, self._rejected = self._rejected, {}
-            for waiter in waiters:
+        for tenant in [each for each in self._rejected if self._has_space(each, config.max_pending_tasks // 4 + 1)]:
+            for waiter in self._rejected.pop(tenant, ()):
                 waiter()
 
-    def _select_next(self, config: RemoteReaderConfig, *, is_cache_full: bool) -> _Download | None:
-        """Return the next download. Read-ahead is dropped while the quota is exceeded or the cache is full."""
+    def _select_next(self, config: RemoteReaderConfig, blocked: set[str]) -> _Download | None:
+        """Return the download to start next. Read-ahead is dropped while the quota is exceeded."""
         now_s = self._now_s()
         throttle_ms = self._get_rate(config).throttle_ms(config.max_bytes_per_second, int(now_s * 1000))
         throttled_since_s, throttled_until_s = self._throttled_period_s
         self._stats.fetch_throttle_seconds += min(now_s, throttled_until_s) - throttled_since_s
         self._throttled_period_s = now_s, now_s + throttle_ms / 1000
-        if throttle_ms or is_cache_full:
+        if throttle_ms:
             self._read_ahead_queue.clear()
             download = next((queued for queued in self._queue.values() if queued.priority is Priority.LOOKUP), None)
+        elif self._queue:
+            tenant = next((tenant for tenant in self._turns.list_keys() if tenant not in blocked), None)
+            download = next((queued for queued in self._queue.values() if queued.tenant == tenant), None)
         else:
-            download = next(iter((self._queue or self._read_ahead_queue).values()), None)
-        if download is None:
+            download = next(iter(self._read_ahead_queue.values()), None)
+        if download is None or download.tenant in blocked:
             return None
         if not self._running:
             return download
@@ -418,7 +452,7 @@ class Downloader:
         if index is not None:
             if (verified := download.chunk) is None:
                 verified = await self._read(download, index.chunk_range(number), partial(verify_chunk, index, number))
-            await self._chunks.add(index, number, verified.table, verified.data, reservation)
+            await self._chunks.add(index, number, verified.table, verified.data, reservation, download.tenant)
             return
         index, only_chunk = await self._read_index(download)
         self._indexes.add(index)
@@ -426,7 +460,7 @@ class Downloader:
             return
         # The chunk is queued even if the queue is full, or the index could be evicted before it is ever used.
         chunk = _Download(
-            Demand(download.partition, download.priority, is_transient=download.is_transient),
+            Demand(download.partition, download.tenant, download.priority, is_transient=download.is_transient),
             segment,
             index,
             number,

@@ -31,6 +31,7 @@ from odradek.broker.remote.store import ObjectStore
 from odradek.broker.remote.timestamps import RemoteTimestampSearch
 from odradek.broker.runtime.executors import Executors
 from odradek.broker.runtime.limits import ResourceLimits
+from odradek.broker.runtime.resource_limit import UNKNOWN_TENANT
 from odradek.broker.runtime.timeouts import loop_time_s
 from odradek.config.views import RemoteReaderConfig
 from odradek.storage.errors import RemoteStorageError, StorageFailure
@@ -167,6 +168,7 @@ class RemoteLogReader:
         partition: Partition,
         offset: int,
         *,
+        tenant: str = UNKNOWN_TENANT,
         max_bytes: int,
         max_offset: int,
         min_one_batch: bool,
@@ -180,6 +182,7 @@ class RemoteLogReader:
         Args:
             partition: The partition. Its waiters are woken when a download that this call needs has ended.
             offset: An offset in [log_start_offset, local_log_start_offset). The first batch may begin before it.
+            tenant: Holds the downloads and leases.
             max_offset: Only batches that are entirely below this offset are returned.
             min_one_batch: Whether the first batch may exceed `max_bytes`.
             include_aborted: Whether to list the aborted transactions.
@@ -201,7 +204,7 @@ class RemoteLogReader:
         is_scan = exclusive_size >= MIN_SCAN_BYTES
         if is_scan:
             _put_bounded(self._scans, key, now_s)
-        demand = Demand(partition, Priority.FETCH, partition.wake_waiters, is_scan, is_first_partition)
+        demand = Demand(partition, tenant, Priority.FETCH, partition.wake_waiters, is_scan, is_first_partition)
         while True:
             segment = None if log.remote is None else log.remote.find(offset)
             if segment is None:
@@ -254,7 +257,7 @@ class RemoteLogReader:
         return RemoteReadResult(region, aborted)
 
     def _read_ahead(self, fetch: Demand, index: SegmentIndex, number: int, size: int) -> None:
-        demand = Demand(fetch.partition, Priority.READ_AHEAD, is_transient=fetch.is_transient)
+        demand = Demand(fetch.partition, fetch.tenant, Priority.READ_AHEAD, is_transient=fetch.is_transient)
         self._request_following(demand, index, number, size)
         self._downloader.start_downloads()
 

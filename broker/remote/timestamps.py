@@ -19,6 +19,8 @@ from odradek.broker.remote.cache import ChunkCache
 from odradek.broker.remote.downloads import Demand, Downloader, Priority
 from odradek.broker.remote.read_errors import ReadErrorReporter, is_readable
 from odradek.broker.runtime.executors import Executors
+from odradek.broker.runtime.fair_semaphore import FairSemaphore
+from odradek.broker.runtime.resource_limit import UNKNOWN_TENANT, ResourceLimit
 from odradek.config.views import LogConfig
 from odradek.protocol.records.batch import HEADER_SIZE, NO_TIMESTAMP, BatchHeader
 from odradek.protocol.records.errors import (
@@ -67,7 +69,7 @@ class RemoteTimestampSearch:
         self._chunks = chunks
         self._errors = errors
         self._executors = executors
-        self._searches = asyncio.Semaphore(min(MAX_SEARCHES, max_bytes // CHUNK_BYTES))
+        self._searches = FairSemaphore(ResourceLimit(maximum=min(MAX_SEARCHES, max_bytes // CHUNK_BYTES) + 1))
         self._waiters: dict[asyncio.Event, None] = {}
         self._is_stopping = False
 
@@ -111,7 +113,7 @@ class RemoteTimestampSearch:
                         best, timestamp = segment, largest
             if best is None:
                 return None
-            index = await self._get_index(partition, best)
+            index = await self._get_index(partition, tenant, best)
             actual[best.segment_id] = max(index.max_timestamps, default=NO_TIMESTAMP)
             if actual[best.segment_id] >= timestamp:
                 return await self._search_segment(partition, tenant, best, timestamp, 0)
@@ -122,7 +124,7 @@ class RemoteTimestampSearch:
         At most the start of a chunk is downloaded. For a later batch of an uncached chunk, the result is interpolated.
         """
         segment = self._find_segment(partition, offset)
-        index = await self._get_index(partition, segment, Priority.LOOKUP)
+        index = await self._get_index(partition, UNKNOWN_TENANT, segment, Priority.LOOKUP)
         if (number := index.find_chunk(offset)) == index.chunk_count:
             return segment.max_timestamp
         if (chunk := self._chunks.get((segment.segment_id, number))) is not None:
@@ -165,11 +167,11 @@ class RemoteTimestampSearch:
     async def _search_segment(
         self, partition: Partition, tenant: str, segment: RemoteSegment, timestamp: int, start_offset: int
     ) -> TimestampAndOffset | None:
-        async with self._searches:
-            index = await self._get_index(partition, segment)
+        async with self._searches.hold(tenant):
+            index = await self._get_index(partition, tenant, segment)
             for number in range(index.find_chunk(start_offset), index.chunk_count):
                 if index.max_timestamps[number] >= timestamp:
-                    table, data = await self._read_chunk(partition, index, number)
+                    table, data = await self._read_chunk(partition, tenant, index, number)
                     search = partial(_search_chunk, table, data, timestamp, start_offset, partition.log.config)
                     try:
                         found = await self._executors.run_cpu(partial(search, pooled=True), tenant)
@@ -180,15 +182,17 @@ class RemoteTimestampSearch:
         return None
 
     async def _get_index(
-        self, partition: Partition, segment: RemoteSegment, priority: Priority = Priority.FETCH
+        self, partition: Partition, tenant: str, segment: RemoteSegment, priority: Priority = Priority.FETCH
     ) -> SegmentIndex:
         return await self._wait_for(
-            partition, segment, lambda demand: self._downloader.get_index(demand, segment), priority
+            partition, tenant, segment, lambda demand: self._downloader.get_index(demand, segment), priority
         )
 
-    async def _read_chunk(self, partition: Partition, index: SegmentIndex, number: int) -> tuple[BatchTable, bytes]:
+    async def _read_chunk(
+        self, partition: Partition, tenant: str, index: SegmentIndex, number: int
+    ) -> tuple[BatchTable, bytes]:
         chunk = await self._wait_for(
-            partition, index.segment, lambda demand: self._downloader.get_chunk(demand, index, number)
+            partition, tenant, index.segment, lambda demand: self._downloader.get_chunk(demand, index, number)
         )
         self._chunks.end_lease(chunk)
         try:
@@ -199,6 +203,7 @@ class RemoteTimestampSearch:
     async def _wait_for(
         self,
         partition: Partition,
+        tenant: str,
         segment: RemoteSegment,
         get: Callable[[Demand], T | None],
         priority: Priority = Priority.FETCH,
@@ -208,14 +213,14 @@ class RemoteTimestampSearch:
         try:
             while is_readable(partition, segment):
                 changed.clear()
-                if (result := get(Demand(partition, priority, changed.set))) is not None:
+                if (result := get(Demand(partition, tenant, priority, changed.set))) is not None:
                     return result
                 if self._is_stopping:
                     raise RemoteStorageError("the broker is shutting down")
                 await changed.wait()
         finally:
             del self._waiters[changed]
-            self._downloader.forget(changed.set)
+            self._downloader.forget(tenant, changed.set)
         raise LogClosed(f"a remote segment of {partition.tp} was deleted during the search")
 
 

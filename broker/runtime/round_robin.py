@@ -54,6 +54,10 @@ class RoundRobinQueue(Generic[T]):
                 del self._items[key]
                 self._turns.remove(key)
 
+    def list_keys(self) -> list[str]:
+        """Return the keys in the order of their turns."""
+        return list(self._turns)
+
     def list_first_items(self) -> list[T]:
         """Return the oldest item of each key."""
         return [items[0] for items in self._items.values()]

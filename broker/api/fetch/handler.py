@@ -652,6 +652,7 @@ class _FetchReader:
         records = reader.read(
             partition,
             offset,
+            tenant=self._context.tenant,
             max_bytes=max_bytes,
             max_offset=max_offset,
             min_one_batch=not self._bytes_read,

@@ -17,6 +17,8 @@ from urllib.parse import quote
 
 from odradek.broker.api.produce.schema_validation import MAX_WAIT_S
 from odradek.broker.network.route import RequestContext
+from odradek.broker.runtime.fair_semaphore import FairSemaphore
+from odradek.broker.runtime.resource_limit import ResourceLimit
 from odradek.broker.runtime.tasks import TaskOwner
 from odradek.broker.runtime.timeouts import timeout
 from odradek.broker.schemas.errors import RegistryErrorCode
@@ -56,7 +58,7 @@ class SchemaIdCache:
         self._loop = asyncio.get_running_loop()
         self._checked_s: OrderedDict[_Key, float] = OrderedDict()  # least recently checked first
         self._lookups: dict[str, dict[_Key, _Lookup]] = {}  # by principal
-        self._slots = asyncio.Semaphore(MAX_LOOKUPS_IN_FLIGHT)
+        self._slots = FairSemaphore(ResourceLimit(maximum=MAX_LOOKUPS_IN_FLIGHT))
         self._silent_since_s = math.inf  # since this time, lookups have only been waiting or failing
         self._failure_log = LogRateLimiter(LOG_INTERVAL_S)
 
@@ -98,7 +100,7 @@ class SchemaIdCache:
         return lookups.get(key)
 
     async def _refresh(self, key: _Key, principal: str, host: str) -> bool | None:
-        await self._slots.acquire()
+        await self._slots.acquire(principal)
         (subject, schema_id), start_s = key, self._loop.time()
         self._silent_since_s = min(self._silent_since_s, start_s)
         try:
@@ -110,7 +112,7 @@ class SchemaIdCache:
                 self._checked_s[key] = start_s
             return None
         finally:
-            self._slots.release()
+            self._slots.release(principal)
             del self._lookups[principal][key]
             if not self._lookups[principal]:
                 del self._lookups[principal]

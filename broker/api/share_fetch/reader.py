@@ -196,7 +196,7 @@ class ShareLogReader:
             max_records: The number of records wanted.
             is_record_limit: Whether `max_records` may not be exceeded.
             is_first: Whether the response is still empty, so that the first batch may exceed `max_bytes`.
-            tenant: Takes the turns in the CPU pool.
+            tenant: Takes the turns for downloads and in the CPU pool.
 
         Returns:
             The batches, or None if none can be read now.
@@ -213,7 +213,9 @@ class ShareLogReader:
             spans = records.select(max_records, is_record_limit, share_partition.config)
             if not spans or spans[0].first >= max_offset:
                 return None
-            read = self._read_batches(share_partition, spans[0].first, spans[-1].end, max_offset, max_bytes, is_first)
+            read = self._read_batches(
+                share_partition, spans[0].first, spans[-1].end, max_offset, max_bytes, is_first, tenant
+            )
             if read is None:
                 return None
             if read.base_offsets[0] <= spans[0].first:
@@ -240,6 +242,7 @@ class ShareLogReader:
         max_offset: int,
         max_bytes: int,
         is_first: bool,
+        tenant: str,
     ) -> ShareRead | None:
         """Locate the batches that overlap [first, end), or else the next one."""
         log, is_read_committed = share_partition.partition.log, share_partition.config.is_read_committed
@@ -255,6 +258,7 @@ class ShareLogReader:
             region, aborted, local_offset = require_remote_reader(self._fetch.remote_reader).read(
                 share_partition.partition,
                 first,
+                tenant=tenant,
                 max_bytes=max_bytes,
                 max_offset=max_offset,
                 min_one_batch=is_first,
@@ -263,7 +267,7 @@ class ShareLogReader:
                 last_offset=end - 1,
             )
             if local_offset >= 0:
-                return self._read_batches(share_partition, local_offset, end, max_offset, max_bytes, is_first)
+                return self._read_batches(share_partition, local_offset, end, max_offset, max_bytes, is_first, tenant)
         if region is None:
             return None
         is_growing = (

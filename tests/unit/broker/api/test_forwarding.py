@@ -21,6 +21,7 @@ from odradek.config.views import AuthorizerConfig, ListenerConfig
 from odradek.protocol.api_keys import ApiKey
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.messages.envelope import EnvelopeRequest, EnvelopeResponse
+from tests.support.runner.waiting import wait_until
 
 INTERNAL = ListenerConfig("INTERNAL", "PLAINTEXT", "", 1, "", 1)
 LITERAL, ALLOW = 3, 3
@@ -157,6 +158,27 @@ async def test_frozen_broker_does_not_delay_the_others(server: FakeSocketServer)
     for task in frozen:
         task.cancel()
     await asyncio.wait(frozen)
+
+
+@pytest.mark.parametrize("node_id", [None, 2])
+async def test_a_tenant_cannot_take_all_slots(node_id: int | None) -> None:
+    started: list[str] = []
+
+    async def read_console(call: bytes, principal: str, host: str) -> Any:
+        started.append(principal)
+        await asyncio.Event().wait()
+
+    peers = SimpleNamespace(request=lambda _, sent, *__, **___: read_console(b"", sent.request_principal.decode(), ""))
+    send = RequestForwarder(cast(Any, None), cast(Any, peers), read_console).send
+    tasks = [
+        asyncio.create_task(send(forwarding.CONSOLE_READ_PREFIX, principal=user, host="192.0.2.7", node_id=node_id))
+        for user in ["User:heavy"] * 20 + ["User:light"]
+    ]
+    await wait_until(lambda: "User:light" in started)
+    assert len(started) < 20
+    for task in tasks:
+        task.cancel()
+    await asyncio.wait(tasks)
 
 
 @pytest.mark.parametrize("node_id", [None, 2])

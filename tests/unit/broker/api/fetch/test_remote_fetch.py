@@ -546,15 +546,29 @@ async def test_a_read_among_100_000_segments_downloads_only_its_own(tiered: Tier
     assert tiered.store.requests == [read_index_range(last), data_range(last)]
 
 
-async def test_lag_lookup_passes_downloads_that_wait_for_the_cache(tiered: TieredHost) -> None:
+@pytest.mark.parametrize("operation", ["fetch", "search", "lag"])
+async def test_a_tenant_that_fills_the_queue_and_the_cache_does_not_block_another(
+    tiered: TieredHost, consumer: Consumer, operation: str
+) -> None:
     """The clock stands still, so no lease expires."""
     tiered.configure(cache_bytes=8 * BATCH_BYTES, max_pending_tasks=3)
-    busy, other = tiered.create("busy"), tiered.create("t")
-    tiered.upload(busy, [batch()] * 40)
-    fill(tiered, other)
+    heavy, light, reader = tiered.create("heavy"), tiered.create("t"), tiered.reader
+    tiered.upload(heavy, [batch()] * 40)
+    fill(tiered, light)
     for offset in range(2, 40, 2):
-        tiered.reader.read(busy, offset, max_bytes=1, max_offset=40, min_one_batch=True, include_aborted=False)
+        reader.read(
+            heavy, offset, tenant="heavy", max_bytes=1, max_offset=40, min_one_batch=True, include_aborted=False
+        )
         await tiered.settle()
-    lookup = asyncio.create_task(tiered.reader.timestamps.estimate_timestamp(other, 0))
-    await wait_until(lookup.done)
-    assert lookup.result() >= 0 and tiered.stats.pending_reads == 3
+    searches = [asyncio.create_task(reader.timestamps.find_offset(heavy, 0, "heavy")) for _ in range(20)]
+    await tiered.settle()
+    assert tiered.stats.pending_reads == 3
+    if operation == "lag":
+        assert await reader.timestamps.estimate_timestamp(light, 0) >= 0
+    elif operation == "search":
+        assert await reader.timestamps.find_offset(light, 0, "light") is not None
+    else:
+        assert offsets(await consumer.fetch_partition(("t", 0, 0))) == [0, 1]
+    for search in searches:
+        search.cancel()
+    await asyncio.wait(searches)

@@ -165,10 +165,7 @@ async def test_silent_lookups_share_one_deadline_and_do_not_exclude_another_prin
     await wait_until(flood.done)
     assert {result.error_code for result in flood.result()} == {RETRY}
     assert len(broker.callers) <= schema_id_cache.MAX_LOOKUPS_IN_FLIGHT < len(broker.tasks) == MAX_LOOKUPS
-    other = asyncio.create_task(broker.send(1, user="User:b"))
-    await wait_until(lambda: len(broker.tasks) > MAX_LOOKUPS)
-    broker.silenced[10].set()
-    assert await other == 0
+    assert await broker.send(1, user="User:b") == 0
     await broker.tasks.close()
 
 
