@@ -11,7 +11,6 @@ from odradek.broker.monitoring.mirrors import MirrorProgress
 from odradek.broker.runtime.instruments import Histogram
 from odradek.broker.runtime.limits import ResourceLimits
 from odradek.broker.runtime.slicing import sliced
-from odradek.broker.runtime.state_budget import StateKind
 from odradek.protocol.errors import ErrorCode
 from odradek.storage.types import TopicPartition
 
@@ -22,8 +21,6 @@ MAX_COMPACTION_DELAY_MS = 600_000
 MAX_LIMIT_USAGE = 0.8
 SLOW_SECONDS = {"slow_produce": 1.0, "slow_loop": 0.1, "late_deliveries": 1.0, "slow_syncs": 1.0, "slow_commits": 0.5}
 """For each series of slow observations, the histogram bound above which they count."""
-EXPIRING_KINDS = (StateKind.TRANSACTIONAL_IDS, StateKind.PRODUCER_IDS)
-"""The state that expires early. It may keep the budget nearly full without harm."""
 _SERVER_ERRORS = (ErrorCode.UNKNOWN_SERVER_ERROR, ErrorCode.KAFKA_STORAGE_ERROR, ErrorCode.CORRUPT_MESSAGE)
 
 
@@ -100,7 +97,7 @@ def _add_limits(builder: _SampleBuilder, limits: ResourceLimits) -> None:
         is_normally_full = limit in (limits.state_memory, limits.fetch_session_slots)
         if not is_normally_full and limit.used > MAX_LIMIT_USAGE * limit.maximum > 0:
             builder.add("limit_usage", limit.used / limit.maximum, limit.name)
-    lasting_bytes = sum(usage.used_bytes for kind, usage in limits.state.usage.items() if kind not in EXPIRING_KINDS)
+    lasting_bytes = limits.state.lasting_bytes
     if lasting_bytes > MAX_LIMIT_USAGE * limits.state_memory.maximum > 0:
         builder.add("state_usage", lasting_bytes / limits.state_memory.maximum)
 

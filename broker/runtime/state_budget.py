@@ -81,6 +81,8 @@ GUARANTEED_FRACTIONS: Final = {
 
 The ids are included because a producer needs them again after they have expired early.
 """
+EXPIRING_KINDS: Final = (StateKind.TRANSACTIONAL_IDS, StateKind.PRODUCER_IDS)
+"""The state that expires early. It may keep the budget nearly full without harm."""
 
 
 class StateBudgetExceeded(KafkaError, code=ErrorCode.POLICY_VIOLATION):
@@ -124,6 +126,8 @@ class GrowthReport(NamedTuple):
     kind: StateKind
     principal: str
     samples: tuple[str, ...]
+    can_expire: bool
+    """Whether the usage is high only because of ids that can expire early."""
 
 
 class _Account:
@@ -203,7 +207,7 @@ class StateBudget:
         self._check_requested = asyncio.Event()
         self._check_finished = asyncio.Event()
         self._check_lock = asyncio.Lock()
-        self._logged_at_ms: dict[StateKind | None, int] = {}
+        self._logged_at_ms: dict[StateKind | int, int] = {}  # early expiry by kind, and the usage by log level
 
     # --- admission ---
 
@@ -424,24 +428,39 @@ class StateBudget:
 
     # --- reports ---
 
+    @property
+    def lasting_bytes(self) -> int:
+        """The memory of the state that never expires early."""
+        return sum(usage.used_bytes for kind, usage in self.usage.items() if kind not in EXPIRING_KINDS)
+
     def report_growth(self) -> GrowthReport | None:
         """Return the kind that has grown most since half of the budget was used, or None if the usage is below 80 %."""
         if self._measured_bytes < self.limit.maximum * WARNING_FRACTION:
             return None
+        can_expire = self.lasting_bytes < self.limit.maximum * WARNING_FRACTION
         kind, usage = max(
-            self.usage.items(), key=lambda item: (item[1].used_bytes - item[1].earlier_bytes, item[1].used_bytes)
+            (item for item in self.usage.items() if can_expire or item[0] not in EXPIRING_KINDS),
+            key=lambda item: (item[1].used_bytes - item[1].earlier_bytes, item[1].used_bytes),
         )
         principal = max(usage.created_bytes, key=usage.created_bytes.__getitem__, default=ANONYMOUS_PRINCIPAL)
-        return GrowthReport(kind, principal, tuple(usage.samples))
+        return GrowthReport(kind, principal, tuple(usage.samples), can_expire)
 
     def _log_usage(self, now_ms: int) -> None:
         if not self.limit.is_half_used:
             for usage in self.usage.values():
                 usage.earlier_bytes = usage.used_bytes
-        if (report := self.report_growth()) and self._is_log_due(None, now_ms):
-            logger.warning(
-                "stored state is filling its memory budget; fix the application or raise %s used_percent=%d "
+        if (report := self.report_growth()) is None:
+            return
+        if report.can_expire and not self._is_exhausted:
+            level, advice = logging.INFO, "idle ids will expire early unless you"
+        else:
+            level, advice = logging.WARNING, "delete unused state, fix the application or"
+        if self._is_log_due(level, now_ms):
+            logger.log(
+                level,
+                "stored state is filling its memory budget; %s raise %s used_percent=%d "
                 "growing=%r bytes=%d principal=%.200r samples=%r",
+                advice,
                 self.limit,
                 100 * self.limit.used // max(1, self.limit.maximum),
                 report.kind.value,
@@ -450,7 +469,7 @@ class StateBudget:
                 list(report.samples),
             )
 
-    def _is_log_due(self, subject: StateKind | None, now_ms: int) -> bool:
+    def _is_log_due(self, subject: StateKind | int, now_ms: int) -> bool:
         if subject in self._logged_at_ms and abs(now_ms - self._logged_at_ms[subject]) < LOG_INTERVAL_MS:
             return False
         self._logged_at_ms[subject] = now_ms

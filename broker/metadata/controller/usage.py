@@ -82,7 +82,8 @@ class MetadataBudget:
         if size_bytes > self._available_bytes:
             self.rejected_bytes += size_bytes
             raise MetadataLimitReached(
-                f"The change exceeds the broker's memory budget. Delete unused topics, or raise {STATE_BUDGET_KEY}."
+                "The change exceeds the broker's memory budget, or the part of it that one principal's topics may use. "
+                f"Delete unused topics or groups, or raise {STATE_BUDGET_KEY}."
             )
         if size_bytes > 0:
             self._available_bytes -= size_bytes

@@ -6,10 +6,10 @@ import sys
 from collections.abc import Iterator
 
 from odradek.broker.monitoring.components import MonitoredComponents
-from odradek.broker.monitoring.health_sampling import EXPIRING_KINDS
 from odradek.broker.monitoring.sampler import SAMPLE_INTERVAL_MS
 from odradek.broker.runtime.instruments import Histogram
 from odradek.broker.runtime.resource_limit import ResourceLimit
+from odradek.broker.runtime.state_budget import EXPIRING_KINDS
 from odradek.broker.web.console.formatting import format_run_time
 from odradek.broker.web.console.model import (
     BackgroundJobRow,
@@ -191,7 +191,7 @@ def read_limits(components: MonitoredComponents) -> LimitsSummary:
     """Return the usage of the limits. It names ids and principals, so the user must have `Visibility.EVERYTHING`."""
     limits, growth = components.stats.limits, None
     if report := limits.state.report_growth():
-        growth = StateGrowth(report.kind.value, report.principal, report.samples, report.kind in EXPIRING_KINDS)
+        growth = StateGrowth(report.kind.value, report.principal, report.samples, report.can_expire)
     return LimitsSummary(
         state_budget=_build_budget_row("Stored state", limits.state_memory),
         request_budget=_build_budget_row("Requests and responses", limits.request_memory),

@@ -191,3 +191,15 @@ async def test_warning_names_the_growing_kind_instead_of_the_largest(store, capl
     await store.check()
     (message,) = caplog.messages
     assert all(text in message for text in (STATE_BUDGET_KEY, "'groups'", "'User:etl'", latest))
+
+
+@pytest.mark.parametrize("topic_count", [0, 600])
+async def test_ids_that_fill_the_budget_cause_a_warning_only_if_requests_are_rejected(store, caplog, topic_count):
+    caplog.set_level("INFO")
+    store.create(StateKind.TOPICS, "User:flink", topic_count)
+    store.create(IDS, "User:flink", 930 - topic_count)
+    await store.check()
+    assert [record.levelname for record in caplog.records] == ["INFO"]
+    store.create(IDS, "User:flink")
+    await store.check()
+    assert [record.levelname for record in caplog.records] == ["INFO", "WARNING"]
