@@ -109,6 +109,7 @@ resources:
     cpu: 250m
     memory: 256Mi
   # The limit includes the page cache. The broker uses up to half of it to cache written data.
+  # The budgets for stored state and for requests default to a quarter and an eighth of it (docs/how-to/limits.md).
   limits:
     memory: 3Gi
 
