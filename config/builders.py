@@ -43,7 +43,6 @@ from odradek.config.views import (
     VerificationConfig,
 )
 
-build_cleaner_config = partial(read_config, CleanerConfig)
 build_cluster_config = partial(read_config, ClusterConfig)
 build_log_manager_config = partial(read_config, LogManagerConfig)
 build_metrics_config = partial(read_config, MetricsConfig)
@@ -250,6 +249,19 @@ def cordoned_log_dirs(resolver: ConfigResolver) -> frozenset[str]:
 def _configured_log_dirs(resolver: ConfigResolver) -> tuple[str, ...]:
     entries: tuple[str, ...] = resolver.get(log_dirs_key(resolver))
     return entries
+
+
+def build_cleaner_config(resolver: ConfigResolver, memory_bytes: int | None = None) -> CleanerConfig:
+    """Build the log cleaner's config.
+
+    Args:
+        memory_bytes: The container's limit or the machine's memory. Unless its size is configured, the dedupe buffer
+            takes at most a sixteenth of it.
+    """
+    config = read_config(CleanerConfig, resolver)
+    if memory_bytes is None or resolver.is_set("log.cleaner.dedupe.buffer.size"):
+        return config
+    return config._replace(dedupe_buffer_size=min(config.dedupe_buffer_size, memory_bytes // 16))
 
 
 def _metadata_segment_bytes(resolver: ConfigResolver) -> int:

@@ -558,11 +558,14 @@ _LOG_KEYS_BY_FIELD: dict[str, str] = {f.name: f.metadata["key"] for f in fields(
 _FIELDS_BY_TOPIC_KEY = {name: attribute for attribute, name in _LOG_KEYS_BY_FIELD.items() if name in TOPIC_KEYS}
 
 
-def build_log_config(resolver: ConfigResolver, overrides: Mapping[str, str]) -> LogConfig:
+def build_log_config(
+    resolver: ConfigResolver, overrides: Mapping[str, str], memory_bytes: int | None = None
+) -> LogConfig:
     """Build the effective config of a topic's logs.
 
     Args:
         resolver: Broker config that the topic inherits from.
+        memory_bytes: The container's limit or the machine's memory, which bounds the default decompression limit.
 
     Returns:
         The config, in which every key that the topic does not override has its inherited value.
@@ -573,6 +576,10 @@ def build_log_config(resolver: ConfigResolver, overrides: Mapping[str, str]) -> 
             for attribute, name in _LOG_KEYS_BY_FIELD.items()
         }
     )
+    if memory_bytes is not None and not resolver.is_set("odradek.log.max.decompressed.batch.bytes"):
+        # The broker and the cleaner each need two to three times the size of a batch.
+        max_bytes = min(inherited.max_decompressed_batch_bytes, memory_bytes // 32)
+        inherited = replace(inherited, max_decompressed_batch_bytes=max_bytes)
     if resolver.is_clustered:
         inherited = replace(inherited, is_cache=True, **_CACHE_FIELDS)
     return apply_topic_overrides(inherited, resolver, overrides)

@@ -30,14 +30,15 @@ class DynamicBrokerConfig:
         node_id: This broker's id, which selects its per-broker overrides.
     """
 
-    def __init__(self, static: ConfigResolver, node_id: int) -> None:
+    def __init__(self, static: ConfigResolver, node_id: int, memory_bytes: int | None = None) -> None:
+        self._memory_bytes = memory_bytes
         self._static = static
         self._resource_name = str(node_id)
         # The per-broker and cluster-wide configs from which the cached resolver was built. Images share unchanged
         # mappings, so `is` is enough to detect a change.
         self._layers: tuple[Mapping[str, str], Mapping[str, str]] = (_EMPTY, _EMPTY)
         self._resolver = static
-        self._default_log_config = build_log_config(static, {})
+        self._default_log_config = build_log_config(static, {}, memory_bytes)
 
     def resolver(self, image: MetadataImage) -> ConfigResolver:
         """Layer the dynamic broker configs over the static config.
@@ -55,7 +56,7 @@ class DynamicBrokerConfig:
                     ConfigSource.DYNAMIC_DEFAULT_BROKER: filter_valid_configs(default_layer, is_default=True),
                 }
             )
-            default_log_config = build_log_config(self._resolver, {})
+            default_log_config = build_log_config(self._resolver, {}, self._memory_bytes)
             if default_log_config != self._default_log_config:
                 self._default_log_config = default_log_config
         return self._resolver

@@ -18,7 +18,7 @@ TIME_SLICE_NS = 100_000
 
 Setting it requires Linux 6.12 or later. The kernel's default is about 3 ms.
 """
-OOM_SCORE_ADJ = 500
+OOM_SCORE_ADJ = 1000
 
 
 def spawn_child(

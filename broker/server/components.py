@@ -99,7 +99,7 @@ class RuntimeComponents:
         self.open_files_limit = open_files_limit
         self.static_resolver = static_resolver  # dynamic configs come from the metadata image
         self.config = build_broker_config(static_resolver)
-        self.dynamic_config = DynamicBrokerConfig(static_resolver, self.config.node_id)
+        self.dynamic_config = DynamicBrokerConfig(static_resolver, self.config.node_id, environment.memory_bytes)
         self.bootstrap_records = build_bootstrap_records(static_resolver)
         self.initial_topics = parse_initial_topics(self.config.initial_topics)
         self.replica_policy = LOCAL_REPLICAS  # of a single node; `odradek.testing` replaces it
@@ -311,7 +311,9 @@ class MaintenanceComponents:
             executors=executors,
             clock=clock,
             rng=runtime.rng,
-            config=lambda: build_cleaner_config(runtime.dynamic_config.resolver(controller.image)),
+            config=lambda: build_cleaner_config(
+                runtime.dynamic_config.resolver(controller.image), runtime.environment.memory_bytes
+            ),
             start_child=partial(runtime.environment.start_cleaner, partial(executors.run_io, CLEANER_EXECUTOR)),
             after_pass=self.retention.delete_old_segments,
         )

@@ -405,7 +405,8 @@ KEYS: tuple[ConfigKey, ...] = (
         134_217_728,
         None,
         MEDIUM,
-        "Total memory, in bytes, for the log cleaner's key-to-offset maps.",
+        "Total memory, in bytes, for the log cleaner's key-to-offset maps. Unless it is set, they use at most a "
+        "sixteenth of the memory available to the process.",
         CLUSTER_WIDE,
     ),
     broker_key(

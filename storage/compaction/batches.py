@@ -75,6 +75,7 @@ def rebuild_batch(
             base_timestamp = header.base_timestamp
     max_timestamp = header.max_timestamp if uses_log_append_time else NO_TIMESTAMP
     payload = bytearray()
+    view = memoryview(data)  # a slice of `data` would be a third copy of a large record
     for position in retained:
         record = RecordView(data, position, len(data))
         timestamp = header.max_timestamp if uses_log_append_time else header.base_timestamp + record.timestamp_delta
@@ -82,7 +83,7 @@ def rebuild_batch(
             timestamp = max(base_timestamp - _MAX_DELTA - 1, min(timestamp, base_timestamp + _MAX_DELTA))
         max_timestamp = max(max_timestamp, timestamp)
         delta = encode_varint(timestamp - base_timestamp)
-        remaining_fields = record.data[int(record.offset_delta_start) : int(record.end)]
+        remaining_fields = view[int(record.offset_delta_start) : int(record.end)]
         payload += encode_varint(1 + len(delta) + len(remaining_fields)) + _RECORD_ATTRIBUTES + delta
         payload += remaining_fields
     codec = attributes & CODEC_MASK

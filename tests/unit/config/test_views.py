@@ -36,6 +36,19 @@ def test_view_defaults_match_key_defaults():
     assert broker == BrokerConfig(log_dirs=broker.log_dirs, metadata_log_dir=broker.metadata_log_dir)
 
 
+def test_dedupe_buffer_shrinks_with_the_memory_unless_it_is_configured():
+    configured = load_config(None, {}, [f"log.cleaner.dedupe.buffer.size={128 << 20}"]).resolver
+    assert build_cleaner_config(EMPTY, 512 << 20).dedupe_buffer_size == 32 << 20
+    assert build_cleaner_config(EMPTY, 64 << 30) == build_cleaner_config(configured, 512 << 20) == CleanerConfig()
+
+
+def test_decompression_limit_shrinks_with_the_memory_unless_it_is_configured():
+    configured = load_config(None, {}, [f"odradek.log.max.decompressed.batch.bytes={64 << 20}"]).resolver
+    assert build_log_config(EMPTY, {}, 512 << 20).max_decompressed_size == 16 << 20
+    assert build_log_config(EMPTY, {"max.message.bytes": str(8 << 20)}, 512 << 20).max_decompressed_size == 32 << 20
+    assert build_log_config(EMPTY, {}, 64 << 30) == build_log_config(configured, {}, 512 << 20) == LogConfig()
+
+
 def test_log_config_takes_overrides_and_broker_only_keys():
     resolver = load_config(
         None, {}, ["odradek.log.flush.on.append=true", "odradek.log.read.ahead.max.bytes=0"]
