@@ -6,7 +6,8 @@ checks that every limit has an attack.
 
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
-from functools import lru_cache, partial
+from dataclasses import replace
+from functools import lru_cache
 
 import pytest
 
@@ -15,7 +16,7 @@ from tests.support.brokers.cluster import Cluster
 from tests.support.brokers.process import BrokerProcess, is_reference_run
 from tests.support.clients.raw_client import eventually
 from tests.support.faults.tenant_attacks import floods
-from tests.support.faults.tenant_attacks.deployment import Deployment
+from tests.support.faults.tenant_attacks.deployment import STATE_MEMORY, Deployment
 from tests.support.faults.tenant_attacks.neighbour import work_as_neighbour
 from tests.support.faults.tenant_attacks.registry import Area, load_areas
 from tests.support.runner import sweeps
@@ -24,9 +25,21 @@ pytestmark = pytest.mark.skipif(is_reference_run(), reason="Kafka has no such li
 
 SINGLE, CLUSTER, ANONYMOUS = "single", "cluster", "anonymous"
 AREAS = load_areas()
+ATTACKS = {f"{name}-{attack.name}": (area, attack) for name, area in AREAS.items() for attack in area.attacks}
+ALSO_IN_A_CLUSTER = {
+    "schemas-queue_for_a_process",
+    "schemas-register_schemas",
+    "services-alter_configs",
+    "services-fetch_remote_segments",
+    "state-invent_producer_ids",
+    "state-leave_offsets_uncommitted",
+    "topics-create_partitions",
+}
+"""The attacks that involve other brokers or the database. They run in a cluster with FULL=1."""
+STATE_BUDGET_BYTES = 6_000_000
 DEFAULT_LIMITS = Area()
-ROUTES_PER_FLOOD = sweeps.sized(12, full=1)
-FLOOD_PAUSE_S = sweeps.sized(0.25, full=0)
+ROUTES_PER_FLOOD = sweeps.sized(12, full=6)
+FLOOD_PAUSE_S = sweeps.sized(0.25, full=0.05)
 """Between the bursts on a connection. An uninterrupted flood would starve the other tests."""
 
 
@@ -62,57 +75,37 @@ def check_neighbour(deployment: Deployment) -> None:
     assert not [line for node in deployment.nodes for line in node.logged_errors()]
 
 
-def list_attacks(*, is_stored: bool, anonymous_area: str) -> Iterator[tuple]:
-    for mode in sweeps.sized((SINGLE, ANONYMOUS), full=(SINGLE, ANONYMOUS, CLUSTER)):
-        for name in [anonymous_area] if mode == ANONYMOUS else AREAS:
-            attacks = [
-                attack
-                for attack in AREAS[name].attacks
-                if attack.is_stored == is_stored
-                and not (attack.needs_single_node if mode == CLUSTER else attack.needs_cluster)
-                and not (mode == ANONYMOUS and attack.is_stranger)
-            ]
-            if attacks:
-                yield mode, name, attacks
+def list_cases(*, is_stored: bool) -> list[tuple[str, str]]:
+    attacks = {name: attack for name, (_, attack) in ATTACKS.items() if bool(attack.kind) == is_stored}
+    single = [(SINGLE, name) for name, attack in attacks.items() if not attack.needs_cluster]
+    cluster = [(CLUSTER, name) for name, attack in attacks.items() if attack.needs_cluster or name in ALSO_IN_A_CLUSTER]
+    return sweeps.sized(single, full=single + cluster)
 
 
 @pytest.mark.sampled(one_in=4)
-@pytest.mark.parametrize(
-    ("mode", "area", "attack"),
-    [
-        pytest.param(mode, area, attack, id=f"{mode}-{area}-{attack.name}-{attack.limit}")
-        for mode, area, attacks in list_attacks(is_stored=False, anonymous_area="network")
-        for attack in attacks
-    ],
-)
-def test_neighbour_works_while_a_limit_is_exhausted(deploy, mode, area, attack):
-    deployment = deploy(mode, AREAS[area])
+@pytest.mark.parametrize(("mode", "name"), [*list_cases(is_stored=False), (ANONYMOUS, "files-open_connections")])
+def test_neighbour_works_while_a_limit_is_exhausted(deploy, mode, name):
+    area, attack = ATTACKS[name]
+    deployment = deploy(mode, area)
     with attack.run(deployment):
         check_neighbour(deployment)
 
 
-@pytest.mark.sampled(one_in=2)
-@pytest.mark.parametrize(
-    ("mode", "area", "attacks"),
-    [pytest.param(*case, id="-".join(case[:2])) for case in list_attacks(is_stored=True, anonymous_area="state")],
-)
-def test_neighbour_works_beside_stored_state_also_after_a_restart(deploy, mode, area, attacks):
-    deployment, owners = deploy(mode, AREAS[area]), {}
-    for attack in attacks:
-        with attack.run(deployment) as attacker:
-            owners[attack.limit] = attacker.name
-            check_neighbour(deployment)
+@pytest.mark.sampled(one_in=5)
+@pytest.mark.parametrize(("mode", "name"), list_cases(is_stored=True))
+def test_neighbour_works_at_the_state_budget_also_after_a_restart_and_a_second_attack(deploy, mode, name):
+    area, attack = ATTACKS[name]
+    deployment = deploy(mode, replace(area, small_limits={STATE_MEMORY: STATE_BUDGET_BYTES}))
+    with attack.run(deployment) as attacker:
+        check_neighbour(deployment)
     deployment.stop()
     deployment.start()
-
-    def is_attributed(limit: str) -> bool:
-        states = [deployment.read_limit(node, limit) for node in deployment.nodes]
-        assert owners[limit] in [state.heaviest_tenant for state in states], (limit, states)
-        return True
-
-    for limit in owners:
-        eventually(partial(is_attributed, limit), interval_s=0.2)
-    check_neighbour(deployment)
+    eventually(lambda: deployment.read_state_bytes(attack.kind) > STATE_BUDGET_BYTES // 3, what="the loaded state")
+    with attacker:
+        attack.apply(attacker)
+        check_neighbour(deployment)
+    if mode == SINGLE:  # in a cluster, a broker can take over the state of another
+        assert deployment.read_metric("odradek_state_bytes") < 1.2 * STATE_BUDGET_BYTES
 
 
 @pytest.mark.sampled(one_in=6)

@@ -13,8 +13,8 @@ from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import ExitStack, closing, suppress
 from functools import partial
-from typing import NamedTuple
 
+from odradek.broker.runtime.state_budget import StateKind
 from odradek.protocol.errors import ErrorCode
 from tests.support.brokers.process import BrokerProcess
 from tests.support.clients import sasl
@@ -24,16 +24,19 @@ from tests.support.clients.raw_client import DEFAULT_TIMEOUT_S, ConnectionClosed
 from tests.support.clients.routing_client import GROUP_KEY, TRANSACTION_KEY
 from tests.support.clients.streams_groups import IMMEDIATE_ASSIGNMENT
 
+STATE_MEMORY = "odradek.state.memory.bytes"
+REQUEST_MEMORY = "odradek.request.memory.bytes"
 TOPIC = "shared"
 """All tenants use partition 0. In a cluster, the other partitions involve the other nodes."""
 PARTITION_COUNT = 3
 PASSWORD = "secret"
 TENANT_NUMBERS = range(2, 255)
-PROPERTIES = {
-    # All tenants have the same coordinators, which do not move.
+SMALL_INTERNAL_TOPICS = {
     "offsets.topic.num.partitions": "1",
     "transaction.state.log.num.partitions": "1",
     "share.coordinator.state.topic.num.partitions": "1",
+}
+PROPERTIES = {
     "auto.leader.rebalance.enable": "false",
     "odradek.cluster.session.timeout.ms": "30000",
     "group.consumer.assignment.interval.ms": "0",
@@ -44,30 +47,21 @@ PROPERTIES = {
 DISCONNECTS = (ConnectionClosed, OSError, http.client.HTTPException)
 
 
-class LimitState(NamedTuple):
-    """The metrics of a limit on one node."""
-
-    maximum: int
-    hit_count: int
-    used_by_tenant: dict[str, int]
-
-    @property
-    def heaviest_tenant(self) -> str | None:
-        return max(self.used_by_tenant, key=self.used_by_tenant.get, default=None)
-
-
 class Deployment:
     """Configures nodes that have not been started.
 
     Args:
         nodes: In the order of their ids, from 1.
         uses_sasl: Whether tenants are principals with the same address, or anonymous clients with their own addresses.
+        has_small_internal_topics: Gives all tenants the same coordinators, which a cluster requires.
 
     Attributes:
         leader: The leader of partition 0 of TOPIC. Connections and HTTP requests go there by default.
     """
 
-    def __init__(self, nodes: Sequence[BrokerProcess], *, uses_sasl: bool = True) -> None:
+    def __init__(
+        self, nodes: Sequence[BrokerProcess], *, uses_sasl: bool = True, has_small_internal_topics: bool = True
+    ) -> None:
         self.nodes = nodes
         self.uses_sasl = uses_sasl
         self.leader = self.group_coordinator = self.transaction_coordinator = nodes[0]
@@ -76,6 +70,7 @@ class Deployment:
         users = ["broker", *(f"tenant{number}" for number in TENANT_NUMBERS)]
         for node in nodes:
             node.properties |= PROPERTIES | (sasl.sasl_properties(dict.fromkeys(users, PASSWORD)) if uses_sasl else {})
+            node.properties |= SMALL_INTERNAL_TOPICS if has_small_internal_topics else {}
         self._monitor = self.create_tenant(is_stranger=True)
 
     def start(self) -> None:
@@ -130,15 +125,20 @@ class Deployment:
             return Tenant(self, "127.0.0.1", f"tenant{number}")
         return Tenant(self, f"127.0.0.{number}", None)
 
-    def read_limit(self, node: BrokerProcess, name: str) -> LimitState:
-        status, text, _ = self._monitor.http("/metrics", node=node)
-        assert status == 200, text
+    def read_metric(self, prefix: str, nodes: Sequence[BrokerProcess] = ()) -> float:
+        """Return the sum of the series with a prefix, by default on all nodes."""
+        total = 0.0
+        for node in nodes or self.nodes:
+            status, text, _ = self._monitor.http("/metrics", node=node)
+            assert status == 200, text
+            total += sum(map(float, re.findall(rf"\n{re.escape(prefix)}.* (\S+)", text)))
+        return total
 
-        def read(metric: str) -> dict[str, int]:
-            pattern = rf'\nodradek_limit_{metric}{{limit="{re.escape(name)}"(?:,tenant="(.*)")?}} (\S+)'
-            return {tenant: int(float(value)) for tenant, value in re.findall(pattern, text)}
+    def read_maximum(self, limit: str) -> int:
+        return int(self.read_metric(f'odradek_limit_max{{limit="{limit}"}}', [self.leader]))
 
-        return LimitState(read("max").get("", 0), read("hits_total")[""], read("tenant_used"))
+    def read_state_bytes(self, kind: StateKind) -> float:
+        return self.read_metric(f'odradek_state_bytes{{kind="{kind.value}"}}')
 
 
 class Tenant(ExitStack):
@@ -156,12 +156,14 @@ class Tenant(ExitStack):
         self.name = f"User:{user}" if user else host
         self._ids = itertools.count()
         self._threads: list[Future[None]] = []
+        self._served_threads: set[int] = set()
         self._is_closing = threading.Event()
 
     def __exit__(self, *details: object) -> None:
         self._is_closing.set()
         super().__exit__(*details)
-        self.check_threads()
+        for thread in self._threads:
+            thread.result()
 
     def new_id(self, length: int = 0) -> str:
         """Return an unused name of at least this length for a group, transactional id or topic."""
@@ -179,7 +181,7 @@ class Tenant(ExitStack):
         return self.enter_context(socket.create_connection(("127.0.0.1", port), DEFAULT_TIMEOUT_S, (self.host, 0)))
 
     def create_topic(self, partition_count: int, name: str = "", *, configs: Mapping[str, str] = {}) -> str:
-        """Create a topic whose partitions are all on `Deployment.leader`, and return its name."""
+        """Create a topic whose partitions are all on `Deployment.leader`, unless it exists, and return its name."""
         name, node_id = name or self.new_id(), self.deployment.leader.node_id
         assignments = [{"partition_index": index, "broker_ids": [node_id]} for index in range(partition_count)]
         topic = {"name": name, "num_partitions": -1, "replication_factor": -1, "assignments": assignments}
@@ -226,6 +228,7 @@ class Tenant(ExitStack):
             while not self._is_closing.is_set():
                 try:
                     step()
+                    self._served_threads.add(threading.get_ident())
                     self._is_closing.wait(pause_s)
                 except DISCONNECTS:
                     self._is_closing.wait(0.05)
@@ -250,6 +253,7 @@ class Tenant(ExitStack):
                     client.socket.sendall(data)
                     for _ in frames:
                         client.receive_frame()
+                    self._served_threads.add(threading.get_ident())
                     self._is_closing.wait(pause_s)
 
         self.repeat(send, connection_count)
@@ -262,10 +266,9 @@ class Tenant(ExitStack):
             sock.settimeout(0.1)
             sock.sendall(data)
 
-    def check_threads(self) -> None:
-        """Raise the exception of a thread that has failed."""
-        for thread in filter(Future.done, self._threads):
-            thread.result()
+    def is_served(self) -> bool:
+        """Return whether each thread of `repeat` and `flood` has completed a step without being disconnected."""
+        return len(self._served_threads) == len(self._threads) > 0
 
 
 def get_registry_port(node: BrokerProcess) -> int | None:

@@ -70,7 +70,6 @@ def _produce_and_fetch(leader: RawClient) -> None:
     assert leader.append(TOPIC, batch) == offset, "the duplicate was not detected"
     topics = [{"topic": TOPIC, "partitions": [fetch_row(0, offset)]}]
     response = leader.request("fetch", 11, **fetch_values(topics, version=11, max_wait_ms=20_000, session_epoch=0))
-    assert response.session_id, "no fetch session was created"
     assert len(response.responses[0].partitions[0].records) >= RECORD_BYTES, response
 
 

@@ -6,29 +6,30 @@ from functools import partial
 import pytest
 
 from odradek._platform import get_direct_io_alignment
-from tests.support.faults.tenant_attacks.deployment import Tenant
+from odradek.broker.api.produce.handler import RECOMPRESSION_SLOTS
+from tests.support.faults.tenant_attacks.deployment import REQUEST_MEMORY, Tenant
 from tests.support.faults.tenant_attacks.neighbour import build_batch
-from tests.support.faults.tenant_attacks.registry import Area, Evidence
+from tests.support.faults.tenant_attacks.registry import Area, grows, is_served
 from tests.support.formats import batches
 
 BATCH_BYTES = 256 * 1024
 
-AREA = Area({"odradek.log.tail.caches.max.bytes": 16 * BATCH_BYTES})
+AREA = Area({REQUEST_MEMORY: 64 * BATCH_BYTES})
 
 
-@AREA.attack("odradek.log.tail.caches.max.bytes", evidence=Evidence.SLOTS, needs_single_node=True)
+@AREA.attack(REQUEST_MEMORY, grows("kafka_server_brokertopicmetrics_bytesin_total", BATCH_BYTES))
 def fill_tail_caches(attacker: Tenant, maximum: int) -> None:
     with attacker.deployment.leader.properties_path.open() as file:
         if get_direct_io_alignment(file.fileno()) is None:
             pytest.skip("the file system of the test directory does not support O_DIRECT")
-    count = 2 * maximum // BATCH_BYTES
+    count = maximum // 2 // BATCH_BYTES  # twice what the caches hold
     topic = attacker.create_topic(count, configs={"preallocate": "true", "segment.bytes": str(1 << 20)})
     client, batch = attacker.connect(), build_batch(bytes(BATCH_BYTES))
     for partition in range(count):
         client.append(topic, batch, partition)
 
 
-@AREA.attack("recompressed.requests", evidence=Evidence.SLOTS)
+@AREA.attack(RECOMPRESSION_SLOTS, is_served)
 def recompress_at_the_highest_level(attacker: Tenant, maximum: int) -> None:
     topic = attacker.create_topic(1, configs={"compression.type": "gzip", "compression.gzip.level": "9"})
     part = random.Random(0).randbytes(20_000).hex().encode()  # gzip cannot refer back this far, so the batch grows

@@ -1,16 +1,18 @@
 """Attacks on the files and connections of a broker that has few file descriptors."""
 
 import socket
+from collections.abc import Callable
 from contextlib import suppress
 
 from tests.support.brokers.process import BrokerProcess
 from tests.support.clients.raw_client import RawClient, fetch_row, fetch_values, produce_values
 from tests.support.faults.tenant_attacks.deployment import DISCONNECTS, Tenant
 from tests.support.faults.tenant_attacks.neighbour import build_batch
-from tests.support.faults.tenant_attacks.registry import Area, Evidence
+from tests.support.faults.tenant_attacks.registry import Area, grows
 
 MAX_OPEN_FILES = 300
 CONNECTIONS_PER_S = 50
+MAX_THROTTLED_CONNECTIONS = MAX_OPEN_FILES // 20
 TOPIC_RESOURCE, BROKER_RESOURCE = 2, 4
 SET, DELETE = 0, 1
 
@@ -28,10 +30,21 @@ def build_fetch_request(client: RawClient, topic: str, partition_count: int, fir
     return client.frame("fetch", 11, **fetch_values([{"topic": topic, "partitions": rows}], version=11))[1]
 
 
-@AREA.attack("pinned.files")
+def shortens_fetches(attacker: Tenant) -> Callable[[], bool]:
+    """So many files are pinned that a response has records of only one partition."""
+
+    def check() -> bool:
+        with attacker.connect() as client:
+            client.socket.sendall(build_fetch_request(client, attacker.user, 2, 0))
+            return not all(row.records for row in client.receive("fetch", 11)[1].responses[0].partitions)
+
+    return check
+
+
+@AREA.attack("file.descriptors", shortens_fetches)
 def leave_fetches_unread(attacker: Tenant, maximum: int) -> None:
-    count = 2 * maximum  # a file counts once the cache of open segments has evicted it
-    client, topic, batch = attacker.connect(), attacker.create_topic(count), build_batch(bytes(70_000))
+    count = MAX_OPEN_FILES // 2  # a file counts once the cache of open segments has evicted it
+    client, topic, batch = attacker.connect(), attacker.create_topic(count, attacker.user), build_batch(bytes(70_000))
     client.request("produce", 9, **produce_values(topic, dict.fromkeys(range(count), batch)))
     for first in range(0, count, 4):
         attacker.send_unread(build_fetch_request(client, topic, count, first) * 10)
@@ -46,18 +59,20 @@ def open_connections(attacker: Tenant, maximum: int) -> list[RawClient]:
     return clients
 
 
-@AREA.attack("file.descriptors", evidence=Evidence.UNREACHED)
-def use_every_kind_of_descriptor(attacker: Tenant, _: int) -> None:
+@AREA.attack("max.connections")
+def use_every_kind_of_descriptor(attacker: Tenant, maximum: int) -> None:
     deployment, node, count = attacker.deployment, attacker.deployment.leader, MAX_OPEN_FILES // 3
     stranger = attacker.enter_context(deployment.create_tenant(is_stranger=True))
     writer, topic = attacker.connect(), attacker.create_topic(count)
     config = {"name": "segment.ms", "config_operation": SET, "value": "1"}  # each append rolls a segment
     resource = {"resource_type": TOPIC_RESOURCE, "resource_name": topic, "configs": [config]}
     assert not writer.request("incremental_alter_configs", 1, resources=[resource]).responses[0].error_code
-    readers = open_connections(attacker, deployment.read_limit(node, "max.connections").maximum)
+    readers = open_connections(attacker, maximum)
 
     def append_to_all() -> None:
-        writer.request("produce", 9, **produce_values(topic, dict.fromkeys(range(count), build_batch(bytes(70_000)))))
+        records = dict.fromkeys(range(count), build_batch(bytes(70_000)))
+        [response] = writer.request("produce", 9, **produce_values(topic, records)).responses
+        assert not any(row.error_code for row in response.partition_responses), "the broker has run out of descriptors"
 
     append_to_all()
     for first, reader in zip(range(0, count, 8), readers, strict=False):
@@ -68,7 +83,7 @@ def use_every_kind_of_descriptor(attacker: Tenant, _: int) -> None:
     append_to_all()
 
 
-@AREA.attack("throttled.connections", is_stranger=True)
+@AREA.attack(MAX_THROTTLED_CONNECTIONS, grows("odradek_connection_throttle_seconds_total", 0.1), is_stranger=True)
 def exceed_the_connection_rate(attacker: Tenant, maximum: int) -> None:
     node = attacker.deployment.leader
     admin = attacker.enter_context(attacker.deployment.create_tenant()).connect()

@@ -1,11 +1,16 @@
 """Attacks on the queues in which large requests and responses wait."""
 
-from odradek.broker.api.dispatcher import LARGE_RESPONSE_BYTES, MAX_INLINE_ELEMENTS, SMALL_RESPONSE_BYTES
+from odradek.broker.api.dispatcher import (
+    LARGE_RESPONSE_BYTES,
+    MAX_INLINE_ELEMENTS,
+    SMALL_RESPONSE_BYTES,
+)
+from odradek.broker.runtime.limits import MAX_LARGE_REQUESTS
 from tests.support.clients.offsets import commit
-from tests.support.faults.tenant_attacks.deployment import TOPIC, Tenant
-from tests.support.faults.tenant_attacks.registry import Area, Evidence
+from tests.support.faults.tenant_attacks.deployment import REQUEST_MEMORY, TOPIC, Tenant
+from tests.support.faults.tenant_attacks.registry import Area, is_served
 
-AREA = Area({"queued.max.request.bytes": 2_000_000, "odradek.queued.max.response.bytes": 500_000})
+AREA = Area({REQUEST_MEMORY: 2_000_000})
 LARGE_COUNT = MAX_INLINE_ELEMENTS + 1
 
 
@@ -14,21 +19,21 @@ def build_large_request(attacker: Tenant) -> bytes:
     return attacker.connect().frame("describe_groups", 5, groups=["g" * 24] * LARGE_COUNT)[1]
 
 
-@AREA.attack("large.rebalance.requests", evidence=Evidence.SLOTS)
+@AREA.attack(MAX_LARGE_REQUESTS + 1, is_served)
 def send_large_assignments(attacker: Tenant, maximum: int) -> None:
     assignments = [{"member_id": "m", "assignment": b""}] * LARGE_COUNT
     attacker.flood([attacker.connect().frame("sync_group", 4, group_id="g", assignments=assignments)[1]], 2 * maximum)
 
 
-@AREA.attack("large.requests", evidence=Evidence.SLOTS)
+@AREA.attack(MAX_LARGE_REQUESTS + 1, is_served)
 def send_large_requests(attacker: Tenant, maximum: int) -> None:
     attacker.flood([build_large_request(attacker)], 2 * maximum)
 
 
-@AREA.attack("waiting.response.bytes")
+@AREA.attack(REQUEST_MEMORY)
 def queue_large_responses(attacker: Tenant, maximum: int) -> None:
     node, group, metadata = attacker.deployment.group_coordinator, attacker.new_id(), "x" * 4000
-    clients = [attacker.connect(node) for _ in range(maximum // SMALL_RESPONSE_BYTES + 4)]
+    clients = [attacker.connect(node) for _ in range(maximum // 4 // SMALL_RESPONSE_BYTES + 4)]
     commit(clients[0], group, TOPIC, 0, metadata=metadata)
     topics = [{"name": TOPIC, "partition_indexes": [0] * (2 * LARGE_RESPONSE_BYTES // len(metadata))}]
     _, frame = clients[0].frame("offset_fetch", 7, group_id=group, topics=topics)
@@ -37,10 +42,10 @@ def queue_large_responses(attacker: Tenant, maximum: int) -> None:
     attacker.flood([frame], 8, node)
 
 
-@AREA.attack("waiting.request.bytes")
+@AREA.attack(REQUEST_MEMORY)
 def queue_large_requests(attacker: Tenant, maximum: int) -> None:
     frame = build_large_request(attacker)
-    count = 3 * maximum // len(frame) // 2
+    count = maximum // len(frame)
 
     def send() -> None:
         # A round trip between frames keeps them from filling the receive buffers, which would give them reservations.

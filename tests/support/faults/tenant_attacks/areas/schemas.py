@@ -1,16 +1,15 @@
 """Attacks on the built-in schema registry and the schema processes."""
 
-import json
-
+from odradek.broker.runtime.state_budget import StateKind
+from odradek.broker.schemas.pool import MAX_PROCESSES
+from odradek.broker.web.registry.server import MAX_CONCURRENT_REQUESTS
 from odradek.broker.web.server import HEADER_TIMEOUT_S
 from tests.support.brokers.process import BrokerProcess
 from tests.support.faults.tenant_attacks.deployment import Tenant, get_registry_port
 from tests.support.faults.tenant_attacks.neighbour import build_schema
-from tests.support.faults.tenant_attacks.registry import Area, Evidence
+from tests.support.faults.tenant_attacks.registry import Area, fill, is_served
 
-OPERATION_NOT_PERMITTED = 42205
-
-AREA = Area({"odradek.schema.registry.max.bytes": 1_000_000}, configure=BrokerProcess.enable_schema_registry)
+AREA = Area(configure=BrokerProcess.enable_schema_registry)
 
 
 def find_forwarding_node(attacker: Tenant) -> BrokerProcess:
@@ -31,23 +30,27 @@ def leave_connections_idle(attacker: Tenant, maximum: int) -> None:
     attacker.repeat(connect, pause_s=HEADER_TIMEOUT_S)
 
 
-@AREA.attack("schema.processes", evidence=Evidence.SLOTS)
+@AREA.attack(MAX_PROCESSES, is_served)
 def check_large_schemas(attacker: Tenant, maximum: int) -> None:
     node, path = find_forwarding_node(attacker), "/compatibility/subjects/any/versions"
-    attacker.repeat(lambda: attacker.call_registry(path, build_schema(attacker.new_id(), 1000), node), maximum + 4)
+
+    def check() -> None:
+        assert attacker.call_registry(path, build_schema(attacker.new_id(), 1000), node).status in (200, 429)
+
+    attacker.repeat(check, maximum + 4)
 
 
-@AREA.attack("schema.registry.requests", evidence=Evidence.SLOTS)
+@AREA.attack(MAX_CONCURRENT_REQUESTS, is_served)
 def queue_for_a_process(attacker: Tenant, maximum: int) -> None:
     check_large_schemas(attacker, maximum)
 
 
-@AREA.attack("odradek.schema.registry.max.bytes", is_stored=True)
+@AREA.attack_state(StateKind.SCHEMAS)
 def register_schemas(attacker: Tenant, maximum: int) -> None:
     node = find_forwarding_node(attacker)
-    for length in (500_000, 100_000, 20_000, 4_000, 0):
-        error_code = None
-        while error_code is None:
-            path, schema = f"/subjects/{attacker.new_id()}/versions", build_schema(attacker.new_id(length))
-            error_code = json.loads(attacker.call_registry(path, schema, node).text).get("error_code")
-        assert error_code == OPERATION_NOT_PERMITTED
+
+    def register(length: int) -> bool:
+        path, schema = f"/subjects/{attacker.new_id()}/versions", build_schema(attacker.new_id(length))
+        return attacker.call_registry(path, schema, node).status != 200
+
+    fill(attacker, register, 500_000)

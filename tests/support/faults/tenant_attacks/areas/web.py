@@ -4,12 +4,15 @@ import socket
 import ssl
 from contextlib import ExitStack, suppress
 
+from odradek.broker.web.application import MAX_CONCURRENT_LOGINS
+from odradek.broker.web.console.lazy import MAX_CONCURRENT_PAGES
+from odradek.broker.web.health import MAX_CONCURRENT_SCRAPES
 from odradek.testing.certificates import CertificateAuthority
 from tests.support.brokers.process import BrokerProcess
 from tests.support.clients.http_client import basic
 from tests.support.faults.tenant_attacks.areas.monitoring import search_records
-from tests.support.faults.tenant_attacks.deployment import PASSWORD, Tenant, create_tls_context
-from tests.support.faults.tenant_attacks.registry import Area, Evidence
+from tests.support.faults.tenant_attacks.deployment import PASSWORD, REQUEST_MEMORY, Tenant, create_tls_context
+from tests.support.faults.tenant_attacks.registry import Area, is_served
 from tests.support.runner.ports import free_port
 
 BODY_BYTES = 1_000_000
@@ -29,7 +32,7 @@ def enable_tls(node: BrokerProcess) -> None:
 
 
 AREA = Area(
-    {"connection.failed.authentication.delay.ms": 2000},
+    {"connection.failed.authentication.delay.ms": 500, REQUEST_MEMORY: 64_000_000},
     configure=enable_tls,
 )
 
@@ -71,29 +74,31 @@ def leave_connections_idle(attacker: Tenant, maximum: int) -> None:
     send_bursts(attacker, b"GET /", 2 * maximum, uses_tls=False)
 
 
-@AREA.attack("http.handshakes", is_stranger=True, evidence=Evidence.SLOTS)
+@AREA.attack(50, is_served, is_stranger=True)
 def abandon_handshakes(attacker: Tenant, maximum: int) -> None:
-    send_bursts(attacker, build_client_hello(), 50, uses_tls=False)
+    send_bursts(attacker, build_client_hello(), maximum, uses_tls=False)
 
 
-@AREA.attack("http.logins", is_stranger=True, evidence=Evidence.SLOTS)
+@AREA.attack(MAX_CONCURRENT_LOGINS, is_served, is_stranger=True)
 def guess_passwords(attacker: Tenant, maximum: int) -> None:
     send_bursts(attacker, build_head(attacker, "GET /"), maximum + 5)
 
 
-@AREA.attack("http.body.bytes")
+@AREA.attack(REQUEST_MEMORY)
 def send_partial_forms(attacker: Tenant, maximum: int) -> None:
     request = build_head(attacker, "POST /new-topic", BODY_BYTES) + bytes(BODY_BYTES // 100)
-    send_bursts(attacker, request, maximum // BODY_BYTES + 2)
+    send_bursts(attacker, request, maximum // 8 // BODY_BYTES + 2)
 
 
-@AREA.attack("http.scrapes", is_stranger=True, evidence=Evidence.SLOTS)
+@AREA.attack(MAX_CONCURRENT_SCRAPES, is_served, is_stranger=True)
 def scrape(attacker: Tenant, maximum: int) -> None:
-    # The encoding differs from that of the test's own scrape, so these requests wait in their slots while it runs.
-    attacker.repeat(lambda: attacker.http("/metrics", headers={"Accept-Encoding": "gzip"}), 3 * maximum)
+    def send() -> None:
+        assert attacker.http("/metrics", headers={"Accept-Encoding": "gzip"}).status in (200, 429)
+
+    attacker.repeat(send, 3 * maximum)
 
 
-@AREA.attack("http.console.requests", evidence=Evidence.SLOTS)
+@AREA.attack(MAX_CONCURRENT_PAGES, is_served)
 def request_pages(attacker: Tenant, maximum: int) -> None:
     search_records(attacker, maximum)  # a search keeps its slot while it waits for other searches
 
