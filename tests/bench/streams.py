@@ -6,8 +6,8 @@ tasks only after a change. Requests are encoded before a round and responses are
 sum of the intervals in which the broker has work to do. The "generator" rows show how much CPU time the load generator
 used within those intervals.
 
-Meanwhile, two other processes each produce a record and commit an offset of another group every 10 ms. "Delay" is the
-longest round trip. One of them has the members' address, so Odradek counts it as the same tenant.
+Meanwhile, another process produces a record and commits an offset of another group every 10 ms. "Delay" is its
+longest round trip.
 """
 
 import contextlib
@@ -45,8 +45,7 @@ HOST_PREFIX = "instance-"
 WARM_UP_S, PROBE_INTERVAL_S, POLL_INTERVAL_S = 40, 0.01, 0.002
 COLUMNS = (
     ("time", "ms", "ratio <= 1"),
-    ("delay, same tenant", "ms", "<= 100"),
-    ("delay, other tenant", "ms", "<= 100"),
+    ("delay", "ms", "<= 100"),
     ("broker CPU without JIT", "ms", ""),
     ("generator CPU", "ms", ""),
     ("heartbeats", "", ""),
@@ -193,13 +192,13 @@ PARTS: dict[str, dict[str, Callable[[Group], None]]] = {
 
 
 @contextlib.contextmanager
-def probe(broker: Broker, source_host: str) -> Iterator[list[float]]:
+def probe(broker: Broker) -> Iterator[list[float]]:
     """Yield a list that holds the probe's round trips in milliseconds after the block."""
     frames = (
         requests.produce_frame("probe", {0: requests.build_record_batch()}),
         requests.frame("offset_commit", 8, **requests.commit_values("probe", ["probe"], 1)),
     )
-    with RawClient((broker.host, broker.port), source_host=source_host) as client:
+    with RawClient((broker.host, broker.port)) as client:
 
         def send() -> float:
             return max(requests.time_round_trip_ms(client, frame) for frame in frames)
@@ -220,15 +219,14 @@ def measure(broker: Broker, part: str) -> list[Sample]:
         group = Group(client, pool)
         for change in PARTS[part].values():
             group.elapsed_s = group.generator_cpu_s = group.heartbeat_count = 0
-            with probe(broker, broker.host) as same_tenant_ms, probe(broker, "127.0.0.2") as other_tenant_ms:
+            with probe(broker) as round_trips_ms:
                 meter = process.CpuMeter(broker.pid)
                 change(group)
                 group.reconcile()
                 cpu = meter.read()
             group.check()
             cpu_ms = 1e3 * (cpu.running_s - cpu.jit_s), 1e3 * group.generator_cpu_s
-            delays_ms = max(same_tenant_ms), max(other_tenant_ms)
-            samples.append((1e3 * group.elapsed_s, *delays_ms, *cpu_ms, group.heartbeat_count))
+            samples.append((1e3 * group.elapsed_s, max(round_trips_ms), *cpu_ms, group.heartbeat_count))
         group.leave(*group.members)
     return samples
 

@@ -50,8 +50,7 @@ def bombs(codec_name: str, run: Run) -> None:
                 responses = _send_concurrently(run, CONNECTIONS, "list_offsets", 7, replica_id=-1, topics=topics)
                 assert all(response.topics[0].partitions[0].offset > 0 for response in responses)
                 assert client.fetch(shape, 0, max_bytes=1, max_wait_ms=30_000).records
-                if "authorizer.class.name" not in run.broker.properties:  # otherwise the page requires a login
-                    run.broker.http_get(f"/topics/{shape}")
+                assert run.attacker.http(f"/topics/{shape}").status == 200
             with run.measure(f"{label}, compaction"):
                 _compact(run, f"compacted-{shape}", bomb)
         for size in (70_000, 1_000_000, 3_000_000):  # for the event loop, the CPU pool and the serial executor

@@ -23,8 +23,10 @@ def hung_disk(run: Run) -> None:
             disk.attach(run.broker)
         else:
             disk = stack.enter_context(mounts.mounted(path, size_bytes=512 * mounts.MIB))
+        run.start()  # with one directory, so that the probe's topic is not on the hung disk
+        run.deployment.stop()
         run.broker.properties["log.dirs"] += f",{path / 'logs'}"
-        run.start()
+        run.deployment.start()
         with run.connect() as client:
             log_dirs.create_in(client, "hung", path / "logs", segment_bytes=str(4 * mounts.MIB))
             _, frame = client.frame("produce", 9, **produce_values("hung", {0: batches.from_values(bytes(900_000))}))
@@ -47,3 +49,4 @@ def hung_disk(run: Run) -> None:
                 finally:
                     disk.thaw()
                 time.sleep(0.5)
+        run.check_neighbour()

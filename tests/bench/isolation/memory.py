@@ -51,7 +51,7 @@ def partial_frames(run: Run) -> None:
         while time.monotonic() < deadline:
             for sock in select.select([], [sock for sock, size in unsent.items() if size], [], 0.1)[1]:
                 unsent[sock] -= sock.send(chunk[: unsent[sock]])
-        stack.enter_context(run.connect()).append("probe", batches.of_size(1_000_000))
+        stack.enter_context(run.deployment.create_tenant()).connect().append("probe", batches.of_size(1_000_000))
         run.outcome = f"{sum(map(bool, unsent.values()))} still waiting; a 1 MB produce succeeded"
 
 
@@ -148,6 +148,7 @@ def descriptors(run: Run) -> None:
                 results = client.request("fetch", 11, **fetch_values(topics, version=11)).responses[0].partitions
                 assert any(result.records for result in results) and not any(result.error_code for result in results)
                 unread -= {result.partition_index for result in results if result.records}
+    run.check_neighbour()
 
 
 def concurrent_responses(run: Run) -> None:

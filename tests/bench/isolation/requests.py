@@ -14,12 +14,15 @@ from odradek.protocol.messages import REQUESTS, RESPONSES
 from tests.bench.harness.requests import now_ms
 from tests.bench.isolation.run import Run
 from tests.support.faults.large_requests import array_paths, build_request, counts_along, exchange, to_frame
+from tests.support.faults.tenant_attacks.deployment import STATE_MEMORY
 from tests.support.formats import batches
 
 MAX_ELEMENTS = 120_000
 """The default of odradek.request.max.elements."""
 LONG_NAME_BYTES = 30_000
 LONG_NAME_COUNT = 50
+USED_PARTITION_BYTES = 10_000
+"""Includes an offset, a producer id and an open transaction."""
 
 
 def send(run: Run, label: str, request: Any, version: int) -> bytes | None:
@@ -128,8 +131,9 @@ def join_heartbeat(topic_count: int) -> Any:
 
 
 def real_partitions(run: Run) -> None:
-    """Requests that cover 50,000 partitions, which themselves take most of the memory."""
-    cover_partitions(run, topic_count=10, partition_count=5000)
+    """Requests that cover 50,000 partitions, or as many as the state budget allows."""
+    budget_bytes = run.deployment.read_maximum(STATE_MEMORY)
+    cover_partitions(run, topic_count=min(10, budget_bytes // (5000 * USED_PARTITION_BYTES)), partition_count=5000)
 
 
 def many_topics(run: Run) -> None:

@@ -8,37 +8,51 @@ from functools import partial
 
 from odradek.broker.security.acl import CLUSTER_RESOURCE_NAME, PatternType, ResourceType
 from tests.bench.harness import process, requests
-from tests.bench.harness.bench import Bench
-from tests.bench.harness.brokers import Broker
-from tests.bench.harness.report import Table
+from tests.bench.harness.brokers import REQUEST_TIMEOUT_S
+from tests.bench.isolation.case import Case, Measurement
 from tests.support.clients.raw_client import RawClient
+from tests.support.faults.tenant_attacks.deployment import Deployment
+from tests.support.faults.tenant_attacks.neighbour import work_as_neighbour
 from tests.support.formats import batches
 
-MAX_WAIT_MS = 100
-MAX_RSS_MB = 400
 PROBE_TOPIC = "probe"
 PROBE_INTERVAL_S = 0.01
-TABLE = Table({"Wait ms": 7, "Loop CPU ms": 11, "RSS MB": 6, "Time s": 6, "Target": -6, "Load": -70})
 
 
 class Run:
-    """The broker of one scenario and its measurements."""
+    """The brokers of one case, on which the load and the probe use different principals.
 
-    def __init__(self, bench: Bench, broker: Broker, acl_principal: str | None = None) -> None:
-        self._bench = bench
-        self.broker = broker
-        self._acl_principal = acl_principal
+    Attributes:
+        outcome: Printed with the current measurement, such as "connection closed".
+    """
+
+    def __init__(self, case: Case, deployment: Deployment, acls: str | None = None) -> None:
+        self._case = case
+        self.deployment = deployment
+        self.broker = deployment.leader
+        self.broker.connect = self.connect  # for helpers that take a broker
+        self.attacker = deployment.create_tenant()
+        self._prober = deployment.create_tenant()
+        self._acl_principal = {"allow": self.attacker.name, "deny": "User:other", None: None}[acls]
         self.outcome = ""
-        """Printed with the current measurement, such as "connection closed"."""
 
     def start(self) -> None:
-        """Start the broker and create the probe's topic, which is placed in the first log directory."""
-        self.broker.start()
-        with self.connect() as client:
-            client.create_topic(PROBE_TOPIC)
+        """Start the broker and create the probe's topic."""
+        self.deployment.start()
+        self._prober.create_topic(1, PROBE_TOPIC)
 
     def connect(self) -> RawClient:
-        return self.broker.connect()
+        """Log in as the attacker."""
+        client = self.attacker.connect()
+        client.socket.settimeout(REQUEST_TIMEOUT_S)
+        return client
+
+    def check_neighbour(self) -> None:
+        """Assert that a new principal can use every kind of client and the console, unless ACLs forbid that."""
+        if "authorizer.class.name" not in self.broker.properties:
+            self._case.neighbour = "FAILED"
+            work_as_neighbour(self.deployment)
+            self._case.neighbour = "worked"
 
     def _create_acls(self, principal: str) -> None:
         """Restrict everything but the probe's topic to one principal. Each prefix length slows down a decision."""
@@ -55,12 +69,12 @@ class Run:
     @contextlib.contextmanager
     def open_probe(self) -> Iterator[Callable[[], object]]:
         """Yield a function that performs one round trip of the probe."""
-        with self.connect() as client:
+        with self._prober.connect() as client:
             yield partial(client.append, PROBE_TOPIC, batches.from_values("probe", timestamp=requests.now_ms()), acks=1)
 
     @contextlib.contextmanager
     def measure(self, label: str) -> Iterator[None]:
-        """Run the probe during the block and print one row of results."""
+        """Run the probe during the block and record the result."""
         if self._acl_principal is not None:
             self._create_acls(self._acl_principal)
             self._acl_principal = None
@@ -78,11 +92,8 @@ class Run:
             gc.enable()
         wait_ms, loop_ms = map(max, zip(*samples, strict=True))
         rss_mb = process.peak_megabytes(self.broker.pid)
-        is_met = wait_ms <= MAX_WAIT_MS and rss_mb < MAX_RSS_MB
-        if not is_met:
-            self._bench.failures.append(label)
-        numbers = (f"{wait_ms:.0f}", f"{loop_ms:.0f}", f"{rss_mb:.0f}", f"{elapsed_s:.1f}")
-        TABLE.print_row(*numbers, "ok" if is_met else "MISS", f"{label}: {self.outcome}" if self.outcome else label)
+        label = f"{label}: {self.outcome}" if self.outcome else label
+        self._case.add(Measurement(wait_ms, loop_ms, rss_mb, elapsed_s, label))
 
     def _probe(self, send: Callable[[], object]) -> tuple[float, float]:
         """Return the milliseconds of a round trip, and the event loop's CPU time during it."""

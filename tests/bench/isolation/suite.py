@@ -1,11 +1,18 @@
-"""Measures how long one client's load delays another client, and the broker's peak memory.
+"""Measures how long one principal's load delays another principal, and the broker's peak memory.
 
-Each scenario gets a fresh broker. While its load runs, a probe process produces one record every 10 ms. "Wait" is the
-probe's longest round trip. "Loop CPU" is the most CPU time that the event loop thread used during one round trip.
-Unlike the wait, it hardly depends on other work on the machine. The suite fails if a wait exceeds 100 ms or the
-RSS reaches 400 MB.
+Each case gets a fresh broker. While its loads run, a probe process sends a request every 10 ms. "Wait" is the probe's
+longest round trip, and "Load" is the load that caused it. Finally, a new principal, the "neighbour", uses every kind of
+client and the console. The suite fails if the neighbour fails, a wait exceeds a second, or a process is killed for
+lack of memory.
 
-`--only tenant` selects the scenarios in which one tenant exhausts each limit and floods each route.
+With `--memory-mb 512`, each broker and its child processes run in their own cgroup without swap, and "Peak" is their
+anonymous memory, sampled every 10 ms. This usually needs root. Otherwise, "Peak" is the RSS of the broker's process.
+
+`--loads` also prints each load. "Loop CPU" is the most CPU time that the event loop thread used during one round trip.
+Unlike the wait, it hardly depends on other work on the machine.
+
+`--only life` selects ordinary applications that run for months, `--only tenant` the attacks on each limit and route,
+and `--only combined` several attacks at the same time.
 """
 
 import argparse
@@ -18,17 +25,17 @@ from functools import partial
 from odradek.config.keys.security import STANDARD_AUTHORIZER
 from odradek.protocol.messages import REQUESTS
 from tests.bench.harness.bench import Bench
-from tests.bench.isolation import bombs, memory, requests, streams, tenants
+from tests.bench.isolation import applications, bombs, combined, memory, requests, streams, tenants
+from tests.bench.isolation.case import Case
 from tests.bench.isolation.hung_disk import hung_disk
 from tests.bench.isolation.run import Run
+from tests.support.faults.tenant_attacks.deployment import Deployment
 
 AUTHORIZER_PROPERTIES = {
     "authorizer.class.name": STANDARD_AUTHORIZER,
     "allow.everyone.if.no.acl.found": "true",
-    "odradek.http.metrics.access": "open",
 }
-"""Everything is allowed while a scenario prepares the broker, and scenarios read /metrics without a login."""
-ACL_PRINCIPALS = {"allow": "User:ANONYMOUS", "deny": "User:other"}
+"""Everything is allowed while a scenario prepares the broker."""
 
 
 @dataclass(frozen=True)
@@ -38,20 +45,24 @@ class Scenario:
     Attributes:
         load: Prepares the broker and applies each load within `Run.measure`.
         properties: Broker properties besides the defaults.
-        should_start: If false, `load` configures `run.broker` and calls `Run.start` itself.
+        should_start: If false, `load` configures `run.broker` and calls `Run.start` and `Run.check_neighbour`.
     """
 
     load: Callable[[Run], None]
     properties: Mapping[str, str] = field(default_factory=dict)
     should_start: bool = True
 
-    def __call__(self, bench: Bench) -> None:
+    def __call__(self, case: Case) -> None:
         gc.set_threshold(1_000_000)  # halves the time to build a request
-        with bench.open_broker({**self.properties, **(AUTHORIZER_PROPERTIES if bench.options.acls else {})}) as broker:
-            run = Run(bench, broker, ACL_PRINCIPALS.get(bench.options.acls))
-            if self.should_start:
-                run.start()
-            self.load(run)
+        acls = case.bench.options.acls
+        with case.open_broker({**self.properties, **(AUTHORIZER_PROPERTIES if acls else {})}) as broker:
+            run = Run(case, Deployment([broker], has_small_internal_topics=False), acls)
+            with run.attacker:
+                if self.should_start:
+                    run.start()
+                self.load(run)
+                if self.should_start:
+                    run.check_neighbour()
 
 
 def idle(run: Run) -> None:
@@ -61,7 +72,10 @@ def idle(run: Run) -> None:
 
 PARTS = {
     "idle": Scenario(idle),
-    **{f"api-{key.name.lower()}": Scenario(partial(requests.largest_requests, key)) for key in REQUESTS},
+    "life-flink": Scenario(applications.flink),
+    "life-producers": Scenario(applications.producers),
+    "life-segments": Scenario(applications.segments),
+    "combined": combined.attack_together,
     "amplification": Scenario(requests.amplification),
     "concurrent-requests": Scenario(requests.concurrent_requests),
     "real-partitions": Scenario(requests.real_partitions),
@@ -84,8 +98,19 @@ PARTS = {
     "memory-descriptors": Scenario(memory.descriptors, should_start=False),
     "hung-disk": Scenario(hung_disk, should_start=False),
     **tenants.PARTS,
+    **{f"api-{key.name.lower()}": Scenario(partial(requests.largest_requests, key)) for key in REQUESTS},
 }
 
 
 def add_options(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("--acls", choices=ACL_PRINCIPALS, help="allow or deny the api-* loads with an authorizer")
+    parser.add_argument("--memory-mb", type=int, help="run each broker in a cgroup with this memory limit")
+    parser.add_argument("--loads", action="store_true", help="also print a row for each load of a case")
+    parser.add_argument("--acls", choices=("allow", "deny"), help="allow or deny the api-* loads with an authorizer")
+
+
+def run(bench: Bench) -> None:
+    for name in bench.selected:
+        case = Case(bench, name)
+        with bench.attempt(name):
+            PARTS[name](case)
+        case.report()

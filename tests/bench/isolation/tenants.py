@@ -12,8 +12,8 @@ from functools import partial
 
 from odradek.config.views import MAX_CLUSTER_BATCH_BYTES
 from odradek.testing.certificates import CertificateAuthority
-from tests.bench.harness.bench import Bench
 from tests.bench.harness.services import run_postgres
+from tests.bench.isolation.case import Case
 from tests.bench.isolation.run import Run
 from tests.support.brokers.cluster import Cluster
 from tests.support.clients.groups import RawClassicMember, subscription
@@ -21,7 +21,13 @@ from tests.support.clients.http_client import basic
 from tests.support.clients.quotas import set_quota
 from tests.support.clients.tls import store_properties
 from tests.support.faults.tenant_attacks import floods
-from tests.support.faults.tenant_attacks.deployment import TOPIC, Deployment, create_tls_context
+from tests.support.faults.tenant_attacks.deployment import (
+    REQUEST_MEMORY,
+    STATE_MEMORY,
+    TOPIC,
+    Deployment,
+    create_tls_context,
+)
 from tests.support.faults.tenant_attacks.neighbour import build_batch, work_as_neighbour
 from tests.support.faults.tenant_attacks.registry import Area, Attack, load_areas
 from tests.support.faults.tls_records import RecordEncoder
@@ -30,19 +36,16 @@ ATTACK_S = 1.0
 """How long an attack continues after it has exhausted its limit."""
 FLOOD_S = 0.3
 GUESSING_S = 5
+BUDGETS = {STATE_MEMORY: "128000000", REQUEST_MEMORY: "64000000"}
+"""The defaults of a 512 MB container, for runs without a cgroup. Filling a large machine's would take hours."""
 
 
 class TenantRun(Run):
     """Measures the node that the attacks connect to."""
 
-    def __init__(self, bench: Bench, deployment: Deployment) -> None:
-        super().__init__(bench, deployment.leader)
-        self.deployment = deployment
-        self._tenant = deployment.create_tenant()
-
     @contextmanager
     def open_probe(self) -> Iterator[Callable[[], object]]:
-        with self._tenant.connect() as client, self._tenant.connect(self.deployment.group_coordinator) as coordinator:
+        with self._prober.connect() as client, self._prober.connect(self.deployment.group_coordinator) as coordinator:
 
             def send_requests() -> Iterator[None]:
                 while True:
@@ -57,42 +60,43 @@ class TenantRun(Run):
 
 
 @contextmanager
-def deploy(bench: Bench, area: Area, *, is_cluster: bool = False) -> Iterator[TenantRun]:
+def deploy(case: Case, area: Area, *, is_cluster: bool = False) -> Iterator[TenantRun]:
     with ExitStack() as stack:
-        properties = {}
+        properties = {} if case.bench.options.memory_mb else dict(BUDGETS)
         if is_cluster:
-            directory, postgres = map(stack.enter_context, (bench.create_directory(), run_postgres()))
-            properties = Cluster(directory, postgres).properties
+            directory, postgres = map(stack.enter_context, (case.bench.create_directory(), run_postgres()))
+            properties |= Cluster(directory, postgres).properties
         node_ids = ("1", "2", "3") if is_cluster else ("1",)
-        nodes = [stack.enter_context(bench.open_broker({**properties, "node.id": node_id})) for node_id in node_ids]
+        nodes = [stack.enter_context(case.open_broker({**properties, "node.id": node_id})) for node_id in node_ids]
         deployment = Deployment(nodes)
         for node in nodes:
             area.configure(node)
         deployment.start()
         work_as_neighbour(deployment)  # imports the console and creates the internal topics
-        yield TenantRun(bench, deployment)
+        yield TenantRun(case, deployment)
 
 
-def exhaust_limit(area: Area, attack: Attack, bench: Bench) -> None:
-    with deploy(bench, area, is_cluster=attack.needs_cluster) as run, ExitStack() as stack:
-        with run.measure(f"{attack.limit}: {attack.name}"):
+def exhaust_limit(area: Area, attack: Attack, case: Case) -> None:
+    with deploy(case, area, is_cluster=attack.needs_cluster) as run, ExitStack() as stack:
+        with run.measure(attack.name):
             stack.enter_context(attack.run(run.deployment))
             time.sleep(ATTACK_S)
-        work_as_neighbour(run.deployment)
+        run.check_neighbour()
 
 
-def flood_each(flood: Callable[..., None], routes: Sequence[str], bench: Bench) -> None:
-    with deploy(bench, Area()) as run:
+def flood_each(flood: Callable[..., None], routes: Sequence[str], case: Case) -> None:
+    with deploy(case, Area()) as run:
         for route in routes:
             with run.measure(f"flood of {route}"), run.deployment.create_tenant() as attacker:
                 flood(attacker, [route])
                 time.sleep(FLOOD_S)
+        run.check_neighbour()
 
 
-def stream_key_updates(bench: Bench) -> None:
-    https = store_properties(bench.directory, CertificateAuthority()) | {"odradek.http.ssl.enable": "true"}
+def stream_key_updates(case: Case) -> None:
+    https = store_properties(case.bench.directory, CertificateAuthority()) | {"odradek.http.ssl.enable": "true"}
     with (
-        deploy(bench, Area(configure=lambda node: node.properties.update(https))) as run,
+        deploy(case, Area(configure=lambda node: node.properties.update(https))) as run,
         run.deployment.create_tenant(is_stranger=True) as attacker,
     ):
         context, raw, sent_bytes = create_tls_context(), attacker.open_socket(run.broker.http_port), 0
@@ -107,10 +111,11 @@ def stream_key_updates(bench: Bench) -> None:
                     raw.sendall(records)
             except OSError:
                 run.outcome = f"closed within {sent_bytes / 1e6:.1f} MB"
+        run.check_neighbour()
 
 
-def request_page_with_long_client_id(bench: Bench) -> None:
-    with deploy(bench, Area()) as run, run.deployment.create_tenant() as attacker:
+def request_page_with_long_client_id(case: Case) -> None:
+    with deploy(case, Area()) as run, run.deployment.create_tenant() as attacker:
         client, topic = attacker.connect(), attacker.create_topic(500, "t")
         client.client_id = "\x01" * 32_000  # JSON needs six bytes for each
         assignment = struct.pack(">hihsi500ii", 0, 1, 1, topic.encode(), 500, *range(500), -1)
@@ -123,24 +128,26 @@ def request_page_with_long_client_id(bench: Bench) -> None:
             with run.measure(f"a group with a 32 KB client id and 500 partitions as {accept}"):
                 status, text, _ = attacker.http("/groups/g", headers={"Accept": accept})
                 run.outcome = f"status {status}, {len(text) / 1e6:.2f} MB"
+        run.check_neighbour()
 
 
-def send_large_batches_to_a_cluster(bench: Bench) -> None:
-    with deploy(bench, Area(), is_cluster=True) as run, run.deployment.create_tenant() as attacker:
+def send_large_batches_to_a_cluster(case: Case) -> None:
+    with deploy(case, Area(), is_cluster=True) as run, run.deployment.create_tenant() as attacker:
         topic, client = attacker.create_topic(1, configs={"max.message.bytes": str(1 << 30)}), attacker.connect()
         for size in (MAX_CLUSTER_BATCH_BYTES - 1000, 99 << 20):
             batch = build_batch(bytes(size))
             with run.measure(f"batches of {size / 2**20:.0f} MiB to a cluster"):
                 run.outcome = f"error codes {sorted({client.produce(topic, batch).error_code for _ in range(8)})}"
+        run.check_neighbour()
 
 
-def guess_passwords(bench: Bench) -> None:
+def guess_passwords(case: Case) -> None:
     statuses: list[int] = []
 
     def guess() -> None:
         statuses.append(attacker.http("/", headers={"Authorization": basic("broker", "wrong")}).status)
 
-    with deploy(bench, Area()) as run, run.deployment.create_tenant() as admin:
+    with deploy(case, Area()) as run, run.deployment.create_tenant() as admin:
         attacker = run.deployment.create_tenant(is_stranger=True)
         set_quota(admin.connect(), {"ip": attacker.host}, connection_creation_rate=2)
         with attacker:
@@ -148,7 +155,7 @@ def guess_passwords(bench: Bench) -> None:
                 attacker.repeat(guess, 8)
                 time.sleep(GUESSING_S)
                 run.outcome = f"{statuses.count(401)} guesses"
-            work_as_neighbour(run.deployment)
+            run.check_neighbour()
 
 
 PARTS = {
