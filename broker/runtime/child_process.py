@@ -19,6 +19,7 @@ TIME_SLICE_NS = 100_000
 Setting it requires Linux 6.12 or later. The kernel's default is about 3 ms.
 """
 OOM_SCORE_ADJ = 1000
+"""The maximum. With less, the kernel can kill a large broker instead of its child."""
 
 
 def spawn_child(

@@ -2,7 +2,7 @@
 
 import time
 from collections.abc import Iterator, Mapping
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager, suppress
 from typing import NamedTuple
 
 from tests.bench.harness import requests
@@ -62,8 +62,9 @@ class Case:
             try:
                 yield cgroup
             finally:
-                sampling.close()  # collects the samples of a failed case too
-                self._peak_bytes = max(self._peak_bytes, *samples)
+                with suppress(OSError, EOFError):  # an interrupt also ends the sampler
+                    sampling.close()  # collects the samples of a failed case too
+                self._peak_bytes = max([self._peak_bytes, *samples])
                 self._oom_kill_count += cgroup.count_oom_kills()
 
     def add(self, measurement: Measurement) -> None:

@@ -85,7 +85,7 @@ def unread_responses(run: Run) -> None:
             for _ in range(300):
                 reader = stack.enter_context(run.connect())
                 reader.socket.sendall(reader.frame("describe_groups", 5, groups=["g"])[1] * 20)
-                reader.socket.recv(1)
+            time.sleep(5)  # the broker paces these responses
 
 
 def transactional_ids(run: Run) -> None:

@@ -1,6 +1,7 @@
 """Attacks on the memory, sessions and files of the Kafka ports."""
 
 from odradek.broker.runtime.limits import FETCHED_PARTITION_BYTES, MIN_CACHE_BYTES, MIN_LOGIN_BYTES
+from odradek.broker.share.in_flight import MAX_STEP_RANGES
 from odradek.broker.share.partition import RANGE_BYTES
 from tests.support.clients.groups import RawClassicMember
 from tests.support.clients.raw_client import eventually, fetch_row, fetch_values
@@ -97,7 +98,7 @@ def lock_records_separately(attacker: Tenant, maximum: int) -> None:
         eventually(lambda group=group: client.append(topic, build_batch()) >= 0 and acquire(group))
     for _ in range(record_count):
         client.append(topic, build_batch())
-    for group in groups:
+    for group in groups * (record_count // MAX_STEP_RANGES):
         acquire(group)
 
 
