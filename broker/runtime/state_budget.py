@@ -337,12 +337,12 @@ class StateBudget:
         limit, rejected_bytes = self.limit, self._rejected_bytes
         self._is_stale, self._rejected_bytes = False, 0
         await self._measure()
-        is_exhausted = False
+        is_exhausted = not await self._can_free(limit.used + rejected_bytes - limit.maximum, now_ms)
+        if is_exhausted:
+            rejected_bytes = 0  # a request that cannot succeed must not cause any expiry
         if limit.used + rejected_bytes > limit.maximum * EXPIRY_START_FRACTION:
             needed_bytes = limit.used + rejected_bytes
-            idle_bytes = await self._expire(needed_bytes - int(limit.maximum * EXPIRY_END_FRACTION), now_ms)
-            is_exhausted = needed_bytes - idle_bytes > limit.maximum
-            if idle_bytes:
+            if await self._expire(needed_bytes - int(limit.maximum * EXPIRY_END_FRACTION), now_ms):
                 await self._measure()
         self._is_exhausted = is_exhausted and not self._is_stale
         if limit.used <= limit.maximum:
@@ -382,13 +382,22 @@ class StateBudget:
 
     # --- early expiry ---
 
+    async def _can_free(self, wanted_bytes: int, now_ms: int) -> bool:
+        """Return whether enough ids are idle. If their expiry fails, the next check repeats it."""
+        for source in self.sources:
+            if wanted_bytes > 0 and source.list_idle is not None:
+                async for idle in sliced(source.list_idle(now_ms - self.min_idle_ms)):
+                    if idle is not None and (wanted_bytes := wanted_bytes - idle.size_bytes) <= 0:
+                        break
+        return wanted_bytes <= 0
+
     async def _expire(self, wanted_bytes: int, now_ms: int) -> int:
-        """Expire idle ids, and return their bytes. This includes failed expiries, which the next check repeats."""
-        used_before_ms, idle_bytes = now_ms - self.min_idle_ms, 0
+        """Expire idle ids, and return their number."""
+        used_before_ms, total = now_ms - self.min_idle_ms, 0
         for source, ids in (await self._select_idle_ids(wanted_bytes, used_before_ms)).items():
             assert source.expire is not None
             count = await source.expire(ids, used_before_ms)
-            idle_bytes += sum(idle.size_bytes for idle in ids)
+            total += count
             self.usage[source.kind].expired_count += count
             if count and self._is_log_due(source.kind, now_ms):
                 logger.warning(
@@ -399,7 +408,7 @@ class StateBudget:
                     self.usage[source.kind].expired_count,
                     (now_ms - max(idle.last_used_ms for idle in ids)) // 1000,
                 )
-        return idle_bytes
+        return total
 
     async def _select_idle_ids(self, wanted_bytes: int, used_before_ms: int) -> dict[StateSource, list[IdleId]]:
         """Select the longest-idle ids of the principal that has created the most, then those of the next one."""

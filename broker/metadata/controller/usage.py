@@ -167,11 +167,11 @@ class MetadataUsage:
                 except MetadataLimitReached:
                     admit(None)
                     raise
-                if admit(image.end_offset if planned.records and not validate_only else None):
+                if admit(image.end_offset if planned.records else None):
                     return planned
 
         def admit_on_loop(offset: int | None) -> bool:
-            return self._admit(budget, principal, offset)
+            return validate_only or self._admit(budget, principal, offset)  # a dry run must not expire any ids
 
         try:
             with (

@@ -336,11 +336,9 @@ class LagHistory:
         offsets: Mapping[str, list[_Position] | Mapping[int, CommittedOffset]]
         for shard, group in groups:
             group_id, positions = group.group_id, {}
-            offsets = share_positions.get(group_id, {})
-            if not offsets:
-                offsets = shard.offsets.get_group_offsets(group_id)
-            for topic, entries in list(islice(offsets.items(), free_series)):
-                if partition_count + len(entries) <= MAX_PARTITIONS:
+            offsets = share_positions.get(group_id) or shard.offsets.get_group_offsets(group_id)
+            for topic, entries in list(offsets.items()):
+                if free_series > 0 and partition_count + len(entries) <= MAX_PARTITIONS:
                     free_series -= 1
                     positions[topic] = (
                         entries if isinstance(entries, list) else end_offsets.compute_lags(topic, entries)

@@ -90,7 +90,7 @@ async def test_growth_beyond_the_budget_is_rejected_and_changes_nothing(
         (ErrorCode.POLICY_VIOLATION, True)
     ]
     assert controller.image is image
-    assert (limit.hit_count, limit.used) == (6, measure_topic(FITTING_PARTITIONS))
+    assert (limit.hit_count, limit.used) == (1 if validate_only else 6, measure_topic(FITTING_PARTITIONS))
     assert (await controller.create_topics([NewTopic("u", 3)], principal=BOB))[0].error is None
 
 

@@ -147,6 +147,7 @@ async def test_request_may_exceed_the_limit(server):
 
 async def test_one_large_response_is_closed_only_after_it_has_stalled():
     memory, large, small = ResponseMemory(ResourceLimit("", MIB)), Mock(), Mock()
+    large.close.return_value = None
     started_at = asyncio.get_running_loop().time()
     memory.update(large, 10 * MIB, "tenant")
     memory.update(small, 1000, "tenant")

@@ -134,6 +134,16 @@ async def test_producers_can_start_beside_a_leak_after_members_have_used_the_res
     assert 10 <= len(store.create(kind, ANONYMOUS_PRINCIPAL)) <= 20
 
 
+async def test_no_id_expires_for_a_request_that_cannot_succeed(store):
+    store.create(IDS, "User:a", 100)
+    store.create(GROUPS, "User:a", 100)
+    store.now_ms += 16 * MINUTE_MS
+    for expected in (StateBudgetBusy, StateBudgetExceeded):
+        assert type(store.budget.reject(950 * SIZE, "User:b")) is expected
+        await store.check()
+    assert len(store.objects[IDS]) == 100
+
+
 async def test_attacker_cannot_lock_out_another_principal_across_restarts(store):
     for _ in range(5):
         for _ in range(3):
