@@ -38,6 +38,11 @@ STATE_BUDGET_KEY: Final = "odradek.state.memory.bytes"
 WARNING_FRACTION: Final = 0.8
 EXPIRY_START_FRACTION: Final = 0.95
 EXPIRY_END_FRACTION: Final = 0.9
+MIN_EXPIRING_FRACTION: Final = 0.005
+"""Ids of a kind that uses less of the budget do not expire early. Expiry would free little, and stop idle producers.
+
+This must be below their GUARANTEED_FRACTIONS, so that idle ids cannot keep new ones out.
+"""
 RESERVE_FRACTION: Final = 0.1
 RESERVE_SHARE: Final = 0.25
 """A principal may use this fraction of the reserve that the other principals have left."""
@@ -415,8 +420,9 @@ class StateBudget:
         heap: list[tuple[int, int, int, StateSource, IdleId]] = []  # its first entry is the one to expire last
         selected_bytes = sequence = 0
         anonymous_bytes = self._count_created(ANONYMOUS_PRINCIPAL)
+        min_kind_bytes = self.limit.maximum * MIN_EXPIRING_FRACTION
         for source in self.sources:
-            if source.list_idle is None:
+            if source.list_idle is None or self.usage[source.kind].used_bytes < min_kind_bytes:
                 continue
             creator_bytes: dict[int, int] = {}
             async for principal, account in sliced(list(self.usage[source.kind].accounts.items())):

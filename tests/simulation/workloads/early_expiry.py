@@ -38,7 +38,7 @@ class EarlyExpiryWorkload(CoordinatorWorkload):
 
     async def prepare(self) -> None:
         # The brokers act as if the budget were nearly full. A full one would reject the state of other workloads.
-        state_budget.EXPIRY_START_FRACTION = state_budget.EXPIRY_END_FRACTION = 0
+        state_budget.EXPIRY_START_FRACTION = state_budget.EXPIRY_END_FRACTION = state_budget.MIN_EXPIRING_FRACTION = 0
         simulation, self.recorder = self.simulation, Recorder(self, self.name, 2)
         await simulation.start_nodes()
         await self.recorder.create_topic()

@@ -172,6 +172,15 @@ async def test_short_lived_state_keeps_working_beside_a_leak(store, principal):
         await store.check()
 
 
+@pytest.mark.parametrize(("count", "remaining_count"), [(4, 4), (9, 0)])
+async def test_a_few_idle_ids_survive_a_leak_of_other_state(store, count, remaining_count):
+    store.create(IDS, ANONYMOUS_PRINCIPAL, count)
+    store.create(GROUPS, ANONYMOUS_PRINCIPAL)
+    store.now_ms += 16 * MINUTE_MS
+    await store.check()
+    assert len(store.objects[IDS]) == remaining_count
+
+
 async def test_state_that_is_written_after_a_measurement_still_counts_towards_its_creator(store):
     store.create(IDS, "User:a", 10)
     in_flight, store.objects[IDS] = store.objects[IDS], {}
