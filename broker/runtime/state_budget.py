@@ -387,10 +387,13 @@ class StateBudget:
 
     # --- early expiry ---
 
+    def _is_worth_expiring(self, kind: StateKind) -> bool:
+        return self.usage[kind].used_bytes >= self.limit.maximum * MIN_EXPIRING_FRACTION
+
     async def _can_free(self, wanted_bytes: int, now_ms: int) -> bool:
         """Return whether enough ids are idle. If their expiry fails, the next check repeats it."""
         for source in self.sources:
-            if wanted_bytes > 0 and source.list_idle is not None:
+            if wanted_bytes > 0 and source.list_idle is not None and self._is_worth_expiring(source.kind):
                 async for idle in sliced(source.list_idle(now_ms - self.min_idle_ms)):
                     if idle is not None and (wanted_bytes := wanted_bytes - idle.size_bytes) <= 0:
                         break
@@ -420,9 +423,8 @@ class StateBudget:
         heap: list[tuple[int, int, int, StateSource, IdleId]] = []  # its first entry is the one to expire last
         selected_bytes = sequence = 0
         anonymous_bytes = self._count_created(ANONYMOUS_PRINCIPAL)
-        min_kind_bytes = self.limit.maximum * MIN_EXPIRING_FRACTION
         for source in self.sources:
-            if source.list_idle is None or self.usage[source.kind].used_bytes < min_kind_bytes:
+            if source.list_idle is None or not self._is_worth_expiring(source.kind):
                 continue
             creator_bytes: dict[int, int] = {}
             async for principal, account in sliced(list(self.usage[source.kind].accounts.items())):

@@ -333,12 +333,13 @@ class LagHistory:
         )
         now_ms, partition_count = self._clock.now_ms(), 0
         histories, uncommitted, not_ready = {}, {}, {}
-        offsets: Mapping[str, list[_Position] | Mapping[int, CommittedOffset]]
+        entries: list[_Position] | Mapping[int, CommittedOffset]
         for shard, group in groups:
             group_id, positions = group.group_id, {}
             offsets = share_positions.get(group_id) or shard.offsets.get_group_offsets(group_id)
-            for topic, entries in list(offsets.items()):
-                if free_series > 0 and partition_count + len(entries) <= MAX_PARTITIONS:
+            for topic in list(islice(offsets, free_series)):
+                entries = offsets.get(topic, [])
+                if entries and partition_count + len(entries) <= MAX_PARTITIONS:
                     free_series -= 1
                     positions[topic] = (
                         entries if isinstance(entries, list) else end_offsets.compute_lags(topic, entries)
