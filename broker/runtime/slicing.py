@@ -6,6 +6,7 @@ import asyncio
 import heapq
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Coroutine, Generator, Iterable, Iterator
+from functools import partial
 from itertools import repeat, starmap
 from types import coroutine
 from typing import Any, Final, Generic, TypeVar
@@ -157,6 +158,7 @@ async def gather_sliced(calls: Iterable[Coroutine[Any, Any, T]]) -> list[T]:
             is_done, result = start_inline(call)
             if not is_done:
                 suspended.append((len(results), asyncio.ensure_future(result)))
+                suspended[-1][1].add_done_callback(partial(_close_if_cancelled, call))
             results.append(result)
             if len(suspended) == MAX_SUSPENDED_CALLS:
                 index, future = suspended.popleft()
@@ -167,6 +169,12 @@ async def gather_sliced(calls: Iterable[Coroutine[Any, Any, T]]) -> list[T]:
         for _, future in suspended:
             future.cancel()
     return results
+
+
+def _close_if_cancelled(call: Coroutine[Any, Any, Any], task: asyncio.Future[Any]) -> None:
+    """Unwind a coroutine whose task was cancelled before its first step, and which has therefore not noticed."""
+    if task.cancelled():
+        call.close()
 
 
 class _SlicedIterator(Generic[T]):
