@@ -85,7 +85,7 @@ class Runner:
                 data = _run_in_child(partial(self._simulate, seed, scenario, directory), timeout_s)
             if not data:
                 failure = f"the simulator crashed, or ran for more than {timeout_s:g} s; see the standard error"
-                return Result(seed, failure, "", 0, False, 0, 0, 0, Counter(), [])
+                return Result(seed, failure, "", 0, False, 0, 0, Counter(), [])
             result, codecs = pickle.loads(data)
             codecs.load()
             if result is not None:
