@@ -23,10 +23,11 @@ import logging
 from collections import Counter, defaultdict, deque
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
+from itertools import chain
 from typing import Any, Final, NamedTuple, TypeVar
 
 from odradek.broker.runtime.resource_limit import ResourceLimit
-from odradek.broker.runtime.slicing import iter_snapshot, sliced
+from odradek.broker.runtime.slicing import TimeSlice, sliced
 from odradek.broker.runtime.timeouts import loop_time_s, timeout
 from odradek.config.constants import ANONYMOUS_PRINCIPAL
 from odradek.protocol.errors import ErrorCode, KafkaError
@@ -147,10 +148,12 @@ class _Account:
         self.charges: Counter[int] = Counter()
         self.missing: set[int] = set()
 
-    async def measure(self, sizes: Counter[int], *, purge: bool) -> int:
+    async def measure(self, sizes: dict[int, int], *, purge: bool) -> int:
         """Return the sum of the charges, each limited to the current size of its object."""
-        total = 0
-        async for key in sliced(iter_snapshot(self.charges)):
+        total, time_slice = 0, TimeSlice()
+        for key in list(self.charges):
+            if time_slice.step():
+                await asyncio.sleep(0)
             if key in sizes:
                 total += min(self.charges[key], sizes[key])
                 self.missing.discard(key)
@@ -308,11 +311,14 @@ class StateBudget:
         """Start a check if one is due. Call once per second. The more objects there are, the rarer are the checks."""
         limit = self.limit
         growth = limit.used - self._measured_bytes
-        is_urgent = self._is_stale or self._rejected_bytes or self._is_filling_fast()
-        slowdown = 1 if is_urgent else 20 if growth or limit.used > limit.maximum * EXPIRY_START_FRACTION else 100
+        # Only clients that wait for a check, or will soon, justify the full rate. Final rejections can go on for days.
+        is_urgent = (self._rejected_bytes and not self._is_exhausted) or self._is_filling_fast()
+        is_wanted = is_urgent or self._is_stale or self._rejected_bytes
+        is_active = is_wanted or growth or limit.used > limit.maximum * EXPIRY_START_FRACTION
+        slowdown = 1 if is_urgent else 20 if is_active else 100
         self._scan_credit = min(self._scan_credit + SCANNED_OBJECTS_PER_TICK // slowdown, SCANNED_OBJECTS_PER_TICK)
         self._ticks_since_purge += 1
-        if is_urgent or self._scan_credit == SCANNED_OBJECTS_PER_TICK:  # routine checks leave credit for a burst
+        if is_wanted or self._scan_credit == SCANNED_OBJECTS_PER_TICK:  # routine checks leave credit for a burst
             self._request_check()
 
     def _is_filling_fast(self) -> bool:
@@ -367,15 +373,15 @@ class StateBudget:
 
     async def _measure_kind(self, kind: StateKind, *, purge: bool) -> Counter[str]:
         accounts = dict(self.usage[kind].accounts)
-        sizes: Counter[int] = Counter()
-        remaining = 0
-        async for key, size in sliced(
-            part for source in self.sources if source.kind is kind for part in source.measure()
-        ):
+        sizes: defaultdict[int, int] = defaultdict(int)
+        remaining, time_slice = 0, TimeSlice()
+        for key, size in chain.from_iterable(source.measure() for source in self.sources if source.kind is kind):
             self._scan_credit -= 1
             remaining += size
             if accounts:
                 sizes[hash(key)] += size
+            if time_slice.step():
+                await asyncio.sleep(0)
         created: Counter[str] = Counter()
         async for principal, account in sliced(accounts.items()):
             created[principal] = min(await account.measure(sizes, purge=purge), remaining)

@@ -144,6 +144,22 @@ async def test_no_id_expires_for_a_request_that_cannot_succeed(store):
     assert len(store.objects[IDS]) == 100
 
 
+@pytest.mark.parametrize("disturb", [StateBudget.invalidate, lambda budget: budget.reject(SIZE, "User:a")])
+async def test_constant_deletions_or_final_rejections_cause_few_measurements(store, monkeypatch, disturb):
+    monkeypatch.setattr("odradek.broker.runtime.state_budget.FIXED_SCAN_COST", 100_000)  # as with that many objects
+    store.create(GROUPS, "User:a")
+    check_count = 0
+    for _ in range(100):
+        disturb(store.budget)
+        store.budget.tick()
+        is_due = asyncio.ensure_future(store.budget.wait_until_check_is_due())
+        await asyncio.sleep(0)
+        if not is_due.cancel():
+            check_count += 1
+            await store.check()
+    assert 3 <= check_count <= 10
+
+
 async def test_attacker_cannot_lock_out_another_principal_across_restarts(store):
     for _ in range(5):
         for _ in range(3):
