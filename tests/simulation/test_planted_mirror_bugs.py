@@ -17,6 +17,7 @@ from odradek.broker.mirror.coordinator import MirrorCoordinator
 from odradek.broker.mirror.model import MirrorState
 from odradek.broker.mirror.partition import MirrorPartition, Phase
 from odradek.protocol.messages.alter_mirror import MirrorOperation
+from odradek.storage.log import transactions
 from tests.simulation.mirroring.source import ACTIVE_GROUP, PLAIN
 from tests.simulation.runner import REAL_TIMEOUT_S, Runner
 from tests.simulation.scenario import Options, Scenario
@@ -96,8 +97,8 @@ def leave_transactions_open() -> None:
 
 
 def commit_open_transactions() -> None:
-    original = log.build_marker
-    log.build_marker = lambda **fields: original(**fields | {"is_abort": False})
+    original = transactions.build_marker
+    transactions.build_marker = lambda **fields: original(**fields | {"is_abort": False})
 
 
 def keep_the_copied_producers() -> None:
