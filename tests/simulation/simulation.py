@@ -132,7 +132,8 @@ class Simulation:
     def run(self, scenario: Callable[[Simulation], Awaitable[None]]) -> None:
         """Run a scenario on the event loop of the clients, and raise the first failure of any thread."""
         root = logging.getLogger()
-        root.handlers, root.level = [self.timeline], logging.INFO
+        root.handlers = [self.timeline]
+        root.setLevel(logging.INFO)  # also clears the levels that loggers have cached in earlier tests
         replace_page_cache_calls()
         HttpServer.open = mock.AsyncMock(return_value=0)  # it would bind a real port
         gc.disable()  # finalizers must run at reproducible times
