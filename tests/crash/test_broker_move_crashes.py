@@ -205,6 +205,7 @@ def write_crash_image(fs: CrashFS, target: Path, *, is_kill: bool, seed: int) ->
 
 
 @pytest.mark.parametrize("preallocate", sized([False], full=[False, True]))
+@pytest.mark.timeout(900)  # the full sweep needs about 30 CPU seconds, and may get a tenth of a core
 def test_crash_at_any_call_leaves_one_complete_log(tmp_path: Path, seed: int, preallocate: bool) -> None:
     baseline = PartitionHistory()
     calls = run_broker(tmp_path / "baseline", baseline, move_scenario, preallocate=preallocate).calls
