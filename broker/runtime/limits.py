@@ -51,7 +51,7 @@ PAGE_CACHE_FRACTION = 0.5
 
 @dataclass
 class _Warnings:
-    """What has been reported about one limit. The times are monotonic."""
+    """The state for rate-limiting the warnings about one limit. The timestamps use the monotonic clock."""
 
     hit_count: int = 0
     hit_message: str = ""

@@ -127,7 +127,7 @@ class StateSource(NamedTuple):
 
 
 class GrowthReport(NamedTuple):
-    """What is filling the budget, which principal has created most of it, and some recent ids or client ids."""
+    """The kind of state that has grown most, its largest creator, and a sample of recent ids or client ids."""
 
     kind: StateKind
     principal: str

@@ -93,7 +93,7 @@ class CoordinatorComponents:
             has_remote_leaders=is_distributed,
             shards_move=is_distributed,
         )
-        runtime.limits.state.sources += self.transactions.state_sources()
+        runtime.limits.state.sources += self.transactions.list_state_sources()
         self.verifier = TransactionVerifier(
             partitions=partitions,
             verify=self._route_verifications(),

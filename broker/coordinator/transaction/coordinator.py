@@ -550,7 +550,7 @@ class TransactionCoordinator(Coordinator[TransactionShard]):
 
     # -- state budget -----------------------------------------------------------------------------------------------
 
-    def state_sources(self) -> list[StateSource]:
+    def list_state_sources(self) -> list[StateSource]:
         """Return the sources through which the state budget measures this coordinator and expires its ids early."""
         return [
             StateSource(StateKind.TRANSACTIONAL_IDS, self._measure_ids, self._list_idle_ids, self._expire),

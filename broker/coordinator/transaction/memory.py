@@ -46,7 +46,7 @@ class TransactionMemory:
             raise ApiError(error.error_code, str(error)) from None
 
     def admit_partitions(self, transactional_id: str, partitions: Collection[TopicPartition], principal: str) -> None:
-        """Let a transaction grow to the given partitions, or raise CoordinatorLoadInProgress, which clients retry."""
+        """Reserve memory for a transaction's full set of partitions, or raise CoordinatorLoadInProgress (retriable)."""
         size_bytes = _estimate_transaction_bytes(transactional_id, partitions)
         growth_bytes = size_bytes - self._open_bytes_by_id.get(transactional_id, 0)
         if (

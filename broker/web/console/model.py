@@ -416,7 +416,7 @@ class StateRow(NamedTuple):
 
 
 class StateGrowth(NamedTuple):
-    """What is filling the budget for stored state, who has created most of it, and some recent ids or client ids."""
+    """The kind of state that has grown most, its largest creator, and a sample of recent ids or client ids."""
 
     kind: str
     principal: str

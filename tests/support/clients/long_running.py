@@ -90,7 +90,7 @@ def run_flink_checkpoints(nodes: Sequence[BrokerProcess], checkpoint_count: int)
 
 
 def run_short_lived_producers(leader: BrokerProcess, topic: str, producer_count: int) -> None:
-    """Let idempotent producers write one record each to an empty topic."""
+    """Produce records to an empty topic, using a new producer id for each record."""
     now_ms = int(time.time() * 1000)
     records = [
         batches.from_values("event", timestamp=now_ms, producer_id=producer_id, producer_epoch=0, base_sequence=0)

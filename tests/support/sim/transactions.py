@@ -164,7 +164,7 @@ class TransactionRig:
             shards_move=is_clustered,
             limits=limits,
         )
-        self.budget.sources += self.coordinator.state_sources()
+        self.budget.sources += self.coordinator.list_state_sources()
         handlers = (
             InitProducerIdApi(self.producer_ids, self.coordinator),
             TransactionsApi(

@@ -74,7 +74,7 @@ class Attack:
 
     @contextmanager
     def run(self, deployment: Deployment) -> Iterator[Tenant]:
-        """Let a new tenant apply the load for the duration of the block."""
+        """Run the attack as a new tenant, and sustain its load until the `with` block exits."""
         with deployment.create_tenant(is_stranger=self.is_stranger) as attacker:
             self.apply(attacker)
             yield attacker
