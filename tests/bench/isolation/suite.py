@@ -76,6 +76,7 @@ PARTS = {
     "life-producers": Scenario(applications.producers),
     "life-segments": Scenario(applications.segments),
     "combined": combined.attack_together,
+    "combined-large-batches": combined.send_large_batches,
     "amplification": Scenario(requests.amplification),
     "concurrent-requests": Scenario(requests.concurrent_requests),
     "real-partitions": Scenario(requests.real_partitions),
