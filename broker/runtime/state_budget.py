@@ -203,9 +203,8 @@ class StateBudget:
         self.min_idle_ms = 900_000
         self.sources: list[StateSource] = []
         self.usage = {kind: KindUsage() for kind in StateKind}
-        self._bytes_before_reserve: dict[
-            str, int
-        ] = {}  # what each principal had created when it first used the reserve
+        # What each principal had created when it first used the reserve.
+        self._bytes_before_reserve: dict[str, int] = {}
         self._is_exhausted = False  # whether the latest check found too few idle ids
         self._rejected_bytes = 0  # the largest rejected growth since the latest check
         self._measured_bytes = 0
@@ -229,11 +228,14 @@ class StateBudget:
             StateBudgetBusy: The growth does not fit yet.
             StateBudgetExceeded: The growth does not fit.
         """
-        if size_bytes <= 0:
-            return
-        if size_bytes > self.available_bytes(kind, principal):
+        if size_bytes > 0:
+            self.ensure_fits(kind, size_bytes, principal)
+            self.charge(kind, key, size_bytes, principal, client_id)
+
+    def ensure_fits(self, kind: StateKind, size_bytes: int, principal: str) -> None:
+        """Like `admit`, but without counting the growth."""
+        if size_bytes > 0 and size_bytes > self.available_bytes(kind, principal):
             raise self.reject(size_bytes, principal)
-        self.charge(kind, key, size_bytes, principal, client_id)
 
     def available_bytes(self, kind: StateKind, principal: str) -> int:
         """Return how much more state of a kind a principal may create, including its part of the reserve."""
@@ -251,7 +253,7 @@ class StateBudget:
         return max(free, int((reserve - sum(max(0, size) for size in taken.values())) * RESERVE_SHARE - own))
 
     def charge(self, kind: StateKind, key: StateKey, size_bytes: int, principal: str, client_id: str = "") -> None:
-        """Like `admit`, but for growth that has been checked with `available_bytes`, or that cannot be rejected."""
+        """Like `admit`, but for growth that is known to fit, or that cannot be rejected."""
         limit, usage = self.limit, self.usage[kind]
         limit.used += size_bytes
         if limit.used > limit.maximum and principal not in self._bytes_before_reserve:

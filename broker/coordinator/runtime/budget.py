@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from sys import getsizeof
 
 from odradek.broker.coordinator.errors import ApiError, CoordinatorNotAvailable
-from odradek.broker.runtime.state_budget import GUARANTEED_FRACTIONS, StateBudget, StateKind
+from odradek.broker.runtime.state_budget import GUARANTEED_FRACTIONS, StateBudget, StateBudgetExceeded, StateKind
 
 GROUP_BYTES = 2_000
 
@@ -18,11 +18,12 @@ def check_state(budget: StateBudget, kind: StateKind, size_bytes: int, principal
         CoordinatorNotAvailable: Short-lived state does not fit. Clients retry this error in every group API.
         ApiError: Long-lived state does not fit. The code is retriable while the budget may still free memory.
     """
-    if size_bytes > 0 and size_bytes > budget.available_bytes(kind, principal):
-        error = budget.reject(size_bytes, principal)
+    try:
+        budget.ensure_fits(kind, size_bytes, principal)
+    except StateBudgetExceeded as error:
         if kind in GUARANTEED_FRACTIONS:
-            raise CoordinatorNotAvailable(str(error))
-        raise ApiError(error.error_code, str(error))
+            raise CoordinatorNotAvailable(str(error)) from None
+        raise ApiError(error.error_code, str(error)) from None
 
 
 def admit_state(budget: StateBudget, group_id: str, growth: Mapping[StateKind, int], principal: str) -> None:
