@@ -12,12 +12,6 @@ MIN_INTERVAL_MS = 3_000
 """Changes that follow a rebalance this closely count as part of it, as when all members of an application start."""
 
 
-class Group(Protocol):
-    """A group of any type."""
-
-    group_id: str
-
-
 class Member(Protocol):
     """A member of a group of any type."""
 
@@ -48,7 +42,7 @@ class RebalanceLog:
         self._by_group: dict[str, tuple[Rebalance, ...]] = {}
 
     def add(
-        self, group: Group, now_ms: int, reason: str, member: Member | None = None, client_reason: str | None = None
+        self, group_id: str, now_ms: int, reason: str, member: Member | None = None, client_reason: str | None = None
     ) -> None:
         """Record a rebalance.
 
@@ -57,7 +51,6 @@ class RebalanceLog:
             member: The member that has caused the rebalance, or None if no member has.
             client_reason: The reason in the member's request (KIP-800), or None. It is ignored without `member`.
         """
-        group_id = group.group_id
         earlier = self._by_group.get(group_id, ())
         if earlier and 0 <= now_ms - earlier[-1].time_ms < MIN_INTERVAL_MS:
             return

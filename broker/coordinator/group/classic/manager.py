@@ -134,7 +134,7 @@ class Rebalancer:
             "preparing to rebalance group=%s generation=%d member=%s reason=%s client_reason=%s",
             group.group_id, group.generation_id, member and member.member_id, reason, client_reason,
         )  # fmt: skip
-        self._rebalance_log.add(group, self._now_ms(), reason, member, client_reason)
+        self._rebalance_log.add(group.group_id, self._now_ms(), reason, member, client_reason)
         if is_initial:
             # Members of one application start within seconds of each other: wait for them rather than
             # rebalance once for each.
@@ -163,7 +163,7 @@ class Rebalancer:
             group.remove(member.member_id)
         if not_rejoined:
             self._rebalance_log.add(
-                group, self._now_ms(), "failed to join within the rebalance timeout", not_rejoined[0]
+                group.group_id, self._now_ms(), "failed to join within the rebalance timeout", not_rejoined[0]
             )
             logger.info(
                 "removed members that did not rejoin group=%s members=%s",

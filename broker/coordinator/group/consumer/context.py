@@ -10,7 +10,7 @@ from odradek.broker.coordinator.errors import CoordinatorNotAvailable
 from odradek.broker.coordinator.group.consumer.member import ConsumerGroupMember
 from odradek.broker.coordinator.group.consumer.metadata_hash import TopicHashCache
 from odradek.broker.coordinator.runtime.metrics import GroupCoordinatorMetrics
-from odradek.broker.coordinator.runtime.rebalance_log import Group, Member
+from odradek.broker.coordinator.runtime.rebalance_log import Member
 from odradek.broker.metadata.image import MetadataImage
 from odradek.broker.runtime.executors import RunInExecutor
 from odradek.broker.runtime.fair_semaphore import FairSemaphore
@@ -79,21 +79,21 @@ class ConsumerGroupContext:
         if self._postponement_log.allow(loop_time_s()):
             logger.warning("postponed the assignment of new partitions group=%.200r reason=%s", group_id, error)
 
-    def record_rebalance(self, group_type: str, group: Group, reason: str, member: Member | None = None) -> None:
+    def record_rebalance(self, group_type: str, group_id: str, reason: str, member: Member | None = None) -> None:
         """Count the bump of a group epoch, and remember its reason and the member that caused it."""
         self.stats.rebalances[group_type] += 1
-        self.stats.rebalance_log.add(group, self.now_ms(), reason, member)
+        self.stats.rebalance_log.add(group_id, self.now_ms(), reason, member)
 
     def record_member_update(
-        self, group_type: str, group: Group, member: ConsumerGroupMember, *, has_subscription_changed: bool
+        self, group_type: str, group_id: str, member: ConsumerGroupMember, *, has_subscription_changed: bool
     ) -> None:
         """Record the epoch bump in a heartbeat of `member`, whose own epoch is not updated yet."""
         if member.epoch == 0:
-            self.record_rebalance(group_type, group, "joined the group", member)
+            self.record_rebalance(group_type, group_id, "joined the group", member)
         elif has_subscription_changed:
-            self.record_rebalance(group_type, group, "changed its subscription", member)
+            self.record_rebalance(group_type, group_id, "changed its subscription", member)
         else:
-            self.record_rebalance(group_type, group, "the subscribed topics changed")
+            self.record_rebalance(group_type, group_id, "the subscribed topics changed")
 
     def metadata_offset(self) -> int:
         """Return the offset of the last record in the current metadata image."""

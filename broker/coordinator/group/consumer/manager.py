@@ -153,7 +153,7 @@ class MemberUpdate:
         if has_subscription_changed or metadata_hash != group.metadata_hash:
             self.group_epoch += 1
             self._context.record_member_update(
-                "consumer", group, self.new, has_subscription_changed=has_subscription_changed
+                "consumer", group.group_id, self.new, has_subscription_changed=has_subscription_changed
             )
             self.records.append(group_epoch_record(group.group_id, self.group_epoch, metadata_hash))
             logger.info("bumped group epoch group=%s epoch=%d", group.group_id, self.group_epoch)
@@ -387,7 +387,7 @@ class ConsumerMembershipHandler(MembershipHandler[ConsumerGroup]):
         records.append(group_epoch_record(group_id, group.epoch + 1, metadata_hash))
         if len(members) == len(group.members):  # without a timestamp, so that the next member is assigned immediately
             records.append(assignment_epoch_record(group_id, group.epoch + 1, 0))
-        self._context.record_rebalance("consumer", group, reason, members[0])
+        self._context.record_rebalance("consumer", group_id, reason, members[0])
         return CoordinatorResult(response, records)
 
     def _get_session_timeout_ms(self, group_id: str) -> int:

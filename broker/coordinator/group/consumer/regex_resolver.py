@@ -237,7 +237,7 @@ class TopicRegexResolver:
         metadata_hash = self._context.topic_hashes.group_hash(topics, self._context.image())
         if has_changed or metadata_hash != group.metadata_hash:
             epoch = group.epoch + 1
-            self._context.record_rebalance("consumer", group, "the subscribed topics changed")
+            self._context.record_rebalance("consumer", group_id, "the subscribed topics changed")
             records.append(group_epoch_record(group_id, epoch, metadata_hash))
             group.metadata_refresh_epoch = epoch
             logger.info("bumped group epoch group=%s epoch=%d", group_id, epoch)

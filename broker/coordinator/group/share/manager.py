@@ -167,7 +167,7 @@ class ShareGroupManager(MembershipHandler[ShareGroup]):
             if has_changed or metadata_hash != group.metadata_hash:
                 records.append(self._bump_epoch(group, metadata_hash))
                 self._context.record_member_update(
-                    "share", group, new, has_subscription_changed=new.topic_names != old.topic_names
+                    "share", group_id, new, has_subscription_changed=new.topic_names != old.topic_names
                 )
                 group_epoch += 1
             group.metadata_refresh_epoch = group_epoch
@@ -233,7 +233,7 @@ class ShareGroupManager(MembershipHandler[ShareGroup]):
         """See `MembershipHandler`. The members of a share group are removed one at a time."""
         [member] = members
         logger.info("member removed group=%s member=%s reason=%s", group.group_id, member.member_id, reason)
-        self._context.record_rebalance("share", group, reason, member)
+        self._context.record_rebalance("share", group.group_id, reason, member)
         reserve_assignment(group)
         topics = group.subscribed_topics(excluding=(member,))
         metadata_hash = self._context.topic_hashes.group_hash(topics, self._context.image())
@@ -248,7 +248,7 @@ class ShareGroupManager(MembershipHandler[ShareGroup]):
     # -- share-partitions -------------------------------------------------------------------------------------------
 
     def _state_record(self, group: ShareGroup, state: StatePartitions) -> CoordinatorRecord:
-        return share_records.state_partitions_record(group, state, self._context.image())
+        return share_records.state_partitions_record(group.group_id, state, self._context.image())
 
     def begin_initialization(
         self, group_id: str, member_id: str, principal: str
@@ -271,7 +271,7 @@ class ShareGroupManager(MembershipHandler[ShareGroup]):
         is_retry = not partitions.keys().isdisjoint(group.state_partitions.initializing)
         records = [self._bump_epoch(group, group.metadata_hash)] if is_retry else []
         if is_retry:
-            self._context.record_rebalance("share", group, "the initialization of partitions was retried")
+            self._context.record_rebalance("share", group_id, "the initialization of partitions was retried")
         records.append(self._mark_initializing(group, partitions, principal))
         return CoordinatorResult((partitions, group.epoch + is_retry), records)
 

@@ -65,7 +65,7 @@ def current_assignment_record(group_id: str, member: ConsumerGroupMember) -> Coo
     )
 
 
-def state_partitions_record(group: ShareGroup, state: StatePartitions, image: MetadataImage) -> CoordinatorRecord:
+def state_partitions_record(group_id: str, state: StatePartitions, image: MetadataImage) -> CoordinatorRecord:
     """Build the record that lists a group's share-partitions, omitting deleted topics."""
     topics = image.topics_by_id
 
@@ -85,8 +85,7 @@ def state_partitions_record(group: ShareGroup, state: StatePartitions, image: Me
             if topic_id in topics
         ],
     )
-    key = stored.ShareGroupStatePartitionMetadataKey(group_id=group.group_id)
-    return build_record(key, value)
+    return build_record(stored.ShareGroupStatePartitionMetadataKey(group_id=group_id), value)
 
 
 def member_tombstones(group_id: str, member_id: str) -> list[CoordinatorRecord]:

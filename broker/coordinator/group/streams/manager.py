@@ -302,7 +302,7 @@ class StreamsGroupManager(MembershipHandler[StreamsGroup]):
             configured = configure_topology(topology, image.topics_by_name, metadata_hash)
             group.configured_topology, group.metadata_refresh_epoch = configured, group.epoch
         if group.topology is None:
-            records.append(streams_records.topology_record(group, topology))
+            records.append(streams_records.topology_record(group.group_id, topology))
             if group.group_id not in self.groups:  # a temporary object, from which the response is built
                 group.topology = topology
         return topology, configured
@@ -327,11 +327,11 @@ class StreamsGroupManager(MembershipHandler[StreamsGroup]):
             group.has_unannounced_endpoints = True
         if _affects_assignment(old, new):
             reason = "joined the group" if new.epoch == 0 else "changed its metadata"
-            self._context.record_rebalance("streams", group, reason, new)
+            self._context.record_rebalance("streams", group.group_id, reason, new)
         elif (configured.metadata_hash, validated_epoch) != (stored.metadata_hash, stored.validated_topology_epoch):
-            self._context.record_rebalance("streams", group, "the subscribed topics changed")
+            self._context.record_rebalance("streams", group.group_id, "the subscribed topics changed")
         elif assignment_configs != {entry.key: entry.value for entry in stored.last_assignment_configs or ()}:
-            self._context.record_rebalance("streams", group, "the group's config changed")
+            self._context.record_rebalance("streams", group.group_id, "the group's config changed")
         else:
             return group.epoch
         logger.info("bumped group epoch group=%s epoch=%d", group.group_id, group.epoch + 1)
@@ -342,7 +342,7 @@ class StreamsGroupManager(MembershipHandler[StreamsGroup]):
             validated_topology_epoch=validated_epoch,
             last_assignment_configs=[KeyValue(*entry) for entry in assignment_configs.items()],
         )
-        records.append(streams_records.group_epoch_record(group, value))
+        records.append(streams_records.group_epoch_record(group.group_id, value))
         return value.epoch
 
     def _on_heartbeat_written(self, group: StreamsGroup, request: StreamsHeartbeatRequest, code: ErrorCode) -> None:
@@ -464,9 +464,9 @@ class StreamsGroupManager(MembershipHandler[StreamsGroup]):
             logger.info("member removed group=%s member=%s reason=%s", group_id, member.member_id, reason)
             records += streams_records.member_tombstones(group_id, member.member_id)
             group.has_unannounced_endpoints |= member.streams_info.user_endpoint is not None
-        self._context.record_rebalance("streams", group, reason, members[0])
+        self._context.record_rebalance("streams", group_id, reason, members[0])
         reserve_assignment(group)
-        records.append(streams_records.group_epoch_record(group, replace(group.metadata, epoch=epoch)))
+        records.append(streams_records.group_epoch_record(group_id, replace(group.metadata, epoch=epoch)))
         if len(members) == len(group.members):  # the next member need not wait for the assignment interval
             records.append(streams_records.assignment_epoch_record(group_id, epoch, 0))
         return CoordinatorResult(response, records)

@@ -72,15 +72,15 @@ def member_metadata_record(group_id: str, member: ConsumerGroupMember) -> Coordi
     return build_record(key, value, ParsedMemberMetadata(key, value))
 
 
-def topology_record(group: StreamsGroup, topology: StreamsTopology) -> CoordinatorRecord:
+def topology_record(group_id: str, topology: StreamsTopology) -> CoordinatorRecord:
     """Build the record for a group's topology."""
     value = stored.StreamsGroupTopologyValue(epoch=topology.epoch, subtopologies=list(topology.subtopologies.values()))
-    return build_record(stored.StreamsGroupTopologyKey(group_id=group.group_id), value)
+    return build_record(stored.StreamsGroupTopologyKey(group_id=group_id), value)
 
 
-def group_epoch_record(group: StreamsGroup, value: stored.StreamsGroupMetadataValue) -> CoordinatorRecord:
+def group_epoch_record(group_id: str, value: stored.StreamsGroupMetadataValue) -> CoordinatorRecord:
     """Build the record for the group epoch and the inputs of the assignment."""
-    return build_record(stored.StreamsGroupMetadataKey(group_id=group.group_id), value)
+    return build_record(stored.StreamsGroupMetadataKey(group_id=group_id), value)
 
 
 def assignment_epoch_record(group_id: str, epoch: int, timestamp_ms: int) -> CoordinatorRecord:
