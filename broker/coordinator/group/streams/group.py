@@ -24,7 +24,7 @@ from odradek.protocol.stored.streams_group import StreamsGroupMetadataValue
 from odradek.protocol.streams import Endpoint
 
 MAX_CACHED_BYTES_PER_TASK = 4 * ENTRY_BYTES
-"""A member pays for its tasks, so its cached endpoint information must not be much larger than they are."""
+"""The state budget counts only a member's tasks, so its cached endpoint information must not be much larger."""
 ENDPOINT_PART_BYTES = 64 * 1024
 
 

@@ -490,7 +490,7 @@ def _apply_streams_heartbeat(member: ConsumerGroupMember, request: StreamsHeartb
 def _affects_assignment(old: ConsumerGroupMember, new: ConsumerGroupMember) -> bool:
     """Return whether a change of a member's metadata starts a rebalance. A static member's restart does not."""
     if new.instance_id is None:
-        return new is not old and new != old
+        return new != old
     info = new.streams_info._replace(user_endpoint=old.streams_info.user_endpoint)
     return info != old.streams_info or new.rack_id != old.rack_id
 
