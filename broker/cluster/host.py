@@ -45,7 +45,6 @@ from odradek.storage.dirs.creation import NewLog
 from odradek.storage.dirs.manager import LogManager
 from odradek.storage.errors import CorruptRecord, StorageError, StorageFailure
 from odradek.storage.log.partition_log import PartitionLog
-from odradek.storage.log.validator import ValidatedBatch
 from odradek.storage.remote.metadata import RemoteSegment, TopicIdPartition
 from odradek.storage.segment.names import COORDINATOR_TOPICS, MAX_TOPIC_LENGTH
 from odradek.storage.types import TopicPartition
@@ -400,8 +399,8 @@ class ClusterHosting:
             self._context.watch_if_needed(slot.owned)
             self._partitions.add(partition)
             for ref in (slot.tp, (slot.id.topic_id, slot.id.partition)):
-                for rejection in self._rejections.take_first(ref, self._loop.time()):
-                    partition.log.on_append_failed(ValidatedBatch(rejection.header, None))
+                for header in self._rejections.take_first(ref, self._loop.time()):
+                    partition.log.on_append_failed(header)
             self._end_opening(slot.tp)
         if (partition.leader_id, partition.leader_epoch) != (self._node_id, epoch):
             partition.update_leader_and_isr(self._node_id, epoch, (self._node_id,), 1)

@@ -13,7 +13,7 @@ PartitionRef = tuple[str | bytes, int]
 """A topic name or id, as in a request, and a partition index."""
 
 
-class Rejection(NamedTuple):
+class _Rejection(NamedTuple):
     """A rejected batch."""
 
     header: BatchHeader
@@ -29,12 +29,12 @@ class RejectedBatches:
 
     def __init__(self, max_count: int) -> None:
         self._max_count = max_count
-        self._last: OrderedDict[tuple[PartitionRef, int], Rejection] = OrderedDict()  # oldest first
-        self._first: dict[PartitionRef, dict[int, Rejection]] = {}  # by producer id
+        self._last: OrderedDict[tuple[PartitionRef, int], _Rejection] = OrderedDict()  # oldest first
+        self._first: dict[PartitionRef, dict[int, _Rejection]] = {}  # by producer id
 
     def add(self, ref: PartitionRef, header: BatchHeader, now_s: float, *, is_served: bool) -> None:
         """Record a rejection. The log of a partition that `is_served` remembers the first one itself."""
-        key, rejection = (ref, header.producer_id), Rejection(header, now_s + EXPIRY_S)
+        key, rejection = (ref, header.producer_id), _Rejection(header, now_s + EXPIRY_S)
         if self._last.pop(key, None) is None and len(self._last) >= self._max_count:
             self._forget(*next(iter(self._last)))
         self._last[key] = rejection
@@ -52,9 +52,9 @@ class RejectedBatches:
             and header.base_sequence == (last.header.last_sequence + 1) & MAX_SEQUENCE
         )
 
-    def take_first(self, ref: PartitionRef, now_s: float) -> list[Rejection]:
-        """Remove and return each producer's first rejection on a partition that has been opened."""
-        return [first for first in self._first.pop(ref, {}).values() if now_s <= first.expiry_s]
+    def take_first(self, ref: PartitionRef, now_s: float) -> list[BatchHeader]:
+        """Remove and return each producer's first rejected batch on a partition that has been opened."""
+        return [first.header for first in self._first.pop(ref, {}).values() if now_s <= first.expiry_s]
 
     def expire(self, now_s: float) -> None:
         """Forget the producers that have had no rejection for EXPIRY_S."""

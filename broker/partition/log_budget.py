@@ -24,7 +24,6 @@ from odradek.broker.runtime.state_budget import (
 from odradek.config.constants import ANONYMOUS_PRINCIPAL
 from odradek.protocol.records.batch import BatchHeader
 from odradek.storage.log.partition_log import PartitionLog
-from odradek.storage.log.validator import ValidatedBatch
 from odradek.storage.producers.verification import VerificationRequest
 from odradek.storage.segment.names import COORDINATOR_TOPICS
 from odradek.storage.types import TopicPartition
@@ -119,7 +118,7 @@ class LogBudget:
         except StateBudgetExceeded:
             self._try_postpone(log.tp, _to_request(header))
         else:
-            log.on_append_failed(ValidatedBatch(header, None))
+            log.on_append_failed(header)
 
     def _try_postpone(self, tp: TopicPartition, request: VerificationRequest) -> bool:
         """Remember the lowest sequence of a producer's latest epoch. Return False if too many producers are waiting."""

@@ -338,7 +338,7 @@ class Partition:
             and len(self.isr) < self.effective_min_isr
         ):
             if validated is not None:
-                log.on_append_failed(validated)
+                log.on_append_failed(validated.header)
             raise NotEnoughReplicas(
                 f"The size of the current ISR Set({', '.join(map(str, self.isr))}) is insufficient to satisfy the "
                 f"min.isr requirement of {self.effective_min_isr} for partition {self.tp}"
@@ -347,13 +347,13 @@ class Partition:
         disk = log.disk
         if disk.is_stalled or (disk.is_full and origin is AppendOrigin.CLIENT):
             if validated is not None:
-                log.on_append_failed(validated)
+                log.on_append_failed(validated.header)
             raise disk.unavailable_error()
         acknowledgement = self.durability.acknowledgement
         rejection = acknowledgement.find_rejection(origin is AppendOrigin.CLIENT)
         if rejection is not None:
             if validated is not None:
-                log.on_append_failed(validated)
+                log.on_append_failed(validated.header)
             raise rejection
         try:
             result = log.append(records, leader_epoch=self.leader_epoch, origin=origin, validated=validated)

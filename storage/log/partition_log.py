@@ -18,7 +18,7 @@ from contextlib import suppress
 from typing import Final
 
 from odradek.config.views import LogConfig
-from odradek.protocol.records.batch import LOG_OVERHEAD
+from odradek.protocol.records.batch import LOG_OVERHEAD, BatchHeader
 from odradek.protocol.records.errors import CorruptBatch
 from odradek.storage.delivery.watermark import DeliveryTracker
 from odradek.storage.env.clock import Clock, Rng, monotonic_ms
@@ -645,13 +645,13 @@ class PartitionLog:
             state.fs.write_file(os.path.join(state.path, PRODUCER_TIMES_FILE), times.encode(), sync=False)
             state.saved_producer_times = times
 
-    def on_append_failed(self, batch: ValidatedBatch) -> None:
+    def on_append_failed(self, header: BatchHeader) -> None:
         """Keep a new producer's later batches from overtaking a batch that it will retry.
 
         Args:
-            batch: A batch that was rejected with a retriable error before it reached `append`.
+            header: The header of a batch that was rejected with a retriable error before it reached `append`.
         """
-        self._state.producers.on_append_failed(batch.header, self._state.clock.now_ms())
+        self._state.producers.on_append_failed(header, self._state.clock.now_ms())
 
     def active_producers(self) -> Iterator[ProducerStateEntry]:
         """Iterate over the producer state entries, for DescribeProducers.

@@ -44,6 +44,6 @@ def test_the_oldest_rejections_are_forgotten() -> None:
         rejections.add(("t", 0), first._replace(base_sequence=sequence), 0, is_served=False)
     assert [len(rejections.take_first(("u", index), 0)) for index in range(2)] == [0, 1]
     assert rejections.is_successor(("t", 0), first._replace(base_sequence=2))
-    assert [rejection.header for rejection in rejections.take_first(("t", 0), 0)] == [first]
+    assert rejections.take_first(("t", 0), 0) == [first]
     rejections.expire(EXPIRY_S + 1)
     assert not rejections.is_successor(("t", 0), first._replace(base_sequence=2))
