@@ -705,7 +705,7 @@ class LogSegment:
             return
         for extension in SEGMENT_SUFFIXES[len(self.renamed_extensions) :]:
             if self._fs.exists(self._path(extension)):
-                self._fs.rename(self._path(extension), self._path_with_suffix(extension, ""))
+                self._fs.rename(self._path(extension), self._path_stem() + extension)
             self.renamed_extensions += (extension,)
             self._update_paths()
         self.file_suffix, self.renamed_extensions = "", ()
@@ -731,7 +731,7 @@ class LogSegment:
             self._fs.unlink(self._path(extension))
 
     def _update_paths(self) -> None:
-        stem = self._path_with_suffix("", "")  # once, because renaming a directory updates all its segments
+        stem = self._path_stem()  # once, because renaming a directory updates all its segments
         self.log.path = stem + self._ending(LOG_SUFFIX)
         self.offset_index.file.set_path(stem + self._ending(INDEX_SUFFIX))
         self.time_index.file.set_path(stem + self._ending(TIME_INDEX_SUFFIX))
@@ -741,10 +741,10 @@ class LogSegment:
         return extension if extension in self.renamed_extensions else extension + self.file_suffix
 
     def _path(self, extension: str) -> str:
-        return self._path_with_suffix(self._ending(extension), "")
+        return self._path_stem() + self._ending(extension)
 
-    def _path_with_suffix(self, extension: str, suffix: str) -> str:
-        return os.path.join(self.directory, segment_file_name(self.base_offset, extension, suffix))
+    def _path_stem(self) -> str:
+        return os.path.join(self.directory, segment_file_name(self.base_offset, ""))
 
     def __repr__(self) -> str:
         state = "active" if self.is_active else "sealed"
