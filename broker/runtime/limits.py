@@ -91,8 +91,18 @@ class ResourceLimits:
         self.waiting_requests = self._add_part("requests of closed connections", budget_bytes // 8)
         self.waiting_fetches = self._add_part("delayed fetches", budget_bytes // 2)
         self.login_requests = self._add_part("logins", max(MIN_LOGIN_BYTES, min(budget_bytes // 16, MAX_LOGIN_BYTES)))
+        self.coordinator_queues = self._add_part("coordinator queues", budget_bytes // 4)
+
+        # These bounds derive from the budget, but their usage does not count towards it.
         self.fetch_sessions = self.request_memory.derive(budget_bytes // 4 // FETCHED_PARTITION_BYTES)
         self.share_session_partitions = self.request_memory.derive(budget_bytes // 4 // SHARE_SESSION_PARTITION_BYTES)
+        self.http_bodies = self.request_memory.derive(max(budget_bytes // 8, 2 * 1024 * 1024))
+        self.registry_list_bytes = budget_bytes // 16  # per response
+        self.tail_cache_bytes = budget_bytes // 4
+        self.telemetry_instance_bytes = self.cache_bytes // 4
+        self.disk_waiting_bytes = self.requests.maximum // 4  # for the requests that wait for any of the disks
+        self.max_rejected_producers = max(10_000, budget_bytes // 8192)
+
         self.large_request_slots = FairSemaphore(ResourceLimit(maximum=MAX_LARGE_REQUESTS + 1))
         self.large_rebalance_slots = FairSemaphore(ResourceLimit(maximum=MAX_LARGE_REQUESTS + 1))
 
@@ -102,13 +112,11 @@ class ResourceLimits:
         self.response_size = configured("odradek.response.max.bytes")  # per response, so it has no usage
         self.fetch_session_slots = ResourceLimit("max.incremental.fetch.session.cache.slots")  # sized by its cache
         self.share_sessions = ResourceLimit("group.share.max.share.sessions")  # sized by its cache
-        self.coordinator_queues = self._add_part("coordinator queues", budget_bytes // 4)
         self.coordinator_threads = ResourceLimit(maximum=4)  # for assignments and regular expressions
         self.descriptors = ResourceLimit("file.descriptors")  # counts only hits; the process metrics have the usage
         self.pinned_files = ResourceLimit()  # closed files that responses or flushes keep open
         self.http_connections = ResourceLimit("http.connections", 64)
-        self.http_bodies = self.request_memory.derive(max(self.request_memory.maximum // 8, 2 * 1024 * 1024))
-        self.registry_connections = ResourceLimit("schema.registry.connections")  # see `max_registry_connections`
+        self.registry_connections = ResourceLimit("schema.registry.connections")  # see `size_registry_connections`
         self.samplers: dict[ResourceLimit, Callable[[str], list[str]]] = {}
         self._warnings = {limit: _Warnings() for limit in self}
 
@@ -119,8 +127,13 @@ class ResourceLimits:
 
     @property
     def cache_bytes(self) -> int:
-        """The memory that one large cache may use, such as that of remote reads, quota sensors or the lag history."""
+        """The memory for each large cache: remote reads, quota sensors, the lag history and share-partition ranges."""
         return max(MIN_CACHE_BYTES, self.request_memory.maximum // 4)
+
+    def size_registry_connections(self, fd_limit: int) -> None:
+        """Set the schema registry's part of `max_client_sockets`. It exceeds the slots for requests and logins."""
+        count = min(8192, fd_limit // 8, self.request_memory.maximum // HTTP_CONNECTION_BYTES)
+        self.registry_connections.resize(max(64, count))
 
     def __iter__(self) -> Iterator[ResourceLimit]:
         limits = dict.fromkeys(limit for limit in vars(self).values() if isinstance(limit, ResourceLimit))
@@ -215,11 +228,6 @@ def max_client_sockets(fd_limit: int) -> int:
         The limit minus the descriptors reserved for segments and other uses.
     """
     return max(MIN_SOCKETS, fd_limit - max_open_segment_files(fd_limit) - min(RESERVED_FDS, fd_limit // 2))
-
-
-def max_registry_connections(fd_limit: int, request_memory_bytes: int) -> int:
-    """Return the schema registry's part of `max_client_sockets`. It exceeds the slots for requests and logins."""
-    return max(64, min(8192, fd_limit // 8, request_memory_bytes // HTTP_CONNECTION_BYTES))
 
 
 def default_page_cache_bytes() -> int:

@@ -228,7 +228,7 @@ class ClusterMode:
             stop_maintenance=lambda tp: self.maintenance.stop_work_on(tp),
             refresh_metadata=lambda: self.controller.refresh(),
             remote_stats=self.remote_stats,
-            max_rejected_producers=max(10_000, self._runtime.limits.request_memory.maximum // 8192),
+            max_rejected_producers=self._runtime.limits.max_rejected_producers,
         )
         return self.host
 

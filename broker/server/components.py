@@ -43,7 +43,6 @@ from odradek.broker.runtime.limits import (
     default_page_cache_bytes,
     max_client_sockets,
     max_open_segment_files,
-    max_registry_connections,
 )
 from odradek.broker.runtime.scheduler import Scheduler
 from odradek.broker.runtime.tasks import TaskOwner
@@ -186,7 +185,7 @@ class StorageComponents:
             page_cache,
             self.fs.drop_cached,
             on_flushed,
-            TailCacheLimit(limits.request_memory.maximum // 4),
+            TailCacheLimit(limits.tail_cache_bytes),
         )
         self.delivery_scheduler = DeliveryScheduler(
             timers=runtime.scheduler,
@@ -281,7 +280,7 @@ def _create_disks(runtime: RuntimeComponents) -> list[Disk]:
     threads = runtime.environment.threads
     disks = [Disk(path, is_isolated=len(paths) > 1, threads=threads) for path in paths if path != metadata_path]
     for disk in disks:
-        disk.max_waiting_bytes = runtime.limits.requests.maximum // (4 * len(disks))
+        disk.max_waiting_bytes = runtime.limits.disk_waiting_bytes // len(disks)
     return [*disks, Disk(metadata_path, threads=threads)]
 
 
@@ -403,9 +402,7 @@ class NetworkComponents:
             runtime.executors, runtime.tasks, read_ahead_bytes, on_read_failure, storage.fs.disk_for
         )
         max_sockets = max_client_sockets(runtime.open_files_limit)
-        runtime.limits.registry_connections.resize(
-            max_registry_connections(runtime.open_files_limit, runtime.limits.request_memory.maximum)
-        )
+        runtime.limits.size_registry_connections(runtime.open_files_limit)
         if runtime.config.schema_registry_listener is not None:
             max_sockets = max(MIN_SOCKETS, max_sockets - runtime.limits.registry_connections.maximum)
         self.socket_server = SocketServer(

@@ -73,7 +73,7 @@ def build_routes(
     partitions, groups, transactions = storage.partitions, coordinators.groups, coordinators.transactions
     now_ms = partial(monotonic_ms, runtime.clock)
     subscriptions = ClientMetricsManager(
-        now_ms, runtime.rng.random_bytes, network.client_metrics.remove, runtime.limits.cache_bytes // 4
+        now_ms, runtime.rng.random_bytes, network.client_metrics.remove, runtime.limits.telemetry_instance_bytes
     )
     fetch = FetchApi(
         partitions,

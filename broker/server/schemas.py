@@ -74,7 +74,7 @@ class RegistryComponents:
             controller=mode.controller,
             store=store,
             processor=processor,
-            request_memory=runtime.limits.request_memory,
+            max_list_bytes=runtime.limits.registry_list_bytes,
             authorizer=runtime.authorizer,
             get_groups=get_groups,
             get_forwarder=get_forwarder,

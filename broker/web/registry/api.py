@@ -56,10 +56,10 @@ _UNSUPPORTED_RESOURCES = ("contexts", "exporters", "dek-registry")  # serializer
 
 
 class ListBuffers:
-    """Bounds the memory of the lists that are being built to a part of the request memory budget."""
+    """Bounds the size of a list, and the number of lists that are built at a time."""
 
-    def __init__(self, request_memory: ResourceLimit) -> None:
-        self.max_bytes = min(request_memory.maximum // 16, MAX_LIST_BYTES)
+    def __init__(self, max_bytes: int) -> None:
+        self.max_bytes = min(max_bytes, MAX_LIST_BYTES)
         self.turns = FairSemaphore(ResourceLimit(maximum=MAX_CONCURRENT_LISTS))
 
 

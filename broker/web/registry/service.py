@@ -21,7 +21,6 @@ from odradek.broker.metadata.controller.base import Controller
 from odradek.broker.metadata.controller.topics import NewTopic
 from odradek.broker.metadata.errors import TopicAlreadyExists
 from odradek.broker.metadata.image import NO_LEADER
-from odradek.broker.runtime.resource_limit import ResourceLimit
 from odradek.broker.runtime.timeouts import loop_time_s, timeout
 from odradek.broker.schemas.errors import RegistryError, error_response
 from odradek.broker.schemas.errors import RegistryErrorCode as Code
@@ -67,7 +66,7 @@ class RegistryService:
         controller: Controller,
         store: SchemaStore,
         processor: SchemaProcessor,
-        request_memory: ResourceLimit,
+        max_list_bytes: int,
         authorizer: StandardAuthorizer | None,
         get_groups: Callable[[], GroupCoordinator | None],
         get_forwarder: Callable[[], RequestForwarder],
@@ -76,7 +75,7 @@ class RegistryService:
         self._controller = controller
         self.store = store
         self._coordinator = SchemaCoordinator(store, processor, self._check_no_other_registry)
-        self._lists = ListBuffers(request_memory)
+        self._lists = ListBuffers(max_list_bytes)
         self._authorizer = authorizer
         self._get_groups = get_groups
         self._get_forwarder = get_forwarder
