@@ -94,8 +94,7 @@ def _add_requests(builder: _SampleBuilder, components: MonitoredComponents) -> N
 
 def _add_limits(builder: _SampleBuilder, limits: ResourceLimits) -> None:
     for limit in limits:
-        is_normally_full = limit in (limits.state_memory, limits.fetch_session_slots)
-        if not is_normally_full and limit.used > MAX_LIMIT_USAGE * limit.maximum > 0:
+        if not limits.is_normally_full(limit) and limit.used > MAX_LIMIT_USAGE * limit.maximum > 0:
             builder.add("limit_usage", limit.used / limit.maximum, limit.name)
     lasting_bytes = limits.state.lasting_bytes
     if lasting_bytes > MAX_LIMIT_USAGE * limits.state_memory.maximum > 0:

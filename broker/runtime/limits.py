@@ -173,8 +173,12 @@ class ResourceLimits:
         """Return the limits whose hits were logged within RECENT_HIT_MS before the monotonic time `now_ms`."""
         return [limit for limit, state in self._warnings.items() if now_ms - state.hit_logged_ms < RECENT_HIT_MS]
 
+    def is_normally_full(self, limit: ResourceLimit) -> bool:
+        """Return whether a high usage of `limit` is healthy, because idle entries are evicted for new ones."""
+        return limit in (self.state_memory, self.fetch_session_slots)
+
     def _is_nearly_used(self, limit: ResourceLimit) -> bool:
-        if limit in (self.state_memory, self.fetch_session_slots):  # a full fetch session cache is normal
+        if self.is_normally_full(limit):
             return False
         return max(_get_percent(limit), _get_percent(self._find_fullest_part(limit)[1])) >= 100 * WARNING_FRACTION
 
