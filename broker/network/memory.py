@@ -71,24 +71,19 @@ class Holders(Generic[K]):
         self.by_tenant.setdefault(tenant, {})[holder] = amount
         self.limit.add(amount, tenant)
 
-    def remove(self, holder: K) -> int:
-        """Release a holder's amount and return it, or 0 if it holds nothing."""
+    def remove(self, holder: K) -> None:
+        """Release a holder's amount, if it has one."""
         tenant = self.tenants.pop(holder, None)
         if tenant is None:
-            return 0
+            return
         amounts = self.by_tenant[tenant]
-        amount = amounts.pop(holder)
+        self.limit.add(-amounts.pop(holder), tenant)
         if not amounts:
             del self.by_tenant[tenant]
-        self.limit.add(-amount, tenant)
-        return amount
 
-    def find_heaviest_tenant(self) -> str:
-        """Return the heaviest of the tenants that have a holder. There must be one."""
-        return max(self.by_tenant, key=lambda tenant: self.limit.used_by_tenant.get(tenant, 0))
-
-    def evict(self, tenant: str) -> K:
-        """Remove and return a tenant's least recently updated holder, and record a hit."""
+    def evict(self) -> K:
+        """Remove and return the heaviest tenant's least recently updated holder, which must exist, and record a hit."""
+        tenant = max(self.by_tenant, key=lambda each: self.limit.used_by_tenant.get(each, 0))
         holder = next(iter(self.by_tenant[tenant]))
         self.remove(holder)
         self.limit.record_hit(tenant)
@@ -340,7 +335,7 @@ class ResponseMemory:
             largest = max([max(sizes.values()) for sizes in holders.by_tenant.values()])
             if limit.used + size - max(size, largest) <= limit.maximum:
                 break
-            holders.evict(holders.find_heaviest_tenant()).close()
+            holders.evict().close()
         holders.update(user, size, tenant)
         self._updated_at[user] = asyncio.get_running_loop().time()
 

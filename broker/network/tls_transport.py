@@ -206,7 +206,7 @@ class TlsTransport:
                     raise ConnectionError(0, "the client disconnected during the handshake")
             handshakes, self._deadline = acceptor.handshakes, deadline
             if handshakes.limit.used >= handshakes.limit.maximum:
-                oldest = handshakes.evict(handshakes.find_heaviest_tenant())._deadline  # noqa: SLF001
+                oldest = handshakes.evict()._deadline  # noqa: SLF001
                 if not oldest.expired():
                     oldest.reschedule(0)
             handshakes.update(self, 1, self._tenant)
