@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from functools import partial
 from typing import Any
 from urllib.parse import parse_qsl, quote, unquote
@@ -75,18 +75,18 @@ class ExternalRegistry:
         path, _, query = target.partition("?")
         segments = [unquote(segment) for segment in path.strip("/").split("/")]
         flags = [name for name, value in parse_qsl(query) if name in _FORWARDED_FLAGS and value == "true"]
-        get, may_read = self._get, partial(self._may_read, principal, host)
+        may_read = partial(self._may_read, principal, host)
         match segments:
             case ["subjects"]:
-                subjects = sliced(expect(parse_response(await get(segments, flags)), list))
+                subjects = sliced(expect(parse_response(await self._get(segments, flags)), list))
                 names = [subject async for subject in subjects if may_read(expect(subject, str))]
                 return await _json_response(await collect(await sort_sliced(names)))
             case ["schemas", "ids", schema_id] if schema_id.isdecimal():
-                if self._authorizer is None or await _list_versions(get, may_read, schema_id, ["deleted"]):
-                    return await get(segments, [])
+                if self._authorizer is None or await self._list_versions(may_read, schema_id, ["deleted"]):
+                    return await self._get(segments, [])
                 return error_response(Code.SCHEMA_NOT_FOUND, f"Schema {schema_id} not found")
             case ["schemas", "ids", schema_id, "subjects" | "versions" as resource] if schema_id.isdecimal():
-                if versions := await _list_versions(get, may_read, schema_id, flags):
+                if versions := await self._list_versions(may_read, schema_id, flags):
                     names = list(dict.fromkeys(version["subject"] for version in versions))
                     return await _json_response(names if resource == "subjects" else versions)
                 return error_response(Code.SCHEMA_NOT_FOUND, f"Schema {schema_id} not found")
@@ -94,8 +94,20 @@ class ExternalRegistry:
                 if not may_read(name, is_audited=True):
                     return error_response(Code.ACCESS_DENIED, f"{principal} may not read the subject '{name}'.")
                 if all(version.isalnum() for version in segments[3:]):
-                    return await get(segments, flags)
+                    return await self._get(segments, flags)
         return error_response(404, "The broker does not read this resource from an external schema registry.")
+
+    async def _list_versions(
+        self, may_read: Callable[[str], bool], schema_id: str, flags: list[str]
+    ) -> list[dict[str, Any]]:
+        """Return the readable subject versions that have a schema."""
+        try:
+            versions = expect(parse_response(await self._get(["schemas", "ids", schema_id, "versions"], flags)), list)
+        except RegistryRequestError as error:
+            if error.error_code == Code.SCHEMA_NOT_FOUND:  # a proxy can also send the status 404
+                return []
+            raise
+        return [version async for version in sliced(versions) if may_read(get_member(version, "subject", str))]
 
     def _may_read(self, principal: str, host: str, subject: str, *, is_audited: bool = False) -> bool:
         if len(subject) > MAX_SUBJECT_LENGTH:
@@ -135,22 +147,6 @@ class ExternalRegistry:
         if response.status not in (200, 404, 422):  # for example, 401 is about the broker's login, not the user's
             raise RegistryRequestError(f"the schema registry returned HTTP status {response.status} to the broker")
         return response
-
-
-async def _list_versions(
-    get: Callable[[list[str], list[str]], Awaitable[RestResponse]],
-    may_read: Callable[[str], bool],
-    schema_id: str,
-    flags: list[str],
-) -> list[dict[str, Any]]:
-    """Return the readable subject versions that have a schema."""
-    try:
-        versions = expect(parse_response(await get(["schemas", "ids", schema_id, "versions"], flags)), list)
-    except RegistryRequestError as error:
-        if error.error_code == Code.SCHEMA_NOT_FOUND:  # a proxy can also send the status 404
-            return []
-        raise
-    return [version async for version in sliced(versions) if may_read(get_member(version, "subject", str))]
 
 
 async def _json_response(document: object) -> RestResponse:
