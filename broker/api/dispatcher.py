@@ -483,7 +483,7 @@ class RequestDispatcher:
         unsent: ResponseMemory | None = None,
     ) -> None:
         self.unsent = unsent or ResponseMemory(stats.limits.responses)
-        self.oversized_response_slot = FairSemaphore(ResourceLimit("", 1))  # for one that exceeds the whole backlog
+        self.oversized_response_slot = FairSemaphore(ResourceLimit("", 1))  # for a response above the backlog limit
         self._authorizer = authorizer
         self._run_in_executor = run_in_executor
         self._inline_elements = min(MAX_INLINE_ELEMENTS, stats.limits.request_elements.maximum)

@@ -31,7 +31,7 @@ EntityQuotas = Mapping[Entity, Mapping[str, float]]
 
 SENSOR_EXPIRY_MS = 3_600_000
 MAX_SENSORS = 20_000
-"""The most sensors in one cache."""
+"""The maximum number of sensors in one cache."""
 SENSOR_BYTES = 1024
 MAX_CACHED_CLIENTS = 20_000
 MAX_CACHED_NAME_LENGTH = 256

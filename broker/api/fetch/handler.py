@@ -105,6 +105,7 @@ REDUCED_FETCH_BYTES: Final = 1024 * 1024
 MIN_FETCH_BYTES: Final = 32 * 1024
 """A response of this size fits into a socket buffer, and so needs no response memory."""
 FREE_MEMORY_DIVISOR: Final = 64
+"""While response memory is scarce, this many responses must fit into the part that their tenant does not hold."""
 
 DISK_WAIT_MS: Final = 1_000
 """A fetch without records waits this long for a slow disk or a segment check, even if its max_wait_ms is lower."""

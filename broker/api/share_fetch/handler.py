@@ -363,9 +363,8 @@ class DelayedShareFetch(DelayedOperation):
         self._acknowledged = acknowledged
         self._partitions: dict[TopicIdPartition, SharePartition] = {}  # those without an error, in read order
         self._errors: dict[TopicIdPartition, Exception] = {}
-        max_bytes = api.fetch.limit_response_bytes(request.max_bytes, context)
-        self._max_bytes = max_bytes
-        self.min_bytes = min(request.min_bytes, max_bytes)
+        self._max_bytes = api.fetch.limit_response_bytes(request.max_bytes, context)
+        self.min_bytes = min(request.min_bytes, self._max_bytes)
 
     async def start(self) -> ShareFetchResponse | DelayedShareFetch:
         """Return the response if it is ready. Otherwise enter the purgatory and return self."""

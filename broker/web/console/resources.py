@@ -107,8 +107,7 @@ async def show_topics(page: PageContext) -> PageRenderers:
     broker = read_broker_summary(page.components, page.user)
 
     def result_page() -> ResultPage[TopicRow]:
-        rows = merge_topics(own_rows, *results.values())
-        return paginate(rows, query, TOPIC_SORT_KEYS, lambda row: row.name)
+        return paginate(merge_topics(own_rows, *results.values()), query, TOPIC_SORT_KEYS, lambda row: row.name)
 
     return PageRenderers(
         lambda: page.render(
