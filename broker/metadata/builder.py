@@ -11,7 +11,6 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from dataclasses import replace
 from functools import lru_cache
-from typing import TypeVar
 
 from odradek.broker.metadata.access import AccessImageBuilder
 from odradek.broker.metadata.errors import CorruptMetadata
@@ -53,9 +52,6 @@ from odradek.protocol.stored.cluster import (
     UnregisterControllerRecord,
     ZkMigrationStateRecord,
 )
-
-K = TypeVar("K")
-V = TypeVar("V")
 
 NO_LEADER_CHANGE = -2
 ZK_MIGRATION_KEY = ("ZooKeeper migration",)
@@ -150,7 +146,7 @@ class MetadataImageBuilder:
             topics_by_id=topics_by_id,
             brokers=base.brokers if self._brokers is None else self._brokers,
             features=base.features if self._features is None else self._features,
-            configs=_apply_updates(base.configs, self._changed_configs),
+            configs=self._build_configs(),
             next_producer_id=self._next_producer_id,
             access=self._access.build(),
             uninterpreted_records=base.uninterpreted_records
@@ -200,6 +196,17 @@ class MetadataImageBuilder:
                 changed_partitions=tuple(changed_partitions),
             ),
         )
+
+    def _build_configs(self) -> Mapping[ConfigResource, Mapping[str, str]]:
+        if not self._changed_configs:
+            return self._base.configs
+        configs = dict(self._base.configs)
+        for resource, values in self._changed_configs.items():
+            if values:
+                configs[resource] = values
+            else:
+                configs.pop(resource, None)
+        return configs
 
     def _end_transaction(self, offset: int) -> list[tuple[MetadataRecord, int]]:
         if self._transaction_records is None:
@@ -403,19 +410,6 @@ class MetadataImageBuilder:
             self._uninterpreted_records.pop(key, None)
         else:
             self._uninterpreted_records[key] = record
-
-
-def _apply_updates(base: Mapping[K, V], updates: Mapping[K, V]) -> Mapping[K, V]:
-    """Return an updated copy, or `base` if there are no updates. An empty or zero value removes its key."""
-    if not updates:
-        return base
-    updated = dict(base)
-    for key, value in updates.items():
-        if value:
-            updated[key] = value
-        else:
-            updated.pop(key, None)
-    return updated
 
 
 def apply_partition_change(partition: PartitionImage, record: PartitionChangeRecord) -> PartitionImage:
