@@ -111,6 +111,9 @@ class LogConfig:
     delivery_clock_uncertainty_ms: int = _log_key("odradek.log.delivery.clock.uncertainty.ms")
     max_decompressed_batch_bytes: int = _log_key("odradek.log.max.decompressed.batch.bytes")
     max_request_bytes: int = _log_key("socket.request.max.bytes")
+    # The batch size that the broker's memory allows. Only broker configs can raise the limits above it.
+    memory_batch_limit_bytes: int = INT_MAX
+    is_max_message_bytes_capped: bool = False
     # Mirroring: the name is empty unless the topic is a read-only copy, and the epoch is 0 unless it was one.
     mirror_name: str = _log_key("mirror.name")
     mirror_promotion_epoch: int = _log_key("mirror.promotion.epoch")
@@ -565,7 +568,7 @@ def build_log_config(
 
     Args:
         resolver: Broker config that the topic inherits from.
-        memory_bytes: The container's limit or the machine's memory, which bounds the default decompression limit.
+        memory_bytes: The container's limit or the machine's memory, which bounds the size of batches.
 
     Returns:
         The config, in which every key that the topic does not override has its inherited value.
@@ -580,6 +583,8 @@ def build_log_config(
         # The broker and the cleaner each need two to three times the size of a batch.
         max_bytes = min(inherited.max_decompressed_batch_bytes, memory_bytes // 32)
         inherited = replace(inherited, max_decompressed_batch_bytes=max_bytes)
+    if memory_bytes is not None and memory_bytes // 16 < inherited.max_request_bytes:
+        inherited = replace(inherited, memory_batch_limit_bytes=memory_bytes // 16)
     if resolver.is_clustered:
         inherited = replace(inherited, is_cache=True, **_CACHE_FIELDS)
     return apply_topic_overrides(inherited, resolver, overrides)
@@ -602,9 +607,22 @@ def apply_topic_overrides(inherited: LogConfig, resolver: ConfigResolver, overri
     segment_bytes = resolver.topic_value("internal.segment.bytes", overrides)
     if segment_bytes is not None:
         changed["segment_bytes"] = segment_bytes
-    if inherited.is_cache and "max_message_bytes" in changed:
-        ceiling = max(MAX_CLUSTER_BATCH_BYTES, inherited.max_message_bytes)
-        if changed["max_message_bytes"] > ceiling:  # the limit on the decompressed size is not lowered
-            uncapped = replace(inherited, **changed)
-            changed |= {"max_message_bytes": ceiling, "max_decompressed_batch_bytes": uncapped.max_decompressed_size}
-    return replace(inherited, **changed) if changed else inherited
+    return _cap_batch_sizes(replace(inherited, **changed), inherited) if changed else inherited
+
+
+def _cap_batch_sizes(config: LogConfig, inherited: LogConfig) -> LogConfig:
+    """Limit how far a topic's overrides raise the batch sizes, because any client that creates a topic chooses them."""
+    limit_bytes = inherited.memory_batch_limit_bytes
+    decompressed_bytes = min(config.max_decompressed_size, max(limit_bytes, inherited.max_decompressed_size))
+    if inherited.is_cache:
+        limit_bytes = min(limit_bytes, MAX_CLUSTER_BATCH_BYTES)
+    message_bytes = min(config.max_message_bytes, max(limit_bytes, inherited.max_message_bytes))
+    if (message_bytes, decompressed_bytes) == (config.max_message_bytes, config.max_decompressed_size):
+        return config
+    return replace(
+        config,
+        max_message_bytes=message_bytes,
+        is_max_message_bytes_capped=message_bytes < config.max_message_bytes,
+        max_decompressed_batch_bytes=decompressed_bytes,  # the lower bound of `max_decompressed_size`
+        max_request_bytes=decompressed_bytes,  # its upper bound
+    )

@@ -42,6 +42,7 @@ from odradek.storage.log.append import AppendResult
 from odradek.storage.log.partition_log import PartitionLog
 from odradek.storage.log.validator import ValidatedBatch, try_skip_validation
 from odradek.storage.segment.indexes import MAX_INDEX_INTERVAL_BYTES
+from odradek.storage.segment.names import REMOTE_LOG_METADATA_TOPIC
 from odradek.storage.types import AppendOrigin, TopicPartition
 
 logger: Final = logging.getLogger(__name__)
@@ -157,10 +158,20 @@ class Partition:
         self._waiters: dict[PartitionWatcher, None] | None = None
         self._delayed_produces: dict[PartitionWatcher, None] | None = None
         self._attach_log()
-        self._check_index_interval(log.config)
+        self._log_capped_configs(log.config)
 
-    def _check_index_interval(self, config: LogConfig) -> None:
-        if config.index_interval_bytes > MAX_INDEX_INTERVAL_BYTES and self.tp.partition == 0:
+    def _log_capped_configs(self, config: LogConfig) -> None:
+        """Warn about topic configs that do not take full effect. Only the topic's first partition does so."""
+        if self.tp.partition != 0 or self.tp.topic == REMOTE_LOG_METADATA_TOPIC:  # users cannot change its configs
+            return
+        if config.is_max_message_bytes_capped:
+            logger.warning(
+                "limiting batches to less than max.message.bytes; to allow larger ones, raise the broker's "
+                "message.max.bytes topic=%s max_bytes=%d",
+                self.tp.topic,
+                config.max_message_bytes,
+            )
+        if config.index_interval_bytes > MAX_INDEX_INTERVAL_BYTES:
             logger.warning(
                 "indexing more densely than index.interval.bytes topic=%s interval_bytes=%d",
                 self.tp.topic,
@@ -261,8 +272,8 @@ class Partition:
         """Use a new config for later appends. A change of delivery.mode affects consumers immediately."""
         was_scheduled = self.log.delivery is not None
         was_mirrored, self._is_mirrored = self._is_mirrored, bool(config.mirror_name)
-        if config.index_interval_bytes != self.log.config.index_interval_bytes:
-            self._check_index_interval(config)
+        if config != self.log.config:
+            self._log_capped_configs(config)
         self.log.config = config
         if was_mirrored and self.is_leader:  # the epoch of a promotion may arrive before its config
             self.log.assign_epoch(self.leader_epoch)

@@ -203,7 +203,7 @@ class DeadLetterWriter:
         """Build a batch of the first dead letters. Return None if their source records are not available yet."""
         partition, executors, tenant = source.partition, self._executors, source.tenant
         image, data = self._controller.image, b""
-        max_bytes = self._dynamic_config.resolver(image).topic_value("max.message.bytes", image.topic_config(topic))
+        max_bytes = self._dynamic_config.log_config(topic, image).max_message_bytes
         letters = list(islice(((offset, entry) for entry in ranges for offset in entry.offsets), max_count))
         offsets = [offset for offset, _ in letters]
         if deleted_count := bisect_left(offsets, partition.log.log_start_offset):

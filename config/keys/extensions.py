@@ -503,7 +503,7 @@ KEYS: tuple[ConfigKey, ...] = (
         LOW,
         "Maximum decompressed size of a batch that is produced or searched by timestamp. The topic's "
         "max.decompressed.message.bytes, if it is set, and four times its max.message.bytes are also allowed, up to "
-        "socket.request.max.bytes. Unless it is set, it is at most 1/32 of the memory available to the process.",
+        "socket.request.max.bytes and 1/16 of the memory. Unless it is set, it is at most 1/32 of the memory.",
     ),
     broker_key(
         "odradek.log.read.buffer.cap.bytes",

@@ -150,8 +150,8 @@ KEYS: tuple[ConfigKey, ...] = (
         INT,
         1_048_588,
         Range(0),
-        "Maximum size of a record batch, including its header. In cluster mode, a value above 16 MiB takes effect only "
-        "up to the broker's message.max.bytes.",
+        "Maximum size of a record batch, including its header. A value above 1/16 of the memory, or above 16 MiB in "
+        "cluster mode, takes effect only up to the broker's message.max.bytes.",
         (Synonym("message.max.bytes"),),
     ),
     topic_key(
@@ -318,7 +318,7 @@ KEYS: tuple[ConfigKey, ...] = (
         Range(1),
         "Maximum decompressed size of a single record in a compressed batch. By default, only "
         "odradek.log.max.decompressed.batch.bytes applies. A value above that limit raises it, up to "
-        "socket.request.max.bytes.",
+        "socket.request.max.bytes and 1/16 of the memory.",
         (Synonym("max.decompressed.message.bytes"),),
     ),
     topic_key(

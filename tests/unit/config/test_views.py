@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from odradek.config.builders import (
     build_broker_config,
     build_cleaner_config,
@@ -46,7 +48,26 @@ def test_decompression_limit_shrinks_with_the_memory_unless_it_is_configured():
     configured = load_config(None, {}, [f"odradek.log.max.decompressed.batch.bytes={64 << 20}"]).resolver
     assert build_log_config(EMPTY, {}, 512 << 20).max_decompressed_size == 16 << 20
     assert build_log_config(EMPTY, {"max.message.bytes": str(8 << 20)}, 512 << 20).max_decompressed_size == 32 << 20
-    assert build_log_config(EMPTY, {}, 64 << 30) == build_log_config(configured, {}, 512 << 20) == LogConfig()
+    assert build_log_config(configured, {}, 512 << 20).max_decompressed_size == 64 << 20
+    assert build_log_config(EMPTY, {}, 64 << 30) == LogConfig()
+
+
+@pytest.mark.parametrize(
+    ("memory_mib", "broker_mib", "topic_key", "message_mib", "decompressed_mib", "is_capped"),
+    [
+        (512, 1, "max.message.bytes", 32, 32, True),
+        (512, 1, "max.decompressed.message.bytes", 1, 32, False),
+        (512, 50, "max.message.bytes", 50, 100, True),
+        (2048, 1, "max.message.bytes", 1024, 100, False),
+    ],
+)
+def test_only_broker_configs_allow_batches_that_are_too_large_for_the_memory(
+    memory_mib, broker_mib, topic_key, message_mib, decompressed_mib, is_capped
+):
+    resolver = load_config(None, {}, [f"message.max.bytes={broker_mib << 20}"]).resolver
+    config = build_log_config(resolver, {topic_key: str(1024 << 20)}, memory_mib << 20)
+    assert (config.max_message_bytes, config.max_decompressed_size) == (message_mib << 20, decompressed_mib << 20)
+    assert config.is_max_message_bytes_capped is is_capped
 
 
 def test_log_config_takes_overrides_and_broker_only_keys():
