@@ -143,7 +143,7 @@ class _RouteEntry:
         limits = stats.limits
         self.slots = limits.large_rebalance_slots if route.is_rebalance else limits.large_request_slots
         may_list = bool(route.is_listing) or route.api_key is ApiKey.METADATA
-        self.listing_slots = FairSemaphore(ResourceLimit("", MAX_LARGE_REQUESTS + 1)) if may_list else None
+        self.listing_slots = FairSemaphore(MAX_LARGE_REQUESTS + 1) if may_list else None
         self.is_latest_response_large = False
         self.api_key = int(route.api_key)
         self.stats = stats.for_api(route.api_key.name.lower())
@@ -483,7 +483,7 @@ class RequestDispatcher:
         unsent: ResponseMemory | None = None,
     ) -> None:
         self.unsent = unsent or ResponseMemory(stats.limits.responses)
-        self.oversized_response_slot = FairSemaphore(ResourceLimit("", 1))  # for a response above the backlog limit
+        self.oversized_response_slot = FairSemaphore(1)  # for a response above the backlog limit
         self._authorizer = authorizer
         self._run_in_executor = run_in_executor
         self._inline_elements = min(MAX_INLINE_ELEMENTS, stats.limits.request_elements.maximum)

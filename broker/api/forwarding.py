@@ -22,7 +22,6 @@ from odradek.broker.client.peers import MAX_ENVELOPE_CONNECTIONS, MAX_SCHEMA_LOO
 from odradek.broker.network.route import RequestContext, Route
 from odradek.broker.network.socket_server import SocketServer
 from odradek.broker.runtime.fair_semaphore import FairSemaphore
-from odradek.broker.runtime.resource_limit import ResourceLimit
 from odradek.broker.runtime.timeouts import timeout
 from odradek.broker.schemas.subjects import SCHEMA_ID_LOOKUP
 from odradek.broker.security.acl import CLUSTER_ACTION, CLUSTER_RESOURCE_NAME, PRINCIPAL_WITHOUT_ACLS
@@ -74,10 +73,10 @@ class RequestForwarder:
         self._peers = peers
         # Per destination, so that two brokers cannot deadlock and a frozen one does not delay requests for the others.
         self._slots: dict[int | None, FairSemaphore] = defaultdict(
-            partial(_create_slots, MAX_ENVELOPE_CONNECTIONS), {None: _create_slots(MAX_LOCAL_REQUESTS)}
+            partial(FairSemaphore, MAX_ENVELOPE_CONNECTIONS), {None: FairSemaphore(MAX_LOCAL_REQUESTS)}
         )
         self._schema_lookup_slots: dict[int | None, FairSemaphore] = defaultdict(
-            partial(_create_slots, MAX_SCHEMA_LOOKUP_CONNECTIONS)
+            partial(FairSemaphore, MAX_SCHEMA_LOOKUP_CONNECTIONS)
         )
 
     def routes(self) -> dict[ApiKey, Route]:
@@ -179,10 +178,6 @@ class RequestForwarder:
         except ForwardingError:
             return EnvelopeResponse(response_data=None, error_code=ErrorCode.UNKNOWN_SERVER_ERROR)
         return EnvelopeResponse(response_data=response)
-
-
-def _create_slots(count: int) -> FairSemaphore:
-    return FairSemaphore(ResourceLimit(maximum=count))
 
 
 async def _receive(sock: socket.socket, size: int) -> bytes:

@@ -74,8 +74,8 @@ class TlsAcceptor:
         self.send_buffer = memoryview(bytearray(2 * CHUNK_BYTES))  # suffices for the smallest negotiable records
         # Only first steps wait here, so a burst of connections cannot delay the handshakes that have already begun.
         slot_count = min(max(_platform.usable_cpu_count() - 1, 1), IO_THREADS_PER_DIR - 1)
-        self.first_steps = FairSemaphore(ResourceLimit("", slot_count + 1))
-        self.steps = FairSemaphore(ResourceLimit("", IO_THREADS_PER_DIR + 1))
+        self.first_steps = FairSemaphore(slot_count + 1)
+        self.steps = FairSemaphore(IO_THREADS_PER_DIR + 1)
         self.handshakes: Holders[TlsTransport] = Holders(limit)
 
     def create_transport(self, sock: socket.socket, memory: RequestMemory, host: str) -> TlsTransport:

@@ -20,7 +20,7 @@ from odradek.broker.remote.downloads import Demand, Downloader, Priority
 from odradek.broker.remote.read_errors import ReadErrorReporter, is_readable
 from odradek.broker.runtime.executors import Executors
 from odradek.broker.runtime.fair_semaphore import FairSemaphore
-from odradek.broker.runtime.resource_limit import UNKNOWN_TENANT, ResourceLimit
+from odradek.broker.runtime.resource_limit import UNKNOWN_TENANT
 from odradek.config.views import LogConfig
 from odradek.protocol.records.batch import HEADER_SIZE, NO_TIMESTAMP, BatchHeader
 from odradek.protocol.records.errors import (
@@ -69,7 +69,7 @@ class RemoteTimestampSearch:
         self._chunks = chunks
         self._errors = errors
         self._executors = executors
-        self._searches = FairSemaphore(ResourceLimit(maximum=min(MAX_SEARCHES, max_bytes // CHUNK_BYTES) + 1))
+        self._searches = FairSemaphore(min(MAX_SEARCHES, max_bytes // CHUNK_BYTES) + 1)
         self._waiters: dict[asyncio.Event, None] = {}
         self._is_stopping = False
 

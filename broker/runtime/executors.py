@@ -16,7 +16,7 @@ from typing import Any, Protocol, TypeVar
 
 from odradek.broker.runtime.errors import exc_info_if_unexpected
 from odradek.broker.runtime.fair_semaphore import FairSemaphore
-from odradek.broker.runtime.resource_limit import UNKNOWN_TENANT, ResourceLimit
+from odradek.broker.runtime.resource_limit import UNKNOWN_TENANT
 from odradek.broker.runtime.threads import current_thread_predicate, current_threads
 from odradek.broker.runtime.timeouts import loop_time_s
 from odradek.storage.errors import StorageFailure
@@ -110,8 +110,8 @@ class Executors:
         self.abandoned_dirs: set[str] = set()
         self._cpu_pool: Executor | None = None
         self._serial_pool = self._threads.create_pool("serial", 1)
-        self._cpu_slots = FairSemaphore(ResourceLimit("", min(self._threads.core_count, MAX_CPU_THREADS) + 1))
-        self._serial_slots = FairSemaphore(ResourceLimit("", 1))
+        self._cpu_slots = FairSemaphore(min(self._threads.core_count, MAX_CPU_THREADS) + 1)
+        self._serial_slots = FairSemaphore(1)
 
     async def run_io(self, log_dir: str, call: Callable[[], T]) -> T:
         """Run blocking I/O in a log directory's thread pool.

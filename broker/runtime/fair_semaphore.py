@@ -15,13 +15,10 @@ class FairSemaphore:
 
     A tenant gets a second slot only within its share, so it never takes the last free one. The caller bounds
     the number of waiters.
-
-    Args:
-        limit: The number of slots. Waiting for a slot is normal and does not count as a hit.
     """
 
-    def __init__(self, limit: ResourceLimit) -> None:
-        self.limit = limit
+    def __init__(self, slot_count: int) -> None:
+        self.limit = ResourceLimit(maximum=slot_count)
         self._waiters: RoundRobinQueue[tuple[asyncio.Future[None], str]] = RoundRobinQueue()
 
     @asynccontextmanager

@@ -103,8 +103,8 @@ class ResourceLimits:
         self.disk_waiting_bytes = self.requests.maximum // 4  # for the requests that wait for any of the disks
         self.max_rejected_producers = max(10_000, budget_bytes // 8192)
 
-        self.large_request_slots = FairSemaphore(ResourceLimit(maximum=MAX_LARGE_REQUESTS + 1))
-        self.large_rebalance_slots = FairSemaphore(ResourceLimit(maximum=MAX_LARGE_REQUESTS + 1))
+        self.large_request_slots = FairSemaphore(MAX_LARGE_REQUESTS + 1)
+        self.large_rebalance_slots = FairSemaphore(MAX_LARGE_REQUESTS + 1)
 
         self.tls_handshakes = ResourceLimit("tls.handshakes", 1024)
         self.connections = ResourceLimit("max.connections")  # sized by the socket server
@@ -112,7 +112,7 @@ class ResourceLimits:
         self.response_size = configured("odradek.response.max.bytes")  # per response, so it has no usage
         self.fetch_session_slots = ResourceLimit("max.incremental.fetch.session.cache.slots")  # sized by its cache
         self.share_sessions = ResourceLimit("group.share.max.share.sessions")  # sized by its cache
-        self.coordinator_threads = ResourceLimit(maximum=4)  # for assignments and regular expressions
+        self.coordinator_threads = FairSemaphore(4)  # for assignments and regular expressions
         self.descriptors = ResourceLimit("file.descriptors")  # counts only hits; the process metrics have the usage
         self.pinned_files = ResourceLimit()  # closed files that responses or flushes keep open
         self.http_connections = ResourceLimit("http.connections", 64)

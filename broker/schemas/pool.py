@@ -10,7 +10,6 @@ from typing import Any
 from odradek._platform import memory_limit_bytes
 from odradek.broker.runtime.executors import RunInExecutor
 from odradek.broker.runtime.fair_semaphore import FairSemaphore
-from odradek.broker.runtime.resource_limit import ResourceLimit
 from odradek.broker.runtime.tasks import TaskOwner
 from odradek.broker.schemas.interfaces import P, SchemaProcessUnavailable, T
 from odradek.broker.schemas.process import SchemaProcess, size_process_limits
@@ -28,7 +27,7 @@ class SchemaProcessPool:
 
     def __init__(self, run_in_executor: RunInExecutor, idle_timeout_s: float = IDLE_TIMEOUT_S) -> None:
         self._run_in_executor = run_in_executor
-        self._slots = FairSemaphore(ResourceLimit(maximum=MAX_PROCESSES))
+        self._slots = FairSemaphore(MAX_PROCESSES)
         self._process_limits = size_process_limits(memory_limit_bytes())
         self._idle_timeout_s = idle_timeout_s
         self._tasks = TaskOwner("schema-processes")

@@ -23,7 +23,6 @@ from odradek.broker.partition.internal_log import InternalTopicLog
 from odradek.broker.partition.manager import PartitionManager
 from odradek.broker.partition.partition import Partition
 from odradek.broker.partition.transactions import LocalMarkerAppender, TransactionVerifier, VerifyPartitions
-from odradek.broker.runtime.fair_semaphore import FairSemaphore
 from odradek.broker.server.components import RuntimeComponents
 from odradek.config.builders import (
     build_consumer_group_config,
@@ -60,7 +59,6 @@ class CoordinatorComponents:
         min_producer_id: int = 0,
     ) -> None:
         run_in_executor = partial(runtime.executors.run_io, COORDINATOR_EXECUTOR)
-        threads = FairSemaphore(runtime.limits.coordinator_threads)
         self._runtime = runtime
         self.peer_listener: str | None = None  # the inter-broker listener of a cluster member
         self._partitions = partitions
@@ -88,7 +86,6 @@ class CoordinatorComponents:
             transaction_version=lambda: transaction_version(controller.image),
             run_in_executor=run_in_executor,
             limits=runtime.limits,
-            threads=threads,
             min_producer_id=min_producer_id,
             has_remote_leaders=is_distributed,
             shards_move=is_distributed,
@@ -140,7 +137,6 @@ class CoordinatorComponents:
             list_end_offsets=partial(list_end_offsets, partitions, controller.get_image, peers),
             run_in_executor=run_in_executor,
             limits=runtime.limits,
-            threads=threads,
             shards_move=is_distributed,
         )
         self.all: tuple[Coordinator[Any], ...] = (self.share_state, self.groups, self.transactions)

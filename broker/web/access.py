@@ -49,14 +49,14 @@ class HttpAccessControl:
         tls_acceptor: TlsAcceptor | None = None,
     ) -> None:
         self._tls_acceptor = tls_acceptor
-        self._first_handshake_steps = FairSemaphore(ResourceLimit(maximum=1))  # each computes a signature
+        self._first_handshake_steps = FairSemaphore(1)  # each computes a signature
         self._config = config
         self._security = security
         self._audit = security.audit
         self._is_loaded = is_loaded
         self._rate_quotas = rate_quotas
         # PBKDF2 may use one thread of the pool that also serves Kafka requests.
-        self._login_turns = FairSemaphore(ResourceLimit(maximum=1))
+        self._login_turns = FairSemaphore(1)
 
     async def open_transport(self, sock: socket.socket, peer: HttpPeer) -> tuple[Transport, HttpPeer]:
         """See `HttpGate`. TLS is unavailable until its stores are loaded."""

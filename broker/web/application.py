@@ -19,7 +19,6 @@ from tornado.web import Application, RequestHandler, stream_request_body
 from odradek.broker.network.transport import PlaintextTransport, Transport
 from odradek.broker.runtime.fair_semaphore import FairSemaphore
 from odradek.broker.runtime.limits import ResourceLimits
-from odradek.broker.runtime.resource_limit import ResourceLimit
 from odradek.broker.web.health import PROBE_PATHS
 from odradek.broker.web.server import (
     MAX_BODY_BYTES,
@@ -81,7 +80,7 @@ class HttpApplication(Application):
         self.gate = gate
         self.render_error = render_error
         self.path_prefix = path_prefix
-        self.logins = FairSemaphore(ResourceLimit(maximum=MAX_CONCURRENT_LOGINS))
+        self.logins = FairSemaphore(MAX_CONCURRENT_LOGINS)
         self.bodies = limits.http_bodies
 
     async def serve(self, connection: HttpConnection) -> None:

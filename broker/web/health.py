@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 
 from odradek.broker.runtime.fair_semaphore import FairSemaphore
-from odradek.broker.runtime.resource_limit import ResourceLimit
 from odradek.broker.web.server import HttpRequest, HttpResponse, HttpRoute, text_response
 
 ReadinessCheck = Callable[[], str]
@@ -45,7 +44,7 @@ def metrics_and_health_routes(
         return text_response(f"not ready: {reason}", "503 Service Unavailable") if reason else text_response("ready")
 
     return [
-        HttpRoute(METRICS_PATH, metrics, FairSemaphore(ResourceLimit(maximum=MAX_CONCURRENT_SCRAPES))),
+        HttpRoute(METRICS_PATH, metrics, FairSemaphore(MAX_CONCURRENT_SCRAPES)),
         HttpRoute("/healthz", healthz, None),
         HttpRoute("/readyz", readyz, None),
     ]

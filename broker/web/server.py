@@ -365,7 +365,7 @@ class HttpServer:
         self.idle_connections: dict[HttpConnection, None] = {}
         self._descriptors = limits.descriptors
         self.response_memory = response_memory
-        self.turns = FairSemaphore(ResourceLimit(maximum=1))
+        self.turns = FairSemaphore(1)
         self._rate_quotas = rate_quotas
         self._load_application = load_application
         self._serve_connection: ServeConnection | None = None

@@ -211,7 +211,7 @@ class ProduceApi:
         self._run_queue = get_run_queue()
         self._purgatory = Purgatory(asyncio.get_running_loop())
         self._on_rejected = on_rejected or _keep_error
-        self._recompression_slots = recompression_slots or FairSemaphore(ResourceLimit(maximum=RECOMPRESSION_SLOTS))
+        self._recompression_slots = recompression_slots or FairSemaphore(RECOMPRESSION_SLOTS)
         self._schema_verifier = schema_verifier
 
     def produce(self, call: ProduceCall, context: RequestContext) -> ProduceResult | Awaitable[ProduceResult]:

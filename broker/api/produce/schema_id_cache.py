@@ -18,7 +18,6 @@ from urllib.parse import quote
 from odradek.broker.api.produce.schema_validation import MAX_WAIT_S
 from odradek.broker.network.route import RequestContext
 from odradek.broker.runtime.fair_semaphore import FairSemaphore
-from odradek.broker.runtime.resource_limit import ResourceLimit
 from odradek.broker.runtime.tasks import TaskOwner
 from odradek.broker.runtime.timeouts import timeout
 from odradek.broker.schemas.errors import RegistryErrorCode
@@ -58,7 +57,7 @@ class SchemaIdCache:
         self._loop = asyncio.get_running_loop()
         self._checked_s: OrderedDict[_Key, float] = OrderedDict()  # least recently checked first
         self._lookups: dict[str, dict[_Key, _Lookup]] = {}  # by principal
-        self._slots = FairSemaphore(ResourceLimit(maximum=MAX_LOOKUPS_IN_FLIGHT))
+        self._slots = FairSemaphore(MAX_LOOKUPS_IN_FLIGHT)
         self._silent_since_s = math.inf  # since this time, lookups have only been waiting or failing
         self._failure_log = LogRateLimiter(LOG_INTERVAL_S)
 

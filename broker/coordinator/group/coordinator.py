@@ -60,7 +60,6 @@ from odradek.broker.partition.errors import NotLeader, PartitionError
 from odradek.broker.partition.partition import TransactionMarker
 from odradek.broker.partition.transactions import NO_SEQUENCE, TransactionalProducer, TransactionVerifier
 from odradek.broker.runtime.executors import RunInExecutor
-from odradek.broker.runtime.fair_semaphore import FairSemaphore
 from odradek.broker.runtime.limits import ResourceLimits
 from odradek.broker.runtime.slicing import collect, sliced
 from odradek.broker.runtime.state_budget import StateKind, StateSource
@@ -111,7 +110,6 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
         list_end_offsets: Provides the end offsets for the lag of share groups.
         run_in_executor: Computes large assignments and matches regexes off the event loop.
         limits: Memory limits. None disables them.
-        threads: Divides the executor's threads among tenants. None if no other coordinator shares them.
         max_batch_bytes: Size limit of a record batch written to `__consumer_offsets`.
         shards_move: Whether shards move between brokers, and so may miss the deletion of a topic.
     """
@@ -139,7 +137,6 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
         list_end_offsets: ListEndOffsets,
         run_in_executor: RunInExecutor,
         limits: ResourceLimits | None = None,
-        threads: FairSemaphore | None = None,
         max_batch_bytes: int = 1_000_000,
         shards_move: bool = False,
     ) -> None:
@@ -160,7 +157,6 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
             now_ms=now_ms,
             new_uuid=new_uuid,
             limits=limits,
-            threads=threads,
         )
         self._verifier = verifier
         self._new_uuid = new_uuid

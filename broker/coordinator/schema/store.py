@@ -22,7 +22,6 @@ from odradek.broker.partition.manager import PartitionManager
 from odradek.broker.partition.partition import Partition
 from odradek.broker.runtime.executors import Executors
 from odradek.broker.runtime.fair_semaphore import FairSemaphore
-from odradek.broker.runtime.resource_limit import ResourceLimit
 from odradek.broker.runtime.slicing import TimeSlice, iter_snapshot
 from odradek.broker.runtime.state_budget import StateBudget, StateBudgetBusy, StateBudgetExceeded, StateKind
 from odradek.broker.runtime.timeouts import loop_time_s
@@ -124,7 +123,7 @@ class SchemaStore:
         self._get_cluster_id = get_cluster_id
         self._clock = clock
         self.has_lease = self._log.has_lease
-        self._lock = FairSemaphore(ResourceLimit(maximum=1))
+        self._lock = FairSemaphore(1)
         self._record_log = LogRateLimiter(60.0, 10)
         self._foreign_write_s = -inf
         self._reset()

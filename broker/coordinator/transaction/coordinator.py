@@ -53,7 +53,6 @@ from odradek.broker.coordinator.transaction.state import (
 )
 from odradek.broker.partition.errors import PartitionError
 from odradek.broker.runtime.executors import RunInExecutor
-from odradek.broker.runtime.fair_semaphore import FairSemaphore
 from odradek.broker.runtime.limits import ResourceLimits
 from odradek.broker.runtime.resource_limit import UNKNOWN_TENANT
 from odradek.broker.runtime.slicing import gather_sliced, sliced
@@ -148,7 +147,6 @@ class TransactionCoordinator(Coordinator[TransactionShard]):
         transaction_version: Returns the finalized transaction.version.
         run_in_executor: Runs regex matching off the event loop.
         limits: Memory limits. None disables them.
-        threads: Divides the executor's threads among tenants. None if no other coordinator shares them.
         max_batch_bytes: Size limit of a record batch written to `__transaction_state`.
         min_producer_id: Producers with lower ids are fenced, because a restore may have lost their latest state. They
             could otherwise commit a part of a transaction.
@@ -175,7 +173,6 @@ class TransactionCoordinator(Coordinator[TransactionShard]):
         transaction_version: Callable[[], int],
         run_in_executor: RunInExecutor,
         limits: ResourceLimits | None = None,
-        threads: FairSemaphore | None = None,
         max_batch_bytes: int = 1_000_000,
         min_producer_id: int = 0,
         has_remote_leaders: bool = False,
@@ -186,7 +183,7 @@ class TransactionCoordinator(Coordinator[TransactionShard]):
         self._shards_move = shards_move
         self._completions: dict[str, asyncio.Task[None]] = {}  # of prepared transactions, by transactional id
         limits = limits or ResourceLimits()
-        self._threads = threads or FairSemaphore(limits.coordinator_threads)
+        self._threads = limits.coordinator_threads
         self._time_source = time_source
         self._memory = TransactionMemory(limits.state)
         self._config = config

@@ -53,7 +53,6 @@ from odradek.broker.metadata.topic_names import protected_topics
 from odradek.broker.runtime.executors import RunInExecutor
 from odradek.broker.runtime.fair_semaphore import FairSemaphore
 from odradek.broker.runtime.limits import ResourceLimits
-from odradek.broker.runtime.resource_limit import ResourceLimit
 from odradek.broker.runtime.slicing import sliced
 from odradek.broker.runtime.tasks import TaskOwner
 from odradek.broker.runtime.timeouts import timeout
@@ -117,8 +116,8 @@ class Controller(ABC):
         limits: ResourceLimits | None,
     ) -> None:
         self._usage = MetadataUsage((limits or ResourceLimits()).state)
-        self._slots = FairSemaphore(ResourceLimit(maximum=SLOTS))
-        self._large_slots = FairSemaphore(ResourceLimit(maximum=LARGE_SLOTS))
+        self._slots = FairSemaphore(SLOTS)
+        self._large_slots = FairSemaphore(LARGE_SLOTS)
         self._topic_policy = topic_policy
         self._protected_topics = protected_topics(topic_policy.broker_config)
         self._clock = clock

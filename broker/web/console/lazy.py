@@ -10,7 +10,6 @@ from odradek.broker.monitoring.health_sampling import sample_health
 from odradek.broker.runtime.executors import RunInExecutor
 from odradek.broker.runtime.fair_semaphore import FairSemaphore
 from odradek.broker.runtime.gc_tuning import GcGuard
-from odradek.broker.runtime.resource_limit import ResourceLimit
 from odradek.broker.web import policy
 from odradek.broker.web.console import ASSET_CONTENT_TYPES, FormPath, PagePath
 from odradek.broker.web.server import READ_METHODS, HttpRequest, HttpResponse, HttpRoute
@@ -35,7 +34,7 @@ class LazyConsolePages:
         self._gc_guard = gc_guard
         self._pages: ConsolePages | None = None
         self._loading = asyncio.Lock()  # concurrent loads would occupy the threads that scrapes need
-        self._slots = FairSemaphore(ResourceLimit(maximum=MAX_CONCURRENT_PAGES))
+        self._slots = FairSemaphore(MAX_CONCURRENT_PAGES)
 
     def routes(self) -> list[HttpRoute]:
         """Return the console's rows of the route table."""

@@ -14,7 +14,6 @@ from odradek.broker.coordinator.schema.state import (
     RegistryState,
 )
 from odradek.broker.runtime.fair_semaphore import FairSemaphore
-from odradek.broker.runtime.resource_limit import ResourceLimit
 from odradek.broker.runtime.slicing import TimeSlice, sliced, sort_sliced
 from odradek.broker.schemas.errors import RegistryError
 from odradek.broker.schemas.errors import RegistryErrorCode as Code
@@ -60,7 +59,7 @@ class ListBuffers:
 
     def __init__(self, max_bytes: int) -> None:
         self.max_bytes = min(max_bytes, MAX_LIST_BYTES)
-        self.turns = FairSemaphore(ResourceLimit(maximum=MAX_CONCURRENT_LISTS))
+        self.turns = FairSemaphore(MAX_CONCURRENT_LISTS)
 
 
 class Call(NamedTuple):

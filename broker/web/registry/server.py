@@ -6,7 +6,6 @@ from http import HTTPStatus
 
 from odradek.broker.monitoring.components import MonitoredComponents
 from odradek.broker.runtime.fair_semaphore import FairSemaphore
-from odradek.broker.runtime.resource_limit import ResourceLimit
 from odradek.broker.schemas.errors import error_response
 from odradek.broker.schemas.interfaces import CONTENT_TYPE, RestRequest, SchemaRegistry
 from odradek.broker.web import policy
@@ -43,7 +42,7 @@ class RegistryServer:
         self._components = components
         self._gate = gate
         limits = components.stats.limits
-        slots = FairSemaphore(ResourceLimit(maximum=MAX_CONCURRENT_REQUESTS))
+        slots = FairSemaphore(MAX_CONCURRENT_REQUESTS)
         self._route = HttpRoute(ANY_PATH, self._serve, slots, _METHODS, self._admit)
         self.http = HttpServer(
             self._load_application,

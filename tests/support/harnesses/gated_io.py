@@ -12,7 +12,6 @@ from odradek.broker.api.produce.handler import ProduceApi
 from odradek.broker.background.durability import DurabilityManager
 from odradek.broker.runtime.executors import Executors
 from odradek.broker.runtime.fair_semaphore import FairSemaphore
-from odradek.broker.runtime.resource_limit import ResourceLimit
 from odradek.protocol.api_keys import ApiKey
 from odradek.protocol.messages.produce import PartitionProduceData, ProduceRequest, TopicProduceData
 from odradek.protocol.records.builder import build_batch
@@ -60,7 +59,8 @@ class GatedProduceHarness:
         self.host = PartitionHost(*directories, executors=self.executors, page_cache_bytes=0)
         assert self.host.disk is not None
         self.disk: DurabilityManager = self.host.disk
-        self.recompressions = ResourceLimit("", 1)
+        recompression_slots = FairSemaphore(1)
+        self.recompressions = recompression_slots.limit
         self.api = ProduceApi(
             self.host.manager,
             self.host.image,
@@ -69,7 +69,7 @@ class GatedProduceHarness:
             ScriptedVerifier(self.host.manager),
             frozenset(),
             self.host.clock,
-            recompression_slots=FairSemaphore(self.recompressions),
+            recompression_slots=recompression_slots,
         )
 
     def send(

@@ -13,7 +13,6 @@ from odradek.broker.coordinator.runtime.metrics import GroupCoordinatorMetrics
 from odradek.broker.coordinator.runtime.rebalance_log import Member
 from odradek.broker.metadata.image import MetadataImage
 from odradek.broker.runtime.executors import RunInExecutor
-from odradek.broker.runtime.fair_semaphore import FairSemaphore
 from odradek.broker.runtime.limits import ResourceLimits
 from odradek.broker.runtime.timeouts import loop_time_s
 from odradek.config.views import ConsumerGroupConfig, GroupCoordinatorConfig, PerGroupConfig
@@ -38,10 +37,8 @@ class ConsumerGroupContext:
         now_ms: Callable[[], int],
         new_uuid: Callable[[], str],
         limits: ResourceLimits | None = None,
-        threads: FairSemaphore | None = None,
     ) -> None:
         self.limits = limits or ResourceLimits()
-        self.threads = threads or FairSemaphore(self.limits.coordinator_threads)
         self.classic_group_max_size = config.max_size
         self.config: ConsumerGroupConfig = config.consumer
         self.image = image
@@ -69,7 +66,7 @@ class ConsumerGroupContext:
         if not limit.try_acquire(size_bytes, tenant):
             raise CoordinatorNotAvailable
         try:
-            async with self.threads.hold(tenant):
+            async with self.limits.coordinator_threads.hold(tenant):
                 yield
         finally:
             limit.add(-size_bytes, tenant)

@@ -45,12 +45,12 @@ def test_usage_never_exceeds_the_limit_by_more_than_a_tenth(seed):
 
 
 async def test_a_tenant_leaves_the_last_slot_to_others():
-    slots = FairSemaphore(ResourceLimit("l", 4))
+    slots = FairSemaphore(4)
     assert [slots.try_acquire(tenant) for tenant in "aaaabc"] == [True, True, True, False, True, False]
 
 
 async def test_waiting_tenants_take_turns():
-    slots, order = FairSemaphore(ResourceLimit("l", 1)), []
+    slots, order = FairSemaphore(1), []
 
     async def use(tenant):
         async with slots.hold(tenant):
@@ -63,7 +63,7 @@ async def test_waiting_tenants_take_turns():
 
 @pytest.mark.parametrize("steps", ["cancel run release", "cancel release", "release cancel"])
 async def test_a_cancelled_waiter_passes_its_slot_on(steps):
-    slots = FairSemaphore(ResourceLimit("l", 1))
+    slots = FairSemaphore(1)
     await slots.acquire("holder")
     cancelled, following = (asyncio.create_task(slots.acquire(tenant)) for tenant in "ab")
     await asyncio.sleep(0)

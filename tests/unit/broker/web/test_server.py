@@ -25,7 +25,6 @@ from odradek.broker.quota.connections import ConnectionRateQuotas
 from odradek.broker.quota.rates import QuotaWindows
 from odradek.broker.runtime.fair_semaphore import FairSemaphore
 from odradek.broker.runtime.limits import ResourceLimits
-from odradek.broker.runtime.resource_limit import ResourceLimit
 from odradek.broker.web import application, server
 from odradek.broker.web.application import MAX_TARGET_LENGTH, HttpApplication
 from odradek.broker.web.health import NOT_FOUND_HINT, metrics_and_health_routes
@@ -84,7 +83,7 @@ class HttpHarness:
         self.not_ready_reason = ""
         self.limits = limits = ResourceLimits()
         self.quotas = ConnectionRateQuotas(QuotaWindows(2, 1000), lambda: 0, ["KAFKA"], "KAFKA")
-        self.slots = slots = FairSemaphore(ResourceLimit(maximum=16))
+        self.slots = slots = FairSemaphore(16)
         routes = [
             *metrics_and_health_routes(self.scrape, lambda: self.not_ready_reason),
             HttpRoute("/", self.echo, slots),
