@@ -41,14 +41,14 @@ from odradek.broker.coordinator.group.consumer.requests import (
     ConsumerHeartbeatRequest,
     ConsumerHeartbeatResult,
 )
-from odradek.broker.coordinator.group.limits import request_bytes
+from odradek.broker.coordinator.group.limits import AnyGroup, request_bytes
 from odradek.broker.coordinator.group.offsets import (
     OffsetFetchTopicQuery,
     OffsetFetchTopicResult,
     OffsetMetadataManager,
 )
 from odradek.broker.coordinator.group.records import CommittedOffset
-from odradek.broker.coordinator.group.shard import AnyGroup, CommitRequest, GroupCoordinatorShard
+from odradek.broker.coordinator.group.shard import CommitRequest, GroupCoordinatorShard
 from odradek.broker.coordinator.group.sizes import ENTRY_BYTES
 from odradek.broker.coordinator.runtime.base import Coordinator
 from odradek.broker.coordinator.runtime.interfaces import CoordinatorLog, CoordinatorResult

@@ -24,6 +24,7 @@ from odradek.broker.coordinator.runtime.budget import admit_group, admit_state, 
 from odradek.broker.runtime.state_budget import StateBudget, StateKind
 
 AnyGroup = ClassicGroup | ConsumerGroup
+"""Includes ShareGroup and StreamsGroup, which are subclasses of ConsumerGroup."""
 
 
 def admit_join(budget: StateBudget, group: ClassicGroup | None, request: JoinRequest) -> None:

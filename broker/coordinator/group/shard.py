@@ -43,7 +43,7 @@ from odradek.broker.coordinator.group.consumer.records import (
 )
 from odradek.broker.coordinator.group.consumer.requests import ConsumerHeartbeatRequest, ConsumerHeartbeatResult
 from odradek.broker.coordinator.group.consumer_protocol import CONSUMER_PROTOCOL_TYPE
-from odradek.broker.coordinator.group.limits import admit_join, admit_sync, measure_members
+from odradek.broker.coordinator.group.limits import AnyGroup, admit_join, admit_sync, measure_members
 from odradek.broker.coordinator.group.offsets import OffsetMetadataManager, expired_offsets, pending_offset_bytes
 from odradek.broker.coordinator.group.records import (
     GROUP_TYPE,
@@ -123,10 +123,6 @@ class CommitRequest(NamedTuple):
     principal: str = ANONYMOUS_PRINCIPAL
     is_mirrored: bool = False
     """True if a mirror copies the offsets from its source."""
-
-
-AnyGroup = ClassicGroup | ConsumerGroup
-"""Includes ShareGroup and StreamsGroup, which are subclasses of ConsumerGroup."""
 
 
 class GroupCoordinatorShard:

@@ -18,9 +18,10 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping
 from typing import TYPE_CHECKING
 
 from odradek.broker.coordinator.group.classic.group import ClassicGroup
+from odradek.broker.coordinator.group.limits import AnyGroup
 from odradek.broker.coordinator.group.offsets import NO_OFFSET
 from odradek.broker.coordinator.group.records import CommittedOffset
-from odradek.broker.coordinator.group.shard import AnyGroup, GroupCoordinatorShard
+from odradek.broker.coordinator.group.shard import GroupCoordinatorShard
 from odradek.broker.metadata.image import MetadataImage
 from odradek.broker.monitoring.lag.selection import select_active_groups
 from odradek.broker.monitoring.lag.snapshot import LagSnapshot

@@ -20,8 +20,8 @@ from typing import TYPE_CHECKING, NamedTuple
 from odradek.broker.coordinator.group.classic.group import ClassicGroup
 from odradek.broker.coordinator.group.consumer.group import ConsumerGroupState
 from odradek.broker.coordinator.group.coordinator import GroupCoordinator
+from odradek.broker.coordinator.group.limits import AnyGroup
 from odradek.broker.coordinator.group.records import CommittedOffset
-from odradek.broker.coordinator.group.shard import AnyGroup
 from odradek.broker.metadata.image import MetadataImage
 from odradek.broker.monitoring.lag.selection import select_active_groups
 from odradek.broker.partition.manager import PartitionManager

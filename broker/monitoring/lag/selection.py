@@ -5,7 +5,8 @@ from __future__ import annotations
 import heapq
 import sys
 
-from odradek.broker.coordinator.group.shard import AnyGroup, GroupCoordinatorShard
+from odradek.broker.coordinator.group.limits import AnyGroup
+from odradek.broker.coordinator.group.shard import GroupCoordinatorShard
 from odradek.broker.runtime.slicing import collect, iter_snapshot, sliced
 
 

@@ -13,8 +13,8 @@ from typing import Any, cast
 
 from odradek.broker.background.recovery import LogRecoveryManager
 from odradek.broker.coordinator.errors import GroupIdNotFound
+from odradek.broker.coordinator.group.limits import AnyGroup
 from odradek.broker.coordinator.group.records import CommittedOffset
-from odradek.broker.coordinator.group.shard import AnyGroup
 from odradek.broker.coordinator.runtime.metrics import GroupCoordinatorMetrics
 from odradek.broker.metadata.image import MetadataImage
 from odradek.broker.monitoring.components import MonitoredComponents

@@ -9,7 +9,8 @@ from functools import cache
 from odradek.broker.coordinator.group.classic.group import ClassicGroup, ClassicGroupMember, ClassicGroupState
 from odradek.broker.coordinator.group.consumer.group import ConsumerGroupState
 from odradek.broker.coordinator.group.consumer.member import ConsumerGroupMember
-from odradek.broker.coordinator.group.shard import AnyGroup, GroupCoordinatorShard
+from odradek.broker.coordinator.group.limits import AnyGroup
+from odradek.broker.coordinator.group.shard import GroupCoordinatorShard
 from odradek.broker.coordinator.group.streams.group import StreamsGroup
 from odradek.broker.coordinator.transaction.state import TransactionMetadata
 from odradek.broker.monitoring.components import Coordinators, MonitoredComponents

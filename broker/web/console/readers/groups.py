@@ -15,8 +15,8 @@ from odradek.broker.coordinator.group.classic.group import ClassicGroupMember
 from odradek.broker.coordinator.group.consumer.group import ConsumerGroup
 from odradek.broker.coordinator.group.consumer.member import ConsumerGroupMember
 from odradek.broker.coordinator.group.consumer_protocol import CONSUMER_PROTOCOL_TYPE, parse_assignment
+from odradek.broker.coordinator.group.limits import AnyGroup
 from odradek.broker.coordinator.group.records import CommittedOffset
-from odradek.broker.coordinator.group.shard import AnyGroup
 from odradek.broker.coordinator.group.streams.assignor import ASSIGNOR_NAME
 from odradek.broker.coordinator.group.streams.group import StreamsGroup
 from odradek.broker.coordinator.group.streams.tasks import TaskRole
