@@ -159,3 +159,19 @@ async def test_deleting_paused_partition_releases_waiters(hosted: PartitionHost)
     await waiting
     partition.durability.end_log_replacement()
     assert not partition.durability.is_replacing_log
+
+
+@pytest.mark.parametrize(
+    ("config", "key"),
+    [
+        (LogConfig(is_max_message_bytes_capped=True), "message.max.bytes"),
+        (LogConfig(index_interval_bytes=1 << 30), "index.interval.bytes"),
+    ],
+)
+def test_a_capped_topic_config_is_logged_once(
+    hosted: PartitionHost, caplog: pytest.LogCaptureFixture, config: LogConfig, key: str
+) -> None:
+    partition = hosted.create("t")
+    partition.reconfigure(config)
+    partition.reconfigure(config)
+    assert sum(key in message and "topic=t" in message for message in caplog.messages) == 1
