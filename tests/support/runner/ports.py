@@ -1,40 +1,31 @@
-"""Free loopback ports, each handed out once per test run."""
+"""Free loopback ports, each reserved for one process until it exits."""
 
 from __future__ import annotations
 
+import fcntl
 import os
 import socket
+import tempfile
 
 # Below Linux's ephemeral range (32768 and up), so that no outgoing connection takes a port before its broker binds it.
 FIRST_PORT = 20_000
 PORT_COUNT = 12_000
 
-_handed_out = 0
-
-
-def _worker_info() -> tuple[int, int, int]:
-    """Return the run id, this pytest-xdist worker's index and the worker count."""
-    worker = os.environ.get("PYTEST_XDIST_WORKER")
-    if worker is None:
-        return os.getpid(), 0, 1
-    return os.getppid(), int(worker.removeprefix("gw")), int(os.environ["PYTEST_XDIST_WORKER_COUNT"])
+_candidates = iter([FIRST_PORT + (os.getpid() * 97 + index) % PORT_COUNT for index in range(PORT_COUNT)])
+_reservations_fd = os.open(f"{tempfile.gettempdir()}/odradek-test-ports-{os.getuid()}", os.O_RDWR | os.O_CREAT, 0o600)
+"""A process reserves a port by locking the byte at that offset."""
 
 
 def free_port() -> int:
-    """Return an unused loopback TCP port that this run has not handed out before.
+    """Return an unused loopback TCP port that this process has not returned before.
 
-    Concurrent runs start at different points in the range. Workers within a run never share a port, so a stopped broker
-    can always bind its port again.
+    No other worker or concurrent run gets the same port, so a stopped broker can always bind its port again.
     """
-    global _handed_out
-    run, worker, workers = _worker_info()
-    count = PORT_COUNT // workers
-    while _handed_out < count:
-        port = FIRST_PORT + (run * 97 + _handed_out) % count * workers + worker
-        _handed_out += 1
+    for port in _candidates:
         with socket.socket() as probe:
             probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             try:
+                fcntl.lockf(_reservations_fd, fcntl.LOCK_EX | fcntl.LOCK_NB, 1, port)
                 probe.bind(("127.0.0.1", port))
             except OSError:
                 continue
