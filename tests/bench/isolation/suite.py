@@ -75,7 +75,7 @@ PARTS = {
     "life-flink": Scenario(applications.flink),
     "life-producers": Scenario(applications.producers),
     "life-segments": Scenario(applications.segments),
-    "combined": combined.attack_together,
+    "combined-floods": combined.attack_together,
     "combined-large-batches": combined.send_large_batches,
     "amplification": Scenario(requests.amplification),
     "concurrent-requests": Scenario(requests.concurrent_requests),
