@@ -8,7 +8,6 @@ import subprocess
 from collections.abc import Callable
 from concurrent.futures import ProcessPoolExecutor
 
-from tests.support.runner import ports
 from tests.support.runner.prerequisites import require_program, skip_or_fail
 
 CLONE_NEWNET = 0x40000000
@@ -34,7 +33,5 @@ def _run(ip: str, iptables: str, scenario: Callable[..., None], *arguments: obje
     if ctypes.CDLL(None).unshare(CLONE_NEWNET):
         return False
     subprocess.run([ip, "link", "set", "lo", "up"], check=True)
-    # SeaweedFS names its Unix sockets after its ports, so they must differ from those outside the namespace.
-    ports.FIRST_PORT -= ports.PORT_COUNT
     scenario(drop_packets, *arguments)
     return True
