@@ -68,7 +68,7 @@ def largest_requests(key: ApiKey, run: Run) -> None:
     if not versions:
         send(run, "long names", build_request(message_type, {}, long_name), supported[-1])
     for path, version in versions.items():
-        counts, label = counts_along(path, MAX_ELEMENTS), ".".join(path)
+        counts, label = counts_along(path, MAX_ELEMENTS - 1), ".".join(path)  # a tag also counts as an element
         request = build_request(message_type, counts, "n{}".format, lambda index: index.to_bytes(16, "big"))
         assert send(run, f"{label} unknown", request, version) is not None
         request = build_request(
