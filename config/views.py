@@ -113,7 +113,7 @@ class LogConfig:
     max_request_bytes: int = _log_key("socket.request.max.bytes")
     # The batch size that the broker's memory allows. Only broker configs can raise the limits above it.
     memory_batch_limit_bytes: int = INT_MAX
-    is_max_message_bytes_capped: bool = False
+    is_batch_size_capped: bool = False
     # Mirroring: the name is empty unless the topic is a read-only copy, and the epoch is 0 unless it was one.
     mirror_name: str = _log_key("mirror.name")
     mirror_promotion_epoch: int = _log_key("mirror.promotion.epoch")
@@ -131,6 +131,8 @@ class LogConfig:
 
         Clients control topic configs, so these can raise the limit only to what they could send uncompressed.
         """
+        if self.is_batch_size_capped:
+            return self.max_decompressed_batch_bytes
         wanted = 4 * self.max_message_bytes
         if self.max_decompressed_message_bytes < NO_DECOMPRESSED_LIMIT:
             wanted = max(wanted, self.max_decompressed_message_bytes + _MAX_RECORD_LENGTH_BYTES)
@@ -622,7 +624,6 @@ def _cap_batch_sizes(config: LogConfig, inherited: LogConfig) -> LogConfig:
     return replace(
         config,
         max_message_bytes=message_bytes,
-        is_max_message_bytes_capped=message_bytes < config.max_message_bytes,
-        max_decompressed_batch_bytes=decompressed_bytes,  # the lower bound of `max_decompressed_size`
-        max_request_bytes=decompressed_bytes,  # its upper bound
+        max_decompressed_batch_bytes=decompressed_bytes,
+        is_batch_size_capped=True,
     )

@@ -398,7 +398,7 @@ class SocketServer:
                 return _ReachedLimit(f"max.connections={self._limits.max_connections}", everyone)
             if self._is_protected_listener(self._config.inter_broker_listener_name):
                 max_fds -= max_fds // 10  # for other brokers, which cannot replace a client if they are anonymous
-        return _ReachedLimit(f"file descriptors={max_fds}", everyone) if is_reached(total, max_fds, everyone) else None
+        return _ReachedLimit(f"file.descriptors={max_fds}", everyone) if is_reached(total, max_fds, everyone) else None
 
     def _try_add_pending(self, listener: ListenerConfig, host: str) -> bool:
         """Return whether a new connection may begin to log in. It may have replaced another pending connection."""

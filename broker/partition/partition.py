@@ -164,12 +164,13 @@ class Partition:
         """Warn about topic configs that do not take full effect. Only the topic's first partition does so."""
         if self.tp.partition != 0 or self.tp.topic == REMOTE_LOG_METADATA_TOPIC:  # users cannot change its configs
             return
-        if config.is_max_message_bytes_capped:
+        if config.is_batch_size_capped:
             logger.warning(
-                "limiting batches to less than max.message.bytes; to allow larger ones, raise the broker's "
-                "message.max.bytes topic=%s max_bytes=%d",
+                "limiting batches to less than the topic allows; to accept larger ones, raise the broker's "
+                "message.max.bytes topic=%s max_bytes=%d max_decompressed_bytes=%d",
                 self.tp.topic,
                 config.max_message_bytes,
+                config.max_decompressed_size,
             )
         if config.index_interval_bytes > MAX_INDEX_INTERVAL_BYTES:
             logger.warning(

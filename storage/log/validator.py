@@ -339,7 +339,7 @@ def _decompress_records(
             raise RecordTooLarge(max_size + 1, config.max_message_bytes) from size_error
         raise InvalidRecord(
             f"Record batch decompresses to more than {max_size} bytes "
-            "(see max.decompressed.message.bytes and odradek.log.max.decompressed.batch.bytes)"
+            "(see max.decompressed.message.bytes, message.max.bytes and odradek.log.max.decompressed.batch.bytes)"
         ) from size_error
     limit = config.max_decompressed_message_bytes
     if limit < NO_DECOMPRESSED_LIMIT and len(record_bytes) > limit:

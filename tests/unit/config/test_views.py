@@ -56,7 +56,7 @@ def test_decompression_limit_shrinks_with_the_memory_unless_it_is_configured():
     ("memory_mib", "broker_mib", "topic_key", "message_mib", "decompressed_mib", "is_capped"),
     [
         (512, 1, "max.message.bytes", 32, 32, True),
-        (512, 1, "max.decompressed.message.bytes", 1, 32, False),
+        (512, 1, "max.decompressed.message.bytes", 1, 32, True),
         (512, 50, "max.message.bytes", 50, 100, True),
         (2048, 1, "max.message.bytes", 1024, 100, False),
     ],
@@ -67,7 +67,7 @@ def test_only_broker_configs_allow_batches_that_are_too_large_for_the_memory(
     resolver = load_config(None, {}, [f"message.max.bytes={broker_mib << 20}"]).resolver
     config = build_log_config(resolver, {topic_key: str(1024 << 20)}, memory_mib << 20)
     assert (config.max_message_bytes, config.max_decompressed_size) == (message_mib << 20, decompressed_mib << 20)
-    assert config.is_max_message_bytes_capped is is_capped
+    assert config.is_batch_size_capped is is_capped
 
 
 def test_log_config_takes_overrides_and_broker_only_keys():

@@ -164,7 +164,7 @@ async def test_deleting_paused_partition_releases_waiters(hosted: PartitionHost)
 @pytest.mark.parametrize(
     ("config", "key"),
     [
-        (LogConfig(is_max_message_bytes_capped=True), "message.max.bytes"),
+        (LogConfig(is_batch_size_capped=True), "message.max.bytes"),
         (LogConfig(index_interval_bytes=1 << 30), "index.interval.bytes"),
     ],
 )
