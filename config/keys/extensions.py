@@ -501,7 +501,7 @@ KEYS: tuple[ConfigKey, ...] = (
         67_108_864,
         Range(1),
         LOW,
-        "Maximum decompressed size of a batch that is produced or searched by timestamp. The topic's "
+        "Maximum decompressed size of a produced batch. The topic's "
         "max.decompressed.message.bytes, if it is set, and four times its max.message.bytes are also allowed, up to "
         "socket.request.max.bytes and 1/16 of the memory. Unless it is set, it is at most 1/32 of the memory.",
     ),

@@ -360,7 +360,8 @@ def find_in_batch(
             if record.timestamp >= timestamp and record.offset >= start_offset:
                 return record.timestamp, record.offset
         return None
-    record_bytes = read_uncompressed_records(batch, 0, header, max_size=config.max_decompressed_size, pooled=pooled)
+    max_size = max(config.max_decompressed_size, config.max_request_bytes)  # a higher limit may have accepted the batch
+    record_bytes = read_uncompressed_records(batch, 0, header, max_size=max_size, pooled=pooled)
     limit = config.max_decompressed_message_bytes if header.codec else NO_DECOMPRESSED_LIMIT
     return find_by_timestamp(header, record_bytes, timestamp, start_offset, max_body_bytes=limit)
 

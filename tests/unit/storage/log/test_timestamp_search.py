@@ -175,6 +175,13 @@ def test_max_timestamp_search_enforces_decompression_limit(open_log):
         offset_of_max_timestamp(log, 2)
 
 
+def test_stored_batches_stay_searchable_after_the_batch_limit_is_lowered(open_log):
+    log = open_log()
+    append(log, 2, value=b"v" * 5000, codec=1)
+    log.config = LogConfig(max_message_bytes=1000, max_decompressed_batch_bytes=1000)
+    assert offset_for_timestamp(log, NOW + 1, max_offset=2).offset == 1
+
+
 def test_corrupt_batch_raises(open_log):
     log = open_log()
     append(log, 5, codec=1)
