@@ -111,9 +111,7 @@ class LogConfig:
     delivery_clock_uncertainty_ms: int = _log_key("odradek.log.delivery.clock.uncertainty.ms")
     max_decompressed_batch_bytes: int = _log_key("odradek.log.max.decompressed.batch.bytes")
     max_request_bytes: int = _log_key("socket.request.max.bytes")
-    # The batch size that the broker's memory allows. Only broker configs can raise the limits above it.
-    memory_batch_limit_bytes: int = INT_MAX
-    is_batch_size_capped: bool = False
+    is_batch_size_capped: bool = False  # the topic asks for larger batches than the broker allows
     # Mirroring: the name is empty unless the topic is a read-only copy, and the epoch is 0 unless it was one.
     mirror_name: str = _log_key("mirror.name")
     mirror_promotion_epoch: int = _log_key("mirror.promotion.epoch")
@@ -585,14 +583,14 @@ def build_log_config(
         # The broker and the cleaner each need two to three times the size of a batch.
         max_bytes = min(inherited.max_decompressed_batch_bytes, memory_bytes // 32)
         inherited = replace(inherited, max_decompressed_batch_bytes=max_bytes)
-    if memory_bytes is not None and memory_bytes // 16 < inherited.max_request_bytes:
-        inherited = replace(inherited, memory_batch_limit_bytes=memory_bytes // 16)
     if resolver.is_clustered:
         inherited = replace(inherited, is_cache=True, **_CACHE_FIELDS)
-    return apply_topic_overrides(inherited, resolver, overrides)
+    return apply_topic_overrides(inherited, resolver, overrides, memory_bytes)
 
 
-def apply_topic_overrides(inherited: LogConfig, resolver: ConfigResolver, overrides: Mapping[str, str]) -> LogConfig:
+def apply_topic_overrides(
+    inherited: LogConfig, resolver: ConfigResolver, overrides: Mapping[str, str], memory_bytes: int | None = None
+) -> LogConfig:
     """Apply a topic's overrides to the broker's default LogConfig. This is faster than `build_log_config`.
 
     Args:
@@ -609,12 +607,14 @@ def apply_topic_overrides(inherited: LogConfig, resolver: ConfigResolver, overri
     segment_bytes = resolver.topic_value("internal.segment.bytes", overrides)
     if segment_bytes is not None:
         changed["segment_bytes"] = segment_bytes
-    return _cap_batch_sizes(replace(inherited, **changed), inherited) if changed else inherited
+    return _cap_batch_sizes(replace(inherited, **changed), inherited, memory_bytes) if changed else inherited
 
 
-def _cap_batch_sizes(config: LogConfig, inherited: LogConfig) -> LogConfig:
+def _cap_batch_sizes(config: LogConfig, inherited: LogConfig, memory_bytes: int | None) -> LogConfig:
     """Limit how far a topic's overrides raise the batch sizes, because any client that creates a topic chooses them."""
-    limit_bytes = inherited.memory_batch_limit_bytes
+    limit_bytes = INT_MAX
+    if memory_bytes is not None and memory_bytes // 16 < inherited.max_request_bytes:
+        limit_bytes = memory_bytes // 16
     decompressed_bytes = min(config.max_decompressed_size, max(limit_bytes, inherited.max_decompressed_size))
     if inherited.is_cache:
         limit_bytes = min(limit_bytes, MAX_CLUSTER_BATCH_BYTES)

@@ -73,14 +73,14 @@ class DynamicBrokerConfig:
             overrides = {**overrides, **REMOTE_LOG_METADATA_CONFIGS}
         elif topic in INTERNAL_TOPICS and "remote.storage.enable" in overrides:  # Kafka also accepts and ignores it
             overrides = {**overrides, "remote.storage.enable": "false"}
-        return _apply_overrides(self._default_log_config, resolver, tuple(overrides.items()))
+        return _apply_overrides(self._default_log_config, resolver, tuple(overrides.items()), self._memory_bytes)
 
 
 @lru_cache(maxsize=1)  # the partitions of a topic are opened one after another; worker threads also call this
 def _apply_overrides(
-    inherited: LogConfig, resolver: ConfigResolver, overrides: tuple[tuple[str, str], ...]
+    inherited: LogConfig, resolver: ConfigResolver, overrides: tuple[tuple[str, str], ...], memory_bytes: int | None
 ) -> LogConfig:
-    return apply_topic_overrides(inherited, resolver, dict(overrides))
+    return apply_topic_overrides(inherited, resolver, dict(overrides), memory_bytes)
 
 
 class DynamicConfigCache(Generic[V]):

@@ -64,3 +64,9 @@ def test_tiered_topic_is_not_compacted_after_the_default_cleanup_policy_changes(
     image, config = MetadataImage("c", configs=configs), DynamicBrokerConfig(ConfigResolver({}), 1)
     assert [config.log_config(name, image).is_compact for name in ("tiered", "local")] == [False, True]
     assert config.log_config("tiered", image).remote_storage_enable
+
+
+def test_the_memory_caps_the_batch_size_of_a_topic() -> None:
+    image = MetadataImage("c", configs={(TOPIC_RESOURCE, "t"): {"max.message.bytes": str(1 << 30)}})
+    config = DynamicBrokerConfig(ConfigResolver({}), 1, memory_bytes=512 << 20)
+    assert config.log_config("t", image).max_message_bytes == 32 << 20
