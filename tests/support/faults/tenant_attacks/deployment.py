@@ -75,11 +75,8 @@ class Deployment:
 
     def start(self) -> None:
         """Start the nodes, create TOPIC if necessary, and wait for its leader, the coordinators and the registry."""
-        for node in self.nodes:
-            node.launch()
-        for node in self.nodes:
-            node.wait_ready(timeout_s=60)
         with self.create_tenant() as admin:
+            self._start_nodes(admin)
             clients = {node.node_id: admin.connect(node) for node in self.nodes}
             eventually(lambda: all(len(client.metadata([]).brokers) == len(clients) for client in clients.values()))
             topic = {"name": TOPIC, "num_partitions": PARTITION_COUNT, "replication_factor": 1}
@@ -87,6 +84,22 @@ class Deployment:
             eventually(lambda: self._find_roles(clients), timeout_s=60)
             for node in filter(get_registry_port, self.nodes):
                 eventually(partial(self._load_registry, admin, node), timeout_s=60)
+
+    def _start_nodes(self, admin: Tenant) -> None:
+        """Let the first node lead all existing partitions, because attacks expect their topics on one node."""
+        first, *others = self.nodes
+        first.start()
+        if others:
+            client = admin.connect(first)
+
+            def list_leaders() -> set[int]:
+                return {row.leader_id for topic in client.metadata(None).topics for row in topic.partitions}
+
+            eventually(lambda: list_leaders() <= {first.node_id}, timeout_s=60)
+        for node in others:
+            node.launch()
+        for node in others:
+            node.wait_ready(timeout_s=60)
 
     @staticmethod
     def _load_registry(admin: Tenant, node: BrokerProcess) -> bool:
