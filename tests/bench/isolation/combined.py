@@ -32,6 +32,15 @@ def _write_distinct_keys(client: RawClient, topic: str, timestamp: int) -> None:
         client.append(topic, batches.build([], section=section.replace(b"####", b"%04d" % number), **header))
 
 
+def _produce_largest_bomb(client: RawClient, topic: str) -> tuple[bytes, int]:
+    """Produce the largest bomb that the topic accepts. Return the batch and its decompressed size in bytes."""
+    for size in BOMB_SIZES:
+        bomb = build_bomb("value", batches.ZSTD, size)
+        if client.produce(topic, bomb).error_code == 0:
+            return bomb, size
+    raise AssertionError("the topic rejected every bomb")
+
+
 def _compact_bomb(client: RawClient, topic: str) -> None:
     client.append(topic, batches.build([batches.Record(key=b"roll", timestamp=now_ms() + 700_000)]))
     time.sleep(FLOOD_S)
@@ -47,8 +56,7 @@ def attack_together(case: Case) -> None:
         deployment, client = run.deployment, run.connect()
         compacted = attacker.create_topic(1, configs=COMPACTED)
         plain = attacker.create_topic(1)
-        bombs = (build_bomb("value", batches.ZSTD, size) for size in BOMB_SIZES)
-        bomb = next(bomb for bomb in bombs if client.produce(compacted, bomb).error_code == 0)
+        bomb, _ = _produce_largest_bomb(client, compacted)
         _write_distinct_keys(client, compacted, now_ms())
         describe = network.build_describe_request(attacker, 2 * MIB)
         request_bytes = deployment.read_maximum(REQUEST_MEMORY)
@@ -73,10 +81,7 @@ def send_large_batches(case: Case) -> None:
         client = run.connect()
         compacted = attacker.create_topic(1, configs=configs | COMPACTED)
         uncompressed = attacker.create_topic(1, configs=configs | {"compression.type": "uncompressed"})
-        for size in BOMB_SIZES:
-            bomb = build_bomb("value", batches.ZSTD, size)
-            if client.produce(compacted, bomb).error_code == 0:
-                break
+        bomb, size = _produce_largest_bomb(client, compacted)
         large_batch = batches.from_values(bytes(size), timestamp=now_ms())
         with run.measure("filling the state budget"):
             state.commit_long_metadata(attacker, run.deployment.read_maximum(STATE_MEMORY))
