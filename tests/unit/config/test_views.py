@@ -48,8 +48,7 @@ def test_decompression_limit_shrinks_with_the_memory_unless_it_is_configured():
     configured = load_config(None, {}, [f"odradek.log.max.decompressed.batch.bytes={64 << 20}"]).resolver
     assert build_log_config(EMPTY, {}, 512 << 20).max_decompressed_size == 16 << 20
     assert build_log_config(EMPTY, {"max.message.bytes": str(8 << 20)}, 512 << 20).max_decompressed_size == 32 << 20
-    assert build_log_config(configured, {}, 512 << 20).max_decompressed_size == 64 << 20
-    assert build_log_config(EMPTY, {}, 64 << 30) == LogConfig()
+    assert build_log_config(EMPTY, {}, 64 << 30) == build_log_config(configured, {}, 512 << 20) == LogConfig()
 
 
 @pytest.mark.parametrize(

@@ -4,7 +4,7 @@ import subprocess
 import sys
 
 from tests.support.brokers.process import ROOT
-from tests.support.runner.ports import free_port
+from tests.support.runner.ports import FIRST_PORT, PORT_COUNT, free_port
 
 PROGRAM = """
 import sys
@@ -16,5 +16,6 @@ print(ports.free_port())
 
 def test_another_process_skips_a_port_that_is_reserved_but_not_bound() -> None:
     port = free_port()
+    assert FIRST_PORT <= port < FIRST_PORT + PORT_COUNT
     assert free_port() != port
     assert int(subprocess.check_output([sys.executable, "-c", PROGRAM, str(port)], cwd=ROOT)) > port

@@ -86,7 +86,10 @@ class Deployment:
                 eventually(partial(self._load_registry, admin, node), timeout_s=60)
 
     def _start_nodes(self, admin: Tenant) -> None:
-        """Let the first node lead all existing partitions, because attacks expect their topics on one node."""
+        """Start the first node, and start the others once it is the leader of every existing partition.
+
+        An attack sends its requests to one broker, so all partitions of its topic must have the same leader.
+        """
         first, *others = self.nodes
         first.start()
         if others:
