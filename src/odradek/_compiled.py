@@ -86,6 +86,7 @@ MODULES = (
     "odradek.broker.runtime.round_robin",
     "odradek.broker.runtime.slicing",
     "odradek.broker.runtime.tasks",
+    "odradek.broker.runtime.waiting",
     "odradek.broker.security.authorizer",
     "odradek.protocol.codec.reader",
     "odradek.protocol.fast.fetch",

@@ -1,0 +1,51 @@
+"""Results of functions that usually need not wait.
+
+Such a function is an ordinary `def`. It returns its result, or an awaitable of the result if it has to wait after all.
+Callers continue with `then` and `catch`, so that one implementation serves both cases. The awaitable finally reaches
+the dispatcher, which is the only place where a request waits. A caller must return or await every such result.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from typing import Any, TypeAlias, TypeVar
+
+T = TypeVar("T")
+U = TypeVar("U")
+E = TypeVar("E", bound=Exception)
+
+MaybeAwaitable: TypeAlias = T | Awaitable[T]
+
+
+def then(result: MaybeAwaitable[T], on_result: Callable[[T], MaybeAwaitable[U]]) -> MaybeAwaitable[U]:
+    """Return `on_result(result)`. If the result is not available yet, return an awaitable of that value."""
+    if hasattr(result, "__await__"):
+        return _await_then(result, on_result)
+    return on_result(result)
+
+
+def catch(error_type: type[E], call: Callable[[], MaybeAwaitable[T]], on_error: Callable[[E], T]) -> MaybeAwaitable[T]:
+    """Return `call()`, or `on_error(error)` if it raises `error_type`, whether immediately or after waiting."""
+    try:
+        result = call()
+    except error_type as error:
+        return on_error(error)
+    return _await_catch(error_type, result, on_error) if hasattr(result, "__await__") else result
+
+
+async def resolve(result: MaybeAwaitable[T]) -> T:
+    """Return the result, after waiting for it if necessary. This is for callers that are coroutines."""
+    value: Any = result
+    resolved: T = await value if hasattr(value, "__await__") else value
+    return resolved
+
+
+async def _await_then(result: Any, on_result: Callable[[Any], Any]) -> Any:
+    return await resolve(on_result(await result))
+
+
+async def _await_catch(error_type: type[E], result: Any, on_error: Callable[[E], Any]) -> Any:
+    try:
+        return await result
+    except error_type as error:
+        return on_error(error)
