@@ -12,21 +12,24 @@ correlation ID, because the rest of the header may have an unknown layout.
 from __future__ import annotations
 
 from struct import Struct
+from struct import error as StructError
 from typing import Any, Final
 
 from odradek.protocol.api_keys import VERSIONS, ApiKey
-from odradek.protocol.codec.reader import Reader
+from odradek.protocol.codec.compiler import read_tags
+from odradek.protocol.codec.primitives import MAX_STRING_BYTES
 from odradek.protocol.codec.serde import encode
 from odradek.protocol.errors import ProtocolError
 
 SIZE_PREFIX_BYTES: Final = 4
-_MAX_HEADER_ELEMENTS: Final = 16_384
+_CLIENT_ID_POSITION: Final = 10
 
 _SIZE: Final = Struct(">i")
 unpack_size: Final = _SIZE.unpack_from
 pack_size_into: Final = _SIZE.pack_into
 
 _HEADER_THROUGH_CLIENT_ID_LENGTH: Final = Struct(">hhih")
+_unpack_header_start: Final = Struct(">hhi").unpack_from
 _CORRELATION_ID: Final = Struct(">i")
 
 _FLEXIBLE_REQUEST_SINCE: dict[int, int] = {int(key): versions.flexible_since for key, versions in VERSIONS.items()}
@@ -80,18 +83,27 @@ def decode_request_header(frame: memoryview) -> RequestHeader:
         UnsupportedVersion: The API key or version is unknown.
         ProtocolError: The header is malformed.
     """
-    reader = Reader(frame, 0, is_flexible=False, max_elements=_MAX_HEADER_ELEMENTS)
-    api_key, version, correlation_id = reader.int16(), reader.int16(), reader.int32()
-    versions = _VERSIONS_BY_KEY.get(api_key)
-    if versions is None:
-        raise UnsupportedVersion(api_key, version, correlation_id)
-    min_version, max_version, flexible_since = versions
-    if not min_version <= version <= max_version:
-        raise UnsupportedVersion(api_key, version, correlation_id)
-    client_id = reader.nullable_string()
-    reader.is_flexible = version >= flexible_since
-    reader.skip_tags()
-    return RequestHeader(api_key, version, correlation_id, client_id, reader.position)
+    try:
+        start: tuple[int, int, int] = _unpack_header_start(frame)
+        api_key, version, correlation_id = start
+        versions = _VERSIONS_BY_KEY.get(api_key)
+        if versions is None:
+            raise UnsupportedVersion(api_key, version, correlation_id)
+        min_version, max_version, flexible_since = versions
+        if not min_version <= version <= max_version:
+            raise UnsupportedVersion(api_key, version, correlation_id)
+        client_id, position = None, _CLIENT_ID_POSITION
+        length = frame[position - 2] << 8 | frame[position - 1]
+        if length <= MAX_STRING_BYTES:  # otherwise negative, which means null
+            position += length
+            client_id = frame[_CLIENT_ID_POSITION:position].tobytes().decode()
+        if version >= flexible_since:
+            position = read_tags(frame, position, len(frame))[1] if frame[position] else position + 1
+    except (IndexError, StructError, UnicodeDecodeError) as error:
+        raise ProtocolError(f"malformed request header: {error}") from error
+    if position > len(frame):
+        raise ProtocolError("truncated request header")
+    return RequestHeader(api_key, version, correlation_id, client_id, position)
 
 
 def encode_request_header(api_key: int, version: int, correlation_id: int, client_id: str) -> bytes:

@@ -34,19 +34,15 @@ from odradek.broker.runtime.resource_limit import ResourceLimit
 from odradek.broker.runtime.slicing import TimeSlice, run_in_turns
 from odradek.broker.runtime.tasks import TaskOwner, start_inline
 from odradek.broker.security.authorizer import StandardAuthorizer
+from odradek.protocol.api_codec import ApiCodec
 from odradek.protocol.api_keys import ApiKey
-from odradek.protocol.codec.compiler import MAX_ERROR_SAMPLES, ErrorSamples
-from odradek.protocol.codec.serde import decode, encode_incrementally
+from odradek.protocol.codec.compiler import MAX_ERROR_SAMPLES
 from odradek.protocol.errors import ErrorCode, MessageTooLarge, ProtocolError
 from odradek.protocol.headers import (
-    SIZE_PREFIX_BYTES,
     UnsupportedVersion,
     decode_request_header,
     encode_response_frame,
-    encode_response_header,
-    pack_size_into,
 )
-from odradek.protocol.messages import REQUESTS
 from odradek.protocol.messages.api_versions import ApiVersion, ApiVersionsResponse
 
 logger: Final = logging.getLogger(__name__)
@@ -75,38 +71,34 @@ def _check_backlog(backlog: Holders[PendingRequest], size: int, tenant: str) -> 
 class _ResponseEncoder:
     """Encodes a response message with the declared codec, one time slice at a time."""
 
-    __slots__ = ("_context", "_entry", "_errors", "_quotas", "_steps", "_time_slice", "frame", "is_complete")
+    __slots__ = ("_context", "_entry", "_quotas", "_time_slice", "writer")
 
     def __init__(
         self, response: Any, context: RequestContext, entry: _RouteEntry, quotas: RequestQuotas | None
     ) -> None:
-        header = encode_response_header(entry.api_key, context.api_version, context.correlation_id)
-        self.frame = bytearray(bytes(SIZE_PREFIX_BYTES) + header)
-        self._errors: ErrorSamples = {}
-        self._steps = encode_incrementally(response, context.api_version, self.frame, entry.stats.errors, self._errors)
+        codec = entry.get_codec(context.api_version)
+        self.writer = codec.encode_response(response, context.correlation_id, entry.stats.errors)
         self._entry = entry
         self._context = context
         self._quotas = quotas
         self._time_slice = TimeSlice()
-        self.is_complete = False
 
     def advance(self, pause_bytes: int) -> bool:
         """Encode for one time slice or until the size exceeds `pause_bytes`. Return whether `frame` is complete."""
         if self._quotas is not None:
             self._quotas.resume_timer()
-        self.is_complete = True
-        for _ in self._steps:
-            _check_response_size(len(self.frame), self._entry.response_limit, self._context)
-            if self._time_slice.step() or len(self.frame) > pause_bytes:
-                self.is_complete = False
+        writer = self.writer
+        while not writer.is_complete:
+            writer.step()
+            if self._time_slice.step() or writer.size > min(pause_bytes, self._entry.response_limit.maximum):
                 break
-        pack_size_into(self.frame, 0, len(self.frame) - SIZE_PREFIX_BYTES)
-        if self._errors and self.is_complete:
-            for code, topic, group_id in self._errors:
+        _check_response_size(writer.size, self._entry.response_limit, self._context)
+        if writer.is_complete:
+            for code, topic, group_id in writer.error_samples:
                 self._entry.record_error(self._context, code, topic, group_id)
         if self._quotas is not None:
             self._quotas.record_response_encoding_time()
-        return self.is_complete
+        return writer.is_complete
 
 
 def _check_response_size(size: int, limit: ResourceLimit, context: RequestContext) -> None:
@@ -127,7 +119,7 @@ class _RouteEntry:
     __slots__ = (
         "_broker_stats",
         "_codec",
-        "_request_type",
+        "_codecs",
         "api_key",
         "has_group_id",
         "is_latest_response_large",
@@ -150,7 +142,7 @@ class _RouteEntry:
         self.response_limit = stats.limits.response_size
         self.has_group_id = route.has_group_id
         self._codec = route.codec
-        self._request_type: Any = None
+        self._codecs: dict[int, ApiCodec] = {}
         self._broker_stats = stats
 
     def is_listing(self, request: Any) -> bool:
@@ -164,9 +156,12 @@ class _RouteEntry:
         """Decode a request body. Message classes are imported on first use, to keep startup fast."""
         if self._codec is not None:
             return self._codec.decode(frame, position, version, max_elements)
-        if self._request_type is None:
-            self._request_type = REQUESTS[self.route.api_key]
-        return decode(self._request_type, version, frame, position, max_elements)
+        return self.get_codec(version).decode_request(frame, position, max_elements)
+
+    def get_codec(self, version: int) -> ApiCodec:
+        if version not in self._codecs:
+            self._codecs[version] = ApiCodec(self.api_key, version)
+        return self._codecs[version]
 
     def respond(self, response: Any, context: RequestContext, is_large: bool) -> list[Any] | _ResponseEncoder:
         """Apply quotas to a handler's result and count its errors. Return its buffers, or an unfinished encoder."""
@@ -195,8 +190,8 @@ class _RouteEntry:
             if codec is None:
                 encoder = _ResponseEncoder(response, context, self, quotas)
                 is_complete = encoder.advance(SMALL_RESPONSE_BYTES)
-                self.is_latest_response_large = not is_complete or len(encoder.frame) > SMALL_RESPONSE_BYTES
-                return [encoder.frame] if is_complete else encoder
+                self.is_latest_response_large = not is_complete or encoder.writer.size > SMALL_RESPONSE_BYTES
+                return encoder.writer.buffers if is_complete else encoder
             self._count_errors(codec, response, context)
             buffers = codec.encode(response, context.api_version, context.correlation_id)
         if quotas is not None:
@@ -357,42 +352,42 @@ class _DispatchedRequest(PendingRequest):
         self._release_slot()
 
     def _count_response(self, encoder: _ResponseEncoder) -> None:
-        if self._lease is None and len(encoder.frame) > SMALL_RESPONSE_BYTES:
+        if self._lease is None and encoder.writer.size > SMALL_RESPONSE_BYTES:
             backlog = self._dispatcher.response_backlog
             backlog.remove(self)
-            _check_backlog(backlog, len(encoder.frame), self.context.tenant)
-            backlog.update(self, len(encoder.frame), self.context.tenant)
+            _check_backlog(backlog, encoder.writer.size, self.context.tenant)
+            backlog.update(self, encoder.writer.size, self.context.tenant)
 
     def _encode_without_slot(self, encoder: _ResponseEncoder) -> bool:
         """Encode for one time slice. Return False if the response is complete or needs a slot."""
         is_memory_scarce = self._dispatcher.response_backlog.limit.is_half_used
         pause_bytes = SMALL_RESPONSE_BYTES if is_memory_scarce else LARGE_RESPONSE_BYTES
-        if len(encoder.frame) > pause_bytes or encoder.advance(pause_bytes):
+        if encoder.writer.size > pause_bytes or encoder.advance(pause_bytes):
             return False
         self._count_response(encoder)
         return True
 
     def _encode_until(self, encoder: _ResponseEncoder, pause_bytes: int) -> asyncio.Future[None]:
         return get_run_queue().repeat(
-            lambda: not encoder.advance(pause_bytes) and len(encoder.frame) <= pause_bytes, self.context.tenant
+            lambda: not encoder.advance(pause_bytes) and encoder.writer.size <= pause_bytes, self.context.tenant
         )
 
     async def _encode(self, encoder: _ResponseEncoder) -> None:
         run_queue, tenant = get_run_queue(), self.context.tenant
         try:
             await run_queue.repeat(partial(self._encode_without_slot, encoder), tenant)
-            if not encoder.is_complete:
+            if not encoder.writer.is_complete:
                 if self._lease is None:
                     await self._acquire_slot()
                     self._dispatcher.response_backlog.remove(self)
                 await self._encode_until(encoder, self._dispatcher.response_backlog.limit.maximum)
-            if not encoder.is_complete:
+            if not encoder.writer.is_complete:
                 async with self._dispatcher.oversized_response_slot.hold(tenant):
                     await self._encode_until(encoder, self._entry.response_limit.maximum)
         except Exception as failure:
             self._on_error(failure)
             return
-        self._record_and_finish([encoder.frame])
+        self._record_and_finish(encoder.writer.buffers)
 
     async def await_handler(self, handler: Coroutine[Any, Any, Any]) -> None:
         """Run a suspended handler to its end."""
