@@ -162,7 +162,7 @@ class FetchLoop:
         """Apply a response, and return the size of its records."""
         received_s, size_bytes, out_of_range = loop_time_s(), 0, {}
         self._capacity_deadline_s = received_s + CAPACITY_WAIT_S
-        self._time_slice = TimeSlice.for_scan(self._owner.clock.monotonic_ns)
+        self._time_slice = TimeSlice()
         for topic in response.responses:
             for data in topic.partitions:
                 await self._time_slice.maybe_yield()

@@ -1,4 +1,8 @@
-"""Time slicing for loops whose length a client controls (docs/design/adr/0021-bounded-requests.md)."""
+"""Time slicing for background jobs, and for work that the size of a request does not bound.
+
+Write `async for item in sliced(items)`, or call `await time_slice.maybe_yield()` in any other kind of loop.
+See docs/design/adr/0021-bounded-requests.md.
+"""
 
 from __future__ import annotations
 
@@ -16,36 +20,23 @@ from odradek.broker.runtime.threads import current_threads
 
 T = TypeVar("T")
 
-SLICE_NS = 2_000_000
-"""How long a request may block the event loop before it yields."""
-SCAN_SLICE_NS = 1_000_000
-"""The shorter time slice of periodic scans and monitoring, which must delay requests as little as possible."""
+SLICE_NS = 1_000_000
+"""How long a loop may block the event loop before it yields."""
+SCAN_SLICE_NS = SLICE_NS
 MIN_STEPS: Final = 8
 MAX_SUSPENDED_CALLS = 1_024
 SORT_RUN_LENGTH = 256
 
 
 class TimeSlice:
-    """Decides when a loop yields with `await asyncio.sleep(0)`.
+    """The time for which a loop may run before other tasks get a turn. The first slice begins immediately."""
 
-    By default, timing begins after MIN_STEPS, so that a request with a few items never reads the clock or yields.
-    """
+    __slots__ = ("_end_ns", "_monotonic_ns", "_untimed_steps")
 
-    __slots__ = ("_duration_ns", "_end_ns", "_monotonic_ns", "_untimed_steps")
-
-    def __init__(self, monotonic_ns: Callable[[], int] | None = None) -> None:
-        self._monotonic_ns = monotonic_ns or current_threads.get().monotonic_ns
-        self._duration_ns = SLICE_NS
-        self._untimed_steps = MIN_STEPS - 1
-        self._end_ns = 0
-
-    @classmethod
-    def for_scan(cls, monotonic_ns: Callable[[], int]) -> TimeSlice:
-        """Return a time slice of SCAN_SLICE_NS that begins immediately, because one step may be expensive."""
-        time_slice = cls(monotonic_ns)
-        time_slice._duration_ns, time_slice._untimed_steps = SCAN_SLICE_NS, 0
-        time_slice._begin()
-        return time_slice
+    def __init__(self) -> None:
+        self._monotonic_ns: Callable[[], int] = current_threads.get().monotonic_ns
+        self._untimed_steps = MIN_STEPS
+        self._end_ns = self._monotonic_ns() + SLICE_NS
 
     def step(self) -> bool:
         """Count one step, and return whether it ends the time slice. The next one begins automatically."""
@@ -59,13 +50,16 @@ class TimeSlice:
         return False
 
     async def maybe_yield(self) -> None:
-        """Count one step, and yield to the event loop if it ends the time slice."""
-        if self.step():
+        """If the time slice has ended, yield to the event loop and then begin the next one."""
+        if self._has_ended():
             await asyncio.sleep(0)
             self._begin()
 
+    def _has_ended(self) -> bool:
+        return self._monotonic_ns() >= self._end_ns
+
     def _begin(self) -> None:
-        self._end_ns = self._monotonic_ns() + self._duration_ns
+        self._end_ns = self._monotonic_ns() + SLICE_NS
 
 
 async def run_in_turns(handler: Coroutine[Any, Any, T], wait_for_turn: Callable[[], asyncio.Future[None]]) -> T:
@@ -191,8 +185,8 @@ class _SlicedIterator(Generic[T]):
         return self
 
     async def __anext__(self) -> T:
-        if self._has_started and self._time_slice.step():
-            await asyncio.sleep(0)
+        if self._has_started and self._time_slice._has_ended():  # noqa: SLF001 (avoids a second coroutine per item)
+            await self._time_slice.maybe_yield()
         self._has_started = True
         for item in self._items:
             return item

@@ -235,7 +235,7 @@ class ProduceApi:
     async def produce_in_steps(self, call: ProduceCall, context: RequestContext) -> ProduceResult:
         """Like `produce`, but yield to the event loop between steps. The context must own the records."""
         appends: list[_Append] = []
-        time_slice = TimeSlice.for_scan(self._monotonic_ns)
+        time_slice = TimeSlice()
         # The steps of a transaction are larger, because each can need a request to another broker for verification.
         size = BATCHES_PER_STEP // 8 if call.transactional_id is None else BATCHES_PER_STEP
         for start in range(0, len(call.batches), size):

@@ -300,7 +300,7 @@ class SchemaStore:
             await self._partition.durability.wait_until_durable(end_offset)
             if self._partition.log.high_watermark < end_offset:
                 raise RegistryError(RegistryErrorCode.STORE_ERROR, f"{SCHEMAS_TOPIC} has uncommitted records.")
-            time_slice = TimeSlice.for_scan(self._clock.monotonic_ns)
+            time_slice = TimeSlice()
             async for data in self._log.scan(0, range(self._next_offset, end_offset)):
                 for position, header in iter_batches(data):
                     if header.base_offset < end_offset and not header.is_control:

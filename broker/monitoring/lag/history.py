@@ -329,7 +329,7 @@ class LagHistory:
                     by_topic.setdefault(row.topic, []).append((row.partition, row.start_offset, row.lag))
         end_offsets, time_slice = (
             EndOffsets(self._partitions, self._peers),
-            TimeSlice.for_scan(self._clock.monotonic_ns),
+            TimeSlice(),
         )
         now_ms, partition_count = self._clock.now_ms(), 0
         histories, uncommitted, not_ready = {}, {}, {}

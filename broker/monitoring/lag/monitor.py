@@ -104,7 +104,7 @@ class LagMonitor:
         await self._peers.refresh(image, shards)
         peers = self._peers.partitions
         cache = self._timestamp_cache
-        maybe_yield = TimeSlice.for_scan(self._clock.monotonic_ns).maybe_yield
+        maybe_yield = TimeSlice().maybe_yield
         collector = self._collector_class(image, self._partitions, peers, cache, self._clock.now_ms, maybe_yield)
         cache.begin_refresh()
         await collector.collect_groups(shards)

@@ -81,7 +81,7 @@ async def read_groups(
         return [], LOADING_REASON
     end_offsets = await _refresh_end_offsets(components, coordinators)
     is_visible = cache(lambda name: topic in (None, name) and user.is_authorized(TOPIC_DESCRIBE, name))
-    time_slice = TimeSlice.for_scan(components.clock.monotonic_ns)
+    time_slice = TimeSlice()
     rows: list[tuple[AnyGroup, GroupRow]] = []
     share_groups: list[AnyGroup] = []
     for shard in coordinators.groups.shards():
@@ -128,7 +128,7 @@ async def read_unread_groups(
         return UnreadGroups((), 0, is_complete=False)
     consumers, error = await read_groups(components, user, topic)
     is_complete = not error and not coordinators.groups.failed_partitions()
-    rows, time_slice = [], TimeSlice.for_scan(components.clock.monotonic_ns)
+    rows, time_slice = [], TimeSlice()
     for row in consumers:
         await time_slice.maybe_yield()
         try:
@@ -373,7 +373,7 @@ async def read_record_timestamps(
             entry.request(next_offset)
             lookups.append((entry, next_offset))
     try:
-        await timestamps.end_refresh(TimeSlice.for_scan(monotonic_ns).maybe_yield)
+        await timestamps.end_refresh(TimeSlice().maybe_yield)
         await timestamps.wait_for_lookups(LOOKUP_TIMEOUT_S)
     finally:
         await timestamps.close()

@@ -154,7 +154,7 @@ async def _read_topics(
 ) -> list[TopicRow]:
     """Build the topic rows. Also add each partition to the two counters and to `delivery_summary_builder`."""
     rows = []
-    time_slice = TimeSlice.for_scan(components.clock.monotonic_ns)
+    time_slice = TimeSlice()
     for topic in tuple(topics):
         if not user.is_authorized(TOPIC_DESCRIBE, topic.name):
             await time_slice.maybe_yield()
@@ -283,7 +283,7 @@ async def _read_topic(
     counted = topic._replace(partitions=()) if first else topic
     if not (totals := await _read_topics(components, user, [counted], Counter(), Counter(), DeliverySummaryBuilder())):
         return None, ""
-    time_slice = TimeSlice.for_scan(components.clock.monotonic_ns)
+    time_slice = TimeSlice()
     rows = []
     shows_log_dirs = user.may_describe_cluster()
     end = min(first + max_count, len(topic.partitions))

@@ -6,26 +6,15 @@ from itertools import count
 
 import pytest
 
-from odradek.broker.runtime.slicing import (
-    MIN_STEPS,
-    SCAN_SLICE_NS,
-    SLICE_NS,
-    TimeSlice,
-    gather_sliced,
-    iter_snapshot,
-    sliced,
-)
+from odradek.broker.runtime.slicing import SLICE_NS, TimeSlice, gather_sliced, iter_snapshot, sliced
+from odradek.storage.env.threads import SYSTEM_THREADS
 
 
-def test_request_is_timed_after_its_first_steps() -> None:
-    time_slice = TimeSlice(count(0, SLICE_NS).__next__)
-    assert [time_slice.step() for _ in range(MIN_STEPS + 3)] == [False] * MIN_STEPS + [True, False, True]
-
-
-@pytest.mark.parametrize(("step_ns", "expected"), [(0, 0), (SCAN_SLICE_NS // 10, 10), (SCAN_SLICE_NS, 100)])
-async def test_scan_yields_after_each_time_slice(step_ns: int, expected: int) -> None:
+@pytest.mark.parametrize(("step_ns", "expected"), [(0, 0), (SLICE_NS // 10, 10), (SLICE_NS, 100)])
+async def test_loop_yields_after_each_time_slice(monkeypatch, step_ns: int, expected: int) -> None:
     now_ns = yield_count = 0
-    time_slice = TimeSlice.for_scan(lambda: now_ns)
+    monkeypatch.setattr(SYSTEM_THREADS, "monotonic_ns", lambda: now_ns)
+    time_slice = TimeSlice()
     for _ in range(100):
         now_ns += step_ns
         other_work = asyncio.Event()
@@ -45,11 +34,11 @@ def test_snapshot_releases_each_item_in_turn() -> None:
     assert list(snapshot) == [{1}]
 
 
-async def test_sliced_reads_each_item_after_the_preceding_yield() -> None:
+async def test_sliced_reads_each_item_after_the_preceding_yield(monkeypatch) -> None:
     trace: list[object] = []
-    time_slice = TimeSlice.for_scan(count(0, SCAN_SLICE_NS).__next__)
+    monkeypatch.setattr(SYSTEM_THREADS, "monotonic_ns", count(0, SLICE_NS).__next__)
     asyncio.get_running_loop().call_soon(trace.append, "other work")
-    async for _ in sliced(map(trace.append, range(2)), time_slice):
+    async for _ in sliced(map(trace.append, range(2))):
         trace.append("body")
     assert trace == [0, "body", "other work", 1, "body"]
 
