@@ -300,8 +300,6 @@ class _DispatchedRequest(PendingRequest):
         await self._acquire_slot()
         try:
             await self.await_handler(handle())
-            if self._is_operation_working():
-                await get_run_queue().repeat(self._is_operation_working, self.context.tenant)
         finally:
             if not self._is_encoding:
                 self._release_slot()
@@ -329,10 +327,6 @@ class _DispatchedRequest(PendingRequest):
         if not hasattr(result, "__await__"):
             return result
         return await (result if context.request_quotas is None else context.request_quotas.run_timed(result))
-
-    def _is_operation_working(self) -> bool:
-        waiter = self.waiter
-        return isinstance(waiter, DelayedOperation) and waiter.needs_time_slice()
 
     def continue_encoding(self, encoder: _ResponseEncoder) -> None:
         """Encode the rest of the response in a task, which is cancelled if the connection closes.

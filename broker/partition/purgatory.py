@@ -16,20 +16,17 @@ import logging
 import math
 from collections import deque
 from collections.abc import Callable, Hashable
-from typing import Any, Protocol
+from typing import Any, Final, Protocol
 
 from odradek._compiled import mypyc_attr
 from odradek.broker.runtime.errors import exc_info_if_unexpected
 
 logger = logging.getLogger(__name__)
 
-TICK_MS = 1
-"""Deadlines are rounded up to ticks of this length, the resolution of the event loop's timers."""
-
-HEAP_PURGE_THRESHOLD = 1024
+HEAP_PURGE_THRESHOLD: Final = 1024
 """The deadline heap is rebuilt without stale entries once its size exceeds twice the live entries plus this number."""
 
-MAX_OPERATIONS_PER_ITERATION = 64
+MAX_OPERATIONS_PER_ITERATION: Final = 64
 """Operations processed per event loop iteration, at about 20 µs each including the response."""
 
 
@@ -49,12 +46,12 @@ class DelayedOperation:
     def __init__(self, purgatory: Purgatory) -> None:
         self._purgatory = purgatory
         self.changed: set[Any] = set()  # keys that changed since the last completion check
-        self.deadline_tick = -1  # the deadline in units of TICK_MS, or -1 while not in the purgatory
+        self.deadline_tick = -1  # in milliseconds of event loop time, or -1 while not in the purgatory
 
     def wake(self, key: Hashable) -> None:
-        """Record that `key` has changed and schedule a call to `try_complete`."""
+        """Record that `key` has changed and schedule a call to `try_complete`, once the operation is tracked."""
         changed = self.changed
-        if not changed:
+        if not changed and self.deadline_tick >= 0:
             self._purgatory.schedule_check(self)
         changed.add(key)
 
@@ -69,10 +66,6 @@ class DelayedOperation:
     def expire(self) -> None:
         """Complete the operation because its timeout has elapsed."""
         raise NotImplementedError
-
-    def needs_time_slice(self) -> bool:
-        """Return whether the operation has work left that does not depend on an event."""
-        return False
 
     def set_callbacks(self, on_response: Callable[[Any], None], on_error: Callable[[Exception], None]) -> None:
         """Register the completion callbacks. Exactly one of them is called, unless `cancel` is called first.
@@ -116,7 +109,9 @@ class Purgatory:
         Args:
             wait_ms: Timeout, rounded up so that the operation never expires early.
         """
-        tick = operation.deadline_tick = math.ceil((self._loop.time() * 1000 + wait_ms) / TICK_MS)
+        tick = operation.deadline_tick = math.ceil(self._loop.time() * 1000 + wait_ms)
+        if operation.changed:
+            self.schedule_check(operation)
         bucket = self._buckets.get(tick)
         if bucket is not None:
             bucket[operation] = None
@@ -156,7 +151,7 @@ class Purgatory:
         """Expire every operation immediately."""
         for bucket in tuple(self._buckets.values()):
             for operation in tuple(bucket):
-                self.check_or_expire(operation, None)
+                self._check_or_expire(operation, None)
 
     def _check_woken(self) -> None:
         """Check one batch of woken operations and defer the rest to the next event loop iteration."""
@@ -164,7 +159,7 @@ class Purgatory:
             for _ in range(min(len(self._woken), MAX_OPERATIONS_PER_ITERATION)):
                 operation = self._woken.popleft()
                 changed, operation.changed = operation.changed, set()
-                self.check_or_expire(operation, changed)
+                self._check_or_expire(operation, changed)
                 if operation.changed:  # it has used a whole time slice and woken itself to continue
                     break
         finally:
@@ -172,7 +167,7 @@ class Purgatory:
             if self._woken:
                 self._loop.call_soon(self._check_woken)
 
-    def check_or_expire(self, operation: DelayedOperation, changed: set[Any] | None) -> None:
+    def _check_or_expire(self, operation: DelayedOperation, changed: set[Any] | None) -> None:
         """Check an operation that is still tracked, or expire it if `changed` is None. An error fails it."""
         if operation.deadline_tick < 0:
             return
@@ -188,10 +183,10 @@ class Purgatory:
 
     def _arm_timer(self, tick: int) -> None:
         self._timer_tick = tick
-        self._timer = self._loop.call_at(tick * TICK_MS / 1000, self._on_timer)
+        self._timer = self._loop.call_at(tick / 1000, self._on_timer)
 
     def _on_timer(self) -> None:
-        now_tick = math.floor(self._loop.time() * 1000 / TICK_MS)
+        now_tick = math.floor(self._loop.time() * 1000)
         ticks = self._tick_heap
         is_expiry_scheduled = bool(self._expiring)
         while ticks and (ticks[0] <= now_tick or ticks[0] not in self._buckets):
@@ -206,6 +201,6 @@ class Purgatory:
         """Expire one batch of operations and defer the rest to the next event loop iteration."""
         expiring = self._expiring
         for _ in range(min(MAX_OPERATIONS_PER_ITERATION, len(expiring))):
-            self.check_or_expire(expiring.popleft(), None)
+            self._check_or_expire(expiring.popleft(), None)
         if expiring:
             self._loop.call_soon(self._expire_batch)

@@ -104,7 +104,6 @@ class PartitionResult:
         "aborted_transactions",
         "current_leader",
         "diverging_epoch",
-        "encoded",
         "error_code",
         "high_watermark",
         "index",
@@ -127,11 +126,6 @@ class PartitionResult:
         self.current_leader: LeaderIdAndEpoch | None = None
         self.region: Any = None  # locates the records in a segment; set if size is not 0
         self.size = 0
-        self.encoded: bytes | None = None
-
-    def pre_encode(self, version: int) -> None:
-        """Encode a final result without records now, which shortens the step that encodes the whole response."""
-        self.encoded = _ResponseEncoder(version).encode_partition(self)
 
     def release(self) -> None:
         """Release the records, which will not be sent. Idempotent."""
@@ -270,18 +264,11 @@ class _ResponseEncoder:
         chunks[0] = _pack_int32(size) + chunks[0]
         return chunks
 
-    def encode_partition(self, result: PartitionResult) -> bytes:
-        self._write_partition(result)
-        return b"".join(self._fields)
-
     def _write_partition(self, result: PartitionResult) -> None:
         fields, aborted = self._fields, result.aborted_transactions
         if len(fields) - self._joined_count > _FIELDS_PER_JOIN:
             fields[self._joined_count :] = [b"".join(fields[self._joined_count :])]
             self._joined_count += 1
-        if result.encoded is not None:
-            fields.append(result.encoded)
-            return
         offsets: bytes = _pack_partition(
             result.index, result.error_code, result.high_watermark, result.last_stable_offset, result.log_start_offset
         )

@@ -11,8 +11,8 @@
   with such a partition responds as soon as it has any records, and otherwise waits for at least
   remote.fetch.max.wait.ms. A failed remote read is KAFKA_STORAGE_ERROR, which clients retry at the same offset. Unlike
   other errors it does not end the wait, because some clients retry without a backoff.
-- In a cluster, neither does NOT_LEADER_OR_FOLLOWER for a partition that is being opened. A broker without its lease
-  returns records, but that error instead of any result that depends on where the log ends.
+- In a cluster, a fetch keeps waiting while its partition is being opened. A broker without its lease returns records,
+  but NOT_LEADER_OR_FOLLOWER instead of any result that depends on where the log ends.
 - The first partition with data returns at least one batch regardless of size limits, so that a consumer cannot get
   stuck on a large batch (KIP-74).
 - If the response would exceed the client's quota, it is replaced by an empty response with a throttle time (KIP-219).
@@ -32,23 +32,16 @@ See Kafka's KafkaApis.handleFetchRequest and DelayedFetch.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Callable
 from functools import partial
 from operator import attrgetter
 from typing import TYPE_CHECKING, Any, Final
 
 from odradek.broker.api.errors import to_error_code
-from odradek.broker.api.fetch.sessions import (
-    FINAL_EPOCH,
-    INITIAL_EPOCH,
-    CachedPartition,
-    FetchSession,
-    FetchSessionCache,
-)
+from odradek.broker.api.fetch.sessions import INITIAL_EPOCH, CachedPartition, FetchSession, FetchSessionCache
 from odradek.broker.api.leader_hints import LeaderHints
 from odradek.broker.metadata.image import MetadataImage
-from odradek.broker.network.route import TIME_SLICE_NS, RequestContext
-from odradek.broker.network.run_queue import get_run_queue
+from odradek.broker.network.route import RequestContext
 from odradek.broker.partition.errors import (
     HighWatermarkBehind,
     InconsistentTopicIdRequested,
@@ -63,7 +56,8 @@ from odradek.broker.partition.manager import PartitionManager
 from odradek.broker.partition.partition import READ_COMMITTED, Partition
 from odradek.broker.partition.purgatory import DelayedOperation, Purgatory
 from odradek.broker.runtime.limits import FETCHED_PARTITION_BYTES, ResourceLimits
-from odradek.broker.runtime.threads import current_threads
+from odradek.broker.runtime.slicing import sliced
+from odradek.broker.runtime.waiting import MaybeAwaitable
 from odradek.broker.security.acl import CLUSTER_ACTION, TOPIC_ALTER_CONFIGS, TOPIC_READ
 from odradek.protocol.api_keys import ApiKey
 from odradek.protocol.errors import ErrorCode
@@ -94,11 +88,8 @@ if TYPE_CHECKING:
 
 FIRST_VERSION_WITH_STORAGE_ERROR: Final = 6
 
-READS_PER_CLOCK_CHECK: Final = 32
-"""A fetch reads this many partitions at a time, and yields to other connections once its time slice has ended."""
-
-PARTITIONS_PER_STEP: Final = 4096
-"""A full request with more partitions yields to the event loop while its session is built."""
+PARTITIONS_PER_STEP: Final = 32
+"""A fetch that starts with more active partitions reads them in time slices, because each read may open files."""
 
 REDUCED_FETCH_BYTES: Final = 1024 * 1024
 """The response size limit while response memory is scarce, and the most copied data with which a fetch waits."""
@@ -148,7 +139,6 @@ class FetchApi:
         self._descriptors = limits.descriptors
         self.response_memory = limits.responses
         self.waiting_memory = limits.waiting_fetches
-        self.run_queue = get_run_queue()
         self.partitions = partitions
         self.image = image
         self.sessions = sessions
@@ -197,28 +187,11 @@ class FetchApi:
             max_bytes = min(max_bytes, context.request_quotas.fetch_limit_bytes())
         return max_bytes
 
-    def fetch(
-        self, request: FetchParams, context: RequestContext
-    ) -> FetchResult | DelayedFetch | Awaitable[FetchResult | DelayedFetch]:
+    def fetch(self, request: FetchParams, context: RequestContext) -> MaybeAwaitable[FetchResult | DelayedFetch]:
         """Read the requested partitions, waiting up to max_wait_ms for min_bytes."""
-        if len(request.partitions) > PARTITIONS_PER_STEP and request.session_epoch in (INITIAL_EPOCH, FINAL_EPOCH):
-            return self._fetch_in_steps(request, context)
         session = self.sessions.resolve(request, _get_session_owner(request, context))
         if not isinstance(session, FetchSession):
             return FetchResult([], error_code=session.value)
-        return DelayedFetch(self, request, context, session).start()
-
-    async def _fetch_in_steps(self, request: FetchParams, context: RequestContext) -> FetchResult | DelayedFetch:
-        """Handle a large full request. No other request can see its session until it has a response."""
-        context.continues_after_disconnect = True  # a client that has only half-closed gets its response
-        partitions = request.partitions
-        request.partitions, request.forgotten = [], []
-        session = self.sessions.resolve(request, _get_session_owner(request, context))
-        assert isinstance(session, FetchSession)
-        for start in range(0, len(partitions), PARTITIONS_PER_STEP):
-            request.partitions = partitions[start : start + PARTITIONS_PER_STEP]
-            session.update(request)
-            await asyncio.sleep(0)
         return DelayedFetch(self, request, context, session).start()
 
 
@@ -232,23 +205,11 @@ def _get_session_owner(request: FetchParams, context: RequestContext) -> object:
 class DelayedFetch(DelayedOperation):
     """One Fetch request. It enters the purgatory only if it cannot be completed immediately.
 
-    The first pass reads the session's active partitions, and each later pass rereads those that have changed. A pass
-    may take several event loop iterations. The watch keys are `CachedPartition` objects.
+    It first reads the session's active partitions. While it waits, it rereads those that change. The watch keys are
+    `CachedPartition` objects, or None for a change of the session itself.
     """
 
-    __slots__ = (
-        "_api",
-        "_context",
-        "_is_queued",
-        "_may_wait",
-        "_opening_callbacks",
-        "_reader",
-        "_request",
-        "_reserved_bytes",
-        "_session",
-        "_stale",
-        "_unread",
-    )
+    __slots__ = ("_api", "_context", "_may_wait", "_reader", "_request", "_reserved_bytes", "_session")
 
     def __init__(self, api: FetchApi, request: FetchParams, context: RequestContext, session: FetchSession) -> None:
         super().__init__(api.purgatory)
@@ -256,51 +217,59 @@ class DelayedFetch(DelayedOperation):
         self._request = request
         self._context = context
         self._session = session
-        self._reader = _FetchReader(api, request, context)
+        self._reader = _FetchReader(api, request, context, session.topic_names)
         self._reserved_bytes = 0
-        self._is_queued = False  # whether it is in the run queue
-        self._may_wait = request.max_wait_ms > 0 and session.size > 0 and not api.is_stopping
-        self._apply_acl_changes()
-        self._unread = _in_reverse_order(session.active)  # the rest of the current pass
-        self._stale: set[Any] = set()  # the partitions of the next pass
-        self._opening_callbacks: dict[asyncio.Future[None], Callable[[Any], None]] | None = None
+        self._may_wait = request.max_wait_ms > 0 and session.size > 0
 
-    def start(self) -> FetchResult | DelayedFetch:
+    def start(self) -> MaybeAwaitable[FetchResult | DelayedFetch]:
         """Return the response if it is ready. Otherwise enter the purgatory and return self."""
-        if self._session.fetch is not None:
-            self._session.fetch.wake(None)  # it is superseded
-        self._session.fetch = self
+        session = self._session
+        if session.fetch is not None:
+            session.fetch.wake(None)  # it is superseded
+        session.fetch = self
+        self._apply_acl_changes()
+        partitions = _sort_in_read_order(list(session.active))
+        if len(partitions) > PARTITIONS_PER_STEP:
+            return self._start_in_time_slices(partitions)
         try:
-            response = self._advance()
+            self._reader.read(partitions)
+            return self._try_respond() or self._delay()
         except BaseException:
             self.cancel()
             raise
-        if response is not None:
-            return response
-        self._request.partitions.clear()  # no limit covers them, and the client decides how long the fetch waits
-        self._request.forgotten.clear()
-        # A fetch that only needs more time slices still responds to a client that has half-closed its connection.
-        self._context.continues_after_disconnect = self._reader.can_respond() or not self._may_wait
-        self._purgatory.add(self, max(self._reader.storage_wait_ms(), self._request.max_wait_ms))
+
+    async def _start_in_time_slices(self, partitions: list[CachedPartition]) -> FetchResult | DelayedFetch:
+        try:
+            async for start in sliced(range(0, len(partitions), PARTITIONS_PER_STEP)):
+                if self._session.fetch is not self:
+                    break
+                if self._apply_acl_changes():
+                    self.changed.update(self._session.active)
+                self._reader.read(partitions[start : start + PARTITIONS_PER_STEP])
+                self._context.continues_after_disconnect = not self._wants_more_data()
+            return self._try_respond() or self._delay()
+        except BaseException:
+            self.cancel()
+            raise
+
+    def _delay(self) -> DelayedFetch:
+        request = self._request
+        request.partitions, request.forgotten = [], []  # no limit covers them, and the client decides how long to wait
+        # A fetch that waits only for the broker still responds to a client that has half-closed its connection.
+        self._context.continues_after_disconnect = not self._wants_more_data()
+        self._purgatory.add(self, max(self._reader.storage_wait_ms(), request.max_wait_ms))
         return self
 
-    def needs_time_slice(self) -> bool:
-        """Return whether a pass is in progress."""
-        return bool(self._unread) and self.deadline_tick >= 0
-
     def try_complete(self, changed: set[Any]) -> None:
-        """Continue reading, and complete the fetch if its response is ready."""
+        """Reread the changed partitions, and complete the fetch if its response is ready."""
         quotas = self._context.request_quotas
         if quotas is not None:
             quotas.resume_timer()
-        self._stale.update(changed)
-        self._stale.discard(None)
-        if self._session.fetch is self and self._apply_acl_changes():
-            self._stale.update(self._session.active)
-        if not self._unread:
-            self._unread = _in_reverse_order(self._stale)
-            self._stale.clear()
-        response = self._advance()
+        if self._session.fetch is self:
+            if self._apply_acl_changes():
+                changed.update(self._session.active)
+            self._reader.read(_sort_in_read_order([cached for cached in changed if cached is not None]))
+        response = self._try_respond()
         if response is not None:
             self.complete(response)
         elif quotas is not None:
@@ -319,10 +288,6 @@ class DelayedFetch(DelayedOperation):
             self._api.waiting_memory.add(-self._reserved_bytes, self._context.tenant)
             self._reserved_bytes = 0
         self._reader.release()
-        if self._opening_callbacks is not None:
-            for opening, callback in self._opening_callbacks.items():
-                opening.remove_done_callback(callback)
-            self._opening_callbacks = None
         if self._session.fetch is self:
             self._session.fetch = None
             self._session.close_if_unused()
@@ -336,52 +301,27 @@ class DelayedFetch(DelayedOperation):
         self._reader.checked_topic = None
         return True
 
-    def _advance(self) -> FetchResult | None:
-        """Read the next partitions of the current pass, and return the response if it is ready."""
-        if self._session.fetch is not self:
-            self.cancel()
-            return FetchResult([], error_code=ErrorCode.INVALID_FETCH_SESSION_EPOCH.value)
-        reader, unread = self._reader, self._unread
-        reader.has_lease = self._api.partitions.hosting.has_lease()
-        monotonic_ns = current_threads.get().monotonic_ns
-        deadline_ns = monotonic_ns() + TIME_SLICE_NS
-        while unread:
-            for _ in range(min(len(unread), READS_PER_CLOCK_CHECK)):
-                reader.read(unread.pop())
-            if unread and monotonic_ns() >= deadline_ns:
-                break
-        if self._may_wait and not (self._session.is_cached or self._reserved_bytes or reader.can_respond()):
+    def _wants_more_data(self) -> bool:
+        return self._may_wait and not self._reader.can_respond() and not self._api.is_stopping
+
+    def _try_reserve_memory(self) -> bool:
+        """Return whether there is memory to wait. The session cache accounts for the partitions of its sessions."""
+        if not self._session.is_cached and not self._reserved_bytes:
             size_bytes = self._session.size * FETCHED_PARTITION_BYTES
             self._may_wait = self._api.waiting_memory.try_acquire(size_bytes, self._context.tenant)
             self._reserved_bytes = size_bytes if self._may_wait else 0
-        if not unread and (reader.can_respond() or not self._may_wait) and not reader.storage_wait_ms():
+        return self._may_wait
+
+    def _try_respond(self) -> FetchResult | None:
+        """End the fetch and return its response, or return None if it must wait."""
+        if self._session.fetch is not self:
+            response = FetchResult([], error_code=ErrorCode.INVALID_FETCH_SESSION_EPOCH.value)
+        elif (self._wants_more_data() and self._try_reserve_memory()) or self._reader.storage_wait_ms():
+            return None
+        else:
             response = self._build_response()
-            self.cancel()
-            return response
-        if unread:
-            if not self._is_queued:
-                self._is_queued = True
-                self._api.run_queue.add(self._continue_pass, self._context.tenant)
-        elif self._stale:
-            self.wake(None)
-        if reader.openings is not None:
-            self._watch_openings(reader.openings)
-            reader.openings = None
-        return None
-
-    def _continue_pass(self) -> None:
-        self._is_queued = False
-        self._purgatory.check_or_expire(self, set())
-
-    def _watch_openings(self, openings: dict[asyncio.Future[None], CachedPartition]) -> None:
-        callbacks = self._opening_callbacks = self._opening_callbacks or {}
-        for opening, cached in openings.items():
-            if opening not in callbacks:
-                callbacks[opening] = partial(self._on_opened, cached)
-                opening.add_done_callback(callbacks[opening])
-
-    def _on_opened(self, cached: CachedPartition, opening: object) -> None:
-        self.wake(cached)
+        self.cancel()
+        return response
 
     def _build_response(self) -> FetchResult:
         session, reader, context = self._session, self._reader, self._context
@@ -411,12 +351,8 @@ class DelayedFetch(DelayedOperation):
         return response
 
 
-def _in_reverse_order(partitions: Iterable[CachedPartition]) -> list[CachedPartition]:
-    ordered = list(partitions)
-    if not _is_ordered(ordered):
-        ordered.sort(key=_READ_ORDER)
-    ordered.reverse()
-    return ordered
+def _sort_in_read_order(partitions: list[CachedPartition]) -> list[CachedPartition]:
+    return partitions if _is_ordered(partitions) else sorted(partitions, key=_READ_ORDER)
 
 
 def _is_ordered(partitions: list[CachedPartition]) -> bool:
@@ -438,6 +374,7 @@ class _FetchReader:
         "_context",
         "_has_busy_read",
         "_has_error",
+        "_has_lease",
         "_includes_aborted",
         "_is_checked_topic_allowed",
         "_is_debugging",
@@ -445,22 +382,22 @@ class _FetchReader:
         "_is_read_committed",
         "_max_bytes",
         "_min_bytes",
+        "_openings",
         "_remote_wait_ms",
         "_results",
         "_scan_budget",
         "_size_limited",
-        "_topic_id",
-        "_topic_name",
+        "_topic_names",
         "checked_topic",
-        "has_lease",
         "leader_ids",
         "may_await_storage",
-        "openings",
         "unauthorized_count",
         "withheld",
     )
 
-    def __init__(self, api: FetchApi, request: FetchParams, context: RequestContext) -> None:
+    def __init__(
+        self, api: FetchApi, request: FetchParams, context: RequestContext, topic_names: dict[TopicKey, str]
+    ) -> None:
         max_bytes = api.limit_response_bytes(request.max_bytes, context)
         self._api = api
         self._context = context
@@ -474,17 +411,16 @@ class _FetchReader:
         self._min_bytes = min(request.min_bytes, max_bytes)  # set to 0 by an error or a diverging epoch
         self._has_busy_read = False
         self._has_error = False  # other than a transient one
-        self.has_lease = True
+        self._has_lease = True
         self.unauthorized_count = 0  # topics that were denied, or whose unknown id prevented the check
-        self.openings: dict[asyncio.Future[None], CachedPartition] | None = None  # found, but not yet watched
+        self._openings: dict[asyncio.Future[None], Callable[[Any], None]] = {}  # with the callback added to each
         self._remote_wait_ms = 0  # set once a partition is read from the remote tier
         self.may_await_storage = True
         self._bytes_read = 0
         self._scan_budget = ScanBudget()  # bounds the work that this request spends searching for due batches
         self._results: dict[CachedPartition, PartitionResult] = {}
         self._size_limited: set[CachedPartition] = set()  # their unused size limit was deducted from _min_bytes
-        self._topic_id = b""  # the last id that was resolved, and its name
-        self._topic_name = ""
+        self._topic_names = topic_names
         self.leader_ids: set[int] = set()  # the leaders named in error results
         self.withheld: set[CachedPartition] = set()  # their records may become readable without a notification
 
@@ -500,12 +436,17 @@ class _FetchReader:
 
     def ordered_results(self) -> dict[CachedPartition, PartitionResult]:
         """Return the results in session order. They need sorting only if an idle partition changed during the wait."""
-        if not _is_ordered(list(self._results)):
+        if len(self._results) > 1 and not _is_ordered(list(self._results)):
             self._results = {key: self._results[key] for key in sorted(self._results, key=_READ_ORDER)}
         return self._results
 
-    def read(self, cached: CachedPartition) -> None:
-        """Read a partition, replacing any earlier result, and watch it for changes."""
+    def read(self, partitions: list[CachedPartition]) -> None:
+        """Read partitions, replacing any earlier results, and watch them for changes."""
+        self._has_lease = self._api.partitions.hosting.has_lease()
+        for cached in partitions:
+            self._read_partition(cached)
+
+    def _read_partition(self, cached: CachedPartition) -> None:
         params, partition = cached.params, cached.watched
         previous = self._results.get(cached)
         if previous is not None:
@@ -529,10 +470,14 @@ class _FetchReader:
             else:
                 self._results[cached] = self._handle_error(params, partition, failure)
                 if isinstance(failure, PartitionOpening):
-                    self.openings = self.openings or {}
-                    self.openings[failure.done] = cached
+                    self._watch_opening(failure.done, cached)
                 elif partition is not None and isinstance(failure, _TRANSIENT_ERRORS):
                     cached.watch(partition)  # a download may succeed, or the lease return, during the wait
+
+    def _watch_opening(self, opening: asyncio.Future[None], cached: CachedPartition) -> None:
+        if opening not in self._openings:
+            self._openings[opening] = partial(cached.wake)  # not equal to the callback of the session's next fetch
+            opening.add_done_callback(self._openings[opening])
 
     def _authorize(self, cached: CachedPartition) -> bool:
         """Return whether the client may read a partition, or raise UnknownTopicId."""
@@ -554,23 +499,21 @@ class _FetchReader:
         self._min_bytes = 0
         result.error_code = ErrorCode.TOPIC_AUTHORIZATION_FAILED.value
         result.aborted_transactions = []
-        result.pre_encode(self._context.api_version)
 
     def _resolve_topic_id(self, topic_id: bytes) -> str:
         topic_image = self._api.image().topics_by_id.get(topic_id)
         if topic_image is None:
             raise UnknownTopicId
-        self._topic_id, self._topic_name = topic_id, topic_image.name
-        return self._topic_name
+        self._topic_names[topic_id] = topic_image.name
+        return topic_image.name
 
     def _get_partition(self, params: PartitionParams) -> Partition:
         partitions, topic = self._api.partitions, params.topic
         if isinstance(topic, str):
             return partitions.get(topic, params.index)
-        if topic == self._topic_id:
-            partition = partitions.find((self._topic_name, params.index))
-            if partition is not None and partition.topic_id == topic:
-                return partition
+        partition = partitions.find((self._topic_names.get(topic, ""), params.index))
+        if partition is not None and partition.topic_id == topic:
+            return partition
         partition = partitions.get(self._resolve_topic_id(topic), params.index)
         if partition.topic_id != topic:
             raise InconsistentTopicIdRequested
@@ -588,13 +531,13 @@ class _FetchReader:
         result.last_stable_offset = offsets.last_stable_offset
         result.log_start_offset = offsets.log_start_offset
         max_offset = offsets.last_stable_offset if self._is_read_committed else offsets.high_watermark
-        if not self.has_lease and not offsets.log_start_offset <= params.fetch_offset < max_offset:
+        if not self._has_lease and not offsets.log_start_offset <= params.fetch_offset < max_offset:
             raise LeaseExpired
         if params.fetch_offset >= max_offset:
             partition.ensure_current_high_watermark()
         if params.last_fetched_epoch >= 0:
             epoch, end_offset = log.end_offset_for_epoch(params.last_fetched_epoch)
-            if not self.has_lease and (epoch < params.last_fetched_epoch or end_offset < params.fetch_offset):
+            if not self._has_lease and (epoch < params.last_fetched_epoch or end_offset < params.fetch_offset):
                 raise LeaseExpired
             if epoch < 0:
                 raise OffsetOutOfRange(params.fetch_offset, offsets.log_start_offset, offsets.log_end_offset)
@@ -698,7 +641,6 @@ class _FetchReader:
             leader_id, leader_epoch = leader
             result.current_leader = LeaderIdAndEpoch(leader_id=leader_id, leader_epoch=leader_epoch)
             self.leader_ids.add(leader_id)
-        result.pre_encode(self._context.api_version)
         return result
 
     def _discard(self, result: PartitionResult) -> None:
@@ -706,6 +648,8 @@ class _FetchReader:
         result.release()
 
     def release(self) -> None:
-        """Release the regions of all results."""
+        """Release the regions of all results, and stop waiting for partitions to be opened."""
         for result in self._results.values():
             result.release()
+        for opening, callback in self._openings.items():
+            opening.remove_done_callback(callback)

@@ -79,7 +79,7 @@ class CachedPartition:
         session = self._session
         session.activate(self)
         self.unwatch()
-        if session.fetch is not None:
+        if session.fetch is not None and self.is_active:  # a forgotten partition stays inactive
             session.fetch.wake(self)
 
     def must_respond(self, result: PartitionResult) -> bool:
@@ -110,6 +110,7 @@ class FetchSession:
         "last_used_ms",
         "owner",
         "size",
+        "topic_names",
         "topics",
         "uses_topic_ids",
     )
@@ -125,6 +126,7 @@ class FetchSession:
         self.has_invalid_topic = False
         self.last_used_ms = 0.0
         self.topics: dict[TopicKey, dict[int, CachedPartition]] = {}
+        self.topic_names: dict[TopicKey, str] = {}  # of the topic ids that have been resolved
         self.size = 0  # the number of partitions
         self.active: list[CachedPartition] = []
         self.fetch: DelayedOperation | None = None  # the latest request, until it ends
@@ -168,6 +170,7 @@ class FetchSession:
             self.size -= 1
             if not self.topics[topic]:
                 del self.topics[topic]
+                self.topic_names.pop(topic, None)
 
     def activate(self, cached: CachedPartition) -> None:
         """Make the next request read a partition."""

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from odradek.broker.api.fetch.handler import READS_PER_CLOCK_CHECK, DelayedFetch
+from odradek.broker.api.fetch.handler import DelayedFetch
 from odradek.broker.quota.clients import RequestQuotas
 from odradek.broker.security.acl import (
     CLUSTER_RESOURCE_NAME,
@@ -29,7 +29,13 @@ from tests.support.harnesses.clocks import NOW_MS
 from tests.support.harnesses.handlers import await_operation
 from tests.support.harnesses.partition_host import PartitionHost, request_context
 from tests.support.runner.waiting import wait_until
-from tests.unit.broker.api.fetch.test_delayed_fetch import fetch_partition, fetch_topic, slow_reads  # noqa: F401
+from tests.unit.broker.api.fetch.test_delayed_fetch import (
+    WIDE,
+    fetch_partition,
+    fetch_topic,
+    slow_reads,  # noqa: F401
+    start_wide_fetch,
+)
 from tests.unit.broker.api.fetch.test_handler import (
     BATCH_BYTES,
     MAX_BYTES,
@@ -137,16 +143,14 @@ async def test_delayed_fetch_returns_nothing_after_revocation(
 @pytest.mark.pure
 @pytest.mark.usefixtures("slow_reads")
 async def test_revocation_applies_between_time_slices(consumer: SecuredConsumer, hosted: PartitionHost) -> None:
-    count = 3 * READS_PER_CLOCK_CHECK
-    hosted.create("wide", partitions=count)
+    hosted.create("wide", partitions=len(WIDE))
     consumer.set_acls("allow read wide")
-    topic = fetch_topic("wide", *(fetch_partition(index, 0) for index in range(count)))
-    operation = consumer.begin(FetchRequest(topics=[topic]), 12)
-    assert operation.needs_time_slice()
+    handler = await start_wide_fetch(consumer)
+    read_count = sum(bool(hosted.manager.get("wide", index).waiters) for index in WIDE)
+    assert 0 < read_count < len(WIDE)
     consumer.set_acls("")
-    hosted.manager.get("wide", count - 1).append(batch())
-    results = summarize(to_message(await await_operation(operation), 12))
-    assert results == [(0, 0, [])] * READS_PER_CLOCK_CHECK + [(DENIED, -1, [])] * (count - READS_PER_CLOCK_CHECK)
+    hosted.manager.get("wide", WIDE[-1]).append(batch())
+    assert summarize(await handler) == [(0, 0, [])] * read_count + [(DENIED, -1, [])] * (len(WIDE) - read_count)
 
 
 @by_name_and_id

@@ -11,11 +11,12 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from odradek.broker.api.fetch.handler import READS_PER_CLOCK_CHECK
-from odradek.broker.network.route import TIME_SLICE_NS, RequestContext
+from odradek.broker.api.fetch.handler import PARTITIONS_PER_STEP
+from odradek.broker.network.route import RequestContext
 from odradek.broker.partition.partition import READ_COMMITTED, Partition
 from odradek.broker.partition.purgatory import DelayedOperation
 from odradek.broker.runtime.limits import FETCHED_PARTITION_BYTES
+from odradek.broker.runtime.slicing import SLICE_NS
 from odradek.config.views import LogConfig
 from odradek.protocol.messages.fetch import FetchPartition, FetchRequest, FetchResponse, FetchTopic, ForgottenTopic
 from odradek.storage.env.threads import SYSTEM_THREADS
@@ -38,12 +39,13 @@ TOPICS = ("a", "b")
 PARTITIONS = 2
 MAX_BYTES = 4 * BATCH_BYTES
 VERSION = 17
+WIDE = range(3 * PARTITIONS_PER_STEP)
 
 
 @pytest.fixture
 def slow_reads(monkeypatch: pytest.MonkeyPatch) -> None:
     """End the time slice at every clock check."""
-    monkeypatch.setattr(SYSTEM_THREADS, "monotonic_ns", count(0, TIME_SLICE_NS).__next__)
+    monkeypatch.setattr(SYSTEM_THREADS, "monotonic_ns", count(0, SLICE_NS).__next__)
 
 
 class Fetcher(Consumer):
@@ -371,28 +373,36 @@ async def test_closing_a_session_lets_its_delayed_fetch_complete(hosted: Partiti
     assert not partition.waiters and not idle.waiters
 
 
-@pytest.mark.parametrize("expires", [False, True])
+async def start_wide_fetch(consumer: Consumer, **fields: Any) -> asyncio.Future[FetchResponse]:
+    """Run the first time slice of a fetch from the topic "wide"."""
+    handler = asyncio.ensure_future(consumer.fetch(*(("wide", index, 0) for index in WIDE), **fields))
+    await asyncio.sleep(0)
+    assert not handler.done()
+    return handler
+
+
 @pytest.mark.usefixtures("slow_reads")
-async def test_wide_fetch_is_spread_over_iterations(hosted: PartitionHost, expires: bool) -> None:
-    indexes = range(2 * READS_PER_CLOCK_CHECK + 1)
-    request = FetchRequest(topics=[fetch_topic("absent", *(fetch_partition(index, 0) for index in indexes))])
-    pending_fetch = PendingFetch(Fetcher(hosted), request)
-    if expires:
-        pending_fetch.operation.expire()
-    assert not pending_fetch.responses
-    await wait_until(lambda: pending_fetch.responses, timeout_s=5)
-    assert [data.partition_index for data in partition_responses(pending_fetch.responses[0])] == list(indexes)
+async def test_wide_fetch_is_spread_over_iterations(hosted: PartitionHost) -> None:
+    handler = await start_wide_fetch(Fetcher(hosted))
+    assert [data.partition_index for data in partition_responses(await handler)] == list(WIDE)
 
 
 @pytest.mark.usefixtures("slow_reads")
 async def test_append_between_iterations_of_a_wide_fetch_is_not_lost(hosted: PartitionHost) -> None:
-    indexes = range(READS_PER_CLOCK_CHECK + 1)
-    partition = hosted.create("a", len(indexes))
-    topic = fetch_topic("a", *(fetch_partition(index, 0) for index in indexes))
-    pending_fetch = PendingFetch(Fetcher(hosted), FetchRequest(max_wait_ms=60_000, min_bytes=1, topics=[topic]))
+    partition = hosted.create("wide", len(WIDE))
+    handler = await start_wide_fetch(Fetcher(hosted), max_wait_ms=60_000, min_bytes=1)
     partition.append(batch())
-    await wait_until(lambda: pending_fetch.responses, timeout_s=5)
-    assert offsets(partition_responses(pending_fetch.responses[0])[0]) == [0]
+    assert offsets(partition_responses(await asyncio.wait_for(handler, 5))[0]) == [0]
+
+
+@pytest.mark.usefixtures("slow_reads")
+async def test_cancelled_wide_fetch_stops_watching(hosted: PartitionHost) -> None:
+    partition = hosted.create("wide")
+    handler = await start_wide_fetch(Fetcher(hosted))
+    assert partition.waiters
+    handler.cancel()
+    await asyncio.wait([handler])
+    assert not partition.waiters
 
 
 async def test_sessionless_fetch_does_not_wait_above_the_partition_limit(hosted: PartitionHost) -> None:

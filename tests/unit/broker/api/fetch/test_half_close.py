@@ -8,14 +8,15 @@ from time import monotonic_ns
 import pytest
 
 from odradek.broker.api.dispatcher import RequestDispatcher
-from odradek.broker.api.fetch.handler import READS_PER_CLOCK_CHECK, FetchApi
+from odradek.broker.api.fetch.handler import PARTITIONS_PER_STEP, FetchApi
 from odradek.broker.api.fetch.sessions import FetchSessionCache
 from odradek.broker.api.leader_hints import LeaderHints
 from odradek.broker.api.routes import build_handler_table
-from odradek.broker.network.route import TIME_SLICE_NS, Route
+from odradek.broker.network.route import Route
 from odradek.broker.quota.clients import ClientQuotas
 from odradek.broker.quota.rates import QuotaWindows
 from odradek.broker.runtime.instruments import BrokerStats
+from odradek.broker.runtime.slicing import SLICE_NS
 from odradek.protocol.api_keys import ApiKey
 from odradek.protocol.codec.serde import encode_bytes
 from odradek.protocol.headers import encode_request_header
@@ -24,14 +25,14 @@ from odradek.storage.env.threads import SYSTEM_THREADS
 from tests.support.harnesses.socket_peer import SocketPeer, create_resources
 
 VERSION = 11
-PARTITION_COUNT = 5 * READS_PER_CLOCK_CHECK
+PARTITION_COUNT = 5 * PARTITIONS_PER_STEP
 
 
 @pytest.mark.parametrize(("max_wait_ms", "min_bytes", "response_count"), [(0, 1, 1), (60_000, 0, 1), (60_000, 1, 0)])
 async def test_half_close_cancels_only_a_fetch_that_may_wait(
     hosted, monkeypatch, max_wait_ms, min_bytes, response_count
 ):
-    monkeypatch.setattr(SYSTEM_THREADS, "monotonic_ns", count(0, TIME_SLICE_NS).__next__)
+    monkeypatch.setattr(SYSTEM_THREADS, "monotonic_ns", count(0, SLICE_NS).__next__)
     hosted.create("t", PARTITION_COUNT)
     sessions = FetchSessionCache(0, count(1).__next__, hosted.clock.now_ms)
     (route,) = build_handler_table(

@@ -15,6 +15,7 @@ from odradek.broker.api.leader_hints import LeaderHints
 from odradek.broker.partition.partition import Partition
 from odradek.broker.quota.clients import ClientQuotas, RequestQuotas
 from odradek.broker.quota.rates import QuotaWindows
+from odradek.broker.runtime.waiting import resolve
 from odradek.config.views import LogConfig
 from odradek.protocol.api_keys import ApiKey
 from odradek.protocol.codec.serde import decode, encode_bytes
@@ -95,7 +96,7 @@ class Consumer:
             topics=topics,
             forgotten_topics_data=[ForgottenTopic(topic=name, partitions=[0]) for name in forget],
         )
-        result = self.begin(request, version, request_quotas)
+        result = await resolve(self.begin(request, version, request_quotas))
         if isinstance(result, DelayedFetch):
             result = await await_operation(result)
         return to_message(result, version)

@@ -3,17 +3,17 @@
 import asyncio
 from itertools import count
 
-from odradek.broker.api.dispatcher import RequestDispatcher
-from odradek.broker.api.fetch.handler import PARTITIONS_PER_STEP, FetchApi
+from odradek.broker.api.dispatcher import MAX_INLINE_ELEMENTS, RequestDispatcher
+from odradek.broker.api.fetch.handler import FetchApi
 from odradek.broker.api.fetch.sessions import FetchSessionCache
 from odradek.broker.api.leader_hints import LeaderHints
 from odradek.broker.api.routes import build_handler_table
-from odradek.broker.network.route import TIME_SLICE_NS, Route
-from odradek.broker.network.run_queue import get_run_queue
+from odradek.broker.network.route import Route
 from odradek.broker.quota.clients import ClientQuotas
 from odradek.broker.quota.rates import QuotaWindows
 from odradek.broker.runtime.instruments import BrokerStats
 from odradek.broker.runtime.limits import MAX_LARGE_REQUESTS
+from odradek.broker.runtime.slicing import SLICE_NS
 from odradek.protocol.api_keys import ApiKey
 from odradek.protocol.codec.serde import decode
 from odradek.protocol.messages.fetch import FetchPartition, FetchRequest, FetchResponse, FetchTopic
@@ -23,7 +23,7 @@ from tests.support.harnesses.partition_host import request_context
 from tests.support.runner.waiting import settle
 
 VERSION = 11
-INDEXES = range(PARTITIONS_PER_STEP + 10)
+INDEXES = range(MAX_INLINE_ELEMENTS + 10)
 
 
 class Server:
@@ -48,14 +48,13 @@ class Server:
 
 
 async def test_fetch_keeps_its_slot_while_it_reads(hosted, monkeypatch):
-    monkeypatch.setattr(SYSTEM_THREADS, "monotonic_ns", count(0, TIME_SLICE_NS).__next__)
+    monkeypatch.setattr(SYSTEM_THREADS, "monotonic_ns", count(0, SLICE_NS).__next__)
     server = Server(hosted)
     fetches = [server.fetch(INDEXES) for _ in range(MAX_LARGE_REQUESTS + 1)]
     handlers = asyncio.gather(*(fetch.handler for fetch in fetches))
     await settle(50)
     assert len(server.requests) == MAX_LARGE_REQUESTS
     await handlers
-    await get_run_queue().repeat(lambda: not all(fetch.outcome for fetch in fetches))
     [topic] = decode(FetchResponse, VERSION, b"".join(fetches[-1].outcome), 8).responses
     assert [row.partition_index for row in topic.partitions] == list(INDEXES)
 
