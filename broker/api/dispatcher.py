@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine
 from functools import partial
 from itertools import islice
 from typing import Any, Final
@@ -25,7 +25,6 @@ from odradek.broker.network.run_queue import get_run_queue
 from odradek.broker.partition.purgatory import DelayedOperation
 from odradek.broker.quota.clients import ClientQuotas, RequestQuotas
 from odradek.broker.runtime.errors import exc_info_if_unexpected, is_descriptor_shortage
-from odradek.broker.runtime.executors import RunForTenant
 from odradek.broker.runtime.fair_semaphore import FairSemaphore
 from odradek.broker.runtime.instruments import BrokerStats
 from odradek.broker.runtime.limits import MAX_LARGE_REQUESTS
@@ -467,7 +466,7 @@ class RequestDispatcher:
         stats: BrokerStats,
         quotas: ClientQuotas,
         monotonic_ns: Callable[[], int],
-        run_in_executor: RunForTenant,
+        run_in_executor: Callable[[Callable[[], Any], str], Awaitable[Any]],
         authorizer: StandardAuthorizer | None = None,
         unsent: ResponseMemory | None = None,
     ) -> None:

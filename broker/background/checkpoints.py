@@ -14,7 +14,7 @@ from functools import partial
 
 from odradek.broker.background.durability import LogFlusher
 from odradek.broker.partition.manager import PartitionManager
-from odradek.broker.runtime.executors import Executors
+from odradek.broker.runtime.executors import Executors, Pool
 from odradek.broker.runtime.scheduler import Scheduler
 from odradek.broker.runtime.slicing import TimeSlice, collect, iter_snapshot, sliced
 from odradek.broker.runtime.stalls import PerDirJob
@@ -29,8 +29,6 @@ from odradek.storage.segment.names import (
     LOG_START_CHECKPOINT,
     RECOVERY_POINT_CHECKPOINT,
 )
-
-CHECKPOINT_POOL = "checkpoints"
 
 CHECKPOINT_REQUEST_POLL_INTERVAL_MS = 1_000
 """Interval between checks whether a segment roll or a log directory move has requested an early checkpoint."""
@@ -48,7 +46,7 @@ def create_checkpoint_job(logs: LogManager, partitions: PartitionManager, execut
     async def write(log_dir: LogDir) -> None:
         checkpoint = logs.plan_checkpoint(log_dir, name)
         await collect(checkpoint.read_offsets())
-        if await executors.run_io(f"{CHECKPOINT_POOL}:{log_dir.path}", checkpoint.write):
+        if await executors.run(Pool.METADATA, checkpoint.write, disk=log_dir.disk):
             checkpoint.complete()
 
     return PerDirJob(logs.dirs, write, partitions.handle_storage_failure)
@@ -189,13 +187,13 @@ class CheckpointScheduler:
         now_ms = monotonic_ms(self._clock)
         if due_ms is not None and due_ms <= now_ms:
             purge = self._logs.deleted_logs.plan_purge(now_ms, log_dir)
-            result = await self._executors.run_io(f"{CHECKPOINT_POOL}:{log_dir.path}", purge.run)
+            result = await self._executors.run(Pool.METADATA, purge.run, disk=log_dir.disk)
             self._logs.deleted_logs.finish_purge(purge, result)
         for owner, unlink in self._logs.take_due_deletions(now_ms):
             self._due_unlinks[owner].append(unlink)
         unlinks = self._due_unlinks[log_dir]
         while unlinks:
-            await self._executors.run_io(log_dir.path, unlinks[0])
+            await self._executors.run(Pool.METADATA, unlinks[0], disk=log_dir.disk)
             del unlinks[0]
 
     async def save_producer_times(self) -> None:

@@ -25,7 +25,7 @@ from odradek.broker.metadata.features import supports_cordoned_dirs
 from odradek.broker.metadata.image import BROKER_RESOURCE, MetadataDelta, MetadataImage
 from odradek.broker.partition.manager import PartitionManager
 from odradek.broker.partition.single_node import SingleNodeHosting
-from odradek.broker.runtime.executors import Executors
+from odradek.broker.runtime.executors import Executors, Pool
 from odradek.broker.runtime.scheduler import Scheduler
 from odradek.broker.runtime.tasks import TaskOwner
 from odradek.broker.runtime.timeouts import timeout
@@ -36,8 +36,6 @@ from odradek.storage.env.disk import MAX_EMERGENCY_BYTES
 from odradek.storage.env.fs import DiskSpace
 from odradek.storage.env.io_queue import MAX_QUEUED_BYTES
 from odradek.storage.errors import StorageFailure
-
-STARTUP_POOL = "startup"
 
 T = TypeVar("T")
 
@@ -206,7 +204,9 @@ class LogDirMonitor:
         if not log_dir.is_online:
             return
         try:
-            self._disk_space[log_dir] = await self._executors.run_io(log_dir.path, partial(self._check_dir, log_dir))
+            self._disk_space[log_dir] = await self._executors.run(
+                Pool.METADATA, partial(self._measure, log_dir), disk=log_dir.disk
+            )
         except StorageFailure as failure:
             self._partitions.handle_log_dir_failure(log_dir, failure)
 
@@ -222,20 +222,15 @@ class LogDirMonitor:
         if log_dir.is_online:
             logger.info("log directory has free space again dir=%s", log_dir.path)
 
-    def _check_dir(self, log_dir: LogDir) -> DiskSpace:
-        queue = log_dir.disk.queue
-        space: DiskSpace = self._measure(log_dir) if queue is None else queue.track(partial(self._measure, log_dir))
-        return space
-
     def _measure(self, log_dir: LogDir) -> DiskSpace:
         """Update whether the disk is full, and restore its emergency space. Blocks on disk I/O."""
-        log_dir.ensure_present()
+        log_dir.disk.tracker.track(log_dir.ensure_present)
         space, disk = log_dir.disk_space(), log_dir.disk
         limit_bytes = space.total_bytes // SMALL_DISK_DIVISOR
         min_free_bytes = self._get_min_free_bytes(space)
         disk.emergency_bytes = min(MAX_EMERGENCY_BYTES, limit_bytes)
         if space.usable_bytes >= 2 * disk.emergency_bytes:
-            disk.allocate_emergency_space()
+            disk.tracker.track(disk.allocate_emergency_space)
         disk.spare_bytes = space.usable_bytes - min_free_bytes
         disk.is_low = space.usable_bytes < min_free_bytes + min(LOW_SPACE_BYTES, space.total_bytes // 5)
         if space.usable_bytes < min_free_bytes:
@@ -249,7 +244,10 @@ class LogDirMonitor:
 
 
 class DiskStallMonitor:
-    """Runs the I/O queues of the isolated disks, and marks a disk as stalled while an operation on it is overdue.
+    """The broker's only detector of disk stalls. It also starts and stops the I/O queues of the isolated disks.
+
+    A disk that is not isolated is only marked as overdue, for health checks and metrics. The broker cannot work without
+    it, so requests keep waiting. Nothing is logged, because the output may go to the same disk.
 
     Args:
         partitions: Notified when a disk's state changes.
@@ -269,6 +267,7 @@ class DiskStallMonitor:
         while_blocked: Callable[[], None],
         fails_stalled_dirs: bool,
     ) -> None:
+        self._disks = [log_dir.disk for log_dir in logs.dirs]
         self._queues = {log_dir: log_dir.disk.queue for log_dir in logs.dirs if log_dir.disk.queue is not None}
         self._partitions = partitions
         self._executors = executors
@@ -284,8 +283,7 @@ class DiskStallMonitor:
 
     def watch_startup(self) -> None:
         """Abandon any disk that hangs before `start`. Its operations then fail, which takes its directory offline."""
-        if self._queues:
-            self._check()
+        self._check()
 
     async def run_startup_step(self, step: Callable[[], T]) -> T:
         """Run a step that may use every disk. If one is isolated, use a thread, so that health probes get a response.
@@ -300,7 +298,7 @@ class DiskStallMonitor:
             return step()
 
         try:
-            return await self._executors.run_io(STARTUP_POOL, run)
+            return await self._executors.run(Pool.METADATA, run)
         finally:
             self.limit_waits()
 
@@ -326,14 +324,17 @@ class DiskStallMonitor:
             self._timer.cancel()
         for log_dir, queue in self._queues.items():
             queue.stop()
-            if queue.blocked_seconds > STALL_CHECK_INTERVAL_S:
-                self._executors.abandon(log_dir.path)
+            if log_dir.disk.tracker.blocked_seconds > STALL_CHECK_INTERVAL_S:
+                self._executors.abandon(log_dir.disk)
 
     def _check(self) -> None:
-        self._timer = asyncio.get_running_loop().call_later(STALL_CHECK_INTERVAL_S, self._check)
+        interval_s = STALL_CHECK_INTERVAL_S if self._queues else self._timeout_s / 5  # a report is not urgent
+        self._timer = asyncio.get_running_loop().call_later(interval_s, self._check)
+        for disk in self._disks:
+            disk.is_overdue = disk.tracker.blocked_seconds >= self._timeout_s
         for log_dir, queue in self._queues.items():
-            disk, seconds = log_dir.disk, queue.blocked_seconds
-            was_stalled, disk.is_stalled = disk.is_stalled, seconds >= self._timeout_s
+            disk, seconds = log_dir.disk, log_dir.disk.tracker.blocked_seconds
+            was_stalled, disk.is_stalled = disk.is_stalled, disk.is_overdue
             if disk.is_stalled and not was_stalled:
                 logger.warning("log directory stalled dir=%s blocked_s=%.1f", log_dir.path, seconds)
             elif was_stalled and not disk.is_stalled:
@@ -341,7 +342,7 @@ class DiskStallMonitor:
             if not self._has_started:
                 if queue.is_abandoned or seconds >= self._startup_timeout_s or (self.is_stopping and disk.is_stalled):
                     queue.abandon()
-                    self._executors.abandon(log_dir.path)
+                    self._executors.abandon(log_dir.disk)
                 continue
             if disk.is_blocked != (log_dir in self._blocked_dirs):
                 self._blocked_dirs ^= {log_dir}
@@ -354,4 +355,4 @@ class DiskStallMonitor:
                 self._partitions.handle_log_dir_failure(log_dir, disk.unavailable_error())
             if self.is_stopping and disk.is_blocked:
                 self._partitions.handle_log_dir_failure(log_dir, disk.unavailable_error())
-                self._executors.abandon(log_dir.path)
+                self._executors.abandon(log_dir.disk)

@@ -30,12 +30,14 @@ from typing import NamedTuple, Protocol
 from odradek.broker.partition.durability import AppendQueue
 from odradek.broker.partition.partition import Partition
 from odradek.broker.runtime.descriptors import retry_transient
-from odradek.broker.runtime.executors import Executors
+from odradek.broker.runtime.executors import Executors, Pool
 from odradek.broker.runtime.instruments import Histogram
 from odradek.broker.runtime.tasks import TaskOwner
 from odradek.storage.dirs.manager import normalize_path
 from odradek.storage.env.clock import Clock
 from odradek.storage.env.disk import Disk
+from odradek.storage.env.disk_fs import find_disk
+from odradek.storage.env.fs import FileSystem
 from odradek.storage.errors import StorageFailure
 from odradek.storage.log.durability import FlushPlan, WritebackPlan
 from odradek.storage.log.page_cache import PageCacheBudget, PageEviction
@@ -47,9 +49,6 @@ FULL_DISK_BACKOFF_S = 0.25
 
 logger = logging.getLogger(__name__)
 
-PAGE_CACHE_POOL = "page cache"
-
-DropCached = Callable[[str, int, int], None]
 
 MAX_OUTSTANDING_WRITEBACKS = 2
 """Limit per partition: one writeback running and one queued. More would only mask a disk that cannot keep up."""
@@ -97,7 +96,7 @@ class IoPlanRunner:
         """
         path = log.path
         try:
-            seconds = await self._executors.run_io(os.path.dirname(path), partial(self._run_timed, plan))
+            seconds = await self._executors.run(Pool.WRITE, partial(self._run_timed, plan), disk=log.disk)
         except StorageFailure as failure:
             is_closed_or_moved = log.is_closed or log.path != path
             if not (is_closed_or_moved and isinstance(failure.__cause__, FileNotFoundError)):
@@ -398,15 +397,15 @@ class LogFlusher:
 
 
 class PageCacheEvictor:
-    """Evicts file ranges that exceed the page cache budget, in a dedicated executor.
+    """Evicts file ranges that exceed the page cache budget, in the background.
 
     Eviction is advisory, so failures are ignored.
     """
 
-    def __init__(self, budget: PageCacheBudget, executors: Executors, drop_cached: DropCached) -> None:
+    def __init__(self, budget: PageCacheBudget, executors: Executors, fs: FileSystem) -> None:
         self._budget = budget
         self._executors = executors
-        self._drop_cached = drop_cached
+        self._fs = fs
         self._tasks = TaskOwner("page-cache")
 
     def start_eviction(self) -> None:
@@ -416,12 +415,12 @@ class PageCacheEvictor:
             by_dir[os.path.dirname(os.path.dirname(eviction.path))].append(eviction)
         for path, evictions in by_dir.items():
             evict = partial(self._evict, evictions)
-            self._tasks.spawn("drop", self._executors.run_io(f"{PAGE_CACHE_POOL}:{path}", evict))
+            self._tasks.spawn("drop", self._executors.run(Pool.BACKGROUND, evict, disk=find_disk(self._fs, path)))
 
     def _evict(self, evictions: Sequence[PageEviction]) -> None:
         for eviction in evictions:
             try:
-                self._drop_cached(eviction.path, eviction.position, eviction.size)
+                self._fs.drop_cached(eviction.path, eviction.position, eviction.size)
             except OSError as error:
                 logger.debug("page cache eviction failed path=%s reason=%s", eviction.path, error)
 
@@ -526,7 +525,7 @@ class DurabilityManager:
 
     Args:
         page_cache: Broker-wide limit on written data kept in the page cache.
-        drop_cached: Evicts a (path, position, size) range from the page cache.
+        fs: Evicts file ranges from the page cache.
         tail_caches: Broker-wide limit on the tail caches of preallocated logs.
     """
 
@@ -535,13 +534,13 @@ class DurabilityManager:
         executors: Executors,
         clock: Clock,
         page_cache: PageCacheBudget,
-        drop_cached: DropCached,
+        fs: FileSystem,
         on_flushed: Callable[[Partition], None] = lambda partition: None,
         tail_caches: TailCacheLimit | None = None,
     ) -> None:
         runner = IoPlanRunner(executors, clock.monotonic_ns)
         self.page_cache = page_cache
-        self._evictor = PageCacheEvictor(page_cache, executors, drop_cached)
+        self._evictor = PageCacheEvictor(page_cache, executors, fs)
         self.flusher = LogFlusher(runner, clock.now_ms, self._evictor.start_eviction, on_flushed)
         self.writeback_scheduler = WritebackScheduler(runner, clock.monotonic_ns, self._evictor.start_eviction)
         self.direct_writes = DirectWriteScheduler(runner, tail_caches or TailCacheLimit(sys.maxsize))

@@ -12,7 +12,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
 
-from odradek.broker.runtime.executors import Executors, RunInExecutor
+from odradek.broker.runtime.executors import Executors, Pool, RunInExecutor
 from odradek.broker.runtime.scheduler import Scheduler
 from odradek.broker.runtime.stalls import unless_stalled
 from odradek.storage.dirs.loader import LogDirCloser, LogDirLoader
@@ -97,7 +97,7 @@ class LogRecoveryManager:
         """Run a loading phase in threads, unless the directory has failed. Its disk may be abandoned meanwhile."""
         try:
             if loader.failure is None:
-                await self._executors.run_parallel(loader.log_dir.path, calls)
+                await self._executors.run_parallel(loader.log_dir.disk, calls)
         except StorageFailure as failure:
             loader.failure = failure
             loader.stop()
@@ -132,9 +132,11 @@ class LogRecoveryManager:
 
     async def _close_dir(self, closer: LogDirCloser) -> None:
         thread_count = min(max(self.thread_count, MIN_CLOSE_THREADS), closer.log_count)
-        await self._executors.run_parallel(closer.log_dir.path, [closer.run_worker] * thread_count)
+        await self._executors.run_parallel(closer.log_dir.disk, [closer.run_worker] * thread_count)
         try:
-            await self._executors.run_io(closer.log_dir.path, self._logs.plan_final_checkpoints(closer))
+            await self._executors.run(
+                Pool.METADATA, self._logs.plan_final_checkpoints(closer), disk=closer.log_dir.disk
+            )
         except StorageFailure as failure:
             self._logs.handle_log_dir_failure(closer.log_dir, failure)
 

@@ -9,14 +9,13 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import os.path
 from collections.abc import Callable
 from functools import partial
 
 from odradek.broker.background.checkpoints import CheckpointScheduler
 from odradek.broker.partition.manager import PartitionManager
 from odradek.broker.partition.partition import Partition
-from odradek.broker.runtime.executors import Executors
+from odradek.broker.runtime.executors import Executors, Pool
 from odradek.broker.runtime.scheduler import Scheduler
 from odradek.broker.runtime.slicing import iter_snapshot
 from odradek.broker.runtime.stalls import unless_stalled
@@ -133,7 +132,7 @@ class RetentionManager:
 
     async def _rename(self, log: PartitionLog, deletion: SegmentDeletion) -> None:
         try:
-            await self._executors.run_io(os.path.dirname(log.path), deletion.rename)
+            await self._executors.run(Pool.METADATA, deletion.rename, disk=log.disk)
         except StorageFailure as failure:
             self._unfinished[log] = deletion
             self._partitions.handle_storage_failure(failure)  # the caller may have stopped waiting

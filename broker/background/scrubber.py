@@ -4,19 +4,19 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import os.path
 from collections import defaultdict
 from collections.abc import Callable
 from functools import partial
 
 from odradek.broker.partition.manager import PartitionManager
 from odradek.broker.partition.segment_check import run_check
-from odradek.broker.runtime.executors import Executors
+from odradek.broker.runtime.executors import Executors, Pool
 from odradek.broker.runtime.scheduler import ITEMS_PER_YIELD, Scheduler
 from odradek.broker.runtime.slicing import iter_snapshot
 from odradek.broker.runtime.tasks import TaskOwner
 from odradek.config.views import LogManagerConfig
 from odradek.storage.dirs.manager import LogManager
+from odradek.storage.env.disk import Disk
 from odradek.storage.errors import StorageFailure
 from odradek.storage.log.integrity import SegmentCheck
 from odradek.storage.types import TopicPartition
@@ -46,7 +46,7 @@ class LogScrubber:
         """Register the periodic passes with `scheduler`."""
         if self._config.scrub_bytes_per_second:
             for log_dir in self._logs.dirs:
-                job, delay_ms = partial(self._scrub, log_dir.path), self._config.initial_task_delay_ms
+                job, delay_ms = partial(self._scrub, log_dir.disk), self._config.initial_task_delay_ms
                 scheduler.schedule_periodic("scrub", PASS_INTERVAL_MS, job, initial_delay_ms=delay_ms)
 
     async def close(self) -> None:
@@ -65,37 +65,37 @@ class LogScrubber:
                 check = next(partition.log.plan_checks(lambda segment: segment.is_check_requested), None)
                 if check is None:
                     break
-                path = os.path.dirname(partition.log.path)
-                async with self._locks[path]:
-                    await run_check(check, partial(self._run_step, path, check, 0))
+                disk = partition.log.disk
+                async with self._locks[disk.path]:
+                    await run_check(check, partial(self._run_step, disk, check, 0))
                 partition.wake_waiters()
         except StorageFailure as failure:
             self._partitions.handle_storage_failure(failure)
         finally:
             self._requested.discard(tp)
 
-    async def _scrub(self, path: str) -> None:
+    async def _scrub(self, disk: Disk) -> None:
         """Check the segments of one directory. The first pass skips those that this process has written or scanned."""
-        is_repeat, checked_bytes = path in self._scrubbed_dirs, 0
-        self._scrubbed_dirs.add(path)
+        is_repeat, checked_bytes = disk.path in self._scrubbed_dirs, 0
+        self._scrubbed_dirs.add(disk.path)
         for number, partition in enumerate(iter_snapshot(self._partitions), 1):
             if not number % ITEMS_PER_YIELD:
                 await asyncio.sleep(0)
-            if os.path.dirname(partition.log.path) != path:
+            if partition.log.disk.path != disk.path:
                 continue
             for check in partition.log.plan_checks(lambda segment: is_repeat or not segment.is_trusted):
                 try:
-                    await run_check(check, partial(self._run_step, path, check, self._config.scrub_bytes_per_second))
+                    await run_check(check, partial(self._run_step, disk, check, self._config.scrub_bytes_per_second))
                 except StorageFailure as failure:  # a bad sector that no client needs must not stop the directory
                     logger.error("cannot check segment partition=%s reason=%s", partition.tp, failure)
                 checked_bytes += check.checked_bytes
                 partition.wake_waiters()
         if checked_bytes:
-            logger.info("segments checked dir=%s bytes=%d", path, checked_bytes)
+            logger.info("segments checked dir=%s bytes=%d", disk.path, checked_bytes)
 
-    async def _run_step(self, path: str, check: SegmentCheck, bytes_per_second: int, step: Callable[[], bool]) -> bool:
+    async def _run_step(self, disk: Disk, check: SegmentCheck, bytes_per_second: int, step: Callable[[], bool]) -> bool:
         start = check.checked_bytes
-        has_more = await self._executors.run_io(path, step)
+        has_more = await self._executors.run(Pool.READ, step, disk=disk)
         self._logs.stats.scrubbed_bytes += check.checked_bytes - start
         if bytes_per_second:
             await asyncio.sleep((check.checked_bytes - start) / bytes_per_second)

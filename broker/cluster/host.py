@@ -37,6 +37,7 @@ from odradek.broker.partition.manager import PartitionManager, to_timeout_s
 from odradek.broker.partition.partition import Partition
 from odradek.broker.remote.stats import RemoteStats
 from odradek.broker.runtime.backoff import Backoff
+from odradek.broker.runtime.executors import Pool
 from odradek.broker.runtime.instruments import Histogram
 from odradek.broker.runtime.slicing import collect, sliced
 from odradek.broker.runtime.timeouts import timeout
@@ -64,7 +65,6 @@ MAX_OPENING_S: Final = 10.0
 """A partition that takes longer to open is reported as offline."""
 OFFLINE_KINDS: Final = ("open_failed", "not_released", "loading")
 PARTITIONS_PER_STEP: Final = 100
-EXECUTOR: Final = "partition opening"
 
 
 class OfflineReason(NamedTuple):
@@ -586,7 +586,7 @@ class ClusterHosting:
             )
             for slot in slots
         ]
-        result = await self._context.executors.run_io(EXECUTOR, self._logs.plan_creation(new_logs).run)
+        result = await self._context.executors.run(Pool.METADATA, self._logs.plan_creation(new_logs).run)
         errors = self._logs.finish_creation(result)
         for failure in result.dir_failures.values():
             self._partitions.handle_storage_failure(failure)

@@ -35,7 +35,7 @@ from odradek.broker.partition.manager import PartitionManager
 from odradek.broker.partition.transactions import TransactionVerifier
 from odradek.broker.quota.clients import ClientQuotas
 from odradek.broker.quota.connections import ConnectionRateQuotas
-from odradek.broker.runtime.executors import IO_THREADS_PER_DIR, Executors
+from odradek.broker.runtime.executors import Executors
 from odradek.broker.runtime.instruments import BrokerStats
 from odradek.broker.runtime.lifecycle import Lifecycle
 from odradek.broker.runtime.loggers import RecentLogHandler
@@ -46,7 +46,6 @@ from odradek.broker.security.audit import AuditLog
 from odradek.broker.security.authorizer import StandardAuthorizer
 from odradek.config.resolver import ConfigResolver
 from odradek.config.views import BrokerConfig, MetricsConfig
-from odradek.storage.dirs.log_dir import LogDir
 from odradek.storage.dirs.manager import LogManager
 from odradek.storage.env.clock import Clock
 
@@ -60,11 +59,10 @@ if TYPE_CHECKING:
     from odradek.broker.remote.timestamps import RemoteTimestampSearch
     from odradek.broker.schemas.interfaces import SchemaServices
 
-HTTP_EXECUTOR = "http"
 MAX_CONSOLE_READERS = 8
 """Limits the views that are being built, which do not count as response memory until their size is known."""
-MAX_CONSOLE_DISK_READERS = IO_THREADS_PER_DIR - 1
-"""Per log directory."""
+MAX_CONSOLE_DISK_READERS = 3
+"""Per log directory. This leaves most threads of its READ pool to clients."""
 LARGE_BROKER_SIZE = 2_000
 """In partitions plus committed offsets."""
 
@@ -198,17 +196,6 @@ class MonitoredComponents:
         config, listeners = self.config, self.socket_server.bound_listeners()
         hosts = [*config.http_allowed_hosts, *(listener.advertised_host for listener in listeners)]
         return hosts + [each[0] for each in (config.http_listener, config.schema_registry_listener) if each]
-
-    def has_overdue_io(self, log_dir: LogDir) -> bool:
-        """Return whether `log_dir` is not isolated, and a call in its thread pool has exceeded the stall timeout.
-
-        Unlike `Disk.is_stalled`, this is only reported, and causes no request to be rejected. It is false during
-        startup and shutdown, because loading and closing the logs may take any time.
-        """
-        if log_dir.disk.queue is not None or self.lifecycle.current_phase != "running":
-            return False
-        timeout_s = self.get_static_config("odradek.log.dir.stall.timeout.ms") / 1000
-        return self.executors.has_overdue_io(log_dir.path, timeout_s)
 
     def list_mirrors(self) -> list[tuple[str, Mirror]]:
         """Return the mirrors with their names."""

@@ -13,18 +13,12 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Protocol
 
-from odradek.broker.runtime.executors import IO_THREADS_PER_DIR, Executors
+from odradek.broker.runtime.executors import Executors, Pool
 from odradek.broker.runtime.stalls import unless_stalled
 from odradek.broker.runtime.tasks import TaskOwner
 from odradek.storage.env.disk import Disk
 from odradek.storage.env.page_cache import advise_will_need, load
 from odradek.storage.errors import StorageFailure
-
-COLD_READ_EXECUTOR = "cold reads"
-"""Name of the executor for data that is not in the page cache.
-
-It is separate from the log directories' executors, so that a lagging consumer cannot delay a flush.
-"""
 
 
 class PageCacheLoader(Protocol):
@@ -74,7 +68,7 @@ class ExecutorPageLoader:
         self.max_prefetch_bytes = max_prefetch_bytes
         self._on_failure = on_failure
         self._find_disk = find_disk
-        self._slots: dict[str, asyncio.Semaphore] = defaultdict(lambda: asyncio.Semaphore(IO_THREADS_PER_DIR))
+        self._slots: dict[str, asyncio.Semaphore] = defaultdict(lambda: asyncio.Semaphore(Pool.READ.max_threads // 2))
 
     async def load(self, region: Any, position: int, size: int, prefetch_end: int) -> None:
         """Load a range into the page cache. The caller retains ownership of the region.
@@ -112,7 +106,8 @@ class ExecutorPageLoader:
 
     async def _run(self, path: str, read: Callable[[], None]) -> None:
         disk = self._find_disk(path)
+        read = partial(disk.tracker.track, read)
         if disk.queue is not None:
             read = partial(disk.queue.run, read, path, is_read=True)
         async with self._slots[disk.path]:
-            await unless_stalled(partial(self._executors.run_io, f"{COLD_READ_EXECUTOR}:{disk.path}", read), disk)
+            await unless_stalled(partial(self._executors.run, Pool.READ, read, disk=disk), disk)

@@ -21,7 +21,7 @@ from odradek import _platform
 from odradek.broker.network.connection import Connection
 from odradek.broker.network.memory import Holders, RequestMemory
 from odradek.broker.network.transport import ReadPoller
-from odradek.broker.runtime.executors import IO_THREADS_PER_DIR, RunInExecutor
+from odradek.broker.runtime.executors import Pool, RunInExecutor
 from odradek.broker.runtime.fair_semaphore import FairSemaphore
 from odradek.broker.runtime.resource_limit import ResourceLimit
 from odradek.broker.runtime.tasks import TaskOwner
@@ -73,9 +73,9 @@ class TlsAcceptor:
         self.buffer = memoryview(bytearray(MAX_RECORD_BYTES + CHUNK_BYTES))
         self.send_buffer = memoryview(bytearray(2 * CHUNK_BYTES))  # suffices for the smallest negotiable records
         # Only first steps wait here, so a burst of connections cannot delay the handshakes that have already begun.
-        slot_count = min(max(_platform.usable_cpu_count() - 1, 1), IO_THREADS_PER_DIR - 1)
+        slot_count = min(max(_platform.usable_cpu_count() - 1, 1), Pool.HANDSHAKE.max_threads - 1)
         self.first_steps = FairSemaphore(slot_count + 1)
-        self.steps = FairSemaphore(IO_THREADS_PER_DIR + 1)
+        self.steps = FairSemaphore(Pool.HANDSHAKE.max_threads + 1)
         self.handshakes: Holders[TlsTransport] = Holders(limit)
 
     def create_transport(self, sock: socket.socket, memory: RequestMemory, host: str) -> TlsTransport:

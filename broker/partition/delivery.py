@@ -18,7 +18,6 @@ from __future__ import annotations
 import asyncio
 import heapq
 import logging
-import os.path
 from collections import deque
 from collections.abc import Callable, Iterable
 from functools import partial
@@ -27,7 +26,7 @@ from typing import Protocol
 
 from odradek.broker.partition.errors import DeliveryWatermarkTimeout
 from odradek.broker.partition.partition import Partition
-from odradek.broker.runtime.executors import RunIo
+from odradek.broker.runtime.executors import Executors, Pool
 from odradek.broker.runtime.instruments import DeliveryStats
 from odradek.broker.runtime.slicing import SCAN_SLICE_NS
 from odradek.broker.runtime.stalls import unless_stalled
@@ -66,14 +65,14 @@ class DeliverySearcher:
 
     def __init__(
         self,
-        run_io: RunIo,
+        executors: Executors,
         clock: Clock,
         tasks: TaskOwner,
         stats: DeliveryStats,
         on_caught_up: Callable[[Partition], None],
         on_stalled: Callable[[Partition], None],
     ) -> None:
-        self._run_io = run_io
+        self._executors = executors
         self._clock = clock
         self._tasks = tasks
         self._stats = stats
@@ -164,7 +163,9 @@ class DeliverySearcher:
             if search is None:
                 return True
             try:
-                outcome = await unless_stalled(partial(self._run_io, os.path.dirname(log.path), search.run), log.disk)
+                outcome = await unless_stalled(
+                    partial(self._executors.run, Pool.READ, search.run, disk=log.disk), log.disk
+                )
             except StorageFailure:
                 return False  # the disk is stalled
             except LogClosed:
@@ -186,7 +187,7 @@ class DeliverySearcher:
         scan_stats = DeliveryStats()
         try:
             run = partial(scan.run, scan_stats.observe_many)
-            remainder = await unless_stalled(partial(self._run_io, os.path.dirname(log.path), run), log.disk)
+            remainder = await unless_stalled(partial(self._executors.run, Pool.READ, run, disk=log.disk), log.disk)
             if remainder is not None:
                 delivery.requeue_lateness_scan(remainder)
         except StorageError:
@@ -240,7 +241,7 @@ class DeliveryScheduler:
         self,
         timers: TimerService,
         clock: Clock,
-        run_io: RunIo,
+        executors: Executors,
         uncertainty_ms: int,
         stats: DeliveryStats,
     ) -> None:
@@ -256,7 +257,7 @@ class DeliveryScheduler:
         self._timer_deadline_ms = 0  # monotonic time
         self._timer_started_ms = (0, 0)  # (wall, monotonic) time at the start of the current sleep
         self._tasks = TaskOwner("delivery")
-        self._searcher = DeliverySearcher(run_io, clock, self._tasks, stats, self.reschedule, self._schedule_retry)
+        self._searcher = DeliverySearcher(executors, clock, self._tasks, stats, self.reschedule, self._schedule_retry)
         self._stalled: dict[Partition, None] = {}  # partitions whose last search failed
         self._is_closed = False
 

@@ -130,7 +130,7 @@ def _must_reject(disk: Disk) -> bool:
     if disk.is_stalled or disk.is_full or (disk.queue is not None and disk.queue.failure is not None):
         return True
     is_over_limit = disk.waiting_bytes > disk.max_waiting_bytes
-    return is_over_limit and disk.queue is not None and disk.queue.blocked_seconds > MAX_EXCESS_WAIT_S
+    return is_over_limit and disk.queue is not None and disk.tracker.blocked_seconds > MAX_EXCESS_WAIT_S
 
 
 def _watch_waiter(disk: Disk, future: asyncio.Future[None]) -> None:

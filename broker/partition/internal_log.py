@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import os
 from collections.abc import AsyncIterator, Callable
 from functools import partial
 
@@ -13,7 +12,7 @@ from odradek.broker.partition.partition import Partition, TransactionMarker
 from odradek.broker.partition.segment_check import run_check
 from odradek.broker.partition.transactions import get_writable_partition
 from odradek.broker.runtime.descriptors import RETRY_BACKOFF_S, retry_transient
-from odradek.broker.runtime.executors import RunIo
+from odradek.broker.runtime.executors import Executors, Pool
 from odradek.config.constants import LONG_MAX
 from odradek.protocol.records.batch import parse_prefix
 from odradek.protocol.records.control import build_marker
@@ -50,10 +49,10 @@ def _find_lost_aborts(partition: Partition, offsets: range) -> list[AbortedTxn]:
 class InternalTopicLog:
     """Appends to and replays the partitions of a coordinator's state topic."""
 
-    def __init__(self, topic: str, partitions: PartitionManager, run_io: RunIo) -> None:
+    def __init__(self, topic: str, partitions: PartitionManager, executors: Executors) -> None:
         self._topic = topic
         self._partitions = partitions
-        self._run_io = run_io
+        self._executors = executors
         self._opened: dict[int, tuple[Partition, int]] = {}  # with the leader epoch at that time
         self.has_lease = partitions.hosting.has_lease
 
@@ -219,7 +218,7 @@ class InternalTopicLog:
         """Check the untrusted segments, and return whether there were any."""
         log, has_checked = hosted_partition.log, False
         for check in log.plan_checks(lambda segment: not segment.is_trusted):
-            await run_check(check, partial(self._run_io, os.path.dirname(log.path)))
+            await run_check(check, partial(self._executors.run, Pool.READ, disk=log.disk))
             has_checked = True
         return has_checked
 
@@ -238,7 +237,7 @@ class InternalTopicLog:
                 return b""
             try:
                 read = partial(region.read, log.config.read_buffer_cap_bytes)
-                return await self._run_io(os.path.dirname(log.path), read)
+                return await self._executors.run(Pool.READ, read, disk=log.disk)
             finally:
                 region.release()
         except OSError as error:

@@ -28,7 +28,7 @@ from itertools import count
 from typing import Final, NamedTuple, TypeVar
 from weakref import WeakValueDictionary
 
-from odradek.broker.runtime.executors import RunIo
+from odradek.broker.runtime.executors import Executors, Pool
 from odradek.broker.runtime.resource_limit import ResourceLimit
 from odradek.broker.runtime.stalls import unless_stalled
 from odradek.broker.runtime.tasks import TaskOwner
@@ -209,12 +209,12 @@ class CacheDisks:
         fs: FileSystem,
         online_dirs: Callable[[], Iterable[LogDir]],
         spare_bytes: Callable[[LogDir], int],
-        run_io: RunIo,
+        executors: Executors,
     ) -> None:
         self._fs = fs
         self._online_dirs = online_dirs
         self._spare_bytes = spare_bytes
-        self._run_io = run_io
+        self._executors = executors
         self._file_numbers = count()
 
     async def write(self, data: memoryview) -> tuple[File, LogDir]:
@@ -278,7 +278,7 @@ class CacheDisks:
     async def delete(self, log_dir: LogDir, path: str) -> None:
         """Delete a file if possible. On a stalled disk, this waits until the disk responds."""
         with suppress(OSError, StorageFailure):
-            await self._run_io(f"remote cache:{log_dir.path}", partial(self._fs.unlink, path))
+            await self._executors.run(Pool.BACKGROUND, partial(self._fs.unlink, path), disk=log_dir.disk)
 
     async def delete_all(self) -> None:
         """Delete the files in every cache directory, as far as possible."""
@@ -298,7 +298,7 @@ class CacheDisks:
                 self._fs.unlink(os.path.join(directory, entry.name))
 
     async def _run(self, log_dir: LogDir, call: Callable[[], T]) -> T:
-        return await unless_stalled(partial(self._run_io, f"remote cache:{log_dir.path}", call), log_dir.disk)
+        return await unless_stalled(partial(self._executors.run, Pool.READ, call, disk=log_dir.disk), log_dir.disk)
 
 
 class ChunkCache:

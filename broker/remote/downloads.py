@@ -41,7 +41,7 @@ from odradek.broker.remote.read_errors import ReadErrorReporter, is_readable
 from odradek.broker.remote.stats import RemoteStats
 from odradek.broker.remote.store import ObjectStore
 from odradek.broker.runtime.backoff import Backoff
-from odradek.broker.runtime.executors import Executors
+from odradek.broker.runtime.executors import Executors, Pool
 from odradek.broker.runtime.resource_limit import ResourceLimit
 from odradek.broker.runtime.round_robin import RoundRobinQueue
 from odradek.broker.runtime.tasks import TaskOwner
@@ -267,7 +267,7 @@ class Downloader:
         start = location.position - block.position
         part = memoryview(data[start : start + location.size])
         with suppress(CorruptRemoteObject):
-            return await self._executors.run_io("remote reads", partial(verify_packed_segment, segment, part))
+            return await self._executors.run(Pool.READ, partial(verify_packed_segment, segment, part))
         self._chunks.discard_block(block)  # the pack may have been put back since
         return None
 
@@ -484,7 +484,7 @@ class Downloader:
         if copies := await self._packs.read({location: verify}):
             return copies[location]
         data = await self._download_range(download, location)
-        return await self._executors.run_io("remote reads", partial(verify, data))
+        return await self._executors.run(Pool.READ, partial(verify, data))
 
     async def _download_range(self, download: _Download, location: ObjectRange) -> memoryview:
         if (block := download.block) is not None:

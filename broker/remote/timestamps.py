@@ -18,7 +18,7 @@ from odradek.broker.partition.partition import Partition
 from odradek.broker.remote.cache import ChunkCache
 from odradek.broker.remote.downloads import Demand, Downloader, Priority
 from odradek.broker.remote.read_errors import ReadErrorReporter, is_readable
-from odradek.broker.runtime.executors import Executors
+from odradek.broker.runtime.executors import Executors, Pool
 from odradek.broker.runtime.fair_semaphore import FairSemaphore
 from odradek.broker.runtime.resource_limit import UNKNOWN_TENANT
 from odradek.config.views import LogConfig
@@ -133,7 +133,7 @@ class RemoteTimestampSearch:
         location = index.chunk_range(number)
         size = HEADER_SIZE if offset <= index.chunk_start_offset(number) else TIMESTAMP_PROBE_BYTES
         data = await self._downloader.download(segment, location._replace(size=min(size, location.size)))
-        header = await self._executors.run_io("remote reads", partial(_scan_to_offset, data, offset))
+        header = await self._executors.run(Pool.READ, partial(_scan_to_offset, data, offset))
         if offset <= header.last_offset:
             return batch_timestamp(header)
         fraction = (offset - header.last_offset) / (index.end_offsets[number] - 1 - header.last_offset)
@@ -174,9 +174,9 @@ class RemoteTimestampSearch:
                     table, data = await self._read_chunk(partition, tenant, index, number)
                     search = partial(_search_chunk, table, data, timestamp, start_offset, partition.log.config)
                     try:
-                        found = await self._executors.run_cpu(partial(search, pooled=True), tenant)
+                        found = await self._executors.run(Pool.CPU, partial(search, pooled=True), tenant)
                     except PoolLimitExceeded:
-                        found = await self._executors.run_serial(partial(search, pooled=False), tenant)
+                        found = await self._executors.run(Pool.SERIAL, partial(search, pooled=False), tenant)
                     if found is not None:
                         return found
         return None

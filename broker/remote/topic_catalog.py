@@ -23,7 +23,7 @@ from odradek.broker.partition.internal_log import InternalTopicLog
 from odradek.broker.partition.manager import PartitionManager
 from odradek.broker.partition.partition import Partition
 from odradek.broker.partition.transactions import get_writable_partition
-from odradek.broker.runtime.executors import RunIo
+from odradek.broker.runtime.executors import Executors
 from odradek.broker.runtime.slicing import collect
 from odradek.broker.runtime.tasks import TaskOwner
 from odradek.broker.runtime.timeouts import timeout
@@ -96,7 +96,7 @@ class TopicBasedCatalog:
         image: Callable[[], MetadataImage],
         create_topic: Callable[[str], Awaitable[object]],
         delete_old_segments: Callable[[Partition], Awaitable[object]],
-        run_io: RunIo,
+        executors: Executors,
         clock: Clock,
         rng: Rng,
     ) -> None:
@@ -105,7 +105,7 @@ class TopicBasedCatalog:
         self._image = image
         self._topic_creator = InternalTopicCreator(lambda name: name in image().topics_by_name, create_topic)
         self._delete_old_segments = delete_old_segments
-        self._log = InternalTopicLog(REMOTE_LOG_METADATA, partitions, run_io)
+        self._log = InternalTopicLog(REMOTE_LOG_METADATA, partitions, executors)
         self._clock = clock
         self._tasks = TaskOwner("catalog", lambda error: self._fail_permanently(repr(error)))
         self._writer_id = int.from_bytes(rng.random_bytes(8), "big")

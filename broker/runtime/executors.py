@@ -1,6 +1,9 @@
-"""Executors for blocking work: a small I/O thread pool per log directory, a CPU pool and a serial executor.
+"""The thread pools for blocking work. `Pool` lists them, and `Executors.run` runs a call in one.
 
 Workers receive descriptors, paths, offsets and bytes, and return values. The event loop thread owns all mutable state.
+
+No pool waits for the network. DNS lookups use asyncio's default executor, and blocking clients of other services use
+`run_in_daemon_thread`, so a silent service cannot take any of these threads.
 """
 
 from __future__ import annotations
@@ -11,6 +14,7 @@ import sys
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from concurrent.futures import Executor
 from contextlib import contextmanager
+from enum import Enum
 from functools import partial
 from typing import Any, Protocol, TypeVar
 
@@ -18,7 +22,7 @@ from odradek.broker.runtime.errors import exc_info_if_unexpected
 from odradek.broker.runtime.fair_semaphore import FairSemaphore
 from odradek.broker.runtime.resource_limit import UNKNOWN_TENANT
 from odradek.broker.runtime.threads import current_thread_predicate, current_threads
-from odradek.broker.runtime.timeouts import loop_time_s
+from odradek.storage.env.disk import Disk
 from odradek.storage.errors import StorageFailure
 
 logger = logging.getLogger(__name__)
@@ -29,14 +33,35 @@ T = TypeVar("T")
 LOOP_CALL_TIMEOUT_S = 60
 LOOP_CALL_POLL_INTERVAL_S = 0.1
 
-IO_THREADS_PER_DIR = 4
-"""Enough for a flush, a checkpoint write and two uncached reads in parallel. More would only queue at the disk."""
-
-MAX_CPU_THREADS = 8
-"""Bounds the memory of concurrent decompressions on hosts with many cores."""
-
 GIL_SWITCH_INTERVAL_S = 0.0005
 """How long a worker may hold the GIL while the event loop waits to reacquire it after a system call."""
+
+
+class Pool(Enum):
+    """The kinds of blocking work, each with its maximum number of threads and its purpose.
+
+    Each disk has its own instance of a pool, and the calls that name no disk share another. Work shares a pool only if
+    it waits for the same resource. To rule out deadlocks, a worker may wait for no pool other than SERIAL.
+    """
+
+    WRITE = 4, "Flushes, writebacks and direct writes, for which producers wait"
+    READ = 8, "Cold reads, searches, segment checks and caches. Without a disk: verifying and decoding downloads"
+    METADATA = 8, "The metadata log, checkpoints, deletions and directory checks. Without a disk: creating logs"
+    BACKGROUND = 4, "Moves, uploads, hydration, cleaner swaps and cache eviction. Without a disk: building packs"
+    CPU = 9, "Computations for clients. It has a thread per core and a spare one, so that a tenant can use every core"
+    SERIAL = 1, "Computations that need too much memory or time for the CPU pool, such as decompression bombs"
+    COORDINATOR = 4, "Large group assignments and regex matching"
+    HANDSHAKE = 4, "TLS handshakes"
+    MONITORING = 4, "The console and the metrics endpoint"
+    EXTERNAL = 256, "Waiting for child processes and keystores. Callers bound their calls, so that each gets a thread"
+
+    def __init__(self, max_threads: int, purpose: str) -> None:
+        self.max_threads = max_threads
+        self.__doc__ = purpose
+
+
+class CallAbandoned(StorageFailure):
+    """The broker has stopped waiting for a call on a stalled disk. The call may still be running."""
 
 
 def set_gil_switch_interval() -> None:
@@ -76,161 +101,119 @@ def bind_to_event_loop(function: Callable[[A], T]) -> Iterator[Callable[[A], T]]
 
 
 class RunInExecutor(Protocol):
-    """Runs blocking calls in a particular executor."""
+    """`Executors.run` bound to a pool, for a component that does not choose its pool."""
 
     def __call__(self, call: Callable[[], T], /) -> Awaitable[T]:
         """Run a call in the executor and return its result."""
         ...
 
 
-class RunForTenant(Protocol):
-    """The signature of `Executors.run_cpu`."""
-
-    def __call__(self, call: Callable[[], T], tenant: str, /) -> Awaitable[T]:
-        """Run a call at its tenant's turn and return its result."""
-
-
-class RunIo(Protocol):
-    """The signature of `Executors.run_io`. Binding `log_dir` gives a RunInExecutor."""
-
-    def __call__(self, log_dir: str, call: Callable[[], T], /) -> Awaitable[T]:
-        """Run a call in a log directory's executor and return its result."""
-
-
 class Executors:
-    """The broker's thread pools, each created on first use.
-
-    Tenants take turns in the CPU pool. It has a spare thread, so that one tenant can use every core.
-    """
+    """The broker's thread pools, whose threads start on demand."""
 
     def __init__(self) -> None:
         self._threads = current_threads.get()
-        self._io_pools: dict[str, Executor] = {}
-        self._running: dict[asyncio.Future[Any], tuple[str, float]] = {}  # each I/O call's pool and submission time
+        self._pools: dict[tuple[Pool, tuple[str, ...]], Executor] = {}  # by kind and log directories
+        self._running: dict[asyncio.Future[Any], tuple[str, ...]] = {}  # the log directories of each call
         self.abandoned_dirs: set[str] = set()
-        self._cpu_pool: Executor | None = None
-        self._serial_pool = self._threads.create_pool("serial", 1)
-        self._cpu_slots = FairSemaphore(min(self._threads.core_count, MAX_CPU_THREADS) + 1)
-        self._serial_slots = FairSemaphore(1)
+        self._serial_pool = self._get_pool(Pool.SERIAL)  # workers use it, and must not create it
+        self._tenant_slots = {
+            Pool.CPU: FairSemaphore(min(self._threads.core_count + 1, Pool.CPU.max_threads)),
+            Pool.SERIAL: FairSemaphore(Pool.SERIAL.max_threads),
+        }
 
-    async def run_io(self, log_dir: str, call: Callable[[], T]) -> T:
-        """Run blocking I/O in a log directory's thread pool.
+    async def run(
+        self,
+        pool: Pool,
+        call: Callable[[], T],
+        tenant: str = UNKNOWN_TENANT,
+        *,
+        disk: Disk | None = None,
+        source_disk: Disk | None = None,
+    ) -> T:
+        """Run a blocking call in a pool, and return its result.
 
-        If the task is cancelled, it still waits for the call to finish, so that later code can safely use the files.
+        A cancelled task still waits for its call, so that later code can safely use the files. This does not apply to
+        CPU and SERIAL, whose calls must not use a disk.
 
         Args:
-            log_dir: Log directory path, or the name of a dedicated pool.
             call: The function to run. Its exceptions propagate.
-
-        Returns:
-            The result of the call.
+            tenant: The client that causes the work. CPU and SERIAL serve tenants in turn.
+            disk: The disk that the call uses.
+            source_disk: A second disk, from which the call copies. Each pair of disks has its own threads, so that a
+                hung disk cannot take those of the other.
 
         Raises:
-            StorageFailure: The call was abandoned because the disk is not responding.
+            CallAbandoned: One of the disks is not responding.
         """
-        pool = self._io_pools.get(log_dir)
-        if pool is None:
-            pool = self._io_pools[log_dir] = self._threads.create_pool("io", IO_THREADS_PER_DIR)
-        future = self._track(asyncio.get_running_loop().run_in_executor(pool, call), log_dir)
+        if pool in self._tenant_slots:
+            return await _run_in_turn(self._get_pool(pool), self._tenant_slots[pool], call, tenant)
+        dirs = tuple(each.path for each in (disk, source_disk) if each is not None)
+        future = self._submit(self._get_pool(pool, dirs), call, dirs)
         try:
             await asyncio.wait([future])  # not shield(), which since Python 3.14 logs a late failure a second time
             if future.cancelled():
-                raise StorageFailure(f"{log_dir} is not responding")
+                raise self._create_abandoned_error(dirs)
             return future.result()
         except asyncio.CancelledError:
-            future.add_done_callback(partial(_log_failure_after_cancellation, log_dir))
+            future.add_done_callback(partial(_log_failure_after_cancellation, pool))
             await asyncio.wait((future,))
             raise
         finally:
             del future  # its exception refers to this frame, and the cycle would keep the caller's request
 
-    def _track(self, future: asyncio.Future[T], log_dir: str) -> asyncio.Future[T]:
-        self._running[future] = log_dir, loop_time_s()
-        future.add_done_callback(self._running.pop)
-        return future
-
-    def has_overdue_io(self, log_dir: str, timeout_s: float) -> bool:
-        """Return whether a call in a log directory's thread pool is unfinished `timeout_s` after its submission."""
-        return any(name == log_dir and loop_time_s() - since_s >= timeout_s for name, since_s in self._running.values())
-
-    async def run_parallel(self, log_dir: str, calls: Sequence[Callable[[], None]]) -> None:
-        """Run long calls concurrently, each in its own thread, and wait for all of them.
-
-        Args:
-            log_dir: The log directory that the calls access.
+    async def run_parallel(self, disk: Disk, calls: Sequence[Callable[[], None]]) -> None:
+        """Run the calls that load or close a disk's logs, each in its own thread, and wait for all of them.
 
         Raises:
             Exception: The exception of the first call in `calls` that failed.
         """
         if len(calls) == 1:
-            return await self.run_io(log_dir, calls[0])
-        if not calls:
-            return None
-        loop = asyncio.get_running_loop()
-        pool = self._threads.create_pool("recovery", len(calls))
-        try:
-            futures = [self._track(loop.run_in_executor(pool, call), log_dir) for call in calls]
-            outcomes = await asyncio.gather(*futures, return_exceptions=True)
-        finally:
-            pool.shutdown(wait=False)
-        for outcome in outcomes:
-            if isinstance(outcome, asyncio.CancelledError):
-                raise StorageFailure(f"{log_dir} is not responding")
-            if isinstance(outcome, BaseException):
-                raise outcome
-
-    async def run_cpu(self, call: Callable[[], T], tenant: str = UNKNOWN_TENANT) -> T:
-        """Run a long computation in the CPU pool.
-
-        Args:
-            call: The function to run, preferably one that releases the GIL. Its exceptions propagate.
-            tenant: The client that causes the work. Tenants are served in turn.
-
-        Returns:
-            The result of the call.
-        """
-        if self._cpu_pool is None:
-            self._cpu_pool = self._threads.create_pool("cpu", self._cpu_slots.limit.maximum)
-        return await _run_in_turn(self._cpu_pool, self._cpu_slots, call, tenant)
-
-    async def run_serial(self, call: Callable[[], T], tenant: str = UNKNOWN_TENANT) -> T:
-        """Run a computation that is too large for the CPU pool, such as decoding a decompression bomb.
-
-        These calls run one at a time, so that they delay only each other and their memory does not add up.
-
-        Args:
-            call: The function to run. It must not wait for a disk. Its exceptions propagate.
-            tenant: The client that causes the work. Tenants are served in turn.
-
-        Returns:
-            The result of the call.
-        """
-        return await _run_in_turn(self._serial_pool, self._serial_slots, call, tenant)
+            await self.run(Pool.METADATA, calls[0], disk=disk)
+        elif calls:
+            pool, dirs = self._threads.create_pool("recovery", len(calls)), (disk.path,)
+            try:
+                futures = [self._submit(pool, call, dirs) for call in calls]
+                await asyncio.gather(*futures, return_exceptions=True)
+            finally:
+                pool.shutdown(wait=False)
+            for future in futures:
+                if future.cancelled():
+                    raise self._create_abandoned_error(dirs)
+                future.result()
 
     def run_serial_blocking(self, call: Callable[[], T]) -> T:
-        """Like `run_serial`, but for a caller in another executor's thread."""
+        """Run a call in the SERIAL pool for a worker of another pool, and return its result."""
         future = self._serial_pool.submit(call)
         self._threads.wait(future, None)
         return future.result()
 
-    def abandon(self, log_dir: str) -> None:
-        """Fail the calls in a stalled directory's pools, and do not wait for any thread in `close`.
-
-        Args:
-            log_dir: An offline directory. Its pools are named `<log_dir>` or `<purpose>:<log_dir>`.
-        """
-        self.abandoned_dirs.add(log_dir)
-        for future, (name, _) in self._running.items():
-            if name == log_dir or name.endswith(f":{log_dir}"):
+    def abandon(self, disk: Disk) -> None:
+        """Fail the calls that use a stalled, offline disk, and do not wait for any I/O in `close`."""
+        self.abandoned_dirs.add(disk.path)
+        for future, dirs in self._running.items():
+            if disk.path in dirs:
                 future.cancel()
 
     def close(self) -> None:
         """Wait for running calls and shut down the pools."""
-        for pool in self._io_pools.values():
-            pool.shutdown(wait=not self.abandoned_dirs)
-        if self._cpu_pool is not None:
-            self._cpu_pool.shutdown(wait=True)
-        self._serial_pool.shutdown(wait=True)
+        for (pool, _), executor in reversed(self._pools.items()):  # SERIAL is last, because workers use it
+            executor.shutdown(wait=pool in self._tenant_slots or not self.abandoned_dirs)
+
+    def _get_pool(self, pool: Pool, dirs: tuple[str, ...] = ()) -> Executor:
+        if (pool, dirs) not in self._pools:
+            self._pools[pool, dirs] = self._threads.create_pool(pool.name.lower(), pool.max_threads)
+        return self._pools[pool, dirs]
+
+    def _submit(self, executor: Executor, call: Callable[[], T], dirs: tuple[str, ...]) -> asyncio.Future[T]:
+        future = asyncio.get_running_loop().run_in_executor(executor, call)
+        self._running[future] = dirs
+        future.add_done_callback(self._running.pop)
+        return future
+
+    def _create_abandoned_error(self, dirs: tuple[str, ...]) -> CallAbandoned:
+        path = min(self.abandoned_dirs.intersection(dirs))
+        return CallAbandoned(f"{path} is not responding", path)
 
 
 async def _run_in_turn(pool: Executor, slots: FairSemaphore, call: Callable[[], T], tenant: str) -> T:
@@ -252,16 +235,16 @@ async def _run_in_turn(pool: Executor, slots: FairSemaphore, call: Callable[[], 
         await asyncio.wait([future])
         return future.result()
     finally:
-        del future  # see `run_io`
+        del future  # see `Executors.run`
 
 
-def _log_failure_after_cancellation(executor_name: str, future: asyncio.Future[Any]) -> None:
+def _log_failure_after_cancellation(pool: Pool, future: asyncio.Future[Any]) -> None:
     """Log the failure of a call whose caller was cancelled, which would otherwise go unnoticed."""
     failure = None if future.cancelled() else future.exception()
     if failure is not None:
         logger.error(
             "I/O failed after its task was cancelled executor=%s reason=%s",
-            executor_name,
+            pool.name,
             failure,
             exc_info=None if isinstance(failure, OSError) else exc_info_if_unexpected(failure),
         )

@@ -85,6 +85,7 @@ class TlsListeners(dict[str, TlsListener]):
         self._listeners = listeners
         self._run_in_executor = run_in_executor
         self._lock = asyncio.Lock()  # keeps a slow reload from overwriting a later one
+        self._load_slots = asyncio.Semaphore(4)  # bounds the threads that a hung file can take
         self._failures: dict[str, str] = {}  # the last one logged for each listener
 
     async def load(self) -> None:
@@ -157,7 +158,8 @@ class TlsListeners(dict[str, TlsListener]):
             return _load_listener(listener, config | _resolve(variables, resolver.static), current)
 
         try:
-            return await self._run_in_executor(load)
+            async with self._load_slots:
+                return await self._run_in_executor(load)
         except (InvalidSslConfig, InvalidConfig) as error:
             raise InvalidSslConfig(f"listener {listener.name}: {error}") from None
 

@@ -29,6 +29,7 @@ from odradek.broker.monitoring.collectors.lag import OLDEST_TIMESTAMP
 from odradek.broker.monitoring.components import MonitoredComponents, MonitoredSecurity
 from odradek.broker.network.route import Route
 from odradek.broker.network.socket_server import LoginPolicy
+from odradek.broker.runtime.executors import Pool
 from odradek.broker.runtime.gc_tuning import GcGuard
 from odradek.broker.runtime.lifecycle import Lifecycle, LifecycleStep, log_ready, noop
 from odradek.broker.runtime.limits import FETCHED_PARTITION_BYTES
@@ -496,7 +497,7 @@ class Broker:
         create_dispatcher = partial(
             RequestDispatcher,
             unsent=network.socket_server.response_memory,
-            run_in_executor=runtime.executors.run_cpu,
+            run_in_executor=partial(runtime.executors.run, Pool.CPU),
             authorizer=runtime.authorizer,
             stats=runtime.stats,
             quotas=network.quotas.clients,

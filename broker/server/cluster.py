@@ -59,6 +59,7 @@ from odradek.broker.remote.reader import MAINTENANCE_INTERVAL_MS
 from odradek.broker.remote.stats import RemoteStats
 from odradek.broker.remote.store import ObjectStore
 from odradek.broker.runtime.errors import BrokerStopping
+from odradek.broker.runtime.executors import Pool
 from odradek.broker.runtime.lifecycle import LifecycleStep, noop
 from odradek.broker.runtime.tasks import TaskOwner
 from odradek.broker.runtime.timeouts import loop_time_s, timeout
@@ -126,7 +127,7 @@ class ClusterMode:
             log_dirs=lambda: self.storage.logs.dirs,
             spare_bytes=lambda log_dir: self.storage.log_dir_monitor.spare_bytes(log_dir),
             cache_bytes=lambda: self.remote_reader.config().cache_bytes,
-            run_io=runtime.executors.run_io,
+            executors=runtime.executors,
             now_ms=lambda: runtime.clock.now_ms(),
         )
         self.context = context = ClusterContext(
@@ -183,7 +184,7 @@ class ClusterMode:
             topic_policy=storage.topic_policy,
             clock=runtime.clock,
             rng=runtime.rng,
-            run_in_executor=runtime.executors.run_cpu,
+            run_in_executor=partial(runtime.executors.run, Pool.CPU),
             tasks=context.tasks,
             health=self.health,
         )
@@ -273,10 +274,10 @@ class ClusterMode:
                 sasl=network.sasl,
                 tls=network.tls_listeners,
                 scram_credentials=self.controller.image.access.credentials,
-                run_in_executor=runtime.executors.run_cpu,
+                run_in_executor=partial(runtime.executors.run, Pool.CPU),
             ),
             image=self.controller.get_image,
-            run_in_executor=runtime.executors.run_cpu,
+            run_in_executor=partial(runtime.executors.run, Pool.CPU),
         )
         return self.peers
 

@@ -35,7 +35,7 @@ from odradek.broker.partition.delivery import DeliveryScheduler
 from odradek.broker.partition.manager import DirFailureCallback, PartitionHosting, PartitionManager
 from odradek.broker.partition.partition import Partition
 from odradek.broker.runtime.descriptors import DescriptorShortageHandler
-from odradek.broker.runtime.executors import Executors, RunInExecutor
+from odradek.broker.runtime.executors import Executors, Pool, RunInExecutor
 from odradek.broker.runtime.instruments import BrokerStats
 from odradek.broker.runtime.limits import (
     MIN_SOCKETS,
@@ -84,9 +84,6 @@ if TYPE_CHECKING:
     from odradek.broker.remote.reader import RemoteLogReader
 
 logger = logging.getLogger(__name__)
-
-CLEANER_EXECUTOR = "cleaner"
-"""Name of the thread pool that waits for log cleaner processes to exit."""
 
 
 class RuntimeComponents:
@@ -140,9 +137,7 @@ class StorageComponents:
         self._runtime = runtime
         self.is_cache = is_cache
         self.cluster_id = ""
-        self.run_metadata_io: RunInExecutor = partial(runtime.executors.run_io, runtime.config.metadata_log_dir)
-        # Creating or recovering logs can be slow. A separate pool keeps this from being reported as a stall.
-        self.run_log_creation: RunInExecutor = partial(runtime.executors.run_io, "log creation")
+        self.run_log_creation: RunInExecutor = partial(runtime.executors.run, Pool.METADATA)
         self.fsync_stats = FsyncMetrics(runtime.clock.monotonic_ns)
         limits = runtime.limits
         limits.descriptors.resize(runtime.open_files_limit)
@@ -157,6 +152,8 @@ class StorageComponents:
             log_manager_type = CacheLogManager
         posix = runtime.environment.create_file_system(run_sync, self._on_descriptor_shortage, limits.pinned_files)
         self.fs = DiskFileSystem(posix, _create_disks(runtime), limits.pinned_files)
+        metadata_disk = self.fs.disk_for(normalize_path(runtime.config.metadata_log_dir))
+        self.run_metadata_io: RunInExecutor = partial(runtime.executors.run, Pool.METADATA, disk=metadata_disk)
         log_manager_config = build_log_manager_config(runtime.static_resolver)
         budget_bytes = runtime.static_resolver.get("odradek.log.page.cache.budget.bytes")
         page_cache = PageCacheBudget(default_page_cache_bytes() if budget_bytes is None else budget_bytes)
@@ -183,14 +180,14 @@ class StorageComponents:
             runtime.executors,
             runtime.clock,
             page_cache,
-            self.fs.drop_cached,
+            self.fs,
             on_flushed,
             TailCacheLimit(limits.tail_cache_bytes),
         )
         self.delivery_scheduler = DeliveryScheduler(
             timers=runtime.scheduler,
             clock=runtime.clock,
-            run_io=runtime.executors.run_io,
+            executors=runtime.executors,
             uncertainty_ms=build_log_config(runtime.static_resolver, {}).delivery_clock_uncertainty_ms,
             stats=runtime.stats.deliveries,
         )
@@ -313,7 +310,7 @@ class MaintenanceComponents:
             config=lambda: build_cleaner_config(
                 runtime.dynamic_config.resolver(controller.image), runtime.environment.memory_bytes
             ),
-            start_child=partial(runtime.environment.start_cleaner, partial(executors.run_io, CLEANER_EXECUTOR)),
+            start_child=partial(runtime.environment.start_cleaner, partial(executors.run, Pool.EXTERNAL)),
             after_pass=self.retention.delete_old_segments,
         )
         self.log_dir_moves = AlterLogDirsManager(
@@ -373,7 +370,7 @@ class NetworkComponents:
             runtime.static_resolver,
             self.listeners,
             get_scram_credentials=lambda: controller.image.access.credentials,
-            run_in_executor=runtime.executors.run_cpu,
+            run_in_executor=partial(runtime.executors.run, Pool.CPU),
         )
         self.client_metrics = ClientMetricsStore()
         self.fetch_sessions = FetchSessionCache(
@@ -431,10 +428,10 @@ def _create_tls_acceptor(
         listeners=TlsListeners(
             listeners,
             lambda: runtime.dynamic_config.resolver(controller.image),
-            partial(runtime.executors.run_io, "keystores"),
+            partial(runtime.executors.run, Pool.EXTERNAL),
         ),
         audit=runtime.audit,
-        run_in_executor=partial(runtime.executors.run_io, "handshakes"),
+        run_in_executor=partial(runtime.executors.run, Pool.HANDSHAKE),
         limit=runtime.limits.tls_handshakes,
         timeout_ms=config.authentication_timeout_ms,
         failure_delay_ms=runtime.static_resolver.get("connection.failed.authentication.delay.ms"),

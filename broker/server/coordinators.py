@@ -23,6 +23,7 @@ from odradek.broker.partition.internal_log import InternalTopicLog
 from odradek.broker.partition.manager import PartitionManager
 from odradek.broker.partition.partition import Partition
 from odradek.broker.partition.transactions import LocalMarkerAppender, TransactionVerifier, VerifyPartitions
+from odradek.broker.runtime.executors import Pool
 from odradek.broker.server.components import RuntimeComponents
 from odradek.config.builders import (
     build_consumer_group_config,
@@ -35,9 +36,6 @@ from odradek.config.share_groups import build_share_group_config
 from odradek.config.streams_groups import build_streams_group_config
 from odradek.storage.env.disk import Disk
 from odradek.storage.segment.names import CONSUMER_OFFSETS_TOPIC, TRANSACTION_STATE_TOPIC
-
-COORDINATOR_EXECUTOR = "coordinators"
-"""Name of the thread pool for large group assignments and for regex matching in the coordinators."""
 
 
 class CoordinatorComponents:
@@ -58,7 +56,7 @@ class CoordinatorComponents:
         is_distributed: bool = False,
         min_producer_id: int = 0,
     ) -> None:
-        run_in_executor = partial(runtime.executors.run_io, COORDINATOR_EXECUTOR)
+        run_in_executor = partial(runtime.executors.run, Pool.COORDINATOR)
         self._runtime = runtime
         self.peer_listener: str | None = None  # the inter-broker listener of a cluster member
         self._partitions = partitions
@@ -75,7 +73,7 @@ class CoordinatorComponents:
         )
         self.transactions = TransactionCoordinator(
             node_id=runtime.config.node_id,
-            log=InternalTopicLog(TRANSACTION_STATE_TOPIC, partitions, runtime.executors.run_io),
+            log=InternalTopicLog(TRANSACTION_STATE_TOPIC, partitions, runtime.executors),
             tasks=runtime.tasks,
             time_source=runtime.scheduler,
             config=build_transaction_config(runtime.static_resolver),
@@ -101,7 +99,7 @@ class CoordinatorComponents:
         )
         self.share_state = ShareCoordinator(
             node_id=runtime.config.node_id,
-            log=InternalTopicLog(ShareCoordinator.TOPIC, partitions, runtime.executors.run_io),
+            log=InternalTopicLog(ShareCoordinator.TOPIC, partitions, runtime.executors),
             tasks=runtime.tasks,
             time_source=runtime.scheduler,
             config=build_share_coordinator_config(runtime.static_resolver),
@@ -119,7 +117,7 @@ class CoordinatorComponents:
         )
         self.groups = GroupCoordinator(
             node_id=runtime.config.node_id,
-            log=InternalTopicLog(CONSUMER_OFFSETS_TOPIC, partitions, runtime.executors.run_io),
+            log=InternalTopicLog(CONSUMER_OFFSETS_TOPIC, partitions, runtime.executors),
             tasks=runtime.tasks,
             time_source=runtime.scheduler,
             config=build_group_coordinator_config(runtime.static_resolver),

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 from odradek._platform import memory_limit_bytes
 from odradek.broker.background.cleaner.child import CleanerProcess, CleanerWorker
 from odradek.broker.network.transport import SYSTEM_SOCKETS, Sockets
-from odradek.broker.runtime.executors import Executors, RunInExecutor
+from odradek.broker.runtime.executors import Executors, Pool, RunInExecutor
 from odradek.storage.env.clock import Clock, Rng, SystemClock, SystemRng, boot_time_s
 from odradek.storage.env.posix import PosixFileSystem
 from odradek.storage.env.threads import SYSTEM_THREADS, Threads
@@ -50,7 +50,7 @@ class Environment:
         """Return the pool of child processes that handle schemas. Close it before the executors."""
         from odradek.broker.schemas.pool import SchemaProcessPool  # a broker without a registry does not import it
 
-        return SchemaProcessPool(partial(executors.run_io, "schemas"))
+        return SchemaProcessPool(partial(executors.run, Pool.EXTERNAL))
 
     def open_store_backend(self, url: str) -> Backend:
         """Return the client of the object store at a valid odradek.object.store.url."""

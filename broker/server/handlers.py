@@ -38,6 +38,7 @@ from odradek.broker.client.peers import Peers
 from odradek.broker.metadata.dynamic_config import DynamicConfigCache
 from odradek.broker.metadata.topic_names import read_only_topics
 from odradek.broker.network.route import Handler, Route
+from odradek.broker.runtime.executors import Pool
 from odradek.broker.server.components import (
     NetworkComponents,
     RuntimeComponents,
@@ -118,7 +119,7 @@ def build_routes(
         MetadataApi(controller, config),
         TopicsApi(controller, lambda overrides: describe_topic(runtime.dynamic_config.resolver(image()), overrides)),
         DescribeConfigsApi(image, runtime.dynamic_config.resolver, config.node_id, controller.refresh),
-        AlterConfigsApi(controller, config.node_id, executors.run_cpu, network.tls_listeners),
+        AlterConfigsApi(controller, config.node_id, partial(executors.run, Pool.CPU), network.tls_listeners),
         ReassignmentsApi(controller, image),
         ElectLeadersApi(controller),
         ClusterAdminApi(controller, runtime.clock.now_ms, network.socket_server.controller_listeners),
@@ -128,7 +129,7 @@ def build_routes(
         AclsApi(controller, image, partial(random_uuid, runtime.rng.random_bytes)),
         ClientQuotasApi(controller, image),
         TelemetryApi(image, subscriptions, network.client_metrics, executors, now_ms, config.telemetry_max_bytes),
-        DescribeLogDirsApi(storage.logs, executors.run_io),
+        DescribeLogDirsApi(storage.logs, executors),
         InitProducerIdApi(coordinators.producer_ids, transactions),
         TransactionsApi(transactions, groups, image, coordinators.peer_listener),
         TransactionAdminApi(transactions),

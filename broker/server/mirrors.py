@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 from odradek.broker.client.peers import Peers
 from odradek.broker.metadata.image import MIRROR_RESOURCE, MIRROR_TOPIC_RESOURCE, MetadataDelta, MetadataImage
 from odradek.broker.runtime.errors import BrokerStopping
+from odradek.broker.runtime.executors import Pool
 from odradek.broker.server.components import RuntimeComponents
 from odradek.broker.server.coordinators import CoordinatorComponents
 from odradek.broker.server.mode import BrokerMode
@@ -17,7 +18,6 @@ from odradek.broker.server.mode import BrokerMode
 if TYPE_CHECKING:
     from odradek.broker.mirror.manager import MirrorManager
 
-MIRROR_EXECUTOR = "mirrors"
 MANAGER_MODULE = "odradek.broker.mirror.manager"
 
 
@@ -66,7 +66,7 @@ class MirrorComponents:
     async def load(self) -> MirrorManager:
         """Return the manager, or raise BrokerStopping."""
         if self.manager is None:
-            await self._runtime.executors.run_io(MIRROR_EXECUTOR, partial(import_module, MANAGER_MODULE))
+            await self._runtime.executors.run(Pool.READ, partial(import_module, MANAGER_MODULE))
         if self._coordinators is None:
             raise BrokerStopping
         if self.manager is None:
@@ -87,7 +87,7 @@ class MirrorComponents:
                 configs,
                 cluster_id=cluster_id,
                 client_id=f"odradek-mirror-{runtime.config.node_id}",
-                run_in_executor=partial(runtime.executors.run_io, MIRROR_EXECUTOR),
+                run_in_executor=partial(runtime.executors.run, Pool.READ),
                 allowed_urls=runtime.static_resolver.get("odradek.mirror.allowed.urls"),
             )
 

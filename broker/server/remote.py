@@ -78,7 +78,7 @@ class RemoteComponents:
             image=controller.get_image,
             create_topic=lambda name: controller.auto_create_topics([name]),
             delete_old_segments=maintenance.retention.delete_old_segments,
-            run_io=runtime.executors.run_io,
+            executors=runtime.executors,
             clock=runtime.clock,
             rng=runtime.rng,
         )
@@ -103,7 +103,7 @@ class RemoteComponents:
                 clock=runtime.clock,
                 rng=runtime.rng,
             ),
-            run_io=runtime.executors.run_io,
+            executors=runtime.executors,
             delete_old_segments=maintenance.retention.delete_old_segments,
             checkpoint_log_start_offsets=maintenance.checkpoints.checkpoint_log_start_offsets,
         )

@@ -27,7 +27,7 @@ def create_remote_reader(
             fs=runtime.environment.create_file_system(pinned_files=runtime.limits.pinned_files),
             online_dirs=storage.logs.online_dirs,
             spare_bytes=storage.log_dir_monitor.spare_bytes,
-            run_io=runtime.executors.run_io,
+            executors=runtime.executors,
         ),
         packs=packs or PackCache(),
         executors=runtime.executors,

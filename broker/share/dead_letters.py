@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import os.path
 from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Sequence
@@ -28,7 +27,7 @@ from odradek.broker.metadata.image import GROUP_RESOURCE, NO_LEADER, TopicImage
 from odradek.broker.partition.manager import PartitionManager
 from odradek.broker.partition.partition import ACKS_ALL, Partition
 from odradek.broker.runtime.backoff import Backoff
-from odradek.broker.runtime.executors import Executors
+from odradek.broker.runtime.executors import Executors, Pool
 from odradek.broker.runtime.instruments import ShareStats
 from odradek.broker.runtime.timeouts import loop_time_s, timeout
 from odradek.broker.share.dead_letter_records import (
@@ -215,7 +214,7 @@ class DeadLetterWriter:
             try:
                 if isinstance(region, FileRegion):
                     read = partial(region.read_at, region.size, region.position)
-                    data = await executors.run_io(os.path.dirname(partition.log.path), read)
+                    data = await executors.run(Pool.READ, read, disk=partition.log.disk)
                 else:
                     data = bytes(region.data)
             finally:
@@ -233,9 +232,9 @@ class DeadLetterWriter:
             )
 
         try:
-            return await executors.run_cpu(partial(build, True), tenant)
+            return await executors.run(Pool.CPU, partial(build, True), tenant)
         except PoolLimitExceeded:
-            return await executors.run_serial(partial(build, False), tenant)
+            return await executors.run(Pool.SERIAL, partial(build, False), tenant)
 
     def _locate(self, partition: Partition, first: int, last: int) -> Region | None:
         """Locate the batches from offset `first` onwards. Return None while they are being downloaded or checked."""

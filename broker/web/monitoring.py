@@ -7,12 +7,13 @@ from functools import partial
 from importlib import import_module
 
 from odradek.broker.monitoring.collectors.registry import broker_sources
-from odradek.broker.monitoring.components import HTTP_EXECUTOR, MonitoredComponents
+from odradek.broker.monitoring.components import MonitoredComponents
 from odradek.broker.monitoring.damage import describe_storage_problems
 from odradek.broker.monitoring.health_history import HEALTH_SAMPLE_INTERVAL_MS
 from odradek.broker.monitoring.lag.history import LAG_SAMPLE_INTERVAL_MS
 from odradek.broker.monitoring.metrics.endpoint import MetricsEndpoint, ScrapeResult
 from odradek.broker.monitoring.sampler import SAMPLE_INTERVAL_MS
+from odradek.broker.runtime.executors import Pool
 from odradek.broker.runtime.gc_tuning import GcGuard
 from odradek.broker.runtime.scheduler import Scheduler
 from odradek.broker.web.console import lazy
@@ -41,7 +42,7 @@ class MonitoringServer:
         self._scheduler = scheduler
         self._gc_guard = gc_guard
         self._is_console_enabled = components.config.is_console_enabled
-        run_in_executor = partial(components.executors.run_io, HTTP_EXECUTOR)
+        run_in_executor = partial(components.executors.run, Pool.MONITORING)
         self._metrics = MetricsEndpoint(
             broker_sources(components),
             components.get_metrics_config,
@@ -114,7 +115,7 @@ class MonitoringServer:
     async def read_for_peer(self, call: bytes, principal: str, host: str) -> bytes:
         """Run a console reader for the user of another broker's console. See `console.peers.serve_read`."""
         with self._gc_guard():
-            peers = await self._components.executors.run_io(HTTP_EXECUTOR, partial(import_module, CONSOLE_PEERS_MODULE))
+            peers = await self._components.executors.run(Pool.MONITORING, partial(import_module, CONSOLE_PEERS_MODULE))
             reply: bytes = await peers.serve_read(self._components, call, principal, host)
             return reply
 

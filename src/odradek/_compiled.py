@@ -110,6 +110,7 @@ MODULES = (
     "odradek.storage.delivery.watermark",
     "odradek.storage.env.disk",
     "odradek.storage.env.io_queue",
+    "odradek.storage.env.io_tracker",
     "odradek.storage.env.wakeup",
     "odradek.storage.log.append",
     "odradek.storage.log.integrity",

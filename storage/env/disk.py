@@ -17,6 +17,7 @@ from functools import partial
 from typing import Any, Final
 
 from odradek.storage.env.io_queue import IoQueue
+from odradek.storage.env.io_tracker import IoTracker
 from odradek.storage.env.posix import PosixFileSystem
 from odradek.storage.env.threads import SYSTEM_THREADS, Thread, Threads
 from odradek.storage.errors import SPACE_ERRNOS, DiskBusy, DiskFull, StorageFailure, SyncFailed
@@ -33,18 +34,20 @@ class Disk:
 
     Args:
         path: The log directory.
-        is_isolated: Whether the event loop uses the directory through an IoQueue. Only such a disk can be stalled.
+        is_isolated: Whether the event loop uses the directory through an IoQueue.
         threads: Provides the threads and locks of everything that uses this disk.
     """
 
     def __init__(self, path: str, *, is_isolated: bool = False, threads: Threads = SYSTEM_THREADS) -> None:
         self.path = path
         self.threads = threads
-        self.queue = IoQueue(path, threads) if is_isolated else None
+        self.tracker = IoTracker(threads)
+        self.queue = IoQueue(path, threads, self.tracker) if is_isolated else None
         self.is_full = False  # set by any thread, and cleared by the directory monitor
         self.is_low = False  # caches should shrink; written by the directory monitor
         self.spare_bytes = sys.maxsize  # the free space above the minimum; written by the directory monitor
-        self.is_stalled = False  # written by the directory monitor
+        self.is_overdue = False  # an operation has exceeded the stall timeout; written by the stall monitor
+        self.is_stalled = False  # overdue and isolated, so that work fails or skips the disk instead of waiting
         self.lock_path = ""  # this and `posix` are set once the directory is locked
         self.posix: PosixFileSystem | None = None
         self.emergency_bytes = 0  # the target size; 0 during startup, which may use all of it
@@ -105,9 +108,8 @@ class Disk:
         if self.queue is None or self.queue.is_on_loop:
             return call()
         future: Future[Any] = Future()
-        run = partial(_complete, future, call, undo)
         threads = self.threads
-        thread = threads.start("disk", run if is_long else partial(self.queue.track, run))
+        thread = threads.start("disk", partial(_complete, future, call, undo))
         deadline = threads.monotonic_s() + self._call_timeout_s
         while not threads.wait(future, STALL_POLL_INTERVAL_S):
             if (self.is_stalled or (not is_long and threads.monotonic_s() >= deadline)) and future.cancel():
@@ -157,7 +159,7 @@ class Disk:
         """
         while True:
             try:
-                return call()
+                return self.tracker.track(call)
             except OSError as error:
                 if error.errno not in SPACE_ERRNOS or isinstance(error, SyncFailed):
                     raise

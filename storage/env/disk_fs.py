@@ -94,7 +94,7 @@ class DiskFileSystem:
         disk = self.disk_for(path)
         open_file = partial(disk.run_on_path, self.posix.open_direct, path)
         direct_file: PosixDirectFile | None = (
-            open_file() if disk.queue is None else disk.queue.run(open_file, path, is_read=True)
+            disk.tracker.track(open_file) if disk.queue is None else disk.queue.run(open_file, path, is_read=True)
         )
         if direct_file is None:
             return None
@@ -167,9 +167,9 @@ class DiskFileSystem:
         """
 
         def rename(source: str, target: str) -> None:
-            if self.posix.exists(source):  # otherwise its topic was deleted
+            if disk.tracker.track(self.posix.exists, source):  # otherwise its topic was deleted
                 disk.run_with_emergency_space(partial(self.posix.rename, source, target), source, True)
-                self.posix.sync_dir(disk.path)
+                disk.tracker.track(self.posix.sync_dir, disk.path)
 
         with suppress(DiskFull):
             disk.retry_renames(rename)
@@ -203,7 +203,7 @@ class DiskFileSystem:
 
 def _open(disk: Disk, open_file: Callable[[], PosixFile], path: str) -> PosixFile:
     file = cast(PosixFile, disk.run_with_emergency_space(open_file, path))
-    file.retry_when_full = disk.run_with_emergency_space
+    file.retry_when_full, file.track = disk.run_with_emergency_space, disk.tracker.track
     if disk.queue is not None:
         _platform.disable_atime(file.fd)  # or a read from the page cache could wait for the journal
     return file

@@ -35,6 +35,7 @@ from typing import Any, Final, Protocol
 
 from odradek._platform import read_resident
 from odradek.storage.env.fs import Buffer, File, FileCounter
+from odradek.storage.env.io_tracker import IoTracker
 from odradek.storage.env.threads import BlockingQueue, Threads, WorkerSignal
 from odradek.storage.errors import DiskBusy, DiskFull, StorageFailure
 
@@ -102,7 +103,7 @@ class IoQueue:
         path: The log directory.
     """
 
-    def __init__(self, path: str, threads: Threads) -> None:
+    def __init__(self, path: str, threads: Threads, tracker: IoTracker) -> None:
         self.path = path
         self._threads = threads
         self._get_thread_id = threads.current_id
@@ -115,7 +116,7 @@ class IoQueue:
         self._loop: Any = None
         self._loop_thread = 0
         self._on_failure: Callable[[StorageFailure], None] = lambda failure: None
-        self._call_starts: dict[int, float] = {}  # by thread
+        self._tracker = tracker
         self._submitted: deque[_Batch] = deque()
         self._wakeup: WorkerSignal | None = None  # set by `start`
         # Idle files are closed in a second thread, because the first may be waiting for a free descriptor.
@@ -182,12 +183,6 @@ class IoQueue:
         """Whether producers must wait for queued writes."""
         return self.queued_bytes > MAX_QUEUED_BYTES
 
-    @property
-    def blocked_seconds(self) -> float:
-        """The age of the oldest running file operation in any thread, or 0 if there is none."""
-        starts = self._call_starts.copy()
-        return self._monotonic_s() - min(starts.values()) if starts else 0.0
-
     # --- any thread ---
 
     def run(
@@ -224,7 +219,7 @@ class IoQueue:
                 self._waiting_thread_count -= 1
         if not is_read:
             self._ensure_online()
-        return self.track(call)
+        return self._tracker.track(call)
 
     def _run_during_startup(self, call: Callable[[], Any]) -> Any:
         outcomes: BlockingQueue[tuple[Any, Exception | None]] = self._threads.create_queue()
@@ -273,24 +268,6 @@ class IoQueue:
         """Drop the postponed creations at or below `path`, which is being deleted, and the writes to those files."""
         for file in self.find_uncreated(path):
             file.is_deleted = True
-
-    def track(self, call: Callable[[], Any]) -> Any:
-        """Run a call in this thread and include it in `blocked_seconds`.
-
-        Args:
-            call: A blocking operation on the directory.
-
-        Returns:
-            The result of the call.
-        """
-        thread = self._get_thread_id()
-        if thread in self._call_starts:
-            return call()
-        self._call_starts[thread] = self._monotonic_s()
-        try:
-            return call()
-        finally:
-            del self._call_starts[thread]
 
     def clean_up(self, close: Callable[[], None], file: QueuedFile | None = None) -> None:
         """Close a descriptor after the queued operations, even if the directory has failed.
@@ -475,7 +452,7 @@ class IoQueue:
     def _run_closes(self) -> None:
         while (close := self._closes.get()) is not None:
             try:
-                self.track(close)
+                self._tracker.track(close)
             except OSError as error:
                 self._fail(error, self.path)
 
@@ -517,8 +494,14 @@ class IoQueue:
 
     def _execute(self, operation: _Operation) -> bool:
         """Run an operation. Return False if it must be postponed."""
-        thread = self._queue_thread
-        started = self._call_starts[thread] = self._monotonic_s()
+        error: Exception | None = self._tracker.track(self._attempt_with_retries, operation)
+        if isinstance(error, DiskFull) and not operation.is_cleanup:
+            return False
+        if error is not None:
+            self._fail(error, operation.path)
+        return True
+
+    def _attempt_with_retries(self, operation: _Operation) -> Exception | None:
         error = self._attempt(operation)
         if operation.when_full is not None and isinstance(error, DiskFull):
             operation.when_full()
@@ -526,14 +509,8 @@ class IoQueue:
         while operation.file is None and isinstance(error, DiskFull):
             self._threads.sleep(RETRY_INTERVAL_S)
             self._retry_postponed()  # the operation may need a file that is not created yet
-            self._call_starts[thread] = started
             error = self._attempt(operation)
-        del self._call_starts[thread]
-        if isinstance(error, DiskFull) and not operation.is_cleanup:
-            return False
-        if error is not None:
-            self._fail(error, operation.path)
-        return True
+        return error
 
     def _fail(self, error: Exception, path: str) -> None:
         if self.failure is None:

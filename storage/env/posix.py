@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import operator
 import os
 import stat
 from collections.abc import Callable, Sequence
@@ -45,7 +46,16 @@ class PosixFile:
     `close` is deferred until that count is zero, and the file counts towards `pinned_files` in the meantime.
     """
 
-    __slots__ = ("_is_close_requested", "_pin_count", "_pinned_files", "_run_sync", "fd", "path", "retry_when_full")
+    __slots__ = (
+        "_is_close_requested",
+        "_pin_count",
+        "_pinned_files",
+        "_run_sync",
+        "fd",
+        "path",
+        "retry_when_full",
+        "track",
+    )
 
     def __init__(
         self, fd: int, path: str, run_sync: RunSync = default_run_sync, pinned_files: FileCounter | None = None
@@ -55,12 +65,13 @@ class PosixFile:
         self._run_sync = run_sync
         self.fd = fd  # -1 once closed
         self.retry_when_full: Callable[[Callable[[], None], str], object] | None = None  # set by DiskFileSystem
+        self.track: Callable[..., Any] = operator.call  # DiskFileSystem sets this to `IoTracker.track`
         self._pin_count = 0
         self._is_close_requested = False
 
     def read_at(self, size: int, position: int) -> bytes:
         """Read `size` bytes at `position`, or fewer at end of file."""
-        data = pread(self.fd, size, position)
+        data: bytes = self.track(pread, self.fd, size, position)
         if len(data) == size or not data:
             return data
         chunks = [data]  # a short read: the end of the file, a signal, or the 2 GiB limit of one call
@@ -74,7 +85,7 @@ class PosixFile:
 
     def read_into(self, buffer: memoryview, position: int) -> int:
         """Read into `buffer` at `position` and return the byte count, which is short only at end of file."""
-        bytes_read = preadv(self.fd, (buffer,), position)
+        bytes_read: int = self.track(preadv, self.fd, (buffer,), position)
         if bytes_read == len(buffer) or not bytes_read:
             return bytes_read
         while bytes_read < len(buffer) and (count := preadv(self.fd, (buffer[bytes_read:],), position + bytes_read)):
@@ -111,11 +122,11 @@ class PosixFile:
 
     def truncate(self, size: int) -> None:
         """Set the file size."""
-        os.ftruncate(self.fd, size)
+        self.track(os.ftruncate, self.fd, size)
 
     def reserve(self, size: int) -> None:
         """Allocate disk blocks up to `size` without changing the file size."""
-        _platform.reserve_blocks(self.fd, size)
+        self.track(_platform.reserve_blocks, self.fd, size)
 
     def size(self) -> int:
         """Return the current file size in bytes."""
@@ -123,7 +134,7 @@ class PosixFile:
 
     def sync(self) -> None:
         """Block until the file's data and size are durable (fdatasync)."""
-        _sync(self._run_sync, _platform.fdatasync, self.fd, self.path)
+        self.track(_sync, self._run_sync, _platform.fdatasync, self.fd, self.path)
 
     def pin(self) -> None:
         """Keep the descriptor open until a matching `unpin`, even if `close` is called."""

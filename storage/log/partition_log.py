@@ -88,7 +88,7 @@ class PartitionLog:
 
     def __init__(self, state: LogState) -> None:
         self.tp = state.tp
-        self.disk = find_disk(state.fs, state.path)
+        self.disk = find_disk(state.fs, os.path.dirname(state.path))
         self._state = state
         self._offsets = state.offsets
         self.write_queue = state.write_queue

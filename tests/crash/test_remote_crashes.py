@@ -30,7 +30,7 @@ from odradek.broker.background.tiering.context import TieringContext
 from odradek.broker.background.tiering.deletion import OrphanSweep
 from odradek.broker.background.tiering.manager import RemoteLogManager
 from odradek.broker.remote.store import ObjectStore
-from odradek.broker.runtime.executors import Executors
+from odradek.broker.runtime.executors import Executors, Pool
 from odradek.broker.server.broker import Broker
 from odradek.config.loader import load_config
 from odradek.storage.env.disk import Disk
@@ -475,16 +475,16 @@ async def test_a_failed_sweep_is_retried_before_its_next_interval(tmp_path: Path
 
 
 async def test_deleting_a_topic_while_an_upload_opens_its_segment_logs_no_error(tmp_path: Path, monkeypatch, caplog):
-    is_opening, is_deleted, run_io = threading.Event(), threading.Event(), Executors.run_io
+    is_opening, is_deleted, run = threading.Event(), threading.Event(), Executors.run
 
     def run_after_deletion(call: Callable[[], T]) -> T:
         is_opening.set()
         assert is_deleted.wait(60)
         return call()
 
-    async def delay_uploads(self: Executors, log_dir: str, call: Callable[[], T]) -> T:
-        is_upload = log_dir.startswith("uploads:")
-        return await run_io(self, log_dir, partial(run_after_deletion, call) if is_upload else call)
+    async def delay_uploads(self: Executors, pool: Pool, call: Callable[[], T], *tenant: str, **disks: Disk) -> T:
+        is_upload = pool is Pool.BACKGROUND
+        return await run(self, pool, partial(run_after_deletion, call) if is_upload else call, *tenant, **disks)
 
     def use(session: Session) -> None:
         create_tiered_topic(session.client, TOPIC, segment_ms="1")
@@ -495,12 +495,12 @@ async def test_deleting_a_topic_while_an_upload_opens_its_segment_logs_no_error(
         is_deleted.set()
         session.wait_until_store_is_empty()
 
-    monkeypatch.setattr(Executors, "run_io", delay_uploads)
+    monkeypatch.setattr(Executors, "run", delay_uploads)
     await run_broker(tmp_path, use)
     assert not [record.getMessage() for record in caplog.records if record.levelname == "ERROR"]
 
 
-async def run_io_inline(self: Executors, log_dir: str, call: Callable[[], T]) -> T:
+async def run_io_inline(self: Executors, pool: Pool, call: Callable[[], T], *tenant: str, **disks: Disk) -> T:
     """Keep all file operations on one thread, which CrashFS requires."""
     await asyncio.sleep(0)
     return call()
@@ -524,7 +524,7 @@ async def test_power_failure_at_each_step(tmp_path: Path, monkeypatch, rng):
 
     with monkeypatch.context() as patches:
         patches.setattr("odradek.broker.server.environment.PosixFileSystem", lambda *_, **__: fs)
-        patches.setattr(Executors, "run_io", run_io_inline)
+        patches.setattr(Executors, "run", run_io_inline)
         watch_steps(patches.setattr, on_step)
         await run_broker(root, lambda session: run_scenario(session, history))
     assert steps == set(STEPS)

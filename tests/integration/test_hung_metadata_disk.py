@@ -34,6 +34,9 @@ def test_hung_disk_is_reported_until_it_responds(broker_factory: BrokerFactory, 
         client.send("list_offsets", 1, replica_id=-1, topics=topics)
         eventually(lambda: f"{metric} 1" in broker.http_get("/metrics"))
         eventually(lambda: "is slow or not responding" in broker.http_get("/"))
+        assert "is not responding" in broker.http_get("/healthz")
+        with broker.connect() as producer:
+            producer.append("t", batches.from_values("not rejected"))
         (shim / RESPONDS_MARKER).touch()
         _, response = client.receive("list_offsets", 1)
     assert response.topics[0].partitions[0].offset == 0

@@ -56,7 +56,7 @@ def biased_atoms(atoms: dict[str, st.SearchStrategy[Any]]) -> dict[str, st.Searc
 def test_describe_log_dirs_lists_each_directory_once(
     hosted: PartitionHost, messages: Strategy, atoms: dict[str, Any], version: int
 ) -> None:
-    handler = DescribeLogDirsApi(hosted.logs, hosted.executors.run_io)
+    handler = DescribeLogDirsApi(hosted.logs, hosted.executors)
     dirs_by_partition = {
         tp: log_dir.path for tp in hosted.logs.logs if (log_dir := hosted.logs.dir_for_partition(tp)) is not None
     }

@@ -30,7 +30,7 @@ from typing import NamedTuple
 
 from odradek.broker.api.errors import to_error_code
 from odradek.broker.network.route import RequestContext
-from odradek.broker.runtime.executors import RunIo
+from odradek.broker.runtime.executors import Executors, Pool
 from odradek.broker.runtime.slicing import collect, sliced
 from odradek.broker.runtime.stalls import unless_stalled
 from odradek.broker.runtime.tasks import TaskOwner
@@ -154,9 +154,9 @@ class _ReplicaLog(NamedTuple):
 class DescribeLogDirsApi:
     """Handles DescribeLogDirs."""
 
-    def __init__(self, log_manager: LogManager, run_io: RunIo) -> None:
+    def __init__(self, log_manager: LogManager, executors: Executors) -> None:
         self._log_manager = log_manager
-        self._run_io = run_io
+        self._executors = executors
 
     async def describe_log_dirs(
         self, request: DescribeLogDirsRequest, context: RequestContext
@@ -197,7 +197,9 @@ class DescribeLogDirsApi:
     async def _get_disk_space(self, log_dir: LogDir) -> DiskSpace:
         if log_dir.failure is not None:
             raise log_dir.failure
-        return await unless_stalled(partial(self._run_io, log_dir.path, log_dir.disk_space), log_dir.disk)
+        return await unless_stalled(
+            partial(self._executors.run, Pool.READ, log_dir.disk_space, disk=log_dir.disk), log_dir.disk
+        )
 
     def _describe_dir(
         self, log_dir: LogDir, space_or_error: DiskSpace | BaseException, context: RequestContext

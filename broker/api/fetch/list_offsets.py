@@ -20,7 +20,7 @@ See KIP-320, KIP-734, KIP-1005, KIP-1023, KafkaApis.handleListOffsetRequest and 
 from __future__ import annotations
 
 import asyncio
-import os.path
+from collections import defaultdict
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
@@ -32,7 +32,7 @@ from odradek.broker.network.route import RequestContext
 from odradek.broker.partition.errors import RemoteLookupTimeout
 from odradek.broker.partition.manager import PartitionManager
 from odradek.broker.partition.partition import Partition
-from odradek.broker.runtime.executors import IO_THREADS_PER_DIR, Executors
+from odradek.broker.runtime.executors import Executors, Pool
 from odradek.broker.runtime.resource_limit import UNKNOWN_TENANT
 from odradek.broker.runtime.slicing import TimeSlice, sliced
 from odradek.broker.runtime.stalls import unless_stalled
@@ -64,6 +64,7 @@ from odradek.protocol.messages.offset_for_leader_epoch import (
     OffsetForLeaderTopicResult,
 )
 from odradek.protocol.records.errors import PoolLimitExceeded
+from odradek.storage.env.disk import Disk
 from odradek.storage.errors import LogClosed, RemoteStorageError, StorageError, StorageFailure
 from odradek.storage.log.partition_log import PartitionLog
 from odradek.storage.log.timestamp_search import TimestampAndOffset, TimestampSearch
@@ -96,6 +97,7 @@ MAX_SEARCH_ATTEMPTS = 4
 A search is repeated if the log is compacted, truncated or moved to another log directory during the search. The log
 cleaner replaces a segment in several steps, so a single replacement can cause two retries.
 """
+MAX_SEARCHES_PER_DIR = Pool.READ.max_threads // 2
 
 OffsetLookupResult = tuple[int, int, int]
 """(timestamp, offset, leader epoch)"""
@@ -116,7 +118,9 @@ class ListOffsetsApi:
         self._remote_reader = remote_reader
         self._partitions = partitions
         self._executors = executors
-        self._search_slots: dict[str, asyncio.Semaphore] = {}  # by executor name
+        # By log directory. The limits leave threads for the other work in each pool.
+        self._search_slots: dict[str, asyncio.Semaphore] = defaultdict(lambda: asyncio.Semaphore(MAX_SEARCHES_PER_DIR))
+        self._expensive_search_locks: dict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
 
     async def list_offsets(self, request: ListOffsetsRequest, context: RequestContext) -> ListOffsetsResponse:
         """Find offsets by timestamp."""
@@ -252,7 +256,7 @@ class ListOffsetsApi:
         if search is None:
             return None
         try:
-            result = await unless_stalled(partial(self._search, os.path.dirname(log.path), search), log.disk)
+            result = await unless_stalled(partial(self._search, log.disk, search), log.disk)
             if log.is_search_valid(search):
                 return result
         except StorageError:
@@ -260,21 +264,15 @@ class ListOffsetsApi:
                 raise
         raise LogClosed(f"{log.path} was modified during the search")
 
-    async def _search(self, log_dir: str, search: TimestampSearch) -> OffsetLookupResult | None:
+    async def _search(self, disk: Disk, search: TimestampSearch) -> OffsetLookupResult | None:
         """Run a search. If it reaches an expensive batch, repeat it where it delays no flush or ordinary search."""
         search.run_expensive = None
         with suppress(PoolLimitExceeded):
-            return await self._run_with_slot(log_dir, IO_THREADS_PER_DIR, search)
+            async with self._search_slots[disk.path]:
+                return await self._executors.run(Pool.READ, search.run, disk=disk)
         search.run_expensive = self._executors.run_serial_blocking
-        return await self._run_with_slot(f"search:{log_dir}", 1, search)
-
-    async def _run_with_slot(
-        self, executor: str, slot_count: int, search: TimestampSearch
-    ) -> OffsetLookupResult | None:
-        if executor not in self._search_slots:
-            self._search_slots[executor] = asyncio.Semaphore(slot_count)
-        async with self._search_slots[executor]:
-            return await self._executors.run_io(executor, search.run)
+        async with self._expensive_search_locks[disk.path]:
+            return await self._executors.run(Pool.BACKGROUND, search.run, disk=disk)
 
     def _handle_error(self, failure: Exception, context: RequestContext) -> ErrorCode:
         if isinstance(failure, StorageFailure):

@@ -64,7 +64,7 @@ from odradek.broker.partition.manager import PartitionManager
 from odradek.broker.partition.partition import Partition
 from odradek.broker.partition.purgatory import Purgatory
 from odradek.broker.partition.transactions import TransactionalProducer, TransactionVerifier
-from odradek.broker.runtime.executors import Executors
+from odradek.broker.runtime.executors import Executors, Pool
 from odradek.broker.runtime.fair_semaphore import FairSemaphore
 from odradek.broker.runtime.resource_limit import ResourceLimit
 from odradek.broker.runtime.slicing import TimeSlice
@@ -479,14 +479,14 @@ class ProduceApi:
         first = appends[0]
         if first.config.compression_type == "uncompressed":  # the batch will grow, so do not decompress it twice
             await self._acquire_slot(progress, first)
-        await self._executors.run_cpu(partial(self._validate_all, appends, version, progress.has_slot), tenant)
+        await self._executors.run(Pool.CPU, partial(self._validate_all, appends, version, progress.has_slot), tenant)
         if first.validation is not None or await self._acquire_slot(progress, first):
             return
         if first.batch.topic_name in self._internal_topics:  # coordinators load their records on the event loop
             first.validation = InvalidRecord("Record batch expands too much for an internal topic")
         else:
-            await self._executors.run_serial(
-                partial(_try_validate, first, version, self._now_ms(), inline=False), tenant
+            await self._executors.run(
+                Pool.SERIAL, partial(_try_validate, first, version, self._now_ms(), inline=False), tenant
             )
 
     async def _acquire_slot(self, progress: _Progress, append: _Append) -> bool:

@@ -9,7 +9,6 @@ other responses, so their locks would hold back the start offset.
 
 from __future__ import annotations
 
-import os.path
 from bisect import bisect_left, bisect_right
 from contextlib import suppress
 from functools import partial
@@ -18,7 +17,7 @@ from typing import Final, NamedTuple
 from odradek._platform import is_resident, read_resident
 from odradek.broker.api.fetch.handler import REDUCED_FETCH_BYTES, FetchApi, require_remote_reader
 from odradek.broker.network.prefetch import PageCacheLoader
-from odradek.broker.runtime.executors import Executors
+from odradek.broker.runtime.executors import Executors, Pool
 from odradek.broker.runtime.tasks import TaskOwner
 from odradek.broker.share.in_flight import MAX_STEP_RANGES, Span
 from odradek.broker.share.partition import SharePartition
@@ -363,10 +362,10 @@ class ShareLogReader:
             with suppress(StorageFailure, OSError, RecordsError, PoolLimitExceeded):
                 if isinstance(region, FileRegion):
                     read = partial(region.read_at, batch.size, region.position + batch.position)
-                    data = await self._executors.run_io(os.path.dirname(share_partition.partition.log.path), read)
+                    data = await self._executors.run(Pool.READ, read, disk=share_partition.partition.log.disk)
                 else:
                     data = bytes(region.data[batch.position : batch.position + batch.size])
-                offset = await self._executors.run_cpu(partial(_find_next_record, data, batch.first), tenant)
+                offset = await self._executors.run(Pool.CPU, partial(_find_next_record, data, batch.first), tenant)
         finally:
             share_partition.is_loading_pages = False
         share_partition.known_record = offset, batch.base_offset, batch.record_count

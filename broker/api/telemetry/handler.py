@@ -25,7 +25,7 @@ from odradek.broker.api.telemetry.subscriptions import (
 )
 from odradek.broker.metadata.image import CLIENT_METRICS_RESOURCE, MetadataImage
 from odradek.broker.network.route import RequestContext
-from odradek.broker.runtime.executors import Executors
+from odradek.broker.runtime.executors import Executors, Pool
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.messages.get_telemetry_subscriptions import (
     GetTelemetrySubscriptionsRequest,
@@ -121,7 +121,7 @@ class TelemetryApi:
                 min(self._max_bytes * MAX_COMPRESSION_RATIO, MAX_PAYLOAD_BYTES),
             )
             try:
-                points = await self._executors.run_cpu(decode_payload, context.tenant)
+                points = await self._executors.run(Pool.CPU, decode_payload, context.tenant)
             except (RecordsError, MalformedMetricsError, MissingExtra):
                 instance.last_error = ErrorCode.INVALID_RECORD
                 return PushTelemetryResponse(error_code=ErrorCode.INVALID_RECORD)

@@ -32,7 +32,7 @@ from odradek.broker.partition.manager import PartitionManager
 from odradek.broker.partition.partition import Partition
 from odradek.broker.runtime.descriptors import retry_transient, retry_transient_io
 from odradek.broker.runtime.errors import exc_info_if_unexpected
-from odradek.broker.runtime.executors import Executors
+from odradek.broker.runtime.executors import Executors, Pool
 from odradek.broker.runtime.slicing import iter_snapshot
 from odradek.broker.runtime.stalls import unless_stalled
 from odradek.broker.runtime.tasks import TaskOwner
@@ -456,7 +456,7 @@ class LogCleaner:
         log = cleaning_pass.log
 
         def run_in_executor(step: Callable[[], None]) -> Awaitable[None]:
-            return retry_transient_io(partial(self._executors.run_io, os.path.dirname(log.path), step))
+            return retry_transient_io(partial(self._executors.run, Pool.BACKGROUND, step, disk=log.disk))
 
         swap = log.compaction.plan_swap(group, cleaning_pass.task.truncation_count)
         if swap is None:
@@ -550,7 +550,7 @@ class LogCleaner:
         if log.is_closed:
             return
         try:
-            await self._executors.run_io(os.path.dirname(log.path), log.compaction.remove_cleaned)
+            await self._executors.run(Pool.BACKGROUND, log.compaction.remove_cleaned, disk=log.disk)
         except StorageFailure as failure:
             if not log.is_closed:
                 self._partitions.handle_storage_failure(failure)

@@ -35,7 +35,7 @@ from odradek.broker.partition.errors import (
 from odradek.broker.partition.manager import PartitionManager
 from odradek.broker.partition.partition import Partition
 from odradek.broker.runtime.batching import BatchingJob
-from odradek.broker.runtime.executors import Executors
+from odradek.broker.runtime.executors import Executors, Pool
 from odradek.broker.runtime.stalls import unless_stalled
 from odradek.broker.runtime.tasks import TaskOwner
 from odradek.config.views import AlterLogDirsConfig
@@ -88,7 +88,7 @@ class FutureLogCreator:
             logs = [plan if isinstance(plan, StorageError) else _attempt(plan.run) for plan in plans]
             return logs, _attempt(log_dir.sync)
 
-        logs, sync_failure = await self._executors.run_io(log_dir.path, create_all)
+        logs, sync_failure = await self._executors.run(Pool.METADATA, create_all, disk=log_dir.disk)
         results: list[FutureLog | StorageError] = []
         for plan, log in zip(plans, logs, strict=True):
             if isinstance(log, StorageError):
@@ -303,7 +303,7 @@ class AlterLogDirsManager:
         """
         try:
             if not log.recovery_point:  # any completed flush has synced the partition directory
-                await self._executors.run_io(source.path, partial(source.sync_partition_dir, log.path))
+                await self._executors.run(Pool.WRITE, partial(source.sync_partition_dir, log.path), disk=source.disk)
             await self._dir_syncer.sync(source)
         except StorageFailure as failure:
             self._partitions.handle_storage_failure(failure)  # the caller may have stopped waiting

@@ -14,7 +14,7 @@ from collections.abc import Callable
 from functools import partial
 
 from odradek.broker.partition.partition import Partition
-from odradek.broker.runtime.executors import Executors
+from odradek.broker.runtime.executors import CallAbandoned, Executors, Pool
 from odradek.broker.runtime.stalls import unless_stalled
 from odradek.broker.runtime.threads import current_threads
 from odradek.storage.dirs.log_dir import LogDir
@@ -207,11 +207,16 @@ class CopyStepRunner:
 
     async def _run(self, move: LogDirMove, max_bytes: int, should_flush: bool) -> None:
         step = move.copier.plan(max_bytes, should_flush=should_flush)
-        future_log = move.future_log
+        future_log, is_abandoned = move.future_log, False
         future_log.begin_step()
         try:
             run_step = partial(_run_step, future_log, step, current_threads.get().sleep)
-            await self._executors.run_io(f"{move.destination.path} moves", run_step)
+            await self._executors.run(
+                Pool.BACKGROUND, run_step, disk=move.destination.disk, source_disk=move.source.disk
+            )
+        except CallAbandoned:
+            is_abandoned = True  # the thread may resume, so it keeps the future log
+            raise
         except BaseException as failure:
             move.copier.on_step_failed(step)
             if isinstance(failure, StorageFailure):
@@ -220,7 +225,8 @@ class CopyStepRunner:
         else:
             move.copier.on_step_completed(step)
         finally:
-            future_log.end_step()
+            if not is_abandoned:
+                future_log.end_step()
 
 
 def _run_step(future_log: FutureLog, step: CopyStep, sleep: Callable[[float], None]) -> None:

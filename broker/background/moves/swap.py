@@ -32,7 +32,7 @@ from odradek.broker.background.moves.move import CopyStepRunner, LogDirMove
 from odradek.broker.partition.manager import PartitionManager
 from odradek.broker.runtime.batching import BatchingJob, CoalescingJob
 from odradek.broker.runtime.descriptors import retry_transient, retry_transient_io
-from odradek.broker.runtime.executors import Executors
+from odradek.broker.runtime.executors import Executors, Pool
 from odradek.storage.dirs.future_logs import RetiredLog
 from odradek.storage.dirs.log_dir import LogDir
 from odradek.storage.dirs.manager import LogManager
@@ -65,7 +65,9 @@ class LogDirSyncer:
         """
         sync = self._sync_jobs.get(log_dir)
         if sync is None:
-            sync = self._sync_jobs[log_dir] = CoalescingJob(partial(self._executors.run_io, log_dir.path, log_dir.sync))
+            sync = self._sync_jobs[log_dir] = CoalescingJob(
+                partial(self._executors.run, Pool.WRITE, log_dir.sync, disk=log_dir.disk)
+            )
         await sync()
 
 

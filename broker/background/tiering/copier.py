@@ -17,7 +17,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import os.path
 from collections.abc import AsyncIterator, Callable, Coroutine
 from functools import partial
 from typing import Any, TypeVar
@@ -28,7 +27,7 @@ from odradek.broker.background.tiering.limits import CopyQuota, ResizableSemapho
 from odradek.broker.partition.partition import Partition
 from odradek.broker.remote.store import MAX_LARGE_UPLOADS
 from odradek.broker.runtime.errors import exc_info_if_unexpected
-from odradek.broker.runtime.executors import RunIo
+from odradek.broker.runtime.executors import Executors, Pool
 from odradek.broker.runtime.stalls import unless_stalled
 from odradek.broker.runtime.tasks import TaskOwner
 from odradek.storage.errors import CheckPending, CorruptRecord, RemoteStorageError, StorageError, StorageFailure
@@ -61,12 +60,12 @@ class SegmentCopier:
         *,
         context: TieringContext,
         descriptors: TopicDescriptorUploader,
-        run_io: RunIo,
+        executors: Executors,
         delete_old_segments: Callable[[Partition], Coroutine[Any, Any, object]],
     ) -> None:
         self._context = context
         self._descriptors = descriptors
-        self._run_io = run_io
+        self._executors = executors
         self._delete_old_segments = delete_old_segments
         self._tasks = TaskOwner("remote copies")
         self._tasks_by_topic: dict[bytes, dict[Partition, asyncio.Task[None]]] = {}
@@ -196,7 +195,7 @@ class SegmentCopier:
         """Return None if the log has changed, so that the upload must be planned again."""
         context, key = self._context, _identify(partition)
         upload = SegmentUpload(partition.log, offsets)
-        runner = _UploadRunner(upload, partition.log, self._run_io)
+        runner = _UploadRunner(upload, partition.log, self._executors)
         try:
             failure = await runner.run(partial(_try_open, upload))
             if not upload.is_valid():
@@ -241,10 +240,10 @@ class SegmentCopier:
 class _UploadRunner:
     """Runs the steps of an upload in its log directory's executor, and closes it only between steps."""
 
-    def __init__(self, upload: SegmentUpload, log: PartitionLog, run_io: RunIo) -> None:
+    def __init__(self, upload: SegmentUpload, log: PartitionLog, executors: Executors) -> None:
         self.upload = upload
         self._disk = log.disk
-        self._run_io = partial(run_io, f"uploads:{os.path.dirname(log.path)}")  # flushes must not queue behind reads
+        self._executors = executors
         self._is_running = self._is_closed = False
 
     async def run(self, step: Callable[[], T]) -> T:
@@ -255,7 +254,7 @@ class _UploadRunner:
             raise asyncio.CancelledError
         self._is_running = True
         try:
-            return await self._run_io(step)
+            return await self._executors.run(Pool.BACKGROUND, step, disk=self._disk)
         finally:
             self._is_running = False
             if self._is_closed:

@@ -24,7 +24,7 @@ from odradek.broker.metadata.image import TOPIC_RESOURCE, MetadataDelta, Metadat
 from odradek.broker.partition.partition import Partition
 from odradek.broker.runtime.backoff import Backoff
 from odradek.broker.runtime.batching import CoalescingJob
-from odradek.broker.runtime.executors import RunIo
+from odradek.broker.runtime.executors import Executors
 from odradek.broker.runtime.scheduler import Scheduler
 from odradek.broker.runtime.slicing import TimeSlice, sliced
 from odradek.broker.runtime.tasks import TaskOwner
@@ -54,7 +54,7 @@ class RemoteLogManager:
         self,
         *,
         context: TieringContext,
-        run_io: RunIo,
+        executors: Executors,
         delete_old_segments: Callable[[Partition], Coroutine[Any, Any, object]],
         checkpoint_log_start_offsets: Callable[[], Awaitable[Mapping[Disk, StorageFailure]]],
     ) -> None:
@@ -62,7 +62,7 @@ class RemoteLogManager:
         self._checkpoint_log_start_offsets = checkpoint_log_start_offsets
         self._descriptors = TopicDescriptorUploader(context)
         self._copier = SegmentCopier(
-            context=context, descriptors=self._descriptors, run_io=run_io, delete_old_segments=delete_old_segments
+            context=context, descriptors=self._descriptors, executors=executors, delete_old_segments=delete_old_segments
         )
         self._collector = GarbageCollector(context, self._descriptors)
         self._tasks = TaskOwner("remote log manager")

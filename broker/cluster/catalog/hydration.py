@@ -17,7 +17,6 @@ from __future__ import annotations
 import asyncio
 import errno
 import logging
-import os.path
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
@@ -26,6 +25,7 @@ from typing import Final
 
 from odradek.broker.cluster.context import ClusterContext, OwnedPartition
 from odradek.broker.runtime.backoff import Backoff
+from odradek.broker.runtime.executors import Pool, RunInExecutor
 from odradek.broker.runtime.slicing import sliced
 from odradek.broker.runtime.tasks import TaskOwner
 from odradek.storage.env.log_rate_limiter import LogRateLimiter
@@ -191,31 +191,31 @@ class LogHydrator:
             StorageFailure: A write failed.
         """
         hydration, is_installed = SegmentHydration(log), False
-        run_io, log_dir = self._context.executors.run_io, os.path.dirname(log.path)
-        get_range = self._context.store.get_range
+        run_io: RunInExecutor = partial(self._context.executors.run, Pool.BACKGROUND, disk=log.disk)
+        get_range, log_dir = self._context.store.get_range, log.disk.path
         size = sum(source.size for source in hydration.sources)
         try:
             is_optional = log.config.is_compact and log.tp.topic not in COORDINATOR_TOPICS
-            if is_optional and size > await run_io(log_dir, partial(self._get_spare_bytes, log_dir)):
+            if is_optional and size > await run_io(partial(self._get_spare_bytes, log_dir)):
                 message = f"compaction waits for {size} bytes of free space in {log_dir}"
                 raise StorageFailure(message, log_dir) from DiskFull(errno.ENOSPC, "no spare space")
             for group in _group(hydration.sources):
                 if not hydration.is_valid():
                     return False
                 if _is_small(group[0]):
-                    await run_io(log_dir, partial(_add_small_sources, hydration, await self._download(group)))
+                    await run_io(partial(_add_small_sources, hydration, await self._download(group)))
                     continue
                 with _reading(group[0]):
                     data = await get_range(read_index_range(group[0]))
-                    index = await run_io(log_dir, partial(SegmentIndex, group[0], data))
-                    await run_io(log_dir, partial(hydration.add_index, index))
+                    index = await run_io(partial(SegmentIndex, group[0], data))
+                    await run_io(partial(hydration.add_index, index))
                     for number in range(index.chunk_count):
                         data = await get_range(index.chunk_range(number))
-                        chunk = await run_io(log_dir, partial(verify_chunk, index, number, data))
-                        await run_io(log_dir, partial(hydration.add_chunk, chunk))
+                        chunk = await run_io(partial(verify_chunk, index, number, data))
+                        await run_io(partial(hydration.add_chunk, chunk))
                         if not hydration.is_valid():
                             return False
-            await run_io(log_dir, hydration.finish)
+            await run_io(hydration.finish)
             is_installed = hydration.install()
         except (RemoteStorageError, StorageFailure):
             if hydration.is_valid() and hydration.are_sources_listed():
@@ -224,7 +224,7 @@ class LogHydrator:
             if is_installed:
                 self.downloaded_bytes += size
             else:
-                await run_io(log_dir, hydration.discard)
+                await run_io(hydration.discard)
         return is_installed
 
     async def _download(self, sources: Sequence[RemoteSegment]) -> list[PackedSegment]:
@@ -254,7 +254,7 @@ class LogHydrator:
         location = find_packed_range(source)
         assert location is not None, source
         data = await self._context.store.get_range(location)
-        return await self._context.executors.run_io("remote reads", partial(verify_packed_segment, source, data))
+        return await self._context.executors.run(Pool.READ, partial(verify_packed_segment, source, data))
 
 
 def _is_small(source: RemoteSegment) -> bool:

@@ -28,6 +28,7 @@ from odradek.broker.cluster.catalog import packs
 from odradek.broker.cluster.catalog.packs import PlannedSegment, upload_segments
 from odradek.broker.cluster.context import ClusterContext, OwnedPartition
 from odradek.broker.cluster.errors import PreconditionFailed
+from odradek.broker.runtime.executors import Pool
 from odradek.broker.runtime.slicing import sliced
 from odradek.config.views import LogConfig
 from odradek.storage.errors import CorruptRemoteObject, RemoteObjectMissing, RemoteStorageError
@@ -222,7 +223,11 @@ class SegmentMerger:
         log, segments = owned.partition.log, owned.remote
         segments.compress()  # not in offloads, which apply the segments of all partitions without yielding
         plan = partial(plan_merges, iter(segments), log.config, self._overdue_ids, self.damaged_ids)
-        return plan() if len(owned.remote) <= MAX_INLINE_PLAN_SEGMENTS else await self._context.executors.run_cpu(plan)
+        return (
+            plan()
+            if len(owned.remote) <= MAX_INLINE_PLAN_SEGMENTS
+            else await self._context.executors.run(Pool.CPU, plan)
+        )
 
     def _is_current(self, owned: OwnedPartition, merge: Merge) -> bool:
         return self._context.is_leading(owned) and all(owned.remote.find(s.base_offset) == s for s in merge.inputs)
@@ -286,7 +291,7 @@ class SegmentMerger:
             if all(part.damage is None for part in parts):
                 join = partial(b"".join, [part.batches for part in parts])
                 is_small = merge.size <= MAX_INLINE_COPY_BYTES
-                data = join() if is_small else await self._context.executors.run_io(packs.EXECUTOR, join)
+                data = join() if is_small else await self._context.executors.run(Pool.BACKGROUND, join)
                 aborted_txns = b"".join(part.aborted_txns for part in parts)
                 loaded.append((owned, merge, _plan_output(owned.id, merge, data, aborted_txns)))
         return loaded
@@ -311,7 +316,7 @@ class SegmentMerger:
                 raise
             else:
                 verify = partial(_extract_all, segments, data, location.position)
-                contents |= await self._context.executors.run_io(packs.EXECUTOR, verify)
+                contents |= await self._context.executors.run(Pool.BACKGROUND, verify)
 
 
 def _plan_downloads(segments: Sequence[RemoteSegment]) -> list[_Download]:

@@ -40,7 +40,7 @@ from odradek.broker.cluster.errors import PreconditionFailed
 from odradek.broker.partition.errors import PartitionError
 from odradek.broker.partition.partition import Partition
 from odradek.broker.runtime.backoff import Backoff
-from odradek.broker.runtime.executors import Executors
+from odradek.broker.runtime.executors import Executors, Pool
 from odradek.broker.runtime.instruments import Histogram
 from odradek.broker.runtime.slicing import TimeSlice, sliced
 from odradek.broker.runtime.timeouts import loop_time_s, timeout_at
@@ -336,7 +336,7 @@ async def _capture(owned: OwnedPartition, executors: Executors) -> _Capture:
     planned = plan_segments(owned.id, log, start_offset, state.end_offset)
     expired_producer_count = log.producer_state.expired_count
     encode = partial(encode_stored_state, state)
-    data = encode() if len(state.producers) <= MAX_INLINE_PRODUCERS else await executors.run_cpu(encode)
+    data = encode() if len(state.producers) <= MAX_INLINE_PRODUCERS else await executors.run(Pool.CPU, encode)
     return _Capture(
         owned=owned,
         start_offset=start_offset,

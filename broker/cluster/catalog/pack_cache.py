@@ -23,7 +23,7 @@ from itertools import groupby
 from typing import Final, NamedTuple, TypeVar
 
 from odradek.broker.remote.cache import PackCache
-from odradek.broker.runtime.executors import RunIo
+from odradek.broker.runtime.executors import Executors, Pool
 from odradek.broker.runtime.stalls import unless_stalled
 from odradek.broker.runtime.tasks import TaskOwner
 from odradek.broker.runtime.timeouts import loop_time_s, timeout
@@ -71,14 +71,14 @@ class DiskPackCache(PackCache):
         log_dirs: Callable[[], Sequence[LogDir]],
         spare_bytes: Callable[[LogDir], int],
         cache_bytes: Callable[[], int],
-        run_io: RunIo,
+        executors: Executors,
         now_ms: Callable[[], int],
     ) -> None:
         self._fs = fs
         self._log_dirs = log_dirs
         self._spare_bytes = spare_bytes
         self._cache_bytes = cache_bytes
-        self._run_io = run_io
+        self._executors = executors
         self._now_ms = now_ms
         self._copies: dict[str, _Copy] = {}  # by file name, oldest first
         self._pending: deque[tuple[str, Sequence[bytes]]] = deque(maxlen=MAX_PENDING_PACKS)
@@ -194,7 +194,7 @@ class DiskPackCache(PackCache):
 
     async def _call(self, call: Callable[[], T], log_dir: LogDir | None = None) -> T:
         log_dir = log_dir or self._log_dirs()[0]
-        return await unless_stalled(partial(self._run_io, f"remote cache:{log_dir.path}", call), log_dir.disk)
+        return await unless_stalled(partial(self._executors.run, Pool.READ, call, disk=log_dir.disk), log_dir.disk)
 
 
 def _get_directory(log_dir: LogDir) -> str:

@@ -22,6 +22,7 @@ from typing import Final, NamedTuple
 
 from odradek.broker.cluster.context import ClusterContext
 from odradek.broker.cluster.writer import NewObject
+from odradek.broker.runtime.executors import Pool
 from odradek.broker.runtime.tasks import TaskOwner
 from odradek.storage.errors import CorruptRecord, StorageError
 from odradek.storage.log.partition_log import PartitionLog
@@ -37,7 +38,6 @@ MAX_SHARED_PACK_BYTES: Final = 16 * 1024 * 1024
 MAX_CACHED_PACK_BYTES: Final = 4 * 1024 * 1024
 """Limits the batches of a pack that is copied to the `PackCache`, so that bulk traffic is not written twice."""
 MAX_CONCURRENT_PACKS: Final = 4
-EXECUTOR: Final = "packs"
 
 
 class PlannedSegment(NamedTuple):
@@ -119,7 +119,7 @@ async def upload_segments(
     """
     entries = [_Entry(source, context.writer.next_segment_id()) for source in planned]
     if entries:
-        await context.executors.run_io(EXECUTOR, partial(_locate, entries))
+        await context.executors.run(Pool.BACKGROUND, partial(_locate, entries))
     _raise_errors(entries)
     with ExitStack() as reservations:
         groups = _group([entry for entry in entries if entry.error is None])
@@ -195,7 +195,7 @@ class _Pack:
         is_cached, copy = self._is_worth_caching(), list[bytes]()
 
         async def stream() -> AsyncIterator[bytes]:
-            while data := await context.executors.run_io(EXECUTOR, self._read):
+            while data := await context.executors.run(Pool.BACKGROUND, self._read):
                 if is_cached:
                     copy.append(data)
                 yield data

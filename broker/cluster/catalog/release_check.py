@@ -17,6 +17,7 @@ from odradek.broker.cluster.catalog.hydration import MAX_BACKOFF_S, MIN_BACKOFF_
 from odradek.broker.cluster.context import ClusterContext, OwnedPartition
 from odradek.broker.cluster.errors import PreconditionFailed
 from odradek.broker.runtime.backoff import Backoff
+from odradek.broker.runtime.executors import Pool
 from odradek.broker.runtime.timeouts import loop_time_s
 from odradek.storage.errors import CheckPending, RemoteStorageError, StorageFailure
 from odradek.storage.remote.chunks import SegmentIndex
@@ -99,7 +100,7 @@ class ReleaseCheck:
         return None
 
     async def _read(self, row: RemoteSegment, *, is_full: bool) -> str | None:
-        get_range, run_cpu = self._context.store.get_range, self._context.executors.run_cpu
+        get_range, run_cpu = self._context.store.get_range, partial(self._context.executors.run, Pool.CPU)
         try:
             index = await run_cpu(partial(SegmentIndex, row, await get_range(read_index_range(row))))
             numbers = range(index.chunk_count)

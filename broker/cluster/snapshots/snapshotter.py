@@ -18,6 +18,7 @@ from odradek.broker.cluster.schema import list_tables, read_version
 from odradek.broker.cluster.snapshots.format import END, FRAME_BYTES, HEADER, Frame, encode_frame, list_snapshots
 from odradek.broker.cluster.snapshots.generations import check_generation
 from odradek.broker.runtime.errors import BrokerStopping
+from odradek.broker.runtime.executors import Pool
 from odradek.broker.runtime.timeouts import loop_time_s, timeout
 from odradek.storage.errors import RemoteStorageError
 from odradek.storage.remote.layout import encode_document
@@ -118,7 +119,7 @@ class Snapshotter:
                 if isinstance(frame, ClusterError):
                     raise frame
                 name = frame.name
-                chunk, checksum = await context.executors.run_cpu(partial(encode_frame, frame, checksum))
+                chunk, checksum = await context.executors.run(Pool.CPU, partial(encode_frame, frame, checksum))
                 self.uploaded_bytes += len(chunk)
                 yield chunk
         except TimeoutError:

@@ -20,7 +20,7 @@ from odradek.broker.partition.errors import ReadOnlyTopic
 from odradek.broker.partition.internal_log import InternalTopicLog
 from odradek.broker.partition.manager import PartitionManager
 from odradek.broker.partition.partition import Partition
-from odradek.broker.runtime.executors import Executors
+from odradek.broker.runtime.executors import Executors, Pool
 from odradek.broker.runtime.fair_semaphore import FairSemaphore
 from odradek.broker.runtime.slicing import TimeSlice, iter_snapshot
 from odradek.broker.runtime.state_budget import StateBudget, StateBudgetBusy, StateBudgetExceeded, StateKind
@@ -115,7 +115,7 @@ class SchemaStore:
         clock: Clock,
     ) -> None:
         self._partitions = partitions
-        self._log = InternalTopicLog(SCHEMAS_TOPIC, partitions, executors.run_io)
+        self._log = InternalTopicLog(SCHEMAS_TOPIC, partitions, executors)
         self._executors = executors
         self.budget = budget
         self._memory_bytes = memory_bytes
@@ -305,7 +305,7 @@ class SchemaStore:
                 for position, header in iter_batches(data):
                     if header.base_offset < end_offset and not header.is_control:
                         read = partial(read_uncompressed_records, data, position, header)
-                        records = await self._executors.run_serial(read) if header.codec else read()
+                        records = await self._executors.run(Pool.SERIAL, read) if header.codec else read()
                         await self._replay_batch(header, bytes(records), time_slice)
                     await time_slice.maybe_yield()
             self._state.missing_count += max(0, end_offset - self._next_offset)

@@ -58,7 +58,7 @@ dirs.gauge(
 
 
 def _list_stalls(broker: MonitoredComponents) -> Rows[bool]:
-    return [((each.path,), each.disk.is_stalled or broker.has_overdue_io(each)) for each in broker.log_manager.dirs]
+    return [((each.path,), each.disk.is_overdue) for each in broker.log_manager.dirs]
 
 
 stalls = METRICS.table(("dir",), _list_stalls)

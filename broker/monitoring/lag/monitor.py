@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from functools import partial
 from typing import TYPE_CHECKING
 
 from odradek.broker.coordinator.group.coordinator import GroupCoordinator
@@ -14,7 +15,7 @@ from odradek.broker.coordinator.group.shard import GroupCoordinatorShard
 from odradek.broker.metadata.image import MetadataImage
 from odradek.broker.monitoring.lag.snapshot import LagSnapshot
 from odradek.broker.partition.manager import PartitionManager
-from odradek.broker.runtime.executors import Executors
+from odradek.broker.runtime.executors import Executors, Pool
 from odradek.broker.runtime.slicing import TimeSlice
 from odradek.broker.runtime.tasks import TaskOwner
 from odradek.storage.env.clock import Clock
@@ -25,7 +26,6 @@ if TYPE_CHECKING:
     from odradek.broker.monitoring.lag.timestamps import RecordTimestampCache
     from odradek.broker.remote.timestamps import RemoteTimestampSearch
 
-IMPORT_EXECUTOR = "lag"
 LOOKUP_TIMEOUT_SECONDS = 0.05
 """How long a scrape waits for timestamp lookups. Later results appear in the next scrape."""
 
@@ -97,9 +97,12 @@ class LagMonitor:
         coordinator: GroupCoordinator | None,
     ) -> None:
         if self._timestamp_cache is None:
-            self._collector_class, cache_class = await self._executors.run_io(IMPORT_EXECUTOR, _import_collector)
+            self._collector_class, cache_class = await self._executors.run(Pool.MONITORING, _import_collector)
             self._timestamp_cache = cache_class(
-                self._executors.run_io, self._clock.monotonic_ns, self._partitions.handle_storage_failure, self._remote
+                partial(self._executors.run, Pool.READ),
+                self._clock.monotonic_ns,
+                self._partitions.handle_storage_failure,
+                self._remote,
             )
         await self._peers.refresh(image, shards)
         peers = self._peers.partitions

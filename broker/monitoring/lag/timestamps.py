@@ -12,7 +12,6 @@ by a separate task, so that a slow object store does not delay the others.
 from __future__ import annotations
 
 import asyncio
-import os.path
 from array import array
 from bisect import bisect_left, bisect_right
 from collections.abc import Awaitable, Callable
@@ -188,7 +187,7 @@ class RecordTimestampCache:
 
     def __init__(
         self,
-        run_io: Callable[[str, Callable[[], Any]], Awaitable[Any]],
+        run_io: Callable[..., Awaitable[Any]],  # takes a call, and `disk` as a keyword
         monotonic_ns: Callable[[], int],
         on_failure: Callable[[StorageFailure], None],
         remote: RemoteTimestampSearch | None = None,
@@ -254,7 +253,7 @@ class RecordTimestampCache:
     async def _run_lookups(self) -> None:
         while self._queue:
             started_ns = self._monotonic_ns()
-            await self._look_up_chunk(*self._take_next_chunk())
+            await self._look_up_chunk(self._take_next_chunk())
             if self._queue:
                 await asyncio.sleep(PAUSE_FACTOR * (self._monotonic_ns() - started_ns) / 1e9)
 
@@ -272,16 +271,16 @@ class RecordTimestampCache:
                 pass  # the next refresh requests this offset again
             await asyncio.sleep(0)
 
-    def _take_next_chunk(self) -> tuple[str, list[tuple[PartitionTimestamps, RecordTimestampLookup, list[int]]]]:
-        """Dequeue the next chunk of lookups, all in one log directory, and return that directory and the chunk."""
+    def _take_next_chunk(self) -> list[tuple[PartitionTimestamps, RecordTimestampLookup, list[int]]]:
+        """Dequeue the next chunk of lookups, all in one log directory."""
         directory, offset_count = "", 0
         chunk: list[tuple[PartitionTimestamps, RecordTimestampLookup, list[int]]] = []
         while self._queue and offset_count < OFFSETS_PER_CHUNK:
             timestamps, pending_offsets = self._queue[-1]
             log = timestamps.partition.log
-            if chunk and os.path.dirname(log.path) != directory:
+            if chunk and log.disk.path != directory:
                 break
-            directory = os.path.dirname(log.path)
+            directory = log.disk.path
             offsets = pending_offsets[-OFFSETS_PER_CHUNK:]
             del pending_offsets[-OFFSETS_PER_CHUNK:]
             if not pending_offsets:
@@ -296,17 +295,15 @@ class RecordTimestampCache:
             except StorageFailure as failure:
                 self._on_failure(failure)
             offset_count += len(offsets)
-        return directory, chunk
+        return chunk
 
-    async def _look_up_chunk(
-        self, directory: str, chunk: list[tuple[PartitionTimestamps, RecordTimestampLookup, list[int]]]
-    ) -> None:
+    async def _look_up_chunk(self, chunk: list[tuple[PartitionTimestamps, RecordTimestampLookup, list[int]]]) -> None:
         if not chunk:
             return
         execute = partial(_execute_lookups, [lookup for _, lookup, _ in chunk])
         disk = chunk[0][0].partition.log.disk
         try:
-            outcomes = await unless_stalled(partial(self._run_io, directory, execute), disk)
+            outcomes = await unless_stalled(partial(self._run_io, execute, disk=disk), disk)
         except StorageFailure:
             return  # the next refresh requests these offsets again
         for (timestamps, lookup, offsets), outcome in zip(chunk, outcomes, strict=True):

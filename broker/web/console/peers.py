@@ -14,7 +14,8 @@ from functools import partial
 from itertools import chain
 from typing import Any, TypeVar
 
-from odradek.broker.monitoring.components import HTTP_EXECUTOR, MonitoredComponents
+from odradek.broker.monitoring.components import MonitoredComponents
+from odradek.broker.runtime.executors import Pool
 from odradek.broker.runtime.names import looks_shortened
 from odradek.broker.runtime.timeouts import timeout
 from odradek.broker.security.acl import GROUP_DESCRIBE
@@ -212,4 +213,4 @@ async def serve_read(components: MonitoredComponents, call: bytes, principal: st
             reply = ["", await reader(components, user, *args)]
         except HttpError as error:
             reply = [error.status, str(error)]
-        return await components.executors.run_io(HTTP_EXECUTOR, partial(encode_reply, reply))
+        return await components.executors.run(Pool.MONITORING, partial(encode_reply, reply))

@@ -175,7 +175,9 @@ async def test_reloading_a_repaired_catalog_decompresses_nothing_on_the_event_lo
     remote.compress()
     monkeypatch.setattr(metadata, "_decompress", lambda block: threads.add(get_ident()) or decompress(block))
     owned, uploader = Mock(remote=remote), AsyncMock()
-    context = Mock(database=database, owned={PARTITION: owned}, executors=Mock(run_cpu=asyncio.to_thread))
+    context = Mock(
+        database=database, owned={PARTITION: owned}, executors=Mock(run=lambda pool, call: asyncio.to_thread(call))
+    )
     handler = RepairRequestHandler(context, AsyncMock(), uploader, Mock())
     assert await handler._handle(PARTITION, {segments[3].segment_id})
     assert get_ident() not in threads

@@ -93,7 +93,7 @@ class CatalogHarness(LogDirMoveHarness):
             image=host.image,
             create_topic=self._create_topic,
             delete_old_segments=retention.delete_old_segments,
-            run_io=self.executors.run_io,
+            executors=self.executors,
             clock=self.clock,
             rng=SeededRng(seed),
         )

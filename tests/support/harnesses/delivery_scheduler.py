@@ -8,6 +8,7 @@ from fractions import Fraction
 from typing import Any
 
 from odradek.broker.partition.delivery import DeliveryScheduler
+from odradek.broker.runtime.executors import Pool
 from odradek.broker.runtime.instruments import DeliveryStats
 from odradek.storage.env.disk import Disk
 from tests.support.harnesses.clocks import ManualClock
@@ -64,9 +65,9 @@ class DeliverySchedulerHarness:
         self.released: list[str] = []
         self.searched: list[str] = []
         self.running_count = self.max_running = 0  # concurrent searches
-        self.scheduler = DeliveryScheduler(self, self.clock, self.run_io, CLOCK_UNCERTAINTY_MS, self.stats)
+        self.scheduler = DeliveryScheduler(self, self.clock, self, CLOCK_UNCERTAINTY_MS, self.stats)
 
-    async def run_io(self, log_dir: str, call: Callable[[], Any]) -> Any:
+    async def run(self, pool: Pool, call: Callable[[], Any], **disks: Disk) -> Any:
         self.running_count += 1
         self.max_running = max(self.max_running, self.running_count)
         try:

@@ -4,17 +4,19 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar
 
 from odradek.broker.api.leader_hints import LeaderHints
 from odradek.broker.api.produce.handler import ProduceApi
 from odradek.broker.background.durability import DurabilityManager
-from odradek.broker.runtime.executors import Executors
+from odradek.broker.runtime.executors import Executors, Pool
 from odradek.broker.runtime.fair_semaphore import FairSemaphore
 from odradek.protocol.api_keys import ApiKey
 from odradek.protocol.messages.produce import PartitionProduceData, ProduceRequest, TopicProduceData
 from odradek.protocol.records.builder import build_batch
+from odradek.storage.env.disk import Disk
 from tests.support.harnesses.clocks import NOW_MS
 from tests.support.harnesses.handlers import call_handler
 from tests.support.harnesses.partition_host import PartitionHost, request_context
@@ -24,20 +26,23 @@ T = TypeVar("T")
 
 
 class GatedExecutors(Executors):
-    """Blocks each call until the test calls `release` or `open`."""
+    """Blocks each call that uses a disk until the test calls `release` or `open`."""
 
     def __init__(self) -> None:
         super().__init__()
         self.is_open = False
-        self.waiting: list[tuple[str, asyncio.Future[None]]] = []  # (pool, release future)
-        self.executed: list[str] = []  # pool name of each executed call
+        self.waiting: list[tuple[Pool, asyncio.Future[None]]] = []  # (pool, release future)
+        self.executed: list[tuple[Pool, str]] = []  # the pool and log directory of each executed call
+        self.substitutes: dict[Pool, Callable[..., Any]] = {}  # called with (call, tenant) instead of a pool
 
-    async def run_io(self, log_dir: str, call: Callable[[], T]) -> T:
+    async def run(self, pool: Pool, call: Callable[[], T], tenant: str = "", **disks: Disk) -> T:
+        if not disks:
+            return await self.substitutes.get(pool, partial(super().run, pool))(call, tenant)
         if not self.is_open:
             released: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-            self.waiting.append((log_dir, released))
+            self.waiting.append((pool, released))
             await released
-        self.executed.append(log_dir)
+        self.executed.append((pool, disks["disk"].path))
         return call()
 
     def release(self, count: int = 1) -> None:

@@ -11,11 +11,13 @@ from odradek.broker.background.cleaner.ipc import CleanFailure, CleanRequest
 from odradek.broker.background.cleaner.log_cleaner import CleanerWorkerFactory, LogCleaner
 from odradek.broker.background.cleaner.process import run_task
 from odradek.broker.partition.partition import Partition
+from odradek.broker.runtime.executors import Pool
 from odradek.config.views import CleanerConfig, LogConfig
 from odradek.protocol.records.builder import build_batch
 from odradek.protocol.records.record import Record
 from odradek.storage.compaction.rewrite import clean_segments
 from odradek.storage.compaction.task import CleaningProgress
+from odradek.storage.env.disk import Disk
 from tests.support.harnesses.clocks import NOW_MS
 from tests.support.harnesses.partition_host import PartitionHost
 from tests.support.runner.waiting import settle
@@ -32,7 +34,7 @@ class InlineExecutors:
     def __init__(self) -> None:
         self.before: Callable[[Any], None] = lambda call: None
 
-    async def run_io(self, log_dir: str, call: Callable[[], Any]) -> Any:
+    async def run(self, pool: Pool, call: Callable[[], Any], **disks: Disk) -> Any:
         self.before(call)
         await asyncio.sleep(0)
         return call()

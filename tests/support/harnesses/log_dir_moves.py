@@ -6,14 +6,16 @@ import asyncio
 import os
 from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from odradek.broker.background.checkpoints import CheckpointScheduler
 from odradek.broker.background.moves.manager import AlterLogDirsManager
 from odradek.broker.background.moves.move import LogDirMove
 from odradek.broker.partition.partition import Partition
+from odradek.broker.runtime.executors import Pool
 from odradek.config.views import AlterLogDirsConfig, LogConfig, LogManagerConfig
 from odradek.protocol.records.builder import build_batch
+from odradek.storage.env.disk import Disk
 from odradek.storage.errors import StorageFailure
 from odradek.storage.types import TopicPartition
 from tests.support.harnesses.clocks import NOW_MS
@@ -24,24 +26,27 @@ from tests.support.sim.logs import read_all
 CONFIG = AlterLogDirsConfig(threads=1, backoff_ms=1_000)
 
 
+class PoolInstance(NamedTuple):
+    kind: Pool
+    path: Path | None
+    is_move: bool
+
+
 class BlockableExecutors:
     """Runs each call in the next event loop iteration, or on release if its pool is blocked."""
 
     def __init__(self) -> None:
-        self.is_blocked: Callable[[str], bool] = lambda pool: False
-        self.waiting: list[tuple[str, asyncio.Event]] = []
-        self.calls: list[str] = []  # pool name of each executed call
-        self.before: Callable[[str, Any], None] = lambda pool, call: None
+        self.is_blocked: Callable[[PoolInstance], bool] = lambda pool: False
+        self.waiting: list[tuple[PoolInstance, asyncio.Event]] = []
 
-    async def run_io(self, pool: str, call: Callable[[], Any]) -> Any:
+    async def run(self, kind: Pool, call: Callable[[], Any], **disks: Disk) -> Any:
+        pool = PoolInstance(kind, Path(disks["disk"].path) if disks else None, "source_disk" in disks)
         if self.is_blocked(pool):
             released = asyncio.Event()
             self.waiting.append((pool, released))
             await released.wait()
         else:
             await asyncio.sleep(0)
-        self.before(pool, call)
-        self.calls.append(pool)
         return call()
 
     def release(self, count: int = 1) -> None:

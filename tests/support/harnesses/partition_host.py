@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Mapping
 from hashlib import sha256
 from pathlib import Path
+from types import SimpleNamespace
 
 from odradek.broker.background.durability import DurabilityManager
 from odradek.broker.metadata.image import (
@@ -121,14 +122,14 @@ class PartitionHost:
                 executors,
                 self.clock,
                 self.page_cache,
-                lambda *drop: self.page_cache_evictions.append(drop),
+                SimpleNamespace(drop_cached=lambda *drop: self.page_cache_evictions.append(drop)),
                 tail_caches=self.tail_caches,
             )
         self.timers = ManualTimers(self.clock)
         self.delivery_scheduler = DeliveryScheduler(
             self.timers,
             self.clock,
-            self.executors.run_io,
+            self.executors,
             LogConfig().delivery_clock_uncertainty_ms,
             self.delivery_stats,
         )

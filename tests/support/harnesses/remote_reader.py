@@ -82,7 +82,7 @@ class TieredHost:
                 fs=PosixFileSystem(pinned_files=self.pinned_files),
                 online_dirs=host.logs.online_dirs,
                 spare_bytes=lambda log_dir: self.spare_bytes,
-                run_io=host.executors.run_io,
+                executors=host.executors,
             ),
             packs=self.packs,
             executors=host.executors,

@@ -12,8 +12,9 @@ from dataclasses import dataclass, field
 from weakref import WeakKeyDictionary
 
 from odradek._platform import get_fd_limit, memory_limit_bytes, read_process_usage
-from odradek.broker.monitoring.components import HTTP_EXECUTOR, Coordinators, MonitoredComponents
+from odradek.broker.monitoring.components import Coordinators, MonitoredComponents
 from odradek.broker.monitoring.health_sampling import sample_health
+from odradek.broker.runtime.executors import Pool
 from odradek.broker.runtime.slicing import collect, sliced
 from odradek.broker.web.console.diagnosis.groups import (
     check_consumption,
@@ -105,7 +106,7 @@ async def _find_problems(components: MonitoredComponents) -> list[Finding]:
     current = await sample_health(components)
     return [
         *check_trends([*components.health_history.samples, current]),
-        *await components.executors.run_io(HTTP_EXECUTOR, _check_process),
+        *await components.executors.run(Pool.MONITORING, _check_process),
         *await _check_partitions(components),
         *await _check_mirrors(components),
         *await _check_coordinators(components, coordinators),

@@ -21,9 +21,10 @@ from odradek.broker.coordinator.group.streams.assignor import ASSIGNOR_NAME
 from odradek.broker.coordinator.group.streams.group import StreamsGroup
 from odradek.broker.coordinator.group.streams.tasks import TaskRole
 from odradek.broker.metadata.image import NO_LEADER, MetadataImage
-from odradek.broker.monitoring.components import HTTP_EXECUTOR, Coordinators, MonitoredComponents
+from odradek.broker.monitoring.components import Coordinators, MonitoredComponents
 from odradek.broker.monitoring.lag.history import EndOffsets, LagSample
 from odradek.broker.monitoring.lag.timestamps import PartitionTimestamps, RecordTimestampCache
+from odradek.broker.runtime.executors import Pool
 from odradek.broker.runtime.names import MAX_NAME_BYTES, measure_name, shorten_name
 from odradek.broker.runtime.slicing import TimeSlice, collect, sliced
 from odradek.broker.security.acl import GROUP_DESCRIBE, TOPIC_DESCRIBE
@@ -140,7 +141,7 @@ async def read_unread_groups(
         counts = [count for index, start, end in ranges if (count := end - max(start, offsets.get(index, 0))) > 0]
         if counts:
             rows.append(row._replace(partition_count=len(counts), lag=sum(counts)))
-    shown = await components.executors.run_io(HTTP_EXECUTOR, partial(top_groups, rows, ROWS_PER_PAGE))
+    shown = await components.executors.run(Pool.MONITORING, partial(top_groups, rows, ROWS_PER_PAGE))
     return UnreadGroups(shown, len(rows), is_complete)
 
 
@@ -291,7 +292,7 @@ async def _read_group(
     else:
         first_topic = after.partition(" ")[0]
         names = [name async for name in sliced(list(committed_offsets)) if name >= first_topic and is_visible(name)]
-        topics = await components.executors.run_io(HTTP_EXECUTOR, partial(sorted_range, names, str, 0, len(names)))
+        topics = await components.executors.run(Pool.MONITORING, partial(sorted_range, names, str, 0, len(names)))
         rows = chain.from_iterable(
             _iterate_offsets(topic, dict(committed_offsets.get(topic, {})), after, end_offsets, owners)
             for topic in topics

@@ -118,7 +118,7 @@ def _check_log_dirs(components: MonitoredComponents) -> Iterator[Finding]:
             problem = Problem.DISK_STALLED if log_dir.disk.is_stalled else Problem.DISK_FULL
             message = f"{log_dir.disk.unavailable_error()} Produce requests are rejected."
             yield Finding(problem, message, Visibility.CLUSTER, explanation=explanation)
-        elif components.has_overdue_io(log_dir):
+        elif log_dir.disk.is_overdue:
             message = f"Log directory {log_dir.path} is slow or not responding"
             explanation = Explanation(evidence="An I/O call has exceeded odradek.log.dir.stall.timeout.ms.")
             yield Finding(Problem.DISK_STALLED, message, Visibility.CLUSTER, explanation=explanation)

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import math
-import os.path
 from collections import defaultdict
 from collections.abc import Iterable
 from contextlib import suppress
@@ -113,7 +112,7 @@ async def read_next_records(
             with suppress(LogClosed, StorageFailure, CorruptRecord):  # fetches report these faults
                 start_offset = max(offset, log.local_log_start_offset)
                 lookup = log.plan_next_record_lookup(start_offset)
-                run = partial(read_from_disk, components, os.path.dirname(log.path), lookup.run)
+                run = partial(read_from_disk, components, lookup.run, log.disk)
                 result = await unless_stalled(run, log.disk)
                 if log.is_search_valid(lookup):
                     next_offset = result if start_offset == offset else _estimate_remote(log, offset, result)

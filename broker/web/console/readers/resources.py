@@ -14,8 +14,9 @@ from collections.abc import Iterable
 from functools import partial
 
 from odradek.broker.metadata.image import NO_LEADER, PartitionImage, TopicImage
-from odradek.broker.monitoring.components import HTTP_EXECUTOR, MonitoredComponents
+from odradek.broker.monitoring.components import MonitoredComponents
 from odradek.broker.partition.partition import Partition
+from odradek.broker.runtime.executors import Pool
 from odradek.broker.runtime.instruments import DeliveryStats
 from odradek.broker.runtime.slicing import TimeSlice, sliced
 from odradek.broker.security.acl import TOPIC_DESCRIBE
@@ -138,7 +139,7 @@ async def read_topic_range(components: MonitoredComponents, user: HttpUser, afte
         async for name in sliced(hosted)
         if name > after and name in topics and user.is_authorized(TOPIC_DESCRIBE, name)
     ]
-    first = await components.executors.run_io(HTTP_EXECUTOR, partial(sorted_range, names, str, 0, TOPICS_PER_REPLY))
+    first = await components.executors.run(Pool.MONITORING, partial(sorted_range, names, str, 0, TOPICS_PER_REPLY))
     selected = (topics[name] for name in first)
     rows = await _read_topics(components, user, selected, Counter(), Counter(), DeliverySummaryBuilder())
     return rows, first[-1] if len(first) < len(names) else ""

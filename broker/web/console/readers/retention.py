@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-import os.path
 from collections.abc import Iterator, Sequence
 from contextlib import closing, suppress
 from functools import partial
 from itertools import chain, islice
 from typing import Literal, NamedTuple
 
-from odradek.broker.monitoring.components import HTTP_EXECUTOR, MonitoredComponents
+from odradek.broker.monitoring.components import MonitoredComponents
+from odradek.broker.runtime.executors import Pool
 from odradek.broker.runtime.slicing import collect
 from odradek.broker.runtime.stalls import unless_stalled
 from odradek.broker.security.acl import TOPIC_DESCRIBE, TOPIC_DESCRIBE_CONFIGS
@@ -98,7 +98,7 @@ async def read_retention(
     async def predict(rows: Sequence[SegmentRow], indexes: range, policy: RetentionPolicy) -> list[Forecast]:
         facts = {"now_ms": now_ms, "consumable_end_offset": consumable_end_offset}
         call = partial(predict_deletions, rows, indexes, policy, bytes_per_ms=bytes_per_ms, **facts)
-        return await components.executors.run_io(HTTP_EXECUTOR, call)
+        return await components.executors.run(Pool.MONITORING, call)
 
     policy, local, local_copy = _build_policy(components, config), segments.local, None
     forecasts = await predict(segments.combine_tiers(), shown, policy)
@@ -172,7 +172,7 @@ class _SegmentList:
             return largest, first_ms if first_ms >= 0 else _read_first_timestamp(fs, active)
 
         if positions or self._first_ms < 0:
-            run = partial(read_from_disk, self._components, os.path.dirname(log.path), partial(read, self._first_ms))
+            run = partial(read_from_disk, self._components, partial(read, self._first_ms), log.disk)
             with suppress(StorageFailure):  # the disk is stalled
                 timestamps, self._first_ms = await unless_stalled(run, log.disk)
                 for at, timestamp_ms in zip(positions, timestamps, strict=True):

@@ -49,6 +49,7 @@ THREAD_SAFE = {
     "AlignedBufferPool",
     "Disk",
     "IoQueue",
+    "IoTracker",
     "LogDir._handle",
     "LogDir._lock",
     "PosixDirHandle",

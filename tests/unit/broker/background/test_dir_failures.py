@@ -204,7 +204,7 @@ async def replay(harness: DirFailureHarness) -> None:
     with pytest.raises(StorageFailure):
         [
             batch
-            async for batch in InternalTopicLog("t", harness.host.manager, harness.executors.run_io).scan(
+            async for batch in InternalTopicLog("t", harness.host.manager, harness.executors).scan(
                 harness.bad.tp.partition
             )
         ]

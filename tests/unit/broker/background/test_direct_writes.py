@@ -14,6 +14,7 @@ from odradek.broker.background import durability as background
 from odradek.broker.partition import durability
 from odradek.broker.partition.internal_log import InternalTopicLog
 from odradek.broker.partition.partition import READ_UNCOMMITTED
+from odradek.broker.runtime.executors import Pool
 from odradek.config.views import LogConfig
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.records.builder import build_batch
@@ -55,7 +56,7 @@ async def test_append_is_acknowledged_and_visible_after_write(gated: GatedProduc
     assert await produce == [(0, 0)]
     assert (partition.fetch_upper_bound(READ_UNCOMMITTED), waiter.changed) == (1, {partition})
     assert not partition.durability.is_awaiting_disk(1)
-    assert gated.executors.executed == [str(Path(partition.log.path).parent)]
+    assert gated.executors.executed == [(Pool.WRITE, str(Path(partition.log.path).parent))]
 
 
 async def test_appends_during_write_are_batched(gated: GatedProduceHarness) -> None:
@@ -155,7 +156,7 @@ async def test_only_a_request_that_recompression_enlarges_keeps_a_slot_until_it_
     async def run_cpu(call, tenant):
         return call()
 
-    gated.executors.run_cpu = run_cpu
+    gated.executors.substitutes[Pool.CPU] = run_cpu
     first, second = gated.send("a", batch=batch), gated.send("b", batch=batch)
     await settle()
     assert (gated.recompressions.used, other.log.log_end_offset) == ((1, 0) if grows else (0, 1))
@@ -197,7 +198,7 @@ async def test_checkpoint_flush_includes_buffered_data(gated: GatedProduceHarnes
 
 async def test_coordinator_append_waits_for_high_watermark(gated: GatedProduceHarness) -> None:
     partition = gated.host.create("t", config=DIRECT)
-    log = InternalTopicLog("t", gated.host.manager, gated.executors.run_io)
+    log = InternalTopicLog("t", gated.host.manager, gated.executors)
     written = asyncio.create_task(log.append(0, build_batch([(b"k", b"v")], timestamp=NOW_MS)))
     await settle()
     assert not written.done()

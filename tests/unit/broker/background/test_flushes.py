@@ -13,6 +13,7 @@ import pytest
 
 from odradek.broker.partition.internal_log import InternalTopicLog
 from odradek.broker.partition.partition import READ_UNCOMMITTED
+from odradek.broker.runtime.executors import Pool
 from odradek.config.views import LogConfig
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.records.builder import build_batch
@@ -131,7 +132,7 @@ async def test_duplicate_batch_is_acknowledged_after_original_is_durable(gated: 
 
 async def test_coordinator_append_waits_for_high_watermark(gated: GatedProduceHarness) -> None:
     partition = gated.host.create("t", config=ON_APPEND)
-    log = InternalTopicLog("t", gated.host.manager, gated.executors.run_io)
+    log = InternalTopicLog("t", gated.host.manager, gated.executors)
     written = asyncio.create_task(log.append(0, build_batch([(b"k", b"v")], timestamp=NOW_MS)))
     await settle()
     assert not written.done()
@@ -142,14 +143,14 @@ async def test_coordinator_append_waits_for_high_watermark(gated: GatedProduceHa
 
 async def test_coordinator_log_is_read_in_directory_executor(gated: GatedProduceHarness) -> None:
     partition = gated.host.create("__consumer_offsets")
-    log = InternalTopicLog("__consumer_offsets", gated.host.manager, gated.executors.run_io)
+    log = InternalTopicLog("__consumer_offsets", gated.host.manager, gated.executors)
     await log.append(0, build_batch([(b"k", b"v")], timestamp=NOW_MS))
     first = asyncio.ensure_future(anext(log.scan(0)))
     await settle()
     assert not first.done()
     gated.executors.release()
     assert int.from_bytes((await first)[:8], "big") == 0
-    assert gated.executors.executed == [os.path.dirname(partition.log.path)]
+    assert gated.executors.executed == [(Pool.READ, os.path.dirname(partition.log.path))]
 
 
 async def test_failed_fsync_fails_all_waiters_and_is_not_retried(

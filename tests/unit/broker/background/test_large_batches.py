@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from odradek.broker.background import durability as background
+from odradek.broker.runtime.executors import Pool
 from odradek.config.views import LogConfig
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.records.batch import HEADER_SIZE, parse_header
@@ -34,7 +35,7 @@ def _lower_threshold(monkeypatch: pytest.MonkeyPatch, gated: GatedProduceHarness
         return call()
 
     monkeypatch.setattr(direct_writes, "MAX_INLINE_WRITE_BYTES", LARGE)
-    gated.executors.run_cpu = gated.executors.run_serial = run_inline
+    gated.executors.substitutes[Pool.CPU] = gated.executors.substitutes[Pool.SERIAL] = run_inline
 
 
 def file_sizes(log: PartitionLog) -> list[int]:

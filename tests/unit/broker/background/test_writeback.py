@@ -12,6 +12,7 @@ import os.path
 import pytest
 
 from odradek.broker.partition.internal_log import InternalTopicLog
+from odradek.broker.runtime.executors import Pool
 from odradek.config.views import LogConfig
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.records.builder import build_batch
@@ -96,7 +97,7 @@ async def test_other_partitions_do_not_wait(gated: GatedProduceHarness) -> None:
 async def test_coordinator_append_is_not_paused(gated: GatedProduceHarness) -> None:
     partition = gated.host.create("t", config=TWO_BATCH_WINDOW)
     await fill_windows(gated, 3)
-    log = InternalTopicLog("t", gated.host.manager, gated.executors.run_io)
+    log = InternalTopicLog("t", gated.host.manager, gated.executors)
     assert await log.append(0, build_batch([(b"k", b"v")], timestamp=NOW_MS)) == 7
     assert partition.log.high_watermark == 7
 
@@ -161,7 +162,7 @@ async def test_synced_pages_over_page_cache_limit_are_evicted_in_executor(gated:
     ((path, position, size),) = gated.host.page_cache_evictions
     assert (path[-4:], position, size) == (".log", 0, 8192)
     assert gated.host.page_cache.dropped_bytes == 8192
-    assert gated.executors.executed[-1].startswith("page cache:")
+    assert gated.executors.executed[-1][0] is Pool.BACKGROUND
 
 
 async def test_zero_window_disables_writeback(gated: GatedProduceHarness) -> None:

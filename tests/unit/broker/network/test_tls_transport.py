@@ -22,7 +22,7 @@ from odradek.broker.network import tls_transport
 from odradek.broker.network.connection import Connection, ConnectionResources
 from odradek.broker.network.memory import RequestMemory, ResponseMemory
 from odradek.broker.network.tls_transport import MAX_CONTROL_RECORDS, TlsAcceptor
-from odradek.broker.runtime.executors import Executors
+from odradek.broker.runtime.executors import Executors, Pool
 from odradek.broker.runtime.resource_limit import ResourceLimit
 from odradek.broker.runtime.tasks import TaskOwner
 from odradek.broker.security.audit import AuditLog
@@ -309,7 +309,7 @@ async def test_a_failed_handshake_is_freed_without_garbage_collection(
 
     monkeypatch.setattr(tls_transport, "TlsSession", create_session)
     executors = Executors()
-    server.acceptor.run_in_executor = partial(executors.run_io, "handshakes")
+    server.acceptor.run_in_executor = partial(executors.run, Pool.HANDSHAKE)
     server.acceptor.failure_delay_ms = 3_600_000
     gc.disable()
     try:

@@ -7,11 +7,14 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
 from odradek.broker.partition.delivery import MAX_CONCURRENT_SEARCHES, MAX_SEARCH_ATTEMPTS
+from odradek.broker.runtime.executors import Pool
+from odradek.storage.env.disk import Disk
 from odradek.storage.errors import StorageFailure
 from tests.support.harnesses.delivery_scheduler import DeliverySchedulerHarness
 from tests.support.harnesses.scheduled_topic import CLOCK_UNCERTAINTY_MS, ScheduledTopicHarness
@@ -100,15 +103,15 @@ async def test_bulk_release_is_eventually_counted_in_lateness(tmp_path: Path) ->
 async def test_failed_lateness_scan_is_skipped(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    async def broken(log_dir: str, call: Callable[[], Any]) -> Any:
-        raise StorageFailure("I/O error", log_dir)
+    async def broken(pool: Pool, call: Callable[[], Any], disk: Disk) -> Any:
+        raise StorageFailure("I/O error", disk.path)
 
     broker = ScheduledTopicHarness(tmp_path)
     broker.create()
     for _ in range(600):
         broker.append(1000)
     with monkeypatch.context() as patch:
-        patch.setattr(broker.host.delivery_scheduler._searcher, "_run_io", broken)
+        patch.setattr(broker.host.delivery_scheduler._searcher, "_executors", SimpleNamespace(run=broken))
         broker.advance_ms(1000 + CLOCK_UNCERTAINTY_MS)
         await wait_until(lambda: not broker.host.delivery_scheduler._searcher._worker_count)
     counted = broker.host.delivery_stats.lateness.count

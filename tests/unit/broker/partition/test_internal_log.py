@@ -18,7 +18,7 @@ from tests.support.runner.waiting import settle
 
 async def open_log(hosted: PartitionHost) -> InternalTopicLog:
     hosted.create("t", config=LogConfig(flush_messages=1))
-    log = InternalTopicLog("t", hosted.manager, hosted.executors.run_io)
+    log = InternalTopicLog("t", hosted.manager, hosted.executors)
     await log.open(0, lambda: False)
     assert log.is_current(0)
     return log
@@ -51,7 +51,7 @@ async def test_append_with_unknown_outcome_makes_the_state_stale(hosted: Partiti
 
 async def test_open_waits_only_for_an_offline_partition_that_will_reopen(hosted: PartitionHost) -> None:
     manager, partition = hosted.manager, hosted.create("t")
-    log = InternalTopicLog("t", manager, hosted.executors.run_io)
+    log = InternalTopicLog("t", manager, hosted.executors)
     manager.remove(partition.tp)
     manager.mark_offline(partition.tp)
     with pytest.raises(PartitionOffline):

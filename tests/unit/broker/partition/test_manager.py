@@ -323,7 +323,7 @@ async def test_internal_topic_scan_yields_only_complete_batches(
 ) -> None:
     monkeypatch.setattr(f"{InternalTopicLog.__module__}.LOAD_BUFFER_BYTES", buffer_bytes)
     hosted.create("__consumer_offsets")
-    log = InternalTopicLog("__consumer_offsets", hosted.manager, hosted.executors.run_io)
+    log = InternalTopicLog("__consumer_offsets", hosted.manager, hosted.executors)
     for _ in range(7):
         await log.append(0, bytes(batch(b"v")))
     data = b"".join([chunk async for chunk in log.scan(0)])
@@ -337,7 +337,7 @@ async def test_internal_topic_scan_continues_after_damage_that_it_finds(
     monkeypatch.setattr(f"{InternalTopicLog.__module__}.LOAD_BUFFER_BYTES", 1)  # the log then parses each header
     hosted.logs.stats.request_check = lambda tp: None  # as with a scrubber, reads defer the checks of large segments
     partition = hosted.create("__consumer_offsets", config=LogConfig(segment_bytes=1 << 20))
-    log = InternalTopicLog("__consumer_offsets", hosted.manager, hosted.executors.run_io)
+    log = InternalTopicLog("__consumer_offsets", hosted.manager, hosted.executors)
     for _ in range(5):  # two in each segment
         await log.append(0, bytes(batch(b"v" * 400_000)))
     destroy_first_header(Path(partition.log.path, f"{2:020d}.log"))
@@ -357,7 +357,7 @@ async def test_internal_topic_scan_continues_after_damage_that_it_finds(
 
 async def test_internal_topic_scan_starts_at_log_start_offset(hosted: PartitionHost) -> None:
     hosted.create("__consumer_offsets", epoch=3)
-    log = InternalTopicLog("__consumer_offsets", hosted.manager, hosted.executors.run_io)
+    log = InternalTopicLog("__consumer_offsets", hosted.manager, hosted.executors)
     assert [await log.append(0, bytes(batch(b"%d" % n))) for n in range(3)] == [1, 2, 3]
     assert [header.base_offset async for data in log.scan(0) for _, header in iter_batches(data)] == [0, 1, 2]
     hosted.manager.get("__consumer_offsets", 0).log.increment_log_start_offset(2)

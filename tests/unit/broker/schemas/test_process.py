@@ -11,7 +11,7 @@ from functools import partial
 
 import pytest
 
-from odradek.broker.runtime.executors import Executors
+from odradek.broker.runtime.executors import Executors, Pool
 from odradek.broker.schemas import operations
 from odradek.broker.schemas.formats.model import InvalidSchema, SchemaError, SchemaSource
 from odradek.broker.schemas.interfaces import SchemaLimitExceeded, SchemaProcessUnavailable
@@ -114,7 +114,7 @@ process.run(exec, "import os, time; os.kill(os.getppid(), 9); time.sleep(100)")
 @pytest.fixture
 def run_in_executor():
     with closing(Executors()) as executors:
-        yield partial(executors.run_io, "schemas")
+        yield partial(executors.run, Pool.EXTERNAL)
 
 
 async def test_tenant_cannot_take_all_processes_even_by_cancelling(run_in_executor) -> None:

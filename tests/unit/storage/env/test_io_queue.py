@@ -163,7 +163,7 @@ def test_long_call_is_neither_abandoned_nor_a_stall(tmp_path: Path) -> None:
 
     def recover() -> float:
         threading.Event().wait(MIN_CALL_TIMEOUT_S + 0.1)
-        return disk.queue.blocked_seconds
+        return disk.tracker.blocked_seconds
 
     assert disk.run_unless_stalled(recover, lambda result: None, is_long=True) == 0
 

@@ -11,16 +11,19 @@ import asyncio
 import logging
 from collections.abc import AsyncIterator, Callable
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
+from odradek.broker.runtime.executors import Pool
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.messages.list_offsets import EARLIEST, LATEST
 from odradek.protocol.records.builder import build_batch
 from odradek.storage.delivery import search
 from odradek.storage.delivery.timestamp_scan import STEPS_PER_READ
 from odradek.storage.delivery.watermark import MAX_STEPS, MIN_STEPS
+from odradek.storage.env.disk import Disk
 from tests.support.harnesses.scheduled_topic import CLOCK_UNCERTAINTY_MS, TOPIC, ScheduledTopicHarness
 from tests.support.runner.waiting import wait_until
 from tests.support.sim.faulty_fs import FaultyFS
@@ -109,11 +112,11 @@ async def test_list_offsets_and_delete_records_time_out_during_scan(
 ) -> None:
     io_allowed = asyncio.Event()
 
-    async def blocked_run_io(log_dir: str, call: Callable[[], Any]) -> Any:
+    async def blocked_run_io(pool: Pool, call: Callable[[], Any], **disks: Disk) -> Any:
         await io_allowed.wait()
         return call()
 
-    monkeypatch.setattr(broker.host.delivery_scheduler._searcher, "_run_io", blocked_run_io)
+    monkeypatch.setattr(broker.host.delivery_scheduler._searcher, "_executors", SimpleNamespace(run=blocked_run_io))
     fill(broker)
     broker.host.clock.wall_ms += 1000 + CLOCK_UNCERTAINTY_MS
     async with asyncio.timeout(5):

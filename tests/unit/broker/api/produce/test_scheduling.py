@@ -10,6 +10,7 @@ from odradek.broker.api.produce.handler import MAX_EXECUTOR_CALL_NS, MAX_RECOMPR
 from odradek.broker.network.connection import SHARED_BUFFER_BYTES
 from odradek.broker.network.route import TIME_SLICE_NS
 from odradek.broker.network.run_queue import MAX_OVERRUN_NS
+from odradek.broker.runtime.executors import Pool
 from odradek.config.views import LogConfig
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.records.compression import CompressionType
@@ -37,7 +38,7 @@ class CpuPool:
 @pytest.fixture(autouse=True)
 def cpu(server) -> CpuPool:
     pool = CpuPool()
-    server.executors.run_cpu = pool.run
+    server.executors.substitutes[Pool.CPU] = pool.run
     return pool
 
 
@@ -144,7 +145,7 @@ async def test_executor_call_ends_at_its_memory_limit(server, peer, cpu):
 async def test_decompression_bomb_does_not_occupy_the_cpu_pool(server, peer, codec):
     serial = CpuPool()
     serial.gate.clear()
-    server.executors.run_serial = serial.run
+    server.executors.substitutes[Pool.SERIAL] = serial.run
     server.host.create("t", config=RECOMPRESSED)
     await peer.exchange(produce("plain", "plain", value=bytes(9 << 20), codec=codec))
     other = server.connect()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+import threading
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -12,6 +13,7 @@ import pytest
 
 from odradek.broker.partition.errors import UnknownPartition
 from odradek.broker.partition.internal_log import InternalTopicLog
+from odradek.broker.runtime.executors import Executors
 from tests.support.harnesses.log_dir_moves import (
     CONFIG,
     LogDirMoveHarness,
@@ -34,7 +36,7 @@ async def test_topic_deletion_aborts_move(harness: LogDirMoveHarness, paths: lis
 
 async def test_future_log_deletion_waits_for_running_step(harness: LogDirMoveHarness, paths: list[Path]) -> None:
     partition = harness.create("t", paths[0])
-    harness.executors.is_blocked = lambda pool: pool.endswith(" moves")
+    harness.executors.is_blocked = lambda pool: pool.is_move
     await harness.moves.start()
     await harness.moves.alter(partition.tp, str(paths[1]))
     await harness.run_until(lambda: harness.executors.waiting)
@@ -55,7 +57,7 @@ async def test_topic_deleted_before_future_log_is_created(
     harness: LogDirMoveHarness, paths: list[Path], recreate_in: int | None, blocked: int
 ) -> None:
     partition = harness.create("t", paths[0])
-    harness.executors.is_blocked = lambda pool: pool == str(paths[blocked])
+    harness.executors.is_blocked = lambda pool: pool.path == paths[blocked]
     await harness.moves.start()
     request = asyncio.ensure_future(harness.moves.alter(partition.tp, str(paths[1])))
     await harness.run_until(lambda: harness.executors.waiting)
@@ -90,14 +92,14 @@ async def test_coordinator_load_survives_a_move_while_it_waits_to_retry_a_read(
 
     monkeypatch.setattr(f"{InternalTopicLog.__module__}.retry_transient", retry_after_move)
     await harness.moves.start()
-    log = InternalTopicLog("t", harness.host.manager, harness.executors.run_io)
+    log = InternalTopicLog("t", harness.host.manager, harness.executors)
     assert b"".join([data async for data in log.scan(0)]) == expected
     assert harness.moves.completed_count > 0
 
 
 async def test_topic_recreated_during_step_can_be_moved(harness: LogDirMoveHarness, paths: list[Path]) -> None:
     old = harness.create("t", paths[0])
-    harness.executors.is_blocked = lambda pool: pool.endswith(" moves")
+    harness.executors.is_blocked = lambda pool: pool.is_move
     await harness.moves.start()
     await harness.moves.alter(old.tp, str(paths[1]))
     await harness.run_until(lambda: harness.executors.waiting)
@@ -195,3 +197,24 @@ async def test_error_delays_only_affected_move(harness: LogDirMoveHarness, paths
     await harness.run_until(lambda: harness.moves.completed_count)
     assert harness.log_dir_name(second) == "b"
     assert [move.tp for move in harness.moves.active_moves()] == [first.tp]
+
+
+@pytest.mark.parametrize("side", ["source", "destination"])
+async def test_abandoning_either_disk_ends_the_wait_for_a_step(
+    harness: LogDirMoveHarness, paths: list[Path], monkeypatch: pytest.MonkeyPatch, side: str
+) -> None:
+    partition, executors, disk_responds = harness.create("t", paths[0]), Executors(), threading.Event()
+    await harness.moves.alter(partition.tp, str(paths[1]))
+    move = harness.get_move(partition)
+    monkeypatch.setattr(harness.executors, "run", executors.run)
+    monkeypatch.setattr("odradek.broker.background.moves.move._run_step", lambda *_: disk_responds.wait())
+    try:
+        await harness.moves.start()
+        await harness.run_until(lambda: move.future_log.is_step_running)
+        executors.abandon(getattr(move, side).disk)
+        await harness.run_until(asyncio.create_task(harness.moves.close()).done)
+        assert move.future_log.is_step_running  # the thread still owns the future log
+        assert set(harness.host.failed_dirs) <= {getattr(move, side).path}
+    finally:
+        disk_responds.set()
+        executors.close()

@@ -9,7 +9,9 @@ from typing import Any
 import pytest
 
 from odradek.broker.background.moves.manager import FutureLogCreator
+from odradek.broker.runtime.executors import Pool
 from odradek.config.views import LogConfig
+from odradek.storage.env.disk import Disk
 from odradek.storage.errors import LogClosed, StorageFailure
 from odradek.storage.types import TopicPartition
 
@@ -20,6 +22,7 @@ class FakeDisk:
     """Stands in for the log manager, log directory and executors that FutureLogCreator uses."""
 
     path = "/disk"
+    disk = Disk(path)
 
     def __init__(self) -> None:
         self.logs = {tp: SimpleNamespace(tp=tp, config=LogConfig()) for tp in TPS}
@@ -45,8 +48,8 @@ class FakeDisk:
         if self.sync_failure is not None:
             raise self.sync_failure
 
-    async def run_io(self, path: str, call: Any) -> Any:
-        assert path == self.path
+    async def run(self, pool: Pool, call: Any, disk: Disk) -> Any:
+        assert disk is self.disk
         return call()
 
 

@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 
 from odradek.broker.background.moves.worker import worker_index
+from odradek.broker.runtime.executors import Pool
 from odradek.config.views import LogConfig
 from odradek.protocol.records.builder import build_batch
 from odradek.storage.types import TopicPartition
@@ -66,7 +67,7 @@ async def test_move_updates_checkpoints_of_both_directories(harness: LogDirMoveH
 async def test_appends_continue_during_copy(harness: LogDirMoveHarness, paths: list[Path]) -> None:
     partition = harness.create("t", paths[0], batches=50)
     harness.moves.reconfigure(CONFIG._replace(chunk_bytes=1000))
-    harness.executors.is_blocked = lambda pool: pool.endswith(" moves")
+    harness.executors.is_blocked = lambda pool: pool.is_move
     await harness.moves.start()
     await harness.moves.alter(partition.tp, str(paths[1]))
     appended = 50
@@ -107,7 +108,7 @@ async def test_swap_waits_for_appends_awaiting_flush(harness: LogDirMoveHarness,
     partition = harness.create("t", paths[0], config=LogConfig(flush_messages=1))
     await settle(50)
     await harness.moves.alter(partition.tp, str(paths[1]))
-    harness.executors.is_blocked = lambda pool: pool == str(paths[0])
+    harness.executors.is_blocked = lambda pool: pool.kind is Pool.WRITE and pool.path == paths[0]
     harness.append(partition)
     acknowledged = asyncio.ensure_future(partition.durability.wait_until_durable(11))
     await harness.moves.start()
@@ -125,7 +126,7 @@ async def test_swap_waits_for_appends_awaiting_flush(harness: LogDirMoveHarness,
 async def test_in_flight_flush_delays_renames(harness: LogDirMoveHarness, paths: list[Path]) -> None:
     partition = harness.create("t", paths[0])
     await harness.moves.alter(partition.tp, str(paths[1]))
-    harness.executors.is_blocked = lambda pool: pool == str(paths[0])
+    harness.executors.is_blocked = lambda pool: pool.kind is Pool.WRITE and pool.path == paths[0]
     flush = asyncio.ensure_future(harness.disk.flusher.flush(partition))
     await settle(50)
     await harness.moves.start()
@@ -143,7 +144,7 @@ async def test_future_log_follows_log_start_offset_and_config_changes(
 ) -> None:
     partition = harness.create("t", paths[0], batches=40, config=LogConfig(segment_bytes=1000))
     harness.moves.reconfigure(CONFIG._replace(chunk_bytes=1000))
-    harness.executors.is_blocked = lambda pool: pool.endswith(" moves")
+    harness.executors.is_blocked = lambda pool: pool.is_move
     await harness.moves.start()
     await harness.moves.alter(partition.tp, str(paths[1]))
     for _ in range(4):
@@ -181,7 +182,7 @@ async def test_move_preserves_delivery_watermark_and_pending_records(
 async def test_truncation_is_applied_to_future_log(harness: LogDirMoveHarness, paths: list[Path]) -> None:
     partition = harness.create("t", paths[0], batches=20)
     harness.moves.reconfigure(CONFIG._replace(chunk_bytes=500))
-    harness.executors.is_blocked = lambda pool: pool.endswith(" moves")
+    harness.executors.is_blocked = lambda pool: pool.is_move
     await harness.moves.start()
     await harness.moves.alter(partition.tp, str(paths[1]))
     for _ in range(3):

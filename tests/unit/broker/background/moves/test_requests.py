@@ -51,7 +51,7 @@ async def test_new_future_log_does_not_inherit_stale_recovery_point(
 ) -> None:
     partition = harness.create("t", paths[0], batches=50)
     harness.moves.reconfigure(CONFIG._replace(chunk_bytes=1000))
-    harness.executors.is_blocked = lambda pool: pool == f"{paths[1]} moves"
+    harness.executors.is_blocked = lambda pool: pool.is_move and pool.path == paths[1]
     await harness.moves.start()
     await harness.moves.alter(partition.tp, str(paths[1]))
     await harness.run_until(lambda: harness.executors.waiting)
@@ -75,7 +75,7 @@ async def test_future_log_recovery_point_is_checkpointed_after_flush(
     monkeypatch.setattr("odradek.storage.log.copier.FLUSH_INTERVAL_BYTES", 1)
     partition = harness.create("t", paths[0], batches=50)
     harness.moves.reconfigure(CONFIG._replace(chunk_bytes=1000))
-    harness.executors.is_blocked = lambda pool: pool == f"{paths[1]} moves"
+    harness.executors.is_blocked = lambda pool: pool.is_move and pool.path == paths[1]
     await harness.moves.start()
     await harness.moves.alter(partition.tp, str(paths[1]))
     for _ in range(3):
@@ -90,7 +90,7 @@ async def test_future_log_recovery_point_is_checkpointed_after_flush(
 
 async def test_redirect_waits_for_running_step(harness: LogDirMoveHarness, paths: list[Path]) -> None:
     partition = harness.create("t", paths[0])
-    harness.executors.is_blocked = lambda pool: pool == f"{paths[1]} moves"
+    harness.executors.is_blocked = lambda pool: pool.is_move and pool.path == paths[1]
     await harness.moves.start()
     await harness.moves.alter(partition.tp, str(paths[1]))
     await harness.run_until(lambda: harness.executors.waiting)
@@ -140,7 +140,7 @@ async def test_cancellation_before_assignment_leaves_partition_unchanged(
     harness: LogDirMoveHarness, paths: list[Path]
 ) -> None:
     partition = harness.create("t", paths[0])
-    harness.executors.is_blocked = lambda pool: pool.endswith(" moves")
+    harness.executors.is_blocked = lambda pool: pool.is_move
     await harness.moves.start()
     await harness.moves.alter(partition.tp, str(paths[1]))
     while not partition.durability.is_replacing_log:

@@ -17,7 +17,7 @@ async def test_move_resumes_after_restart(paths: list[Path]) -> None:
     partition = harness.create("t", paths[0], batches=60)
     before = read_log_bytes(partition)
     harness.moves.reconfigure(CONFIG._replace(chunk_bytes=1000))
-    harness.executors.is_blocked = lambda pool: pool.endswith(" moves")
+    harness.executors.is_blocked = lambda pool: pool.is_move
     await harness.moves.start()
     await harness.moves.alter(partition.tp, str(paths[1]))
     for _ in range(5):

@@ -12,7 +12,8 @@ import pytest
 from odradek.broker.monitoring.lag import monitor as monitor_module
 from odradek.broker.monitoring.lag import timestamps as timestamps_module
 from odradek.broker.monitoring.lag.timestamps import TIMESTAMP_UNAVAILABLE, PartitionTimestamps, RecordTimestampCache
-from odradek.broker.runtime.executors import Executors
+from odradek.broker.runtime.executors import Executors, Pool
+from odradek.storage.env.disk import Disk
 from odradek.storage.errors import StorageFailure
 from tests.support.harnesses.clocks import NOW_MS
 from tests.unit.broker.monitoring.lag.conftest import LagHarness
@@ -26,13 +27,13 @@ class RecordingExecutors:
         self.looked_up_offsets: list[int] = []
         self.resume_event: asyncio.Event | None = None
 
-    async def run_io(self, log_dir: str, call: Callable[[], Any]) -> Any:
+    async def read(self, call: Callable[[], Any], disk: Disk) -> Any:
         if self.resume_event is not None:
             await self.resume_event.wait()
         assert isinstance(call, partial)
         for plan in call.args[0]:
             self.looked_up_offsets += [lookup.offset for lookup in plan._targets]
-        return await self._executors.run_io(log_dir, call)
+        return await self._executors.run(Pool.READ, call, disk=disk)
 
 
 class TimestampRequester:
@@ -41,7 +42,7 @@ class TimestampRequester:
     def __init__(self, harness: LagHarness) -> None:
         self.failures: list[StorageFailure] = []
         self.executors = RecordingExecutors(harness.host.executors)
-        self.cache = RecordTimestampCache(self.executors.run_io, harness.host.clock.monotonic_ns, self.failures.append)
+        self.cache = RecordTimestampCache(self.executors.read, harness.host.clock.monotonic_ns, self.failures.append)
         self.partition = harness.host.create("t")
         for _ in range(20):
             harness.produce("t")
@@ -131,13 +132,13 @@ async def test_history_gives_estimate_while_lookup_is_pending(
     harness.advance_seconds(10)
     harness.produce("t")
     monkeypatch.setattr(monitor_module, "LOOKUP_TIMEOUT_SECONDS", 0)
-    resume, run_io = asyncio.Event(), Executors.run_io
+    resume, run = asyncio.Event(), Executors.run
 
-    async def run_when_resumed(*arguments: Any) -> Any:
+    async def run_when_resumed(*arguments: Any, **disks: Disk) -> Any:
         await resume.wait()
-        return await run_io(*arguments)
+        return await run(*arguments, **disks)
 
-    monkeypatch.setattr(Executors, "run_io", run_when_resumed)
+    monkeypatch.setattr(Executors, "run", run_when_resumed)
     assert await harness.time_lags() == {("g", "t", "0"): 5.0}
     resume.set()
     assert harness.monitor._timestamp_cache is not None

@@ -9,6 +9,7 @@ from unittest.mock import AsyncMock
 
 import pytest
 
+from odradek.broker.runtime.executors import Pool
 from odradek.broker.web.console.diagnosis.problems import Finding, Problem
 from odradek.broker.web.console.lazy import LazyConsolePages
 from odradek.broker.web.console.readers import diagnosis
@@ -40,5 +41,5 @@ async def test_only_a_large_broker_runs_the_diagnosis_without_a_page_view(
     components = StatusHarness(tmp_path).context
     components.lag_history.partition_count = commit_count
     monkeypatch.setattr(diagnosis, "_find_problems", find_problems := AsyncMock(wraps=diagnosis._find_problems))
-    await LazyConsolePages(components, partial(components.executors.run_io, "http"), nullcontext).check_health()
+    await LazyConsolePages(components, partial(components.executors.run, Pool.MONITORING), nullcontext).check_health()
     assert (find_problems.await_count, len(components.health_history.samples)) == (run_count, 1)

@@ -1,0 +1,34 @@
+"""Measures how long a disk has been blocking a thread. Stall detection has no other input."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from odradek.storage.env.threads import Threads
+
+
+class IoTracker:
+    """The running file operations of one disk. Jobs are not timed as a whole, because a long job is not a stall."""
+
+    def __init__(self, threads: Threads) -> None:
+        self._get_thread_id = threads.current_id
+        self._monotonic_s = threads.monotonic_s
+        self._starts: dict[int, float] = {}  # by thread
+
+    @property
+    def blocked_seconds(self) -> float:
+        """The age of the oldest running file operation in any thread, or 0 if there is none."""
+        starts = self._starts.copy()
+        return self._monotonic_s() - min(starts.values()) if starts else 0.0
+
+    def track(self, operation: Callable[..., Any], *arguments: Any) -> Any:
+        """Return `operation(*arguments)`, and include it in `blocked_seconds`. Nested calls count as part of it."""
+        thread = self._get_thread_id()
+        if thread in self._starts:
+            return operation(*arguments)
+        self._starts[thread] = self._monotonic_s()
+        try:
+            return operation(*arguments)
+        finally:
+            del self._starts[thread]
