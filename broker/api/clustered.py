@@ -178,7 +178,7 @@ class ClusteredDeleteRecordsApi(DeleteRecordsApi):
     async def _commit(self, offsets: Mapping[Partition, int], timeout_ms: int) -> Mapping[Partition, Exception]:
         advanced = set(await self._hosting.advance_log_starts(offsets, to_timeout_s(timeout_ms)))
         failures: dict[Partition, Exception] = {}
-        async for partition in sliced(offsets):
+        for partition in offsets:
             if not partition.is_leader:
                 failures[partition] = NotLeader(partition.leader_id, partition.leader_epoch)
             elif partition not in advanced:

@@ -16,7 +16,7 @@ from odradek.broker.background.durability import LogFlusher
 from odradek.broker.partition.manager import PartitionManager
 from odradek.broker.runtime.executors import Executors, Pool
 from odradek.broker.runtime.scheduler import Scheduler
-from odradek.broker.runtime.slicing import TimeSlice, collect, iter_snapshot, sliced
+from odradek.broker.runtime.slicing import TimeSlice, iter_snapshot, sliced
 from odradek.broker.runtime.stalls import PerDirJob
 from odradek.config.constants import LONG_MAX
 from odradek.config.views import LogManagerConfig
@@ -45,7 +45,8 @@ def create_checkpoint_job(logs: LogManager, partitions: PartitionManager, execut
 
     async def write(log_dir: LogDir) -> None:
         checkpoint = logs.plan_checkpoint(log_dir, name)
-        await collect(checkpoint.read_offsets())
+        async for _ in sliced(checkpoint.read_offsets()):
+            pass
         if await executors.run(Pool.METADATA, checkpoint.write, disk=log_dir.disk):
             checkpoint.complete()
 

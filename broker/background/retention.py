@@ -7,7 +7,6 @@ applies retention to them afterwards. Mirrors Kafka's LogManager.cleanupLogs.
 
 from __future__ import annotations
 
-import asyncio
 import logging
 from collections.abc import Callable
 from functools import partial
@@ -17,7 +16,7 @@ from odradek.broker.partition.manager import PartitionManager
 from odradek.broker.partition.partition import Partition
 from odradek.broker.runtime.executors import Executors, Pool
 from odradek.broker.runtime.scheduler import Scheduler
-from odradek.broker.runtime.slicing import iter_snapshot
+from odradek.broker.runtime.slicing import iter_snapshot, sliced
 from odradek.broker.runtime.stalls import unless_stalled
 from odradek.config.views import LogManagerConfig
 from odradek.storage.env.clock import Clock
@@ -27,9 +26,6 @@ from odradek.storage.log.retention import SegmentDeletion
 from odradek.storage.types import TopicPartition
 
 logger = logging.getLogger(__name__)
-
-PARTITIONS_PER_YIELD = 32
-"""Partitions checked between yields to the event loop; about 5 µs each when nothing is deleted."""
 
 
 def _never_cleaning(tp: TopicPartition) -> bool:
@@ -88,12 +84,10 @@ class RetentionManager:
         self._unfinished = {log: deletion for log, deletion in self._unfinished.items() if not log.is_closed}
         self.checked_count, self.total_count = 0, len(self._partitions)
         needs_checkpoint = False
-        for number, partition in enumerate(iter_snapshot(self._partitions), 1):
+        async for number, partition in sliced(enumerate(iter_snapshot(self._partitions), 1)):
             await self.delete_old_segments(partition)
             needs_checkpoint = needs_checkpoint or partition.log.needs_log_start_checkpoint
             self.checked_count = number
-            if number % PARTITIONS_PER_YIELD == 0:
-                await asyncio.sleep(0)
         await self._checkpoints.after_retention_check()
         if needs_checkpoint:
             await self._checkpoints.checkpoint_log_start_offsets()

@@ -11,8 +11,8 @@ from functools import partial
 from odradek.broker.partition.manager import PartitionManager
 from odradek.broker.partition.segment_check import run_check
 from odradek.broker.runtime.executors import Executors, Pool
-from odradek.broker.runtime.scheduler import ITEMS_PER_YIELD, Scheduler
-from odradek.broker.runtime.slicing import iter_snapshot
+from odradek.broker.runtime.scheduler import Scheduler
+from odradek.broker.runtime.slicing import iter_snapshot, sliced
 from odradek.broker.runtime.tasks import TaskOwner
 from odradek.config.views import LogManagerConfig
 from odradek.storage.dirs.manager import LogManager
@@ -78,9 +78,7 @@ class LogScrubber:
         """Check the segments of one directory. The first pass skips those that this process has written or scanned."""
         is_repeat, checked_bytes = disk.path in self._scrubbed_dirs, 0
         self._scrubbed_dirs.add(disk.path)
-        for number, partition in enumerate(iter_snapshot(self._partitions), 1):
-            if not number % ITEMS_PER_YIELD:
-                await asyncio.sleep(0)
+        async for partition in sliced(iter_snapshot(self._partitions)):
             if partition.log.disk.path != disk.path:
                 continue
             for check in partition.log.plan_checks(lambda segment: is_repeat or not segment.is_trusted):

@@ -39,7 +39,7 @@ from odradek.broker.remote.stats import RemoteStats
 from odradek.broker.runtime.backoff import Backoff
 from odradek.broker.runtime.executors import Pool
 from odradek.broker.runtime.instruments import Histogram
-from odradek.broker.runtime.slicing import collect, sliced
+from odradek.broker.runtime.slicing import sliced
 from odradek.broker.runtime.timeouts import timeout
 from odradek.protocol.records.batch import BatchHeader
 from odradek.storage.dirs.creation import NewLog
@@ -254,23 +254,21 @@ class ClusterHosting:
 
     async def wait_until_open(self, partitions: Iterable[tuple[str, int]], timeout_ms: int) -> None:
         """See `PartitionHosting`."""
-        if missing := [tp for tp in await collect(partitions) if self._partitions.find(tp) is None]:
+        if missing := [tp for tp in partitions if self._partitions.find(tp) is None]:
             await self.wait_for_missing(missing, to_timeout_s(timeout_ms))
 
     async def wait_for_missing(self, refs: Sequence[PartitionRef], timeout_s: float) -> None:
         """Catch up with the metadata unless all these partitions are being opened, and wait for those that are."""
         deadline_s = self._loop.time() + timeout_s
-        async for ref in sliced(refs):
-            if self._resolve(ref) not in self._openings:
-                await self._refresh_metadata()
-                break
+        if any(self._resolve(ref) not in self._openings for ref in refs):
+            await self._refresh_metadata()
         rank, waits = rank_waiting_request(len(refs)), []
-        async for ref in sliced(refs):
+        for ref in refs:
             if (opening := self._prioritize(tp := self._resolve(ref), rank)) is not None:
                 # A queued partition delays requests unless the queue is stuck.
                 started_s = self._started_s.get(tp, self._step_started_s)
                 waits.append((opening.ended, self._loop.time() if started_s is None else started_s))
-        async for ended, started_s in sliced(waits):
+        for ended, started_s in waits:
             remaining_s = min(deadline_s, started_s + MAX_REQUEST_DELAY_S) - self._loop.time()
             if remaining_s > 0 and not ended.done():
                 await asyncio.wait([ended], timeout=remaining_s)
@@ -663,7 +661,7 @@ class ClusterHosting:
         if end_offsets:
             await self._context.database.release_partitions(end_offsets)
         # The next log has the same path, so background work on this one must not outlive it.
-        while slots := await collect(slot for slot in slots if not self._try_delete_log(slot)):  # noqa: ASYNC110
+        while slots := [slot async for slot in sliced(slots) if not self._try_delete_log(slot)]:  # noqa: ASYNC110
             await asyncio.sleep(MAINTENANCE_POLL_INTERVAL_S)
 
     def _try_delete_log(self, slot: _Slot) -> bool:

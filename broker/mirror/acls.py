@@ -26,7 +26,7 @@ from odradek.broker.metadata.image import MetadataImage
 from odradek.broker.mirror.model import find_mirror_topic
 from odradek.broker.mirror.source import SourceCluster, split
 from odradek.broker.mirror.source_groups import list_groups
-from odradek.broker.runtime.slicing import TimeSlice, collect, sliced, sort_sliced
+from odradek.broker.runtime.slicing import TimeSlice, sliced
 from odradek.broker.security.acl import WILDCARD, Acl, AclPermissionType, PatternType, ResourceType
 from odradek.config.mirror import MirrorConfig
 from odradek.protocol.messages.describe_acls import DescribeAclsRequest
@@ -68,7 +68,7 @@ async def sync_acls(
             is_followed = acl.resource_type == ResourceType.GROUP or acl.resource_name in topics
             if is_followed and acl not in wanted and acl_id == _derive_id(mirror_name, acl):
                 changes.append(_Change(acl, is_removal=True))
-        changes += await collect(_Change(acl, is_removal=False) for acl in missing)
+        changes += [_Change(acl, is_removal=False) async for acl in sliced(missing)]
         # A DENY is added first and removed last, so that no intermediate state allows more than the source did.
         deny, allow = AclPermissionType.DENY, AclPermissionType.ALLOW
         ordered = [
@@ -120,7 +120,7 @@ async def _list_group_names(source: SourceCluster, config: MirrorConfig, acls: l
             names[acl.resource_name] = None
     for name in (WILDCARD, ""):  # valid group ids that a literal ACL cannot refer to
         names.pop(name, None)
-    return await collect(await sort_sliced(list(names)))
+    return sorted(names)
 
 
 async def _expand(acls: list[Acl], names: Mapping[int, list[str]], image: MetadataImage) -> dict[Acl, None]:

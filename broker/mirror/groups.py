@@ -196,9 +196,8 @@ class _Step:
 
         async def write_shard(index: int) -> None:
             try:
-                for batch in split(by_shard[index], OFFSETS_PER_WRITE):
+                async for batch in sliced(split(by_shard[index], OFFSETS_PER_WRITE)):
                     await self._groups.execute(index, partial(self._plan, index, batch))
-                    await asyncio.sleep(0)
             except CoordinatorError as error:
                 self.fail_shard(index, _describe(error))
 

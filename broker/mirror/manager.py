@@ -40,7 +40,7 @@ from odradek.broker.mirror.records import (
     plan_transition,
 )
 from odradek.broker.mirror.source import to_printable
-from odradek.broker.runtime.slicing import collect, gather_sliced, sliced
+from odradek.broker.runtime.slicing import gather_sliced, sliced
 from odradek.broker.runtime.tasks import TaskOwner
 from odradek.broker.runtime.timeouts import timeout
 from odradek.config.errors import InvalidConfig
@@ -258,7 +258,7 @@ async def _describe_mirror(mirror: Mirror) -> MirrorDescription:
     response = await mirror.run_step_everywhere(request)
     reported = {(status.topic, status.partition): status async for status in sliced(response.partitions)}
     definition, topics = mirror.definition, sorted(mirror.list_topics(*MirrorState))
-    partitions = await collect(status for topic in topics for status in _describe_topic(topic, reported))
+    partitions = [status async for topic in sliced(topics) async for status in sliced(_describe_topic(topic, reported))]
     is_stopping = definition.state is MirrorState.STOPPED and MirrorState.STOPPING in (p.state for p in partitions)
     configs = sorted(redact_mirror_configs(definition.configs).items())
     return MirrorDescription(

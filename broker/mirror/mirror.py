@@ -10,7 +10,7 @@ from odradek.broker.mirror.context import Findings, MirrorContext, limit_message
 from odradek.broker.mirror.fetcher import MirrorFetcher
 from odradek.broker.mirror.model import MirrorDefinition, MirrorState, MirrorTopic
 from odradek.broker.partition.partition import Partition
-from odradek.broker.runtime.slicing import collect, gather_sliced, sliced
+from odradek.broker.runtime.slicing import gather_sliced, sliced
 from odradek.broker.runtime.tasks import TaskOwner
 from odradek.broker.runtime.timeouts import timeout
 from odradek.config.mirror import parse_mirror_config
@@ -119,7 +119,7 @@ class Mirror:
         context, step = self._context, request.step
         if step == MirrorStep.DESCRIBE:
             notes = [note for findings in self.findings.values() for note in findings.notes]
-            partitions = await collect(self.iter_statuses())
+            partitions = [status async for status in sliced(self.iter_statuses())]
             return RunMirrorStepResponse(partitions=partitions, errors=self.errors, notes=notes)
         if step == MirrorStep.DESCRIBE_PARTITIONS:
             is_verified = self.fetcher.is_verified
@@ -132,7 +132,7 @@ class Mirror:
         if step in (MirrorStep.FLUSH, MirrorStep.SEAL):
             if step == MirrorStep.SEAL:
                 topics = [topic for topic in topics if topic.state is MirrorState.STOPPING]
-            led = dict(await collect(self._iter_led_partitions(topics)))
+            led = {partition: topic async for partition, topic in sliced(self._iter_led_partitions(topics))}
             statuses = {p: self.fetcher.status(topic, p) async for p, topic in sliced(led.items())}
             durable = await (self.fetcher.seal if step == MirrorStep.SEAL else context.logs.flush)(list(led))
             for partition, end_offset in durable.items():

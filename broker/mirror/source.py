@@ -23,7 +23,7 @@ from odradek.broker.client.requests import (
 )
 from odradek.broker.runtime.addresses import connect_to_any
 from odradek.broker.runtime.executors import RunInExecutor
-from odradek.broker.runtime.slicing import TimeSlice, collect, gather_sliced, sliced
+from odradek.broker.runtime.slicing import TimeSlice, gather_sliced, sliced
 from odradek.broker.runtime.threads import run_in_daemon_thread
 from odradek.broker.runtime.timeouts import loop_time_s, timeout
 from odradek.broker.security import jaas
@@ -142,7 +142,9 @@ class SourceCluster:
     ) -> MetadataResponse:
         """Describe some topics, or all of them, without creating any. Updates `broker_ids`."""
         request = MetadataRequest(
-            topics=None if topics is None else await collect(MetadataRequestTopic(name=name) for name in tuple(topics)),
+            topics=None
+            if topics is None
+            else [MetadataRequestTopic(name=name) async for name in sliced(tuple(topics))],
             allow_auto_topic_creation=False,
             include_topic_authorized_operations=with_operations,
         )

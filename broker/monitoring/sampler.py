@@ -7,7 +7,6 @@ state only for topics that have had traffic.
 
 from __future__ import annotations
 
-import asyncio
 from collections import deque
 from collections.abc import Callable
 from typing import NamedTuple
@@ -15,12 +14,11 @@ from typing import NamedTuple
 from odradek.broker.monitoring.metrics.loop_monitor import EventLoopMonitor
 from odradek.broker.partition.topic_stats import BrokerTopicStats
 from odradek.broker.runtime.instruments import BrokerStats
+from odradek.broker.runtime.slicing import sliced
 
 SAMPLE_INTERVAL_MS = 5_000
 MAX_SAMPLES = 120
 """Ten minutes of history."""
-TOPICS_PER_YIELD = 500
-"""Topics sampled before yielding to the event loop. An idle topic takes about 0.3 µs, an active one 1.2 µs."""
 STALL_THRESHOLD_SECONDS = 0.25
 """An event loop delay longer than this counts as a stall, because every client notices it."""
 
@@ -91,9 +89,7 @@ class TrafficSampler:
         self._last_sample_ns = now_ns
         counters_by_topic: dict[str, _TopicCounters] = {}
         rates_by_topic: dict[str, TopicRates] = {}
-        for index, (name, stats) in enumerate(tuple(self._traffic.topics.items()), 1):
-            if not index % TOPICS_PER_YIELD:
-                await asyncio.sleep(0)
+        async for name, stats in sliced(tuple(self._traffic.topics.items())):
             counters = (stats.messages_in, stats.bytes_in, stats.bytes_out)
             if counters == _ZERO_COUNTERS:
                 continue

@@ -28,7 +28,7 @@ from odradek.broker.partition.errors import DeliveryWatermarkTimeout
 from odradek.broker.partition.partition import Partition
 from odradek.broker.runtime.executors import Executors, Pool
 from odradek.broker.runtime.instruments import DeliveryStats
-from odradek.broker.runtime.slicing import SCAN_SLICE_NS
+from odradek.broker.runtime.slicing import SLICE_NS
 from odradek.broker.runtime.stalls import unless_stalled
 from odradek.broker.runtime.tasks import TaskOwner
 from odradek.config.constants import LONG_MAX
@@ -354,7 +354,7 @@ class DeliveryScheduler:
     def _process_due_partitions(self) -> None:
         """Process due partitions for one time slice and defer the rest to the next event loop iteration."""
         self._timer = None
-        deadline_ns = self._clock.monotonic_ns() + SCAN_SLICE_NS
+        deadline_ns = self._clock.monotonic_ns() + SLICE_NS
         while self._due_partitions:
             self._process_partition(self._due_partitions.popleft())
             if self._due_partitions and self._clock.monotonic_ns() >= deadline_ns:

@@ -24,7 +24,7 @@ from odradek.broker.partition.errors import PartitionError, UnknownPartition
 from odradek.broker.partition.manager import PartitionManager
 from odradek.broker.partition.partition import Partition
 from odradek.broker.runtime.executors import RunInExecutor
-from odradek.broker.runtime.slicing import collect
+from odradek.broker.runtime.slicing import sliced
 from odradek.config.views import LogConfig
 from odradek.protocol.uuids import ZERO_UUID
 from odradek.storage.checkpoints.metadata_files import is_same_topic_id
@@ -143,7 +143,8 @@ class SingleNodeHosting:
             ]
             await self._create_logs(missing, image, run_io)
             if _is_large_update(delta, len(self._partitions)):
-                await collect(self._update_in_steps(delta, image))
+                async for _ in sliced(self._update_in_steps(delta, image)):
+                    pass
 
     async def create_postponed_logs(
         self, get_image: Callable[[], MetadataImage], run_io: RunInExecutor

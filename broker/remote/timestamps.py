@@ -21,6 +21,7 @@ from odradek.broker.remote.read_errors import ReadErrorReporter, is_readable
 from odradek.broker.runtime.executors import Executors, Pool
 from odradek.broker.runtime.fair_semaphore import FairSemaphore
 from odradek.broker.runtime.resource_limit import UNKNOWN_TENANT
+from odradek.broker.runtime.slicing import TimeSlice
 from odradek.config.views import LogConfig
 from odradek.protocol.records.batch import HEADER_SIZE, NO_TIMESTAMP, BatchHeader
 from odradek.protocol.records.errors import (
@@ -150,7 +151,7 @@ class RemoteTimestampSearch:
 
     async def _iter_segments(self, partition: Partition) -> AsyncIterator[Sequence[RemoteSegment]]:
         """Yield runs of adjacent segments from the log start to the current local log start. A gap is an error."""
-        offset = 0
+        offset, time_slice = 0, TimeSlice()
         while (offset := max(offset, partition.log.log_start_offset)) < partition.log.local_log_start_offset:
             self._find_segment(partition, offset)
             remote, end_offset = partition.log.remote, partition.log.local_log_start_offset
@@ -162,7 +163,7 @@ class RemoteTimestampSearch:
                 segments.append(segment)
                 offset = segment.end_offset
             yield segments
-            await asyncio.sleep(0)
+            await time_slice.maybe_yield()
 
     async def _search_segment(
         self, partition: Partition, tenant: str, segment: RemoteSegment, timestamp: int, start_offset: int

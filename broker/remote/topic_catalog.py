@@ -24,7 +24,7 @@ from odradek.broker.partition.manager import PartitionManager
 from odradek.broker.partition.partition import Partition
 from odradek.broker.partition.transactions import get_writable_partition
 from odradek.broker.runtime.executors import Executors
-from odradek.broker.runtime.slicing import collect
+from odradek.broker.runtime.slicing import sliced
 from odradek.broker.runtime.tasks import TaskOwner
 from odradek.broker.runtime.timeouts import timeout
 from odradek.protocol.records.errors import RecordsError
@@ -240,8 +240,10 @@ class TopicBasedCatalog:
             return CatalogReplay(0)
         replay, end_offset = CatalogReplay(log.log_start_offset), log.log_end_offset
         async for data in self._log.scan(CATALOG_PARTITION.partition):
-            await collect(replay.replay(data))
-        await collect(replay.finish(end_offset))
+            async for _ in sliced(replay.replay(data)):
+                pass
+        async for _ in sliced(replay.finish(end_offset)):
+            pass
         # After a process crash, the last changes may be only in the page cache. They must not cause deletions yet.
         try:
             async with timeout(WRITE_TIMEOUT_S):
@@ -329,7 +331,7 @@ class TopicBasedCatalog:
                 self._reject(change, reason)
                 continue
             try:
-                if values := await collect(self._encode(change, encoder)):
+                if values := [value async for value in sliced(self._encode(change, encoder))]:
                     await self._log.append(CATALOG_PARTITION.partition, encoder.build_batch(values))
             except RemoteStorageError as conflict:
                 self._reject(change, str(conflict))
@@ -414,9 +416,8 @@ class TopicBasedCatalog:
             partition = await get_writable_partition(self._partitions, CATALOG_PARTITION)
             partition.log.roll()
             start_offset = partition.log.log_end_offset
-            for batch in encoder.build_snapshot(segments, self._writers, start_offset):
+            async for batch in sliced(encoder.build_snapshot(segments, self._writers, start_offset)):
                 await self._log.append(CATALOG_PARTITION.partition, batch)
-                await asyncio.sleep(0)
         except StorageFailure as failure:
             self._partitions.handle_storage_failure(failure)
             logger.warning("cannot write a catalog snapshot reason=%s", failure)

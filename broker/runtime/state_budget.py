@@ -27,7 +27,7 @@ from itertools import chain
 from typing import Any, Final, NamedTuple, TypeVar
 
 from odradek.broker.runtime.resource_limit import ResourceLimit
-from odradek.broker.runtime.slicing import TimeSlice, sliced
+from odradek.broker.runtime.slicing import sliced
 from odradek.broker.runtime.timeouts import loop_time_s, timeout
 from odradek.config.constants import ANONYMOUS_PRINCIPAL
 from odradek.protocol.errors import ErrorCode, KafkaError
@@ -150,10 +150,8 @@ class _Account:
 
     async def measure(self, sizes: dict[int, int], *, purge: bool) -> int:
         """Return the sum of the charges, each limited to the current size of its object."""
-        total, time_slice = 0, TimeSlice()
-        for key in list(self.charges):
-            if time_slice.step():
-                await asyncio.sleep(0)
+        total = 0
+        async for key in sliced(list(self.charges)):
             if key in sizes:
                 total += min(self.charges[key], sizes[key])
                 self.missing.discard(key)
@@ -376,14 +374,12 @@ class StateBudget:
     async def _measure_kind(self, kind: StateKind, *, purge: bool) -> Counter[str]:
         accounts = dict(self.usage[kind].accounts)
         sizes: defaultdict[int, int] = defaultdict(int)
-        remaining, time_slice = 0, TimeSlice()
-        for key, size in chain.from_iterable(source.measure() for source in self.sources if source.kind is kind):
+        remaining, sources = 0, [source for source in self.sources if source.kind is kind]
+        async for key, size in sliced(chain.from_iterable(source.measure() for source in sources)):
             self._scan_credit -= 1
             remaining += size
             if accounts:
                 sizes[hash(key)] += size
-            if time_slice.step():
-                await asyncio.sleep(0)
         created: Counter[str] = Counter()
         async for principal, account in sliced(accounts.items()):
             created[principal] = min(await account.measure(sizes, purge=purge), remaining)

@@ -13,7 +13,7 @@ from functools import partial
 from typing import Any
 from urllib.parse import parse_qsl, quote, unquote
 
-from odradek.broker.runtime.slicing import collect, sliced, sort_sliced
+from odradek.broker.runtime.slicing import sliced
 from odradek.broker.runtime.threads import run_in_daemon_thread
 from odradek.broker.runtime.timeouts import loop_time_s, timeout
 from odradek.broker.schemas.client import RegistryRequestError, expect, get_member, parse_response
@@ -80,7 +80,7 @@ class ExternalRegistry:
             case ["subjects"]:
                 subjects = sliced(expect(parse_response(await self._get(segments, flags)), list))
                 names = [subject async for subject in subjects if may_read(expect(subject, str))]
-                return await _json_response(await collect(await sort_sliced(names)))
+                return _json_response(sorted(names))
             case ["schemas", "ids", schema_id] if schema_id.isdecimal():
                 if self._authorizer is None or await self._list_versions(may_read, schema_id, ["deleted"]):
                     return await self._get(segments, [])
@@ -88,7 +88,7 @@ class ExternalRegistry:
             case ["schemas", "ids", schema_id, "subjects" | "versions" as resource] if schema_id.isdecimal():
                 if versions := await self._list_versions(may_read, schema_id, flags):
                     names = list(dict.fromkeys(version["subject"] for version in versions))
-                    return await _json_response(names if resource == "subjects" else versions)
+                    return _json_response(names if resource == "subjects" else versions)
                 return error_response(Code.SCHEMA_NOT_FOUND, f"Schema {schema_id} not found")
             case ["config", name] | ["subjects", name, "versions"] | ["subjects", name, "versions", _]:
                 if not may_read(name, is_audited=True):
@@ -149,7 +149,5 @@ class ExternalRegistry:
         return response
 
 
-async def _json_response(document: object) -> RestResponse:
-    body = encode_json(document)
-    await asyncio.sleep(0)  # the caller parses the body, which takes as long again
-    return RestResponse(200, body)
+def _json_response(document: object) -> RestResponse:
+    return RestResponse(200, encode_json(document))

@@ -38,7 +38,6 @@ from odradek.broker.client.peers import Peers
 from odradek.broker.metadata.dynamic_config import DynamicConfigCache
 from odradek.broker.metadata.topic_names import read_only_topics
 from odradek.broker.network.route import Handler, Route
-from odradek.broker.runtime.executors import Pool
 from odradek.broker.server.components import (
     NetworkComponents,
     RuntimeComponents,
@@ -119,7 +118,7 @@ def build_routes(
         MetadataApi(controller, config),
         TopicsApi(controller, lambda overrides: describe_topic(runtime.dynamic_config.resolver(image()), overrides)),
         DescribeConfigsApi(image, runtime.dynamic_config.resolver, config.node_id, controller.refresh),
-        AlterConfigsApi(controller, config.node_id, partial(executors.run, Pool.CPU), network.tls_listeners),
+        AlterConfigsApi(controller, config.node_id, network.tls_listeners),
         ReassignmentsApi(controller, image),
         ElectLeadersApi(controller),
         ClusterAdminApi(controller, runtime.clock.now_ms, network.socket_server.controller_listeners),

@@ -17,6 +17,7 @@ from tornado.httputil import HTTPInputError
 from tornado.iostream import BaseIOStream, StreamClosedError
 
 from odradek.broker.network.transport import Transport
+from odradek.broker.runtime.slicing import SLICE_NS
 from odradek.broker.web.server import HttpConnection
 
 MAX_HEADER_BYTES = 16 * 1024
@@ -24,8 +25,6 @@ MAX_HEADER_LINES = 200
 """Parsing thousands of lines would take several time slices."""
 READ_AHEAD_BYTES = 1024
 """Small, because input can consist of TLS records or HTTP chunks of one byte each."""
-SLICE_S = 0.003
-"""The time for reading, parsing and writing in one event loop iteration."""
 SMALL_WRITE_BYTES = 16 * 1024
 """A write of up to this size does not wait for a turn."""
 DISCARD_BYTES = 64 * 1024
@@ -240,7 +239,7 @@ class ClientStream(BaseIOStream):
             self._slice_end_s = 0.0
 
     def _start_slice(self) -> None:
-        self._slice_end_s = perf_counter() + SLICE_S
+        self._slice_end_s = perf_counter() + SLICE_NS / 1e9
 
     async def _wait(self, sock: socket.socket, *, is_reading: bool = False, is_writing: bool = False) -> None:
         """Wait until the socket is ready or the state of the stream changes."""

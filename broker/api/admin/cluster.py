@@ -25,10 +25,8 @@ from odradek.broker.metadata.controller.features import FeatureUpdate, UpgradeTy
 from odradek.broker.metadata.errors import MetadataError
 from odradek.broker.metadata.topic_names import CLUSTER_METADATA
 from odradek.broker.network.route import RequestContext
-from odradek.broker.runtime.slicing import collect
 from odradek.broker.security.acl import CLUSTER_ALTER, CLUSTER_DESCRIBE
 from odradek.config.views import ListenerConfig
-from odradek.protocol.codec.lazy import lazy_map
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.messages.describe_quorum import (
     DescribeQuorumRequest,
@@ -111,7 +109,7 @@ class ClusterAdminApi:
 
     async def update_features(self, request: UpdateFeaturesRequest, context: RequestContext) -> UpdateFeaturesResponse:
         """Update feature levels atomically."""
-        updates = await collect(
+        updates = [
             FeatureUpdate(
                 update.feature,
                 update.max_version_level,
@@ -120,7 +118,7 @@ class ClusterAdminApi:
                 else _to_upgrade_type(update.allow_downgrade),
             )
             for update in request.feature_updates
-        )
+        ]
         node_id = self._controller.voter.node_id
         try:
             authorize(context, CLUSTER_ALTER)
@@ -133,7 +131,7 @@ class ClusterAdminApi:
             return UpdateFeaturesResponse(error_code=to_error_code(exc, context), error_message=str(exc))
         return UpdateFeaturesResponse(
             error_message=None,
-            results=lazy_map(lambda update: UpdatableFeatureResult(feature=update.name, error_message=None), updates),
+            results=[UpdatableFeatureResult(feature=update.name, error_message=None) for update in updates],
         )
 
     async def unregister_broker(
@@ -171,18 +169,18 @@ def _build_unknown_partition_response(request: DescribeQuorumRequest) -> Describ
     error_code = ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
     return DescribeQuorumResponse(
         error_message=None,
-        topics=lazy_map(
-            lambda topic: ResponseTopicData(
+        topics=[
+            ResponseTopicData(
                 topic_name=topic.topic_name,
-                partitions=lazy_map(
-                    lambda partition: ResponsePartitionData(
+                partitions=[
+                    ResponsePartitionData(
                         partition_index=partition.partition_index,
                         error_code=error_code,
                         error_message=f"Only partition 0 of {CLUSTER_METADATA} has a quorum to describe.",
-                    ),
-                    topic.partitions,
-                ),
-            ),
-            request.topics,
-        ),
+                    )
+                    for partition in topic.partitions
+                ],
+            )
+            for topic in request.topics
+        ],
     )

@@ -34,7 +34,7 @@ from typing import TYPE_CHECKING
 
 from odradek.broker.api.admin.authorization import authorize
 from odradek.broker.api.errors import to_error_code
-from odradek.broker.metadata.controller.base import MAX_INLINE_OPERATION_SIZE, Controller
+from odradek.broker.metadata.controller.base import Controller
 from odradek.broker.metadata.controller.configs import (
     AlterConfigResult,
     ConfigChange,
@@ -53,9 +53,8 @@ from odradek.broker.metadata.image import (
 from odradek.broker.metadata.topic_names import check_topic_name
 from odradek.broker.network.route import RequestContext
 from odradek.broker.runtime import loggers
-from odradek.broker.runtime.executors import RunInExecutor
 from odradek.broker.runtime.lifecycle import noop
-from odradek.broker.runtime.slicing import collect, sliced
+from odradek.broker.runtime.slicing import sliced
 from odradek.broker.security.acl import (
     CLUSTER_ALTER_CONFIGS,
     CLUSTER_DESCRIBE_CONFIGS,
@@ -142,7 +141,7 @@ class DescribeConfigsApi:
         self, request: DescribeConfigsRequest, context: RequestContext
     ) -> DescribeConfigsResponse:
         """Describe each requested resource."""
-        if any(await collect(_may_describe(resource, context) for resource in request.resources)):
+        if any([_may_describe(resource, context) async for resource in sliced(request.resources)]):
             await self._refresh_metadata()
 
         @lru_cache(maxsize=8)  # describing a resource again would take much longer than encoding it
@@ -173,11 +172,11 @@ class DescribeConfigsApi:
             return ListConfigResourcesResponse(error_code=ErrorCode.UNSUPPORTED_VERSION)
         await self._refresh_metadata()
         return ListConfigResourcesResponse(
-            config_resources=await collect(
+            config_resources=[
                 ConfigResource(resource_name=name, resource_type=requested_type)
                 for requested_type in requested_types
-                for name in self._list_resource_names(requested_type)
-            )
+                async for name in sliced(self._list_resource_names(requested_type))
+            ]
         )
 
     def _list_resource_names(self, requested_type: int) -> Iterable[str]:
@@ -292,18 +291,10 @@ class AlterConfigsApi:
 
     Args:
         node_id: This broker's id. Log level changes for another node are rejected.
-        run_in_executor: Checks the structure of large denied changes.
         tls_listeners: Checks and loads the stores that this broker's configs name. None if no listener uses TLS.
     """
 
-    def __init__(
-        self,
-        controller: Controller,
-        node_id: int,
-        run_in_executor: RunInExecutor,
-        tls_listeners: TlsListeners | None = None,
-    ) -> None:
-        self._run_in_executor = run_in_executor
+    def __init__(self, controller: Controller, node_id: int, tls_listeners: TlsListeners | None = None) -> None:
         self._tls_listeners = tls_listeners
         self._controller = controller
         self._node_id = node_id
@@ -313,13 +304,13 @@ class AlterConfigsApi:
         resource_changes = [
             ResourceChange(
                 (resource.resource_type, resource.resource_name),
-                tuple(await collect(ConfigChange(config.name, config.value) for config in resource.configs)),
+                tuple(ConfigChange(config.name, config.value) for config in resource.configs),
                 replaces_all=True,
             )
-            async for resource in sliced(request.resources)
+            for resource in request.resources
         ]
         responses = []
-        async for result in sliced(await self._alter(resource_changes, context, validate_only=request.validate_only)):
+        for result in await self._alter(resource_changes, context, validate_only=request.validate_only):
             code, message = _to_code_and_message(result.error, context)
             resource_type, name = result.resource
             responses.append(
@@ -339,17 +330,13 @@ class AlterConfigsApi:
         resource_changes = [
             ResourceChange(
                 (resource.resource_type, resource.resource_name),
-                tuple(
-                    await collect(
-                        ConfigChange(config.name, config.value, config.config_operation) for config in resource.configs
-                    )
-                ),
+                tuple(ConfigChange(config.name, config.value, config.config_operation) for config in resource.configs),
             )
-            async for resource in sliced(request.resources)
+            for resource in request.resources
         ]
         responses = []
         results = await self._alter(resource_changes, context, logger_permission, validate_only=request.validate_only)
-        async for result in sliced(results):
+        for result in results:
             code, message = _to_code_and_message(result.error, context)
             resource_type, name = result.resource
             responses.append(
@@ -370,19 +357,19 @@ class AlterConfigsApi:
         """Apply the authorized changes and return all results in request order."""
         if context.authorizer is None:
             return await self._apply(resource_changes, context.principal, validate_only=validate_only)
-        counts = Counter(await collect(change.resource for change in resource_changes))
+        counts = Counter(change.resource for change in resource_changes)
         errors = [
-            await self._authorize(change, counts[change.resource], context, logger_permission)
+            self._authorize(change, counts[change.resource], context, logger_permission)
             async for change in sliced(resource_changes)
         ]
         authorized = [change for change, error in zip(resource_changes, errors, strict=True) if error is None]
         results = iter(await self._apply(authorized, context.principal, validate_only=validate_only))
-        return await collect(
+        return [
             next(results) if error is None else AlterConfigResult(change.resource, error)
             for change, error in zip(resource_changes, errors, strict=True)
-        )
+        ]
 
-    async def _authorize(
+    def _authorize(
         self, change: ResourceChange, occurrence_count: int, context: RequestContext, logger_permission: Permission
     ) -> MetadataError | None:
         """Return None if a change is authorized, or else its error. As in Kafka, malformed takes precedence."""
@@ -396,9 +383,7 @@ class AlterConfigsApi:
         try:
             authorize(context, permission, name)
         except MetadataError as denial:
-            check = partial(_find_structure_error, change, occurrence_count)
-            is_large = len(change.changes) > MAX_INLINE_OPERATION_SIZE
-            return (await self._run_in_executor(check) if is_large else check()) or denial.detached()
+            return _find_structure_error(change, occurrence_count) or denial.detached()
         return None
 
     async def _apply(
@@ -414,17 +399,15 @@ class AlterConfigsApi:
         try:
             controller_results = iter(await self._persist(persistent_changes, principal, validate_only=validate_only))
         except MetadataError as exc:
-            return await collect(
-                AlterConfigResult(resource_change.resource, exc) for resource_change in resource_changes
-            )
-        return await collect(
+            return [AlterConfigResult(resource_change.resource, exc) for resource_change in resource_changes]
+        return [
             AlterConfigResult(
                 resource_change.resource, self._alter_loggers(resource_change, validate_only=validate_only)
             )
             if _is_logger_change(resource_change)
             else next(controller_results)
-            for resource_change in resource_changes
-        )
+            async for resource_change in sliced(resource_changes)  # each log level change reads all loggers
+        ]
 
     async def _persist(
         self, changes: Sequence[ResourceChange], principal: str, *, validate_only: bool

@@ -32,7 +32,7 @@ class DisabledApis:
     def __init__(self, image: Callable[[], MetadataImage]) -> None:
         self._image = image
 
-    async def create_delegation_token(self, request: Any, context: RequestContext) -> Any:
+    def create_delegation_token(self, request: Any, context: RequestContext) -> Any:
         """Reject a CreateDelegationToken request."""
         requester_type, _, requester_name = context.principal.partition(":")
         owner_type, owner_name = requester_type, requester_name
@@ -59,7 +59,7 @@ class DisabledApis:
             max_timestamp_ms=timestamp_ms,
         )
 
-    async def access_delegation_token(self, request: Any, context: RequestContext) -> Any:
+    def access_delegation_token(self, request: Any, context: RequestContext) -> Any:
         """Reject a RenewDelegationToken, ExpireDelegationToken or DescribeDelegationToken request."""
         response = RESPONSES[request.API_KEY](error_code=ErrorCode.DELEGATION_TOKEN_AUTH_DISABLED)
         if not _allows_token_requests(context):
@@ -68,7 +68,7 @@ class DisabledApis:
                 response.expiry_timestamp_ms = NO_TIMESTAMP
         return response
 
-    async def change_raft_voter(self, request: Any, context: RequestContext) -> Any:
+    def change_raft_voter(self, request: Any, context: RequestContext) -> Any:
         """Reject an AddRaftVoter or RemoveRaftVoter request."""
         if not context.is_authorized(CLUSTER_ALTER):
             code, message = ErrorCode.CLUSTER_AUTHORIZATION_FAILED, ErrorCode.CLUSTER_AUTHORIZATION_FAILED.text

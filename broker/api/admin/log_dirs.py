@@ -31,12 +31,11 @@ from typing import NamedTuple
 from odradek.broker.api.errors import to_error_code
 from odradek.broker.network.route import RequestContext
 from odradek.broker.runtime.executors import Executors, Pool
-from odradek.broker.runtime.slicing import collect, sliced
+from odradek.broker.runtime.slicing import sliced
 from odradek.broker.runtime.stalls import unless_stalled
 from odradek.broker.runtime.tasks import TaskOwner
 from odradek.broker.security.acl import CLUSTER_ALTER, CLUSTER_DESCRIBE
 from odradek.config.constants import LONG_MAX
-from odradek.protocol.codec.lazy import lazy_map
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.messages.alter_replica_log_dirs import (
     AlterReplicaLogDir,
@@ -73,8 +72,6 @@ move's destination.
 """
 
 UNKNOWN_LAG = -1
-ITEMS_PER_YIELD = 300
-"""Partition lookups or segments to process before yielding to the event loop (about 0.5 ms)."""
 
 
 class AlterLogDirsApi:
@@ -93,10 +90,10 @@ class AlterLogDirsApi:
     ) -> AlterReplicaLogDirsResponse:
         """Start moving each partition to its requested log directory, in batches."""
         if not context.is_authorized(CLUSTER_ALTER):
-            return await _build_unauthorized_response(request)
+            return _build_unauthorized_response(request)
         context.continues_after_disconnect = True
         topics: dict[str, AlterReplicaLogDirTopicResult] = {}
-        destinations = iter((await _collect_destinations(request.dirs)).items())
+        destinations = iter(_collect_destinations(request.dirs).items())
         while batch := list(islice(destinations, MOVE_BATCH_SIZE)):
             results = [AlterReplicaLogDirPartitionResult(partition_index=tp.partition) for tp, _ in batch]
             tasks = [
@@ -118,29 +115,28 @@ class AlterLogDirsApi:
             result.error_code = to_error_code(failure, context)
 
 
-async def _build_unauthorized_response(request: AlterReplicaLogDirsRequest) -> AlterReplicaLogDirsResponse:
+def _build_unauthorized_response(request: AlterReplicaLogDirsRequest) -> AlterReplicaLogDirsResponse:
     def build_result(partition_index: int) -> AlterReplicaLogDirPartitionResult:
         return AlterReplicaLogDirPartitionResult(
             partition_index=partition_index, error_code=ErrorCode.CLUSTER_AUTHORIZATION_FAILED
         )
 
     return AlterReplicaLogDirsResponse(
-        results=await collect(
-            AlterReplicaLogDirTopicResult(topic_name=topic.name, partitions=lazy_map(build_result, topic.partitions))
+        results=[
+            AlterReplicaLogDirTopicResult(topic_name=topic.name, partitions=list(map(build_result, topic.partitions)))
             for entry in request.dirs
             for topic in entry.topics
-        )
+        ]
     )
 
 
-async def _collect_destinations(dirs: Iterable[AlterReplicaLogDir]) -> dict[TopicPartition, str]:
-    destinations = (
-        (TopicPartition(topic.name, partition_index), entry.path)
+def _collect_destinations(dirs: Iterable[AlterReplicaLogDir]) -> dict[TopicPartition, str]:
+    return {
+        TopicPartition(topic.name, partition_index): entry.path
         for entry in dirs
         for topic in entry.topics
         for partition_index in topic.partitions
-    )
-    return {tp: path async for tp, path in sliced(destinations)}
+    }
 
 
 class _ReplicaLog(NamedTuple):
@@ -164,7 +160,7 @@ class DescribeLogDirsApi:
         """Describe every log directory and the requested partitions in it."""
         if not context.is_authorized(CLUSTER_DESCRIBE):
             return DescribeLogDirsResponse(error_code=ErrorCode.CLUSTER_AUTHORIZATION_FAILED)
-        requested = None if request.topics is None else await self._filter_existing(request.topics)
+        requested = None if request.topics is None else self._filter_existing(request.topics)
         disk_spaces = await asyncio.gather(*map(self._get_disk_space, self._log_manager.dirs), return_exceptions=True)
         # Build `results` last. Otherwise a directory that failed in between would be reported as healthy but empty.
         logs_by_dir = await self._group_logs_by_dir(requested)
@@ -177,22 +173,14 @@ class DescribeLogDirsApi:
                 result.topics = await self._describe_topics(logs_by_dir[result.log_dir])
         return DescribeLogDirsResponse(results=results)
 
-    async def _filter_existing(self, topics: Iterable[DescribableLogDirTopic]) -> Iterable[TopicPartition]:
+    def _filter_existing(self, topics: Iterable[DescribableLogDirTopic]) -> Iterable[TopicPartition]:
         """Return the distinct requested partitions that have a local log.
 
         The result is bounded by the number of local logs, however many partitions the request lists.
         """
-        log_manager, item_count = self._log_manager, 0
-        existing: dict[TopicPartition, None] = {}
-        for topic in topics:
-            for partition_index in topic.partitions:
-                tp = TopicPartition(topic.topic, partition_index)
-                if tp in log_manager.logs or tp in log_manager.future_logs:
-                    existing[tp] = None
-                item_count += 1
-                if item_count % ITEMS_PER_YIELD == 0:
-                    await asyncio.sleep(0)
-        return existing
+        logs, future_logs = self._log_manager.logs, self._log_manager.future_logs
+        requested = (TopicPartition(topic.topic, index) for topic in topics for index in topic.partitions)
+        return dict.fromkeys(tp for tp in requested if tp in logs or tp in future_logs)
 
     async def _get_disk_space(self, log_dir: LogDir) -> DiskSpace:
         if log_dir.failure is not None:
@@ -236,8 +224,7 @@ class DescribeLogDirsApi:
 
     async def _describe_topics(self, logs: Sequence[_ReplicaLog]) -> list[DescribeLogDirsTopic]:
         topics: dict[str, DescribeLogDirsTopic] = {}
-        item_count = 0
-        for tp, log, is_future in logs:
+        async for tp, log, is_future in sliced(logs):
             topic = topics.setdefault(tp.topic, DescribeLogDirsTopic(name=tp.topic))
             topic.partitions.append(
                 DescribeLogDirsPartition(
@@ -247,10 +234,6 @@ class DescribeLogDirsApi:
                     is_future_key=is_future,
                 )
             )
-            item_count += 1 + log.segment_count
-            if item_count >= ITEMS_PER_YIELD:
-                item_count = 0
-                await asyncio.sleep(0)
         return list(topics.values())
 
     def _compute_offset_lag(self, tp: TopicPartition, future_log: PartitionLog) -> int:

@@ -48,9 +48,8 @@ from odradek.broker.network.route import RequestContext
 from odradek.broker.partition.errors import InconsistentTopicIdRequested
 from odradek.broker.partition.manager import PartitionManager
 from odradek.broker.partition.partition import Partition
-from odradek.broker.runtime.slicing import TimeSlice, collect, sliced
+from odradek.broker.runtime.slicing import sliced
 from odradek.broker.security.acl import CLUSTER_ALTER, CLUSTER_DESCRIBE, TOPIC_DELETE
-from odradek.protocol.codec.lazy import lazy_map
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.messages.alter_partition_reassignments import (
     AlterPartitionReassignmentsRequest,
@@ -109,11 +108,11 @@ class DeleteRecordsApi:
         deadline = asyncio.get_running_loop().time() + max(0, request.timeout_ms) / 1000
         accepted: list[tuple[Partition, DeleteRecordsPartitionResult]] = []
         offsets: dict[Partition, int] = {}
-        topics, time_slice = [], TimeSlice()
-        async for topic in sliced(request.topics, time_slice):
+        topics = []
+        async for topic in sliced(request.topics):
             results = []
             is_authorized = context.is_authorized(TOPIC_DELETE, topic.name)
-            async for requested in sliced(topic.partitions, time_slice):
+            async for requested in sliced(topic.partitions):
                 result = DeleteRecordsPartitionResult(
                     partition_index=requested.partition_index, low_watermark=NO_LOW_WATERMARK
                 )
@@ -132,7 +131,7 @@ class DeleteRecordsApi:
                     result.error_code = to_error_code(failure, context)
             topics.append(DeleteRecordsTopicResult(name=topic.name, partitions=results))
         failures = await self._commit(offsets, request.timeout_ms) if offsets else {}
-        async for partition, result in sliced(accepted):
+        for partition, result in accepted:
             if partition in failures:
                 result.error_code = to_error_code(failures[partition], context)
             elif partition.log.is_closed:  # the topic was deleted, or the checkpoint write failed
@@ -149,9 +148,7 @@ class DeleteRecordsApi:
     async def _commit(self, offsets: Mapping[Partition, int], timeout_ms: int) -> Mapping[Partition, Exception]:
         """Make log start offsets durable. Return the errors of the partitions for which that has failed."""
         failures = await self._checkpoint_log_start_offsets() or {}
-        return {
-            p: failures[p.log.disk] async for p in sliced(offsets) if p.log.disk in failures and not p.log.is_closed
-        }
+        return {p: failures[p.log.disk] for p in offsets if p.log.disk in failures and not p.log.is_closed}
 
     async def _get_ready_partition(self, topic: str, requested: DeleteRecordsPartition, deadline: float) -> Partition:
         partition = self._partitions.get(topic, requested.partition_index)
@@ -179,9 +176,9 @@ class ElectLeadersApi:
         requested = request.topic_partitions
         if requested is None:
             return await self._elect_all_partitions(request, context)
-        partitions = await collect(
+        partitions = [
             TopicPartition(topic.topic, partition_index) for topic in requested for partition_index in topic.partitions
-        )
+        ]
         try:
             authorize(context, CLUSTER_ALTER)
             if not requested:
@@ -192,7 +189,7 @@ class ElectLeadersApi:
                 size=len(partitions),
             )
         except MetadataError as exc:
-            results = await collect(ElectionResult(tp, exc.detached()) for tp in partitions)
+            results = [ElectionResult(tp, exc.detached()) for tp in partitions]
             response = ElectLeadersResponse(error_code=to_error_code(exc, context))
         else:
             response = ElectLeadersResponse()
@@ -200,11 +197,9 @@ class ElectLeadersApi:
         response.replica_election_results = [
             ReplicaElectionResult(
                 topic=topic.topic,
-                partition_result=await collect(
-                    _build_election_result(next(result_iter), context) for _ in topic.partitions
-                ),
+                partition_result=[_build_election_result(next(result_iter), context) for _ in topic.partitions],
             )
-            async for topic in sliced(requested)
+            for topic in requested
         ]
         return response
 
@@ -258,13 +253,13 @@ class ReassignmentsApi:
             return _build_alter_error_response(request, to_error_code(exc, context), str(exc))
         if not request.topics:
             return AlterPartitionReassignmentsResponse(error_message="")
-        reassignments = await collect(
+        reassignments = [
             Reassignment(
                 topic.name, requested.partition_index, None if requested.replicas is None else tuple(requested.replicas)
             )
             for topic in request.topics
             for requested in topic.partitions
-        )
+        ]
         allow_replication_factor_change = request.allow_replication_factor_change
         response = AlterPartitionReassignmentsResponse(
             allow_replication_factor_change=allow_replication_factor_change, error_message=None
@@ -281,16 +276,16 @@ class ReassignmentsApi:
         response.responses = [
             ReassignableTopicResponse(
                 name=topic.name,
-                partitions=await collect(
+                partitions=[
                     _build_reassignment_result(requested.partition_index, next(results), context)
                     for requested in topic.partitions
-                ),
+                ],
             )
-            async for topic in sliced(request.topics)
+            for topic in request.topics
         ]
         return response
 
-    async def list_partition_reassignments(
+    def list_partition_reassignments(
         self, request: ListPartitionReassignmentsRequest, context: RequestContext
     ) -> ListPartitionReassignmentsResponse:
         """List ongoing reassignments for the requested partitions, or for all if the list is null."""
@@ -298,10 +293,8 @@ class ReassignmentsApi:
             authorize(context, CLUSTER_DESCRIBE)
         except MetadataError as exc:
             return _build_list_error_response(request, to_error_code(exc, context), str(exc))
-        image = self._image()
-        ongoing = list(list_reassignments(image, None)) if request.topics is None else []
-        async for topic in sliced(request.topics or ()):
-            ongoing += list_reassignments(image, [(topic.name, topic.partition_indexes)])
+        requested = None if request.topics is None else [(each.name, each.partition_indexes) for each in request.topics]
+        ongoing = list_reassignments(self._image(), requested)
         return ListPartitionReassignmentsResponse(error_message=None, topics=_group_reassignments_by_topic(ongoing))
 
 
@@ -311,18 +304,18 @@ def _build_alter_error_response(
     return AlterPartitionReassignmentsResponse(
         error_code=code,
         error_message=message,
-        responses=lazy_map(
-            lambda topic: ReassignableTopicResponse(
+        responses=[
+            ReassignableTopicResponse(
                 name=topic.name,
-                partitions=lazy_map(
-                    lambda partition: ReassignablePartitionResponse(
+                partitions=[
+                    ReassignablePartitionResponse(
                         partition_index=partition.partition_index, error_code=code, error_message=message
-                    ),
-                    topic.partitions,
-                ),
-            ),
-            request.topics,
-        ),
+                    )
+                    for partition in topic.partitions
+                ],
+            )
+            for topic in request.topics
+        ],
     )
 
 
@@ -332,15 +325,13 @@ def _build_list_error_response(
     return ListPartitionReassignmentsResponse(
         error_code=code,
         error_message=message,
-        topics=lazy_map(
-            lambda topic: OngoingTopicReassignment(
+        topics=[
+            OngoingTopicReassignment(
                 name=topic.name,
-                partitions=lazy_map(
-                    lambda index: OngoingPartitionReassignment(partition_index=index), topic.partition_indexes
-                ),
-            ),
-            request.topics or (),
-        ),
+                partitions=[OngoingPartitionReassignment(partition_index=index) for index in topic.partition_indexes],
+            )
+            for topic in request.topics or ()
+        ],
     )
 
 

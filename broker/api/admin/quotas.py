@@ -32,9 +32,8 @@ from odradek.broker.metadata.controller.quotas import (
 from odradek.broker.metadata.errors import MetadataError
 from odradek.broker.metadata.image import MetadataImage
 from odradek.broker.network.route import RequestContext
-from odradek.broker.runtime.slicing import collect, sliced
+from odradek.broker.runtime.slicing import sliced
 from odradek.broker.security.acl import CLUSTER_ALTER_CONFIGS, CLUSTER_DESCRIBE_CONFIGS
-from odradek.protocol.codec.lazy import lazy_map
 from odradek.protocol.messages.alter_client_quotas import (
     AlterClientQuotasRequest,
     AlterClientQuotasResponse,
@@ -64,20 +63,20 @@ class ClientQuotasApi:
         self, request: DescribeClientQuotasRequest, context: RequestContext
     ) -> DescribeClientQuotasResponse:
         """List the entities that a filter matches, with their quotas."""
-        filters = await collect(
+        filters = [
             QuotaFilter(component.entity_type, component.match_type, component.match)
             for component in request.components
-        )
+        ]
         try:
             authorize(context, CLUSTER_DESCRIBE_CONFIGS)
             await self._controller.refresh()
-            entries = await collect(
+            entries = [
                 EntryData(
                     entity=[EntityData(entity_type=entity_type, entity_name=name) for entity_type, name in entity],
                     values=[ValueData(key=key, value=value) for key, value in sorted(values.items())],
                 )
-                for entity, values in describe_quotas(self._image(), filters, strict=request.strict)
-            )
+                async for entity, values in sliced(describe_quotas(self._image(), filters, strict=request.strict))
+            ]
         except MetadataError as exc:
             return DescribeClientQuotasResponse(
                 error_code=to_error_code(exc, context), error_message=str(exc), entries=None
@@ -95,9 +94,9 @@ class ClientQuotasApi:
                         islice({part.entity_type: part.entity_name for part in entry.entity}.items(), MAX_ENTITY_TYPES)
                     )
                 ),
-                tuple(await collect(QuotaChange(op.key, None if op.remove else op.value) for op in entry.ops)),
+                tuple(QuotaChange(op.key, None if op.remove else op.value) for op in entry.ops),
             )
-            async for entry in sliced(request.entries)
+            for entry in request.entries
         ]
         try:
             authorize(context, CLUSTER_ALTER_CONFIGS)
@@ -108,19 +107,17 @@ class ClientQuotasApi:
                 size=sum(1 + len(entry.entity) + len(entry.ops) for entry in request.entries),
             )
         except MetadataError as exc:
-            results = await collect(
+            results = [
                 QuotaResult(entity, exc.detached())
                 for entity in dict.fromkeys(alteration.entity for alteration in alterations)
-            )
-        return AlterClientQuotasResponse(
-            entries=lazy_map(lambda result: _build_response_entry(result, context), results)
-        )
+            ]
+        return AlterClientQuotasResponse(entries=[_build_response_entry(result, context) for result in results])
 
 
 def _build_response_entry(result: QuotaResult, context: RequestContext) -> ResponseEntryData:
     response_entry = ResponseEntryData(
         error_message=None,
-        entity=lazy_map(lambda part: ResponseEntityData(entity_type=part[0], entity_name=part[1]), result.entity),
+        entity=[ResponseEntityData(entity_type=entity_type, entity_name=name) for entity_type, name in result.entity],
     )
     if result.error is not None:
         response_entry.error_code, response_entry.error_message = (

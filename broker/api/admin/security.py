@@ -43,7 +43,7 @@ from odradek.broker.metadata.controller.credentials import (
 from odradek.broker.metadata.errors import MetadataError, SecurityDisabled
 from odradek.broker.metadata.image import MetadataImage
 from odradek.broker.network.route import RequestContext
-from odradek.broker.runtime.slicing import collect, sliced, sort_sliced
+from odradek.broker.runtime.slicing import sliced
 from odradek.broker.security.acl import CLUSTER_ALTER, CLUSTER_DESCRIBE, Acl
 from odradek.protocol.codec.lazy import lazy_map
 from odradek.protocol.errors import ErrorCode
@@ -97,13 +97,13 @@ class ScramCredentialsApi:
         await self._controller.refresh()
         image, users = self._image(), [user.name for user in request.users or ()]
         if not users:
-            names = {name: None async for name, _ in sliced(image.access.credentials)}
-            users = await collect(await sort_sliced(list(names)))
+            users = sorted({name async for name, _ in sliced(image.access.credentials)})
         return DescribeUserScramCredentialsResponse(
             error_message=None,
-            results=await collect(
-                _build_describe_credentials_result(result, context) for result in describe_credentials(image, users)
-            ),
+            results=[
+                _build_describe_credentials_result(result, context)
+                async for result in sliced(describe_credentials(image, users))
+            ],
         )
 
     async def alter_user_scram_credentials(
@@ -111,10 +111,10 @@ class ScramCredentialsApi:
     ) -> AlterUserScramCredentialsResponse:
         """Set and delete credentials."""
         deletions = [(entry.name, entry.mechanism) for entry in request.deletions]
-        upsertions = await collect(
+        upsertions = [
             Upsertion(entry.name, entry.mechanism, entry.iterations, bytes(entry.salt), bytes(entry.salted_password))
             for entry in request.upsertions
-        )
+        ]
         try:
             authorize(context, CLUSTER_ALTER)
             results = await self._controller.execute(
@@ -122,12 +122,10 @@ class ScramCredentialsApi:
                 size=len(deletions) + len(upsertions),
             )
         except MetadataError as exc:
-            error = exc.detached()
-            users = {user: None async for user, _ in sliced(deletions)}
-            users |= {entry.user: None async for entry in sliced(upsertions)}
-            results = lazy_map(lambda user: AlterCredentialResult(user, error), users)
+            users = dict.fromkeys([user for user, _ in deletions] + [entry.user for entry in upsertions])
+            results = [AlterCredentialResult(user, exc.detached()) for user in users]
         return AlterUserScramCredentialsResponse(
-            results=lazy_map(lambda result: _build_alter_credentials_result(result, context), results)
+            results=[_build_alter_credentials_result(result, context) for result in results]
         )
 
 
@@ -164,13 +162,11 @@ def _build_alter_credentials_result(
 class SaslApi:
     """Rejects SASL requests on a listener without SASL, and after login unless they are a re-authentication."""
 
-    async def sasl_handshake(self, request: SaslHandshakeRequest, context: RequestContext) -> SaslHandshakeResponse:
+    def sasl_handshake(self, request: SaslHandshakeRequest, context: RequestContext) -> SaslHandshakeResponse:
         """Return ILLEGAL_SASL_STATE."""
         return SaslHandshakeResponse(error_code=ErrorCode.ILLEGAL_SASL_STATE)
 
-    async def sasl_authenticate(
-        self, request: SaslAuthenticateRequest, context: RequestContext
-    ) -> SaslAuthenticateResponse:
+    def sasl_authenticate(self, request: SaslAuthenticateRequest, context: RequestContext) -> SaslAuthenticateResponse:
         """Return ILLEGAL_SASL_STATE."""
         return SaslAuthenticateResponse(
             error_code=ErrorCode.ILLEGAL_SASL_STATE, error_message="No SASL authentication is in progress."
@@ -230,7 +226,7 @@ class AclsApi:
 
     async def create_acls(self, request: CreateAclsRequest, context: RequestContext) -> CreateAclsResponse:
         """Create ACLs. Each creation succeeds or fails independently."""
-        acls = await collect(
+        acls = [
             Acl(
                 creation.resource_type,
                 creation.resource_name,
@@ -241,7 +237,7 @@ class AclsApi:
                 creation.permission_type,
             )
             for creation in request.creations
-        )
+        ]
         errors: list[MetadataError | None]
         try:
             _authorize_change(context)
@@ -250,11 +246,11 @@ class AclsApi:
             )
         except MetadataError as exc:
             errors = [exc.with_traceback(None)] * len(acls)  # this frame would be in a reference cycle
-        return CreateAclsResponse(results=lazy_map(lambda error: _build_creation_result(error, context), errors))
+        return CreateAclsResponse(results=[_build_creation_result(error, context) for error in errors])
 
     async def delete_acls(self, request: DeleteAclsRequest, context: RequestContext) -> DeleteAclsResponse:
         """Delete the ACLs that match the filters."""
-        filters = await collect(
+        filters = [
             AclFilter(
                 acl_filter.resource_type_filter,
                 acl_filter.resource_name_filter,
@@ -265,7 +261,7 @@ class AclsApi:
                 acl_filter.permission_type,
             )
             for acl_filter in request.filters
-        )
+        ]
         try:
             _authorize_change(context)
             results = await self._controller.execute(

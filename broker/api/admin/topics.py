@@ -34,7 +34,7 @@ from odradek.broker.metadata.errors import (
 )
 from odradek.broker.metadata.topic_names import CLUSTER_METADATA
 from odradek.broker.network.route import RequestContext
-from odradek.broker.runtime.slicing import collect, sliced
+from odradek.broker.runtime.slicing import sliced
 from odradek.broker.security.acl import (
     CLUSTER_CREATE,
     CLUSTER_DELETE,
@@ -96,24 +96,24 @@ class TopicsApi:
                 )
         try:
             results = await self._controller.create_topics(
-                await collect(_to_new_topic(topic) for topic in request.topics if topic.name not in denied),
+                [_to_new_topic(topic) for topic in request.topics if topic.name not in denied],
                 validate_only=request.validate_only,
                 charge_quota=_create_quota_callback(context, FIRST_CREATE_VERSION_WITH_STRICT_QUOTA),
                 principal=context.principal,
             )
         except MetadataError as exc:
             distinct_names = dict.fromkeys(topic.name for topic in request.topics)
-            results = await collect(CreateTopicResult(name, error=exc) for name in distinct_names)
+            results = [CreateTopicResult(name, error=exc) for name in distinct_names]
         else:
-            results += await collect(CreateTopicResult(name, error=error) for name, error in denied.items())
+            results += [CreateTopicResult(name, error=error) for name, error in denied.items()]
         return CreateTopicsResponse(topics=lazy_map(lambda result: self._build_create_result(result, context), results))
 
     async def delete_topics(self, request: DeleteTopicsRequest, context: RequestContext) -> DeleteTopicsResponse:
         """Delete topics by name or, from v6 on, by id."""
         if context.api_version >= FIRST_DELETE_VERSION_WITH_TOPIC_IDS:
-            topics_to_delete = await collect(TopicToDelete(topic.name, topic.topic_id) for topic in request.topics)
+            topics_to_delete = [TopicToDelete(topic.name, topic.topic_id) for topic in request.topics]
         else:
-            topics_to_delete = await collect(TopicToDelete(name) for name in request.topic_names)
+            topics_to_delete = [TopicToDelete(name) for name in request.topic_names]
         try:
             results = await self._controller.delete_topics(
                 topics_to_delete,
@@ -129,15 +129,15 @@ class TopicsApi:
             ):
                 code = ErrorCode.INVALID_REQUEST
             return DeleteTopicsResponse(
-                responses=lazy_map(
-                    lambda entry: DeletableTopicResult(
+                responses=[
+                    DeletableTopicResult(
                         name=entry.name, topic_id=entry.topic_id, error_code=code, error_message=message
-                    ),
-                    topics_to_delete,
-                )
+                    )
+                    for entry in topics_to_delete
+                ]
             )
         responses = []
-        async for result in sliced(results):
+        for result in results:
             code, message = _to_code_and_message(result.error, context)
             responses.append(
                 DeletableTopicResult(name=result.name, topic_id=result.topic_id, error_code=code, error_message=message)
@@ -149,7 +149,7 @@ class TopicsApi:
     ) -> CreatePartitionsResponse:
         """Add partitions to topics, or only validate the request if validate_only is set."""
         denied = await _find_denied_topics((topic.name for topic in request.topics), TOPIC_ALTER, context)
-        requested = await collect(
+        requested = [
             NewPartitions(
                 topic.name,
                 topic.count,
@@ -159,7 +159,7 @@ class TopicsApi:
             )
             for topic in request.topics
             if topic.name not in denied
-        )
+        ]
         try:
             results = await self._controller.create_partitions(
                 requested,
@@ -171,7 +171,7 @@ class TopicsApi:
         except MetadataError as exc:
             errors = {topic.name: exc for topic in request.topics}
         responses = []
-        async for name, error in sliced(errors.items()):
+        for name, error in errors.items():
             code, message = _to_code_and_message(error, context)
             responses.append(CreatePartitionsTopicResult(name=name, error_code=code, error_message=message))
         return CreatePartitionsResponse(results=responses)
@@ -240,7 +240,7 @@ async def _find_denied_topics(
     denial, duplicate = TopicAuthorizationFailed(), InvalidRequest("Duplicate topic name.")
     return {
         name: denial if count == 1 else duplicate
-        async for name, count in sliced(Counter(await collect(names)).items())
+        async for name, count in sliced(Counter(names).items())
         if not context.is_authorized(permission, name, audit=count == 1)
     }
 

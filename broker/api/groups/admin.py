@@ -42,8 +42,8 @@ class GroupAdminApi:
     async def list_groups(self, request: ListGroupsRequest, context: RequestContext) -> ListGroupsResponse:
         """List every group that passes the filters and that the client may describe."""
         may_list_all = context.is_authorized(CLUSTER_DESCRIBE, audit=False)
-        states = {state.strip().lower() async for state in sliced(request.states_filter)}
-        types = {name.strip().lower() async for name in sliced(request.types_filter)}
+        states = {state.strip().lower() for state in request.states_filter}
+        types = {name.strip().lower() for name in request.types_filter}
         try:
             listed_groups = [
                 ListedGroup(
@@ -61,7 +61,7 @@ class GroupAdminApi:
             return ListGroupsResponse(error_code=exc.error_code)
         return ListGroupsResponse(groups=listed_groups)
 
-    async def describe_groups(self, request: DescribeGroupsRequest, context: RequestContext) -> DescribeGroupsResponse:
+    def describe_groups(self, request: DescribeGroupsRequest, context: RequestContext) -> DescribeGroupsResponse:
         """Describe groups and their members, in request order."""
 
         def describe(group_id: str) -> DescribedGroup:
@@ -103,9 +103,7 @@ class GroupAdminApi:
         codes = await self._coordinator.delete_groups([name for name in names if name not in denied], context.principal)
         codes.update(denied)
         return DeleteGroupsResponse(
-            results=lazy_map(
-                lambda group_id: DeletableGroupResult(group_id=group_id, error_code=codes[group_id]), codes
-            )
+            results=[DeletableGroupResult(group_id=group_id, error_code=code) for group_id, code in codes.items()]
         )
 
 

@@ -30,7 +30,7 @@ from odradek.broker.coordinator.share.state import SharePartitionKey
 from odradek.broker.metadata.features import supports_share_groups
 from odradek.broker.metadata.image import MetadataImage
 from odradek.broker.network.route import RequestContext
-from odradek.broker.runtime.slicing import TimeSlice, sliced
+from odradek.broker.runtime.slicing import sliced
 from odradek.broker.security.acl import (
     GROUP_DELETE,
     GROUP_DESCRIBE,
@@ -159,7 +159,7 @@ class ShareGroupApi:
             group_id: await self._describe_group(group_id, context, request.include_authorized_operations)
             async for group_id in sliced(dict.fromkeys(request.group_ids))
         }
-        return ShareGroupDescribeResponse(groups=lazy_map(descriptions.__getitem__, request.group_ids))
+        return ShareGroupDescribeResponse(groups=[descriptions[group_id] for group_id in request.group_ids])
 
     async def _describe_group(self, group_id: str, context: RequestContext, has_operations: bool) -> DescribedGroup:
         if code := self._check_access(context, GROUP_DESCRIBE, group_id):
@@ -194,8 +194,8 @@ class ShareGroupApi:
         self, request: DescribeShareGroupOffsetsRequest, context: RequestContext
     ) -> DescribeShareGroupOffsetsResponse:
         """Return the start offsets and lag of the requested partitions, or of all that a group has state for."""
-        results, partition_count, time_slice = [], 0, TimeSlice()
-        async for group in sliced(request.groups, time_slice):
+        results, partition_count = [], 0
+        async for group in sliced(request.groups):
             code = self._check_access(context, GROUP_DESCRIBE, group.group_id)
             topics: list[DescribeShareGroupOffsetsResponseTopic] = []
             if code in (ErrorCode.NONE, ErrorCode.INVALID_GROUP_ID):
@@ -203,7 +203,7 @@ class ShareGroupApi:
                 try:
                     if partition_count >= MAX_DESCRIBED_PARTITIONS:
                         raise InvalidRequest
-                    topics = await self._describe_offsets(group, context, time_slice)
+                    topics = await self._describe_offsets(group, context)
                 except CoordinatorError as exc:
                     code = exc.error_code
             partition_count += sum(len(topic.partitions) for topic in topics)
@@ -225,7 +225,7 @@ class ShareGroupApi:
         ]
 
     async def _describe_offsets(
-        self, group: DescribeShareGroupOffsetsRequestGroup, context: RequestContext, time_slice: TimeSlice
+        self, group: DescribeShareGroupOffsetsRequestGroup, context: RequestContext
     ) -> list[DescribeShareGroupOffsetsResponseTopic]:
         group_id = group.group_id
         wanted = (
@@ -235,12 +235,12 @@ class ShareGroupApi:
         )
         resolved = [
             (name, indexes, *self._resolve_topic(context, TOPIC_DESCRIBE, name))
-            async for name, indexes in sliced(wanted, time_slice)
+            async for name, indexes in sliced(wanted)
         ]
         keys = {
             SharePartitionKey(group_id, topic_id, index)
-            async for _, indexes, _, topic_id, count in sliced(resolved, time_slice)
-            async for index in sliced(indexes, time_slice)
+            async for _, indexes, _, topic_id, count in sliced(resolved)
+            for index in indexes
             if 0 <= index < count
         }
         offsets = await self._coordinator.share_groups.read_offsets(keys)
@@ -261,23 +261,23 @@ class ShareGroupApi:
             DescribeShareGroupOffsetsResponseTopic(
                 topic_name=name, topic_id=topic_id, partitions=lazy_map(partial(describe, code, topic_id), indexes)
             )
-            async for name, indexes, code, topic_id, _ in sliced(resolved, time_slice)
+            async for name, indexes, code, topic_id, _ in sliced(resolved)
         ]
 
     async def alter_share_group_offsets(
         self, request: AlterShareGroupOffsetsRequest, context: RequestContext
     ) -> AlterShareGroupOffsetsResponse:
         """Set the start offsets of an empty group, creating the group if necessary."""
-        group_id, time_slice = request.group_id, TimeSlice()
+        group_id = request.group_id
         if code := self._check_access(context, GROUP_READ, group_id):
             return AlterShareGroupOffsetsResponse(error_code=code, error_message=code.text)
         context.continues_after_disconnect = True
         resolved, start_offsets = {}, {}
-        async for topic in sliced(request.topics, time_slice):
+        async for topic in sliced(request.topics):
             if topic.topic_name not in resolved:
                 resolved[topic.topic_name] = self._resolve_topic(context, TOPIC_READ, topic.topic_name)
             _, topic_id, count = resolved[topic.topic_name]
-            async for partition in sliced(topic.partitions, time_slice):
+            for partition in topic.partitions:
                 if 0 <= partition.partition_index < count:
                     start_offsets[SharePartitionKey(group_id, topic_id, partition.partition_index)] = (
                         partition.start_offset
@@ -304,12 +304,12 @@ class ShareGroupApi:
 
         def topic_result(topic: AlterShareGroupOffsetsRequestTopic) -> AlterShareGroupOffsetsResponseTopic:
             code, topic_id, _ = resolved[topic.topic_name]
-            partitions = lazy_map(partial(partition_result, code, topic_id), topic.partitions)
+            partitions = [partition_result(code, topic_id, partition) for partition in topic.partitions]
             return AlterShareGroupOffsetsResponseTopic(
                 topic_name=topic.topic_name, topic_id=topic_id, partitions=partitions
             )
 
-        return AlterShareGroupOffsetsResponse(responses=lazy_map(topic_result, request.topics))
+        return AlterShareGroupOffsetsResponse(responses=[topic_result(topic) for topic in request.topics])
 
     async def delete_share_group_offsets(
         self, request: DeleteShareGroupOffsetsRequest, context: RequestContext
@@ -322,7 +322,7 @@ class ShareGroupApi:
             topic.topic_name: self._resolve_topic(context, TOPIC_READ, topic.topic_name)
             async for topic in sliced(request.topics)
         }
-        topic_ids = {topic_id async for code, topic_id, _ in sliced(resolved.values()) if not code}
+        topic_ids = {topic_id for code, topic_id, _ in resolved.values() if not code}
         try:
             outcomes = await self._coordinator.share_groups.delete_offsets(
                 request.group_id, topic_ids, context.principal
@@ -343,7 +343,7 @@ class ShareGroupApi:
                 topic_name=topic.topic_name, topic_id=topic_id, error_code=code, error_message=message
             )
 
-        return DeleteShareGroupOffsetsResponse(responses=lazy_map(result, request.topics))
+        return DeleteShareGroupOffsetsResponse(responses=[result(topic) for topic in request.topics])
 
 
 def _message(code: ErrorCode) -> str | None:

@@ -19,10 +19,10 @@ from odradek.broker.coordinator.share.persister import ShareStateError
 from odradek.broker.coordinator.share.rpc import fill_row, load_messages, parse_row
 from odradek.broker.coordinator.share.state import MAX_WRITE_BATCHES, SharePartitionKey, ShareState
 from odradek.broker.network.route import RequestContext
-from odradek.broker.runtime.slicing import collect, gather_sliced
+from odradek.broker.runtime.slicing import gather_sliced, sliced
 from odradek.broker.security.acl import CLUSTER_ACTION
 from odradek.protocol.api_keys import ApiKey
-from odradek.protocol.codec.lazy import lazy_starmap
+from odradek.protocol.codec.lazy import lazy_map
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.messages import RESPONSES
 
@@ -96,12 +96,12 @@ class ShareStateApi:
 
         calls = (execute(topic.topic_id, row) for topic in request.topics for row in topic.partitions)
         outcomes = iter(await gather_sliced(calls))
-        results = await collect(
+        results = [
             messages.TopicResult(
                 topic_id=topic.topic_id,
-                partitions=lazy_starmap(build_row, list(islice(outcomes, len(topic.partitions)))),
+                partitions=lazy_map(lambda entry: build_row(*entry), list(islice(outcomes, len(topic.partitions)))),
             )
-            for topic in request.topics
+            async for topic in sliced(request.topics)
             if topic.partitions or not is_authorized
-        )
+        ]
         return RESPONSES[api_key](results=results)

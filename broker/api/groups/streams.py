@@ -173,7 +173,7 @@ class StreamsGroupApi:
             group_id: await self._describe(group_id, request, context)
             async for group_id in sliced(dict.fromkeys(request.group_ids))
         }
-        return StreamsGroupDescribeResponse(groups=lazy_map(descriptions.__getitem__, request.group_ids))
+        return StreamsGroupDescribeResponse(groups=[descriptions[group_id] for group_id in request.group_ids])
 
     async def _describe(
         self, group_id: str, request: StreamsGroupDescribeRequest, context: RequestContext

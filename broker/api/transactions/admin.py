@@ -40,7 +40,7 @@ from odradek.broker.security.acl import (
     TOPIC_READ,
     TRANSACTIONAL_ID_DESCRIBE,
 )
-from odradek.protocol.codec.lazy import lazy_map, lazy_starmap
+from odradek.protocol.codec.lazy import lazy_map
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.messages import list_transactions
 from odradek.protocol.messages.describe_producers import (
@@ -166,26 +166,27 @@ class PartitionTransactionsApi:
 
     # --- producers ---
 
-    async def describe_producers(
+    def describe_producers(
         self, request: DescribeProducersRequest, context: RequestContext
     ) -> DescribeProducersResponse:
         """Return the active producers of each requested partition."""
         requested: dict[str, dict[int, None]] = {}
-        async for topic in sliced(request.topics):
+        for topic in request.topics:
             requested.setdefault(topic.name, {}).update(dict.fromkeys(topic.partition_indexes))
 
-        def describe(name: str, indexes: dict[int, None]) -> TopicResponse:
+        def describe(name: str) -> TopicResponse:
+            indexes = requested[name]
             if not is_valid_topic_name(name) or context.is_authorized(TOPIC_READ, name):
                 partitions = lazy_map(lambda index: self._describe_partition_producers(name, index, context), indexes)
             else:
                 code = ErrorCode.TOPIC_AUTHORIZATION_FAILED
-                partitions = lazy_map(
-                    lambda index: PartitionResponse(partition_index=index, error_code=code, error_message=code.text),
-                    indexes,
-                )
+                partitions = [
+                    PartitionResponse(partition_index=index, error_code=code, error_message=code.text)
+                    for index in indexes
+                ]
             return TopicResponse(name=name, partitions=partitions)
 
-        return DescribeProducersResponse(topics=lazy_starmap(describe, requested.items()))
+        return DescribeProducersResponse(topics=lazy_map(describe, requested))
 
     def _describe_partition_producers(
         self, topic: str, partition_index: int, context: RequestContext
@@ -213,14 +214,14 @@ class PartitionTransactionsApi:
         codes_by_producer_id: dict[int, dict[TopicPartition, ErrorCode]] = {}
         write = self._authorize_markers(request, context) or _deny_marker
         codes = iter(await gather_sliced(write(*entry) for marker in request.markers for entry in _expand(marker)))
-        async for marker in sliced(request.markers):
+        for marker in request.markers:
             partition_codes = codes_by_producer_id.setdefault(marker.producer_id, {})
-            async for _, tp, _ in sliced(_expand(marker)):
+            for _, tp, _ in _expand(marker):
                 partition_codes[tp] = next(codes)
         return WriteTxnMarkersResponse(
             markers=[
-                WritableTxnMarkerResult(producer_id=producer_id, topics=await _group_results_by_topic(partition_codes))
-                async for producer_id, partition_codes in sliced(codes_by_producer_id.items())
+                WritableTxnMarkerResult(producer_id=producer_id, topics=_group_results_by_topic(partition_codes))
+                for producer_id, partition_codes in codes_by_producer_id.items()
             ]
         )
 
@@ -284,12 +285,10 @@ def _to_producer_state(entry: ProducerStateEntry) -> ProducerState:
     )
 
 
-async def _group_results_by_topic(codes: dict[TopicPartition, ErrorCode]) -> list[WritableTxnMarkerTopicResult]:
+def _group_results_by_topic(codes: dict[TopicPartition, ErrorCode]) -> list[WritableTxnMarkerTopicResult]:
     topics: dict[str, list[WritableTxnMarkerPartitionResult]] = {}
-    async for (topic, partition_index), code in sliced(codes.items()):
+    for (topic, partition_index), code in codes.items():
         topics.setdefault(topic, []).append(
             WritableTxnMarkerPartitionResult(partition_index=partition_index, error_code=code)
         )
-    return lazy_starmap(
-        lambda name, partitions: WritableTxnMarkerTopicResult(name=name, partitions=partitions), topics.items()
-    )
+    return [WritableTxnMarkerTopicResult(name=name, partitions=partitions) for name, partitions in topics.items()]

@@ -33,7 +33,7 @@ from odradek.broker.partition.partition import Partition
 from odradek.broker.runtime.descriptors import retry_transient, retry_transient_io
 from odradek.broker.runtime.errors import exc_info_if_unexpected
 from odradek.broker.runtime.executors import Executors, Pool
-from odradek.broker.runtime.slicing import iter_snapshot
+from odradek.broker.runtime.slicing import iter_snapshot, sliced
 from odradek.broker.runtime.stalls import unless_stalled
 from odradek.broker.runtime.tasks import TaskOwner
 from odradek.broker.runtime.timeouts import timeout
@@ -54,8 +54,6 @@ logger = logging.getLogger(__name__)
 MIN_BACKOFF_MS = 100
 """Lower bound for log.cleaner.backoff.ms."""
 LOG_CHANGED_REASON = "the log has changed"
-LOGS_PER_YIELD = 50
-"""Logs scanned between yields to the event loop; about a millisecond of work."""
 
 CleanerWorkerFactory = Callable[[], Awaitable[CleanerWorker]]
 AfterPassCallback = Callable[[Partition], Awaitable[object]]
@@ -287,9 +285,7 @@ class LogCleaner:
         max_ratio, max_delay_ms = 0.0, 0
         candidates = []
         has_reset_checkpoint = False
-        for number, partition in enumerate(iter_snapshot(self._partitions), 1):
-            if not number % LOGS_PER_YIELD:
-                await asyncio.sleep(0)
+        async for partition in sliced(iter_snapshot(self._partitions)):
             log = partition.log
             if not log.config.is_compact or log.is_closed or self._should_skip(log):
                 continue

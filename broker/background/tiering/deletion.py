@@ -6,7 +6,6 @@ deleted first, then the manifests, and then the other objects.
 
 from __future__ import annotations
 
-import asyncio
 import logging
 from collections import defaultdict
 from collections.abc import Sequence
@@ -129,8 +128,7 @@ class OrphanSweep:
             self._classify(info.key)
             if len(self._orphans) >= SEGMENTS_PER_DELETION:
                 await self._delete_orphans()
-            if time_slice.step():
-                await asyncio.sleep(0)
+            await time_slice.maybe_yield()
         await self._delete_orphans()
         tiered_prefixes = set()
         async for topic in sliced(context.image().topics_by_id.values()):

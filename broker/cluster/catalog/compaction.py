@@ -24,7 +24,7 @@ from typing import Final, NamedTuple
 from odradek.broker.cluster.catalog.packs import LARGE_SEGMENT_BYTES, PlannedSegment, plan_segments, upload_segments
 from odradek.broker.cluster.context import ClusterContext, OwnedPartition
 from odradek.broker.cluster.errors import PreconditionFailed
-from odradek.broker.runtime.slicing import TimeSlice
+from odradek.broker.runtime.slicing import sliced
 from odradek.storage.errors import CheckPending, RemoteStorageError, StorageFailure
 from odradek.storage.remote.metadata import RemoteSegment, TopicIdPartition
 from odradek.storage.types import TopicPartition
@@ -88,8 +88,8 @@ class CompactionUploader:
         partitions = self._context.watched
         self._merged_shapes = {key: shape for key, shape in self._merged_shapes.items() if key in partitions}
         replacements: list[_Replacement] = []
-        has_progressed, size, row_count, time_slice = False, 0, 0, TimeSlice()
-        for owned in list(partitions.values()):
+        has_progressed, size, row_count = False, 0, 0
+        async for owned in sliced(list(partitions.values())):
             if (replacement := self._plan(owned)) is not None:
                 replacements.append(replacement)
                 size += sum(min(row.size, LARGE_SEGMENT_BYTES) for row in replacement.removed)
@@ -98,8 +98,6 @@ class CompactionUploader:
             if size >= LARGE_SEGMENT_BYTES or row_count >= MAX_UPLOAD_ROWS:
                 has_progressed |= await self._replace(replacements)
                 replacements, size, row_count = [], 0, 0
-            elif time_slice.step():
-                await asyncio.sleep(0)
         return (bool(replacements) and await self._replace(replacements)) or has_progressed
 
     async def upload_if_cached(self, owned: OwnedPartition, row: RemoteSegment) -> bool:

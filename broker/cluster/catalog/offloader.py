@@ -214,8 +214,7 @@ class Offloader:
             self._has_evictable.clear()
             while self._evictable:
                 await self._delete_old_segments(self._evictable.popitem(last=False)[0])
-                if time_slice.step():
-                    await asyncio.sleep(0)
+                await time_slice.maybe_yield()
             self._evictable.clear()
 
     async def _run_until_complete(self, subset: list[OwnedPartition] | None) -> None:

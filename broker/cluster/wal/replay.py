@@ -84,8 +84,7 @@ async def _replay_source(
                         await _append(replays[key].log, entry)
                     except StorageError as failure:
                         abandon(key, failure)
-                if time_slice.step():
-                    await asyncio.sleep(0)
+                await time_slice.maybe_yield()
     except CorruptWal as corruption:
         for key in corruption.partitions:
             abandon(key, corruption)
@@ -95,8 +94,7 @@ async def _replay_source(
         if not replay.sources:
             await _wait_for_queued_writes(replay.log)
             replay.on_done(None)
-        if time_slice.step():
-            await asyncio.sleep(0)
+        await time_slice.maybe_yield()
 
 
 async def _append(log: PartitionLog, entry: WalEntry) -> None:

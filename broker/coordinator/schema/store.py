@@ -22,7 +22,7 @@ from odradek.broker.partition.manager import PartitionManager
 from odradek.broker.partition.partition import Partition
 from odradek.broker.runtime.executors import Executors, Pool
 from odradek.broker.runtime.fair_semaphore import FairSemaphore
-from odradek.broker.runtime.slicing import TimeSlice, iter_snapshot
+from odradek.broker.runtime.slicing import TimeSlice, iter_snapshot, sliced
 from odradek.broker.runtime.state_budget import StateBudget, StateBudgetBusy, StateBudgetExceeded, StateKind
 from odradek.broker.runtime.timeouts import loop_time_s
 from odradek.broker.schemas.errors import RegistryError, RegistryErrorCode
@@ -209,8 +209,7 @@ class SchemaStore:
         """Make changes durable and apply them. After a failure, any prefix of them may take effect."""
         # 1. Append directly after the replayed records, or an id could be assigned that another writer has just used.
         end_offset = self._next_offset
-        for records in self._encode(changes):
-            await asyncio.sleep(0)
+        async for records in sliced(self._encode(changes)):
             self._check_is_writable(end_offset)
             partition, self._own_end_offset = self._partition, end_offset + len(records)
             try:

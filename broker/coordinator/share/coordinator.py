@@ -5,7 +5,6 @@ Mirrors Kafka's ShareCoordinatorService.
 
 from __future__ import annotations
 
-import asyncio
 import logging
 from collections.abc import Callable
 from operator import methodcaller
@@ -24,6 +23,7 @@ from odradek.broker.metadata.topic_names import SHARE_GROUP_STATE
 from odradek.broker.partition.errors import PartitionError
 from odradek.broker.partition.partition import Partition
 from odradek.broker.runtime.limits import ResourceLimits
+from odradek.broker.runtime.slicing import TimeSlice, sliced
 from odradek.broker.runtime.state_budget import StateKind, StateSource
 from odradek.config.views import ShareCoordinatorConfig
 from odradek.protocol.api_keys import ApiKey
@@ -120,9 +120,10 @@ class ShareCoordinator(Coordinator["ShareCoordinatorShard"]):
                 if is_write
                 else api_key is ApiKey.INITIALIZE_SHARE_GROUP_STATE
             )
+            time_slice = TimeSlice()
             for index, part in enumerate(shard.split_write(key, request) if is_write else [request]):
-                if index:
-                    await asyncio.sleep(0)
+                if index:  # the first part must keep its place among concurrent operations
+                    await time_slice.maybe_yield()
                 state: ShareState = await self._runtime.execute(
                     partition,
                     methodcaller(OPERATIONS[api_key], key, part),
@@ -170,9 +171,8 @@ class ShareCoordinator(Coordinator["ShareCoordinatorShard"]):
             self._tasks.spawn("share-cleanup", self._delete_topics({topic.topic_id for topic in delta.deleted_topics}))
 
     async def _delete_topics(self, topic_ids: set[bytes]) -> None:
-        for partition in sorted(self._runtime.partitions()):
+        async for partition in sliced(sorted(self._runtime.partitions())):
             self._submit_with_retries(partition, methodcaller("delete_topics", topic_ids.__contains__))
-            await asyncio.sleep(0)  # the operation scans all of the shard's state
 
     def _new_shard(self, partition: int) -> ShareCoordinatorShard:
         from odradek.broker.coordinator.share.shard import ShareCoordinatorShard

@@ -53,7 +53,6 @@ from odradek.broker.metadata.topic_names import protected_topics
 from odradek.broker.runtime.executors import RunInExecutor
 from odradek.broker.runtime.fair_semaphore import FairSemaphore
 from odradek.broker.runtime.limits import ResourceLimits
-from odradek.broker.runtime.slicing import sliced
 from odradek.broker.runtime.tasks import TaskOwner
 from odradek.broker.runtime.timeouts import timeout
 from odradek.protocol.uuids import random_uuid
@@ -376,7 +375,7 @@ class Controller(ABC):
         """
         missing = [
             internal_topic(name, self._topic_policy) or NewTopic(name)
-            async for name in sliced(dict.fromkeys(names))
+            for name in dict.fromkeys(names)
             if name not in self.image.topics_by_name
         ]
         results = await self.create_topics(missing, charge_quota=charge_quota, principal=principal)

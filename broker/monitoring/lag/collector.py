@@ -14,7 +14,7 @@ The end offset of a partition that another broker leads may be older than the co
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import TYPE_CHECKING
 
 from odradek.broker.coordinator.group.classic.group import ClassicGroup
@@ -25,10 +25,11 @@ from odradek.broker.coordinator.group.shard import GroupCoordinatorShard
 from odradek.broker.metadata.image import MetadataImage
 from odradek.broker.monitoring.lag.selection import select_active_groups
 from odradek.broker.monitoring.lag.snapshot import LagSnapshot
-from odradek.broker.monitoring.lag.timestamps import PARTITIONS_PER_YIELD, PartitionTimestamps, RecordTimestampCache
+from odradek.broker.monitoring.lag.timestamps import PartitionTimestamps, RecordTimestampCache
 from odradek.broker.partition.manager import PartitionManager
 from odradek.broker.partition.partition import Partition
 from odradek.broker.runtime.names import weigh_series
+from odradek.broker.runtime.slicing import TimeSlice, sliced
 
 if TYPE_CHECKING:
     from odradek.broker.monitoring.lag.peers import PeerPartition
@@ -43,9 +44,6 @@ more than once.
 """
 NO_COMMIT_LAG = -1
 NO_ROW = -1
-GROUPS_PER_YIELD = 64
-MaybeYield = Callable[[], Awaitable[None]]
-"""Yields to the event loop if the caller has run for about a millisecond without yielding."""
 
 
 def visible_end_offset(partition: Partition | None) -> int | None:
@@ -96,14 +94,13 @@ class LagCollector:
         peers: Mapping[tuple[str, int], PeerPartition],
         timestamp_cache: RecordTimestampCache,
         now_ms: Callable[[], int],
-        maybe_yield: MaybeYield,
     ) -> None:
         self._image = image
         self._find_partition = partitions.find
         self._peers = peers
         self._timestamp_cache = timestamp_cache
         self._now_ms = now_ms
-        self._maybe_yield = maybe_yield
+        self._time_slice = TimeSlice()
         self._offsets_by_topic: dict[str, _TopicOffsets | None] = {}
         self._lagging = _LaggingPartitions()
         self._oldest_records: list[tuple[PartitionTimestamps, int]] = []
@@ -113,37 +110,31 @@ class LagCollector:
 
     async def collect_groups(self, shards: list[GroupCoordinatorShard]) -> None:
         """Compute each group's offset lag and request the timestamps of its next unconsumed records."""
-        for shard, group in await self._select_groups(shards):
+        async for shard, group in sliced(await self._select_groups(shards), self._time_slice):
             self._add_group(group)
             offsets = shard.offsets.get_group_offsets(group.group_id)
             if offsets:
                 await self._add_offsets(group, offsets)
-            await self._maybe_yield()
 
     async def _select_groups(self, shards: list[GroupCoordinatorShard]) -> list[tuple[GroupCoordinatorShard, AnyGroup]]:
         """Count all groups and select up to MAX_GROUPS to report."""
         counts_by_type_and_state = self.snapshot.group_counts
         group_count = 0
         for shard in shards:
-            for group in list(shard.all_groups()):
+            async for group in sliced(list(shard.all_groups()), self._time_slice):
                 counts_by_type_and_state[group.group_type, group.state.value] += 1
                 group_count += 1
-                if group_count % GROUPS_PER_YIELD == 0:
-                    await self._maybe_yield()
         groups, free_series = [], MAX_GROUPS
-        for shard, group in await select_active_groups(shards, MAX_GROUPS):
+        async for shard, group in sliced(await select_active_groups(shards, MAX_GROUPS), self._time_slice):
             if (weight := weigh_series(group.group_id)) <= free_series:
                 free_series -= weight
                 groups.append((shard, group))
-            await self._maybe_yield()
         self.snapshot.omitted_counts["groups"] = max(0, group_count - len(groups))
         return groups
 
     async def request_oldest_timestamps(self, partitions: Iterable[Partition]) -> None:
         """Request the timestamp of the oldest record in each partition."""
-        for index, partition in enumerate(partitions):
-            if index % PARTITIONS_PER_YIELD == 0:
-                await self._maybe_yield()
+        async for partition in sliced(partitions, self._time_slice):
             start_offset = partition.log.log_start_offset
             if start_offset < partition.log.high_watermark:
                 timestamps = self._timestamp_cache.request_partition(partition)
@@ -154,9 +145,7 @@ class LagCollector:
         """Fill in time lag and oldest record timestamps from the lookups that have completed."""
         await self._compute_time_lag()
         snapshot = self.snapshot
-        for index, (timestamps, offset) in enumerate(self._oldest_records):
-            if index % PARTITIONS_PER_YIELD == 0:
-                await self._maybe_yield()
+        async for timestamps, offset in sliced(self._oldest_records, self._time_slice):
             timestamp_ms = timestamps.get_timestamp(offset)
             if timestamp_ms is not None:
                 topic, partition = timestamps.partition.tp
@@ -165,11 +154,8 @@ class LagCollector:
 
     async def _compute_time_lag(self) -> None:
         snapshot, lagging, now_ms = self.snapshot, self._lagging, self._now_ms()
-        for index, (group_row, partition_row, timestamps, offset) in enumerate(
-            zip(lagging.group_rows, lagging.partition_rows, lagging.timestamps, lagging.next_offsets, strict=True)
-        ):
-            if index % PARTITIONS_PER_YIELD == 0:
-                await self._maybe_yield()
+        rows = zip(lagging.group_rows, lagging.partition_rows, lagging.timestamps, lagging.next_offsets, strict=True)
+        async for group_row, partition_row, timestamps, offset in sliced(rows, self._time_slice):
             append_time_ms = timestamps.estimate_append_time_ms(offset)
             if append_time_ms is not None:
                 lag_seconds = (now_ms - append_time_ms) / 1000 if now_ms > append_time_ms else 0.0
@@ -193,8 +179,7 @@ class LagCollector:
         """Add the committed offsets of the most recently added group."""
         snapshot, group_id = self.snapshot, group.group_id
         last_commit_ms = 0
-        for topic_name in list(offsets):
-            await self._maybe_yield()
+        async for topic_name in sliced(list(offsets), self._time_slice):
             topic_offsets = self._get_topic_offsets(topic_name)
             commits_by_partition = offsets.get(topic_name)
             if topic_offsets is None or not commits_by_partition:
@@ -208,9 +193,7 @@ class LagCollector:
             self._max_partition_rows += row_count
             snapshot.omitted_counts["partitions"] += count - row_count
             indexes = range(count) if row_count else [index for index in commits_by_partition if 0 <= index < count]
-            for step, index in enumerate(indexes, 1):
-                if step % PARTITIONS_PER_YIELD == 0:
-                    await self._maybe_yield()
+            async for index in sliced(indexes, self._time_slice):
                 commit, end_offset = commits_by_partition.get(index), topic_offsets.end_offsets[index]
                 if commit is None:
                     self._add_partition_row(

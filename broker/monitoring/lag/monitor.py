@@ -16,7 +16,7 @@ from odradek.broker.metadata.image import MetadataImage
 from odradek.broker.monitoring.lag.snapshot import LagSnapshot
 from odradek.broker.partition.manager import PartitionManager
 from odradek.broker.runtime.executors import Executors, Pool
-from odradek.broker.runtime.slicing import TimeSlice
+from odradek.broker.runtime.slicing import sliced
 from odradek.broker.runtime.tasks import TaskOwner
 from odradek.storage.env.clock import Clock
 
@@ -107,24 +107,22 @@ class LagMonitor:
         await self._peers.refresh(image, shards)
         peers = self._peers.partitions
         cache = self._timestamp_cache
-        maybe_yield = TimeSlice().maybe_yield
-        collector = self._collector_class(image, self._partitions, peers, cache, self._clock.now_ms, maybe_yield)
+        collector = self._collector_class(image, self._partitions, peers, cache, self._clock.now_ms)
         cache.begin_refresh()
         await collector.collect_groups(shards)
         if include_oldest_timestamps:
             await collector.request_oldest_timestamps(list(self._partitions))
-        await cache.end_refresh(maybe_yield)
+        await cache.end_refresh()
         await cache.wait_for_lookups(LOOKUP_TIMEOUT_SECONDS)
         await collector.apply_timestamps()
         if coordinator is not None and (groups := [group for each in shards for group in each.share_groups.values()]):
             from odradek.broker.monitoring.lag.share import read_share_lag
 
             snapshot = collector.snapshot
-            for group_id, rows in (await read_share_lag(coordinator, image, groups)).items():
+            async for group_id, rows in sliced((await read_share_lag(coordinator, image, groups)).items()):
                 snapshot.share_labels += ((group_id, row.topic, str(row.partition)) for row in rows)
                 snapshot.share_start_offsets += (row.start_offset for row in rows)
                 snapshot.share_lags += (row.lag for row in rows)
-                await maybe_yield()
         self.latest = collector.snapshot
 
 

@@ -7,7 +7,7 @@ import sys
 
 from odradek.broker.coordinator.group.limits import AnyGroup
 from odradek.broker.coordinator.group.shard import GroupCoordinatorShard
-from odradek.broker.runtime.slicing import collect, iter_snapshot, sliced
+from odradek.broker.runtime.slicing import iter_snapshot, sliced
 
 
 async def select_active_groups(
@@ -24,7 +24,7 @@ async def select_active_groups(
         heapq.heappush(heap, (last_active_ms, -position, shard, group))
         if len(heap) > max_count:
             heapq.heappop(heap)
-    selected = await collect(heapq.heappop(heap)[2:] for _ in range(len(heap)))
+    selected = [heapq.heappop(heap)[2:] async for _ in sliced(range(len(heap)))]
     return selected[::-1]
 
 

@@ -10,7 +10,7 @@ from odradek.broker.coordinator.group.coordinator import GroupCoordinator
 from odradek.broker.coordinator.group.share.group import ShareGroup
 from odradek.broker.metadata.image import MetadataImage
 from odradek.broker.runtime.names import weigh_series
-from odradek.broker.runtime.slicing import collect, sliced
+from odradek.broker.runtime.slicing import sliced
 from odradek.broker.runtime.timeouts import timeout
 
 MAX_PARTITIONS = 20_000
@@ -35,7 +35,7 @@ async def read_share_lag(
     Args:
         groups: Groups of any type. At most MAX_PARTITIONS share-partitions are read. Groups with members come first.
     """
-    share_groups = await collect(group for group in groups if isinstance(group, ShareGroup))
+    share_groups = [group async for group in sliced(groups) if isinstance(group, ShareGroup)]
     free_series, keys = MAX_PARTITIONS, []
     async for group in sliced(sorted(share_groups, key=lambda group: not group.members)):
         weight = weigh_series(group.group_id)

@@ -19,6 +19,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from odradek.broker.partition.partition import Partition
+from odradek.broker.runtime.slicing import TimeSlice, sliced
 from odradek.broker.runtime.stalls import unless_stalled
 from odradek.broker.runtime.tasks import TaskOwner
 from odradek.broker.runtime.timeouts import timeout
@@ -43,8 +44,6 @@ OFFSETS_PER_CHUNK = 128
 PAUSE_FACTOR = 4
 """The pause between two chunks, as a multiple of the previous chunk's duration."""
 
-PARTITIONS_PER_YIELD = 256
-"""Partitions processed (about 0.3 ms of work) before checking whether to yield to the event loop."""
 
 REMOTE_LOOKUP_TIMEOUT_S = 30
 
@@ -219,14 +218,12 @@ class RecordTimestampCache:
             self._requested_partitions[partition] = timestamps
         return timestamps
 
-    async def end_refresh(self, maybe_yield: Callable[[], Awaitable[None]]) -> None:
+    async def end_refresh(self) -> None:
         """Evict the entries that were not requested and start looking up the missing ones."""
         self._previous_refresh_partitions = {}
         queue = []
         remote_queue: list[tuple[PartitionTimestamps, int]] = []
-        for index, timestamps in enumerate(self._requested_partitions.values()):
-            if index % PARTITIONS_PER_YIELD == 0:
-                await maybe_yield()
+        async for timestamps in sliced(self._requested_partitions.values()):
             pending_offsets = timestamps.end_refresh()
             if pending_offsets:
                 count = bisect_left(pending_offsets, timestamps.partition.log.local_log_start_offset)
@@ -258,6 +255,7 @@ class RecordTimestampCache:
                 await asyncio.sleep(PAUSE_FACTOR * (self._monotonic_ns() - started_ns) / 1e9)
 
     async def _run_remote_lookups(self, remote: RemoteTimestampSearch) -> None:
+        time_slice = TimeSlice()
         while self._remote_queue:
             timestamps, offset = self._remote_queue.pop()
             try:
@@ -269,7 +267,7 @@ class RecordTimestampCache:
                 timestamps.cached[offset] = TIMESTAMP_UNAVAILABLE
             except (RemoteStorageError, LogClosed, TimeoutError):
                 pass  # the next refresh requests this offset again
-            await asyncio.sleep(0)
+            await time_slice.maybe_yield()
 
     def _take_next_chunk(self) -> list[tuple[PartitionTimestamps, RecordTimestampLookup, list[int]]]:
         """Dequeue the next chunk of lookups, all in one log directory."""

@@ -2,7 +2,7 @@
 
 Broker state is not thread-safe, so values must be read on the event loop thread. Rendering stays there too, because
 another thread would hold the GIL and delay the event loop just as much. To keep serving clients, the scrape yields to
-the event loop whenever it has run for SCAN_SLICE_NS.
+the event loop whenever it has run for SLICE_NS.
 
 Concurrent scrapes share one result if they ask for the same format and encoding. Reading the `process_*` metrics and
 compressing the response happen in an executor.
@@ -21,7 +21,7 @@ from odradek.broker.monitoring.metrics.table import MetricSource
 from odradek.broker.runtime.executors import RunInExecutor
 from odradek.broker.runtime.instruments import ScrapeStats
 from odradek.broker.runtime.resource_limit import ResourceLimit
-from odradek.broker.runtime.slicing import SCAN_SLICE_NS
+from odradek.broker.runtime.slicing import SLICE_NS
 from odradek.broker.runtime.tasks import TaskOwner
 from odradek.config.views import MetricsConfig
 
@@ -121,7 +121,7 @@ class MetricsEndpoint:
         for chunk in chunks:
             buffer.write(chunk.encode(errors="replace"))
             elapsed_ns = clock() - resumed_ns
-            if elapsed_ns >= SCAN_SLICE_NS:
+            if elapsed_ns >= SLICE_NS:
                 self._stats.busy_ns += elapsed_ns
                 longest_time_slice_ns = max(longest_time_slice_ns, elapsed_ns)
                 await asyncio.sleep(0)

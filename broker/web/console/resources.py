@@ -6,7 +6,7 @@ from collections.abc import Iterable, Sequence
 from itertools import chain
 
 from odradek.broker.runtime.names import shorten_name
-from odradek.broker.runtime.slicing import collect
+from odradek.broker.runtime.slicing import sliced
 from odradek.broker.security.acl import TOPIC_DESCRIBE, TOPIC_DESCRIBE_CONFIGS
 from odradek.broker.web.console.actions.settings import describe_settings
 from odradek.broker.web.console.context import PageContext, PageRenderers
@@ -312,4 +312,4 @@ async def _add_lag_seconds(page: PageContext, detail: GroupDetail, query: ListQu
         for row, timestamp_ms in zip(rows, timestamps, strict=True)
         if timestamp_ms is not None
     }
-    return tuple(await collect(updated.get(row, row) for row in detail.offsets))
+    return tuple([updated.get(row, row) async for row in sliced(detail.offsets)])

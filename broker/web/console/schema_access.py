@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable
 from contextlib import suppress
 
+from odradek.broker.runtime.slicing import TimeSlice
 from odradek.broker.runtime.timeouts import loop_time_s, timeout
 from odradek.broker.schemas.client import RegistryClient, RegistryRequestError
 from odradek.broker.schemas.formats.model import SchemaError
@@ -26,6 +26,7 @@ class SchemaAccess:
         self._services = services
         self._user = user
         self._remaining_s = REGISTRY_TIME_S
+        self._time_slice = TimeSlice()
 
     @property
     def registry(self) -> RegistryClient:
@@ -44,7 +45,7 @@ class SchemaAccess:
         user, start_s = self._user, loop_time_s()
         try:
             async with timeout(self._remaining_s):
-                await asyncio.sleep(0)  # the built-in registry can respond without yielding
+                await self._time_slice.maybe_yield()  # the built-in registry can respond without yielding
                 return await self._services.registry.request(request, principal=user.principal, host=user.host)
         except TimeoutError:
             raise RegistryRequestError("the schema registry did not respond in time", 504) from None

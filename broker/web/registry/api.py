@@ -14,7 +14,7 @@ from odradek.broker.coordinator.schema.state import (
     RegistryState,
 )
 from odradek.broker.runtime.fair_semaphore import FairSemaphore
-from odradek.broker.runtime.slicing import TimeSlice, sliced, sort_sliced
+from odradek.broker.runtime.slicing import TimeSlice, sliced
 from odradek.broker.schemas.errors import RegistryError
 from odradek.broker.schemas.errors import RegistryErrorCode as Code
 from odradek.broker.schemas.formats.model import MAX_DEPENDENCIES, PROTOBUF, SCHEMA_TYPES, InvalidSchema
@@ -270,7 +270,7 @@ async def _format(call: Call, version: SchemaVersion) -> SchemaVersion:
 
 async def _iterate_subjects(call: Call) -> AsyncIterator[str]:
     prefix = _remove_context(call.query.get("subjectPrefix", "").removeprefix(_ALL_CONTEXTS))
-    async for subject in sliced(await sort_sliced(list(call.state.subjects))):
+    async for subject in sliced(sorted(call.state.subjects)):
         if subject.startswith(prefix) and call.may_read(subject):
             yield subject
 

@@ -24,6 +24,7 @@ from odradek.broker.network.route import RequestContext
 from odradek.broker.partition.partition import TransactionMarker
 from odradek.broker.partition.transactions import TransactionalProducer, VerificationResult
 from odradek.broker.runtime.limits import ResourceLimits
+from odradek.broker.runtime.waiting import resolve
 from odradek.broker.security.authorizer import StandardAuthorizer
 from odradek.config.share_groups import ShareGroupConfig
 from odradek.config.streams_groups import StreamsGroupConfig
@@ -333,7 +334,7 @@ class GroupRig:
         assert route.supports(version)
         decoded = decode(REQUESTS[key], version, encode_bytes(request, version))
         context = RequestContext(1, LISTENER, "127.0.0.1", key, version, 1, client_id, authorizer=self.authorizer)
-        response = await route.handler(decoded, context)
+        response = await resolve(route.handler(decoded, context))
         return decode(RESPONSES[key], version, encode_bytes(response, version))
 
     def start(self, request: Any, version: int, *, client_id: str = "cid") -> asyncio.Task[Any]:

@@ -18,6 +18,7 @@ from odradek.broker.metadata.controller.producer_ids import ProducerIdBlock
 from odradek.broker.metadata.image import MetadataImage, TopicImage
 from odradek.broker.network.route import RequestContext
 from odradek.broker.runtime.limits import ResourceLimits
+from odradek.broker.runtime.waiting import resolve
 from odradek.config.views import TransactionConfig
 from odradek.protocol.codec.serde import decode, encode_bytes
 from odradek.protocol.messages import REQUESTS, RESPONSES
@@ -220,7 +221,7 @@ class TransactionRig:
         assert route.supports(version)
         decoded = decode(REQUESTS[key], version, encode_bytes(request, version))
         context = RequestContext(1, LISTENER, "127.0.0.1", key, version, 1, "cid")
-        response = await route.handler(decoded, context)
+        response = await resolve(route.handler(decoded, context))
         return decode(RESPONSES[key], version, encode_bytes(response, version))
 
     async def _allocate(self) -> ProducerIdBlock:

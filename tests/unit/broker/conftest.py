@@ -18,6 +18,7 @@ from odradek.broker.network.route import EncodedResponse, RequestContext
 from odradek.broker.quota.clients import RequestQuotas
 from odradek.broker.runtime.limits import ResourceLimits
 from odradek.broker.runtime.tasks import TaskOwner
+from odradek.broker.runtime.waiting import resolve
 from odradek.broker.security.authorizer import StandardAuthorizer
 from odradek.config.resolver import ConfigResolver
 from odradek.config.views import BrokerConfig, GroupCoordinatorConfig, ListenerConfig, LogConfig
@@ -149,7 +150,7 @@ def send_request() -> SendRequest:
         context = RequestContext(1, listener, "127.0.0.1", int(request.API_KEY), version, 7, "test")
         context.request_quotas, context.authorizer = request_quotas, authorizer
         received = decode(type(request), version, encode_bytes(request, version))
-        response = await route.handler(received, context)
+        response = await resolve(route.handler(received, context))
         body = response.body if isinstance(response, EncodedResponse) else encode_bytes(response, version)
         return decode(RESPONSES[request.API_KEY], version, body)
 

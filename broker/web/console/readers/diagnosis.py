@@ -15,7 +15,7 @@ from odradek._platform import get_fd_limit, memory_limit_bytes, read_process_usa
 from odradek.broker.monitoring.components import Coordinators, MonitoredComponents
 from odradek.broker.monitoring.health_sampling import sample_health
 from odradek.broker.runtime.executors import Pool
-from odradek.broker.runtime.slicing import collect, sliced
+from odradek.broker.runtime.slicing import sliced
 from odradek.broker.web.console.diagnosis.groups import (
     check_consumption,
     check_not_ready,
@@ -176,8 +176,8 @@ async def _check_coordinators(components: MonitoredComponents, coordinators: Coo
     max_timeout_ms = None if knows_all_transactions else transactions.max_timeout_ms
     active = await read_active_transactions(coordinators)
     open_transactions = await read_open_transactions(components, active)
-    findings = await collect(check_hanging(open_transactions, max_timeout_ms))
-    findings += await collect(check_long_running(active, now_ms))
+    findings = [each async for each in sliced(check_hanging(open_transactions, max_timeout_ms))]
+    findings += [each async for each in sliced(check_long_running(active, now_ms))]
     reader = ConsumptionReader(components, coordinators, open_transactions, _caches[components].next_records)
     async for consumption in reader.read():
         if (finding := check_consumption(consumption)) is not None:

@@ -16,7 +16,7 @@ from odradek.broker.coordinator.transaction.state import TransactionMetadata
 from odradek.broker.monitoring.components import Coordinators, MonitoredComponents
 from odradek.broker.monitoring.lag.history import ACTIVE_MS, EndOffsets
 from odradek.broker.monitoring.lag.snapshot import LagSnapshot
-from odradek.broker.runtime.slicing import TimeSlice, collect, sliced
+from odradek.broker.runtime.slicing import TimeSlice, sliced
 from odradek.broker.web.console.diagnosis.groups import (
     GROWING_SECONDS,
     REBALANCE_WINDOW_MS,
@@ -189,7 +189,7 @@ class ConsumptionReader:
             default_age = max_ages.get((group_id,)) if len(stalls) == 1 else None
             async for topic in sliced(stalls, self._time_slice):
                 commits = dict(shard.offsets.get_group_offsets(group_id).get(topic, {}))
-                if partitions := await collect(
+                if partitions := [
                     PartitionLag(
                         partition=index,
                         offset=offset,
@@ -200,9 +200,9 @@ class ConsumptionReader:
                         log_start_offset=self._end_offsets.find_start_offset(topic, index),
                         commit_age_ms=self._now_ms - commits[index].commit_timestamp_ms,
                     )
-                    for index, offset, lag in self._end_offsets.compute_lags(topic, commits)
+                    async for index, offset, lag in sliced(self._end_offsets.compute_lags(topic, commits))
                     if lag is not None and lag > 0
-                ):
+                ]:
                     lags[group_id, topic] = partitions
         await self._find_markers(lags)
         share_rows = zip(snapshot.share_labels, snapshot.share_start_offsets, snapshot.share_lags, strict=True)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from bisect import bisect_right
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
@@ -26,7 +25,7 @@ from odradek.broker.monitoring.lag.history import EndOffsets, LagSample
 from odradek.broker.monitoring.lag.timestamps import PartitionTimestamps, RecordTimestampCache
 from odradek.broker.runtime.executors import Pool
 from odradek.broker.runtime.names import MAX_NAME_BYTES, measure_name, shorten_name
-from odradek.broker.runtime.slicing import TimeSlice, collect, sliced
+from odradek.broker.runtime.slicing import TimeSlice, sliced
 from odradek.broker.security.acl import GROUP_DESCRIBE, TOPIC_DESCRIBE
 from odradek.broker.web.console.model import GroupDetail, GroupRow, MemberRow, OffsetRow, RebalanceRow, UnreadGroups
 from odradek.broker.web.console.pagination import ROWS_PER_PAGE, sorted_range, top_groups
@@ -297,7 +296,7 @@ async def _read_group(
             _iterate_offsets(topic, dict(committed_offsets.get(topic, {})), after, end_offsets, owners)
             for topic in topics
         )
-        offsets = await collect(islice(rows, max_count))
+        offsets = [row async for row in sliced(islice(rows, max_count))]
     totals = _build_group_row(group, [row.lag for row in offsets])
     current = LagSample(components.clock.now_ms(), totals.lag, sum(row.committed_offset for row in offsets))
     return GroupDetail(
@@ -374,7 +373,7 @@ async def read_record_timestamps(
             entry.request(next_offset)
             lookups.append((entry, next_offset))
     try:
-        await timestamps.end_refresh(TimeSlice().maybe_yield)
+        await timestamps.end_refresh()
         await timestamps.wait_for_lookups(LOOKUP_TIMEOUT_S)
     finally:
         await timestamps.close()
@@ -387,7 +386,7 @@ async def _read_members(
     """Return the first members, and the client id of each partition that is assigned to one of them."""
     rows, owners = [], {}
     members: Iterable[ClassicGroupMember | ConsumerGroupMember] = group.members.values()
-    for member in list(islice(members, MAX_SHOWN_MEMBERS)):
+    async for member in sliced(list(islice(members, MAX_SHOWN_MEMBERS))):
         assigned = [(topic, indexes) for topic, indexes in read_assignment(group, member, image) if is_visible(topic)]
         owners.update({(topic, index): member.client_id for topic, indexes in assigned for index in indexes})
         lines = _format_assignment(assigned)
@@ -397,7 +396,6 @@ async def _read_members(
         else:
             instance_id = member.instance_id
         rows.append(MemberRow(member.member_id, instance_id, member.client_id, member.client_host, lines))
-        await asyncio.sleep(0)
     return tuple(rows), owners
 
 

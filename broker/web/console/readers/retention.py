@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from contextlib import closing, suppress
 from functools import partial
 from itertools import chain, islice
@@ -10,7 +10,7 @@ from typing import Literal, NamedTuple
 
 from odradek.broker.monitoring.components import MonitoredComponents
 from odradek.broker.runtime.executors import Pool
-from odradek.broker.runtime.slicing import collect
+from odradek.broker.runtime.slicing import sliced
 from odradek.broker.runtime.stalls import unless_stalled
 from odradek.broker.security.acl import TOPIC_DESCRIBE, TOPIC_DESCRIBE_CONFIGS
 from odradek.broker.web.console.readers.disk import read_from_disk
@@ -36,7 +36,6 @@ from odradek.storage.segment.segment import LogSegment, SegmentSnapshot
 from odradek.storage.segment.snapshots import open_time_index
 
 SEGMENTS_PER_PAGE = 20
-ROWS_PER_CHUNK = 200
 MAX_INDEX_READS = 250
 """Time indexes read per request. After a restart, a segment's largest timestamp is known only from its time index."""
 
@@ -137,15 +136,15 @@ class _SegmentList:
 
     async def describe(self) -> None:
         end_offsets = chain((each.base_offset for each in islice(self._sources, 1, None)), [self._end_offset])
-        self.local = await _collect_rows(map(_describe_local_segment, self._sources, end_offsets))
+        self.local = [row async for row in sliced(map(_describe_local_segment, self._sources, end_offsets))]
         local_start = self.local[0].base_offset
-        self.remote = await _collect_rows(
+        self.remote = [
             SegmentRow(
                 each.base_offset, each.end_offset, each.size, each.max_timestamp, each.base_offset >= local_start, True
             )
-            for each in self._remote_sources
+            async for each in sliced(self._remote_sources)
             if each.end_offset > self._start_offset
-        )
+        ]
 
     def combine_tiers(self) -> list[SegmentRow]:
         """Return the remote segments and the local ones that follow them, except an empty active segment."""
@@ -190,11 +189,6 @@ class _SegmentList:
         if len(recent) > 1 and (start_ms := recent[0].largest_timestamp_ms) is not None:
             return estimate_write_rate(sum(segment.size_bytes for segment in recent[1:]), start_ms, last_ms, now_ms)
         return estimate_write_rate(self.local[-1].size_bytes, self._first_ms, last_ms, now_ms)
-
-
-async def _collect_rows(rows: Iterator[SegmentRow]) -> list[SegmentRow]:
-    chunks = await collect(iter(lambda: list(islice(rows, ROWS_PER_CHUNK)), []))
-    return list(chain.from_iterable(chunks))
 
 
 def _describe_local_segment(segment: LogSegment, end_offset: int) -> SegmentRow:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Container, Mapping
 from functools import cache, partial
 from heapq import nsmallest
@@ -59,10 +58,8 @@ async def read_streams_group(
         )
         if role.endswith("source"):
             visible_ids.add(subtopology_id)
-    members = []
-    for member in list(islice(group.members.values(), MAX_SHOWN_MEMBERS)):
-        members.append(_build_member_row(member, visible_ids))
-        await asyncio.sleep(0)
+    shown_members = list(islice(group.members.values(), MAX_SHOWN_MEMBERS))
+    members = [_build_member_row(member, visible_ids) async for member in sliced(shown_members)]
     return StreamsGroupDetail(
         members=tuple(members),
         topics=tuple(rows[:MAX_TOPOLOGY_ROWS]),

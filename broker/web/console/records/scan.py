@@ -25,7 +25,7 @@ from operator import attrgetter
 from typing import NamedTuple
 
 from odradek.broker.runtime.executors import RunInExecutor
-from odradek.broker.runtime.slicing import collect
+from odradek.broker.runtime.slicing import sliced
 from odradek.broker.runtime.threads import current_threads
 from odradek.broker.schemas.formats.framing import HEADER_BYTES, read_schema_id
 from odradek.broker.web.console.client import QuotaExceeded
@@ -231,7 +231,7 @@ class RecordScanner:
         """
         state = self._state
         self._deadline_s, self._bytes_read = self._now_s() + REQUEST_TIME_S, 0
-        queue = await collect(self._next_rank(partition) for partition in self._ranges if self._is_needed(partition))
+        queue = [self._next_rank(partition) async for partition in sliced(self._ranges) if self._is_needed(partition)]
         heapify(queue)
         unread = set() if self._filter.is_search else {partition for _, partition, _ in queue}
         while queue and self._fits_page(queue[0]):
@@ -386,7 +386,7 @@ class RecordScanner:
             except RecordsError as error:
                 found = _Candidates(batch, error=str(error))
             if deferred or found.needs_decoding:
-                found = found._replace(records=await collect(map(_copy_record, found.records)))
+                found = found._replace(records=[_copy_record(record) async for record in sliced(found.records)])
                 deferred.append(found)
                 weight += found.weight
             else:

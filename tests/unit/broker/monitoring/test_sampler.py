@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
+
 import pytest
 
 from odradek.broker.monitoring.metrics.loop_monitor import EventLoopMonitor
-from odradek.broker.monitoring.sampler import MAX_SAMPLES, TOPICS_PER_YIELD, TopicRates, TrafficSampler
+from odradek.broker.monitoring.sampler import MAX_SAMPLES, TopicRates, TrafficSampler
 from odradek.broker.partition.topic_stats import BrokerTopicStats
 from odradek.broker.runtime.instruments import BrokerStats, TopicStats
 
@@ -100,14 +102,11 @@ async def test_history_is_bounded(harness: SamplerHarness) -> None:
 async def test_sampling_many_topics_yields_to_event_loop(
     harness: SamplerHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    sleeps = []
-
-    async def sleep(seconds: float) -> None:
-        sleeps.append(seconds)
-
-    monkeypatch.setattr("odradek.broker.monitoring.sampler.asyncio.sleep", sleep)
-    for number in range(3 * TOPICS_PER_YIELD):
+    monkeypatch.setattr("odradek.broker.runtime.slicing.SLICE_NS", 0)
+    other_work = asyncio.Event()
+    asyncio.get_running_loop().call_soon(other_work.set)
+    for number in range(3):
         harness.add_topic(f"t{number}").bytes_in = 1
     await harness.take_sample(5)
-    assert sleeps == [0, 0, 0]
-    assert harness.sampler.history[-1].bytes_in == pytest.approx(3 * TOPICS_PER_YIELD / 5)
+    assert other_work.is_set()
+    assert harness.sampler.history[-1].bytes_in == pytest.approx(3 / 5)

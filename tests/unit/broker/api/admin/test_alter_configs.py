@@ -1,15 +1,13 @@
 from __future__ import annotations
 
-import asyncio
 import logging
 from collections.abc import AsyncIterator, Iterator
 from typing import Any
-from unittest.mock import AsyncMock
 
 import pytest
 
 from odradek.broker.api.admin.configs import AlterConfigsApi, DescribeConfigsApi
-from odradek.broker.metadata.controller.base import MAX_INLINE_OPERATION_SIZE, Controller
+from odradek.broker.metadata.controller.base import Controller
 from odradek.broker.metadata.controller.topics import NewTopic
 from odradek.broker.metadata.dynamic_config import DynamicBrokerConfig
 from odradek.broker.security.audit import AuditLog
@@ -37,7 +35,7 @@ async def controller(node: Node) -> AsyncIterator[Controller]:
 
 @pytest.fixture
 def api(controller: Controller) -> AlterConfigsApi:
-    return AlterConfigsApi(controller, NODE_ID, asyncio.to_thread)
+    return AlterConfigsApi(controller, NODE_ID)
 
 
 def incremental_resource(resource_type: int, name: str, *changes: tuple[str, str | None, int]) -> Any:
@@ -262,15 +260,10 @@ async def test_change_is_visible_immediately_after_response(
     assert (await describe(TOPIC, "t", "max.message.bytes"))[0][:2] == ("2000", 2)
 
 
-@pytest.mark.parametrize(("key_count", "executor_calls"), [(1, 0), (MAX_INLINE_OPERATION_SIZE + 1, 2)])
-async def test_large_denied_changes_are_checked_in_an_executor(
-    send_request: SendRequest, controller: Controller, key_count: int, executor_calls: int
-) -> None:
-    run_in_executor = AsyncMock(side_effect=asyncio.to_thread)
-    api = AlterConfigsApi(controller, NODE_ID, run_in_executor)
+async def test_malformed_change_takes_precedence_over_denial(send_request: SendRequest, controller: Controller) -> None:
+    api = AlterConfigsApi(controller, NODE_ID)
     deny_all = StandardAuthorizer(AuthorizerConfig(frozenset(), False), AuditLog(lambda: 0))
-    changes = [(f"key{index}", "1", SET) for index in range(key_count)]
+    changes = [("key", "1", SET)]
     resources = [incremental_resource(TOPIC, "t", *changes), incremental_resource(TOPIC, "u", *changes, changes[0])]
     response = await send_request(api, IncrementalAlterConfigsRequest(resources=resources), 1, authorizer=deny_all)
     assert [row.error_code for row in response.responses] == [29, 42]
-    assert run_in_executor.await_count == executor_calls

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from odradek.broker.api.admin.log_dirs import ITEMS_PER_YIELD, DescribeLogDirsApi
+from odradek.broker.api.admin.log_dirs import DescribeLogDirsApi
 from odradek.config.views import LogConfig
 from odradek.protocol.api_keys import ApiKey
 from odradek.protocol.codec.serde import decode, encode_bytes
@@ -191,20 +191,3 @@ async def test_response_fields_by_version(harness: LogDirsHarness, version: int)
     assert (topic.name, item.partition_index, item.partition_size, item.offset_lag) == ("t", 0, 0, 0)
     assert (first.total_bytes, first.usable_bytes) == ((1_000, 400) if version >= 4 else (-1, -1))
     assert first.is_cordoned is (version >= 5)
-
-
-async def test_large_request_yields_to_event_loop(harness: LogDirsHarness) -> None:
-    harness.hosted.create("u", config=LogConfig(segment_bytes=100))
-    harness.append(TopicPartition("u", 0), 60)
-    iterations = 0
-
-    async def count_iterations() -> None:
-        nonlocal iterations
-        while True:
-            iterations += 1
-            await asyncio.sleep(0)
-
-    counter_task = asyncio.create_task(count_iterations())
-    await harness.response({"none": list(range(20 * ITEMS_PER_YIELD))})
-    assert iterations >= 20
-    counter_task.cancel()

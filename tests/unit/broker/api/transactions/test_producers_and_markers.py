@@ -16,6 +16,7 @@ from odradek.broker.metadata.image import MetadataImage, PartitionImage, TopicIm
 from odradek.broker.partition.partition import Partition
 from odradek.broker.partition.transactions import LocalMarkerAppender
 from odradek.broker.runtime.tasks import TaskOwner
+from odradek.broker.runtime.waiting import resolve
 from odradek.protocol.api_keys import ApiKey
 from odradek.protocol.codec.serde import decode, encode_bytes
 from odradek.protocol.errors import ErrorCode
@@ -54,7 +55,7 @@ class TransactionsHarness:
         key = request.API_KEY
         assert self.routes[key].supports(version)
         decoded_request = decode(REQUESTS[key], version, encode_bytes(request, version))
-        response = await self.routes[key].handler(decoded_request, request_context(key, version))
+        response = await resolve(self.routes[key].handler(decoded_request, request_context(key, version)))
         return decode(RESPONSES[key], version, encode_bytes(response, version))
 
     async def describe(self, topic: str = "t", *indexes: int) -> list[Any]:

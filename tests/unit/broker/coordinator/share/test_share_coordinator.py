@@ -342,7 +342,8 @@ async def test_state_and_its_batches_count_towards_the_principal_that_initialize
     assert list(budget.usage[StateKind.MEMBERS].created_bytes) == ["User:a"]
 
 
-async def test_a_range_over_many_stored_batches_is_merged_in_steps(rig: Rig) -> None:
+async def test_a_range_over_many_stored_batches_is_merged_in_steps(rig: Rig, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("odradek.broker.runtime.slicing.SLICE_NS", 0)
     total = 6 * MAX_WRITE_BATCHES
     stored = [StateBatch(2 * index, 2 * index, AVAILABLE, 1) for index in range(total)]
     await rig.persister.write(KEY, ShareState(2, batches=stored))

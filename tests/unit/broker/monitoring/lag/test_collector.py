@@ -273,7 +273,7 @@ async def test_concurrent_refreshes_compute_lag_once(harness: LagHarness) -> Non
 async def test_refresh_tolerates_concurrent_group_changes(harness: LagHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     harness.host.create("t", partitions=4)
     harness.host.create("u")
-    monkeypatch.setattr(collector_module, "PARTITIONS_PER_YIELD", 1)
+    monkeypatch.setattr("odradek.broker.runtime.slicing.SLICE_NS", 0)
     for group in "abc":
         for partition in range(4):
             harness.commit(group, "t", 0, partition=partition)

@@ -53,7 +53,7 @@ class TimestampRequester:
         timestamps = self.cache.request_partition(self.partition)
         for offset in offsets:
             timestamps.request(offset)
-        await self.cache.end_refresh(partial(asyncio.sleep, 0))
+        await self.cache.end_refresh()
         await self.cache.wait_for_lookups(timeout_seconds)
         return [timestamps.get_timestamp(offset) for offset in offsets]
 

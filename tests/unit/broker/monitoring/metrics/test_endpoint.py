@@ -15,7 +15,7 @@ from prometheus_client.parser import text_string_to_metric_families as parse_pro
 from odradek.broker.monitoring.metrics.endpoint import MetricsEndpoint, accepts_gzip
 from odradek.broker.monitoring.metrics.table import Metric, MetricSource, MetricType, Rows
 from odradek.broker.runtime.instruments import ScrapeStats
-from odradek.broker.runtime.slicing import SCAN_SLICE_NS
+from odradek.broker.runtime.slicing import SLICE_NS
 from odradek.config.views import MetricsConfig
 
 OPENMETRICS = "application/openmetrics-text; version=1.0.0"
@@ -68,8 +68,8 @@ async def test_response_parses_and_includes_process_metrics(accept: str, parse: 
 
 
 async def test_long_scrape_yields_to_event_loop() -> None:
-    harness = EndpointHarness(step_ns=SCAN_SLICE_NS // 100)
-    harness = EndpointHarness(MetricSource((BYTES_IN,), lambda: harness.samples(1_000)), step_ns=SCAN_SLICE_NS // 100)
+    harness = EndpointHarness(step_ns=SLICE_NS // 100)
+    harness = EndpointHarness(MetricSource((BYTES_IN,), lambda: harness.samples(1_000)), step_ns=SLICE_NS // 100)
     iterations = 0
     running = asyncio.ensure_future(harness.endpoint.scrape(""))
     while not running.done():
@@ -78,7 +78,7 @@ async def test_long_scrape_yields_to_event_loop() -> None:
     _, body, _ = await running
     assert body.count(b"bytesin_total{") == 1_000
     assert iterations > 10
-    assert harness.stats.longest_time_slice_ns <= 2 * SCAN_SLICE_NS
+    assert harness.stats.longest_time_slice_ns <= 2 * SLICE_NS
     assert harness.stats.busy_ns == 1_000 * harness.step_ns
     assert sum(harness.stats.duration_seconds.counts) == 1
 
