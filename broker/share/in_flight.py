@@ -13,7 +13,7 @@ See KIP-932, KIP-1191, KIP-1206, KIP-1222, and Kafka's SharePartition and InFlig
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Callable, Generator, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from itertools import groupby, islice
 from operator import attrgetter
 from typing import Final, NamedTuple
@@ -39,7 +39,7 @@ RENEW: Final = 4
 MAX_EXCESS_LOCKS: Final = 20_000
 """How far a record batch may extend the in-flight offsets beyond share.partition.max.record.locks."""
 MAX_STEP_RANGES: Final = 1_000
-"""The most ranges that one fetch selects, or that one step of an acknowledgement changes."""
+"""The most ranges that one fetch selects, or that one write of dead letters covers."""
 
 _COMPLETE: Final = (ACKNOWLEDGED, ARCHIVED)
 _end: Final = attrgetter("end")
@@ -105,7 +105,6 @@ class InFlightRecords:
         self._retained_from = start_offset  # earlier offsets are complete, or deleted from the log
         self._ranges: list[_Range] = []  # sorted, without gaps
         self._available_from = start_offset  # no earlier offset is available
-        self._acknowledging: dict[str, bool] = {}  # members in `acknowledge`, and whether their session has ended
         for first, last, state, delivery_count in batches:
             if last >= self.end_offset:
                 self._extend(first)
@@ -238,11 +237,8 @@ class InFlightRecords:
 
     def acknowledge(
         self, member_id: str, batches: Sequence[AcknowledgementBatch], config: PerShareGroupConfig, now_ms: float
-    ) -> Iterator[None]:
+    ) -> None:
         """Apply all of a member's acknowledgements, or none. Deleted offsets and those below the start are ignored.
-
-        The caller must exhaust the iterator, and may call other methods between its steps. The member keeps its locks
-        until the end.
 
         Args:
             batches: Accepted by `validate_acknowledgements`.
@@ -251,42 +247,28 @@ class InFlightRecords:
         Raises:
             ShareError: The member does not hold the lock of every offset, or may not renew locks.
         """
-        if member_id in self._acknowledging:
-            raise ShareError(ErrorCode.INVALID_RECORD_STATE, "The member's previous acknowledgement is in progress.")
-        self._acknowledging[member_id] = False
-        try:
-            for first, end, acknowledge_type in (yield from self._plan_runs(member_id, batches, config)):
-                self._stats.acknowledged_records[acknowledge_type] += end - first
-                while entries := self._isolate(max(first, self._retained_from), end)[:MAX_STEP_RANGES]:
-                    for entry in entries:
-                        if acknowledge_type == RENEW:
-                            entry.lock_deadline_ms = now_ms + config.record_lock_duration_ms
-                        elif acknowledge_type == RELEASE:
-                            self._release(entry, config)
-                        elif acknowledge_type == REJECT:
-                            entry.is_rejected = True
-                            self._give_up(entry)
-                        else:
-                            self._transition(entry, ACKNOWLEDGED if acknowledge_type == ACCEPT else ARCHIVED)
-                    first = entries[-1].end
-                    self._advance_start()
-                    yield
-        finally:
-            if self._acknowledging.pop(member_id):
-                self.release_member(member_id, config)
+        for first, end, acknowledge_type in self._plan_runs(member_id, batches, config):
+            self._stats.acknowledged_records[acknowledge_type] += end - first
+            for entry in self._isolate(first, end):
+                if acknowledge_type == RENEW:
+                    entry.lock_deadline_ms = now_ms + config.record_lock_duration_ms
+                elif acknowledge_type == RELEASE:
+                    self._release(entry, config)
+                elif acknowledge_type == REJECT:
+                    entry.is_rejected = True
+                    self._give_up(entry)
+                else:
+                    self._transition(entry, ACKNOWLEDGED if acknowledge_type == ACCEPT else ARCHIVED)
+        self._advance_start()
 
     def _plan_runs(
         self, member_id: str, batches: Sequence[AcknowledgementBatch], config: PerShareGroupConfig
-    ) -> Generator[None, None, list[tuple[int, int, int]]]:
-        """Check acknowledgements in steps, and return the (first, end, acknowledge type) of each run of one type."""
+    ) -> list[tuple[int, int, int]]:
+        """Check acknowledgements, and return the (first, end, acknowledge type) of each run of one type."""
         runs: list[tuple[int, int, int]] = []
         for batch in batches:
-            yield
-            first, end, types = (
-                max(batch.first_offset, self._retained_from),
-                batch.last_offset + 1,
-                batch.acknowledge_types,
-            )
+            first, end = max(batch.first_offset, self._retained_from), batch.last_offset + 1
+            types = batch.acknowledge_types
             if first >= end:
                 continue
             self._check_locks(member_id, first, end)
@@ -301,14 +283,10 @@ class InFlightRecords:
                 end = first + len(list(run))
                 runs.append((first, end, acknowledge_type))
                 first = end
-                yield
         return runs
 
     def release_member(self, member_id: str, config: PerShareGroupConfig) -> None:
-        """Release the records of a member whose share session has ended, after any acknowledgement in progress."""
-        if member_id in self._acknowledging:
-            self._acknowledging[member_id] = True
-            return
+        """Release the records of a member whose share session has ended."""
         for entry in self._ranges:
             if entry.member_id == member_id:
                 self._release(entry, config)
@@ -317,11 +295,7 @@ class InFlightRecords:
     def expire_locks(self, now_ms: float, config: PerShareGroupConfig) -> float | None:
         """Release the records whose lock has expired. Return the earliest remaining deadline, if there is one."""
         for entry in self._ranges:
-            if (
-                entry.state == ACQUIRED
-                and entry.lock_deadline_ms <= now_ms
-                and entry.member_id not in self._acknowledging
-            ):
+            if entry.state == ACQUIRED and entry.lock_deadline_ms <= now_ms:
                 self._stats.expired_locks += entry.end - entry.first
                 self._release(entry, config)
         self._advance_start()
@@ -406,8 +380,8 @@ class InFlightRecords:
         return index + 1
 
 
-def validate_acknowledgements(batches: Sequence[AcknowledgementBatch], is_renew_ack: bool) -> Iterator[bool]:
-    """Yield whether each batch only renews locks, or raise ShareError if it is malformed or out of offset order.
+def validate_acknowledgements(batches: Sequence[AcknowledgementBatch], is_renew_ack: bool) -> None:
+    """Raise ShareError if a batch is malformed or out of offset order.
 
     Args:
         batches: One partition's acknowledgements.
@@ -421,4 +395,3 @@ def validate_acknowledgements(batches: Sequence[AcknowledgementBatch], is_renew_
         if min(types) < GAP or max(types) > max_type:
             raise ShareError(ErrorCode.INVALID_REQUEST, "An acknowledgement batch has an invalid acknowledge type.")
         previous_last = last
-        yield min(types) == RENEW

@@ -27,6 +27,7 @@ from odradek.broker.runtime.backoff import Backoff
 from odradek.broker.runtime.instruments import BlockedDeadLetters, ShareStats
 from odradek.broker.runtime.resource_limit import ResourceLimit
 from odradek.broker.runtime.scheduler import Scheduler
+from odradek.broker.runtime.slicing import TimeSlice
 from odradek.broker.runtime.tasks import TaskOwner, start_inline
 from odradek.broker.share.dead_letter_records import DeadLetters
 from odradek.broker.share.in_flight import InFlightRecords, ShareError
@@ -356,12 +357,8 @@ class SharePartition:
         return latest if offset < 0 else min(offset, latest)
 
     async def _write_changes(self) -> None:
-        records = self.records
+        records, time_slice = self.records, TimeSlice()
         while records.changes and self.failure is None:
-            if len(records.changes) > MAX_WRITE_BATCHES:
-                await asyncio.sleep(0)
-                if self.failure is not None:
-                    break
             written_count = min(len(records.changes), MAX_WRITE_BATCHES)
             batches = [batch for batch in records.changes[:written_count] if batch.last_offset >= records.start_offset]
             complete_count = min(records.delivery_complete_count, _INT32_MAX)
@@ -382,6 +379,8 @@ class SharePartition:
             if not self.is_active and self.failure is None:
                 self.is_active = True
                 self.notify()
+            if records.changes:
+                await time_slice.maybe_yield()
         self.is_writing = False
         self._on_idle(self)
 
@@ -392,7 +391,7 @@ class SharePartition:
         """Write dead letters and archive their records, until none is pending."""
         records, dead_letters = self.records, self._services.dead_letters
         blocked = self._services.stats.blocked_dead_letters
-        backoff = Backoff(RETRY_BACKOFF_S, MAX_DEAD_LETTER_BACKOFF_S)
+        backoff, time_slice = Backoff(RETRY_BACKOFF_S, MAX_DEAD_LETTER_BACKOFF_S), TimeSlice()
         while letters := records.list_dead_letters(self.config):
             # Until their state is stored, a new leader could deliver these records again and have them accepted.
             self.save()
@@ -415,7 +414,7 @@ class SharePartition:
                 records.complete_dead_letters(letters, count)
                 self.save()
                 self.notify()
-                await asyncio.sleep(0)
+                await time_slice.maybe_yield()
             else:
                 await backoff.sleep()
                 await self._verify()  # no session may be left to notice that the group has been reset or deleted

@@ -17,7 +17,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from itertools import chain
 from typing import Any, Final
 
 from odradek.broker.api.errors import to_error_code
@@ -46,9 +45,9 @@ from odradek.broker.partition.errors import (
 from odradek.broker.partition.partition import Partition
 from odradek.broker.partition.purgatory import DelayedOperation
 from odradek.broker.runtime.executors import Executors
-from odradek.broker.runtime.slicing import TimeSlice, sliced
+from odradek.broker.runtime.slicing import sliced
 from odradek.broker.security.acl import GROUP_READ, TOPIC_READ
-from odradek.broker.share.in_flight import MAX_STEP_RANGES, ShareError, validate_acknowledgements
+from odradek.broker.share.in_flight import MAX_STEP_RANGES, RENEW, ShareError, validate_acknowledgements
 from odradek.broker.share.partition import SharePartition, ShareServices
 from odradek.config.share_groups import ShareGroupConfig
 from odradek.protocol.errors import ErrorCode
@@ -163,7 +162,7 @@ class ShareFetchApi:
         topics: dict[bytes, list[share_acknowledge.PartitionData]] = {}
         leader_ids: set[int] = set()
         outcomes = await self._acknowledge(session, acknowledgements, request, context)
-        async for key, outcome in sliced(outcomes.items()):
+        for key, outcome in outcomes.items():
             result = share_acknowledge.PartitionData(key[1])
             if outcome is not None:
                 result.error_code, result.error_message = _describe(outcome, context)
@@ -253,20 +252,16 @@ class ShareFetchApi:
         """Apply each partition's acknowledgements, close the session if requested, and wait for the writes."""
         context.continues_after_disconnect = True
         outcomes: Outcomes = dict.fromkeys(acknowledgements)
-        writes, time_slice = [], TimeSlice()
-        for key, batches in acknowledgements.items():
+        writes = []
+        async for key, batches in sliced(acknowledgements.items()):  # one batch may cover thousands of ranges
             try:
-                outcome = await self._acknowledge_partition(
-                    session, key, batches, request.is_renew_ack, context, time_slice
-                )
+                outcome = self._acknowledge_partition(session, key, batches, request.is_renew_ack, context)
             except (ShareError, PartitionError) as failure:
                 outcome = failure.with_traceback(None)
             if isinstance(outcome, asyncio.Future):
                 writes.append((key, outcome))
             else:
                 outcomes[key] = outcome
-            if time_slice.step():
-                await asyncio.sleep(0)
         if request.share_session_epoch == FINAL_EPOCH:
             self.sessions.close(session)
         for key, write in writes:
@@ -274,21 +269,16 @@ class ShareFetchApi:
         context.continues_after_disconnect = False
         return outcomes
 
-    async def _acknowledge_partition(
+    def _acknowledge_partition(
         self,
         session: ShareSession,
         key: TopicIdPartition,
         batches: list[AcknowledgementBatch],
         is_renew_ack: bool,
         context: RequestContext,
-        time_slice: TimeSlice,
     ) -> asyncio.Future[Exception | None] | Exception | None:
-        only_renews = is_renew_ack
         if key[0] in self.fetch.image().topics_by_id:  # Kafka reports an unknown topic id first
-            for is_renewal in validate_acknowledgements(batches, is_renew_ack):
-                only_renews &= is_renewal
-                if time_slice.step():
-                    await asyncio.sleep(0)
+            validate_acknowledgements(batches, is_renew_ack)
         topic = self.resolve_topic(key, context)
         if not batches:
             return None
@@ -299,14 +289,12 @@ class ShareFetchApi:
         if is_renew_ack:
             self.fetch.partitions.ensure_lease()  # a renewal writes nothing, so a new leader would not fence it
             share_partition.start_lock()
-        records, now_ms = share_partition.records, self._scheduler.now_ms()
-        try:
-            for _ in records.acknowledge(session.member_id, batches, share_partition.config, now_ms):
-                if time_slice.step():
-                    await asyncio.sleep(0)
-        finally:  # even a rejected acknowledgement releases the records of a session that has ended meanwhile
-            share_partition.save()
-            share_partition.notify()
+        share_partition.records.acknowledge(
+            session.member_id, batches, share_partition.config, self._scheduler.now_ms()
+        )
+        share_partition.save()
+        share_partition.notify()
+        only_renews = is_renew_ack and all(min(batch.acknowledge_types) == RENEW for batch in batches)
         return share_partition.failure if only_renews else share_partition.when_saved()
 
 
@@ -422,12 +410,9 @@ class DelayedShareFetch(DelayedOperation):
         """Resolve the session's partitions, starting at another one in each epoch so that none is starved."""
         api, group, keys = self._api, self._session.group, list(self._session.partitions)
         start = self._request.share_session_epoch % len(keys) if keys else 0
-        time_slice = TimeSlice()
-        for key in chain(keys[start:], keys[:start]):
-            if time_slice.step():
-                await asyncio.sleep(0)
-                if not self._session.is_open:  # nothing would unload further share-partitions
-                    return
+        async for key in sliced(keys[start:] + keys[:start]):
+            if not self._session.is_open:  # nothing would unload further share-partitions
+                return
             try:
                 topic = api.resolve_topic(key, self._context)
                 if self._session.partitions.get(key) and key in group.partitions:  # new to the session, or failed

@@ -9,7 +9,6 @@ See Kafka's ShareSessionCache and SharePartitionManager.
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable, Collection, Mapping
 from typing import Final
 
@@ -94,8 +93,7 @@ class ShareGroupCache:
                         if member_id not in self.sessions:  # otherwise it has returned, and may be processing them
                             share_partition.release_member(member_id)
                     self._unload_if_unused(share_partition)
-                    if time_slice.step():
-                        await asyncio.sleep(0)
+                    await time_slice.maybe_yield()
         finally:
             self._is_releasing = False
 

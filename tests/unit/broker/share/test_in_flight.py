@@ -50,9 +50,9 @@ def test_random_operations_complete_every_record_exactly_once(rng: random.Random
             batches = [AcknowledgementBatch(first, first + len(types) - 1, types)]
             if any(locks.get(first + index, ("",))[0] != member for index in range(len(types))):
                 with pytest.raises(ShareError):
-                    list(records.acknowledge(member, batches, config, now_ms))
+                    records.acknowledge(member, batches, config, now_ms)
                 continue
-            list(records.acknowledge(member, batches, config, now_ms))
+            records.acknowledge(member, batches, config, now_ms)
             for offset, acknowledge_type in enumerate(types, first):
                 if acknowledge_type == RENEW:
                     locks[offset] = member, now_ms + 20

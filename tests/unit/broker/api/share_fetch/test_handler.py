@@ -267,34 +267,6 @@ async def test_a_fragmented_acknowledgement_is_stored_in_several_writes(queue: Q
     assert len(queue.persister.states[KEY].batches) == count
 
 
-@pytest.mark.parametrize("step", [3, 12, 20], ids=["validating", "checking", "applying"])
-@pytest.mark.parametrize("event", ["expiry", "close", "repeat"])
-async def test_a_large_acknowledgement_yields_and_is_applied_completely_or_not_at_all(
-    queue: Queue, monkeypatch: pytest.MonkeyPatch, step: int, event: str
-) -> None:
-    queue.append(21)
-    await queue.fetch("a")
-    await queue.fetch("b")
-    monkeypatch.setattr(slicing, "SLICE_NS", 0)
-    rows = [(offset, offset, RELEASE if offset % 2 else ACCEPT) for offset in range(20)]
-    acknowledge = asyncio.ensure_future(queue.acknowledge("a", *rows))
-    await settle(step)
-    assert not acknowledge.done()
-    if event == "expiry":
-        advance_loop_time(60)
-    elif event == "close":
-        await queue.acknowledge("a", share_session_epoch=-1)
-    else:
-        await queue.acknowledge("a", (18, 18, RELEASE))
-    error_code = await acknowledge
-    assert (error_code == 0) == (step > 3)
-    assert queue.stats.acknowledged_records[ACCEPT] == (0 if error_code else 10)
-    await advance_and_settle(0.01)
-    if event != "repeat":
-        released = {offset for first, last, _ in (await queue.fetch("b"))[0] for offset in range(first, last + 1)}
-        assert released == (set(range(21)) if error_code else {*range(1, 20, 2), 20})
-
-
 async def test_a_fetch_acquires_a_limited_number_of_ranges_and_batches(queue: Queue) -> None:
     count = 2 * MAX_STEP_RANGES + 2
     queue.append(count)
