@@ -28,7 +28,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection
 from dataclasses import replace
 from functools import cache
 
@@ -38,7 +38,8 @@ from odradek.broker.metadata.errors import MetadataError
 from odradek.broker.metadata.image import NO_LEADER, MetadataImage, PartitionImage, TopicImage
 from odradek.broker.metadata.topic_names import CLUSTER_METADATA, INTERNAL_TOPICS
 from odradek.broker.network.route import EncodedResponse, RequestContext
-from odradek.broker.runtime.slicing import collect, sliced
+from odradek.broker.runtime.slicing import TimeSlice, sliced
+from odradek.broker.runtime.waiting import MaybeAwaitable, then
 from odradek.broker.security.acl import CLUSTER_CREATE, CLUSTER_DESCRIBE, TOPIC_CREATE, TOPIC_DESCRIBE, ResourceType
 from odradek.config.views import BrokerConfig, ListenerConfig
 from odradek.protocol.codec.lazy import ConstantArray, lazy_map
@@ -112,9 +113,7 @@ class TopicMetadataCache:
 
     def get(self, image: MetadataImage, topic: TopicImage) -> MetadataResponseTopic:
         """Return the response entry for a topic, building it if it is not cached."""
-        if (
-            image.end_offset < self._newest_offset
-        ):  # a response that is still being encoded must not evict newer entries
+        if image.end_offset < self._newest_offset:  # an unfinished response must not evict newer entries
             return TopicMetadataCache().get(image, topic)
         self._newest_offset = image.end_offset
         if self._last_seen_topics is not image.topics_by_name or self._last_seen_brokers is not image.brokers:
@@ -308,11 +307,8 @@ def _describe_unknown_topic(name: str) -> DescribeTopicPartitionsResponseTopic:
 
 def _build_invalid_cursor_response(names: list[str]) -> DescribeTopicPartitionsResponse:
     """Set INVALID_REQUEST on every topic, because the response has no top-level error code."""
-    return DescribeTopicPartitionsResponse(
-        topics=lazy_map(
-            lambda name: DescribeTopicPartitionsResponseTopic(error_code=ErrorCode.INVALID_REQUEST, name=name), names
-        )
-    )
+    topics = [DescribeTopicPartitionsResponseTopic(error_code=ErrorCode.INVALID_REQUEST, name=name) for name in names]
+    return DescribeTopicPartitionsResponse(topics=topics)
 
 
 class MetadataApi:
@@ -330,38 +326,27 @@ class MetadataApi:
         self._response_cache_image: MetadataImage | None = None
         self._encoding_lock = asyncio.Lock()  # lets concurrent requests share a response instead of each encoding it
 
-    async def metadata(self, request: MetadataRequest, context: RequestContext) -> MetadataResponse | EncodedResponse:
-        """Return the brokers and the requested topics, which may be all or none."""
-        version = context.api_version
-        requested_topics = request.topics
-        if requested_topics is None or (version == 0 and not requested_topics):
-            await self._refresh_if_describable([None], context)
-            return await self._get_all_topics_response(request, context)
-        image = self._controller.image
-        if unknown := [  # another broker may just have created them
-            (t.name or "") if t.topic_id == ZERO_UUID else None
-            for t in requested_topics
-            if not (t.name in image.topics_by_name if t.topic_id == ZERO_UUID else t.topic_id in image.topics_by_id)
-        ]:
-            await self._refresh_if_describable(unknown, context)
-        topic_ids = [t.topic_id for t in requested_topics if t.topic_id != ZERO_UUID]
-        if version < FIRST_VERSION_WITH_TOPIC_ID_LOOKUP and (
-            topic_ids or any(t.name is None for t in requested_topics)
-        ):
-            topics = lazy_map(_build_invalid_request_entry, requested_topics)
-        elif topic_ids:
-            topics = self._describe_topics_by_id(topic_ids, request, context)
-        else:
-            names = {topic.name or "": None for topic in requested_topics}
-            uncreatable: Collection[str] = ()
-            if unknown and request.allow_auto_topic_creation and self._config.auto_create_topics_enable:
-                uncreatable = await self._auto_create_topics(names, context)
-            topics = self._describe_topics_by_name(names, uncreatable, request, context)
-        return self._build_response(topics, request, context)
+    def metadata(
+        self, request: MetadataRequest, context: RequestContext
+    ) -> MaybeAwaitable[MetadataResponse | EncodedResponse]:
+        """Return the brokers and the requested topics. Only a listing or an unknown topic may have to wait."""
+        version, topics, image = context.api_version, request.topics, self._controller.image
+        if topics is None or (version == 0 and not topics):
+            return self._get_all_topics_response(request, context)
+        topic_ids = {topic.topic_id: None for topic in topics if topic.topic_id != ZERO_UUID}
+        if version < FIRST_VERSION_WITH_TOPIC_ID_LOOKUP and (topic_ids or any(topic.name is None for topic in topics)):
+            return self._build_response([_build_invalid_request_entry(topic) for topic in topics], request, context)
+        if topic_ids:
+            are_known = all(topic_id in image.topics_by_id for topic_id in topic_ids)
+            refreshed = None if are_known else self._refresh_if_describable([], context)
+            return then(refreshed, lambda _: self._describe_topics_by_id(topic_ids, request, context))
+        names = {topic.name or "": None for topic in topics}
+        if unknown := [name for name in names if name not in image.topics_by_name]:
+            creation = self._find_or_create_topics(unknown, request, context)
+            return then(creation, lambda denied: self._describe_topics_by_name(names, denied, request, context))
+        return self._describe_topics_by_name(names, (), request, context)
 
-    async def describe_cluster(
-        self, request: DescribeClusterRequest, context: RequestContext
-    ) -> DescribeClusterResponse:
+    def describe_cluster(self, request: DescribeClusterRequest, context: RequestContext) -> DescribeClusterResponse:
         """List the brokers."""
         if request.endpoint_type != BROKER_ENDPOINT_TYPE:
             return build_endpoint_type_error(request.endpoint_type, BROKER_ENDPOINT_TYPE, context.api_version)
@@ -392,8 +377,7 @@ class MetadataApi:
         self, request: DescribeTopicPartitionsRequest, context: RequestContext
     ) -> DescribeTopicPartitionsResponse:
         """Return one page of partitions, sorted by topic name."""
-        names: list[str | None] = [topic.name for topic in request.topics]
-        await self._refresh_if_describable(names or [None], context)
+        await self._refresh_if_describable([topic.name for topic in request.topics], context)
         return await describe_topic_partitions(
             self._controller.image,
             request,
@@ -402,19 +386,15 @@ class MetadataApi:
             find_problem=self._controller.find_partition_problem,
         )
 
-    async def _refresh_if_describable(self, names: Iterable[str | None], context: RequestContext) -> None:
-        """Wait for the changes of other brokers, unless all these topics are denied. None stands for any topic."""
-        are_describable = await collect(
-            context.could_be_authorized(TOPIC_DESCRIBE)
-            if name is None
-            else context.is_authorized(TOPIC_DESCRIBE, name, audit=False)
-            for name in dict.fromkeys(names)
-        )
-        if any(are_describable):
+    async def _refresh_if_describable(self, names: list[str], context: RequestContext) -> None:
+        """Wait for the changes of other brokers, unless all these topics are denied. An empty list means any topic."""
+        decisions = (context.is_authorized(TOPIC_DESCRIBE, name, audit=False) for name in names)
+        if any(decisions) if names else context.could_be_authorized(TOPIC_DESCRIBE):
             await self._controller.refresh()
 
     async def _get_all_topics_response(self, request: MetadataRequest, context: RequestContext) -> EncodedResponse:
         """Return the encoded all-topics response, which is cached until the image changes."""
+        await self._refresh_if_describable([], context)
         image = self._controller.image
         if self._response_cache_image is not image or len(self._response_cache) >= MAX_CACHED_RESPONSES:
             self._response_cache_image = image
@@ -440,10 +420,9 @@ class MetadataApi:
                     lambda topic: _add_authorized_operations(self._topic_cache.get(image, topic), request, context),
                     visible,
                 )
-                body = bytearray()
-                await collect(
-                    encode_incrementally(self._build_response(topics, request, context), context.api_version, body, {})
-                )
+                response, body, time_slice = self._build_response(topics, request, context), bytearray(), TimeSlice()
+                for _ in encode_incrementally(response, context.api_version, body, {}):
+                    await time_slice.maybe_yield()
                 responses[key] = EncodedResponse(bytes(body), 0 if key[0] >= FIRST_VERSION_WITH_THROTTLE else None)
         return responses[key]
 
@@ -461,14 +440,19 @@ class MetadataApi:
             else AUTHORIZED_OPERATIONS_OMITTED,
         )
 
-    async def _auto_create_topics(self, names: Iterable[str], context: RequestContext) -> set[str]:
-        """Create the missing topics that the client may describe, and return those that it may not create.
+    async def _find_or_create_topics(
+        self, names: list[str], request: MetadataRequest, context: RequestContext
+    ) -> set[str]:
+        """Auto-create the missing topics that the client may describe, and return those that it may not create.
 
         Other failures are only logged. The response then reports UNKNOWN_TOPIC_OR_PARTITION for the topic.
         """
+        await self._refresh_if_describable(names, context)  # another broker may just have created them
+        if not (request.allow_auto_topic_creation and self._config.auto_create_topics_enable):
+            return set()
         existing = self._controller.image.topics_by_name
         missing, uncreatable = [], set()
-        async for name in sliced(names):
+        for name in names:
             if name in existing or not context.is_authorized(TOPIC_DESCRIBE, name, audit=False):
                 continue
             if not (context.is_authorized(CLUSTER_CREATE, audit=False) or context.is_authorized(TOPIC_CREATE, name)):
@@ -492,7 +476,7 @@ class MetadataApi:
 
     def _describe_topics_by_name(
         self, names: Collection[str], uncreatable: Collection[str], request: MetadataRequest, context: RequestContext
-    ) -> list[MetadataResponseTopic]:
+    ) -> MetadataResponse:
         image = self._controller.image
 
         def describe(name: str) -> MetadataResponseTopic:
@@ -510,11 +494,11 @@ class MetadataApi:
             )
             return _add_authorized_operations(MetadataResponseTopic(error_code=code, name=name), request, context)
 
-        return lazy_map(describe, names)
+        return self._build_response(lazy_map(describe, names), request, context)
 
     def _describe_topics_by_id(
-        self, topic_ids: Iterable[bytes], request: MetadataRequest, context: RequestContext
-    ) -> list[MetadataResponseTopic]:
+        self, topic_ids: Collection[bytes], request: MetadataRequest, context: RequestContext
+    ) -> MetadataResponse:
         image = self._controller.image
 
         def describe(topic_id: bytes) -> MetadataResponseTopic:
@@ -524,7 +508,7 @@ class MetadataApi:
                 return MetadataResponseTopic(error_code=code, name=None, topic_id=topic_id)
             return _add_authorized_operations(self._topic_cache.get(image, topic), request, context)
 
-        return lazy_map(describe, dict.fromkeys(topic_ids))
+        return self._build_response(lazy_map(describe, topic_ids), request, context)
 
     def _describe_brokers(self, image: MetadataImage, context: RequestContext) -> list[MetadataResponseBroker]:
         if self._broker_cache_source is not image.brokers:

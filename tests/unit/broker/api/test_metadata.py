@@ -316,3 +316,8 @@ async def test_errors_of_a_cached_topic_are_counted_in_every_response(controller
     for _ in range(2):
         list(encode_incrementally(response, 12, bytearray(), counts))
     assert counts == {ErrorCode.LEADER_NOT_AVAILABLE: 6}
+
+
+async def test_known_topic_is_described_without_waiting(api: MetadataApi) -> None:
+    context = RequestContext(1, PLAINTEXT_LISTENER, "127.0.0.1", 3, 12)
+    assert isinstance(api.metadata(metadata_request("a"), context), MetadataResponse)

@@ -15,6 +15,7 @@ from odradek.broker.metadata.controller.base import Controller, PartitionProblem
 from odradek.broker.metadata.controller.topics import NewTopic
 from odradek.broker.network.route import EncodedResponse, RequestContext
 from odradek.broker.runtime import slicing
+from odradek.broker.runtime.waiting import resolve
 from odradek.broker.security.acl import AclOperation
 from odradek.protocol.codec.serde import decode
 from odradek.protocol.messages.describe_topic_partitions import DescribeTopicPartitionsRequest, RequestCursor
@@ -51,7 +52,7 @@ class SecuredMetadata:
         """Return the authorized operations by topic, for all topics by default."""
         topics = [MetadataRequestTopic(name=name) for name in names] or None
         request = MetadataRequest(topics=topics, include_topic_authorized_operations=True)
-        response = await self.api.metadata(request, self.context(request, 12, **client))
+        response = await resolve(self.api.metadata(request, self.context(request, 12, **client)))
         if isinstance(response, EncodedResponse):
             response = decode(MetadataResponse, 12, response.body)
         return {topic.name: topic.topic_authorized_operations for topic in response.topics}
