@@ -160,8 +160,8 @@ class Purgatory:
                 operation = self._woken.popleft()
                 changed, operation.changed = operation.changed, set()
                 self._check_or_expire(operation, changed)
-                if operation.changed:  # it has used a whole time slice and woken itself to continue
-                    break
+                if operation.changed or len(changed) > MAX_OPERATIONS_PER_ITERATION:
+                    break  # the check was expensive, because it is unfinished or covered many partitions
         finally:
             self._is_check_scheduled = bool(self._woken)
             if self._woken:

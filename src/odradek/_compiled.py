@@ -47,6 +47,7 @@ else:
 MODULES = (
     "odradek.broker.api.dispatcher",
     "odradek.broker.api.fetch.handler",
+    "odradek.broker.api.fetch.list_offsets",
     "odradek.broker.api.fetch.sessions",
     "odradek.broker.api.produce.delayed",
     "odradek.broker.api.produce.handler",

@@ -20,26 +20,20 @@ See KIP-320, KIP-734, KIP-1005, KIP-1023, KafkaApis.handleListOffsetRequest and 
 from __future__ import annotations
 
 import asyncio
-from collections import defaultdict
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from odradek.broker.api.errors import to_error_code
-from odradek.broker.api.fetch.handler import require_remote_reader
+from odradek.broker.api.fetch.timestamps import TimestampSearcher, needs_remote_search, run_concurrently
 from odradek.broker.network.route import RequestContext
-from odradek.broker.partition.errors import RemoteLookupTimeout
 from odradek.broker.partition.manager import PartitionManager
 from odradek.broker.partition.partition import Partition
-from odradek.broker.runtime.executors import Executors, Pool
+from odradek.broker.runtime.executors import Executors
 from odradek.broker.runtime.resource_limit import UNKNOWN_TENANT
-from odradek.broker.runtime.slicing import TimeSlice, sliced
-from odradek.broker.runtime.stalls import unless_stalled
-from odradek.broker.runtime.tasks import TaskOwner
-from odradek.broker.runtime.timeouts import timeout_at
+from odradek.broker.runtime.slicing import sliced
+from odradek.broker.runtime.waiting import MaybeAwaitable, then
 from odradek.broker.security.acl import CLUSTER_ACTION, TOPIC_DESCRIBE
-from odradek.protocol.codec.lazy import lazy_map
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.messages.list_offsets import (
     CONSUMER_REPLICA_ID,
@@ -60,19 +54,14 @@ from odradek.protocol.messages.offset_for_leader_epoch import (
     OffsetForLeaderEpochRequest,
     OffsetForLeaderEpochResponse,
     OffsetForLeaderPartition,
-    OffsetForLeaderTopic,
     OffsetForLeaderTopicResult,
 )
-from odradek.protocol.records.errors import PoolLimitExceeded
-from odradek.storage.env.disk import Disk
-from odradek.storage.errors import LogClosed, RemoteStorageError, StorageError, StorageFailure
-from odradek.storage.log.partition_log import PartitionLog
-from odradek.storage.log.timestamp_search import TimestampAndOffset, TimestampSearch
+from odradek.storage.errors import LogClosed, RemoteStorageError, StorageFailure
 
 if TYPE_CHECKING:
     from odradek.broker.remote.reader import RemoteLogReader
 
-MIN_VERSION_BY_SPECIAL_TIMESTAMP = {
+MIN_VERSION_BY_SPECIAL_TIMESTAMP: Final = {
     LATEST: 1,
     EARLIEST: 1,
     MAX_TIMESTAMP: 7,
@@ -82,26 +71,24 @@ MIN_VERSION_BY_SPECIAL_TIMESTAMP = {
 }
 """The request version that introduced each special timestamp."""
 
-DEFAULT_TIMEOUT_MS = 30_000
+DEFAULT_TIMEOUT_MS: Final = 30_000
 """Timeout for a request that specifies none. Versions before v10 have no timeout field.
 
 With tiered storage, remote.list.offsets.request.timeout.ms applies instead.
 """
 
-MAX_CONCURRENT_REMOTE_SEARCHES = 8
-"""The number of partitions of one request that are searched in the remote tier at a time."""
-
-MAX_SEARCH_ATTEMPTS = 4
+MAX_SEARCH_ATTEMPTS: Final = 4
 """Maximum number of times that one timestamp search is run.
 
 A search is repeated if the log is compacted, truncated or moved to another log directory during the search. The log
 cleaner replaces a segment in several steps, so a single replacement can cause two retries.
 """
-MAX_SEARCHES_PER_DIR = Pool.READ.max_threads // 2
 
 OffsetLookupResult = tuple[int, int, int]
 """(timestamp, offset, leader epoch)"""
 NOT_FOUND: OffsetLookupResult = (-1, -1, -1)
+
+_PendingLookup = tuple[str, ListOffsetsPartition, ListOffsetsPartitionResponse]
 
 
 class ListOffsetsApi:
@@ -117,69 +104,77 @@ class ListOffsetsApi:
     ) -> None:
         self._remote_reader = remote_reader
         self._partitions = partitions
-        self._executors = executors
-        # By log directory. The limits leave threads for the other work in each pool.
-        self._search_slots: dict[str, asyncio.Semaphore] = defaultdict(lambda: asyncio.Semaphore(MAX_SEARCHES_PER_DIR))
-        self._expensive_search_locks: dict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
+        self._searcher = TimestampSearcher(executors, remote_reader)
 
-    async def list_offsets(self, request: ListOffsetsRequest, context: RequestContext) -> ListOffsetsResponse:
-        """Find offsets by timestamp."""
-        time_slice = TimeSlice()
-        occurrences: dict[tuple[str, int], int] = {}  # of the partitions that the client may describe
+    def list_offsets(self, request: ListOffsetsRequest, context: RequestContext) -> MaybeAwaitable[ListOffsetsResponse]:
+        """Find offsets by timestamp. Only searches, and partitions that are not open, may have to wait."""
+        duplicates = _find_duplicates(request)
+        pending: list[_PendingLookup] = []
+        topics = []
         for topic in request.topics:
-            if context.is_authorized(TOPIC_DESCRIBE, topic.name, audit=False):
-                for entry in topic.partitions:
-                    key = topic.name, entry.partition_index
-                    occurrences[key] = occurrences.get(key, 0) + 1
-                    if time_slice.step():
-                        await asyncio.sleep(0)
-            if time_slice.step():
-                await asyncio.sleep(0)
+            rows = []
+            is_authorized = context.is_authorized(TOPIC_DESCRIBE, topic.name)
+            for entry in topic.partitions:
+                key, timestamp = (topic.name, entry.partition_index), entry.timestamp
+                partition = self._partitions.find(key)
+                row = ListOffsetsPartitionResponse(entry.partition_index)
+                if not is_authorized:
+                    row.error_code = ErrorCode.TOPIC_AUTHORIZATION_FAILED
+                elif key in duplicates:
+                    row.error_code = ErrorCode.INVALID_REQUEST
+                elif timestamp < 0 and MIN_VERSION_BY_SPECIAL_TIMESTAMP.get(timestamp, 99) > context.api_version:
+                    row.error_code = ErrorCode.UNSUPPORTED_VERSION
+                elif partition is None or not _is_in_memory(partition, timestamp):
+                    pending.append((topic.name, entry, row))
+                else:
+                    try:
+                        partition.ensure_leader(entry.current_leader_epoch)
+                        self._set_result(row, _get_special_offset(partition, timestamp, request))
+                    except Exception as failure:
+                        row.error_code = self._handle_error(failure, context)
+                rows.append(row)
+            topics.append(ListOffsetsTopicResponse(topic.name, rows))
+        response = ListOffsetsResponse(topics=topics)
+        return self._complete(response, pending, request, context) if pending else response
+
+    def _set_result(self, row: ListOffsetsPartitionResponse, result: OffsetLookupResult) -> None:
+        self._partitions.ensure_lease()
+        row.timestamp, row.offset, row.leader_epoch = result
+
+    async def _complete(
+        self,
+        response: ListOffsetsResponse,
+        pending: list[_PendingLookup],
+        request: ListOffsetsRequest,
+        context: RequestContext,
+    ) -> ListOffsetsResponse:
+        """Run the lookups that may wait: the local ones in sequence, and then the remote ones concurrently."""
         timeout_ms, reader = request.timeout_ms, self._remote_reader
         if timeout_ms <= 0:
             timeout_ms = DEFAULT_TIMEOUT_MS if reader is None else reader.config().list_offsets_timeout_ms
         deadline = asyncio.get_running_loop().time() + timeout_ms / 1000
-        await self._partitions.hosting.wait_until_open(occurrences, timeout_ms)
-        topics = []
+        keys = [(topic, entry.partition_index) for topic, entry, _ in pending]
+        await self._partitions.hosting.wait_until_open(keys, timeout_ms)
         remote_lookups: list[Callable[[], Awaitable[None]]] = []
-
-        async def look_up(name: str, entry: ListOffsetsPartition, response: ListOffsetsPartitionResponse) -> None:
-            try:
-                result = await self._find_offset(name, entry, request, deadline, context.tenant)
-                self._partitions.ensure_lease()
-                response.timestamp, response.offset, response.leader_epoch = result
-            except Exception as failure:
-                response.error_code = self._handle_error(failure, context)
-
-        for topic in request.topics:
-            partition_responses = []
-            is_authorized = context.is_authorized(TOPIC_DESCRIBE, topic.name)
-            for entry in topic.partitions:
-                partition_response = ListOffsetsPartitionResponse(
-                    partition_index=entry.partition_index, timestamp=-1, offset=-1, leader_epoch=-1
-                )
-                if not is_authorized:
-                    partition_response.error_code = ErrorCode.TOPIC_AUTHORIZATION_FAILED
-                elif occurrences.get((topic.name, entry.partition_index), 0) > 1:
-                    partition_response.error_code = ErrorCode.INVALID_REQUEST
-                elif (
-                    entry.timestamp < 0
-                    and MIN_VERSION_BY_SPECIAL_TIMESTAMP.get(entry.timestamp, 99) > context.api_version
-                ):
-                    partition_response.error_code = ErrorCode.UNSUPPORTED_VERSION
-                elif _needs_remote_search(self._partitions.find((topic.name, entry.partition_index)), entry.timestamp):
-                    remote_lookups.append(partial(look_up, topic.name, entry, partition_response))
-                else:
-                    await look_up(topic.name, entry, partition_response)
-                partition_responses.append(partition_response)
-                if time_slice.step():
-                    await asyncio.sleep(0)
-            topics.append(ListOffsetsTopicResponse(name=topic.name, partitions=partition_responses))
-            if time_slice.step():
-                await asyncio.sleep(0)
+        async for lookup in sliced(pending):
+            topic, entry, _ = lookup
+            if needs_remote_search(self._partitions.find((topic, entry.partition_index)), entry.timestamp):
+                remote_lookups.append(partial(self._look_up, lookup, request, context, deadline))
+            else:
+                await self._look_up(lookup, request, context, deadline)
         if remote_lookups:
-            await _run_concurrently(remote_lookups)
-        return ListOffsetsResponse(topics=topics)
+            await run_concurrently(remote_lookups)
+        return response
+
+    async def _look_up(
+        self, lookup: _PendingLookup, request: ListOffsetsRequest, context: RequestContext, deadline: float
+    ) -> None:
+        topic, entry, row = lookup
+        try:
+            result = await self._find_offset(topic, entry, request, deadline, context.tenant)
+            self._set_result(row, result)
+        except Exception as failure:
+            row.error_code = self._handle_error(failure, context)
 
     async def find_offset(self, partition: Partition, timestamp: int) -> int:
         """Return the offset that a read_uncommitted consumer would get, or -1 if there is none.
@@ -217,92 +212,49 @@ class ListOffsetsApi:
             max_offset = _get_max_offset(partition, request)
             try:
                 if entry.timestamp == MAX_TIMESTAMP:
-                    result = await self._find_max_timestamp(partition, deadline, tenant)
+                    result = await self._searcher.find_max_timestamp(partition, deadline, tenant)
                 else:
-                    result = await self._find_by_timestamp(partition, entry.timestamp, max_offset, deadline, tenant)
+                    result = await self._searcher.find_by_timestamp(
+                        partition, entry.timestamp, max_offset, deadline, tenant
+                    )
             except LogClosed:
                 continue  # a segment was renamed, replaced or deleted during the search
             if partition.is_leader and not partition.is_deleted:
                 return result if result is not None and result[1] < max_offset else NOT_FOUND
         raise LogClosed(f"{topic}-{entry.partition_index} was modified during every search attempt")
 
-    async def _find_by_timestamp(
-        self, partition: Partition, timestamp: int, max_offset: int, deadline: float, tenant: str
-    ) -> OffsetLookupResult | None:
-        if _needs_remote_search(partition, timestamp):
-            reader = require_remote_reader(self._remote_reader)
-            result = await _await_remote(reader.timestamps.find_offset(partition, timestamp, tenant), deadline)
-            if result is not None and result.offset < partition.log.log_start_offset:
-                raise LogClosed("the log start offset has passed the result")
-            if result is not None:
-                return result
-        log = partition.log
-        return await self._search_local(log, log.plan_timestamp_search(timestamp, max_offset=max_offset))
-
-    async def _find_max_timestamp(
-        self, partition: Partition, deadline: float, tenant: str
-    ) -> OffsetLookupResult | None:
-        """Search the local log first, so that a segment that local retention deletes meanwhile is not missed."""
-        log = partition.log
-        local = await self._search_local(log, log.plan_max_timestamp_search(log.log_end_offset))
-        if not _needs_remote_search(partition, MAX_TIMESTAMP):
-            return local
-        reader = require_remote_reader(self._remote_reader)
-        search = reader.timestamps.find_max_timestamp(partition, 0 if local is None else local[0], tenant)
-        return await _await_remote(search, deadline) or local
-
-    async def _search_local(self, log: PartitionLog, search: TimestampSearch | None) -> OffsetLookupResult | None:
-        """Run a search of the local segments, or raise LogClosed if they change meanwhile."""
-        if search is None:
-            return None
-        try:
-            result = await unless_stalled(partial(self._search, log.disk, search), log.disk)
-            if log.is_search_valid(search):
-                return result
-        except StorageError:
-            if log.is_search_valid(search):
-                raise
-        raise LogClosed(f"{log.path} was modified during the search")
-
-    async def _search(self, disk: Disk, search: TimestampSearch) -> OffsetLookupResult | None:
-        """Run a search. If it reaches an expensive batch, repeat it where it delays no flush or ordinary search."""
-        search.run_expensive = None
-        with suppress(PoolLimitExceeded):
-            async with self._search_slots[disk.path]:
-                return await self._executors.run(Pool.READ, search.run, disk=disk)
-        search.run_expensive = self._executors.run_serial_blocking
-        async with self._expensive_search_locks[disk.path]:
-            return await self._executors.run(Pool.BACKGROUND, search.run, disk=disk)
-
     def _handle_error(self, failure: Exception, context: RequestContext) -> ErrorCode:
         if isinstance(failure, StorageFailure):
             self._partitions.handle_storage_failure(failure)
         return to_error_code(failure, context)
 
-    async def offset_for_leader_epoch(
+    def offset_for_leader_epoch(
         self, request: OffsetForLeaderEpochRequest, context: RequestContext
-    ) -> OffsetForLeaderEpochResponse:
+    ) -> MaybeAwaitable[OffsetForLeaderEpochResponse]:
         """Return the end offset of each requested leader epoch. Consumers use it to detect truncation."""
         is_broker = context.is_authorized(CLUSTER_ACTION, audit=False)
-        allowed = [
-            topic
-            async for topic in sliced(request.topics)
+        missing = [
+            (topic.topic, entry.partition)
+            for topic in request.topics
             if is_broker or context.is_authorized(TOPIC_DESCRIBE, topic.topic, audit=False)
+            for entry in topic.partitions
+            if self._partitions.find((topic.topic, entry.partition)) is None
         ]
-        requested = ((topic.topic, entry.partition) for topic in allowed for entry in topic.partitions)
-        await self._partitions.hosting.wait_until_open(requested, 0)
+        opened = self._partitions.hosting.wait_until_open(missing, 0) if missing else None
+        return then(opened, lambda _: self._describe_epochs(request, context, is_broker))
 
-        def describe(topic: OffsetForLeaderTopic) -> OffsetForLeaderTopicResult:
+    def _describe_epochs(
+        self, request: OffsetForLeaderEpochRequest, context: RequestContext, is_broker: bool
+    ) -> OffsetForLeaderEpochResponse:
+        topics = []
+        for topic in request.topics:
             if is_broker or context.is_authorized(TOPIC_DESCRIBE, topic.topic):
-                partitions = lazy_map(lambda p: self._get_epoch_end_offset(topic.topic, p, context), topic.partitions)
+                rows = [self._get_epoch_end_offset(topic.topic, entry, context) for entry in topic.partitions]
             else:
                 code = ErrorCode.TOPIC_AUTHORIZATION_FAILED
-                partitions = lazy_map(
-                    lambda p: EpochEndOffset(partition=p.partition, error_code=code), topic.partitions
-                )
-            return OffsetForLeaderTopicResult(topic=topic.topic, partitions=partitions)
-
-        return OffsetForLeaderEpochResponse(topics=lazy_map(describe, request.topics))
+                rows = [EpochEndOffset(partition=entry.partition, error_code=code) for entry in topic.partitions]
+            topics.append(OffsetForLeaderTopicResult(topic=topic.topic, partitions=rows))
+        return OffsetForLeaderEpochResponse(topics=topics)
 
     def _get_epoch_end_offset(
         self, topic: str, requested: OffsetForLeaderPartition, context: RequestContext
@@ -314,7 +266,7 @@ class ListOffsetsApi:
             self._partitions.ensure_lease()
             log, epoch = partition.log, requested.leader_epoch
             # A copied group offset can have an epoch of the source in which nothing was written.
-            is_ahead = log.config.mirror_name and log.latest_epoch < epoch <= partition.leader_epoch
+            is_ahead = bool(log.config.mirror_name) and log.latest_epoch < epoch <= partition.leader_epoch
             partition_response.leader_epoch, partition_response.end_offset = (
                 (epoch, log.log_end_offset) if is_ahead else log.end_offset_for_epoch(epoch)
             )
@@ -323,34 +275,19 @@ class ListOffsetsApi:
         return partition_response
 
 
-def _needs_remote_search(partition: Partition | None, timestamp: int) -> bool:
-    if partition is None or (timestamp < 0 and timestamp != MAX_TIMESTAMP):
-        return False
-    return partition.log.log_start_offset < partition.log.local_log_start_offset
+def _find_duplicates(request: ListOffsetsRequest) -> set[tuple[str, int]]:
+    seen: set[tuple[str, int]] = set()
+    duplicates: set[tuple[str, int]] = set()
+    for topic in request.topics:
+        for entry in topic.partitions:
+            key = topic.name, entry.partition_index
+            (duplicates if key in seen else seen).add(key)
+    return duplicates
 
 
-async def _await_remote(search: Awaitable[TimestampAndOffset | None], deadline: float) -> TimestampAndOffset | None:
-    """Wait for a remote search until the deadline. A download that it has started continues afterwards."""
-    try:
-        async with timeout_at(deadline):
-            return await search
-    except TimeoutError:
-        raise RemoteLookupTimeout from None
-
-
-async def _run_concurrently(lookups: list[Callable[[], Awaitable[None]]]) -> None:
-    remaining, tasks = iter(lookups), TaskOwner("list-offsets")
-
-    async def run_remaining() -> None:
-        async for look_up in sliced(remaining):
-            await look_up()
-
-    try:
-        for _ in range(min(len(lookups), MAX_CONCURRENT_REMOTE_SEARCHES)):
-            tasks.spawn("remote", run_remaining())
-        await tasks.join()
-    finally:
-        await tasks.close()
+def _is_in_memory(partition: Partition, timestamp: int) -> bool:
+    """Return whether a lookup needs no search, either for the timestamp or for the delivery watermark."""
+    return timestamp < 0 and timestamp != MAX_TIMESTAMP and (timestamp != LATEST or partition.log.delivery is None)
 
 
 def _get_max_offset(partition: Partition, request: ListOffsetsRequest) -> int:

@@ -12,6 +12,7 @@ from odradek.broker.api.leader_hints import LeaderHints
 from odradek.broker.api.produce.handler import ProduceApi
 from odradek.broker.partition.partition import Partition
 from odradek.broker.runtime.executors import Executors
+from odradek.broker.runtime.waiting import resolve
 from odradek.config.views import LogConfig
 from odradek.protocol.api_keys import ApiKey
 from odradek.protocol.messages.delete_records import DeleteRecordsPartition, DeleteRecordsRequest, DeleteRecordsTopic
@@ -113,7 +114,7 @@ class ScheduledTopicHarness:
         partition_request = ListOffsetsPartition(partition_index=0, timestamp=timestamp, current_leader_epoch=-1)
         topic = ListOffsetsTopic(name=TOPIC, partitions=[partition_request])
         request = ListOffsetsRequest(**{"replica_id": -1, **options}, topics=[topic], timeout_ms=timeout_ms)
-        response = await self._offsets.list_offsets(request, request_context(ApiKey.LIST_OFFSETS, 11))
+        response = await resolve(self._offsets.list_offsets(request, request_context(ApiKey.LIST_OFFSETS, 11)))
         partition_response = response.topics[0].partitions[0]
         return partition_response.error_code, partition_response.offset
 

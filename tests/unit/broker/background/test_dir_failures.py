@@ -21,6 +21,7 @@ from odradek.broker.partition.errors import PartitionOffline
 from odradek.broker.partition.internal_log import InternalTopicLog
 from odradek.broker.partition.partition import Partition
 from odradek.broker.runtime.executors import Executors
+from odradek.broker.runtime.waiting import resolve
 from odradek.config.views import LogConfig, LogManagerConfig
 from odradek.protocol.api_keys import ApiKey
 from odradek.protocol.messages.list_offsets import ListOffsetsPartition, ListOffsetsRequest, ListOffsetsTopic
@@ -86,7 +87,7 @@ class DirFailureHarness:
         api = ListOffsetsApi(self.host.manager, self.executors)
         request_partition = ListOffsetsPartition(partition_index=self.bad.tp.partition, timestamp=NOW_MS)
         request = ListOffsetsRequest(replica_id=-1, topics=[ListOffsetsTopic(name="t", partitions=[request_partition])])
-        response = await api.list_offsets(request, request_context(ApiKey.LIST_OFFSETS, 5))
+        response = await resolve(api.list_offsets(request, request_context(ApiKey.LIST_OFFSETS, 5)))
         return response.topics[0].partitions[0].error_code
 
     @contextmanager

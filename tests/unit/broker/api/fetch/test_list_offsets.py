@@ -12,6 +12,7 @@ import pytest
 from odradek.broker.api.fetch.list_offsets import MAX_SEARCH_ATTEMPTS, MIN_VERSION_BY_SPECIAL_TIMESTAMP, ListOffsetsApi
 from odradek.broker.partition.partition import Partition
 from odradek.broker.remote.reader import RemoteLogReader
+from odradek.broker.runtime.waiting import resolve
 from odradek.config.views import LogConfig
 from odradek.protocol.api_keys import ApiKey
 from odradek.protocol.errors import ErrorCode
@@ -57,9 +58,11 @@ async def list_offsets(
         )
         for name, index, timestamp in entries
     ]
-    response = await ListOffsetsApi(hosted.manager, hosted.executors, remote_reader).list_offsets(
-        ListOffsetsRequest(replica_id=request.pop("replica_id", -1), topics=topics, **request),
-        request_context(ApiKey.LIST_OFFSETS, version),
+    response = await resolve(
+        ListOffsetsApi(hosted.manager, hosted.executors, remote_reader).list_offsets(
+            ListOffsetsRequest(replica_id=request.pop("replica_id", -1), topics=topics, **request),
+            request_context(ApiKey.LIST_OFFSETS, version),
+        )
     )
     return [
         (result.error_code, result.timestamp, result.offset, result.leader_epoch)
@@ -158,9 +161,11 @@ async def test_offset_for_leader_epoch_returns_epoch_end_offset(hosted: Partitio
 
     async def end_of(epoch: int, *, current: int = -1, topic: str = "t") -> tuple[int, int, int]:
         requested = OffsetForLeaderPartition(partition=0, current_leader_epoch=current, leader_epoch=epoch)
-        response = await ListOffsetsApi(hosted.manager, hosted.executors).offset_for_leader_epoch(
-            OffsetForLeaderEpochRequest(topics=[OffsetForLeaderTopic(topic=topic, partitions=[requested])]),
-            request_context(ApiKey.OFFSET_FOR_LEADER_EPOCH, 4),
+        response = await resolve(
+            ListOffsetsApi(hosted.manager, hosted.executors).offset_for_leader_epoch(
+                OffsetForLeaderEpochRequest(topics=[OffsetForLeaderTopic(topic=topic, partitions=[requested])]),
+                request_context(ApiKey.OFFSET_FOR_LEADER_EPOCH, 4),
+            )
         )
         (result,) = response.topics[0].partitions
         return result.error_code, result.leader_epoch, result.end_offset
@@ -270,3 +275,12 @@ async def test_records_above_the_decompression_limit_are_invalid_records(hosted:
     assert await list_offsets(hosted, ("t", 0, NOW_MS)) == [(0, NOW_MS, 0, 0)]
     assert await list_offsets(hosted, ("t", 0, NOW_MS + 2)) == [(ErrorCode.INVALID_RECORD, -1, -1, -1)]
     assert await list_offsets(hosted, ("t", 0, MAX_TIMESTAMP)) == [(ErrorCode.INVALID_RECORD, -1, -1, -1)]
+
+
+@pytest.mark.parametrize("timestamp", [EARLIEST, LATEST])
+async def test_log_bounds_are_returned_without_waiting(hosted: PartitionHost, timestamp: int) -> None:
+    hosted.create("t")
+    request = ListOffsetsRequest(topics=[ListOffsetsTopic("t", [ListOffsetsPartition(timestamp=timestamp)])])
+    api = ListOffsetsApi(hosted.manager, hosted.executors)
+    response = api.list_offsets(request, request_context(ApiKey.LIST_OFFSETS, LATEST_VERSION))
+    assert response.topics[0].partitions[0].offset == 0

@@ -6,6 +6,7 @@ import asyncio
 
 from odradek.broker.api.fetch.list_offsets import ListOffsetsApi
 from odradek.broker.partition.partition import READ_COMMITTED, Partition, TransactionMarker
+from odradek.broker.runtime.waiting import resolve
 from odradek.protocol.api_keys import ApiKey
 from odradek.protocol.messages.fetch import PartitionData
 from odradek.protocol.messages.list_offsets import ListOffsetsPartition, ListOffsetsRequest, ListOffsetsTopic
@@ -101,7 +102,7 @@ async def test_latest_offset_depends_on_isolation_level(hosted: PartitionHost) -
         requested = ListOffsetsPartition(partition_index=0, timestamp=-1)
         topics = [ListOffsetsTopic(name="t", partitions=[requested])]
         request = ListOffsetsRequest(replica_id=-1, isolation_level=isolation_level, topics=topics)
-        response = await api.list_offsets(request, request_context(ApiKey.LIST_OFFSETS, 5))
+        response = await resolve(api.list_offsets(request, request_context(ApiKey.LIST_OFFSETS, 5)))
         return response.topics[0].partitions[0].offset
 
     assert (await latest(READ_COMMITTED), await latest(0)) == (1, 2)

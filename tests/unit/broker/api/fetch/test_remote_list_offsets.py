@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from odradek.broker.api.fetch.list_offsets import MAX_CONCURRENT_REMOTE_SEARCHES
+from odradek.broker.api.fetch.timestamps import MAX_CONCURRENT_REMOTE_SEARCHES
 from odradek.broker.partition.partition import READ_COMMITTED
 from odradek.broker.remote import timestamps
 from odradek.protocol.errors import ErrorCode
