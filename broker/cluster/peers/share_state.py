@@ -47,7 +47,7 @@ class ShareStateRouter:
 
     async def __call__(self, api_key: ApiKey, key: SharePartitionKey, request: ShareState) -> ShareState:
         """Like `ShareCoordinator.execute`. Without a response, raise COORDINATOR_NOT_AVAILABLE."""
-        node_id = self._coordinator.find_coordinator(key.coordinator_key)
+        node_id = self._coordinator.find_coordinator(key.group_id, key.suffix)
         if node_id in (self._node_id, NO_LEADER):
             return await self._coordinator.execute(api_key, key, request)
         row = await self._batcher.call(node_id, next(self._call_ids), _Call(api_key, key, request), source=key.group_id)

@@ -119,11 +119,12 @@ class Coordinator(ABC, Generic[S]):
         """Fail the requests of the shards whose log is no longer current, and load these shards again."""
         self._runtime.reload_stale()
 
-    def find_coordinator(self, key: str) -> int:
+    def find_coordinator(self, key: str, suffix: str = "") -> int:
         """Return the broker that leads a key's partition.
 
         Args:
             key: Group id or transactional id.
+            suffix: See `partition_for`.
 
         Returns:
             A node id, or NO_LEADER if the partition has no leader, the internal topic does not exist, or this broker's
@@ -131,7 +132,7 @@ class Coordinator(ABC, Generic[S]):
         """
         if self._is_closed or not self._partition_count or not self._log.has_lease():
             return NO_LEADER
-        partition = partition_for(key, self._partition_count)
+        partition = partition_for(key, self._partition_count, suffix)
         if partition in self._runtime:
             return self._node_id
         return self._leaders[partition] if self._leaders else NO_LEADER
@@ -211,7 +212,7 @@ class Coordinator(ABC, Generic[S]):
             self._runtime.submit(partition, operation)
             await asyncio.sleep(0)
 
-    def _resolve_partition(self, key: str, missing_topic_error: Callable[[], Exception]) -> int:
+    def _resolve_partition(self, key: str, missing_topic_error: Callable[[], Exception], suffix: str = "") -> int:
         """Return the partition for a key.
 
         Raises:
@@ -222,4 +223,4 @@ class Coordinator(ABC, Generic[S]):
             raise CoordinatorNotAvailable
         if not self._partition_count:
             raise missing_topic_error() if self._log.has_lease() else CoordinatorNotAvailable()
-        return partition_for(key, self._partition_count)
+        return partition_for(key, self._partition_count, suffix)

@@ -20,7 +20,7 @@ VERSION_SIZE = 2
 logger = logging.getLogger(__name__)
 
 MAX_CACHED_KEY_LENGTH = 256
-"""Group ids and transactional ids longer than this are not cached, to bound memory: an id can be 32 KiB."""
+"""Keys longer than this use only a small cache, to bound memory: an id can be 32 KiB."""
 
 
 def java_string_hash(text: str) -> int:
@@ -32,7 +32,7 @@ def java_string_hash(text: str) -> int:
     return result - (1 << 32) if result >= 1 << 31 else result
 
 
-def partition_for(key: str, partition_count: int) -> int:
+def partition_for(key: str, partition_count: int, suffix: str = "") -> int:
     """Map a coordinator key to a partition of its internal topic.
 
     As in Kafka's Utils.abs, a hash of Integer.MIN_VALUE is treated as 0.
@@ -40,18 +40,22 @@ def partition_for(key: str, partition_count: int) -> int:
     Args:
         key: Group id or transactional id.
         partition_count: Partition count of the internal topic; must be positive.
+        suffix: A short ASCII continuation of the key. Calls that differ only in their suffix hash `key` once.
 
     Returns:
         The partition that stores the key's state.
     """
-    return (_cached_partition_for if len(key) <= MAX_CACHED_KEY_LENGTH else _partition_for)(key, partition_count)
+    compute = _cached_partition_for if len(key) <= MAX_CACHED_KEY_LENGTH else _partition_for
+    return compute(key, partition_count, suffix)
 
 
-def _partition_for(key: str, partition_count: int) -> int:
-    absolute = abs(java_string_hash(key))
+def _partition_for(key: str, partition_count: int, suffix: str = "") -> int:
+    unsigned: int = (_cached_hash(key) * 31 ** len(suffix) + java_string_hash(suffix)) & 0xFFFFFFFF
+    absolute = min(unsigned, (1 << 32) - unsigned)
     return (absolute if absolute < 1 << 31 else 0) % partition_count
 
 
+_cached_hash = lru_cache(maxsize=16)(java_string_hash)
 _cached_partition_for = lru_cache(maxsize=16_384)(_partition_for)
 
 

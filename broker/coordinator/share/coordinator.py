@@ -112,7 +112,7 @@ class ShareCoordinator(Coordinator["ShareCoordinatorShard"]):
         """
         is_write = api_key is ApiKey.WRITE_SHARE_GROUP_STATE
         try:
-            partition = self._resolve_partition(key.coordinator_key, NotCoordinator)
+            partition = self._resolve_partition(key.group_id, NotCoordinator, key.suffix)
             shard = self._runtime.get_shard(partition)
             # The group coordinator does not initialize twice, and applying `latest` twice would skip records.
             needs_flush = (

@@ -40,9 +40,9 @@ class SharePartitionKey(NamedTuple):
     partition: int
 
     @property
-    def coordinator_key(self) -> str:
-        """The key in FindCoordinator. Its hash selects the partition of `__share_group_state`."""
-        return f"{self.group_id}:{format_uuid(self.topic_id)}:{self.partition}"
+    def suffix(self) -> str:
+        """The part of the FindCoordinator key after the group id. The hash of the whole key selects the shard."""
+        return f":{format_uuid(self.topic_id)}:{self.partition}"
 
     @classmethod
     def parse(cls, coordinator_key: str) -> SharePartitionKey:

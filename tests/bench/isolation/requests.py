@@ -21,8 +21,6 @@ MAX_ELEMENTS = 120_000
 """The default of odradek.request.max.elements."""
 LONG_NAME_BYTES = 30_000
 LONG_NAME_COUNT = 50
-LONG_SHARE_KEY_COUNT = 3_000
-"""The share coordinator hashes the long group id for each partition, so the largest request takes over five minutes."""
 USED_PARTITION_BYTES = 10_000
 """Includes an offset, a producer id and an open transaction."""
 
@@ -79,8 +77,6 @@ def largest_requests(key: ApiKey, run: Run) -> None:
         send(run, f"{label} repeated", request, version)
         first_version = next(v for v in supported if path in array_paths(message_type, v))
         counts[path] -= (LONG_NAME_COUNT + 2) * LONG_NAME_BYTES // BYTES_PER_ELEMENT  # long strings count as elements
-        if "SHARE_GROUP_STATE" in key.name:
-            counts[path] = LONG_SHARE_KEY_COUNT
         send(run, f"{label} long names", build_request(message_type, counts, long_name), first_version)
     if versions:
         request = build_request(message_type, counts_along(path, MAX_ELEMENTS + 1), str)

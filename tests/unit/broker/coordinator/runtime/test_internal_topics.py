@@ -47,6 +47,15 @@ async def test_concurrent_callers_create_topic_once_and_failure_is_retriable() -
     assert await topics.ensure_exists("x") is True
 
 
+@pytest.mark.parametrize("key", ["", "polygene", "\U0001f600" * 300], ids=len)
+def test_key_is_hashed_once_for_many_suffixes(key: str) -> None:
+    suffixes = ["lubricants", *(f":{'A' * 22}:{index}" for index in range(20))]
+    expected = [abs(java_string_hash(key + suffix)) % (1 << 31) % 50 for suffix in suffixes]
+    internal_topics._cached_hash.cache_clear()
+    assert [partition_for(key, 50, suffix) for suffix in suffixes] == expected
+    assert internal_topics._cached_hash.cache_info().misses <= 1
+
+
 def test_long_key_is_not_cached() -> None:
     internal_topics._cached_partition_for.cache_clear()
     key = "remembered".ljust(internal_topics.MAX_CACHED_KEY_LENGTH, "x")

@@ -136,8 +136,8 @@ def test_combined_batches_match_a_model_of_single_offsets() -> None:
 
 
 def test_coordinator_keys() -> None:
-    assert KEY.coordinator_key == "g:1:AQEBAQEBAQEBAQEBAQEBAQ:0"
-    assert SharePartitionKey.parse(KEY.coordinator_key) == KEY
+    assert KEY.group_id + KEY.suffix == "g:1:AQEBAQEBAQEBAQEBAQEBAQ:0"
+    assert SharePartitionKey.parse(KEY.group_id + KEY.suffix) == KEY
     for invalid in ("g", "g:x:0", " :AQEBAQEBAQEBAQEBAQEBAQ:0", "g:AQEBAQEBAQEBAQEBAQEBAQ:2147483648"):
         with pytest.raises(ValueError):
             SharePartitionKey.parse(invalid)
