@@ -44,9 +44,7 @@ class ControllerDescribeClusterApi:
         self._image = image
         self._node_id = node_id
 
-    async def describe_cluster(
-        self, request: DescribeClusterRequest, context: RequestContext
-    ) -> DescribeClusterResponse:
+    def describe_cluster(self, request: DescribeClusterRequest, context: RequestContext) -> DescribeClusterResponse:
         """Return this node as the only controller, with the advertised address of the request's listener."""
         try:
             authorize(context, CLUSTER_ALTER)

@@ -9,7 +9,8 @@ With `--memory-mb 512`, each broker and its child processes run in their own cgr
 anonymous memory, sampled every 10 ms. This usually needs root. Otherwise, "Peak" is the RSS of the broker's process.
 
 `--loads` also prints each load. "Loop CPU" is the most CPU time that the event loop thread used during one round trip.
-Unlike the wait, it hardly depends on other work on the machine.
+Unlike the wait, it hardly depends on other work on the machine. `many-topics` sends the largest requests of real
+clients, for which it should stay below 100 ms (docs/design/adr/0021-bounded-requests.md).
 
 `--only life` selects ordinary applications that run for months, `--only tenant` the attacks on each limit and route,
 and `--only combined` several attacks at the same time.

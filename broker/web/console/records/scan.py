@@ -25,7 +25,7 @@ from operator import attrgetter
 from typing import NamedTuple
 
 from odradek.broker.runtime.executors import RunInExecutor
-from odradek.broker.runtime.slicing import sliced
+from odradek.broker.runtime.slicing import SLICE_NS, sliced
 from odradek.broker.runtime.threads import current_threads
 from odradek.broker.schemas.formats.framing import HEADER_BYTES, read_schema_id
 from odradek.broker.web.console.client import QuotaExceeded
@@ -55,7 +55,7 @@ REQUEST_BYTES = 256 << 20
 """A request starts no further fetch after this time, or after fetching and decompressing this much."""
 BATCH_TIME_S = 5.0
 """A batch that takes longer to search is reported as unreadable."""
-MIN_TIME_SLICE_S, MAX_TIME_SLICE_S = 0.00005, 0.002
+MIN_TIME_SLICE_S, MAX_TIME_SLICE_S = 0.00005, SLICE_NS / 1e9
 BUSY_TIME_SLICE_RATIO = 0.25
 """On a busy broker, a time slice lasts this fraction of the time that other work took since the previous time slice.
 
