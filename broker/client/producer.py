@@ -43,7 +43,8 @@ from odradek.protocol.messages.init_producer_id import InitProducerIdRequest
 from odradek.protocol.messages.produce import (
     PartitionProduceResponse,
 )
-from odradek.protocol.records.builder import build_batch, build_key_value_batch
+from odradek.protocol.records.builder import build_batch
+from odradek.protocol.records.key_value import build_key_value_batch
 from odradek.protocol.records.partitioner import partition_for_key
 
 KEY_CACHE_SIZE = 8192
@@ -129,7 +130,7 @@ class ProducerBatch:
         producer_id, epoch = id_and_epoch
         if not codec and not any(record[2] for record in self.records):
             return build_key_value_batch(
-                self.records,  # type: ignore[arg-type]  # all headers are empty
+                [(key, value, None) for key, value, _ in self.records],
                 timestamp=self.timestamp_ms,
                 producer_id=producer_id,
                 producer_epoch=epoch,

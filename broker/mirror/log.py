@@ -32,10 +32,11 @@ from odradek.protocol.records.batch import (
     header_from_fields,
     parse_header,
 )
-from odradek.protocol.records.builder import assemble_batch, build_key_value_batch
+from odradek.protocol.records.builder import assemble_batch
 from odradek.protocol.records.compression import CompressionType
 from odradek.protocol.records.control import parse_marker
 from odradek.protocol.records.errors import RecordsError
+from odradek.protocol.records.key_value import build_key_value_batch
 from odradek.storage.errors import CorruptRecord, InvalidRecord, StorageError
 from odradek.storage.log.append import BatchSet
 from odradek.storage.log.partition_log import PartitionLog

@@ -7,43 +7,19 @@ from collections.abc import AsyncIterator, Callable
 from functools import partial
 
 from odradek.broker.partition.errors import NotLeader, PartitionOffline
+from odradek.broker.partition.internal_scan import scan_partition
 from odradek.broker.partition.manager import PartitionManager, to_timeout_s
 from odradek.broker.partition.partition import Partition, TransactionMarker
-from odradek.broker.partition.segment_check import run_check
 from odradek.broker.partition.transactions import get_writable_partition
-from odradek.broker.runtime.descriptors import RETRY_BACKOFF_S, retry_transient
-from odradek.broker.runtime.executors import Executors, Pool
+from odradek.broker.runtime.descriptors import RETRY_BACKOFF_S
+from odradek.broker.runtime.executors import Executors
+from odradek.broker.runtime.waiting import MaybeAwaitable, resolve
 from odradek.config.constants import LONG_MAX
-from odradek.protocol.records.batch import parse_prefix
-from odradek.protocol.records.control import build_marker
-from odradek.protocol.records.errors import CorruptBatch
-from odradek.storage.errors import StorageFailure
 from odradek.storage.log.validator import try_skip_validation
 from odradek.storage.producers.verification import VerificationGuard
-from odradek.storage.segment.log_file import find_last_batch
-from odradek.storage.segment.region import Region
-from odradek.storage.segment.txn_index import AbortedTxn
 from odradek.storage.types import AppendOrigin, TopicPartition
 
 OFFLINE_RETRY_S = 0.5
-LOAD_BUFFER_BYTES = 1024 * 1024
-"""Size of each read while a coordinator loads its state."""
-
-
-def _abort_marker(txn: AbortedTxn) -> bytes:
-    marker = build_marker(
-        is_abort=True,
-        producer_id=txn.producer_id,
-        producer_epoch=0,
-        coordinator_epoch=0,
-        timestamp=0,
-        base_offset=txn.last_offset,
-    )
-    return bytes(marker)
-
-
-def _find_lost_aborts(partition: Partition, offsets: range) -> list[AbortedTxn]:
-    return [txn for txn in partition.log.transactions.aborts_without_marker() if txn.last_offset in offsets]
 
 
 class InternalTopicLog:
@@ -54,7 +30,7 @@ class InternalTopicLog:
         self._partitions = partitions
         self._executors = executors
         self._opened: dict[int, tuple[Partition, int]] = {}  # with the leader epoch at that time
-        self.has_lease = partitions.hosting.has_lease
+        self.has_lease: Callable[[], bool] = partitions.hosting.has_lease
 
     async def open(self, partition: int, is_cancelled: Callable[[], bool]) -> None:
         """Wait until a partition is open, this broker has its lease, and earlier appends have been committed.
@@ -101,8 +77,10 @@ class InternalTopicLog:
             and self.has_lease()
         )
 
-    async def append(self, partition: int, batch: bytearray, verification: VerificationGuard | None = None) -> int:
-        """Append a batch and wait until the high watermark has passed it.
+    def append(
+        self, partition: int, batch: bytearray, verification: VerificationGuard | None = None
+    ) -> MaybeAwaitable[int]:
+        """Append a batch. The result is available once the high watermark has passed it.
 
         Waits for any flush that the topic config requires, and while a log directory move replaces the log. Unlike a
         Produce request it is not paused when the disk falls behind, because coordinator writes are small and urgent.
@@ -119,9 +97,8 @@ class InternalTopicLog:
             StorageError: The batch was rejected or the write failed.
         """
         hosted_partition = self._partitions.get(self._topic, partition)
-        while hosted_partition.durability.is_replacing_log:
-            await hosted_partition.durability.wait_for_append_capacity()
-            hosted_partition = self._partitions.get(self._topic, partition)
+        if hosted_partition.durability.is_replacing_log:
+            return _retry_after_move(hosted_partition, partial(self.append, partition, batch, verification))
         validated = try_skip_validation(batch, hosted_partition.log.config)
         if verification is None:
             result = hosted_partition.append(batch, origin=AppendOrigin.COORDINATOR, validated=validated)
@@ -130,10 +107,10 @@ class InternalTopicLog:
                 result = hosted_partition.append(batch, origin=AppendOrigin.COORDINATOR, validated=validated)
         end_offset = result.last_offset + 1
         if hosted_partition.durability.is_awaiting_disk(end_offset):
-            await self._wait_for_outcome(hosted_partition, end_offset)
+            return self._wait_for_outcome(hosted_partition, end_offset)
         return end_offset
 
-    async def _wait_for_outcome(self, hosted_partition: Partition, end_offset: int) -> None:
+    async def _wait_for_outcome(self, hosted_partition: Partition, end_offset: int) -> int:
         index = hosted_partition.tp.partition
         opened = self._opened.get(index)
         try:
@@ -142,16 +119,16 @@ class InternalTopicLog:
             if self._opened.get(index) is opened:
                 self._opened.pop(index, None)
             raise
+        return end_offset
 
-    async def append_marker(self, partition: int, marker: TransactionMarker) -> int:
-        """Append a transaction marker. Waits and raises like `append`.
-
-        Returns:
-            The offset after the marker.
-        """
-        hosted_partition = await get_writable_partition(self._partitions, TopicPartition(self._topic, partition))
+    def append_marker(self, partition: int, marker: TransactionMarker) -> MaybeAwaitable[int]:
+        """Append a transaction marker, and return the offset after it. Waits and raises like `append`."""
+        hosted_partition = self._partitions.get(self._topic, partition)
+        if hosted_partition.durability.is_replacing_log:
+            return _retry_after_move(hosted_partition, partial(self.append_marker, partition, marker))
         end_offset = hosted_partition.append_marker(marker).last_offset + 1
-        await self._wait_for_outcome(hosted_partition, end_offset)
+        if hosted_partition.durability.is_awaiting_disk(end_offset):
+            return self._wait_for_outcome(hosted_partition, end_offset)
         return end_offset
 
     async def flush(self, partition: int) -> None:
@@ -175,13 +152,13 @@ class InternalTopicLog:
         if offset > hosted_partition.log.log_start_offset:
             await self._partitions.hosting.advance_log_starts({hosted_partition: offset}, to_timeout_s(0))
 
-    async def scan(self, partition: int, offsets: range = range(LONG_MAX)) -> AsyncIterator[bytes]:
-        """Yield a partition's batches. Reads run in an executor, since the page cache may be cold.
+    def scan(self, partition: int, offsets: range = range(LONG_MAX)) -> AsyncIterator[bytes]:
+        """Iterate over a partition's batches. Reads run in an executor, since the page cache may be cold.
 
         Args:
             offsets: The offsets of interest. The first and the last chunk may include others.
 
-        Yields:
+        Returns:
             Chunks of complete batches, from the log start offset to the high watermark.
 
         Raises:
@@ -189,61 +166,14 @@ class InternalTopicLog:
             CorruptBatch: A batch header is invalid.
             LogClosed: The partition was closed during the scan.
         """
-        hosted_partition = self._partitions.get(self._topic, partition)
-        offset = max(offsets.start, hosted_partition.log.log_start_offset)
-        try:
-            await self._check_segments(hosted_partition)
-            while offset < min(offsets.stop, hosted_partition.log.high_watermark):
-                if hosted_partition.failure is not None:
-                    raise hosted_partition.failure
-                data = await self._read(hosted_partition, offset)
-                if not data and await self._check_segments(hosted_partition):  # the read has found new damage
-                    continue
-                if skipped := range(offset, parse_prefix(data).base_offset if data else LONG_MAX):
-                    # Replace damaged abort markers, or the producer's next commit would apply the aborted records.
-                    for txn in await retry_transient(partial(_find_lost_aborts, hosted_partition, skipped)):
-                        yield _abort_marker(txn)
-                if not data:
-                    return
-                last = find_last_batch(data)
-                if last is None or last.last_offset < offset:
-                    raise CorruptBatch(f"no complete batch at offset {offset} of {hosted_partition.log.path}")
-                yield data[: last.start + last.size]
-                offset = last.last_offset + 1
-        except StorageFailure as failure:
-            self._partitions.handle_storage_failure(failure)
-            raise
-
-    async def _check_segments(self, hosted_partition: Partition) -> bool:
-        """Check the untrusted segments, and return whether there were any."""
-        log, has_checked = hosted_partition.log, False
-        for check in log.plan_checks(lambda segment: not segment.is_trusted):
-            await run_check(check, partial(self._executors.run, Pool.READ, disk=log.disk))
-            has_checked = True
-        return has_checked
-
-    async def _read(self, hosted_partition: Partition, offset: int) -> bytes:
-        log = hosted_partition.log
-
-        def locate() -> Region | None:
-            nonlocal log
-            log = hosted_partition.log  # a log directory move may replace it between two attempts
-            result = log.read(offset, max_bytes=LOAD_BUFFER_BYTES, max_offset=log.high_watermark, min_one_batch=True)
-            return result.region
-
-        try:
-            region = await retry_transient(locate)
-            if region is None:
-                return b""
-            try:
-                read = partial(region.read, log.config.read_buffer_cap_bytes)
-                return await self._executors.run(Pool.READ, read, disk=log.disk)
-            finally:
-                region.release()
-        except OSError as error:
-            raise StorageFailure(f"cannot read {log.path}: {error}", log.path) from error
+        return scan_partition(self._partitions, self._partitions.get(self._topic, partition), offsets, self._executors)
 
     def leader_epoch(self, partition: int) -> int:
         """Return the leader epoch in which a partition was opened, or -1 if it is not open."""
         opened = self._opened.get(partition)
         return -1 if opened is None else opened[1]
+
+
+async def _retry_after_move(partition: Partition, append: Callable[[], MaybeAwaitable[int]]) -> int:
+    await partition.durability.wait_for_append_capacity()
+    return await resolve(append())

@@ -27,6 +27,7 @@ from odradek.broker.runtime.executors import Executors
 from odradek.broker.runtime.slicing import sliced
 from odradek.broker.runtime.tasks import TaskOwner
 from odradek.broker.runtime.timeouts import timeout
+from odradek.broker.runtime.waiting import resolve
 from odradek.protocol.records.errors import RecordsError
 from odradek.storage.env.clock import Clock, Rng
 from odradek.storage.errors import CorruptCatalog, ForeignCatalog, RemoteStorageError, StorageError, StorageFailure
@@ -332,7 +333,7 @@ class TopicBasedCatalog:
                 continue
             try:
                 if values := [value async for value in sliced(self._encode(change, encoder))]:
-                    await self._log.append(CATALOG_PARTITION.partition, encoder.build_batch(values))
+                    await resolve(self._log.append(CATALOG_PARTITION.partition, encoder.build_batch(values)))
             except RemoteStorageError as conflict:
                 self._reject(change, str(conflict))
             except StorageFailure as error:
@@ -417,7 +418,7 @@ class TopicBasedCatalog:
             partition.log.roll()
             start_offset = partition.log.log_end_offset
             async for batch in sliced(encoder.build_snapshot(segments, self._writers, start_offset)):
-                await self._log.append(CATALOG_PARTITION.partition, batch)
+                await resolve(self._log.append(CATALOG_PARTITION.partition, batch))
         except StorageFailure as failure:
             self._partitions.handle_storage_failure(failure)
             logger.warning("cannot write a catalog snapshot reason=%s", failure)

@@ -1,7 +1,6 @@
 """Building of v2 record batches, for records that the broker writes or re-encodes."""
 
 from collections.abc import Iterable, Sequence
-from functools import lru_cache
 from struct import Struct
 
 from odradek.protocol.records.batch import (
@@ -101,86 +100,6 @@ def build_batch(
         record_count=len(records),
     )
     return assemble_batch(header, compress(codec, encoded_records, level) if codec else encoded_records)
-
-
-def build_key_value_batch(
-    records: Sequence[tuple[bytes | None, bytes | None, bytes | None]],
-    *,
-    timestamp: int,
-    base_offset: int = 0,
-    leader_epoch: int = NO_LEADER_EPOCH,
-    producer_id: int = NO_PRODUCER_ID,
-    producer_epoch: int = NO_PRODUCER_EPOCH,
-    base_sequence: int = NO_SEQUENCE,
-    is_transactional: bool = False,
-    is_control: bool = False,
-) -> bytearray:
-    """Build an uncompressed batch with one timestamp, several times faster than build_batch.
-
-    Args:
-        records: One or more 3-tuples of a key, a value and the encoded headers with their count. Each may be None.
-        timestamp: Epoch milliseconds for all records.
-        leader_epoch: Partition leader epoch, or -1.
-        producer_id: Producer ID, or -1.
-        producer_epoch: Producer epoch, or -1.
-        base_sequence: Sequence number of the first record, or -1.
-
-    Returns:
-        A writable batch.
-    """
-    assert records, "a batch holds at least one record"
-    parts = [_HEADER_PLACEHOLDER]
-    for delta, (key, value, headers) in enumerate(records):
-        headers = headers or b"\0"
-        encoded_offset_delta = _cached_varint(delta)
-        if key is None:
-            key, encoded_key_length = b"", _NULL_LENGTH
-        else:
-            encoded_key_length = _cached_varint(len(key))
-        # The attributes and the timestamp delta are one zero byte each.
-        size = 2 + len(headers) + len(encoded_offset_delta) + len(encoded_key_length) + len(key)
-        if value is None:
-            parts += (
-                _cached_varint(size + 1),
-                b"\0\0",
-                encoded_offset_delta,
-                encoded_key_length,
-                key,
-                _NULL_LENGTH,
-                headers,
-            )
-        else:
-            encoded_value_length = _cached_varint(len(value))
-            size += len(encoded_value_length) + len(value)
-            parts += (
-                _cached_varint(size),
-                b"\0\0",
-                encoded_offset_delta,
-                encoded_key_length,
-                key,
-                encoded_value_length,
-                value,
-                headers,
-            )
-    batch = bytearray().join(parts)
-    attributes = (TRANSACTIONAL_BIT if is_transactional else 0) | (CONTROL_BIT if is_control else 0)
-    header_fields = (
-        attributes,
-        len(records) - 1,
-        timestamp,
-        timestamp,
-        producer_id,
-        producer_epoch,
-        base_sequence,
-        len(records),
-    )
-    HEADER.pack_into(batch, 0, base_offset, len(batch) - LOG_OVERHEAD, leader_epoch, MAGIC_V2, 0, *header_fields)
-    _UINT32.pack_into(batch, CRC_OFFSET, crc32c(memoryview(batch)[CRC_DATA_START:]))
-    return batch
-
-
-_cached_varint = lru_cache(maxsize=4096)(encode_varint)
-_HEADER_PLACEHOLDER = bytes(HEADER_SIZE)
 
 
 def assemble_batch(header: BatchHeader, payload: bytes | bytearray | memoryview) -> bytearray:

@@ -10,8 +10,8 @@ from typing import NamedTuple
 
 from odradek.protocol.records import Buffer
 from odradek.protocol.records.batch import NO_LEADER_EPOCH, BatchHeader, parse_header
-from odradek.protocol.records.builder import build_key_value_batch
 from odradek.protocol.records.errors import InvalidBatch
+from odradek.protocol.records.key_value import build_key_value_batch
 from odradek.protocol.records.record import iter_records, iter_uncompressed_records, read_uncompressed_records
 
 _KEY = Struct(">hh")

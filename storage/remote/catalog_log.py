@@ -20,9 +20,9 @@ from typing import Final
 
 from odradek.protocol.errors import ProtocolError
 from odradek.protocol.records.batch import CONTROL_BIT
-from odradek.protocol.records.builder import build_key_value_batch
 from odradek.protocol.records.compression import MAX_DECOMPRESSED_BYTES
 from odradek.protocol.records.errors import RecordsError
+from odradek.protocol.records.key_value import build_key_value_batch
 from odradek.protocol.stored.framing import decode_metadata_record, encode_metadata_record
 from odradek.protocol.stored.remote_log import (
     RECORDS,

@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 
 from odradek.broker.coordinator.group import records
 from odradek.broker.coordinator.group.records import CommittedOffset, OffsetKey
-from odradek.broker.coordinator.runtime.replay import ShardReplayer
+from odradek.broker.coordinator.runtime.loader import ShardReplayer
 from odradek.protocol.codec.serde import decode
 from odradek.protocol.errors import ProtocolError
 from odradek.protocol.records.builder import build_batch

@@ -51,9 +51,9 @@ from odradek.broker.coordinator.group.records import CommittedOffset
 from odradek.broker.coordinator.group.shard import CommitRequest, GroupCoordinatorShard
 from odradek.broker.coordinator.group.sizes import ENTRY_BYTES
 from odradek.broker.coordinator.runtime.base import Coordinator
-from odradek.broker.coordinator.runtime.interfaces import CoordinatorLog, CoordinatorResult
+from odradek.broker.coordinator.runtime.context import TransactionalWrite
+from odradek.broker.coordinator.runtime.interfaces import CoordinatorLog, CoordinatorResult, TaskSpawner
 from odradek.broker.coordinator.runtime.internal_topics import InternalTopicCreator, partition_for
-from odradek.broker.coordinator.runtime.runtime import MAX_CHUNK_RECORDS, TaskSpawner, TransactionalWrite
 from odradek.broker.coordinator.runtime.timers import TimeSource
 from odradek.broker.metadata.image import GROUP_RESOURCE, NO_LEADER, MetadataDelta, MetadataImage
 from odradek.broker.partition.errors import NotLeader, PartitionError
@@ -586,10 +586,10 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
             raise TransactionVerificationFailed(verification)
         if self._runtime.get_shard(partition) is not shard:  # a reopened log would reject the guard with a fatal error
             raise NotCoordinator
-        return await self._runtime.execute_in_transaction(
+        return await self._runtime.execute(
             partition,
             lambda shard: shard.commit_transactional_offsets(request),
-            TransactionalWrite(producer.producer_id, producer.producer_epoch, verification),
+            transaction=TransactionalWrite(producer.producer_id, producer.producer_epoch, verification),
             tenant=request.principal,
             size_bytes=_commit_bytes(request),
         )
@@ -606,7 +606,7 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
             NotLeader: The partition has no active shard on this broker.
         """
         try:
-            await self._runtime.end_transaction(partition, marker)
+            await self._runtime.execute(partition, lambda shard: CoordinatorResult(None), transaction=marker)
         except CoordinatorError as error:
             raise NotLeader(NO_LEADER, NO_LEADER_EPOCH) from error
 
@@ -826,7 +826,7 @@ def _commit_bytes(request: CommitRequest) -> int:
 
 
 def _chunk_size(group_id: str) -> int:
-    return min(MAX_CHUNK_RECORDS, MAX_CHUNK_KEY_BYTES // (len(group_id) + 1))
+    return min(2_000, MAX_CHUNK_KEY_BYTES // (len(group_id) + 1))
 
 
 async def _run_in_chunks(

@@ -88,9 +88,7 @@ def offset_record(key: OffsetKey, committed: CommittedOffset) -> CoordinatorReco
     headers = _MIRROR_HEADERS if committed.is_mirrored else NO_HEADERS
     if committed.expire_timestamp_ms == NO_TIMESTAMP:
         parsed = _new_tuple(ParsedOffset, (key, committed))
-        return _new_tuple(
-            CoordinatorRecord, (_encode_offset_key(key), _encode_offset_value(committed), parsed, headers)
-        )
+        return CoordinatorRecord(_encode_offset_key(key), _encode_offset_value(committed), parsed, headers)
     value = OffsetCommitValue(
         offset=committed.offset,
         metadata=committed.metadata,

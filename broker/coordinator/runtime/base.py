@@ -16,10 +16,15 @@ from itertools import chain
 from typing import ClassVar, Generic, TypeVar
 
 from odradek.broker.coordinator.errors import CoordinatorLoadInProgress, CoordinatorNotAvailable
-from odradek.broker.coordinator.runtime.interfaces import CoordinatorLog, CoordinatorResult, CoordinatorShard
+from odradek.broker.coordinator.runtime.interfaces import (
+    CoordinatorLog,
+    CoordinatorResult,
+    CoordinatorShard,
+    TaskSpawner,
+)
 from odradek.broker.coordinator.runtime.internal_topics import InternalTopicCreator, leaders_if_changed, partition_for
 from odradek.broker.coordinator.runtime.retries import submit_with_retries
-from odradek.broker.coordinator.runtime.runtime import CoordinatorRuntime, TaskSpawner
+from odradek.broker.coordinator.runtime.runtime import CoordinatorRuntime
 from odradek.broker.coordinator.runtime.timers import TimerQueue, TimeSource
 from odradek.broker.metadata.image import NO_LEADER, MetadataDelta, MetadataImage
 from odradek.broker.runtime.limits import ResourceLimits

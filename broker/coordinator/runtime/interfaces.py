@@ -13,18 +13,18 @@ Mirrors Kafka's CoordinatorShard and CoordinatorResult.
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable, Iterator, Sequence
-from dataclasses import dataclass
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Sequence
 from itertools import islice
-from typing import Any, Generic, NamedTuple, Protocol, TypeVar
+from typing import Any, Final, Generic, Protocol, TypeVar
 
 from odradek.broker.partition.partition import TransactionMarker
+from odradek.broker.runtime.waiting import MaybeAwaitable
 from odradek.protocol.errors import ErrorCode
 from odradek.storage.producers.verification import VerificationGuard
 
 R = TypeVar("R")
 
-NO_HEADERS = b"\0"
+NO_HEADERS: Final = b"\0"
 
 WriteCallback = Callable[[ErrorCode], None]
 """Called after a write with NONE if it was committed, otherwise with the error for the client."""
@@ -42,8 +42,10 @@ class CoordinatorLog(Protocol):
     def has_lease(self) -> bool:
         """Return whether this broker knows which partitions it leads. Always True on a single node."""
 
-    async def append(self, partition: int, batch: bytearray, verification: VerificationGuard | None = None) -> int:
-        """Append a batch and wait until the high watermark passes it.
+    def append(
+        self, partition: int, batch: bytearray, verification: VerificationGuard | None = None
+    ) -> MaybeAwaitable[int]:
+        """Append a batch. The result is available once the high watermark has passed it.
 
         Args:
             partition: Partition of the internal topic.
@@ -53,8 +55,8 @@ class CoordinatorLog(Protocol):
             The offset after the last appended record.
         """
 
-    async def append_marker(self, partition: int, marker: TransactionMarker) -> int:
-        """Append a transaction marker, wait until the high watermark passes it, and return the offset after it."""
+    def append_marker(self, partition: int, marker: TransactionMarker) -> MaybeAwaitable[int]:
+        """Append a transaction marker like `append`."""
 
     async def flush(self, partition: int) -> None:
         """Wait until the batches appended so far would survive a power failure."""
@@ -69,7 +71,14 @@ class CoordinatorLog(Protocol):
         """Return the leader epoch in which the partition was opened. It is also the coordinator epoch."""
 
 
-class CoordinatorRecord(NamedTuple):
+class TaskSpawner(Protocol):
+    """Starts background tasks. Implemented by `TaskOwner`."""
+
+    def spawn(self, name: str, coroutine: Coroutine[Any, Any, Any]) -> Any:
+        """Run a coroutine as a named task."""
+
+
+class CoordinatorRecord:
     """A record in an internal topic.
 
     Attributes:
@@ -79,13 +88,15 @@ class CoordinatorRecord(NamedTuple):
         headers: The encoded record headers, including their count.
     """
 
-    key: bytes
-    value: bytes | None
-    parsed: Any = None
-    headers: bytes = NO_HEADERS
+    __slots__ = ("headers", "key", "parsed", "value")
+
+    def __init__(self, key: bytes, value: bytes | None, parsed: Any = None, headers: bytes = NO_HEADERS) -> None:
+        self.key = key
+        self.value = value
+        self.parsed = parsed
+        self.headers = headers
 
 
-@dataclass(slots=True)
 class CoordinatorResult(Generic[R]):
     """The result of an operation.
 
@@ -98,15 +109,24 @@ class CoordinatorResult(Generic[R]):
         more_records: Produces further records on demand. No other operation on the shard runs in the meantime.
     """
 
-    response: R
-    records: Sequence[CoordinatorRecord] = ()
-    on_written: WriteCallback | None = None
-    replay_records: bool = True
-    is_atomic: bool = True
-    more_records: Iterator[CoordinatorRecord] | None = None
+    def __init__(
+        self,
+        response: R,
+        records: Sequence[CoordinatorRecord] = (),
+        on_written: WriteCallback | None = None,
+        replay_records: bool = True,
+        is_atomic: bool = True,
+        more_records: Iterator[CoordinatorRecord] | None = None,
+    ) -> None:
+        self.response = response
+        self.records = records
+        self.on_written = on_written
+        self.replay_records = replay_records
+        self.is_atomic = is_atomic
+        self.more_records = more_records
 
 
-INLINE_BULK_RECORDS = 64
+INLINE_BULK_RECORDS: Final = 64
 """Small, because all shards may start a bulk deletion in the same event loop iteration."""
 
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import replace
 from typing import ParamSpec
 
 from odradek.broker.coordinator.runtime.interfaces import CoordinatorResult
@@ -32,14 +31,16 @@ def submit_with_retries(
 
     def attempt(*args: P.args, **kwargs: P.kwargs) -> CoordinatorResult[None]:
         result = operation(*args, **kwargs)
+        callback = result.on_written
 
         def on_written(code: ErrorCode) -> None:
-            if result.on_written is not None:
-                result.on_written(code)
+            if callback is not None:
+                callback(code)
             if code is not ErrorCode.NONE:
                 next_backoff_ms = min(2 * backoff_ms, MAX_BACKOFF_MS)
                 timers.create_timer(submit_with_retries, submit, timers, operation, next_backoff_ms).start(backoff_ms)
 
-        return replace(result, on_written=on_written)
+        result.on_written = on_written
+        return result
 
     submit(attempt)

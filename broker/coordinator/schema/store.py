@@ -25,6 +25,7 @@ from odradek.broker.runtime.fair_semaphore import FairSemaphore
 from odradek.broker.runtime.slicing import TimeSlice, iter_snapshot, sliced
 from odradek.broker.runtime.state_budget import StateBudget, StateBudgetBusy, StateBudgetExceeded, StateKind
 from odradek.broker.runtime.timeouts import loop_time_s
+from odradek.broker.runtime.waiting import resolve
 from odradek.broker.schemas.errors import RegistryError, RegistryErrorCode
 from odradek.protocol.records.batch import BatchHeader, iter_batches
 from odradek.protocol.records.builder import RecordTuple, build_batch
@@ -213,7 +214,7 @@ class SchemaStore:
             self._check_is_writable(end_offset)
             partition, self._own_end_offset = self._partition, end_offset + len(records)
             try:
-                end_offset = await self._log.append(0, build_batch(records, timestamp=self._clock.now_ms()))
+                end_offset = await resolve(self._log.append(0, build_batch(records, timestamp=self._clock.now_ms())))
             finally:
                 self._own_end_offset = min(self._own_end_offset, partition.log.log_end_offset)
         # 2. Flush and read back without reopening the log. A later leader might lack these records.

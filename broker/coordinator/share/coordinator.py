@@ -12,9 +12,8 @@ from typing import TYPE_CHECKING
 
 from odradek.broker.coordinator.errors import CoordinatorError, NotCoordinator
 from odradek.broker.coordinator.runtime.base import Coordinator
-from odradek.broker.coordinator.runtime.interfaces import CoordinatorLog
+from odradek.broker.coordinator.runtime.interfaces import CoordinatorLog, TaskSpawner
 from odradek.broker.coordinator.runtime.internal_topics import InternalTopicCreator
-from odradek.broker.coordinator.runtime.runtime import TaskSpawner
 from odradek.broker.coordinator.runtime.timers import TimeSource
 from odradek.broker.coordinator.share.persister import ShareStateError
 from odradek.broker.coordinator.share.state import BATCH_BYTES, UNINITIALIZED, SharePartitionKey, ShareState

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Collection, Mapping
 
-from odradek.broker.coordinator.runtime.runtime import TaskSpawner
+from odradek.broker.coordinator.runtime.interfaces import TaskSpawner
 from odradek.broker.coordinator.share.coordinator import ShareCoordinator
 from odradek.broker.coordinator.share.persister import ShareStateError
 from odradek.broker.coordinator.share.state import SharePartitionKey, ShareState

@@ -27,10 +27,9 @@ from odradek.broker.coordinator.errors import (
     NotCoordinator,
 )
 from odradek.broker.coordinator.runtime.base import Coordinator
-from odradek.broker.coordinator.runtime.interfaces import CoordinatorLog, CoordinatorResult
+from odradek.broker.coordinator.runtime.interfaces import CoordinatorLog, CoordinatorResult, TaskSpawner
 from odradek.broker.coordinator.runtime.internal_topics import InternalTopicCreator
 from odradek.broker.coordinator.runtime.regex import compile_regex
-from odradek.broker.coordinator.runtime.runtime import TaskSpawner
 from odradek.broker.coordinator.runtime.timers import TimeSource
 from odradek.broker.coordinator.transaction.errors import (
     ConcurrentTransactions,

@@ -24,7 +24,7 @@ from odradek.broker.network.route import RequestContext
 from odradek.broker.partition.partition import TransactionMarker
 from odradek.broker.partition.transactions import TransactionalProducer, VerificationResult
 from odradek.broker.runtime.limits import ResourceLimits
-from odradek.broker.runtime.waiting import resolve
+from odradek.broker.runtime.waiting import MaybeAwaitable, resolve, then
 from odradek.broker.security.authorizer import StandardAuthorizer
 from odradek.config.share_groups import ShareGroupConfig
 from odradek.config.streams_groups import StreamsGroupConfig
@@ -87,6 +87,7 @@ class MemoryLog:
         self.flushed_batch_counts: dict[int, int] = {}
         self.failure: Exception | None = None
         self.stall: asyncio.Event | None = None
+        self.is_slow = False  # whether each append takes one event loop iteration
         self.stale: set[int] = set()  # partitions that must be opened again
         self.lease = asyncio.Event()
         self.lease.set()
@@ -104,10 +105,15 @@ class MemoryLog:
     def has_lease(self) -> bool:
         return self.lease.is_set()
 
-    async def append(self, partition: int, batch: bytearray, verification: VerificationGuard | None = None) -> int:
+    def append(
+        self, partition: int, batch: bytearray, verification: VerificationGuard | None = None
+    ) -> MaybeAwaitable[int]:
         self.verifications.append(verification)
         if self.stall is not None:
-            await self.stall.wait()
+            return then(self.stall.wait(), lambda _: self._store(partition, batch))
+        return then(asyncio.sleep(0) if self.is_slow else None, lambda _: self._store(partition, batch))
+
+    def _store(self, partition: int, batch: bytearray) -> int:
         if self.failure is not None:
             raise self.failure
         if len(batch) > self.max_batch_bytes:
@@ -118,7 +124,7 @@ class MemoryLog:
         self._next_offsets[partition] = base_offset + parse_header(batch).record_count
         return self._next_offsets[partition]
 
-    async def append_marker(self, partition: int, marker: TransactionMarker) -> int:
+    def append_marker(self, partition: int, marker: TransactionMarker) -> MaybeAwaitable[int]:
         batch = build_marker(
             is_abort=not marker.is_commit,
             producer_id=marker.producer_id,
@@ -126,7 +132,7 @@ class MemoryLog:
             coordinator_epoch=marker.coordinator_epoch,
             timestamp=START_MS,
         )
-        return await self.append(partition, batch)
+        return self.append(partition, batch)
 
     async def flush(self, partition: int) -> None:
         self.flushed_batch_counts[partition] = len(self.batches.get(partition, ()))

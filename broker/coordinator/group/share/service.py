@@ -28,8 +28,7 @@ from odradek.broker.coordinator.group.consumer.requests import ConsumerHeartbeat
 from odradek.broker.coordinator.group.limits import request_bytes
 from odradek.broker.coordinator.group.share.group import from_keys, to_keys
 from odradek.broker.coordinator.group.share.manager import ShareGroupManager
-from odradek.broker.coordinator.runtime.interfaces import CoordinatorResult
-from odradek.broker.coordinator.runtime.runtime import TaskSpawner
+from odradek.broker.coordinator.runtime.interfaces import CoordinatorResult, TaskSpawner
 from odradek.broker.coordinator.share.persister import Persister, ShareStateError
 from odradek.broker.coordinator.share.state import UNINITIALIZED, SharePartitionKey, ShareState
 from odradek.broker.runtime.slicing import sliced

@@ -14,6 +14,7 @@ import pytest
 from odradek.broker.partition.internal_log import InternalTopicLog
 from odradek.broker.partition.partition import READ_UNCOMMITTED
 from odradek.broker.runtime.executors import Pool
+from odradek.broker.runtime.waiting import resolve
 from odradek.config.views import LogConfig
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.records.builder import build_batch
@@ -144,7 +145,7 @@ async def test_coordinator_append_waits_for_high_watermark(gated: GatedProduceHa
 async def test_coordinator_log_is_read_in_directory_executor(gated: GatedProduceHarness) -> None:
     partition = gated.host.create("__consumer_offsets")
     log = InternalTopicLog("__consumer_offsets", gated.host.manager, gated.executors)
-    await log.append(0, build_batch([(b"k", b"v")], timestamp=NOW_MS))
+    await resolve(log.append(0, build_batch([(b"k", b"v")], timestamp=NOW_MS)))
     first = asyncio.ensure_future(anext(log.scan(0)))
     await settle()
     assert not first.done()

@@ -13,6 +13,7 @@ import pytest
 
 from odradek.broker.partition.internal_log import InternalTopicLog
 from odradek.broker.runtime.executors import Pool
+from odradek.broker.runtime.waiting import resolve
 from odradek.config.views import LogConfig
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.records.builder import build_batch
@@ -98,7 +99,7 @@ async def test_coordinator_append_is_not_paused(gated: GatedProduceHarness) -> N
     partition = gated.host.create("t", config=TWO_BATCH_WINDOW)
     await fill_windows(gated, 3)
     log = InternalTopicLog("t", gated.host.manager, gated.executors)
-    assert await log.append(0, build_batch([(b"k", b"v")], timestamp=NOW_MS)) == 7
+    assert await resolve(log.append(0, build_batch([(b"k", b"v")], timestamp=NOW_MS))) == 7
     assert partition.log.high_watermark == 7
 
 

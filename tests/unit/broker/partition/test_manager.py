@@ -21,6 +21,7 @@ from odradek.broker.metadata.image import (
 )
 from odradek.broker.partition.errors import NotLeader, PartitionOffline, UnknownPartition
 from odradek.broker.partition.internal_log import InternalTopicLog
+from odradek.broker.runtime.waiting import resolve
 from odradek.config.views import LogConfig
 from odradek.protocol.records.batch import iter_batches
 from odradek.protocol.records.builder import build_batch
@@ -321,11 +322,11 @@ def test_partition_is_offline_without_usable_directory(hosted: PartitionHost) ->
 async def test_internal_topic_scan_yields_only_complete_batches(
     hosted: PartitionHost, monkeypatch: pytest.MonkeyPatch, buffer_bytes: int
 ) -> None:
-    monkeypatch.setattr(f"{InternalTopicLog.__module__}.LOAD_BUFFER_BYTES", buffer_bytes)
+    monkeypatch.setattr("odradek.broker.partition.internal_scan.LOAD_BUFFER_BYTES", buffer_bytes)
     hosted.create("__consumer_offsets")
     log = InternalTopicLog("__consumer_offsets", hosted.manager, hosted.executors)
     for _ in range(7):
-        await log.append(0, bytes(batch(b"v")))
+        await resolve(log.append(0, bytearray(batch(b"v"))))
     data = b"".join([chunk async for chunk in log.scan(0)])
     assert [header.base_offset for _, header in iter_batches(data)] == list(range(7))
 
@@ -334,12 +335,14 @@ async def test_internal_topic_scan_yields_only_complete_batches(
 async def test_internal_topic_scan_continues_after_damage_that_it_finds(
     hosted: PartitionHost, monkeypatch: pytest.MonkeyPatch, is_disk_busy: bool
 ) -> None:
-    monkeypatch.setattr(f"{InternalTopicLog.__module__}.LOAD_BUFFER_BYTES", 1)  # the log then parses each header
+    monkeypatch.setattr(
+        "odradek.broker.partition.internal_scan.LOAD_BUFFER_BYTES", 1
+    )  # the log then parses each header
     hosted.logs.stats.request_check = lambda tp: None  # as with a scrubber, reads defer the checks of large segments
     partition = hosted.create("__consumer_offsets", config=LogConfig(segment_bytes=1 << 20))
     log = InternalTopicLog("__consumer_offsets", hosted.manager, hosted.executors)
     for _ in range(5):  # two in each segment
-        await log.append(0, bytes(batch(b"v" * 400_000)))
+        await resolve(log.append(0, bytearray(batch(b"v" * 400_000))))
     destroy_first_header(Path(partition.log.path, f"{2:020d}.log"))
     failures = [DiskBusy()] if is_disk_busy else []
 
@@ -358,7 +361,7 @@ async def test_internal_topic_scan_continues_after_damage_that_it_finds(
 async def test_internal_topic_scan_starts_at_log_start_offset(hosted: PartitionHost) -> None:
     hosted.create("__consumer_offsets", epoch=3)
     log = InternalTopicLog("__consumer_offsets", hosted.manager, hosted.executors)
-    assert [await log.append(0, bytes(batch(b"%d" % n))) for n in range(3)] == [1, 2, 3]
+    assert [await resolve(log.append(0, bytearray(batch(b"%d" % n)))) for n in range(3)] == [1, 2, 3]
     assert [header.base_offset async for data in log.scan(0) for _, header in iter_batches(data)] == [0, 1, 2]
     hosted.manager.get("__consumer_offsets", 0).log.increment_log_start_offset(2)
     assert [header.base_offset async for data in log.scan(0) for _, header in iter_batches(data)] == [2]

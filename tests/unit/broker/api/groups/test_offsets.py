@@ -261,6 +261,7 @@ async def test_require_stable_waits_for_commits_that_are_being_written() -> None
 
 async def test_concurrent_commits_are_batched_into_two_writes() -> None:
     harness = GroupRig(partition_count=1)
+    harness.log.is_slow = True
     results = await asyncio.gather(*(harness.commit(f"g{n}", n) for n in range(200)))
     assert results == [[E.NONE]] * 200
     assert harness.log.batch_count() == 2

@@ -90,7 +90,7 @@ async def test_coordinator_load_survives_a_move_while_it_waits_to_retry_a_read(
         await harness.run_until(lambda: not harness.moves.active_moves())
         return read()
 
-    monkeypatch.setattr(f"{InternalTopicLog.__module__}.retry_transient", retry_after_move)
+    monkeypatch.setattr("odradek.broker.partition.internal_scan.retry_transient", retry_after_move)
     await harness.moves.start()
     log = InternalTopicLog("t", harness.host.manager, harness.executors)
     assert b"".join([data async for data in log.scan(0)]) == expected

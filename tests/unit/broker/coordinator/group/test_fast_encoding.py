@@ -12,7 +12,8 @@ from odradek.broker.coordinator.group.records import (
     parse_offset_value,
 )
 from odradek.protocol.codec.serde import encode_bytes
-from odradek.protocol.records.builder import build_batch, build_key_value_batch
+from odradek.protocol.records.builder import build_batch
+from odradek.protocol.records.key_value import build_key_value_batch
 from odradek.protocol.stored.group import OffsetCommitKey, OffsetCommitValue
 
 names = st.text(max_size=40)

@@ -14,6 +14,7 @@ from odradek.broker.coordinator.group.records import CommittedOffset, OffsetKey,
 from odradek.broker.coordinator.group.shard import CommitRequest, OffsetCommitEntry
 from odradek.broker.partition.partition import TransactionMarker
 from odradek.broker.partition.transactions import TransactionalProducer, TransactionSupportedOperation
+from odradek.broker.runtime.waiting import resolve
 from odradek.config.constants import ANONYMOUS_PRINCIPAL
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.records.builder import build_batch
@@ -356,6 +357,6 @@ async def test_offset_with_the_headers_of_the_previous_release_loads(tenants, is
     rig = GroupRig()
     record = offset_record(OffsetKey("g", "t", 0), CommittedOffset(7, -1, "", 0))
     batch = build_batch([(record.key, record.value, [("tenant", name) for name in tenants])], timestamp=0)
-    await rig.log.append(rig.coordinator.partition_for("g"), batch)
+    await resolve(rig.log.append(rig.coordinator.partition_for("g"), batch))
     committed = rig.restarted().coordinator.committed_offsets("g")["t"][0]
     assert (committed.offset, committed.is_mirrored) == (7, is_mirrored)

@@ -91,7 +91,7 @@ async def test_group_without_offsets_is_deleted_only_when_empty() -> None:
 
 async def test_topic_deletion_writes_tombstones_in_bounded_batches() -> None:
     rig = GroupRig(partition_count=1)
-    rig.coordinator._runtime._appender._max_batch_bytes = 2000
+    rig.coordinator._runtime._writer._max_batch_bytes = 2000
     for n in range(100):
         await rig.commit(f"group-{n}", n)
     before = rig.log.batch_count()
@@ -214,7 +214,8 @@ async def test_offset_expiration_yields_between_partitions(
 async def test_topic_deleted_during_load_loses_its_offsets(monkeypatch: pytest.MonkeyPatch) -> None:
     rig = GroupRig(partition_count=1)
     await rig.commit("g", 1)
-    monkeypatch.setattr("odradek.broker.coordinator.runtime.runtime.LOAD_RECORDS_PER_YIELD", 1)
+    monkeypatch.setattr("odradek.broker.coordinator.runtime.loader.LOAD_RECORDS_PER_STEP", 1)
+    monkeypatch.setattr("odradek.broker.runtime.slicing.SLICE_NS", 0)
     coordinator = rig.restarted().coordinator
     assert coordinator._runtime.is_loading
     coordinator.on_topics_deleted({"t": rig.topics["t"].topic_id})

@@ -25,7 +25,7 @@ TIMESTAMP_BYTES = (1234).to_bytes(8, "big")
 
 def test_offset_key_layout() -> None:
     record = offset_tombstone(KEY)
-    assert record == CoordinatorRecord(b"\x00\x01" + b"\x00\x01g" + b"\x00\x01t" + b"\x00\x00\x00\x02", None)
+    assert (record.key, record.value) == (b"\x00\x01" + b"\x00\x01g" + b"\x00\x01t" + b"\x00\x00\x00\x02", None)
     assert parse_offset_key(record.key) == KEY
 
 

@@ -1,33 +1,32 @@
 """The order in which a shard runs its queued operations."""
 
-from odradek.broker.coordinator.runtime.runtime import (
+from odradek.broker.coordinator.runtime.context import (
     CoordinatorOperation,
     OperationQueue,
     TransactionalWrite,
-    noop_command,
 )
 from odradek.broker.partition.partition import TransactionMarker
 
 
 def build_backlog(**fields):
-    return [CoordinatorOperation(noop_command, tenant="a", **fields) for _ in range(10)]
+    return [CoordinatorOperation(id, tenant="a", **fields) for _ in range(10)]
 
 
 def serve(*operations):
     queue = OperationQueue()
     for operation in operations:
         queue.append(operation)
-    return [queue.popleft() for _ in range(len(queue))]
+    return queue.pop_all()
 
 
-def test_another_tenant_overtakes_a_backlog_but_a_background_operation_does_not():
+async def test_another_tenant_overtakes_a_backlog_but_a_background_operation_does_not():
     earlier, later = build_backlog(), build_backlog()
-    background, other = CoordinatorOperation(noop_command), CoordinatorOperation(noop_command, tenant="b")
-    background.is_awaited = False
+    background, other = CoordinatorOperation(id), CoordinatorOperation(id, tenant="b")
+    background.is_background = True
     assert serve(*earlier, background, *later, other) == [*earlier[:2], other, *earlier[2:], background, *later]
 
 
-def test_marker_keeps_its_place_only_among_the_writes_of_its_own_producer():
+async def test_marker_keeps_its_place_only_among_the_writes_of_its_own_producer():
     earlier, later = (build_backlog(transaction=TransactionalWrite(1, 0, None)) for _ in range(2))
-    own, other = (CoordinatorOperation(noop_command, marker=TransactionMarker(pid, 0, True, 0, 2)) for pid in (1, 2))
+    own, other = (CoordinatorOperation(id, transaction=TransactionMarker(pid, 0, True, 0, 2)) for pid in (1, 2))
     assert serve(*earlier, own, *later, other) == [*earlier[:3], other, *earlier[3:], own, *later]

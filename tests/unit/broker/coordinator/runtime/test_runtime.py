@@ -2,12 +2,20 @@
 
 import asyncio
 from collections.abc import AsyncIterator
+from unittest.mock import Mock
 
 import pytest
 
-from odradek.broker.coordinator.errors import CoordinatorLoadInProgress, NotCoordinator, WriteFailed
+from odradek.broker.coordinator.errors import (
+    CoordinatorLoadInProgress,
+    CoordinatorNotAvailable,
+    NotCoordinator,
+    WriteFailed,
+)
 from odradek.broker.coordinator.runtime.interfaces import CoordinatorRecord, CoordinatorResult
-from odradek.broker.coordinator.runtime.runtime import LINGER_BACKOFF_WRITES, CoordinatorRuntime
+from odradek.broker.coordinator.runtime.runtime import CoordinatorRuntime
+from odradek.broker.runtime.limits import ResourceLimits
+from odradek.broker.runtime.waiting import resolve
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.records.builder import build_batch
 from odradek.storage.errors import StorageFailure
@@ -45,7 +53,9 @@ class ListShard:
         return CoordinatorResult(len(self.replayed), records, is_atomic=atomic)
 
 
-def make_runtime(log: MemoryLog, *, max_batch_bytes: int = 1_000_000) -> CoordinatorRuntime[ListShard]:
+def make_runtime(
+    log: MemoryLog, *, max_batch_bytes: int = 1_000_000, limits: ResourceLimits | None = None
+) -> CoordinatorRuntime[ListShard]:
     return CoordinatorRuntime(
         name="test",
         log=log,
@@ -54,6 +64,7 @@ def make_runtime(log: MemoryLog, *, max_batch_bytes: int = 1_000_000) -> Coordin
         monotonic_ms=lambda: 0.0,
         shard_factory=ListShard,
         max_batch_bytes=max_batch_bytes,
+        limits=limits,
     )
 
 
@@ -102,38 +113,50 @@ async def test_queued_batchable_operations_share_one_batch() -> None:
     await asyncio.gather(*writes)
     assert log.batch_count() == 2
     assert [key.decode() for key, _ in runtime.get_shard(0).replayed] == keys
+    assert runtime.get_shard(0).offsets == list(range(100))
 
 
-async def test_lingering_backs_off_for_single_client() -> None:
-    log = MemoryLog()
-    runtime = make_runtime(log)
+async def test_command_that_is_submitted_during_a_write_follows_it() -> None:
+    runtime = make_runtime(MemoryLog())
     runtime.load([0])
+    shard = runtime.get_shard(0)
+    replay = shard.replay
 
-    def write(key: str) -> object:
-        return runtime.schedule(0, lambda shard: shard.write(key), is_batchable=True)
+    def submit_and_replay(record: CoordinatorRecord, **fields: int) -> None:
+        if record.key == b"a":
+            runtime.submit(0, lambda shard: shard.write("c"))
+        replay(record, **fields)
 
-    write("a")
-    pending = write("b")
-    assert isinstance(pending, asyncio.Future)
-    await pending
-    results = [write(f"k{n}") for n in range(LINGER_BACKOFF_WRITES + 2)]
-    assert [isinstance(result, asyncio.Future) for result in results] == [False] * (LINGER_BACKOFF_WRITES + 1) + [True]
-    await results[-1]  # type: ignore[misc]
+    shard.replay = submit_and_replay  # type: ignore[method-assign]
+    assert runtime.schedule(0, lambda shard: shard.write("a", "b")) == 0
+    assert [key for key, _ in shard.replayed] == [b"a", b"b", b"c"]
 
 
-async def test_unbatchable_operation_is_ordered_after_lingering_operations() -> None:
-    log = MemoryLog()
-    runtime = make_runtime(log)
+@pytest.mark.parametrize("data", [("x" * 30_000,), {"x" * 30_000: None}, [CoordinatorRecord(bytes(30_000), None)]])
+async def test_queued_requests_are_bounded_until_they_are_written(data: object) -> None:
+    log, limits = MemoryLog(), ResourceLimits()
+    log.stall = asyncio.Event()
+    limits.coordinator_queues.resize(200_000)
+    runtime = make_runtime(log, limits=limits)
     runtime.load([0])
-    runtime.schedule(0, lambda shard: shard.write("a"), is_batchable=True)
-    lingering = runtime.schedule(0, lambda shard: shard.write("b"), is_batchable=True)
-    queued = runtime.schedule(0, lambda shard: shard.write("c"))
-    assert isinstance(lingering, asyncio.Future)
-    assert isinstance(queued, asyncio.Future)
-    assert await queued == 2
-    assert [record.key for record in log.records()] == [b"a", b"b", b"c"]
-    # The event loop iteration has ended, so the next batchable write does not linger.
-    assert runtime.schedule(0, lambda shard: shard.write("d"), is_batchable=True) == 3
+    for _ in range(2):
+        log.stall.clear()
+        writes = []
+        with pytest.raises(CoordinatorNotAvailable):
+            for _ in range(8):
+                writes.append(runtime.schedule(0, lambda shard: shard.write("a"), request=data))
+        assert len(writes) > 2
+        log.stall.set()
+        await asyncio.gather(*writes)
+
+
+async def test_immediate_replay_failure_fails_shard() -> None:
+    runtime = make_runtime(MemoryLog())
+    runtime.load([0])
+    runtime.get_shard(0).replay = Mock(side_effect=ZeroDivisionError)  # type: ignore[method-assign]
+    with pytest.raises(NotCoordinator):
+        runtime.schedule(0, lambda shard: shard.write("a"))
+    assert runtime.failed_partitions() == [0]
 
 
 async def test_replay_failure_fails_shard_and_pending_operations() -> None:
@@ -151,9 +174,8 @@ async def test_replay_failure_fails_shard_and_pending_operations() -> None:
     queued = asyncio.ensure_future(runtime.execute(0, lambda shard: shard.write("b")))
     await settle()
     log.stall.set()
-    for waiting in (written, queued):
-        with pytest.raises(NotCoordinator):
-            await waiting
+    errors = await asyncio.gather(written, queued, return_exceptions=True)
+    assert [error.error_code for error in errors] == [ErrorCode.NOT_COORDINATOR] * 2
     with pytest.raises(NotCoordinator):
         runtime.get_shard(0)
     assert shard.is_unloaded, "pending requests must be failed"
@@ -173,19 +195,9 @@ async def test_queued_operation_sees_previous_write() -> None:
     assert await second == 1
 
 
-async def test_batchable_operations_in_one_iteration_share_batch_after_first() -> None:
-    log = MemoryLog()
-    runtime = make_runtime(log)
-    runtime.load([0])
-    keys = [f"k{n}" for n in range(100)]
-    await asyncio.gather(*(runtime.execute(0, lambda shard, k=key: shard.write(k), is_batchable=True) for key in keys))
-    assert log.batch_count() == 2
-    assert [key.decode() for key, _ in runtime.get_shard(0).replayed] == keys
-    assert runtime.get_shard(0).offsets == list(range(100))
-
-
 async def test_unbatchable_operations_split_batch_and_preserve_order() -> None:
     log = MemoryLog()
+    log.is_slow = True
     runtime = make_runtime(log)
     runtime.load([0])
     results = await asyncio.gather(
@@ -202,6 +214,7 @@ async def test_unbatchable_operations_split_batch_and_preserve_order() -> None:
 
 async def test_rejected_operation_does_not_affect_shared_batch() -> None:
     log = MemoryLog()
+    log.is_slow = True
     runtime = make_runtime(log)
     runtime.load([0])
 
@@ -304,11 +317,12 @@ async def test_non_atomic_write_is_split_into_bounded_batches() -> None:
     assert runtime.get_shard(0).offsets == list(range(40))
 
 
-async def test_large_partition_loads_incrementally_and_rejects_operations() -> None:
+async def test_large_partition_loads_incrementally_and_rejects_operations(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("odradek.broker.runtime.slicing.SLICE_NS", 0)
     log = MemoryLog()
-    for start in range(0, 6000, 500):
+    for start in range(0, 3000, 500):
         records = [(f"k{start + n}".encode(), b"v", (), 5) for n in range(500)]
-        await log.append(1, build_batch(records))
+        await resolve(log.append(1, build_batch(records)))
     runtime = make_runtime(log)
     runtime.load([0, 1])
     assert runtime.is_loading
@@ -320,14 +334,15 @@ async def test_large_partition_loads_incrementally_and_rejects_operations() -> N
     await settle()
     assert runtime.active_partitions() == [0, 1]
     assert runtime.get_shard(1).is_loaded
-    assert runtime.get_shard(1).offsets == list(range(6000))
-    assert len(runtime.get_shard(1).replayed) == 6000
+    assert runtime.get_shard(1).offsets == list(range(3000))
+    assert len(runtime.get_shard(1).replayed) == 3000
 
 
 @pytest.mark.parametrize(("count", "value_size"), [(3000, 1), (3, 200_000)])
-async def test_load_yields_inside_a_large_batch(count: int, value_size: int) -> None:
+async def test_load_yields_inside_a_large_batch(count: int, value_size: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("odradek.broker.runtime.slicing.SLICE_NS", 0)
     log = MemoryLog()
-    await log.append(0, build_batch([(b"k", b"v" * value_size)] * count))
+    await resolve(log.append(0, build_batch([(b"k", b"v" * value_size)] * count)))
     runtime = make_runtime(log)
     runtime.load([0])
     await asyncio.sleep(0)
@@ -339,14 +354,22 @@ async def test_load_yields_inside_a_large_batch(count: int, value_size: int) -> 
 
 async def test_load_replays_transactional_records_and_markers() -> None:
     log = MemoryLog()
-    await log.append(0, build_batch([(b"p", b"v", (), 5)], producer_id=9, producer_epoch=0, is_transactional=True))
+    await resolve(
+        log.append(0, build_batch([(b"p", b"v", (), 5)], producer_id=9, producer_epoch=0, is_transactional=True))
+    )
     for kind in (1, 0):
         marker = (0).to_bytes(2, "big") + kind.to_bytes(2, "big")
-        await log.append(
-            0,
-            build_batch(
-                [(marker, b"\x00" * 6, (), 5)], producer_id=9, producer_epoch=0, is_transactional=True, is_control=True
-            ),
+        await resolve(
+            log.append(
+                0,
+                build_batch(
+                    [(marker, b"\x00" * 6, (), 5)],
+                    producer_id=9,
+                    producer_epoch=0,
+                    is_transactional=True,
+                    is_control=True,
+                ),
+            )
         )
     runtime = make_runtime(log)
     runtime.load([0])

@@ -12,8 +12,9 @@ import random
 import pytest
 
 from odradek.broker.coordinator.errors import CoordinatorError
+from odradek.broker.coordinator.runtime.context import TransactionalWrite
 from odradek.broker.coordinator.runtime.interfaces import CoordinatorRecord, CoordinatorResult
-from odradek.broker.coordinator.runtime.runtime import CoordinatorRuntime, TransactionalWrite
+from odradek.broker.coordinator.runtime.runtime import CoordinatorRuntime
 from odradek.broker.partition.partition import TransactionMarker
 from odradek.protocol.errors import ErrorCode
 from tests.support.runner.waiting import settle
@@ -73,10 +74,10 @@ class History:
         kind = self.rng.random()
         if kind < 0.1:
             marker = TransactionMarker(len(self.responses), 0, True, 0, 0)
-            return await self.runtime.end_transaction(0, marker)
+            return await self.runtime.execute(0, lambda _: CoordinatorResult(None), transaction=marker)
         if kind < 0.2:
-            return await self.runtime.execute_in_transaction(
-                0, lambda _: self.random_result(name), TransactionalWrite(5, 0, None)
+            return await self.runtime.execute(
+                0, lambda _: self.random_result(name), transaction=TransactionalWrite(5, 0, None)
             )
         if kind < 0.25:
             return await self.runtime.execute(0, self.reject, is_batchable=self.rng.random() < 0.5)
@@ -127,7 +128,6 @@ async def test_state_matches_log_and_all_operations_complete(seed: int) -> None:
         await history.step(number)
     await history.finish()
     history.check()
-    assert not history.runtime._lingering
 
 
 @pytest.mark.parametrize("seed", range(20))

@@ -26,6 +26,7 @@ from odradek.broker.coordinator.transaction.errors import (
     TransactionalIdNotFound,
 )
 from odradek.broker.coordinator.transaction.state import ProducerIdAndEpoch, TransactionState
+from odradek.broker.runtime.waiting import resolve
 from odradek.protocol.errors import ErrorCode
 from odradek.storage.types import TopicPartition
 from tests.support.runner.waiting import settle
@@ -289,7 +290,8 @@ async def test_requests_are_rejected_without_topic_and_after_close() -> None:
 
 
 async def test_large_log_loads_incrementally(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("odradek.broker.coordinator.runtime.runtime.LOAD_RECORDS_PER_YIELD", 2)
+    monkeypatch.setattr("odradek.broker.coordinator.runtime.loader.LOAD_RECORDS_PER_STEP", 2)
+    monkeypatch.setattr("odradek.broker.runtime.slicing.SLICE_NS", 0)
     rig = TransactionRig(partition_count=1)
     for number in range(5):
         await rig.begin(f"x{number}")
@@ -333,6 +335,7 @@ async def test_invalid_timeout_is_rejected(timeout_ms: int) -> None:
 
 async def test_concurrent_inits_share_batches() -> None:
     rig = TransactionRig(partition_count=1)
+    rig.log.is_slow = True
     producers = await asyncio.gather(*(rig.coordinator.init_producer_id(f"x{n}", 1, None) for n in range(50)))
     assert len({item.producer_id for item in producers}) == 50
     assert rig.log.batch_count() < 15
@@ -448,12 +451,12 @@ async def test_partly_written_expiration_is_harmless(monkeypatch: pytest.MonkeyP
     append = rig.log.append
 
     async def append_once(*args, **kwargs):
-        result = await append(*args, **kwargs)
+        result = await resolve(append(*args, **kwargs))
         rig.log.failure = StorageDown()
         return result
 
     with monkeypatch.context() as patch:
-        patch.setattr(rig.coordinator._runtime._appender, "_max_batch_bytes", 1)
+        patch.setattr(rig.coordinator._runtime._writer, "_max_batch_bytes", 1)
         patch.setattr(rig.log, "append", append_once)
         await rig.time.advance(2_500)
     [key] = [bytes(record.key) for record in rig.log.records() if record.value is None]

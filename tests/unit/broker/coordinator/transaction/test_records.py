@@ -93,7 +93,12 @@ def test_many_partitions_are_stored_by_topic() -> None:
 
 
 def test_tombstone_has_null_value() -> None:
-    assert transaction_tombstone("tx")[:3] == (transaction_record("tx", EMPTY, transaction_version=2).key, None, None)
+    record = transaction_tombstone("tx")
+    assert (record.key, record.value, record.parsed) == (
+        transaction_record("tx", EMPTY, transaction_version=2).key,
+        None,
+        None,
+    )
 
 
 def test_unknown_key_type_parses_as_none() -> None:

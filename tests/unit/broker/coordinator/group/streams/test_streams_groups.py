@@ -19,6 +19,7 @@ from odradek.broker.coordinator.group.streams.records import StreamsGroupReplaye
 from odradek.broker.coordinator.group.streams.tasks import TaskRole, reconcile_tasks, task_key
 from odradek.broker.coordinator.group.streams.topology import StatusCode
 from odradek.broker.metadata.image import GROUP_RESOURCE
+from odradek.broker.runtime.waiting import resolve
 from odradek.broker.security.acl import TOPIC_DESCRIBE, Acl
 from odradek.broker.security.audit import AuditLog
 from odradek.broker.security.authorizer import StandardAuthorizer
@@ -230,7 +231,7 @@ async def test_assignment_that_exceeds_one_batch_is_written_in_several(monkeypat
 
     async def append_small_batch(partition: int, batch: bytearray, verification: Any = None) -> int:
         assert len(batch) <= 1024 * 1024
-        return await append(partition, batch, verification)
+        return await resolve(append(partition, batch, verification))
 
     monkeypatch.setattr(rig.log, "append", append_small_batch)
     members = [Member(rig, f"{index:030000}") for index in range(40)]
