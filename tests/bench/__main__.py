@@ -51,7 +51,7 @@ SUITES = {
     "streams": Suite("streams", "streams group rebalances against Apache Kafka (2 minutes)", "jvm", rounds=7),
     "mirror": Suite("mirror", "mirroring against MirrorMaker 2 (4 minutes, 8 GiB)", "jvm loadgen", rounds=3),
     "tiered": Suite("tiered", "tiered storage on SeaweedFS (10 minutes, 12 GiB)", "seaweedfs loadgen", rounds=3),
-    "cluster": Suite("cluster", "against three Kafka nodes (17 minutes, 30 GiB)", "jvm seaweedfs loadgen", rounds=2),
+    "cluster": Suite("cluster", "against three Kafka nodes (20 minutes, 30 GiB)", "jvm seaweedfs loadgen", rounds=2),
     "cluster-scale": Suite("cluster_scale", "failovers with 100,000 partitions and a large catalog (7 minutes)"),
     "snapshots": Suite(
         "snapshots",

@@ -73,10 +73,8 @@ DEFAULT_TASK_DELAY = {"log.initial.task.delay.ms": "30000"}
 """Test brokers postpone log maintenance, which includes the periodic flush."""
 CLOUD_PARTITIONS = 300
 CLOUD_RECORD_BYTES = 10_000
-CLOUD_TURN = 5
-"""In multiples of --seconds, so that a turn includes an offload."""
-CLOUD_TARGETS = {(30, "p50"): "ratio <= 3, aim 2", (30, "p99"): "ratio <= 8, aim 4"}
-"""By MB/s and percentile."""
+CLOUD_TURN, INLINE_CLOUD_TURN = 5, 22
+"""In multiples of --seconds, so that a turn includes offloads. They are 30 seconds apart at a low rate."""
 SMALL_RECORD_BYTES = 200
 TRICKLE_PARTITIONS, TRICKLE_OFFLOADS = 100, 120
 TRICKLE_PROPERTIES = {
@@ -97,6 +95,7 @@ PERIODIC_INTERVALS_MS = {
 """The defaults of the timers that start background work after a write."""
 IDLE_CORES, IDLE_WINDOW_S, IDLE_WINDOWS = 0.3, 10, 7
 """The brokers are idle once they have together used fewer cores in consecutive windows that outlast every timer."""
+TAIL_TARGET = "ratio <= 5, aim 3"
 MOVE_TARGET = "<= 2, aim 0.5"
 TIMEOUT_S = 90
 
@@ -761,26 +760,26 @@ def read_cpu_s(testbed: Testbed, cluster: Cluster, cloud: Cloud) -> dict[str, fl
     }
 
 
-def run_cloud_latency(testbed: Testbed, bench: Bench) -> None:
+def run_cloud_latency(testbed: Testbed, bench: Bench, rates: Sequence[float] = (), turn: int = CLOUD_TURN) -> None:
     """Time keyed 10 KB records at fixed rates. Idempotence is off, because it limits the requests in flight."""
     seconds, value = bench.options.seconds, os.urandom(CLOUD_RECORD_BYTES)
     records = [(b"key-%d" % number, value) for number in range(100 * CLOUD_PARTITIONS)]
     with testbed.run_cloud_cluster() as (cluster, cloud):
         create_empty_topic(cluster.brokers, "cloud", CLOUD_PARTITIONS)
-        for mb_per_s in alternate(bench.options.rates, bench.rounds):
+        for mb_per_s in alternate(rates or bench.options.rates, bench.rounds):
             name, rate = f"cloud, {mb_per_s:g} MB/s", mb_per_s * 1e6 / CLOUD_RECORD_BYTES
             with bench.attempt(name), start_librdkafka(cluster[1], "cloud", rate, {"linger.ms": 10}, records) as run:
                 os.sync()
                 run(seconds)  # connects, and lets the brokers find their busiest partitions
                 metrics = read_metrics(*cluster.brokers.values()) + cloud.count_requests()
                 before, start = read_cpu_s(testbed, cluster, cloud), time.monotonic()
-                report = run(CLOUD_TURN * seconds)
+                report = run(turn * seconds)
                 after, elapsed_s = read_cpu_s(testbed, cluster, cloud), time.monotonic() - start
                 used = read_metrics(*cluster.brokers.values()) + cloud.count_requests() - metrics
                 log(f"{name}: p50 {report['p50']:.0f} ms, p99 {report['p99']:.0f} ms")
                 for key in ("p50", "p99"):
-                    target = CLOUD_TARGETS.get((mb_per_s, key), "")
-                    bench.add(f"Produce {key}, {name} : a PUT", "ms", report[key], target, reference=PUT_MS)
+                    bench.add(f"Produce {key}, {name} : a PUT", "ms", report[key], reference=PUT_MS)
+                bench.add(f"Produce p99, {name} : p50", "ms", report["p99"], TAIL_TARGET, reference=report["p50"])
                 achieved, offered = (report[key] * CLOUD_RECORD_BYTES / 1e6 for key in ("achieved", "offered"))
                 bench.add(f"Achieved rate, {name} : offered rate", "MB/s", achieved, reference=offered)
                 cores = {user: (cpu_s - before[user]) / elapsed_s for user, cpu_s in after.items()}
@@ -913,6 +912,7 @@ PARTS = {
     "throughput": run_throughput,
     "failover": run_failover,
     "move": run_move,
+    "cloud-inline": functools.partial(run_cloud_latency, rates=[3], turn=INLINE_CLOUD_TURN),
     "cloud-latency": run_cloud_latency,
     "cloud-requests": run_cloud_requests,
     "many-partitions": run_many_partitions,

@@ -110,7 +110,7 @@ Broker = OdradekBroker | KafkaBroker
 
 
 def create_broker(side: str, directory: Path, properties: Mapping[str, str], **options: Any) -> Broker:
-    return (OdradekBroker if side == ODRADEK else KafkaBroker)(directory, properties, **options)
+    return (KafkaBroker if side == KAFKA else OdradekBroker)(directory, properties, **options)
 
 
 def connect(broker: BrokerProcess) -> RawClient:

@@ -94,7 +94,6 @@ def versions() -> dict[str, str]:
     """Return the versions of the client libraries."""
     modules = (Path(__file__).with_name("loadgen") / "go.mod").read_text(encoding="utf-8")
     return {
-        "franz-go": re.findall(r"franz-go v(\S+)", modules)[0],
-        "sarama": re.findall(r"sarama v(\S+)", modules)[0],
+        **dict(re.findall(r"(franz-go|sarama|kafka-go) v(\S+)", modules)),
         "librdkafka": subprocess.check_output([RDKAFKA, "-version"], text=True).strip(),
     }

@@ -1,4 +1,4 @@
-"""The steady-state requests other than Produce and Fetch. Each connection has one request in flight."""
+"""Small steady-state requests. Each connection has one request in flight."""
 
 import contextlib
 import dataclasses
@@ -8,23 +8,30 @@ from tests.bench.harness import generators, saturation
 from tests.bench.harness.brokers import KAFKA
 from tests.bench.kafka.session import Session
 
-CONNECTIONS = 64
 MEASURE_S = 1.5
 LEAD_IN_S = 0.3
-WARM_UP_S = 2.0
-MAX_WARM_UP_RUNS = 8
+WARM_UP_S, WARM_UP_RUNS = 10.0, 3
+BACKLOG_BATCH_RECORDS = 100
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Workload:
-    """A workload of the load generator's `requests` mode, with the number of partitions in each request or response."""
+    """A workload of the load generator's `requests` mode. Each partition of its topic starts with `backlog_batches`."""
 
     title: str
     partitions: int = 1
     unit: str = "requests/s"
+    clients: int = 64
+    backlog_batches: int = 0
 
 
 WORKLOADS = {
+    "api-kafka-go-drain": Workload(
+        "kafka-go, 16 groups that commit every record", 3, "records/s", clients=16, backlog_batches=1_000
+    ),
+    "api-sarama-commit": Workload("sarama, OffsetCommit, 1 partition"),
+    "api-sarama-produce": Workload("sarama, Produce, 1 record"),
+    "api-sarama-tail": Workload("sarama, Fetch, 1 record, 50 tailing consumers", clients=1),
     "api-offset-commit": Workload("OffsetCommit, 1 partition"),
     "api-offset-fetch": Workload("OffsetFetch, 1 partition"),
     "api-heartbeat": Workload("Heartbeat"),
@@ -40,19 +47,12 @@ WORKLOADS = {
 
 
 def warm_up(session: Session, names: Iterable[str]) -> None:
-    """Run the workloads in turn, each until a run leaves Kafka's JIT compiler nearly idle."""
-    cold = list(names)
-    for _ in range(MAX_WARM_UP_RUNS):
-        cold = [name for name in cold if not _try_warm_up(session, name)]
-
-
-def _try_warm_up(session: Session, name: str) -> bool:
-    with _start(session, name) as generator:
-        meter = saturation.UsageMeter(session.broker, [generator.pid])
-        generator.call((WARM_UP_S if session.side == KAFKA else LEAD_IN_S) * min(session.bench.scale, 1.0))
-        usage, _ = meter.read()
-    saturation.wait_until_idle(session.broker)  # under load, the compiler gets only a fraction of a core
-    return usage.jit_cores <= saturation.MAX_JIT_CORES
+    """Run the workloads in turn, so that Kafka's JIT compiler optimizes their shared code for all of them."""
+    is_kafka = session.side == KAFKA
+    for name in list(names) * (WARM_UP_RUNS if is_kafka else 1):
+        with _start(session, name) as generator:
+            generator.call((WARM_UP_S if is_kafka else LEAD_IN_S) * min(session.bench.scale, 1.0))
+        saturation.wait_until_idle(session.broker)  # under load, the compiler gets only a fraction of a core
 
 
 def run(session: Session, name: str) -> None:
@@ -69,14 +69,17 @@ def run(session: Session, name: str) -> None:
 
 
 def _start(session: Session, name: str) -> contextlib.AbstractContextManager[generators.Generator]:
-    partitions = WORKLOADS[name].partitions
+    workload = WORKLOADS[name]
     if name not in session.client.topic_names():
-        session.client.create_topic(name, partitions)
+        session.client.create_topic(name, workload.partitions)
+        [batch] = generators.build_batches(1, BACKLOG_BATCH_RECORDS)
+        for partition in list(range(workload.partitions)) * workload.backlog_batches:
+            session.client.append(name, batch, partition)
     return generators.start(
         [generators.LOADGEN, "requests"],
         broker=session.broker.bootstrap,
         topic=name,
         api=name.removeprefix("api-"),
-        clients=CONNECTIONS,
-        partitions=partitions,
+        clients=workload.clients,
+        partitions=workload.partitions,
     )

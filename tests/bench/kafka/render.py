@@ -5,7 +5,7 @@ import math
 from collections.abc import Iterable
 from pathlib import Path
 
-from tests.bench.harness.brokers import ODRADEK, SIDES
+from tests.bench.harness.brokers import BASELINE, ODRADEK, SIDES
 from tests.bench.harness.report import format_number, format_samples, format_table_row
 from tests.bench.kafka import targets, traffic
 from tests.bench.kafka.results import CPU_KEY_SUFFIX, Measurement, Results
@@ -201,6 +201,10 @@ def table(results: Results) -> str:
                     f"{title[:58]:<58} {ours:>28} {theirs:>28} {unit:<17} {ratio:>6} {verdict_text:<11} cpu "
                     f"{' '.join(cpu_used)}"
                 )
+    for key in results.keys:
+        if BASELINE in results.keys.get(key + CPU_KEY_SUFFIX, Measurement()).samples:
+            _, _, ours, theirs, ratio, _, *cpu_used = cells(Row(key, key, "", compared_with=BASELINE), results)
+            lines.append(f"{key + ' : baseline':<58} {ours:>28} {theirs:>28} {ratio:>24} cpu {' '.join(cpu_used)}")
     failures = [f"{key}: {text}" for key, measured in results.keys.items() for text in measured.failures]
     return "\n".join([*lines, *failures])
 

@@ -95,7 +95,7 @@ GOALS = Section(
 )
 
 APIS = Section(
-    f"Other requests, {apis.CONNECTIONS} connections",
+    "Small requests",
     (
         *(_higher_is_better(name, item.title, item.unit, 1.0, 1.5) for name, item in apis.WORKLOADS.items()),
         _lower_is_better("api-offset-commit" + CPU_KEY_SUFFIX, "broker CPU, OffsetCommit", "µs", 0.9, 0.5),

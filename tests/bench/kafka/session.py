@@ -10,7 +10,15 @@ from collections.abc import Iterator, Mapping, Sequence
 
 from tests.bench.harness import process, requests
 from tests.bench.harness.bench import Bench
-from tests.bench.harness.brokers import KAFKA, ODRADEK, REQUEST_TIMEOUT_S, SINGLE_NODE, Broker, time_first_record
+from tests.bench.harness.brokers import (
+    BASELINE,
+    KAFKA,
+    ODRADEK,
+    REQUEST_TIMEOUT_S,
+    SINGLE_NODE,
+    Broker,
+    time_first_record,
+)
 from tests.bench.harness.report import percentile
 from tests.bench.kafka.results import CPU_KEY_SUFFIX, Results
 from tests.bench.kafka.tools import PerfTools
@@ -30,7 +38,7 @@ _POLL_INTERVAL_S = 0.005
 class Session:
     """The context passed to each workload.
 
-    `side` names the broker under test ("odradek" or "kafka"). `prefix` is prepended to all result keys.
+    `side` names the broker under test ("odradek", "kafka" or "baseline"). `prefix` is prepended to all result keys.
     """
 
     bench: Bench
@@ -94,8 +102,13 @@ def open_session(
     bench: Bench, side: str, results: Results, properties: Mapping[str, str], *, tuned: bool = False, prefix: str = ""
 ) -> Iterator[Session]:
     """Start a broker and the tools. On exit, stop them and remove the directory."""
-    properties = {**SINGLE_NODE, **(TUNED_PROPERTIES[side] if tuned else {}), **properties}
-    options = {"jvm_options": TUNED_JVM_OPTIONS * tuned} if side == KAFKA else {"checkout": bench.options.checkout}
+    properties = {
+        **SINGLE_NODE,
+        **(TUNED_PROPERTIES[KAFKA if side == KAFKA else ODRADEK] if tuned else {}),
+        **properties,
+    }
+    checkout = bench.options.baseline if side == BASELINE else bench.options.checkout
+    options = {"jvm_options": TUNED_JVM_OPTIONS * tuned} if side == KAFKA else {"checkout": checkout}
     with bench.open_broker(properties, side, **options) as broker:
         seconds = time_first_record(broker, interval_s=_POLL_INTERVAL_S)
         session = Session(bench, side, broker, broker.connect(), PerfTools(broker.bootstrap), results, prefix)

@@ -1,7 +1,7 @@
 """Compares Odradek with Apache Kafka in alternating sessions and writes a report. Neither broker is pinned to a core.
 
 --only accepts workload names from --list, prefixes of them, or a group: traffic (real clients and replay),
-apis (offsets, heartbeats, metadata and transactions), maintenance (compaction and offset loading), targets (these three
+apis (small requests, such as commits and heartbeats), maintenance (compaction and offset loading), targets (these three
 and bare) or main (Java and raw clients).
 New results replace the same rows in build/bench-kafka.json. docs/reference/benchmarks.md is written, with its chart and
 a copy of the results, once every row has been measured.
@@ -18,7 +18,7 @@ from pathlib import Path
 
 from tests.bench.harness import generators, machine, saturation
 from tests.bench.harness.bench import Bench, alternate
-from tests.bench.harness.brokers import BASELINE, ODRADEK, SIDES, prepare_checkout
+from tests.bench.harness.brokers import BASELINE, KAFKA, ODRADEK, SIDES, prepare_checkout
 from tests.bench.harness.report import log
 from tests.bench.kafka import produce, render, small_requests, traffic, workloads
 from tests.bench.kafka import results as stored
@@ -40,6 +40,7 @@ MAX_BARE_ROUNDS = 3
 def add_options(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--brokers", nargs="+", choices=SIDES, default=SIDES, help="measure only these brokers")
     parser.add_argument("--checkout", type=prepare_checkout, help="run Odradek from another checkout or git revision")
+    parser.add_argument("--baseline", type=prepare_checkout, help="also measure this checkout or git revision")
     parser.add_argument("--no-warm-up", action="store_true", help="skip the warm-up (for smoke tests)")
     parser.add_argument("--results", type=Path, default=RESULTS, help="JSON file that stores all samples")
     parser.add_argument("--document", type=Path, default=DOCUMENT, help="path of the Markdown report")
@@ -50,6 +51,8 @@ def add_options(parser: argparse.ArgumentParser) -> None:
 
 def run(bench: Bench) -> None:
     all_results = stored.load(bench.options.results)
+    if bench.options.baseline:
+        bench.options.brokers = [*bench.options.brokers, BASELINE]
     if not bench.options.render:
         if reason := java.unavailable_reason():
             raise SystemExit(reason)
@@ -103,7 +106,7 @@ def _run_sessions(bench: Bench) -> Iterator[Results]:
 
 
 def _run_paired_sessions(bench: Bench, section: str) -> Iterator[Results]:
-    """Alternate between two long-running brokers within each workload. A failure is recorded and not retried."""
+    """Alternate between long-running brokers within each workload. A failure is recorded and not retried."""
     session_type = PAIRED_SESSION_TYPES[section]
     names = [name for name in session_type.workloads if name in bench.selected]
     if not names:
@@ -116,7 +119,7 @@ def _run_paired_sessions(bench: Bench, section: str) -> Iterator[Results]:
 
     with _locked(bench.options.lock), contextlib.ExitStack() as stack:
         sessions = []
-        for side in sorted(bench.options.brokers):  # Kafka is first, so the replayed batches are recorded against it
+        for side in sorted(bench.options.brokers, key=lambda side: side != KAFKA):  # replays are recorded on the first
             log(f"{section}, startup and warm-up: {side}")
             sessions.append(stack.enter_context(open_session(bench, side, Results(), session_type.properties)))
             if not bench.options.no_warm_up:

@@ -24,7 +24,7 @@ const (
 )
 
 var (
-	api       = flag.String("api", "offset-commit", "requests: the workload; see `workloads` in requests.go")
+	api       = flag.String("api", "offset-commit", "requests: the workload; see requests.go and clients.go")
 	formatter = kmsg.NewRequestFormatter(kmsg.FormatterClientID("loadgen"))
 )
 
@@ -53,8 +53,11 @@ var workloads = map[string]workload{
 
 // requests runs a workload on every connection for the given number of seconds, and reports the completed steps.
 func requests() handler {
-	runtime.GOMAXPROCS(1) // further threads would spend the broker's CPU time on looking for work
-	prepare := workloads[*api]
+	prepare := clientWorkloads[*api]
+	if prepare == nil {
+		runtime.GOMAXPROCS(1) // further threads would spend the broker's CPU time on looking for work
+		prepare = workloads[*api]
+	}
 	if prepare == nil {
 		log.Fatalf("unknown workload %q", *api)
 	}

@@ -36,9 +36,14 @@ func resizeValues(records []record) {
 	}
 }
 
-func newSaramaProducer(index int) sarama.SyncProducer {
+func newSaramaConfig() *sarama.Config {
 	config := sarama.NewConfig()
 	config.Version = sarama.MaxVersion
+	return config
+}
+
+func newSaramaProducer(index int) sarama.SyncProducer {
+	config := newSaramaConfig()
 	config.Producer.RequiredAcks = sarama.WaitForAll
 	config.Producer.Return.Successes = true
 	check(config.Producer.Compression.UnmarshalText([]byte(*codec)))
@@ -100,8 +105,7 @@ func countPartitions(messages []*sarama.ProducerMessage) int64 {
 
 // rereadWithSarama consumes all partitions from their start to their end, and repeats that for the given seconds.
 func rereadWithSarama() handler {
-	config := sarama.NewConfig()
-	config.Version = sarama.MaxVersion
+	config := newSaramaConfig()
 	config.Consumer.Return.Errors = true
 	config.Consumer.MaxWaitTime = 10 * time.Millisecond // closing a partition waits for the fetch at its end
 	client := must(sarama.NewClient([]string{*broker}, config))
