@@ -22,11 +22,10 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Mapping
-from itertools import repeat
 from typing import Final
 
 from odradek.broker.api.admin.partitions import DeleteRecordsApi
-from odradek.broker.api.produce.handler import BATCHES_PER_STEP, ProduceApi, ProduceResult
+from odradek.broker.api.produce.handler import ProduceApi, ProduceResult
 from odradek.broker.api.transactions.admin import PartitionTransactionsApi, WriteMarker
 from odradek.broker.cluster.host import ClusterHosting
 from odradek.broker.cluster.rejected_batches import PartitionRef
@@ -46,6 +45,7 @@ from odradek.broker.partition.manager import PartitionManager, to_timeout_s
 from odradek.broker.partition.partition import Partition
 from odradek.broker.partition.transactions import LocalMarkerAppender
 from odradek.broker.runtime.slicing import sliced
+from odradek.broker.runtime.waiting import MaybeAwaitable, then
 from odradek.broker.security.acl import CLUSTER_ACTION, TOPIC_DELETE, TOPIC_WRITE, TRANSACTIONAL_ID_WRITE
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.fast.produce import ProduceBatch, ProduceCall
@@ -85,9 +85,10 @@ class ClusteredProduceApi:
         self._hosting = hosting
         self._image = image
 
-    def produce(self, call: ProduceCall, context: RequestContext) -> ProduceResult | Awaitable[ProduceResult]:
+    def produce(self, call: ProduceCall, context: RequestContext) -> MaybeAwaitable[ProduceResult]:
         """See `ProduceApi.produce`."""
-        if len(call.batches) <= BATCHES_PER_STEP and not any(map(self._must_wait, call.batches, repeat(context))):
+        missing = [_to_ref(batch) for batch in call.batches if self._must_wait(batch, context)]
+        if not missing:
             return self._api.produce(call, context)
         transactional_id = call.transactional_id
         if transactional_id is not None and not context.is_authorized(
@@ -99,7 +100,8 @@ class ClusteredProduceApi:
             context.owns_frame = True
             for batch in call.batches:
                 batch.records = None if batch.records is None else memoryview(bytearray(batch.records))
-        return self._produce_when_open(call, context)
+        opening = self._hosting.wait_for_missing(missing, to_timeout_s(call.timeout_ms))
+        return then(opening, lambda _: self._api.produce(call, context))
 
     def _must_wait(self, batch: ProduceBatch, context: RequestContext) -> bool:
         """Return whether a batch's partition is not hosted, unless the client may not write to it."""
@@ -111,11 +113,6 @@ class ClusteredProduceApi:
             name = topic.name
         is_missing = self._partitions.find((name, batch.index)) is None
         return is_missing and context.is_authorized(TOPIC_WRITE, name, audit=False)
-
-    async def _produce_when_open(self, call: ProduceCall, context: RequestContext) -> ProduceResult:
-        missing = [_to_ref(batch) async for batch in sliced(call.batches) if self._must_wait(batch, context)]
-        await self._hosting.wait_for_missing(missing, to_timeout_s(call.timeout_ms))
-        return await self._api.produce_in_steps(call, context)
 
 
 def record_rejection(

@@ -181,6 +181,7 @@ VerificationResult = VerificationGuard | ErrorCode | None
 None means that no guard is needed: either the transaction is already open on the partition, or the partition is
 unavailable and the append will report that.
 """
+VerificationResults = dict[TopicPartition, VerificationResult]
 
 
 class TransactionVerifier:
@@ -209,13 +210,13 @@ class TransactionVerifier:
         self.failure_count = 0
         self._partitions = partitions
         self._verify_with_coordinator = verify
-        self._is_transaction_ending = is_ending
+        self._is_ending = is_ending
         self._get_config = config
         self._sleep = sleep
         self.find_isolated_disk = find_isolated_disk
 
-    def needs_verification(self, producer: TransactionalProducer, partition: Partition) -> bool:
-        """Check whether a batch could be the first one of a new transaction on a partition.
+    def awaits_markers(self, transactional_id: str, operation: TransactionSupportedOperation) -> bool:
+        """Return whether a producer's batches must wait for the markers of its previous transaction.
 
         If the log has an open transaction with the same producer id and epoch, the batch normally belongs to that
         transaction. The exception is a client that has just upgraded from transaction version 1 to 2. Version 1 does
@@ -223,16 +224,8 @@ class TransactionVerifier:
         arrive before the previous transaction's marker.
 
         Clients that send AddPartitionsToTxn are not affected, because that request fails until the markers are written.
-
-        Returns:
-            True if `verify` must be called before the append.
         """
-        return not partition.log.transactions.has_ongoing_transaction(
-            producer.producer_id, producer.producer_epoch
-        ) or (
-            producer.supported_operation is TransactionSupportedOperation.ADD_PARTITION
-            and self._is_transaction_ending(producer.transactional_id)
-        )
+        return operation is TransactionSupportedOperation.ADD_PARTITION and self._is_ending(transactional_id)
 
     async def verify(
         self, producer: TransactionalProducer, first_sequences: Mapping[TopicPartition, int]
@@ -252,7 +245,7 @@ class TransactionVerifier:
         retries_left = config.retry_backoff_max_ms // config.retry_backoff_ms if adds_partitions else 0
         while True:
             results = self._start_verification(producer, first_sequences)
-            if adds_partitions and self._is_transaction_ending(producer.transactional_id):
+            if adds_partitions and self._is_ending(producer.transactional_id):
                 if not retries_left:
                     self.failure_count += len(first_sequences)
                     return dict.fromkeys(first_sequences, ErrorCode.CONCURRENT_TRANSACTIONS)

@@ -1,14 +1,38 @@
-"""Transactional Produce requests: behaviour by API version, and verification errors.
+"""Transactional Produce requests: authorization, and verification by the transaction coordinator.
 
 See KIP-890 and Kafka's ReplicaManager.handleProduceAppend.
 """
 
 from __future__ import annotations
 
-from odradek.broker.partition.transactions import TransactionSupportedOperation
+from collections import deque
+from collections.abc import Awaitable
+from functools import partial
+
+from odradek.broker.api.produce.append import Append, reject_request, set_error
+from odradek.broker.network.route import RequestContext
+from odradek.broker.partition.durability import wait_for_disk
+from odradek.broker.partition.transactions import (
+    TransactionalProducer,
+    TransactionSupportedOperation,
+    TransactionVerifier,
+    VerificationResults,
+)
 from odradek.broker.runtime.state_budget import STATE_BUDGET_KEY
+from odradek.broker.runtime.waiting import catch, then
+from odradek.broker.security.acl import TRANSACTIONAL_ID_WRITE
 from odradek.protocol.errors import ErrorCode
-from odradek.protocol.records.batch import ATTRIBUTES_LOW_BYTE_OFFSET, HEADER_SIZE, TRANSACTIONAL_BIT
+from odradek.protocol.fast.produce import ProduceCall
+from odradek.protocol.records.batch import (
+    ATTRIBUTES_LOW_BYTE_OFFSET,
+    HEADER,
+    HEADER_SIZE,
+    MAGIC_V2,
+    TRANSACTIONAL_BIT,
+    header_from_fields,
+)
+from odradek.storage.errors import StorageError
+from odradek.storage.types import TopicPartition
 
 FIRST_VERSION_WITH_ABORTABLE_ERROR = 11
 FIRST_VERSION_WITH_IMPLICIT_ADD_PARTITION = 12
@@ -33,14 +57,72 @@ def get_transaction_supported_operation(version: int) -> TransactionSupportedOpe
     )
 
 
-def is_transactional(records: memoryview) -> bool:
-    """Return whether a batch has a complete header with the transactional flag."""
+def authorize_transaction(call: ProduceCall, context: RequestContext) -> bool:
+    """Reject the request and return False if it has a transactional batch without WRITE on a transactional id."""
+    for batch in call.batches:
+        if batch.records is not None and _is_transactional(batch.records):
+            message = None
+            if call.transactional_id is None:
+                message = "A request with transactional batches must specify a transactional id."
+            elif context.is_authorized(TRANSACTIONAL_ID_WRITE, call.transactional_id):
+                return True
+            reject_request(call, ErrorCode.TRANSACTIONAL_ID_AUTHORIZATION_FAILED, message)
+            return False
+    return True
+
+
+def verify_transaction(
+    verifier: TransactionVerifier, call: ProduceCall, context: RequestContext, appends: deque[Append]
+) -> Awaitable[None] | None:
+    """Verify the partitions that are new to the request's transaction, and remove the rejected `appends`."""
+    if call.transactional_id is None:
+        return None
+    producers: set[tuple[int, int]] = set()
+    first_sequences: dict[TopicPartition, int] = {}
+    operation = get_transaction_supported_operation(context.api_version)
+    awaits_markers = verifier.awaits_markers(call.transactional_id, operation)
+    for append in appends:
+        header = header_from_fields(HEADER.unpack_from(append.records)) if _is_transactional(append.records) else None
+        if header is not None and header.magic == MAGIC_V2 and header.producer_id >= 0:
+            producers.add((header.producer_id, header.producer_epoch))
+            state = append.partition.log.producer_state
+            if awaits_markers or not state.has_ongoing_transaction(header.producer_id, header.producer_epoch):
+                first_sequences.setdefault(append.partition.tp, header.base_sequence)
+    if len(producers) > 1:
+        message = "All transactional batches of a request must come from one producer."
+        reject_request(call, ErrorCode.INVALID_PRODUCER_ID_MAPPING, message)
+        appends.clear()
+    if not appends or not first_sequences:
+        return None
+    producer = TransactionalProducer(
+        call.transactional_id, *producers.pop(), operation, context.principal, context.client_id
+    )
+    results = verifier.verify(producer, first_sequences)
+    if not isinstance(results, dict) and (disk := verifier.find_isolated_disk(call.transactional_id)) is not None:
+        wait = partial(wait_for_disk, disk, sum([len(append.records) for append in appends]), results)
+        unavailable: VerificationResults = dict.fromkeys(first_sequences, ErrorCode.COORDINATOR_NOT_AVAILABLE)
+        results = catch(StorageError, wait, lambda _: unavailable)
+    return then(results, partial(_apply_results, appends, operation))
+
+
+def _apply_results(
+    appends: deque[Append], operation: TransactionSupportedOperation, results: VerificationResults
+) -> None:
+    for _ in range(len(appends)):
+        append = appends.popleft()
+        result = results.get(append.partition.tp)
+        if isinstance(result, ErrorCode):
+            set_error(append.batch, *_map_error(result, operation))
+        else:
+            append.guard = result
+            appends.append(append)
+
+
+def _is_transactional(records: memoryview) -> bool:
     return len(records) >= HEADER_SIZE and bool(records[ATTRIBUTES_LOW_BYTE_OFFSET] & TRANSACTIONAL_BIT)
 
 
-def map_verification_error(
-    code: ErrorCode, supported_operation: TransactionSupportedOperation
-) -> tuple[ErrorCode, str]:
+def _map_error(code: ErrorCode, supported_operation: TransactionSupportedOperation) -> tuple[ErrorCode, str]:
     """Return the error code and message for a partition that failed transaction verification.
 
     Transient coordinator errors become NOT_ENOUGH_REPLICAS, which all clients retry without refreshing metadata.

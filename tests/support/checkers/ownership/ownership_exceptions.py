@@ -31,7 +31,7 @@ HANDED_OVER = {
     "SegmentSwap",
     "TimestampSearch",
     "TlsSession",
-    "_Append.validation",
+    "Append.validation",
     "_Entry",
     "_IndexCollector",
     "_Pack",

@@ -6,7 +6,7 @@ from functools import partial
 import pytest
 
 from odradek._platform import get_direct_io_alignment
-from odradek.broker.api.produce.handler import RECOMPRESSION_SLOTS
+from odradek.broker.api.produce.validation import RECOMPRESSION_SLOTS
 from tests.support.faults.tenant_attacks.deployment import REQUEST_MEMORY, Tenant
 from tests.support.faults.tenant_attacks.neighbour import build_batch
 from tests.support.faults.tenant_attacks.registry import Area, grows, is_served
