@@ -171,9 +171,8 @@ class Acknowledgement:
     async def wait_for_capacity(self) -> None:
         """Wait, for a limited time, while `is_paused`."""
 
-    def find_rejection(self, is_from_client: bool) -> Exception | None:
-        """Return why a batch must not be appended now, or None if it may be."""
-        return None
+    def ensure_accepts_append(self, is_from_client: bool) -> None:
+        """Raise if a replicated batch would not be committed."""
 
     def hold(self, batch: Buffer, base_offset: int, end_offset: int) -> bool:
         """Start storing a batch that was appended to the log.
@@ -286,13 +285,12 @@ class WalAcknowledgement(Acknowledgement, Generic[P_contra]):
         if self._wal.is_paused:
             await self._wal.wait_for_capacity()
 
-    def find_rejection(self, is_from_client: bool) -> Exception | None:
-        """Reject the batches that the WAL would not commit."""
+    def ensure_accepts_append(self, is_from_client: bool) -> None:
+        """See `Acknowledgement`."""
         if self._barrier.failure is not None:
-            return self._barrier.failure.with_traceback(None)
-        if self._wal.accepts_append(is_from_client):
-            return None
-        return NotEnoughReplicas("The write-ahead log is full, because PostgreSQL or the object store is too slow.")
+            raise self._barrier.failure.with_traceback(None)
+        if not self._wal.accepts_append(is_from_client):
+            raise NotEnoughReplicas("The write-ahead log is full, because PostgreSQL or the object store is too slow.")
 
     def hold(self, batch: Buffer, base_offset: int, end_offset: int) -> bool:
         """See `Acknowledgement`."""

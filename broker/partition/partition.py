@@ -19,7 +19,7 @@ import logging
 from collections.abc import Callable
 from typing import Final, NamedTuple, Protocol
 
-from odradek.broker.partition.acknowledgement import PartitionWal, WalAcknowledgement
+from odradek.broker.partition.acknowledgement import INLINE, PartitionWal, WalAcknowledgement
 from odradek.broker.partition.durability import PartitionDurability, PartitionIo
 from odradek.broker.partition.errors import (
     DeleteRecordsPolicyViolation,
@@ -51,6 +51,7 @@ READ_UNCOMMITTED: Final = 0
 READ_COMMITTED: Final = 1
 ACKS_ALL: Final = -1
 DELETE_TO_HIGH_WATERMARK: Final = -1  # special offset in a DeleteRecords request
+_CLIENT: Final = AppendOrigin.CLIENT  # members of an enum are slow to look up
 
 
 def compute_high_watermark(isr: tuple[int, ...], node_id: int, current: int, log_end_offset: int) -> int:
@@ -319,7 +320,7 @@ class Partition:
         records: Buffer,
         *,
         acks: int = ACKS_ALL,
-        origin: AppendOrigin = AppendOrigin.CLIENT,
+        origin: AppendOrigin = _CLIENT,
         validated: ValidatedBatch | None = None,
     ) -> AppendResult:
         """Append one batch as leader and wake delayed fetches. Blocks for a page cache write.
@@ -341,54 +342,47 @@ class Partition:
         """
         if self.leader_id != self._node_id:
             raise NotLeader(self.leader_id, self.leader_epoch)
+        if self._is_mirrored:
+            raise ReadOnlyTopic(self.tp.topic)
         log = self.log
-        self.ensure_writable()
-        if (
-            len(self.isr) < self.replica_count
-            and acks == ACKS_ALL
-            and origin is AppendOrigin.CLIENT
-            and len(self.isr) < self.effective_min_isr
-        ):
-            if validated is not None:
+        try:
+            self._ensure_available(is_from_client=origin is _CLIENT, acks=acks)
+        except Exception:
+            if validated is not None:  # the producer's later batches must not overtake this one
                 log.on_append_failed(validated.header)
-            raise NotEnoughReplicas(
-                f"The size of the current ISR Set({', '.join(map(str, self.isr))}) is insufficient to satisfy the "
-                f"min.isr requirement of {self.effective_min_isr} for partition {self.tp}"
-            )
-        # Offset commits and transaction markers continue on a full disk, so that consumers can make progress.
-        disk = log.disk
-        if disk.is_stalled or (disk.is_full and origin is AppendOrigin.CLIENT):
-            if validated is not None:
-                log.on_append_failed(validated.header)
-            raise disk.unavailable_error()
-        acknowledgement = self.durability.acknowledgement
-        rejection = acknowledgement.find_rejection(origin is AppendOrigin.CLIENT)
-        if rejection is not None:
-            if validated is not None:
-                log.on_append_failed(validated.header)
-            raise rejection
+            raise
         try:
             result = log.append(records, leader_epoch=self.leader_epoch, origin=origin, validated=validated)
         except StorageFailure as failure:
             self._on_failure(failure)
             raise
-        stats = self.stats
-        stats.produce_requests += 1
-        if not result.is_duplicate:
-            stats.bytes_in += len(records)
-            end_offset = result.last_offset + 1
-            stats.messages_in += end_offset - result.base_offset
-            if not self._append_advances_high_watermark or log.write_queue.files:
-                self._after_append(result.batch, result.base_offset, end_offset)
-            elif (
-                not acknowledgement.hold(result.batch, result.base_offset, end_offset)
-                and log.advance_high_watermark(end_offset)
-                and self._waiters
-            ):
-                self.wake_waiters()
-        else:
-            self.durability.on_duplicate(result.base_offset, result.last_offset + 1)
+        end_offset = result.last_offset + 1
+        self.stats.produce_requests += 1
+        if result.is_duplicate:
+            self.durability.on_duplicate(result.base_offset, end_offset)
+            return result
+        self.stats.bytes_in += len(records)
+        self.stats.messages_in += end_offset - result.base_offset
+        is_written = self.durability.acknowledgement is INLINE and not log.write_queue.files
+        if not is_written or not self._append_advances_high_watermark:
+            self._after_append(result.batch, result.base_offset, end_offset)
+        elif log.advance_high_watermark(end_offset) and self._waiters:
+            self.wake_waiters()
         return result
+
+    def _ensure_available(self, *, is_from_client: bool, acks: int) -> None:
+        """Raise a retriable error if the ISR, the disk or the write-ahead log cannot take a batch now."""
+        isr, disk, acknowledgement = self.isr, self.log.disk, self.durability.acknowledgement
+        if len(isr) < self.replica_count and is_from_client and acks == ACKS_ALL and len(isr) < self.effective_min_isr:
+            raise NotEnoughReplicas(
+                f"The size of the current ISR Set({', '.join(map(str, isr))}) is insufficient to satisfy the "
+                f"min.isr requirement of {self.effective_min_isr} for partition {self.tp}"
+            )
+        # Offset commits and transaction markers continue on a full disk, so that consumers can make progress.
+        if disk.is_stalled or (disk.is_full and is_from_client):
+            raise disk.unavailable_error()
+        if acknowledgement.is_replicated:
+            acknowledgement.ensure_accepts_append(is_from_client)
 
     def append_copied(self, batches: Buffer) -> None:
         """Append to a mirror topic, keeping the offsets and leader epochs. Blocks and raises like `append`.
@@ -399,11 +393,7 @@ class Partition:
         log, durability = self.log, self.durability
         if not self.is_leader or self.failure is not None or durability.is_replacing_log or not self._is_mirrored:
             raise NotLeader(self.leader_id, self.leader_epoch)
-        if log.disk.is_stalled or log.disk.is_full:
-            raise log.disk.unavailable_error()
-        rejection = durability.acknowledgement.find_rejection(True)
-        if rejection is not None:
-            raise rejection
+        self._ensure_available(is_from_client=True, acks=1)
         start_offset = log.log_end_offset  # the append includes any gap before its first batch
         try:
             log.append(batches, leader_epoch=-1, origin=AppendOrigin.REPLICATION)

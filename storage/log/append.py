@@ -322,8 +322,7 @@ class LogAppender:
             raise LogClosed(f"the log of {state.tp} is closed")
         config = state.config
         if validated is None:
-            now_ms = state.clock.now_ms()
-            validated = validate(records, config=config, now_ms=now_ms, origin=origin)
+            validated = validate(records, config=config, now_ms=state.clock.now_ms(), origin=origin)
         header, rewritten = validated.header, validated.buffer
         batch = records if rewritten is None else rewritten
         size = len(batch)
@@ -363,9 +362,9 @@ class LogAppender:
                 raise
             segment_size = segment.log.size
 
-        marker = read_txn_marker(header, batch) if header.attributes & CONTROL_BIT and header.producer_id >= 0 else None
-        duplicate = state.producers.check(header, origin, marker)
-        if duplicate is not None:
+        has_producer = header.producer_id >= 0
+        marker = read_txn_marker(header, batch) if has_producer and header.attributes & CONTROL_BIT else None
+        if has_producer and (duplicate := state.producers.check(header, origin, marker)) is not None:
             return self._on_duplicate(header, duplicate)
 
         if isinstance(batch, bytes) or (not isinstance(batch, bytearray) and batch.readonly):
@@ -383,12 +382,12 @@ class LogAppender:
         except (OSError, CorruptIndex) as error:
             state.producers.on_append_failed(header, state.clock.now_ms())
             raise self._undo_append(segment, segment_size, base_offset, error) from error
-        if marker is None:
-            state.producers.append_at(header, base_offset, state.clock.now_ms() if header.producer_id >= 0 else 0)
-        else:
+        if marker is not None:
             written = header._replace(base_offset=base_offset, partition_leader_epoch=leader_epoch)
             self._update_producer_state(segment, written, marker)
-        offsets.log_end_offset = last_offset + 1
+        elif has_producer:
+            state.producers.append_at(header, base_offset, state.clock.now_ms())
+        offsets.log_end_offset = state.producers.map_end_offset = last_offset + 1
         if delivery is not None:
             delivery.on_append(segment, segment_size, base_offset, last_offset, max_timestamp, now_ms)
         state.stats.appended_batches += 1

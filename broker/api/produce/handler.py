@@ -327,4 +327,5 @@ class ProduceApi:
 
 def _is_written_in_place(append: Append) -> bool:
     """Return whether a valid batch is so large that an executor writes it from the request's own buffer."""
-    return isinstance(append.validation, ValidatedBatch) and append.validation.header.size_bytes > MAX_COPIED_BYTES
+    validated = append.validation
+    return isinstance(validated, ValidatedBatch) and len(validated.buffer or append.records) > MAX_COPIED_BYTES
