@@ -268,7 +268,8 @@ class DelayedFetch(DelayedOperation):
         if self._session.fetch is self:
             if self._apply_acl_changes():
                 changed.update(self._session.active)
-            self._reader.read(_sort_in_read_order([cached for cached in changed if cached is not None]))
+            changed.discard(None)
+            self._reader.read(_sort_in_read_order(list(changed)))
         response = self._try_respond()
         if response is not None:
             self.complete(response)
@@ -302,7 +303,7 @@ class DelayedFetch(DelayedOperation):
         return True
 
     def _wants_more_data(self) -> bool:
-        return self._may_wait and not self._reader.can_respond() and not self._api.is_stopping
+        return self._may_wait and self._reader.bytes_read < self._reader.min_bytes and not self._api.is_stopping
 
     def _try_reserve_memory(self) -> bool:
         """Return whether there is memory to wait. The session cache accounts for the partitions of its sessions."""
@@ -325,7 +326,9 @@ class DelayedFetch(DelayedOperation):
 
     def _build_response(self) -> FetchResult:
         session, reader, context = self._session, self._reader, self._context
-        results = reader.ordered_results()
+        if not reader.is_ordered:
+            reader.results = {key: reader.results[key] for key in sorted(reader.results, key=_READ_ORDER)}
+        results = reader.results
         is_full = self._request.session_epoch <= INITIAL_EPOCH
         response = FetchResult([result for cached, result in results.items() if is_full or cached.must_respond(result)])
         if reader.leader_ids:
@@ -352,11 +355,7 @@ class DelayedFetch(DelayedOperation):
 
 
 def _sort_in_read_order(partitions: list[CachedPartition]) -> list[CachedPartition]:
-    return partitions if _is_ordered(partitions) else sorted(partitions, key=_READ_ORDER)
-
-
-def _is_ordered(partitions: list[CachedPartition]) -> bool:
-    return all(partitions[index - 1].order < partitions[index].order for index in range(1, len(partitions)))
+    return sorted(partitions, key=_READ_ORDER) if len(partitions) > 1 else partitions
 
 
 def _quota_size(response: FetchResult, version: int) -> int:
@@ -367,33 +366,6 @@ def _quota_size(response: FetchResult, version: int) -> int:
 
 class _FetchReader:
     """Reads one request's partitions within its size limits, and owns the resulting regions."""
-
-    __slots__ = (
-        "_api",
-        "_bytes_read",
-        "_context",
-        "_has_busy_read",
-        "_has_error",
-        "_has_lease",
-        "_includes_aborted",
-        "_is_checked_topic_allowed",
-        "_is_debugging",
-        "_is_from_follower",
-        "_is_read_committed",
-        "_max_bytes",
-        "_min_bytes",
-        "_openings",
-        "_remote_wait_ms",
-        "_results",
-        "_scan_budget",
-        "_size_limited",
-        "_topic_names",
-        "checked_topic",
-        "leader_ids",
-        "may_await_storage",
-        "unauthorized_count",
-        "withheld",
-    )
 
     def __init__(
         self, api: FetchApi, request: FetchParams, context: RequestContext, topic_names: dict[TopicKey, str]
@@ -408,7 +380,7 @@ class _FetchReader:
         self.checked_topic: TopicKey | None = None  # the last topic that was authorized, and the decision
         self._is_checked_topic_allowed = False
         self._max_bytes = max_bytes
-        self._min_bytes = min(request.min_bytes, max_bytes)  # set to 0 by an error or a diverging epoch
+        self.min_bytes = min(request.min_bytes, max_bytes)  # set to 0 by an error or a diverging epoch
         self._has_busy_read = False
         self._has_error = False  # other than a transient one
         self._has_lease = True
@@ -416,29 +388,21 @@ class _FetchReader:
         self._openings: dict[asyncio.Future[None], Callable[[Any], None]] = {}  # with the callback added to each
         self._remote_wait_ms = 0  # set once a partition is read from the remote tier
         self.may_await_storage = True
-        self._bytes_read = 0
+        self.bytes_read = 0
         self._scan_budget = ScanBudget()  # bounds the work that this request spends searching for due batches
-        self._results: dict[CachedPartition, PartitionResult] = {}
-        self._size_limited: set[CachedPartition] = set()  # their unused size limit was deducted from _min_bytes
+        self.results: dict[CachedPartition, PartitionResult] = {}
+        self.is_ordered = True  # whether `results` is in read order, which an idle partition that changes may break
+        self._last_order = 0
+        self._size_limited: set[CachedPartition] = set()  # their unused size limit was deducted from min_bytes
         self._topic_names = topic_names
         self.leader_ids: set[int] = set()  # the leaders named in error results
         self.withheld: set[CachedPartition] = set()  # their records may become readable without a notification
 
-    def can_respond(self) -> bool:
-        """Return whether the response can be sent without waiting."""
-        return self._bytes_read >= self._min_bytes
-
     def storage_wait_ms(self) -> int:
         """Return how long to wait if the response is empty only because of a disk, a segment check or a download."""
-        if self._bytes_read or not self.may_await_storage:
+        if self.bytes_read or not self.may_await_storage:
             return 0
         return max(DISK_WAIT_MS if self._has_busy_read else 0, 0 if self._has_error else self._remote_wait_ms)
-
-    def ordered_results(self) -> dict[CachedPartition, PartitionResult]:
-        """Return the results in session order. They need sorting only if an idle partition changed during the wait."""
-        if len(self._results) > 1 and not _is_ordered(list(self._results)):
-            self._results = {key: self._results[key] for key in sorted(self._results, key=_READ_ORDER)}
-        return self._results
 
     def read(self, partitions: list[CachedPartition]) -> None:
         """Read partitions, replacing any earlier results, and watch them for changes."""
@@ -448,10 +412,13 @@ class _FetchReader:
 
     def _read_partition(self, cached: CachedPartition) -> None:
         params, partition = cached.params, cached.watched
-        previous = self._results.get(cached)
+        previous = self.results.get(cached)
         if previous is not None:
             self._discard(previous)
-        result = self._results[cached] = PartitionResult(params.topic, params.index)
+        else:
+            self.is_ordered = self.is_ordered and cached.order > self._last_order
+            self._last_order = cached.order
+        result = self.results[cached] = PartitionResult(params.topic, params.index)
         try:
             if partition is None:
                 if self._context.authorizer is not None and not cached.is_authorized and not self._authorize(cached):
@@ -468,7 +435,7 @@ class _FetchReader:
                 cached.watch(partition)
                 partition.durability.wake_when_disk_responds()
             else:
-                self._results[cached] = self._handle_error(params, partition, failure)
+                self.results[cached] = self._handle_error(params, partition, failure)
                 if isinstance(failure, PartitionOpening):
                     self._watch_opening(failure.done, cached)
                 elif partition is not None and isinstance(failure, _TRANSIENT_ERRORS):
@@ -496,7 +463,7 @@ class _FetchReader:
         return cached.is_authorized
 
     def _deny(self, result: PartitionResult) -> None:
-        self._min_bytes = 0
+        self.min_bytes = 0
         result.error_code = ErrorCode.TOPIC_AUTHORIZATION_FAILED.value
         result.aborted_transactions = []
 
@@ -543,15 +510,15 @@ class _FetchReader:
                 raise OffsetOutOfRange(params.fetch_offset, offsets.log_start_offset, offsets.log_end_offset)
             if epoch < params.last_fetched_epoch or end_offset < params.fetch_offset:
                 result.diverging_epoch = EpochEndOffset(epoch=epoch, end_offset=end_offset)
-                self._min_bytes = 0
+                self.min_bytes = 0
                 return
         if log.delivery is not None and not self._may_read_pending(partition):
             self.withheld.add(cached)
             max_offset = partition.visible_end_offset(max_offset, self._scan_budget)
         if params.fetch_offset < max_offset and (log.disk.is_stalled or not self._may_pin_file(cached)):
             max_offset = params.fetch_offset  # the client gets these records with a later fetch
-        max_bytes = max(0, min(params.max_bytes, self._max_bytes - self._bytes_read))
-        offset, min_one_batch = params.fetch_offset, not self._bytes_read
+        max_bytes = max(0, min(params.max_bytes, self._max_bytes - self.bytes_read))
+        offset, min_one_batch = params.fetch_offset, not self.bytes_read
         try:
             records = log.read(offset, max_bytes=max_bytes, max_offset=max_offset, min_one_batch=min_one_batch)
         except OffsetInRemoteTier:
@@ -570,15 +537,15 @@ class _FetchReader:
                     records.region.release()
                     result.region, result.size = None, 0
                     return
-        self._bytes_read += records.size
-        if 0 < self._bytes_read < self._min_bytes and params.fetch_offset < max_offset:
+        self.bytes_read += records.size
+        if 0 < self.bytes_read < self.min_bytes and params.fetch_offset < max_offset:
             if records.size and records.segment_base_offset < log.durability.sealed_end_offset:
-                self._min_bytes = 0  # a read covers one segment, so waiting would not extend it
-            elif self._bytes_read > REDUCED_FETCH_BYTES and isinstance(records.region, MemoryRegion):
-                self._min_bytes = 0
+                self.min_bytes = 0  # a read covers one segment, so waiting would not extend it
+            elif self.bytes_read > REDUCED_FETCH_BYTES and isinstance(records.region, MemoryRegion):
+                self.min_bytes = 0
             elif (records.is_size_limited or not records.size) and cached not in self._size_limited:
                 self._size_limited.add(cached)
-                self._min_bytes -= max(0, max_bytes - records.size)  # Kafka counts the partial batch that it sends
+                self.min_bytes -= max(0, max_bytes - records.size)  # Kafka counts the partial batch that it sends
 
     def _may_read_pending(self, partition: Partition) -> bool:
         """Return whether this fetch may read past the delivery watermark."""
@@ -589,7 +556,7 @@ class _FetchReader:
     ) -> int:
         """Read from the remote tier into `result`. Return -1, or the offset at which to read the local log instead."""
         is_first_partition = not self._remote_wait_ms
-        self._min_bytes = min(self._min_bytes, 1)  # a read covers one chunk, so waiting would not extend it
+        self.min_bytes = min(self.min_bytes, 1)  # a read covers one chunk, so waiting would not extend it
         self._remote_wait_ms = DISK_WAIT_MS  # delays the error if there is no reader
         reader = require_remote_reader(self._api.remote_reader)
         self._remote_wait_ms = reader.config().fetch_max_wait_ms
@@ -599,7 +566,7 @@ class _FetchReader:
             tenant=self._context.tenant,
             max_bytes=max_bytes,
             max_offset=max_offset,
-            min_one_batch=not self._bytes_read,
+            min_one_batch=not self.bytes_read,
             include_aborted=self._includes_aborted,
             include_pending=self._may_read_pending(partition),
             is_first_partition=is_first_partition,
@@ -608,14 +575,14 @@ class _FetchReader:
             result.aborted_transactions = records.aborted_transactions or []
         if records.region is not None:
             result.region, result.size = records.region, len(records.region)
-            self._bytes_read += result.size
+            self.bytes_read += result.size
         return records.local_offset
 
     def _may_pin_file(self, cached: CachedPartition) -> bool:
-        if self._api.may_pin_file(self._context, not self._bytes_read):
+        if self._api.may_pin_file(self._context, not self.bytes_read):
             return True
-        if self._bytes_read:
-            self._min_bytes = 0
+        if self.bytes_read:
+            self.min_bytes = 0
         else:
             self.withheld.add(cached)
         return False
@@ -625,7 +592,7 @@ class _FetchReader:
     ) -> PartitionResult:
         api, topic = self._api, partition.tp.topic if partition is not None else None
         if not isinstance(failure, _TRANSIENT_ERRORS):
-            self._min_bytes, self._has_error = 0, True
+            self.min_bytes, self._has_error = 0, True
         api.partitions.topic_stats.record_fetch_error(topic, failure)
         if isinstance(failure, StorageFailure):
             api.partitions.handle_storage_failure(failure)
@@ -644,12 +611,12 @@ class _FetchReader:
         return result
 
     def _discard(self, result: PartitionResult) -> None:
-        self._bytes_read -= result.size
+        self.bytes_read -= result.size
         result.release()
 
     def release(self) -> None:
         """Release the regions of all results, and stop waiting for partitions to be opened."""
-        for result in self._results.values():
+        for result in self.results.values():
             result.release()
         for opening, callback in self._openings.items():
             opening.remove_done_callback(callback)

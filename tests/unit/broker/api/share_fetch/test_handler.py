@@ -64,6 +64,12 @@ KEY = SharePartitionKey("workers", TOPIC_ID, 0)
 
 
 @pytest.fixture(autouse=True)
+def long_time_slices(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make the number of event loop iterations independent of the machine's speed."""
+    monkeypatch.setattr(slicing, "SLICE_NS", 10**15)
+
+
+@pytest.fixture(autouse=True)
 def _assume_cached_pages(monkeypatch: pytest.MonkeyPatch) -> None:
     """On macOS, every fetch would otherwise wait for an executor to load its batch headers."""
     monkeypatch.setattr(reader, "is_resident", lambda *_: True)
