@@ -204,9 +204,8 @@ class LogDirMonitor:
         if not log_dir.is_online:
             return
         try:
-            self._disk_space[log_dir] = await self._executors.run(
-                Pool.METADATA, partial(self._measure, log_dir), disk=log_dir.disk
-            )
+            measure = partial(self._measure, log_dir)
+            self._disk_space[log_dir] = await self._executors.run(Pool.METADATA, measure, disk=log_dir.disk)
         except StorageFailure as failure:
             self._partitions.handle_log_dir_failure(log_dir, failure)
 

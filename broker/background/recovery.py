@@ -134,9 +134,8 @@ class LogRecoveryManager:
         thread_count = min(max(self.thread_count, MIN_CLOSE_THREADS), closer.log_count)
         await self._executors.run_parallel(closer.log_dir.disk, [closer.run_worker] * thread_count)
         try:
-            await self._executors.run(
-                Pool.METADATA, self._logs.plan_final_checkpoints(closer), disk=closer.log_dir.disk
-            )
+            write_checkpoints = self._logs.plan_final_checkpoints(closer)
+            await self._executors.run(Pool.METADATA, write_checkpoints, disk=closer.log_dir.disk)
         except StorageFailure as failure:
             self._logs.handle_log_dir_failure(closer.log_dir, failure)
 

@@ -163,9 +163,8 @@ class DeliverySearcher:
             if search is None:
                 return True
             try:
-                outcome = await unless_stalled(
-                    partial(self._executors.run, Pool.READ, search.run, disk=log.disk), log.disk
-                )
+                run_search = partial(self._executors.run, Pool.READ, search.run, disk=log.disk)
+                outcome = await unless_stalled(run_search, log.disk)
             except StorageFailure:
                 return False  # the disk is stalled
             except LogClosed:

@@ -185,9 +185,8 @@ class DescribeLogDirsApi:
     async def _get_disk_space(self, log_dir: LogDir) -> DiskSpace:
         if log_dir.failure is not None:
             raise log_dir.failure
-        return await unless_stalled(
-            partial(self._executors.run, Pool.READ, log_dir.disk_space, disk=log_dir.disk), log_dir.disk
-        )
+        measure = partial(self._executors.run, Pool.READ, log_dir.disk_space, disk=log_dir.disk)
+        return await unless_stalled(measure, log_dir.disk)
 
     def _describe_dir(
         self, log_dir: LogDir, space_or_error: DiskSpace | BaseException, context: RequestContext

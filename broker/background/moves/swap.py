@@ -65,9 +65,8 @@ class LogDirSyncer:
         """
         sync = self._sync_jobs.get(log_dir)
         if sync is None:
-            sync = self._sync_jobs[log_dir] = CoalescingJob(
-                partial(self._executors.run, Pool.WRITE, log_dir.sync, disk=log_dir.disk)
-            )
+            run_sync = partial(self._executors.run, Pool.WRITE, log_dir.sync, disk=log_dir.disk)
+            sync = self._sync_jobs[log_dir] = CoalescingJob(run_sync)
         await sync()
 
 

@@ -223,11 +223,8 @@ class SegmentMerger:
         log, segments = owned.partition.log, owned.remote
         segments.compress()  # not in offloads, which apply the segments of all partitions without yielding
         plan = partial(plan_merges, iter(segments), log.config, self._overdue_ids, self.damaged_ids)
-        return (
-            plan()
-            if len(owned.remote) <= MAX_INLINE_PLAN_SEGMENTS
-            else await self._context.executors.run(Pool.CPU, plan)
-        )
+        is_small = len(owned.remote) <= MAX_INLINE_PLAN_SEGMENTS
+        return plan() if is_small else await self._context.executors.run(Pool.CPU, plan)
 
     def _is_current(self, owned: OwnedPartition, merge: Merge) -> bool:
         return self._context.is_leading(owned) and all(owned.remote.find(s.base_offset) == s for s in merge.inputs)
