@@ -28,6 +28,8 @@ from setuptools.command.build import build
 from setuptools.command.build_ext import build_ext
 
 loader = SimpleNamespace(**runpy.run_path(str(Path(__file__).parent / "src/odradek/_compiled.py")))
+GENERATOR_MODULES = tuple(f"odradek.protocol.codec.{name}" for name in ("native", "compiler", "primitives", "schema"))
+"""They generate code for the build, so the stamp covers their whole source although they are not compiled."""
 PER_RECORD_SOURCES = ("_scan.c", "_varint.c", "_view.c")
 """The generated files with per-record loops. They form one translation unit, which inlines the varint readers."""
 PER_RECORD_PRELUDE = """
@@ -82,8 +84,8 @@ class MypycBuild(build_ext):
             return
         # 2. Compile a copy of exactly what is hashed, so that an edit during the build makes the stamp stale.
         report(f"translating {len(loader.MODULES)} modules to C with mypyc (ODRADEK_PURE=1 skips compilation)")
-        sources, interfaces = read_inputs(root, loader.MODULES)
-        self.extensions = translate(sources | interfaces, temp_dir / "generated")
+        sources, interfaces = read_inputs(root, loader.MODULES + GENERATOR_MODULES)
+        self.extensions = translate(sources | interfaces, root, temp_dir / "generated")
         super().run()
         # 3. Write the stamp last.
         stamp_path.write_text(loader.create_stamp(sources, interfaces))
@@ -156,7 +158,14 @@ def find_imports(source: bytes, *, package: str) -> Iterator[str]:
             yield from (f"{module}.{alias.name}" for alias in node.names)
 
 
-def translate(inputs: dict[str, bytes], directory: Path) -> list[Extension]:
+def generate_messages(root: Path, source_dir: Path) -> None:
+    """Rewrite the compiled message declarations in `source_dir`, with the generator in the package under `root`."""
+    modules = [name for name in loader.MODULES if b"\n@message" in Path(loader.source_path(name, root)).read_bytes()]
+    command = [sys.executable, "-B", "-m", "odradek.protocol.codec.native", source_dir, *modules]
+    subprocess.run(command, cwd=root, env=os.environ | {loader.PURE_ENV_VAR: "1", "PYTHONSAFEPATH": ""}, check=True)
+
+
+def translate(inputs: dict[str, bytes], root: Path, directory: Path) -> list[Extension]:
     """Run mypyc on `inputs` in a new directory. Return the shared library, followed by the shim of each module."""
     from mypyc.build import mypycify
 
@@ -167,6 +176,7 @@ def translate(inputs: dict[str, bytes], directory: Path) -> list[Extension]:
         (source_dir / path).write_bytes(content)
         for package in Path(path).parents[:-1]:
             (source_dir / package / "__init__.py").touch()
+    generate_messages(root, source_dir)
     options = ["--config-file=", "--ignore-missing-imports", "--follow-imports=silent", f"--cache-dir={os.devnull}"]
     with contextlib.chdir(source_dir):
         extensions = mypycify(

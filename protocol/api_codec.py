@@ -2,26 +2,34 @@
 
 from __future__ import annotations
 
+from struct import Struct
 from typing import Any
 
 from odradek.protocol.api_keys import ApiKey
-from odradek.protocol.codec.serde import decode, encode_incrementally
-from odradek.protocol.codec.writer import Writer
-from odradek.protocol.headers import SIZE_PREFIX_BYTES, encode_response_header
-from odradek.protocol.messages import REQUESTS
+from odradek.protocol.codec.primitives import RECORDS
+from odradek.protocol.codec.schema import nested_types
+from odradek.protocol.codec.serde import get_decoder, get_encoder
+from odradek.protocol.codec.writer import NEVER_PAUSE, STEP_BYTES, Writer
+from odradek.protocol.headers import encode_response_header
+from odradek.protocol.messages import REQUESTS, RESPONSES
 
 
 class ApiCodec:
-    """The broker's codec for one version of an API. Creating it imports the messages, which may raise OSError."""
+    """The broker's codec for one version of an API. Creating it imports the messages, which may raise OSError.
+
+    Attributes:
+        decode_request: Takes the frame, the position of the body and the element limit. See `serde.decode`.
+    """
 
     def __init__(self, api_key: int, version: int) -> None:
-        self._api_key = api_key
+        response_type = RESPONSES[ApiKey(api_key)]
+        self.decode_request = get_decoder(REQUESTS[ApiKey(api_key)], version).decode
+        self._encoder = get_encoder(response_type, version)
         self._version = version
-        self._request_type = REQUESTS[ApiKey(api_key)]
-
-    def decode_request(self, frame: memoryview, position: int, max_elements: int) -> Any:
-        """Decode the request body at `position`. See `serde.decode`."""
-        return decode(self._request_type, self._version, frame, position, max_elements)
+        has_header_tags = len(encode_response_header(api_key, version, 0)) > 4
+        self._pack_header = Struct(">4xix" if has_header_tags else ">4xi").pack  # starts with space for the size
+        # A response with records has its own size limits, and must hand its regions to the connection immediately.
+        self._pause_size = NEVER_PAUSE if RECORDS in nested_types(response_type) else STEP_BYTES
 
     def encode_response(self, response: Any, correlation_id: int, error_counts: dict[int, int]) -> Writer:
         """Encode a response with its size prefix and header, and add its error codes to `error_counts`.
@@ -29,9 +37,7 @@ class ApiCodec:
         Returns:
             A writer that is complete, unless the response is large or has lazy arrays.
         """
-        out = bytearray(SIZE_PREFIX_BYTES) + encode_response_header(self._api_key, self._version, correlation_id)
-        writer = Writer(out)
-        writer.steps = encode_incrementally(response, self._version, out, error_counts, writer.error_samples)
-        while not writer.is_complete and writer.size < 128:
-            writer.step()
+        writer = Writer(bytearray(self._pack_header(correlation_id)), self._pause_size, error_counts, True)
+        self._encoder(writer, response, self._version, "", "")
+        writer.end_step()
         return writer

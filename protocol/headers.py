@@ -16,8 +16,8 @@ from struct import error as StructError
 from typing import Any, Final
 
 from odradek.protocol.api_keys import VERSIONS, ApiKey
-from odradek.protocol.codec.compiler import read_tags
 from odradek.protocol.codec.primitives import MAX_STRING_BYTES
+from odradek.protocol.codec.reader import read_tags
 from odradek.protocol.codec.serde import encode
 from odradek.protocol.errors import ProtocolError
 

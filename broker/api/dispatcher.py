@@ -35,7 +35,7 @@ from odradek.broker.runtime.tasks import TaskOwner, start_inline
 from odradek.broker.security.authorizer import StandardAuthorizer
 from odradek.protocol.api_codec import ApiCodec
 from odradek.protocol.api_keys import ApiKey
-from odradek.protocol.codec.compiler import MAX_ERROR_SAMPLES
+from odradek.protocol.codec.writer import MAX_ERROR_SAMPLES
 from odradek.protocol.errors import ErrorCode, MessageTooLarge, ProtocolError
 from odradek.protocol.headers import (
     UnsupportedVersion,

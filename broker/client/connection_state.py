@@ -22,8 +22,8 @@ from odradek.broker.client.errors import (
 )
 from odradek.broker.security.errors import LoginFailed
 from odradek.protocol.api_keys import UNADVERTISED_APIS, VERSIONS, ApiKey
-from odradek.protocol.codec.compiler import read_tags
 from odradek.protocol.codec.primitives import UNLIMITED_ELEMENTS
+from odradek.protocol.codec.reader import read_tags
 from odradek.protocol.codec.serde import decode, encode
 from odradek.protocol.errors import ErrorCode, ProtocolError
 from odradek.protocol.headers import SIZE_PREFIX_BYTES, encode_request_header, pack_size_into, unpack_size

@@ -1,638 +1,416 @@
-"""Generates Python decoders and encoders from the definition of a message version.
+"""Generates the source code of decoders and encoders from message declarations.
 
-The definition is a tree of parsers from the `construct` library, which calls a nested parser a subcon. Adjacent
-fixed-size fields, together with any length prefix that follows them, become a single `struct` call. One-byte varints
-are handled inline.
+A generator covers a range of versions that are either all flexible or all not. `serde.py` executes its output for one
+version on first use, and `native.py` passes its output for whole ranges to mypyc. Adjacent fixed-size fields, together
+with any length prefix that follows them, become a single `struct` call. One-byte varints are handled inline.
 
-In a generated decoder, `b` is the buffer, `p` is the read position and `n` is the end position. Decoders create
-instances without calling `__init__`. They do not bounds-check strings and bytes: Python truncates an overlong slice,
-`p` moves past `n`, and the next read or the final check fails. An array's length is checked before its
-elements are read, so a forged length cannot cause a long loop or a large allocation. `budget` is the number of array
-elements and tagged fields that the rest of the message may have.
+In a decoder, `b` is the buffer, `p` is the read position and `n` is the end position. Decoders do not bounds-check
+strings and bytes: Python truncates an overlong slice, `p` moves past `n`, and the next read or the final check fails.
+An array's length is checked before its elements are read, so a forged length cannot cause a long loop or a large
+allocation. `budget` is the number of array elements and tagged fields that the rest of the message may have.
 
-Encoders append to one bytearray. Tagged fields are encoded separately, and only if they differ from their defaults. A
-Blob (record data that is not in memory, such as a file region) ends the current bytearray and is emitted as a separate
-chunk.
+An encoder appends to `out`, the buffer of its `Writer`. It leaves records, tagged fields, lazy arrays and the rest of
+long arrays to that writer.
 """
 
 from collections.abc import Iterator
 from contextlib import contextmanager
-from struct import Struct, pack, unpack_from
+from struct import calcsize
 from typing import Any
 
 from construct import Bytes, FormatField
 
-from odradek.protocol.codec.lazy import ConstantArray, EncodedArray
 from odradek.protocol.codec.primitives import (
+    BYTES,
+    BYTES_PER_ELEMENT,
     MAX_ARRAY_LENGTH,
     MAX_STRING_BYTES,
-    MAX_TAGGED_FIELDS,
-    UVARINT_VALUE_MASK,
-    ArrayField,
-    BytesField,
-    NullableStruct,
-    StringField,
-    TaggedField,
-    TaggedSection,
+    RECORDS,
+    STRING,
+    ArrayType,
+    WireType,
 )
-from odradek.protocol.codec.schema import MessageStruct, field_specs
-from odradek.protocol.errors import MessageTooLarge, ProtocolError
-from odradek.protocol.records.varint import encode_uvarint
+from odradek.protocol.codec.schema import FieldSpec, field_specs, nested_types
 
-_STRUCT_CODES = {"l": "i", "L": "I"}
-"""Maps construct's 32-bit format codes to the equivalent codes that the generated code uses."""
+IMPORTS = """
+from struct import Struct, pack, unpack_from
+from odradek.protocol.codec.reader import charge, reject, reject_array
+from odradek.protocol.codec.reader import read_integer, read_string_length, read_tags, read_uvarint
+from odradek.protocol.codec.writer import SINGLE_BYTES, Writer, encode_length, encode_string_length
+"""
 
-BYTES_LIKE = (bytes, bytearray, memoryview)
-ERROR_FIELDS = ("error_code", "partition_error_code")
+ERROR_FIELDS = ("error_code", "partition_error_code", "acknowledge_error_code")
 TOPIC_FIELDS = ("name", "topic", "topic_name", "topic_id")
 """In a response struct that has or contains an error code, these fields identify a topic."""
-MAX_ERROR_SAMPLES = 16
-
-ErrorSamples = dict[tuple[int, str | bytes, str], None]
-"""The first MAX_ERROR_SAMPLES distinct errors of a response: code, topic name or id, and group id."""
-
-
-def _fixed_format_code(subcon: Any) -> str | None:
-    """Return the `struct` format code of a fixed-size construct, or None if its size varies."""
-    if isinstance(subcon, FormatField):
-        letter: str = subcon.fmtstr[-1]
-        return _STRUCT_CODES.get(letter, letter)
-    return f"{subcon.length}s" if isinstance(subcon, Bytes) else None
+_INTEGER_FORMATS = ("b", "h", "l", "q")
+MAX_FREE_STRING_BYTES = 255
+"""In a message with records, longer strings, which cannot be topic names, count as several elements."""
 
 
-def read_uvarint(buffer: Any, position: int) -> tuple[int, int]:
-    """Read an unsigned 32-bit varint.
-
-    Returns:
-        (value, next position).
-
-    Raises:
-        ProtocolError: The value exceeds 32 bits.
-        IndexError: The buffer ends inside the varint.
-    """
-    value = shift = 0
-    while True:
-        byte = buffer[position]
-        position += 1
-        value |= (byte & UVARINT_VALUE_MASK) << shift
-        if byte <= UVARINT_VALUE_MASK:
-            if value >= 1 << 32:
-                raise ProtocolError("varint longer than 32 bits")
-            return value, position
-        shift += 7
-        if shift > 28:
-            raise ProtocolError("varint longer than 32 bits")
+def function_name(verb: str, message_type: Any, version: int) -> str:
+    """Return the name of the generated function that can "decode" or "encode" a version of a message."""
+    return f"{verb}_{message_type.__name__}{'_flexible' if version >= message_type.FLEXIBLE_SINCE else ''}"
 
 
-def read_string_length(buffer: Any, position: int) -> tuple[int, int]:
-    """Read a compact string's varint prefix and check it against MAX_STRING_BYTES.
-
-    Returns:
-        (string length + 1, next position).
-    """
-    length, position = read_uvarint(buffer, position)
-    if length > MAX_STRING_BYTES + 1:
-        raise ProtocolError(f"string of {length - 1} bytes is too long")
-    return length, position
+def _fixed_format(codec: Any) -> str | None:
+    """Return the `struct` format of a type whose construct has a fixed size, or None for any other type."""
+    construct = codec.make_construct(False, False) if isinstance(codec, WireType) else None
+    if isinstance(construct, FormatField):
+        return str(construct.fmtstr[-1])
+    return f"{construct.length}s" if isinstance(construct, Bytes) else None
 
 
-def read_tags(buffer: Any, position: int, end: int) -> tuple[list[tuple[int, int, int]], int]:
-    """Locate tagged fields without decoding them.
+def default_expression(spec: FieldSpec) -> str:
+    """Return an expression that creates the default value of a field."""
+    default = spec.make_default()
+    return f"{type(default).__name__}()" if type(default) is spec.codec else repr(default)
+
+
+class Generator:
+    """Collects generated source code, which needs IMPORTS and the classes of the message's structs.
+
+    Fixed-size fields are not emitted immediately. They stay pending, as (format, expression) pairs, until `_flush`
+    emits one `struct` call for all of them.
 
     Args:
-        position: Position of the tagged field count.
-        end: End position of the message, exclusive.
+        is_native: Whether the code will be compiled as a part of the message's module.
 
-    Returns:
-        A list of (tag, payload start, payload end), and the position after the last field.
-
-    Raises:
-        ProtocolError: There are too many fields, the tags are not ascending, or a field extends past `end`.
-        IndexError: The buffer ends inside a varint.
-    """
-    count, position = read_uvarint(buffer, position)
-    if count > MAX_TAGGED_FIELDS:
-        raise ProtocolError(f"too many tagged fields: {count}")
-    fields = []
-    previous_tag = -1
-    for _ in range(count):
-        tag, position = read_uvarint(buffer, position)
-        size, position = read_uvarint(buffer, position)
-        if tag <= previous_tag:
-            raise ProtocolError(f"tagged fields are out of order: tag {tag} follows tag {previous_tag}")
-        if size > end - position:
-            raise ProtocolError(f"tag {tag} declares {size} bytes, but only {end - position} remain")
-        fields.append((tag, position, position + size))
-        position += size
-        previous_tag = tag
-    return fields, position
-
-
-class _SourceGenerator:
-    """Collects the source lines and the globals (`scope`) of a generated function.
-
-    Fixed-size fields are not emitted immediately. They stay pending, as (format code, expression) pairs, until `flush`
-    emits one `struct` call for all of them.
+    Attributes:
+        constants: The expression for each global that the functions use.
     """
 
-    def __init__(self, **scope: Any) -> None:
-        self.scope = scope
-        self.lines: list[str] = []
-        self._depth = 1
-        self._pending_fixed_fields: list[tuple[str, str]] = []
-        self._name_count = 0
+    VERB = ""
 
-    def new_name(self, prefix: str, value: Any = None) -> str:
-        """Return a unique identifier, binding it in the generated code's globals if a value is given."""
-        self._name_count += 1
-        name = f"{prefix}{self._name_count}"
-        if value is not None:
-            self.scope[name] = value
+    def __init__(self, message_type: Any, versions: range, *, is_native: bool = False) -> None:
+        self.constants: dict[str, str] = {}
+        self._message_type = message_type
+        self._name = function_name(self.VERB, message_type, versions[0])
+        self._versions = versions  # those that can reach the current line
+        self._is_flexible = versions[0] >= message_type.FLEXIBLE_SINCE
+        self._is_native = is_native
+        self._types = nested_types(message_type)
+        self._lines: list[str] = []
+        self._depth = 0
+        self._pending: list[tuple[str, str]] = []
+
+    def generate(self) -> str:
+        """Return the source code of the function and its helpers."""
+        raise NotImplementedError
+
+    def _flush(self) -> None:
+        raise NotImplementedError
+
+    def _emit(self, *lines: str) -> None:
+        self._lines += ["    " * self._depth + line for line in lines]
+
+    @contextmanager
+    def _block(self, header: str) -> Iterator[None]:
+        self._flush()
+        self._emit(header)
+        self._depth += 1
+        yield
+        self._flush()
+        self._depth -= 1
+
+    def _variable(self, annotation: str = "Any", value: str = "") -> str:
+        """Declare a local variable and return its name."""
+        name = f"v{len(self._lines)}"
+        self._emit(f"{name}: {annotation} = {value}" if value else f"{name}: {annotation}")
         return name
 
-    def emit(self, text: str) -> None:
-        """Emit a line of code at the current indentation."""
-        self.lines.append("    " * self._depth + text)
+    def _take_pending(self) -> tuple[str, str]:
+        """Return the format and the expressions of the pending fields, and clear them."""
+        pending, self._pending = self._pending, []
+        return "".join(code for code, _ in pending), ", ".join(expression for _, expression in pending)
 
+    def _struct_method(self, method: str, layout: str) -> str:
+        name = f"{method}_{layout.replace('?', 'z')}"
+        self.constants[name] = f"Struct('>{layout}').{method}"
+        return name
 
-class _DecoderGenerator(_SourceGenerator):
-    """Builds the source code of one decoder."""
+    def _is_native_class(self, struct: type) -> bool:
+        if self._is_native:
+            return struct.__module__ == str(self._message_type.__module__)
+        return hasattr(struct, "__mypyc_attrs__")
 
-    def __init__(self) -> None:
-        super().__init__(
-            MessageTooLarge=MessageTooLarge,
-            ProtocolError=ProtocolError,
-            new=object.__new__,
-            unpack_from=unpack_from,
-            read_uvarint=read_uvarint,
-            read_string_length=read_string_length,
-            read_tags=read_tags,
-        )
+    def _fields(self, struct: type, *, tagged: bool) -> list[tuple[str, FieldSpec]]:
+        """Return the tagged or untagged fields that exist in any of the current versions, in wire order."""
+        fields = [
+            (name, spec)
+            for name, spec in field_specs(struct).items()
+            if (spec.tag is not None) == tagged and any(map(spec.exists_in, self._versions))
+        ]
+        return sorted(fields, key=lambda field: field[1].tag or 0)
 
-    def emit(self, text: str) -> None:
-        """Emit any pending reads, then a line of code."""
-        self.flush()
-        super().emit(text)
-
-    @contextmanager
-    def block(self, header: str) -> Iterator[None]:
-        """Emit an indented block, flushing its pending reads on exit."""
-        self.emit(header)
-        self._depth += 1
-        yield
-        self.flush()
-        self._depth -= 1
-
-    def queue_fixed_read(self, format_code: str, target: str) -> None:
-        """Queue a fixed-size read so that it can be merged with adjacent ones."""
-        self._pending_fixed_fields.append((format_code, target))
-
-    def flush(self) -> None:
-        """Emit the pending fixed-size reads as one call."""
-        pending, self._pending_fixed_fields = self._pending_fixed_fields, []
-        if not pending:
-            return
-        if [format_code for format_code, _ in pending] == ["B"]:
-            self.emit(f"{pending[0][1]} = b[p]")
-            self.emit("p += 1")
-            return
-        layout = Struct(">" + "".join(format_code for format_code, _ in pending))
-        unpack = self.new_name("unpack", layout.unpack_from)
-        targets = ", ".join(target for _, target in pending)
-        self.emit(f"{targets}{',' if len(pending) == 1 else ''} = {unpack}(b, p)")
-        self.emit(f"p += {layout.size}")
-
-    def read(self, subcon: Any, target: str) -> None:
-        """Emit code that decodes a value and assigns it to `target`."""
-        format_code = _fixed_format_code(subcon)
-        if format_code is not None:
-            self.queue_fixed_read(format_code, target)
-        elif isinstance(subcon, StringField):
-            self._read_string(subcon, target)
-        elif isinstance(subcon, BytesField):
-            self._read_bytes(subcon, target)
-        elif isinstance(subcon, ArrayField):
-            self._read_array(subcon, target)
-        elif isinstance(subcon, NullableStruct):
-            self._read_nullable_struct(subcon, target)
-        else:
-            assert isinstance(subcon, MessageStruct), subcon
-            self._read_struct(subcon, target)
-
-    def _read_length(self, subcon: Any, multibyte_function: str = "read_uvarint") -> str:
-        """Emit code that reads a length (negative for null) and return the name of its variable."""
-        length = self.new_name("l")
-        if not subcon.compact:
-            self.queue_fixed_read("h" if isinstance(subcon, StringField) else "i", length)
-            return length
-        self.queue_fixed_read("B", length)
-        with self.block(f"if {length} > 127:"):
-            self.emit(f"{length}, p = {multibyte_function}(b, p - 1)")
-        self.emit(f"{length} -= 1")
-        return length
-
-    def _emit_null_branch(self, subcon: Any, target: str) -> None:
-        """Emit the `else` branch for a negative length: assign None, or raise if the field is not nullable."""
-        with self.block("else:"):
-            self.emit(
-                f"{target} = None" if subcon.nullable else f"raise ProtocolError('{target}: null is not allowed')"
-            )
-
-    def _read_string(self, subcon: StringField, target: str) -> None:
-        length = self._read_length(subcon, "read_string_length")
-        with self.block(f"if {length} >= 0:"):
-            self.emit(f"q = p + {length}")
-            self.emit(f"{target} = str(b[p:q], 'utf-8')")
-            self.emit("p = q")
-        self._emit_null_branch(subcon, target)
-
-    def _read_bytes(self, subcon: BytesField, target: str) -> None:
-        length = self._read_length(subcon)
-        with self.block(f"if {length} >= 0:"):
-            self.emit(f"q = p + {length}")
-            self.emit(f"{target} = view[p:q]" if subcon.is_records else f"{target} = bytes(b[p:q])")
-            self.emit("p = q")
-        self._emit_null_branch(subcon, target)
-
-    def _read_array(self, subcon: ArrayField, target: str) -> None:
-        count = self._read_length(subcon)
-        with self.block(f"if {count} > 0:"):
-            self._charge(f"{count} if {count} <= n - p else 0")
-            with self.block(f"if {count} > n - p or {count} > {MAX_ARRAY_LENGTH}:"):
-                self.emit(f"raise ProtocolError(f'{target}: invalid array length {{{count}}}, {{n - p}} bytes left')")
-            self._read_elements(subcon.element, count, target)
-        with self.block(f"elif {count} == 0:"):
-            self.emit(f"{target} = []")
-        self._emit_null_branch(subcon, target)
-
-    def _charge(self, count: str) -> None:
-        self.emit(f"budget -= {count}")
-        with self.block("if budget < 0:"):
-            self.emit("raise MessageTooLarge('too many elements')")
-
-    def _read_elements(self, element: Any, count: str, target: str) -> None:
-        if isinstance(element, FormatField):
-            size = element.length
-            self.emit(f"{target} = list(unpack_from(f'>{{{count}}}{_fixed_format_code(element)}', b, p))")
-            self.emit(f"p += {size} * {count}")
-            return
-        items, item = self.new_name("items"), self.new_name("item")
-        self.emit(f"{target} = {items} = []")
-        with self.block(f"for _ in range({count}):"):
-            self.read(element, item)
-            self.emit(f"{items}.append({item})")
-
-    def _read_nullable_struct(self, subcon: NullableStruct, target: str) -> None:
-        presence = self.new_name("l")
-        self.queue_fixed_read("B", presence)
-        with self.block(f"if {presence}:" if subcon.is_tagged else f"if {presence} < 128:"):
-            self._read_struct(subcon.struct, target)
-        with self.block("else:"):
-            self.emit(f"{target} = None")
-
-    def _read_struct(self, struct: MessageStruct, target: str) -> None:
-        instance = self._emit_new_instance(struct.message_type, target)
-        for subcon in struct.subcon.subcons:
-            if not isinstance(subcon.subcon, TaggedSection):
-                self.read(subcon.subcon, f"{instance}.{subcon.name}")
-        fields_in_version = set(struct.untagged_field_names)
-        if struct.tagged is not None:
-            fields_in_version.update(field.name for field in struct.tagged.fields)
-            self._read_tagged_section(struct.tagged, instance)
-        for name, spec in field_specs(struct.message_type).items():
-            if name not in fields_in_version:
-                self._emit_default_assignment(f"{instance}.{name}", spec.make_default())
-
-    def _emit_new_instance(self, message_type: type, target: str) -> str:
-        cls = self.new_name(message_type.__name__, message_type)
-        if target.isidentifier():
-            self.emit(f"{target} = new({cls})")
-            return target
-        instance = self.new_name("o")
-        self.emit(f"{target} = {instance} = new({cls})")
-        return instance
-
-    def _emit_default_assignment(self, target: str, default: Any) -> None:
-        if default is None or isinstance(default, (int, float, str, bytes, list)):
-            self.emit(f"{target} = {default!r}")
-            return
-        instance = self._emit_new_instance(type(default), target)
-        for name, spec in field_specs(type(default)).items():
-            self._emit_default_assignment(f"{instance}.{name}", spec.make_default())
-
-    def _read_tagged_section(self, section: TaggedSection, instance: str) -> None:
-        count = self.new_name("t")
-        self.queue_fixed_read("B", count)
-        for field in section.fields:
-            self._emit_default_assignment(f"{instance}.{field.name}", field.make_default())
-        with self.block(f"if {count}:"):
-            found, after, tag, end = map(self.new_name, ("found", "after", "tag", "end"))
-            self.emit(f"{found}, {after} = read_tags(b, p - 1, n)")
-            self._charge(f"len({found})")
-            if section.fields:
-                with self.block(f"for {tag}, p, {end} in {found}:"):
-                    self._read_known_tags(section, instance, tag, end)
-            self.emit(f"p = {after}")
-
-    def _read_known_tags(self, section: TaggedSection, instance: str, tag: str, end: str) -> None:
-        for index, field in enumerate(section.fields):
-            with self.block(f"{'elif' if index else 'if'} {tag} == {field.tag}:"):
-                self.read(field.subcon, f"{instance}.{field.name}")
-                with self.block(f"if p != {end}:"):
-                    self.emit(f"raise ProtocolError('{instance}.{field.name}: tagged field size mismatch')")
-
-
-def compile_decoder(struct: MessageStruct) -> Any:
-    """Generate `decode(b, p, n, view, budget)`, in which `view` is a memoryview of the buffer."""
-    generator = _DecoderGenerator()
-    generator.read(struct, "message")
-    with generator.block("if p > n:"):
-        generator.emit("raise ProtocolError('truncated message')")
-    generator.emit("return message")
-    text = "def decode(b, p, n, view, budget):\n" + "\n".join(generator.lines) + "\n"
-    exec(compile(text, f"<decoder of {struct.message_type.__name__}>", "exec"), generator.scope)
-    return generator.scope["decode"]
-
-
-def encode_compact_string_length(length: int) -> bytes:
-    """Encode and bounds-check the length prefix of a compact string."""
-    if length > MAX_STRING_BYTES:
-        raise ValueError(f"string of {length} bytes is too long")
-    return encode_uvarint(length + 1)
-
-
-def encode_compact_length(length: int) -> bytes:
-    """Encode the length prefix of a compact array or bytes field."""
-    return encode_uvarint(length + 1)
-
-
-def encode_tagged_fields(fields: list[tuple[int, bytes]]) -> bytes:
-    """Encode a tagged field section from (tag, payload) pairs sorted by tag."""
-    parts = [encode_uvarint(len(fields))]
-    for tag, payload in fields:
-        parts += (encode_uvarint(tag), encode_uvarint(len(payload)), payload)
-    return b"".join(parts)
-
-
-class _EncoderGenerator(_SourceGenerator):
-    """Builds the source code of one encoder and its tagged field helpers."""
-
-    def __init__(self, *, is_incremental: bool) -> None:
-        super().__init__(
-            BYTES_LIKE=BYTES_LIKE,
-            ConstantArray=ConstantArray,
-            EncodedArray=EncodedArray,
-            pack=pack,
-            encode_compact_length=encode_compact_length,
-            encode_compact_string_length=encode_compact_string_length,
-            encode_tagged_fields=encode_tagged_fields,
-            count_error=_count_error,
-        )
-        self._is_incremental = is_incremental
-        self._topic = self._group_id = "''"  # expressions for the resources that the enclosing structs name
-        self.tag_encoder_sources: list[str] = []
+    def _version_tests(self, spec: FieldSpec) -> list[str]:
+        """Return the conditions under which a field exists. There are none if it exists in all current versions."""
+        tests = [f"version >= {spec.since}"] if spec.since > self._versions[0] else []
+        return [*tests, f"version <= {spec.until}"] if spec.until < self._versions[-1] else tests
 
     @contextmanager
-    def block(self, header: str) -> Iterator[None]:
-        """Emit an indented block, flushing its own writes on exit. Earlier writes remain pending."""
-        self.emit(header)
-        outer_pending, self._pending_fixed_fields = self._pending_fixed_fields, []
-        self._depth += 1
-        yield
-        assert not (outer_pending and self._pending_fixed_fields), (
-            "writes inside the block would precede earlier pending writes"
+    def _if_exists(self, spec: FieldSpec, *conditions: str) -> Iterator[None]:
+        """Emit code for only those versions that have a field."""
+        tests, outer = [*conditions, *self._version_tests(spec)], self._versions
+        self._versions = range(max(outer.start, spec.since), min(outer.stop, spec.until + 1))
+        if tests:
+            with self._block(f"if {' and '.join(tests)}:"):
+                yield
+        else:
+            yield
+        self._versions = outer
+
+    def _null_test(self, spec: FieldSpec | None) -> str | None:
+        """Return the condition under which a field is nullable, or None if it never is. Elements have no `spec`."""
+        if spec is None or spec.nullable_since > self._versions[-1]:
+            return None
+        if spec.nullable_since <= self._versions[0]:
+            return "True"
+        assert not isinstance(spec.codec, type), "a struct that becomes nullable changes its layout"
+        return f"version >= {spec.nullable_since}"
+
+
+class DecoderGenerator(Generator):
+    """Generates `decode(data, position, max_elements, version)`."""
+
+    VERB = "decode"
+
+    def generate(self) -> str:
+        """See `Generator.generate`."""
+        with self._block(f"def {self._name}(data: Any, p: i64, budget: i64, version: i64) -> Any:"):
+            self._emit("b: Any = memoryview(data)" if self._reads_in_place else "b = bytes(data)")
+            self._emit("n: i64 = len(b)", "size: i64 = 0", "message: Any")
+            self._read_struct(self._message_type, "message")
+            self._emit("if p > n: reject('truncated message')", "return message")
+        return "\n".join(self._lines)
+
+    @property
+    def _reads_in_place(self) -> bool:
+        """Other messages are copied first, because bytes are faster to index and slice than a memoryview."""
+        return BYTES in self._types or RECORDS in self._types
+
+    def _flush(self) -> None:
+        if self._is_native and not self._reads_in_place:  # compiled code is several times faster than `struct`
+            while self._pending and self._pending[0][0] in _INTEGER_FORMATS:
+                code, target = self._pending.pop(0)
+                size = calcsize(f">{code}")
+                self._emit(f"{target} = read_integer(b, p, {size})", f"p += {size}")
+        layout, targets = self._take_pending()
+        if layout == "B":
+            self._emit(f"{targets} = b[p]", "p += 1")
+        elif layout:
+            unpack = self._struct_method("unpack_from", layout)
+            self._emit(f"{targets}, = {unpack}(b, p)", f"p += {calcsize('>' + layout)}")
+
+    def _read(self, codec: Any, target: str, spec: FieldSpec | None = None) -> None:
+        """Emit code that decodes a field or an array element, and assigns it to `target`."""
+        if layout := _fixed_format(codec):
+            self._pending.append((layout, target))
+        elif not isinstance(codec, type):
+            self._read_length_prefixed(codec, target, self._null_test(spec))
+        elif spec is not None and self._null_test(spec):
+            self._pending.append(("B", "size"))
+            with self._block("if size < 128:" if spec.tag is None else "if size:"):
+                self._read_struct(codec, target)
+            self._emit(f"else: {target} = None")
+        else:
+            self._read_struct(codec, target)
+
+    def _read_length_prefixed(self, codec: Any, target: str, null_test: str | None) -> None:
+        self._pending.append(("B" if self._is_flexible else "h" if codec is STRING else "l", "size"))
+        if self._is_flexible:
+            self._flush()
+            read_varint = "read_string_length" if codec is STRING else "read_uvarint"
+            self._emit(f"if size > 127: size, p = {read_varint}(b, p - 1)", "size -= 1")
+        with self._block("if size >= 0:"):
+            if isinstance(codec, ArrayType):
+                self._read_elements(codec.element, target)
+            else:
+                self._read_data(codec, target)
+        if null_test:
+            self._emit(f"elif {null_test}: {target} = None")
+        self._emit("else: reject('null is not allowed')")
+
+    def _read_data(self, codec: WireType, target: str) -> None:
+        value = "b[p : p + size]"
+        if codec is BYTES:
+            value = f"bytes({value})"
+        elif codec is STRING:
+            value = f"str({value}, 'utf-8')" if self._reads_in_place else f"{value}.decode()"
+            if RECORDS in self._types:
+                self._emit(f"if size > {MAX_FREE_STRING_BYTES}: budget = charge(budget, size // {BYTES_PER_ELEMENT})")
+        self._emit(f"{target} = {value}", "p += size")
+
+    def _read_elements(self, element: Any, target: str) -> None:
+        self._emit(
+            "budget -= size",
+            f"if budget < 0 or size > n - p or size > {MAX_ARRAY_LENGTH}: reject_array(size, n - p, budget)",
         )
-        self.flush()
-        self._depth -= 1
-        self._pending_fixed_fields = outer_pending
-
-    def queue_fixed_write(self, format_code: str, expression: str) -> None:
-        """Queue a fixed-size write so that it can be merged with adjacent ones."""
-        self._pending_fixed_fields.append((format_code, expression))
-
-    def flush(self) -> None:
-        """Emit the pending fixed-size writes as one call."""
-        pending, self._pending_fixed_fields = self._pending_fixed_fields, []
-        self._emit_pack(pending)
-
-    def _emit_pack(self, pending: list[tuple[str, str]]) -> None:
-        if not pending:
+        if (layout := _fixed_format(element)) and len(layout) == 1:
+            self._emit(f"{target} = list(unpack_from(f'>{{size}}{layout}', b, p))")
+            self._emit(f"p += size * {calcsize('>' + layout)}")
             return
-        if [format_code for format_code, _ in pending] == ["B"]:
-            self.emit(f"out.append({pending[0][1]})")
-            return
-        packer = self.new_name("pack", Struct(">" + "".join(format_code for format_code, _ in pending)).pack)
-        self.emit(f"out += {packer}({', '.join(expression for _, expression in pending)})")
+        items, item, left = self._variable("list[Any]", "[]"), self._variable(), self._variable("i64", "size")
+        with self._block(f"while {left}:"):
+            self._read(element, item)
+            self._flush()
+            self._emit(f"{items}.append({item})", f"{left} -= 1")
+        self._emit(f"{target} = {items}")
 
-    def write(self, subcon: Any, value: str) -> None:
-        """Emit code that encodes `value`, which must be an expression without side effects."""
-        format_code = _fixed_format_code(subcon)
-        if format_code is not None:
-            self.queue_fixed_write(format_code, value)
-        elif isinstance(subcon, StringField):
-            self._write_string(subcon, value)
-        elif isinstance(subcon, BytesField):
-            self._write_bytes(subcon, value)
-        elif isinstance(subcon, ArrayField):
-            self._write_array(subcon, value)
-        elif isinstance(subcon, NullableStruct):
-            self._write_nullable_struct(subcon, value)
+    def _read_struct(self, struct: type, target: str) -> None:
+        values = {name: default_expression(spec) for name, spec in field_specs(struct).items()}
+        for name, spec in self._fields(struct, tagged=False):
+            annotation = "i64" if _fixed_format(spec.codec) in _INTEGER_FORMATS else "Any"
+            values[name] = self._variable(annotation, values[name] if self._version_tests(spec) else "")
+            with self._if_exists(spec):
+                self._read(spec.codec, values[name], spec)
+        if self._is_flexible:
+            self._read_tagged_fields(struct, values)
+        self._flush()
+        if self._is_native_class(struct):
+            self._emit(f"{target} = {struct.__name__}({', '.join(values.values())})")
+        else:  # faster than an interpreted `__init__`
+            self.constants["new"] = "object.__new__"
+            self._emit(f"{target} = new({struct.__name__})")
+            self._emit(*(f"{target}.{name} = {value}" for name, value in values.items()))
+
+    def _read_tagged_fields(self, struct: type, values: dict[str, str]) -> None:
+        fields = self._fields(struct, tagged=True)
+        for name, _ in fields:
+            values[name] = self._variable(value=values[name])
+        self._pending.append(("B", "size"))
+        with self._block("if size:"):
+            tags = self._variable("list[tuple[i64, i64, i64]]")
+            self._emit(f"{tags}, p = read_tags(b, p - 1, n)", f"budget = charge(budget, len({tags}))")
+            if not fields:
+                return
+            tag, end = self._variable("i64"), self._variable("i64")
+            with self._block(f"for {tag}, p, {end} in {tags}:"):
+                for name, spec in fields:
+                    with self._if_exists(spec, f"{tag} == {spec.tag}"):
+                        self._read(spec.codec, values[name], spec)
+                        self._flush()
+                        self._emit(f"if p != {end}: reject('tagged field size mismatch')")
+                self._emit(f"p = {end}")
+
+
+class EncoderGenerator(Generator):
+    """Generates an `Encoder` for a message, and one for each of its array elements and tagged fields."""
+
+    VERB = "encode"
+
+    def generate(self) -> str:
+        """See `Generator.generate`."""
+        self._functions: list[tuple[Any, FieldSpec | None, range]] = []
+        self._function(self._message_type)
+        for codec, spec, versions in self._functions:  # each function may add others
+            self._versions = versions
+            self._topic, self._group_id = "topic", "group_id"  # the resources that the enclosing structs name
+            parameters = f"writer: Writer, value: {self._annotation(codec, spec)}, version: i64, topic: Any"
+            with self._block(f"def {self._function(codec, spec)}({parameters}, group_id: Any) -> None:"):
+                self._emit("out: Any = writer.out")
+                self._write(codec, "value", spec)
+        return "\n".join(self._lines)
+
+    def _function(self, codec: Any, spec: FieldSpec | None = None) -> str:
+        """Request an encoder for a value, and return its name."""
+        key = codec, spec, self._versions
+        if key not in self._functions:
+            self._functions.append(key)
+        return f"{self._name}{self._functions.index(key) or ''}"
+
+    def _annotation(self, codec: Any, spec: FieldSpec | None) -> str:
+        is_typed = isinstance(codec, type) and self._is_native_class(codec) and not self._null_test(spec)
+        return str(codec.__name__) if is_typed else "Any"
+
+    def _flush(self) -> None:
+        layout, values = self._take_pending()
+        if layout == "B":
+            self._emit(f"out += SINGLE_BYTES[{values}]")
+        elif layout:
+            self._emit(f"out += {self._struct_method('pack', layout)}({values})")
+
+    def _write(self, codec: Any, value: str, spec: FieldSpec | None = None) -> None:
+        """Emit code that encodes a field or an array element. `value` must be an expression without side effects."""
+        if layout := _fixed_format(codec):
+            self._pending.append((layout, value))
+        elif not isinstance(codec, type):
+            self._write_length_prefixed(codec, value, self._null_test(spec))
+        elif spec is not None and self._null_test(spec):
+            self._pending.append(("b", f"{-1 if spec.tag is None else 0} if {value} is None else 1"))
+            with self._block(f"if {value} is not None:"):
+                self._write_struct(codec, value)
         else:
-            assert isinstance(subcon, MessageStruct), subcon
-            self._write_struct(subcon, value)
+            self._write_struct(codec, value)
 
-    def _write_length(self, subcon: Any, length: str, multibyte_function: str = "encode_compact_length") -> None:
-        """Emit the pending writes followed by a length prefix (-1 for null)."""
-        if not subcon.compact:
-            self.queue_fixed_write("h" if isinstance(subcon, StringField) else "i", length)
-            self.flush()
-            return
-        pending, self._pending_fixed_fields = self._pending_fixed_fields, []
-        with self.block(f"if {length} < 127:"):
-            self._emit_pack([*pending, ("B", f"{length} + 1")])
-        with self.block("else:"):
-            self._emit_pack(pending)
-            self.emit(f"out += {multibyte_function}({length})")
-
-    def _write_string(self, subcon: StringField, value: str) -> None:
-        data, length = self.new_name("s"), self.new_name("l")
-        if subcon.nullable:
-            self.emit(f"{data} = {value}")
-            with self.block(f"if {data} is None:"):
-                self.emit(f"{data} = b''")
-                self.emit(f"{length} = -1")
-            with self.block("else:"):
-                self.emit(f"{data} = {data}.encode()")
-                self.emit(f"{length} = len({data})")
+    def _write_length_prefixed(self, codec: Any, value: str, null_test: str | None) -> None:
+        if codec is STRING:
+            value = f"None if {value} is None else {value}.encode()"
+        data = self._variable(value=value)
+        size = self._variable(
+            "i64", (f"-1 if {data} is None and {null_test} else " if null_test else "") + f"len({data})"
+        )
+        if self._is_flexible:  # the last byte that is packed is the whole length, or is replaced
+            self._pending.append(("B", f"{size} + 1 & 127"))
+            self._flush()
+            self._emit(f"if {size} >= 127: out[-1:] = encode{'_string' if codec is STRING else ''}_length({size})")
         else:
-            self.emit(f"{data} = {value}.encode()")
-            self.emit(f"{length} = len({data})")
-        self._write_length(subcon, length, "encode_compact_string_length")
-        self.emit(f"out += {data}")
+            self._pending.append(("h" if codec is STRING else "l", size))
+        with self._block(f"if {size} > 0:"):
+            if isinstance(codec, ArrayType):
+                self._write_elements(codec.element, data, size)
+            else:
+                self._emit(f"writer.write_records({data})" if codec is RECORDS else f"out += {data}")
 
-    def _bind_value_and_write_length(self, subcon: Any, value: str) -> tuple[str, str]:
-        """Emit code that stores a value and its length in variables, and then writes the length prefix.
+    def _write_elements(self, element: Any, items: str, count: str) -> None:
+        if (layout := _fixed_format(element)) and len(layout) == 1:
+            self._emit(f"out += pack(f'>{{{count}}}{layout}', *{items})")
+            return
+        encoder, arguments = self._function(element), f"version, {self._topic}, {self._group_id}"
+        done, item = self._variable("i64", "0"), self._variable()
+        with self._block(f"if type({items}) is list:"), self._block(f"for {item} in {items}:"):
+            self._emit("if len(out) > writer.pause_size: break", f"{done} += 1")
+            if self._is_native:  # calls are cheap and code size is not
+                self._emit(f"{encoder}(writer, {item}, {arguments})")
+            else:
+                self._write(element, item)
+        self._emit(f"if {done} < {count}: writer.write_elements({encoder}, {items}, {done}, {arguments})")
 
-        Returns:
-            The names of the value variable and the length variable.
-        """
-        data, length = self.new_name("v"), self.new_name("l")
-        self.emit(f"{data} = {value}")
-        self.emit(f"{length} = len({data})" + (f" if {data} is not None else -1" if subcon.nullable else ""))
-        self._write_length(subcon, length)
-        return data, length
-
-    def _write_bytes(self, subcon: BytesField, value: str) -> None:
-        data, length = self._bind_value_and_write_length(subcon, value)
-        with self.block(f"if {length} > 0:"):
-            if not subcon.is_records:
-                self.emit(f"out += {data}")
-                return
-            with self.block(f"if isinstance({data}, BYTES_LIKE):"):
-                self.emit(f"out += {data}")
-            with self.block("else:"):
-                self.emit("chunks.append(out)")
-                self.emit(f"chunks.append({data})")
-                self.emit("out = bytearray()")
-
-    def _write_array(self, subcon: ArrayField, value: str) -> None:
-        items, length = self._bind_value_and_write_length(subcon, value)
-        format_code = _fixed_format_code(subcon.element)
-        with self.block(f"if {length} > 0:"):
-            if format_code is not None and len(format_code) == 1:
-                self.emit(f"out += pack(f'>{{{length}}}{format_code}', *{items})")
-                return
-            if not self._is_incremental:
-                self._write_elements(subcon.element, items)
-                return
-            encoder, start = self.new_name("encoder", object()), self.new_name("start")
-            with self.block(f"if type({items}) is ConstantArray and {items}.encoder is {encoder}:"):
-                self.emit(f"out += {items}.encoded")
-            with self.block("else:"):
-                self.emit(f"{start} = len(out)")
-                self._write_elements(subcon.element, items)
-                with self.block(f"if type({items}) is ConstantArray:"):
-                    self.emit(f"{items}.encoder, {items}.encoded = {encoder}, bytes(out[{start}:])")
-
-    def _write_elements(self, element: Any, items: str) -> None:
-        item = self.new_name("item")
-        with self.block(f"if type({items}) is EncodedArray:"), self.block(f"for {item} in {items}.encode():"):
-            self.emit(f"out += {item}")
-            if self._is_incremental:
-                self.emit("yield")
-        with self.block("else:"), self.block(f"for {item} in {items}:"):
-            self.write(element, item)
-            if self._is_incremental:
-                self.emit("yield")
-
-    def _write_nullable_struct(self, subcon: NullableStruct, value: str) -> None:
-        struct = self.new_name("o")
-        self.emit(f"{struct} = {value}")
-        self.queue_fixed_write("b", f"{0 if subcon.is_tagged else -1} if {struct} is None else 1")
-        self.flush()
-        with self.block(f"if {struct} is not None:"):
-            self._write_struct(subcon.struct, struct)
-
-    def _write_struct(self, struct: MessageStruct, value: str) -> None:
+    def _write_struct(self, struct: type, value: str) -> None:
         if not value.isidentifier():
-            instance = self.new_name("o")
-            self.emit(f"{instance} = {value}")
-            value = instance
-        outer_resources, specs = (self._topic, self._group_id), field_specs(struct.message_type)
+            value = self._variable(self._annotation(struct, None), value)
+        outer_resources, specs = (self._topic, self._group_id), field_specs(struct)
         self._topic = " or ".join(f"{value}.{name}" for name in TOPIC_FIELDS if name in specs) or self._topic
         self._group_id = f"{value}.group_id" if "group_id" in specs else self._group_id
-        for name in ERROR_FIELDS:
-            if self._is_incremental and name in specs:
-                code = f"{value}.{name}"
-                self.emit(f"if {code}: count_error(codes, samples, {code}, {self._topic}, {self._group_id})")
-        for subcon in struct.subcon.subcons:
-            field = f"{value}.{subcon.name}"
-            if subcon.name.endswith("error_message"):
+        for code in (f"{value}.{name}" for name in ERROR_FIELDS if name in specs):
+            self._emit(f"if {code}: writer.count_error({code}, {self._topic}, {self._group_id})")
+        for name, spec in self._fields(struct, tagged=False):
+            field = f"{value}.{name}"
+            if name.endswith("error_message"):
                 # A message may quote a client's string of maximum length. A character takes at most four bytes.
-                field = f"({field} and {field}[:{MAX_STRING_BYTES // 4}])"
-            if not isinstance(subcon.subcon, TaggedSection):
-                self.write(subcon.subcon, field)
-        if struct.tagged is not None:
-            self._write_tagged_section(struct.tagged, value)
+                field = self._variable(value=f"{field} and {field}[:{MAX_STRING_BYTES // 4}]")
+            with self._if_exists(spec):
+                self._write(spec.codec, field, spec)
+        if self._is_flexible:
+            self._write_tagged_fields(struct, value)
         self._topic, self._group_id = outer_resources
 
-    def _write_tagged_section(self, section: TaggedSection, instance: str) -> None:
-        if not section.fields:
-            self.queue_fixed_write("B", "0")
-            return
-        tags = []
-        for field in section.fields:
-            value = self.new_name("v")
-            self.emit(f"{value} = {instance}.{field.name}")
-            tags.append((field, value, _non_default_condition(value, field.subcon, field.make_default())))
-        pending, self._pending_fixed_fields = self._pending_fixed_fields, []
-        with self.block(f"if {' or '.join(condition for _, _, condition in tags)}:"):
-            self._emit_pack(pending)
-            self.emit("tags = []")
-            for field, value, condition in tags:
-                with self.block(f"if {condition}:"):
-                    self.emit(f"tags.append(({field.tag}, {self._emit_tag_encoder(field)}({value})))")
-            self.emit("out += encode_tagged_fields(tags)")
-        with self.block("else:"):
-            self._emit_pack([*pending, ("B", "0")])
+    def _write_tagged_fields(self, struct: type, value: str) -> None:
+        fields = [
+            (name, spec, self._variable("bool", self._differs_from_default(f"{value}.{name}", spec)))
+            for name, spec in self._fields(struct, tagged=True)
+        ]
+        self._pending.append(("B", " + ".join(f"(1 if {is_present} else 0)" for _, _, is_present in fields) or "0"))
+        for name, spec, is_present in fields:
+            with self._block(f"if {is_present}:"):
+                self._emit(f"writer.write_tag({spec.tag}, {self._function(spec.codec, spec)}, {value}.{name}, version)")
 
-    def _emit_tag_encoder(self, field: TaggedField) -> str:
-        """Emit a function that encodes one tagged field's payload and return its name."""
-        name = self.new_name("tag")
-        saved = self.lines, self._depth, self._pending_fixed_fields, self._is_incremental
-        self.lines, self._depth, self._pending_fixed_fields, self._is_incremental = [], 1, [], False
-        self.write(field.subcon, "value")
-        self.flush()
-        body = "\n".join(self.lines)
-        self.tag_encoder_sources.append(f"def {name}(value):\n    out = bytearray()\n{body}\n    return out\n")
-        self.lines, self._depth, self._pending_fixed_fields, self._is_incremental = saved
-        return name
-
-
-def _count_error(
-    codes: dict[int, int], samples: ErrorSamples, code: int, topic: str | bytes | None, group_id: str
-) -> None:
-    codes[code] = codes.get(code, 0) + 1
-    if len(samples) < MAX_ERROR_SAMPLES:
-        samples[code, topic or "", group_id] = None
-
-
-def _non_default_condition(value: str, subcon: Any, default: Any) -> str:
-    """Return an expression that is true if the value differs from its default in this version."""
-    if default is None:
-        return f"{value} is not None"
-    if isinstance(subcon, NullableStruct):
-        return f"({value} is None or {_non_default_condition(value, subcon.struct, default)})"
-    if not isinstance(subcon, MessageStruct):
-        return f"{value} != {default!r}"
-    subcons = {
-        entry.name: entry.subcon for entry in subcon.subcon.subcons if not isinstance(entry.subcon, TaggedSection)
-    }
-    if subcon.tagged is not None:
-        subcons |= {field.name: field.subcon for field in subcon.tagged.fields}
-    specs = field_specs(subcon.message_type)
-    parts = [
-        _non_default_condition(f"{value}.{name}", nested, specs[name].make_default())
-        for name, nested in subcons.items()
-    ]
-    return f"({' or '.join(parts)})"
-
-
-def compile_encoder(struct: MessageStruct, *, is_incremental: bool = False) -> Any:
-    """Generate `encode(message, out, chunks)`, which appends the encoded message to the bytearray `out`.
-
-    At each Blob, the encoder appends the current bytearray and the Blob to `chunks` and starts a new bytearray. It
-    returns the final bytearray, which is not in `chunks`.
-
-    An incremental encoder is a generator `encode(message, out, codes, samples)` that yields after each array element
-    other than a number. It counts error codes in `codes`, adds errors to `samples`, and does not support Blobs.
-    It stores the encoding of a ConstantArray in that array, and copies it in one step the next time.
-    """
-    generator = _EncoderGenerator(is_incremental=is_incremental)
-    generator.write(struct, "message")
-    generator.flush()
-    body = "\n".join(generator.lines)
-    parameter, end = ("codes, samples", "yield") if is_incremental else ("chunks", "return out")
-    text = "\n".join([*generator.tag_encoder_sources, f"def encode(message, out, {parameter}):\n{body}\n    {end}\n"])
-    exec(compile(text, f"<encoder of {struct.message_type.__name__}>", "exec"), generator.scope)
-    return generator.scope["encode"]
+    def _differs_from_default(self, value: str, spec: FieldSpec) -> str:
+        """Return an expression that is true if the version has the field, and its value is not the default."""
+        default = spec.make_default()
+        if type(default) is spec.codec:
+            fields = self._fields(spec.codec, tagged=False) + self._fields(spec.codec, tagged=True)
+            tests = [f"{value} is None"] if self._null_test(spec) else []
+            tests += [self._differs_from_default(f"{value}.{name}", nested) for name, nested in fields]
+        else:
+            tests = [f"{value} is not None" if default is None else f"{value} != {default!r}"]
+        return " and ".join([*self._version_tests(spec), f"({' or '.join(tests)})"])

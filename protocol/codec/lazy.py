@@ -12,13 +12,13 @@ MAX_EAGER_ELEMENTS = 8
 
 
 class ConstantArray(list[T]):
-    """An array of structs that never change and have no error codes. It keeps the result of its latest encoder."""
+    """An array of structs that never change and have no error codes. It keeps its latest encoding."""
 
-    __slots__ = ("encoded", "encoder")
+    __slots__ = ("encoded", "encoded_version")
 
     def __init__(self, items: Iterable[T]) -> None:
         super().__init__(items)
-        self.encoder: object = None
+        self.encoded_version = -1
         self.encoded = b""
 
 

@@ -8,24 +8,24 @@ structs.
 
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
-from typing import Any, Protocol
+from typing import Any, Final, Protocol
 
 from construct import Bytes, Construct, FormatField, SizeofError, stream_read, stream_size, stream_write
 
 from odradek.protocol.errors import ProtocolError
 from odradek.protocol.records.varint import encode_uvarint
 
-MAX_ARRAY_LENGTH = 1_000_000
+MAX_ARRAY_LENGTH: Final = 1_000_000
 """Longer arrays are rejected before any element is read."""
-UNLIMITED_ELEMENTS = 2**30 - 1
+UNLIMITED_ELEMENTS: Final = 2**30 - 1
 """The default limit on the elements of a message: its array elements and tagged fields, at any depth."""
-BYTES_PER_ELEMENT = 128
+BYTES_PER_ELEMENT: Final = 128
 """A limit on elements also limits the data other than records, to this many bytes per allowed element."""
-MAX_TAGGED_FIELDS = 10_000
-MAX_STRING_BYTES = 0x7FFF
+MAX_TAGGED_FIELDS: Final = 10_000
+MAX_STRING_BYTES: Final = 0x7FFF
 """Compact strings have the same limit as strings with an int16 length."""
-MAX_UVARINT_BYTES = 5
-UVARINT_VALUE_MASK = 0x7F
+MAX_UVARINT_BYTES: Final = 5
+UVARINT_VALUE_MASK: Final = 0x7F
 
 
 class Blob(Protocol):

@@ -1,174 +1,107 @@
-"""Reads Kafka's primitive types for request headers and the specialised Produce and Fetch codecs.
-
-The limits and errors are those of the declared codec (`protocol/codec/primitives.py`).
-"""
+"""The functions that the generated decoders call for integers, tagged fields and errors."""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, NoReturn
 
-from odradek.protocol.codec.compiler import read_tags
-from odradek.protocol.codec.primitives import BYTES_PER_ELEMENT, MAX_ARRAY_LENGTH, MAX_STRING_BYTES, offer_gil
+from odradek.protocol.codec.primitives import MAX_STRING_BYTES, MAX_TAGGED_FIELDS, UVARINT_VALUE_MASK
 from odradek.protocol.errors import MessageTooLarge, ProtocolError
 
 if TYPE_CHECKING:
     from mypy_extensions import i64
 
-UUID_SIZE: Final = 16
-_MAX_FREE_STRING_BYTES: Final = 255
-"""Longer strings, which cannot be topic names, count as several elements."""
-_WINDOW_BYTES: Final = 448
-"""Small enough for Python's small object allocator."""
+
+def read_integer(buffer: bytes, position: i64, size: i64) -> i64:
+    """Read a signed big-endian integer of `size` bytes, or raise IndexError."""
+    value: i64 = -1 if buffer[position] >= 0x80 else 0  # sign extension
+    for index in range(position, position + size):
+        value = value * 256 + buffer[index]
+    return value
 
 
-class Reader:
-    """Reads the fields of a message in order. Every method raises ProtocolError if the data is malformed.
+def read_uvarint(buffer: Any, position: i64) -> tuple[i64, i64]:
+    """Read an unsigned 32-bit varint.
 
-    Compiled code indexes `bytes` much faster than a memoryview, but a Produce frame is too large to copy. Fields are
-    therefore read from a window, a small copy of the frame at the current position.
+    Returns:
+        (value, next position).
+
+    Raises:
+        ProtocolError: The value exceeds 32 bits.
+        IndexError: The buffer ends inside the varint.
+    """
+    value: i64 = 0
+    shift: i64 = 0
+    while True:
+        byte: i64 = buffer[position]
+        position += 1
+        value |= (byte & UVARINT_VALUE_MASK) << shift
+        if byte <= UVARINT_VALUE_MASK:
+            if value >= 1 << 32:
+                raise ProtocolError("varint longer than 32 bits")
+            return value, position
+        shift += 7
+        if shift > 28:
+            raise ProtocolError("varint longer than 32 bits")
+
+
+def read_string_length(buffer: Any, position: i64) -> tuple[i64, i64]:
+    """Read a compact string's varint prefix and check it against MAX_STRING_BYTES.
+
+    Returns:
+        (string length + 1, next position).
+    """
+    length, position = read_uvarint(buffer, position)
+    if length > MAX_STRING_BYTES + 1:
+        raise ProtocolError(f"string of {length - 1} bytes is too long")
+    return length, position
+
+
+def read_tags(buffer: Any, position: i64, end: i64) -> tuple[list[tuple[i64, i64, i64]], i64]:
+    """Locate tagged fields without decoding them.
 
     Args:
-        position: Position of the first field.
-        is_flexible: Whether the version has compact lengths and tagged fields (KIP-482).
-        max_elements: Limit on array elements and tagged fields, above which MessageTooLarge is raised.
+        position: Position of the tagged field count.
+        end: End position of the message, exclusive.
+
+    Returns:
+        A list of (tag, payload start, payload end), and the position after the last field.
+
+    Raises:
+        ProtocolError: There are too many fields, the tags are not ascending, or a field extends past `end`.
+        IndexError: The buffer ends inside a varint.
     """
+    count, position = read_uvarint(buffer, position)
+    if count > MAX_TAGGED_FIELDS:
+        raise ProtocolError(f"too many tagged fields: {count}")
+    fields = []
+    previous_tag: i64 = -1
+    for _ in range(count):
+        tag, position = read_uvarint(buffer, position)
+        size, position = read_uvarint(buffer, position)
+        if tag <= previous_tag:
+            raise ProtocolError(f"tagged fields are out of order: tag {tag} follows tag {previous_tag}")
+        if size > end - position:
+            raise ProtocolError(f"tag {tag} declares {size} bytes, but only {end - position} remain")
+        fields.append((tag, position, position + size))
+        position += size
+        previous_tag = tag
+    return fields, position
 
-    __slots__ = (
-        "_elements_left",
-        "_frame",
-        "_size",
-        "_window",
-        "_window_count",
-        "_window_start",
-        "is_flexible",
-        "position",
-    )
 
-    def __init__(self, frame: memoryview, position: int, is_flexible: bool, max_elements: int) -> None:
-        self._elements_left = max_elements
-        self._frame = frame
-        self._size = len(frame)
-        self._window = frame.tobytes() if self._size <= _WINDOW_BYTES else b""
-        self._window_start = 0
-        self._window_count = 0
-        self.position = position
-        self.is_flexible = is_flexible
+def charge(budget: i64, count: i64) -> i64:
+    """Return what is left of a budget after `count` elements, or raise MessageTooLarge."""
+    if count > budget:
+        raise MessageTooLarge("too many elements")
+    return budget - count
 
-    def _advance(self, size: int) -> int:
-        """Consume `size` bytes and return their index in the window, which this call may replace."""
-        start = self.position
-        self.position = start + size
-        index = start - self._window_start
-        if index + size <= len(self._window):
-            return index
-        if self.position > self._size:
-            raise ProtocolError("truncated request")
-        self._window = self._frame[start : start + max(size, _WINDOW_BYTES)].tobytes()
-        self._window_start = start
-        self._window_count += 1
-        if not self._window_count & 63:  # a large request is decoded in an executor
-            offer_gil()
-        return 0
 
-    def _charge(self, count: int) -> None:
-        self._elements_left -= count
-        if self._elements_left < 0:
-            raise MessageTooLarge("too many elements")
+def reject(reason: str) -> NoReturn:
+    """Raise ProtocolError. A call compiles to much less code than a `raise` statement."""
+    raise ProtocolError(reason)
 
-    def _integer(self, size: i64) -> int:
-        index: i64 = self._advance(size)
-        window, end = self._window, index + size
-        value: i64 = -1 if window[index] >= 0x80 else 0  # sign extension
-        while index < end:
-            value = value * 256 + window[index]
-            index += 1
-        return value
 
-    def int8(self) -> int:
-        """Read a signed byte."""
-        return self._integer(1)
-
-    def int16(self) -> int:
-        """Read a signed 16-bit integer."""
-        return self._integer(2)
-
-    def int32(self) -> int:
-        """Read a signed 32-bit integer."""
-        return self._integer(4)
-
-    def int64(self) -> int:
-        """Read a signed 64-bit integer."""
-        return self._integer(8)
-
-    def uvarint(self) -> int:
-        """Read an unsigned varint of at most 32 bits."""
-        value = 0
-        for shift in range(0, 35, 7):
-            index = self._advance(1)
-            byte = self._window[index]
-            value |= (byte & 0x7F) << shift
-            if byte < 0x80:
-                if value >> 32:
-                    break
-                return value
-        raise ProtocolError("varint longer than 32 bits")
-
-    def raw(self, size: int) -> bytes:
-        """Read `size` bytes that have no length prefix, such as a UUID."""
-        index = self._advance(size)
-        return self._window[index : index + size]
-
-    def nullable_string(self) -> str | None:
-        """Read a UTF-8 string, or None for null."""
-        size = self.uvarint() - 1 if self.is_flexible else self.int16()
-        if size < 0:
-            return None
-        if size > MAX_STRING_BYTES:
-            raise ProtocolError(f"string length {size} exceeds the limit")
-        if size > _MAX_FREE_STRING_BYTES:
-            self._charge(size // BYTES_PER_ELEMENT)
-        try:
-            return self.raw(size).decode()
-        except UnicodeDecodeError as error:
-            raise ProtocolError("string is not UTF-8") from error
-
-    def string(self) -> str:
-        """Read a UTF-8 string that must not be null."""
-        value = self.nullable_string()
-        if value is None:
-            raise ProtocolError("string must not be null")
-        return value
-
-    def array_length(self) -> int:
-        """Read the element count of an array that must not be null."""
-        length = self.uvarint() - 1 if self.is_flexible else self.int32()
-        if length <= self._size - self.position:
-            self._charge(length)
-        if not 0 <= length <= min(MAX_ARRAY_LENGTH, self._size - self.position):
-            raise ProtocolError(f"invalid array length {length}")
-        return length
-
-    def records(self) -> memoryview | None:
-        """Read a records field as a view of the frame, or None for null."""
-        size = self.uvarint() - 1 if self.is_flexible else self.int32()
-        if size < 0:
-            return None
-        start = self.position
-        self.position = start + size
-        if self.position > self._size:
-            raise ProtocolError("truncated request")
-        return self._frame[start : self.position]
-
-    def skip_tags(self) -> bool:
-        """Skip the tagged fields that end a struct in a flexible version, and return whether there were any."""
-        if not self.is_flexible:
-            return False
-        self.position += 1
-        if self.position <= self._size and not self._frame[self.position - 1]:  # not worth moving the window
-            return False
-        try:
-            fields, self.position = read_tags(self._frame, self.position - 1, self._size)
-        except IndexError as error:
-            raise ProtocolError("truncated request") from error
-        self._charge(len(fields))
-        return bool(fields)
+def reject_array(length: i64, bytes_left: i64, budget: i64) -> NoReturn:
+    """Raise MessageTooLarge if a plausible array length has made the budget negative, otherwise ProtocolError."""
+    if budget < 0 and length <= bytes_left:
+        raise MessageTooLarge("too many elements")
+    raise ProtocolError(f"invalid array length {length}, {bytes_left} bytes left")

@@ -107,10 +107,29 @@ def message(cls: type[T]) -> type[T]:
     message_class: Any = dataclass(init=False, repr=False, eq=False, slots=True)(cls)
     message_class.__init__ = _init_on_first_use
     message_class.__repr__ = _repr
-    message_class.__eq__ = _eq
+    message_class.__eq__ = messages_equal
     message_class.__hash__ = None
     result: type[T] = message_class
     return result
+
+
+def declare_native(cls: Any, /, **fields: Any) -> None:
+    """Give a class that `native.py` has generated the behaviour of a message type with these `field` declarations."""
+    namespace = {"__doc__": cls.__name__, "__annotations__": dict.fromkeys(fields, Any), **fields}
+    declared: Any = dataclass(init=False, repr=False, eq=False)(type(cls.__name__, (), namespace))
+    cls.__dataclass_fields__ = declared.__dataclass_fields__
+    cls.__slots__ = tuple(fields)
+    cls.__repr__ = _repr
+    cls.__reduce__ = _reduce
+    cls.__hash__ = None
+
+
+def nested_types(codec: Any) -> set[Any]:
+    """Return the wire types and message classes that a type consists of, including a message class itself."""
+    if isinstance(codec, ArrayType):
+        return nested_types(codec.element)
+    specs = field_specs(codec).values() if isinstance(codec, type) else ()
+    return {codec}.union(*(nested_types(spec.codec) for spec in specs))
 
 
 def field_specs(message_type: type) -> dict[str, FieldSpec]:
@@ -155,7 +174,12 @@ def _repr(self: Any) -> str:
     return f"{type(self).__name__}({fields_text})"
 
 
-def _eq(self: Any, other: object) -> bool:
+def _reduce(self: Any) -> tuple[type, tuple[Any, ...]]:
+    return type(self), _field_values(self)
+
+
+def messages_equal(self: Any, other: object) -> Any:
+    """Implement `__eq__` for a message type."""
     return _field_values(self) == _field_values(other) if type(self) is type(other) else NotImplemented
 
 

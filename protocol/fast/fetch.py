@@ -11,9 +11,9 @@ from struct import Struct
 from typing import Any, Final
 
 from odradek.protocol.codec.primitives import UNLIMITED_ELEMENTS
-from odradek.protocol.codec.reader import UUID_SIZE, Reader
 from odradek.protocol.codec.serde import decode
 from odradek.protocol.fast.lengths import encode_length, encode_string
+from odradek.protocol.fast.reader import UUID_SIZE, Reader
 from odradek.protocol.messages.fetch import EpochEndOffset, FetchRequest, LeaderIdAndEpoch, NodeEndpoint
 from odradek.protocol.records.varint import encode_uvarint
 

@@ -14,8 +14,8 @@ from typing import Any, Final
 from odradek.protocol.api_keys import ApiKey
 from odradek.protocol.codec.lazy import lazy_collection
 from odradek.protocol.codec.primitives import UNLIMITED_ELEMENTS
-from odradek.protocol.codec.reader import UUID_SIZE, Reader
 from odradek.protocol.fast.lengths import encode_length, encode_string
+from odradek.protocol.fast.reader import UUID_SIZE, Reader
 from odradek.protocol.headers import encode_response_frame
 from odradek.protocol.messages.produce import (
     NodeEndpoint,

@@ -11,7 +11,7 @@ from collections.abc import Iterable, Mapping
 from struct import Struct
 from typing import Any, TypeVar
 
-from odradek.protocol.codec.compiler import read_uvarint
+from odradek.protocol.codec.reader import read_uvarint
 from odradek.protocol.codec.serde import decode, encode_bytes
 from odradek.protocol.errors import ProtocolError
 from odradek.protocol.records.varint import encode_uvarint

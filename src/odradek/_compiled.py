@@ -5,6 +5,9 @@ of the build's inputs: the source of each compiled module, and the interface of 
 `extract_interface`). The compiled modules are used only if these hashes match, so an edit always takes effect. Compiled
 modules call each other directly, so either all of them are loaded or none. ODRADEK_PURE=1 selects the Python sources.
 
+A module of message declarations is rewritten before it is compiled (protocol/codec/native.py), so the source of the
+generator is an input too.
+
 In addition to passing `mypy --strict`, a compiled module must not:
 
 - bind two exception types to the same `except ... as` name in one function;
@@ -97,11 +100,29 @@ MODULES = (
     "odradek.broker.security.authorizer",
     "odradek.protocol.api_codec",
     "odradek.protocol.codec.reader",
+    "odradek.protocol.codec.serde",
     "odradek.protocol.codec.writer",
     "odradek.protocol.fast.fetch",
     "odradek.protocol.fast.lengths",
     "odradek.protocol.fast.produce",
+    "odradek.protocol.fast.reader",
     "odradek.protocol.headers",
+    "odradek.protocol.messages.add_offsets_to_txn",
+    "odradek.protocol.messages.add_partitions_to_txn",
+    "odradek.protocol.messages.consumer_group_heartbeat",
+    "odradek.protocol.messages.end_txn",
+    "odradek.protocol.messages.fetch",
+    "odradek.protocol.messages.find_coordinator",
+    "odradek.protocol.messages.heartbeat",
+    "odradek.protocol.messages.init_producer_id",
+    "odradek.protocol.messages.list_offsets",
+    "odradek.protocol.messages.metadata",
+    "odradek.protocol.messages.offset_commit",
+    "odradek.protocol.messages.offset_fetch",
+    "odradek.protocol.messages.produce",
+    "odradek.protocol.messages.share_group_heartbeat",
+    "odradek.protocol.messages.streams_group_heartbeat",
+    "odradek.protocol.messages.txn_offset_commit",
     "odradek.protocol.records.batch",
     "odradek.protocol.records.compression",
     "odradek.protocol.records.errors",
@@ -109,6 +130,7 @@ MODULES = (
     "odradek.protocol.records.scan",
     "odradek.protocol.records.varint",
     "odradek.protocol.records.view",
+    "odradek.protocol.stored.transaction",
     "odradek.storage.compaction.batch_filter",
     "odradek.storage.compaction.batches",
     "odradek.storage.compaction.offset_map",

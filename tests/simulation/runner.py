@@ -157,9 +157,9 @@ class _Codecs(NamedTuple):
         for name in self.client_modules:
             importlib.import_module(name)
         for key in self.decoders - serde._decoders.keys():
-            serde._compile_and_cache_decoder(*key)
+            serde.get_decoder(*key)
         for key in self.encoders - serde._encoders.keys():
-            serde._compile_and_cache_encoder(*key)
+            serde.get_encoder(*key)
 
 
 def _run_in_child(simulate: Callable[[], Result | None], timeout_s: float) -> bytes:

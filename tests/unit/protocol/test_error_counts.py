@@ -4,10 +4,12 @@ from __future__ import annotations
 
 from collections import Counter
 
-from odradek.protocol.codec.compiler import MAX_ERROR_SAMPLES, ErrorSamples
+from odradek.protocol.api_codec import ApiCodec
+from odradek.protocol.api_keys import ApiKey
 from odradek.protocol.codec.lazy import ConstantArray
 from odradek.protocol.codec.schema import field_specs
 from odradek.protocol.codec.serde import encode_bytes, encode_incrementally
+from odradek.protocol.codec.writer import MAX_ERROR_SAMPLES
 from odradek.protocol.messages import RESPONSES
 from odradek.protocol.messages.metadata import MetadataResponse, MetadataResponsePartition, MetadataResponseTopic
 from odradek.protocol.messages.offset_commit import (
@@ -60,8 +62,7 @@ def test_samples_name_topic_and_group_and_are_bounded() -> None:
         OffsetFetchResponseGroup(group_id="a", error_code=30),
         OffsetFetchResponseGroup(group_id="b", topics=topics),
     ]
-    samples: ErrorSamples = {}
-    list(encode_incrementally(OffsetFetchResponse(groups=groups), 8, bytearray(), {}, samples))
+    samples = ApiCodec(ApiKey.OFFSET_FETCH, 8).encode_response(OffsetFetchResponse(groups=groups), 1, {}).error_samples
     assert list(samples) == [(30, "", "a"), *((3, f"t{index}", "b") for index in range(MAX_ERROR_SAMPLES - 1))]
 
 
@@ -71,10 +72,8 @@ def test_constant_array_is_encoded_once_per_version() -> None:
         MetadataResponse(topics=[MetadataResponseTopic(name="t", partitions=array)])
         for array in (partitions, ConstantArray(partitions))
     )
-    saved_steps = []
     for version in (12, 12, 4, 4, 12):
-        expected, out = bytearray(b"header"), bytearray(b"header")
-        plain_steps = list(encode_incrementally(plain, version, expected, {}))
-        saved_steps.append(len(plain_steps) - len(list(encode_incrementally(constant, version, out, {}))))
-        assert out == expected
-    assert saved_steps == [0, 5, 0, 5, 0]
+        assert encode_bytes(constant, version) == encode_bytes(plain, version)
+    expected = encode_bytes(plain, 12)
+    partitions[0].leader_id = 7
+    assert encode_bytes(constant, 12) == expected != encode_bytes(plain, 12)

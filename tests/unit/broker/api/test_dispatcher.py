@@ -23,10 +23,10 @@ from odradek.broker.runtime.instruments import BrokerStats
 from odradek.broker.runtime.limits import MAX_LARGE_REQUESTS
 from odradek.broker.runtime.request_errors import RequestErrorLog
 from odradek.protocol.api_keys import ApiKey
-from odradek.protocol.codec.compiler import MAX_ERROR_SAMPLES
 from odradek.protocol.codec.lazy import lazy_map
 from odradek.protocol.codec.primitives import BYTES_PER_ELEMENT
 from odradek.protocol.codec.serde import decode, encode_bytes
+from odradek.protocol.codec.writer import MAX_ERROR_SAMPLES
 from odradek.protocol.errors import ErrorCode, ProtocolError
 from odradek.protocol.headers import encode_request_header
 from odradek.protocol.messages.api_versions import ApiVersionsResponse

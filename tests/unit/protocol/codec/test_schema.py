@@ -1,5 +1,6 @@
 """Message classes: defaults, equality, repr and consistency with the version tables."""
 
+import copy
 import dataclasses
 
 import pytest
@@ -39,6 +40,12 @@ def test_messages_are_dataclasses_with_slots() -> None:
     assert changed == FetchTopic(topic="b")
     with pytest.raises(AttributeError):
         changed.topik = "c"  # type: ignore[attr-defined]
+
+
+def test_messages_can_be_copied() -> None:
+    topic = FetchTopic("t", partitions=[FetchPartition(3)])
+    assert copy.copy(topic) == copy.deepcopy(topic) == topic
+    assert copy.copy(topic).partitions is topic.partitions is not copy.deepcopy(topic).partitions
 
 
 def test_repr_names_the_fields() -> None:
