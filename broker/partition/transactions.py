@@ -16,11 +16,13 @@ from collections.abc import Awaitable, Callable, Collection, Mapping
 from enum import Enum
 from typing import NamedTuple, Protocol
 
+from odradek._compiled import mypyc_attr
 from odradek.broker.partition.errors import PartitionError
 from odradek.broker.partition.manager import PartitionManager
 from odradek.broker.partition.partition import Partition, TransactionMarker
 from odradek.broker.runtime.instruments import Histogram
 from odradek.broker.runtime.state_budget import StateBudgetExceeded
+from odradek.broker.runtime.waiting import MaybeAwaitable, resolve, then
 from odradek.config.constants import ANONYMOUS_PRINCIPAL
 from odradek.config.views import VerificationConfig
 from odradek.protocol.errors import ErrorCode
@@ -162,7 +164,7 @@ class TransactionalProducer(NamedTuple):
 class VerifyPartitions(Protocol):
     """The transaction coordinator's verification interface."""
 
-    async def __call__(
+    def __call__(
         self,
         transactional_id: str,
         producer_id: int,
@@ -171,7 +173,7 @@ class VerifyPartitions(Protocol):
         *,
         add: bool,
         principal: str,
-    ) -> Mapping[TopicPartition, ErrorCode]:
+    ) -> MaybeAwaitable[Mapping[TopicPartition, ErrorCode]]:
         """Check that each partition is in the producer's open transaction, or add it if `add` is set."""
 
 
@@ -182,8 +184,12 @@ None means that no guard is needed: either the transaction is already open on th
 unavailable and the append will report that.
 """
 VerificationResults = dict[TopicPartition, VerificationResult]
+FirstSequences = Mapping[TopicPartition, int]
+_Attempt = VerificationResults | Awaitable[VerificationResults | None] | None
+"""None asks for another attempt, because the producer's previous transaction is still completing."""
 
 
+@mypyc_attr(allow_interpreted_subclasses=True)
 class TransactionVerifier:
     """Verifies transactional appends with the transaction coordinator.
 
@@ -227,78 +233,68 @@ class TransactionVerifier:
         """
         return operation is TransactionSupportedOperation.ADD_PARTITION and self._is_ending(transactional_id)
 
-    async def verify(
-        self, producer: TransactionalProducer, first_sequences: Mapping[TopicPartition, int]
-    ) -> dict[TopicPartition, VerificationResult]:
-        """Verify a transaction on several partitions. Suspends only if the coordinator is involved.
+    def verify(self, producer: TransactionalProducer, sequences: FirstSequences) -> MaybeAwaitable[VerificationResults]:
+        """Verify a transaction on several partitions, and return one result per partition.
 
         Args:
-            first_sequences: The base sequence of each partition's batch, or NO_SEQUENCE.
-
-        Returns:
-            One result per partition.
+            sequences: The base sequence of each partition's batch, or NO_SEQUENCE.
         """
-        adds_partitions = producer.supported_operation is TransactionSupportedOperation.ADD_PARTITION
         config = self._get_config()
-        if not adds_partitions and not config.partition_verification_enable:
-            return dict.fromkeys(first_sequences, VERIFICATION_DISABLED)
-        retries_left = config.retry_backoff_max_ms // config.retry_backoff_ms if adds_partitions else 0
-        while True:
-            results = self._start_verification(producer, first_sequences)
-            if adds_partitions and self._is_ending(producer.transactional_id):
-                if not retries_left:
-                    self.failure_count += len(first_sequences)
-                    return dict.fromkeys(first_sequences, ErrorCode.CONCURRENT_TRANSACTIONS)
-                retries_left -= 1
-                await self._sleep(config.retry_backoff_ms / 1000)
-                continue
-            unverified = [tp for tp, verification in results.items() if isinstance(verification, VerificationGuard)]
-            if not unverified:
-                return results
-            started_ms = self._monotonic_ms()
-            codes = await self._verify_with_coordinator(
-                producer.transactional_id,
-                producer.producer_id,
-                producer.producer_epoch,
-                unverified,
-                add=adds_partitions,
-                principal=producer.principal,
-            )
-            self.latency_seconds.observe((self._monotonic_ms() - started_ms) / 1000)
-            if retries_left and ErrorCode.CONCURRENT_TRANSACTIONS in codes.values():
-                # The previous transaction is still completing, and its marker will invalidate these guards.
-                retries_left -= 1
-                await self._sleep(config.retry_backoff_ms / 1000)
-                continue
-            self.failure_count += sum(code is not ErrorCode.NONE for code in codes.values())
-            errors = {
-                tp: _translate_error(code, producer.supported_operation)
-                for tp, code in codes.items()
-                if code is not ErrorCode.NONE
-            }
-            # Without epoch bumps, a marker may have ended the batch's own transaction, so its guard is not renewed.
-            renewable = {
-                tp: sequence
-                for tp, sequence in first_sequences.items()
-                if tp not in errors and (adds_partitions or results[tp] is None)
-            }
-            if not self._needs_new_guard(producer, renewable, results):
-                return results | errors
+        if not _adds_partitions(producer) and not config.partition_verification_enable:
+            return dict.fromkeys(sequences, VERIFICATION_DISABLED)
+        retries = config.retry_backoff_max_ms // config.retry_backoff_ms if _adds_partitions(producer) else 0
+        attempt = self._attempt(producer, sequences, retries > 0)
+        return then(attempt, lambda results: self._retry(producer, sequences, retries) if results is None else results)
 
-    def _start_verification(
-        self, producer: TransactionalProducer, first_sequences: Mapping[TopicPartition, int]
-    ) -> dict[TopicPartition, VerificationResult]:
+    async def _retry(
+        self, producer: TransactionalProducer, sequences: FirstSequences, count: int
+    ) -> VerificationResults:
+        results: VerificationResults | None = None
+        while results is None:
+            await self._sleep(self._get_config().retry_backoff_ms / 1000)
+            count -= 1
+            results = await resolve(self._attempt(producer, sequences, count > 0))
+        return results
+
+    def _attempt(self, producer: TransactionalProducer, sequences: FirstSequences, may_retry: bool) -> _Attempt:
+        results = self._start_verification(producer, sequences)
+        if self.awaits_markers(producer.transactional_id, producer.supported_operation):
+            if may_retry:
+                return None
+            self.failure_count += len(sequences)
+            return dict.fromkeys(sequences, ErrorCode.CONCURRENT_TRANSACTIONS)
+        unverified = [tp for tp, result in results.items() if isinstance(result, VerificationGuard)]
+        if not unverified:
+            return results
+        started_ms, add = self._monotonic_ms(), _adds_partitions(producer)
+
+        def on_response(codes: Mapping[TopicPartition, ErrorCode]) -> _Attempt:
+            self.latency_seconds.observe((self._monotonic_ms() - started_ms) / 1000)
+            if may_retry and ErrorCode.CONCURRENT_TRANSACTIONS in codes.values():
+                return None  # the marker of the previous transaction will invalidate these guards
+            errors = {tp: _translate_error(code, producer.supported_operation) for tp, code in codes.items() if code}
+            self.failure_count += len(errors)
+            # A marker may have arrived meanwhile, or a partition may have become available. Without epoch bumps, the
+            # marker may have ended the batch's own transaction, so its guard is not renewed.
+            renewable = {tp: sequences[tp] for tp in sequences if tp not in errors and (add or results[tp] is None)}
+            for key, guard in self._start_verification(producer, renewable).items():
+                if guard is not None and guard is not results[key]:
+                    return self._attempt(producer, sequences, may_retry)
+            results.update(errors)
+            return results
+
+        identity = producer.transactional_id, producer.producer_id, producer.producer_epoch
+        response = self._verify_with_coordinator(*identity, unverified, add=add, principal=producer.principal)
+        return then(response, on_response)
+
+    def _start_verification(self, producer: TransactionalProducer, sequences: FirstSequences) -> VerificationResults:
         """Start verification on each partition, or reuse the one in progress."""
-        guards: dict[TopicPartition, VerificationResult] = {}
-        for tp, sequence in first_sequences.items():
-            request = VerificationRequest(
-                producer.producer_id,
-                producer.producer_epoch,
-                sequence,
-                producer.supported_operation is TransactionSupportedOperation.ADD_PARTITION,
-            )
+        guards: VerificationResults = {}
+        adds_partitions = _adds_partitions(producer)
+        for tp, sequence in sequences.items():
+            request = VerificationRequest(producer.producer_id, producer.producer_epoch, sequence, adds_partitions)
             try:
-                partition = self._partitions.get(*tp)
+                partition = self._partitions.get(tp.topic, tp.partition)
                 partition.ensure_leader()
                 self._partitions.budget.admit_producer(partition.log, request, producer.principal, producer.client_id)
                 guards[tp] = partition.log.transactions.maybe_start_verification(request)
@@ -308,15 +304,9 @@ class TransactionVerifier:
                 guards[tp] = error.error_code
         return guards
 
-    def _needs_new_guard(
-        self,
-        producer: TransactionalProducer,
-        first_sequences: Mapping[TopicPartition, int],
-        results: Mapping[TopicPartition, VerificationResult],
-    ) -> bool:
-        """Return whether a marker arrived, or a partition became available, during the coordinator call."""
-        current = self._start_verification(producer, first_sequences)
-        return any(guard is not None and guard is not results[tp] for tp, guard in current.items())
+
+def _adds_partitions(producer: TransactionalProducer) -> bool:
+    return producer.supported_operation is TransactionSupportedOperation.ADD_PARTITION
 
 
 def _translate_error(code: ErrorCode, supported_operation: TransactionSupportedOperation) -> ErrorCode:

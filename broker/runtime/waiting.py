@@ -24,7 +24,9 @@ def then(result: MaybeAwaitable[T], on_result: Callable[[T], MaybeAwaitable[U]])
     return on_result(result)
 
 
-def catch(error_type: type[E], call: Callable[[], MaybeAwaitable[T]], on_error: Callable[[E], T]) -> MaybeAwaitable[T]:
+def catch(
+    error_type: type[E], call: Callable[[], MaybeAwaitable[T]], on_error: Callable[[E], MaybeAwaitable[T]]
+) -> MaybeAwaitable[T]:
     """Return `call()`, or `on_error(error)` if it raises `error_type`, whether immediately or after waiting."""
     try:
         result = call()
@@ -48,4 +50,5 @@ async def _await_catch(error_type: type[E], result: Any, on_error: Callable[[E],
     try:
         return await result
     except error_type as error:
-        return on_error(error)
+        result = on_error(error)
+    return await resolve(result)

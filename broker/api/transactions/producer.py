@@ -18,7 +18,9 @@ See KIP-98, KIP-588, KIP-890 and Kafka's KafkaApis and TransactionCoordinator.ha
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable
+from functools import partial
+from typing import Final
 
 from odradek.broker.coordinator.errors import CoordinatorError, CoordinatorNotAvailable
 from odradek.broker.coordinator.group.coordinator import GroupCoordinator
@@ -28,7 +30,8 @@ from odradek.broker.coordinator.transaction.state import TRANSACTION_VERSION_2, 
 from odradek.broker.metadata.image import MetadataImage
 from odradek.broker.metadata.topic_names import INTERNAL_TOPICS
 from odradek.broker.network.route import RequestContext
-from odradek.broker.runtime.slicing import collect, gather_sliced, sliced
+from odradek.broker.runtime.slicing import gather_sliced
+from odradek.broker.runtime.waiting import MaybeAwaitable, catch, resolve, then
 from odradek.broker.security.acl import (
     CLUSTER_ACTION,
     CLUSTER_IDEMPOTENT_WRITE,
@@ -36,7 +39,6 @@ from odradek.broker.security.acl import (
     TOPIC_WRITE,
     TRANSACTIONAL_ID_WRITE,
 )
-from odradek.protocol.codec.lazy import lazy_starmap
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.messages.add_offsets_to_txn import AddOffsetsToTxnRequest, AddOffsetsToTxnResponse
 from odradek.protocol.messages.add_partitions_to_txn import (
@@ -44,7 +46,6 @@ from odradek.protocol.messages.add_partitions_to_txn import (
     AddPartitionsToTxnRequest,
     AddPartitionsToTxnResponse,
     AddPartitionsToTxnResult,
-    AddPartitionsToTxnTopic,
     AddPartitionsToTxnTopicResult,
     AddPartitionsToTxnTransaction,
 )
@@ -54,11 +55,11 @@ from odradek.protocol.records.batch import NO_PRODUCER_EPOCH, NO_PRODUCER_ID
 from odradek.storage.segment.names import CONSUMER_OFFSETS_TOPIC
 from odradek.storage.types import TopicPartition
 
-FIRST_VERSION_WITH_PRODUCER_FENCED = 2
-FIRST_BATCHED_ADD_PARTITIONS_VERSION = 4
-FIRST_END_TXN_VERSION_WITH_EPOCH_BUMP = 5
+FIRST_VERSION_WITH_PRODUCER_FENCED: Final = 2
+FIRST_BATCHED_ADD_PARTITIONS_VERSION: Final = 4
+FIRST_END_TXN_VERSION_WITH_EPOCH_BUMP: Final = 5
 
-FIRST_INIT_VERSION_WITH_PRODUCER_FENCED = 4
+FIRST_INIT_VERSION_WITH_PRODUCER_FENCED: Final = 4
 
 
 class TransactionsApi:
@@ -81,78 +82,67 @@ class TransactionsApi:
         self._group_coordinator = group_coordinator
         self._image = image
 
-    # -- partitions -------------------------------------------------------------------------------------------------
-
-    async def add_partitions_to_txn(
+    def add_partitions_to_txn(
         self, request: AddPartitionsToTxnRequest, context: RequestContext
-    ) -> AddPartitionsToTxnResponse:
+    ) -> MaybeAwaitable[AddPartitionsToTxnResponse]:
         """Add partitions to transactions, or verify that they were added."""
         if context.api_version >= FIRST_BATCHED_ADD_PARTITIONS_VERSION:
             if not context.is_authorized(CLUSTER_ACTION):
                 return AddPartitionsToTxnResponse(error_code=ErrorCode.CLUSTER_AUTHORIZATION_FAILED)
-
-            async def handle(transaction: AddPartitionsToTxnTransaction) -> AddPartitionsToTxnResult:
-                results = await _build_topic_results(await self._add_or_verify(transaction, context))
-                return AddPartitionsToTxnResult(transactional_id=transaction.transactional_id, topic_results=results)
-
-            results = await gather_sliced(map(handle, request.transactions))  # so that their writes share a commit
-            return AddPartitionsToTxnResponse(results_by_transaction=results)
-        single_transaction = AddPartitionsToTxnTransaction(
+            # The transactions of a broker's request run concurrently, so that their writes share a commit.
+            calls = gather_sliced(map(partial(self._handle_batched, context), request.transactions))
+            return then(calls, lambda results: AddPartitionsToTxnResponse(results_by_transaction=results))
+        transaction = AddPartitionsToTxnTransaction(
             transactional_id=request.v3_and_below_transactional_id,
             producer_id=request.v3_and_below_producer_id,
             producer_epoch=request.v3_and_below_producer_epoch,
-            verify_only=False,
             topics=request.v3_and_below_topics,
         )
-        return AddPartitionsToTxnResponse(
-            results_by_topic_v3_and_below=await _build_topic_results(
-                await self._add_or_verify(single_transaction, context)
-            )
+        return then(
+            self._add_or_verify(transaction, context),
+            lambda codes: AddPartitionsToTxnResponse(results_by_topic_v3_and_below=_build_topic_results(codes)),
         )
 
-    async def _add_or_verify(
-        self, transaction: AddPartitionsToTxnTransaction, context: RequestContext
-    ) -> dict[TopicPartition, ErrorCode]:
-        version = context.api_version
-        partitions = await _collect_partitions(transaction.topics)
-        denied_topics: set[str] = set()
-        if version < FIRST_BATCHED_ADD_PARTITIONS_VERSION:
-            if not context.is_authorized(TRANSACTIONAL_ID_WRITE, transaction.transactional_id):
-                return dict.fromkeys(partitions, ErrorCode.TRANSACTIONAL_ID_AUTHORIZATION_FAILED)
-            denied_topics = {
-                topic.name
-                async for topic in sliced(transaction.topics)
-                if topic.name in INTERNAL_TOPICS or not context.is_authorized(TOPIC_WRITE, topic.name)
-            }
-        errors = await self._find_partition_errors(partitions, denied_topics)
-        if errors:
-            return {tp: errors.get(tp, ErrorCode.OPERATION_NOT_ATTEMPTED) async for tp in sliced(partitions)}
-        if transaction.verify_only:
-            return await self._coordinator.verify(
-                transaction.transactional_id, transaction.producer_id, transaction.producer_epoch, partitions, add=False
-            )
-        is_from_peer = version >= FIRST_BATCHED_ADD_PARTITIONS_VERSION and context.listener.name == self._peer_listener
-        try:
-            await self._coordinator.add_partitions(
-                transaction.transactional_id,
-                ProducerIdAndEpoch(transaction.producer_id, transaction.producer_epoch),
-                partitions,
-                client_transaction_version=TRANSACTION_VERSION_2
-                if version >= FIRST_BATCHED_ADD_PARTITIONS_VERSION
-                else 0,
-                principal=transaction.client_principal
-                if is_from_peer and transaction.client_principal
-                else context.principal,
-            )
-        except CoordinatorError as exc:
-            return dict.fromkeys(partitions, to_versioned_error_code(exc, version, FIRST_VERSION_WITH_PRODUCER_FENCED))
-        return dict.fromkeys(partitions, ErrorCode.NONE)
+    async def _handle_batched(
+        self, context: RequestContext, transaction: AddPartitionsToTxnTransaction
+    ) -> AddPartitionsToTxnResult:
+        results = _build_topic_results(await resolve(self._add_or_verify(transaction, context)))
+        return AddPartitionsToTxnResult(transactional_id=transaction.transactional_id, topic_results=results)
 
-    async def _find_partition_errors(
-        self, partitions: Sequence[TopicPartition], denied_topics: set[str]
+    def _add_or_verify(
+        self, transaction: AddPartitionsToTxnTransaction, context: RequestContext
+    ) -> MaybeAwaitable[dict[TopicPartition, ErrorCode]]:
+        is_from_broker = context.api_version >= FIRST_BATCHED_ADD_PARTITIONS_VERSION
+        transactional_id, topics = transaction.transactional_id, transaction.topics
+        partitions = {TopicPartition(topic.name, index): None for topic in topics for index in topic.partitions}
+        denied: set[str] = set()
+        if not is_from_broker:
+            if not context.is_authorized(TRANSACTIONAL_ID_WRITE, transactional_id):
+                return dict.fromkeys(partitions, ErrorCode.TRANSACTIONAL_ID_AUTHORIZATION_FAILED)
+            names = [topic.name for topic in topics]
+            denied = {name for name in names if name in INTERNAL_TOPICS or not context.is_authorized(TOPIC_WRITE, name)}
+        if errors := self._find_partition_errors(partitions, denied):
+            return dict.fromkeys(partitions, ErrorCode.OPERATION_NOT_ATTEMPTED) | errors
+        producer = ProducerIdAndEpoch(transaction.producer_id, transaction.producer_epoch)
+        if transaction.verify_only:
+            return self._coordinator.verify(transactional_id, *producer, partitions, add=False)
+        is_from_peer = is_from_broker and context.listener.name == self._peer_listener
+        principal = transaction.client_principal if is_from_peer and transaction.client_principal else context.principal
+        version = TRANSACTION_VERSION_2 if is_from_broker else 0
+
+        def add() -> MaybeAwaitable[dict[TopicPartition, ErrorCode]]:
+            added = self._coordinator.add_partitions(
+                transactional_id, producer, partitions, client_transaction_version=version, principal=principal
+            )
+            return then(added, lambda _: dict.fromkeys(partitions, ErrorCode.NONE))
+
+        return catch(CoordinatorError, add, lambda error: dict.fromkeys(partitions, _to_code(error, context)))
+
+    def _find_partition_errors(
+        self, partitions: Iterable[TopicPartition], denied_topics: set[str]
     ) -> dict[TopicPartition, ErrorCode]:
         image, errors = self._image(), {}
-        async for tp in sliced(partitions):
+        for tp in partitions:
             if tp.topic in denied_topics:
                 errors[tp] = ErrorCode.TOPIC_AUTHORIZATION_FAILED
             elif image.partition(tp) is None:
@@ -161,83 +151,65 @@ class TransactionsApi:
                 errors[tp] = ErrorCode.POLICY_VIOLATION
         return errors
 
-    async def add_offsets_to_txn(
+    def add_offsets_to_txn(
         self, request: AddOffsetsToTxnRequest, context: RequestContext
-    ) -> AddOffsetsToTxnResponse:
+    ) -> MaybeAwaitable[AddOffsetsToTxnResponse]:
         """Add the group's __consumer_offsets partition to a transaction."""
         if not context.is_authorized(TRANSACTIONAL_ID_WRITE, request.transactional_id):
             return AddOffsetsToTxnResponse(error_code=ErrorCode.TRANSACTIONAL_ID_AUTHORIZATION_FAILED)
         if not context.is_authorized(GROUP_READ, request.group_id):
             return AddOffsetsToTxnResponse(error_code=ErrorCode.GROUP_AUTHORIZATION_FAILED)
-        try:
-            if not await self._group_coordinator.ensure_topic():
+
+        def add(has_topic: bool) -> MaybeAwaitable[AddOffsetsToTxnResponse]:
+            if not has_topic:
                 raise CoordinatorNotAvailable
             partition = TopicPartition(CONSUMER_OFFSETS_TOPIC, self._group_coordinator.partition_for(request.group_id))
             producer = ProducerIdAndEpoch(request.producer_id, request.producer_epoch)
-            await self._coordinator.add_partitions(
+            added = self._coordinator.add_partitions(
                 request.transactional_id, producer, (partition,), principal=context.principal
             )
-        except CoordinatorError as exc:
-            code = to_versioned_error_code(exc, context.api_version, FIRST_VERSION_WITH_PRODUCER_FENCED)
-            return AddOffsetsToTxnResponse(error_code=code)
-        return AddOffsetsToTxnResponse()
+            return then(added, lambda _: AddOffsetsToTxnResponse())
 
-    # -- end --------------------------------------------------------------------------------------------------------
+        return catch(
+            CoordinatorError,
+            lambda: then(self._group_coordinator.ensure_topic(), add),
+            lambda error: AddOffsetsToTxnResponse(error_code=_to_code(error, context)),
+        )
 
-    async def end_txn(self, request: EndTxnRequest, context: RequestContext) -> EndTxnResponse:
+    def end_txn(self, request: EndTxnRequest, context: RequestContext) -> MaybeAwaitable[EndTxnResponse]:
         """Commit or abort a transaction. The response is sent once the commit or abort can no longer be reversed."""
         if not context.is_authorized(TRANSACTIONAL_ID_WRITE, request.transactional_id):
             return EndTxnResponse(error_code=ErrorCode.TRANSACTIONAL_ID_AUTHORIZATION_FAILED)
-        version = context.api_version
-        try:
-            next_id_and_epoch = await self._coordinator.end_transaction(
+        bumps_epoch = context.api_version >= FIRST_END_TXN_VERSION_WITH_EPOCH_BUMP
+
+        def end() -> MaybeAwaitable[EndTxnResponse]:
+            producer = self._coordinator.end_transaction(
                 request.transactional_id,
                 ProducerIdAndEpoch(request.producer_id, request.producer_epoch),
                 is_commit=request.committed,
-                client_transaction_version=TRANSACTION_VERSION_2
-                if version >= FIRST_END_TXN_VERSION_WITH_EPOCH_BUMP
-                else 0,
+                client_transaction_version=TRANSACTION_VERSION_2 if bumps_epoch else 0,
                 tenant=context.tenant,
             )
-        except CoordinatorError as exc:
-            return EndTxnResponse(error_code=to_versioned_error_code(exc, version, FIRST_VERSION_WITH_PRODUCER_FENCED))
-        return EndTxnResponse(producer_id=next_id_and_epoch.producer_id, producer_epoch=next_id_and_epoch.epoch)
+            return then(producer, lambda new: EndTxnResponse(producer_id=new.producer_id, producer_epoch=new.epoch))
+
+        return catch(CoordinatorError, end, lambda error: EndTxnResponse(error_code=_to_code(error, context)))
 
 
-def to_versioned_error_code(exc: CoordinatorError, version: int, first_version_with_fenced: int) -> ErrorCode:
-    """Map a coordinator error to a code that the request version supports.
-
-    Args:
-        first_version_with_fenced: First version of this API that supports PRODUCER_FENCED.
-
-    Returns:
-        The error code. Earlier versions get INVALID_PRODUCER_EPOCH instead of PRODUCER_FENCED.
-    """
-    code = exc.error_code
-    if code is ErrorCode.PRODUCER_FENCED and version < first_version_with_fenced:
+def _to_code(
+    error: CoordinatorError, context: RequestContext, fenced_since: int = FIRST_VERSION_WITH_PRODUCER_FENCED
+) -> ErrorCode:
+    """Return the error's code. Versions before `fenced_since` get INVALID_PRODUCER_EPOCH for PRODUCER_FENCED."""
+    if error.error_code is ErrorCode.PRODUCER_FENCED and context.api_version < fenced_since:
         return ErrorCode.INVALID_PRODUCER_EPOCH
-    return code
+    return error.error_code
 
 
-async def _collect_partitions(topics: Sequence[AddPartitionsToTxnTopic]) -> list[TopicPartition]:
-    """Return the distinct requested partitions in request order."""
-    return list(
-        dict.fromkeys(
-            await collect(
-                TopicPartition(topic.name, partition_index) for topic in topics for partition_index in topic.partitions
-            )
-        )
-    )
-
-
-async def _build_topic_results(codes: dict[TopicPartition, ErrorCode]) -> list[AddPartitionsToTxnTopicResult]:
+def _build_topic_results(codes: dict[TopicPartition, ErrorCode]) -> list[AddPartitionsToTxnTopicResult]:
     by_topic: dict[str, list[AddPartitionsToTxnPartitionResult]] = {}
-    async for (topic, partition_index), code in sliced(codes.items()):
-        result = AddPartitionsToTxnPartitionResult(partition_index=partition_index, partition_error_code=code)
-        by_topic.setdefault(topic, []).append(result)
-    return lazy_starmap(
-        lambda topic, results: AddPartitionsToTxnTopicResult(name=topic, results_by_partition=results), by_topic.items()
-    )
+    for tp, code in codes.items():
+        result = AddPartitionsToTxnPartitionResult(partition_index=tp.partition, partition_error_code=code)
+        by_topic.setdefault(tp.topic, []).append(result)
+    return [AddPartitionsToTxnTopicResult(name=name, results_by_partition=rows) for name, rows in by_topic.items()]
 
 
 class InitProducerIdApi:
@@ -252,31 +224,33 @@ class InitProducerIdApi:
         self._producer_ids = producer_ids
         self._coordinator = coordinator
 
-    async def init_producer_id(self, request: InitProducerIdRequest, context: RequestContext) -> InitProducerIdResponse:
+    def init_producer_id(
+        self, request: InitProducerIdRequest, context: RequestContext
+    ) -> MaybeAwaitable[InitProducerIdResponse]:
         """Assign a producer id and epoch."""
         if request.transactional_id is None:
             if not _may_produce_idempotently(context):
                 return _build_init_error_response(ErrorCode.CLUSTER_AUTHORIZATION_FAILED)
         elif not context.is_authorized(TRANSACTIONAL_ID_WRITE, request.transactional_id):
             return _build_init_error_response(ErrorCode.TRANSACTIONAL_ID_AUTHORIZATION_FAILED)
-        has_id, has_epoch = request.producer_id != NO_PRODUCER_ID, request.producer_epoch != NO_PRODUCER_EPOCH
-        if has_id != has_epoch:
+        if (request.producer_id == NO_PRODUCER_ID) != (request.producer_epoch == NO_PRODUCER_EPOCH):
             return _build_init_error_response(ErrorCode.INVALID_REQUEST)
-        try:
-            if request.transactional_id is None:
-                producer = ProducerIdAndEpoch(await self._producer_ids.generate_producer_id(), 0)
-            else:
-                producer = await self._coordinator.init_producer_id(
-                    request.transactional_id,
-                    request.transaction_timeout_ms,
-                    ProducerIdAndEpoch(request.producer_id, request.producer_epoch) if has_id else None,
-                    context.principal,
-                )
-        except CoordinatorError as exc:
-            return _build_init_error_response(
-                to_versioned_error_code(exc, context.api_version, FIRST_INIT_VERSION_WITH_PRODUCER_FENCED)
-            )
-        return InitProducerIdResponse(producer_id=producer.producer_id, producer_epoch=producer.epoch)
+        return catch(
+            CoordinatorError,
+            lambda: self._assign(request, context.principal),
+            lambda error: _build_init_error_response(_to_code(error, context, FIRST_INIT_VERSION_WITH_PRODUCER_FENCED)),
+        )
+
+    def _assign(self, request: InitProducerIdRequest, principal: str) -> MaybeAwaitable[InitProducerIdResponse]:
+        if request.transactional_id is None:
+            producer_id = self._producer_ids.generate_producer_id()
+            return then(producer_id, lambda new_id: InitProducerIdResponse(producer_id=new_id, producer_epoch=0))
+        has_id = request.producer_id != NO_PRODUCER_ID
+        expected = ProducerIdAndEpoch(request.producer_id, request.producer_epoch) if has_id else None
+        producer = self._coordinator.init_producer_id(
+            request.transactional_id, request.transaction_timeout_ms, expected, principal
+        )
+        return then(producer, lambda new: InitProducerIdResponse(producer_id=new.producer_id, producer_epoch=new.epoch))
 
 
 def _may_produce_idempotently(context: RequestContext) -> bool:

@@ -33,6 +33,7 @@ from odradek.broker.partition.errors import UnknownPartition
 from odradek.broker.partition.partition import TransactionMarker
 from odradek.broker.partition.transactions import VerifyPartitions
 from odradek.broker.runtime.tasks import TaskOwner
+from odradek.broker.runtime.waiting import resolve
 from odradek.config.constants import ANONYMOUS_PRINCIPAL
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.messages.add_partitions_to_txn import (
@@ -186,9 +187,8 @@ class VerificationRouter:
         """Verify like `TransactionCoordinator.verify`. Without a response, return COORDINATOR_NOT_AVAILABLE."""
         node_id = self._find_coordinator(transactional_id)
         if node_id == self._node_id:
-            return await self._verify_locally(
-                transactional_id, producer_id, producer_epoch, partitions, add=add, principal=principal
-            )
+            producer = transactional_id, producer_id, producer_epoch
+            return await resolve(self._verify_locally(*producer, partitions, add=add, principal=principal))
         transaction = AddPartitionsToTxnTransaction(
             transactional_id=transactional_id,
             producer_id=producer_id,

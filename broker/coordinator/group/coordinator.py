@@ -63,6 +63,7 @@ from odradek.broker.runtime.executors import RunInExecutor
 from odradek.broker.runtime.limits import ResourceLimits
 from odradek.broker.runtime.slicing import collect, sliced
 from odradek.broker.runtime.state_budget import StateKind, StateSource
+from odradek.broker.runtime.waiting import resolve
 from odradek.config.builders import build_per_group_config
 from odradek.config.constants import ANONYMOUS_PRINCIPAL
 from odradek.config.views import ConsumerGroupConfig, GroupCoordinatorConfig, PerGroupConfig
@@ -581,7 +582,7 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
         partition = await self._ensure_topic_and_get_partition(request.group_id)
         shard = self._runtime.get_shard(partition)
         tp = TopicPartition(CONSUMER_OFFSETS_TOPIC, partition)
-        verification = (await self._verifier.verify(producer, {tp: NO_SEQUENCE}))[tp]
+        verification = (await resolve(self._verifier.verify(producer, {tp: NO_SEQUENCE})))[tp]
         if isinstance(verification, ErrorCode):
             raise TransactionVerificationFailed(verification)
         if self._runtime.get_shard(partition) is not shard:  # a reopened log would reject the guard with a fatal error

@@ -14,7 +14,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import Counter, defaultdict
-from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
 from sys import getsizeof
@@ -57,6 +57,7 @@ from odradek.broker.runtime.resource_limit import UNKNOWN_TENANT
 from odradek.broker.runtime.slicing import gather_sliced, sliced
 from odradek.broker.runtime.state_budget import IdleId, StateKind, StateSource
 from odradek.broker.runtime.timeouts import timeout
+from odradek.broker.runtime.waiting import MaybeAwaitable, catch, resolve, then
 from odradek.config.constants import ANONYMOUS_PRINCIPAL
 from odradek.config.views import TransactionConfig
 from odradek.protocol.errors import ErrorCode
@@ -133,6 +134,12 @@ def filter_by_id_pattern(pattern: str, listings: Sequence[TransactionListing]) -
     return [listing for listing in listings if fullmatch(listing.transactional_id) is not None]
 
 
+def _require_producer(producer: ProducerIdAndEpoch | None) -> ProducerIdAndEpoch:
+    if producer is None:
+        raise ConcurrentTransactions
+    return producer
+
+
 class TransactionCoordinator(Coordinator[TransactionShard]):
     """Coordinates the transactional ids whose `__transaction_state` partitions this broker leads.
 
@@ -186,7 +193,7 @@ class TransactionCoordinator(Coordinator[TransactionShard]):
         self._time_source = time_source
         self._memory = TransactionMemory(limits.state)
         self._config = config
-        self._producer_id_manager = producer_ids
+        self._producer_ids = producer_ids
         self._marker_sender = markers
         self._transaction_version = transaction_version
         self._run_in_executor = run_in_executor
@@ -229,13 +236,13 @@ class TransactionCoordinator(Coordinator[TransactionShard]):
 
     # -- producers --------------------------------------------------------------------------------------------------
 
-    async def init_producer_id(
+    def init_producer_id(
         self,
         transactional_id: str,
         timeout_ms: int,
         expected: ProducerIdAndEpoch | None,
         principal: str = ANONYMOUS_PRINCIPAL,
-    ) -> ProducerIdAndEpoch:
+    ) -> MaybeAwaitable[ProducerIdAndEpoch]:
         """Handle InitProducerId for a transactional id, fencing the previous producer.
 
         Args:
@@ -254,7 +261,7 @@ class TransactionCoordinator(Coordinator[TransactionShard]):
             raise InvalidTransactionalRequest
         if not 0 < timeout_ms <= self._config.max_timeout_ms:
             raise InvalidTransactionTimeout
-        producer = await self._execute_with_producer_id(
+        producer = self._schedule_with_producer_id(
             self._partition_for(transactional_id),
             transactional_id,
             lambda shard, new_producer_id: shard.init_producer_id(
@@ -262,11 +269,9 @@ class TransactionCoordinator(Coordinator[TransactionShard]):
             ),
             principal,
         )
-        if producer is None:
-            raise ConcurrentTransactions
-        return producer
+        return then(producer, _require_producer)
 
-    async def add_partitions(
+    def add_partitions(
         self,
         transactional_id: str,
         producer: ProducerIdAndEpoch,
@@ -274,7 +279,7 @@ class TransactionCoordinator(Coordinator[TransactionShard]):
         *,
         client_transaction_version: int = 0,
         principal: str = ANONYMOUS_PRINCIPAL,
-    ) -> None:
+    ) -> MaybeAwaitable[None]:
         """Add partitions to a transaction, starting it if necessary.
 
         Args:
@@ -283,24 +288,25 @@ class TransactionCoordinator(Coordinator[TransactionShard]):
         Raises:
             CoordinatorError: The producer is unknown or fenced, or the transaction is still changing state.
         """
+
+        def add(shard: TransactionShard) -> CoordinatorResult[None]:
+            return shard.add_partitions(transactional_id, producer, partitions, client_transaction_version, principal)
+
+        partition, size_bytes = self._partition_for(transactional_id), PARTITION_BYTES * len(partitions)
+        attempt = partial(self._schedule, partition, transactional_id, add, principal, size_bytes)
+        return self._retry_concurrent_add(transactional_id, attempt) if self._has_remote_leaders else attempt()
+
+    async def _retry_concurrent_add(self, transactional_id: str, attempt: Callable[[], MaybeAwaitable[None]]) -> None:
         # The leaders of several partitions add them at the same time, but a batch holds only one change per id. Trying
         # again queues the request behind that batch, which is much faster than the leader's retry backoff.
-        for attempts_left in reversed(range(MAX_ADD_ATTEMPTS if self._has_remote_leaders else 1)):
+        for attempts_left in reversed(range(MAX_ADD_ATTEMPTS)):
             try:
-                return await self._execute(
-                    self._partition_for(transactional_id),
-                    transactional_id,
-                    lambda shard: shard.add_partitions(
-                        transactional_id, producer, partitions, client_transaction_version, principal
-                    ),
-                    principal,
-                    PARTITION_BYTES * len(partitions),
-                )
+                return await resolve(attempt())
             except ConcurrentTransactions:
                 if not attempts_left or self.is_ending(transactional_id):
                     raise
 
-    async def verify(
+    def verify(
         self,
         transactional_id: str,
         producer_id: int,
@@ -309,7 +315,7 @@ class TransactionCoordinator(Coordinator[TransactionShard]):
         *,
         add: bool,
         principal: str = ANONYMOUS_PRINCIPAL,
-    ) -> dict[TopicPartition, ErrorCode]:
+    ) -> MaybeAwaitable[dict[TopicPartition, ErrorCode]]:
         """Verify that partitions are part of a producer's transaction (KIP-890).
 
         Args:
@@ -319,20 +325,21 @@ class TransactionCoordinator(Coordinator[TransactionShard]):
             An error code per partition; NONE allows the write. Coordinator errors are returned, not raised.
         """
         producer = ProducerIdAndEpoch(producer_id, producer_epoch)
-        try:
+
+        def check() -> MaybeAwaitable[dict[TopicPartition, ErrorCode]]:
             if not add:
                 partition = self._partition_for(transactional_id)
                 return self._runtime.get_shard(partition).verify(transactional_id, producer, partitions)
-            await self.add_partitions(
+            added = self.add_partitions(
                 transactional_id,
                 producer,
                 partitions,
                 client_transaction_version=TRANSACTION_VERSION_2,
                 principal=principal,
             )
-        except CoordinatorError as error:
-            return dict.fromkeys(partitions, error.error_code)
-        return dict.fromkeys(partitions, ErrorCode.NONE)
+            return then(added, lambda _: dict.fromkeys(partitions, ErrorCode.NONE))
+
+        return catch(CoordinatorError, check, lambda error: dict.fromkeys(partitions, error.error_code))
 
     def is_ending(self, transactional_id: str) -> bool:
         """Return whether a transaction is in the PrepareCommit or PrepareAbort state.
@@ -341,14 +348,11 @@ class TransactionCoordinator(Coordinator[TransactionShard]):
             transactional_id: The id to check. The result is False if it is unknown or its partition is not loaded.
         """
         try:
-            transaction = self._runtime.get_shard(self._partition_for(transactional_id)).transactions.get(
-                transactional_id
-            )
+            return self._runtime.get_shard(self._partition_for(transactional_id)).is_ending(transactional_id)
         except CoordinatorError:
             return False
-        return transaction is not None and transaction.state in PREPARED_STATES
 
-    async def end_transaction(
+    def end_transaction(
         self,
         transactional_id: str,
         producer: ProducerIdAndEpoch,
@@ -356,7 +360,7 @@ class TransactionCoordinator(Coordinator[TransactionShard]):
         is_commit: bool,
         client_transaction_version: int,
         tenant: str = UNKNOWN_TENANT,
-    ) -> ProducerIdAndEpoch:
+    ) -> MaybeAwaitable[ProducerIdAndEpoch]:
         """Handle EndTxn, returning once the PrepareCommit or PrepareAbort record is written.
 
         An abort that does not bump the epoch is also flushed. If a power failure undid it, the producer would continue
@@ -377,7 +381,7 @@ class TransactionCoordinator(Coordinator[TransactionShard]):
                 be committed or aborted in its current state.
         """
         partition = self._partition_for(transactional_id)
-        next_producer = await self._execute_with_producer_id(
+        next_producer = self._schedule_with_producer_id(
             partition,
             transactional_id,
             lambda shard, new_producer_id: shard.end_transaction(
@@ -390,47 +394,52 @@ class TransactionCoordinator(Coordinator[TransactionShard]):
             tenant,
         )
         if self._has_remote_leaders:
-            await self._wait_for_completion(transactional_id, is_required=next_producer == producer)
-        elif not is_commit and next_producer == producer:
-            try:
-                await self._log.flush(partition)
-            except (PartitionError, StorageError) as failure:
-                raise CoordinatorNotAvailable from failure
-        return next_producer
+            return then(next_producer, partial(self._wait_for_completion, transactional_id, producer))
+        return then(next_producer, lambda new: new if is_commit or new != producer else self._flush(partition, new))
 
-    async def _wait_for_completion(self, transactional_id: str, *, is_required: bool) -> None:
+    async def _flush(self, partition: int, response: R) -> R:
+        try:
+            await self._log.flush(partition)
+        except (PartitionError, StorageError) as failure:
+            raise CoordinatorNotAvailable from failure
+        return response
+
+    async def _wait_for_completion(
+        self, transactional_id: str, producer: ProducerIdAndEpoch, next_producer: ProducerIdAndEpoch
+    ) -> ProducerIdAndEpoch:
         if (completion := self._completions.get(transactional_id)) is not None:
             await asyncio.wait([completion], timeout=COMPLETION_WAIT_MS / 1000)
-        if is_required and self.describe(transactional_id).state in PREPARED_STATES:
+        if next_producer == producer and self.describe(transactional_id).state in PREPARED_STATES:
             raise ConcurrentTransactions
+        return next_producer
 
-    async def _execute_with_producer_id(
+    def _schedule_with_producer_id(
         self,
         partition: int,
         transactional_id: str,
         operation: Callable[[TransactionShard, int | None], CoordinatorResult[R]],
         tenant: str = UNKNOWN_TENANT,
-    ) -> R:
+    ) -> MaybeAwaitable[R]:
         """Run `operation(shard, new_producer_id)`, write its records and return its response.
 
         The first attempt passes None. If it raises ProducerIdNeeded, allocate a producer id and try again with that id.
         """
-        try:
-            return await self._execute(partition, transactional_id, lambda shard: operation(shard, None), tenant)
-        except ProducerIdNeeded:
-            new_producer_id = await self._producer_id_manager.generate_producer_id()
-        return await self._execute(partition, transactional_id, lambda shard: operation(shard, new_producer_id), tenant)
 
-    def _execute(
+        def attempt(new_producer_id: int | None = None) -> MaybeAwaitable[R]:
+            return self._schedule(partition, transactional_id, lambda shard: operation(shard, new_producer_id), tenant)
+
+        return catch(ProducerIdNeeded, attempt, lambda _: then(self._producer_ids.generate_producer_id(), attempt))
+
+    def _schedule(
         self,
         partition: int,
         transactional_id: str,
         operation: Callable[[TransactionShard], CoordinatorResult[R]],
         tenant: str = UNKNOWN_TENANT,
         size_bytes: int = 0,
-    ) -> Awaitable[R]:
+    ) -> MaybeAwaitable[R]:
         size_bytes += len(transactional_id)
-        return self._runtime.execute(partition, operation, is_batchable=True, tenant=tenant, size_bytes=size_bytes)
+        return self._runtime.schedule(partition, operation, is_batchable=True, tenant=tenant, size_bytes=size_bytes)
 
     # -- markers ----------------------------------------------------------------------------------------------------
 
@@ -456,10 +465,10 @@ class TransactionCoordinator(Coordinator[TransactionShard]):
 
     async def _write_completion_with_retries(self, shard: TransactionShard, transactional_id: str) -> None:
         backoff = ExponentialBackoff(self._time_source)
+        complete = partial(TransactionShard.complete, transactional_id=transactional_id)
         while not shard.is_closed:
             try:
-                await self._execute(shard.partition, transactional_id, lambda shard: shard.complete(transactional_id))
-                return
+                return await resolve(self._schedule(shard.partition, transactional_id, complete))
             except NotCoordinator:
                 return  # The partition's next leader completes the transaction.
             except CoordinatorError as error:
@@ -484,22 +493,20 @@ class TransactionCoordinator(Coordinator[TransactionShard]):
     async def abort_timed_out_transactions(self) -> None:
         """Abort the transactions that have exceeded their timeout. Their markers are written afterwards."""
         try:
-            for partition in self._runtime.active_partitions():
-                for transactional_id in self._runtime.get_shard(partition).timed_out_ids():
+            async for partition in sliced(self._runtime.active_partitions()):
+                async for transactional_id in sliced(self._runtime.get_shard(partition).timed_out_ids()):
                     await self._abort_if_timed_out(partition, transactional_id)
-                await asyncio.sleep(0)  # Yield after each partition, which may hold many ids.
         except (NotCoordinator, CoordinatorLoadInProgress, CoordinatorNotAvailable):
             pass  # The partition was unloaded or is reloading. The next scan checks the remaining partitions.
         finally:
             self._is_timeout_scan_running = False
 
     async def _abort_if_timed_out(self, partition: int, transactional_id: str) -> None:
+        def abort(shard: TransactionShard, new_producer_id: int | None) -> CoordinatorResult[bool]:
+            return shard.abort_if_timed_out(transactional_id, new_producer_id)
+
         try:
-            was_aborted = await self._execute_with_producer_id(
-                partition,
-                transactional_id,
-                lambda shard, new_producer_id: shard.abort_if_timed_out(transactional_id, new_producer_id),
-            )
+            was_aborted = await resolve(self._schedule_with_producer_id(partition, transactional_id, abort))
         except NotCoordinator:
             raise
         except CoordinatorError as error:
@@ -519,11 +526,10 @@ class TransactionCoordinator(Coordinator[TransactionShard]):
     async def expire_transactional_ids(self) -> None:
         """Delete the ids that have been idle for transactional.id.expiration.ms."""
         used_before_ms = self._now_ms() - self._config.transactional_id_expiration_ms
-        for shard in self.shards():
+        async for shard in sliced(self.shards()):
             ids = [idle async for idle in sliced(shard.list_idle_ids(used_before_ms)) if idle is not None]
             if ids and (count := await self._expire(ids, used_before_ms)):
                 logger.info("transactional ids expired partition=%d count=%d", shard.partition, count)
-            await asyncio.sleep(0)
 
     async def _expire(self, ids: Sequence[IdleId], used_before_ms: int) -> int:
         """Delete the ids that are still idle, and return their number. A later scan finds those that fail."""

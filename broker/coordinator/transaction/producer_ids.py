@@ -14,6 +14,7 @@ from collections.abc import Awaitable, Callable
 from odradek.broker.coordinator.errors import CoordinatorNotAvailable
 from odradek.broker.metadata.controller.producer_ids import ProducerIdBlock
 from odradek.broker.metadata.errors import ControllerClosed
+from odradek.broker.runtime.waiting import MaybeAwaitable
 
 
 class ProducerIdManager:
@@ -32,20 +33,25 @@ class ProducerIdManager:
         # Not None while a block is being allocated. Concurrent callers wait on it.
         self._allocation_done: asyncio.Event | None = None
 
-    async def generate_producer_id(self) -> int:
+    def generate_producer_id(self) -> MaybeAwaitable[int]:
         """Return a producer id that has never been used.
 
         Raises:
             CoordinatorNotAvailable: A new block is needed and the controller is closed or unavailable.
         """
+        return self._take_id() if self._next_id < self._block_end else self._wait_for_id()
+
+    def _take_id(self) -> int:
+        self._next_id += 1
+        return self._next_id - 1
+
+    async def _wait_for_id(self) -> int:
         while self._next_id >= self._block_end:
             if self._allocation_done is not None:
                 await self._allocation_done.wait()
             else:
                 await self._fetch_block()
-        producer_id = self._next_id
-        self._next_id += 1
-        return producer_id
+        return self._take_id()
 
     def discard_block(self) -> None:
         """Skip the unused ids of the current block, and those of a block that is being allocated."""

@@ -13,7 +13,6 @@ Mirrors Kafka's TransactionCoordinator; see KIP-890 for EndTxn v5 and later.
 from __future__ import annotations
 
 from collections.abc import Collection
-from typing import NamedTuple
 
 from odradek.broker.coordinator.transaction.errors import (
     ConcurrentTransactions,
@@ -40,14 +39,14 @@ from odradek.protocol.records.batch import NO_PRODUCER_EPOCH
 from odradek.storage.types import TopicPartition
 
 
-class TransitionContext(NamedTuple):
-    """Coordinator-side inputs to a state transition."""
+class TransitionContext:
+    """Coordinator-side inputs to a state transition. `version` is the finalized transaction.version."""
 
-    now_ms: int
-    transaction_version: int
-    """The finalized transaction.version."""
-    has_pending_transition: bool = False
-    new_producer_id: int | None = None
+    def __init__(self, now_ms: int, version: int, has_pending_transition: bool, new_producer_id: int | None) -> None:
+        self.now_ms = now_ms
+        self.transaction_version = version
+        self.has_pending_transition = has_pending_transition
+        self.new_producer_id = new_producer_id
 
 
 def init_producer_id(
@@ -177,14 +176,9 @@ def end_transaction(
     """
     if metadata is None:
         raise InvalidProducerIdMapping
-    if client_transaction_version >= TRANSACTION_VERSION_2:
-        is_retry = _validate_end_with_epoch_bump(
-            metadata, producer, is_commit=is_commit, has_pending_transition=context.has_pending_transition
-        )
-    else:
-        is_retry = _validate_end_without_epoch_bump(
-            metadata, producer, is_commit=is_commit, has_pending_transition=context.has_pending_transition
-        )
+    bumps_epoch = client_transaction_version >= TRANSACTION_VERSION_2
+    validate = _validate_end_with_epoch_bump if bumps_epoch else _validate_end_without_epoch_bump
+    is_retry = validate(metadata, producer, is_commit=is_commit, has_pending_transition=context.has_pending_transition)
     if is_retry:
         return None
     return prepare_abort_or_commit(

@@ -146,6 +146,11 @@ class TransactionShard:
         """Return an error code per partition. See `rules.verify_partitions` for the codes and exceptions."""
         return rules.verify_partitions(self._find_transaction(transactional_id, producer), producer, partitions)
 
+    def is_ending(self, transactional_id: str) -> bool:
+        """Return whether a transaction is in the PrepareCommit or PrepareAbort state."""
+        current = self.transactions.get(transactional_id)
+        return current is not None and current.state in PREPARED_STATES
+
     def list_idle_ids(self, used_before_ms: int) -> Iterator[IdleId | None]:
         """Yield the ids that can expire, and None for the others. The shard may change between two items."""
         for key, transaction in self.transactions.copy().items():
@@ -170,14 +175,9 @@ class TransactionShard:
             raise ProducerFenced
         return self.transactions.get(transactional_id)
 
-    def _has_pending_transition(self, transactional_id: str) -> bool:
-        current = self.transactions.get(transactional_id)
-        return transactional_id in self._ids_being_written or (current is not None and current.state in PREPARED_STATES)
-
     def _transition_context(self, transactional_id: str, new_producer_id: int | None = None) -> TransitionContext:
-        return TransitionContext(
-            self._now_ms(), self._transaction_version(), self._has_pending_transition(transactional_id), new_producer_id
-        )
+        is_pending = transactional_id in self._ids_being_written or self.is_ending(transactional_id)
+        return TransitionContext(self._now_ms(), self._transaction_version(), is_pending, new_producer_id)
 
     def _effective_transaction_version(self, client_transaction_version: int) -> int:
         """Return the transaction protocol version to use for a request.

@@ -116,35 +116,28 @@ def prepare_increment_epoch(
         ProducerFenced: The expected epoch is neither the current nor the previous one.
         ProducerIdNeeded: The epoch is exhausted and `new_producer_id` is None.
     """
-    last_epoch = NO_PRODUCER_EPOCH
-    producer_id, epoch = current.producer
-    if expected is not None:
-        if epoch not in (NO_PRODUCER_EPOCH, expected.epoch):
-            if expected.epoch != current.last_producer_epoch:
-                raise ProducerFenced
-            # The producer is retrying because it missed the response to its epoch bump. Return the same epoch again.
-            return _reset_to_empty(current, current.producer, expected.epoch, timeout_ms, now_ms)
-        last_epoch = epoch
-    if current.is_epoch_exhausted:
-        if new_producer_id is None:
-            raise ProducerIdNeeded
-        producer_id, epoch = new_producer_id, NO_PRODUCER_EPOCH
-    return _reset_to_empty(current, ProducerIdAndEpoch(producer_id, epoch + 1), last_epoch, timeout_ms, now_ms)
-
-
-def _reset_to_empty(
-    current: TransactionMetadata, producer: ProducerIdAndEpoch, last_epoch: int, timeout_ms: int, now_ms: int
-) -> TransactionMetadata:
-    return current._replace(
-        producer_id=producer.producer_id,
-        producer_epoch=producer.epoch,
-        previous_producer_id=current.producer_id,
-        last_producer_epoch=last_epoch,
+    producer_id, epoch = current.producer_id, current.producer_epoch
+    last_epoch = NO_PRODUCER_EPOCH if expected is None else epoch
+    if expected is not None and epoch not in (NO_PRODUCER_EPOCH, expected.epoch):
+        if expected.epoch != current.last_producer_epoch:
+            raise ProducerFenced
+        # The producer is retrying because it missed the response to its epoch bump. Return the same epoch again.
+        last_epoch = expected.epoch
+    elif not current.is_epoch_exhausted:
+        epoch += 1
+    elif new_producer_id is None:
+        raise ProducerIdNeeded
+    else:
+        producer_id, epoch = new_producer_id, 0
+    return TransactionMetadata(
+        producer_id=producer_id,
         timeout_ms=timeout_ms,
         updated_ms=now_ms,
-        state=TransactionState.EMPTY,
-        partitions=NO_PARTITIONS,
-        started_ms=NO_START_TIMESTAMP,
+        producer_epoch=epoch,
+        previous_producer_id=current.producer_id,
+        next_producer_id=current.next_producer_id,
+        last_producer_epoch=last_epoch,
+        client_transaction_version=current.client_transaction_version,
     )
 
 

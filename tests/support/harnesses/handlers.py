@@ -4,16 +4,27 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+from collections.abc import Callable, Coroutine
 from typing import Any
 
 from odradek.broker.api.routes import build_handler_table
 from odradek.broker.network.route import RequestContext
 from odradek.broker.partition.purgatory import DelayedOperation
 from odradek.broker.runtime.tasks import start_inline
+from odradek.broker.runtime.waiting import resolve
 from odradek.protocol.codec.primitives import UNLIMITED_ELEMENTS
 from odradek.protocol.codec.serde import decode, encode_bytes
 from odradek.protocol.headers import SIZE_PREFIX_BYTES, encode_response_header
 from odradek.protocol.messages import RESPONSES
+
+
+def as_coroutine_function(function: Callable[..., Any]) -> Callable[..., Coroutine[Any, Any, Any]]:
+    """Wrap a function that returns an awaitable only if it has to wait, so that a test can always await it."""
+
+    async def call(*args: Any, **kwargs: Any) -> Any:
+        return await resolve(function(*args, **kwargs))
+
+    return call
 
 
 async def await_operation(operation: DelayedOperation) -> Any:

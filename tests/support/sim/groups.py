@@ -22,7 +22,7 @@ from odradek.broker.metadata.controller.topics import CreateTopicResult, NewTopi
 from odradek.broker.metadata.image import MetadataImage, PartitionImage, TopicImage
 from odradek.broker.network.route import RequestContext
 from odradek.broker.partition.partition import TransactionMarker
-from odradek.broker.partition.transactions import TransactionalProducer, VerificationResult
+from odradek.broker.partition.transactions import TransactionalProducer, TransactionVerifier, VerificationResult
 from odradek.broker.runtime.limits import ResourceLimits
 from odradek.broker.runtime.waiting import MaybeAwaitable, resolve, then
 from odradek.broker.security.authorizer import StandardAuthorizer
@@ -190,7 +190,7 @@ class StubCoordinator:
         return NODE_ID
 
 
-class FakeVerifier:
+class FakeVerifier(TransactionVerifier):
     """Accepts every transaction unless `error` is set."""
 
     def __init__(self) -> None:
@@ -267,7 +267,7 @@ class GroupRig:
             time_source=self.time,
             config=self.config,
             internal_topics=InternalTopicCreator(self._exists, self._create),
-            verifier=self.verifier,  # type: ignore[arg-type]  # only verify() is called
+            verifier=self.verifier,
             now_ms=self.time.wall_ms,
             new_uuid=lambda: f"uuid{next(self._uuids)}",
             image=self.image,

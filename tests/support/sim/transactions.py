@@ -24,6 +24,7 @@ from odradek.protocol.codec.serde import decode, encode_bytes
 from odradek.protocol.messages import REQUESTS, RESPONSES
 from odradek.storage.errors import InvalidProducerEpoch
 from odradek.storage.types import TopicPartition
+from tests.support.harnesses.handlers import as_coroutine_function
 from tests.support.sim.groups import (
     LISTENER,
     NODE_ID,
@@ -165,6 +166,10 @@ class TransactionRig:
             shards_move=is_clustered,
             limits=limits,
         )
+        self.init_producer_id = as_coroutine_function(self.coordinator.init_producer_id)
+        self.add_partitions = as_coroutine_function(self.coordinator.add_partitions)
+        self.end_transaction = as_coroutine_function(self.coordinator.end_transaction)
+        self.verify = as_coroutine_function(self.coordinator.verify)
         self.budget.sources += self.coordinator.list_state_sources()
         handlers = (
             InitProducerIdApi(self.producer_ids, self.coordinator),
@@ -208,10 +213,10 @@ class TransactionRig:
 
     async def begin(self, transactional_id: str, *partitions: tuple[str, int], version: int = 0) -> ProducerIdAndEpoch:
         """Initialize a producer, and start a transaction if partitions are given."""
-        producer = await self.coordinator.init_producer_id(transactional_id, 60_000, None)
+        producer = await self.init_producer_id(transactional_id, 60_000, None)
         if partitions:
             added = [TopicPartition(*entry) for entry in partitions]
-            await self.coordinator.add_partitions(transactional_id, producer, added, client_transaction_version=version)
+            await self.add_partitions(transactional_id, producer, added, client_transaction_version=version)
         return producer
 
     async def call(self, request: Any, version: int) -> Any:

@@ -18,6 +18,7 @@ COMPILED_STATE = {
 
 HANDED_OVER = {
     # Plans. The event loop does not use one while it runs.
+    "Append.validation",
     "BatchUpload",
     "DirectWrite",
     "FlushPlan",
@@ -31,7 +32,6 @@ HANDED_OVER = {
     "SegmentSwap",
     "TimestampSearch",
     "TlsSession",
-    "Append.validation",
     "_Entry",
     "_IndexCollector",
     "_Pack",

@@ -111,9 +111,7 @@ async def test_end_txn_waits_for_the_markers(version: int) -> None:
     rig = TransactionRig(is_clustered=True)
     producer = await rig.begin("x", ("t", 0), version=version)
     rig.partitions.stall = asyncio.Event()
-    end = asyncio.ensure_future(
-        rig.coordinator.end_transaction("x", producer, is_commit=True, client_transaction_version=version)
-    )
+    end = asyncio.ensure_future(rig.end_transaction("x", producer, is_commit=True, client_transaction_version=version))
     await settle()
     assert not end.done()
     rig.partitions.stall.set()
@@ -126,7 +124,7 @@ async def test_end_txn_succeeds_before_its_markers_only_with_an_epoch_bump(monke
     rig = TransactionRig(is_clustered=True)
     old, new = await rig.begin("old", ("t", 0)), await rig.begin("new", ("t", 0), version=2)
     rig.partitions.stall = asyncio.Event()
-    end = rig.coordinator.end_transaction
+    end = rig.end_transaction
     assert (await end("new", new, is_commit=True, client_transaction_version=2)).epoch == new.epoch + 1
     for _ in range(2):
         with pytest.raises(ConcurrentTransactions):
@@ -141,7 +139,7 @@ async def test_several_leaders_add_their_partitions_concurrently() -> None:
     producer = await rig.begin("x")
     partitions = [TopicPartition("t", index) for index in range(3)]
     rig.log.stall = asyncio.Event()
-    results = asyncio.gather(*(rig.coordinator.verify("x", *producer, [tp], add=True) for tp in partitions))
+    results = asyncio.gather(*(rig.verify("x", *producer, [tp], add=True) for tp in partitions))
     await settle()
     rig.log.stall.set()
     assert await results == [{tp: ErrorCode.NONE} for tp in partitions]

@@ -6,6 +6,7 @@ import pytest
 
 from odradek.broker.partition.partition import TransactionMarker
 from odradek.broker.partition.transactions import TransactionalProducer, TransactionSupportedOperation
+from odradek.broker.runtime.waiting import resolve
 from odradek.config.views import VerificationConfig
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.records.builder import build_batch
@@ -37,7 +38,7 @@ async def test_all_partitions_are_verified_in_one_call(
 ) -> None:
     hosted.create("t", partitions=2)
     verifier = ScriptedVerifier(hosted.manager)
-    verified = await verifier.verify(producer(operation), {T0: 0, T1: 5})
+    verified = await resolve(verifier.verify(producer(operation), {T0: 0, T1: 5}))
     assert all(type(verified[tp]) is VerificationGuard for tp in (T0, T1))
     assert verifier.coordinator.calls == [
         VerificationCall("id", 7, 0, (T0, T1), operation is TransactionSupportedOperation.ADD_PARTITION)
@@ -47,20 +48,20 @@ async def test_all_partitions_are_verified_in_one_call(
 async def test_partition_with_open_transaction_skips_verification(hosted: PartitionHost) -> None:
     partition = hosted.create("t", partitions=2)
     verifier = ScriptedVerifier(hosted.manager)
-    verified = (await verifier.verify(producer(), {T0: 0}))[T0]
+    verified = (await resolve(verifier.verify(producer(), {T0: 0})))[T0]
     assert isinstance(verified, VerificationGuard)
     with partition.log.transactions.use_guard(verified):
         partition.append(transactional_batch(epoch=0))
-    assert await verifier.verify(producer(), {T0: 1}) == {T0: None}
-    assert (await verifier.verify(producer(), {T0: 1, T1: 0}))[T0] is None
+    assert await resolve(verifier.verify(producer(), {T0: 1})) == {T0: None}
+    assert (await resolve(verifier.verify(producer(), {T0: 1, T1: 0})))[T0] is None
     assert [item.partitions for item in verifier.coordinator.calls] == [(T0,), (T1,)]
-    assert isinstance((await verifier.verify(producer(epoch=1), {T0: 0}))[T0], VerificationGuard)
+    assert isinstance((await resolve(verifier.verify(producer(epoch=1), {T0: 0})))[T0], VerificationGuard)
 
 
 async def test_non_leader_partition_defers_error_to_append(hosted: PartitionHost) -> None:
     hosted.create("t", leader=OTHER_ID)
     verifier = ScriptedVerifier(hosted.manager)
-    assert await verifier.verify(producer(), {T0: 0, TopicPartition("gone", 0): 0}) == {
+    assert await resolve(verifier.verify(producer(), {T0: 0, TopicPartition("gone", 0): 0})) == {
         T0: None,
         TopicPartition("gone", 0): None,
     }
@@ -90,7 +91,7 @@ async def test_errors_are_translated_for_client_version(
     for operation in ALL_OPERATIONS:
         verifier = ScriptedVerifier(hosted.manager)
         verifier.coordinator.by_partition[T0] = code
-        verified = await verifier.verify(producer(operation), {T0: 0, T1: 0})
+        verified = await resolve(verifier.verify(producer(operation), {T0: 0, T1: 0}))
         assert verified[T0] is expected[operation]
         assert isinstance(verified[T1], VerificationGuard)
 
@@ -100,11 +101,12 @@ async def test_add_partition_retries_on_concurrent_transactions(hosted: Partitio
     verifier = ScriptedVerifier(hosted.manager, VerificationConfig(retry_backoff_ms=30, retry_backoff_max_ms=100))
     verifier.coordinator.codes = [ErrorCode.CONCURRENT_TRANSACTIONS, ErrorCode.CONCURRENT_TRANSACTIONS, ErrorCode.NONE]
     assert isinstance(
-        (await verifier.verify(producer(TransactionSupportedOperation.ADD_PARTITION), {T0: 0}))[T0], VerificationGuard
+        (await resolve(verifier.verify(producer(TransactionSupportedOperation.ADD_PARTITION), {T0: 0})))[T0],
+        VerificationGuard,
     )
     assert verifier.backoffs_s == [0.03, 0.03]
     verifier.coordinator.codes = [ErrorCode.CONCURRENT_TRANSACTIONS]
-    assert (await verifier.verify(producer(TransactionSupportedOperation.ADD_PARTITION), {T0: 0}))[
+    assert (await resolve(verifier.verify(producer(TransactionSupportedOperation.ADD_PARTITION), {T0: 0})))[
         T0
     ] is ErrorCode.CONCURRENT_TRANSACTIONS
     assert len(verifier.backoffs_s) == 2 + 3
@@ -116,7 +118,7 @@ async def test_verification_succeeds_when_previous_marker_arrives_concurrently(
 ) -> None:
     partition = hosted.create("t")
     verifier = ScriptedVerifier(hosted.manager)
-    first = (await verifier.verify(producer(TransactionSupportedOperation.ADD_PARTITION), {T0: 0}))[T0]
+    first = (await resolve(verifier.verify(producer(TransactionSupportedOperation.ADD_PARTITION), {T0: 0})))[T0]
     assert isinstance(first, VerificationGuard)
     with partition.log.transactions.use_guard(first):
         partition.append(transactional_batch(epoch=0))
@@ -130,7 +132,9 @@ async def test_verification_succeeds_when_previous_marker_arrives_concurrently(
         verifier.on_backoff = end_previous_transaction
     else:
         verifier.coordinator.side_effects = [end_previous_transaction]
-    verified = (await verifier.verify(producer(TransactionSupportedOperation.ADD_PARTITION, epoch=1), {T0: 0}))[T0]
+    verified = (
+        await resolve(verifier.verify(producer(TransactionSupportedOperation.ADD_PARTITION, epoch=1), {T0: 0}))
+    )[T0]
     assert isinstance(verified, VerificationGuard)
     with partition.log.transactions.use_guard(verified):
         assert partition.append(transactional_batch(epoch=1)).base_offset == 2
@@ -140,7 +144,7 @@ async def test_verify_only_request_is_not_retried(hosted: PartitionHost) -> None
     hosted.create("t")
     verifier = ScriptedVerifier(hosted.manager)
     verifier.coordinator.codes = [ErrorCode.CONCURRENT_TRANSACTIONS]
-    assert (await verifier.verify(producer(), {T0: 0}))[T0] is ErrorCode.CONCURRENT_TRANSACTIONS
+    assert (await resolve(verifier.verify(producer(), {T0: 0})))[T0] is ErrorCode.CONCURRENT_TRANSACTIONS
     assert len(verifier.coordinator.calls) == 1
 
 
@@ -151,11 +155,12 @@ async def test_disabled_verification_still_adds_partitions(hosted: PartitionHost
         TransactionSupportedOperation.DEFAULT_ERROR,
         TransactionSupportedOperation.GENERIC_ERROR_SUPPORTED,
     ):
-        assert await verifier.verify(producer(operation), {T0: 0}) == {T0: VERIFICATION_DISABLED}
+        assert await resolve(verifier.verify(producer(operation), {T0: 0})) == {T0: VERIFICATION_DISABLED}
     assert not verifier.coordinator.calls
     assert isinstance(
-        (await verifier.verify(producer(TransactionSupportedOperation.ADD_PARTITION), {T0: 0}))[T0], VerificationGuard
+        (await resolve(verifier.verify(producer(TransactionSupportedOperation.ADD_PARTITION), {T0: 0})))[T0],
+        VerificationGuard,
     )
     assert [item.add for item in verifier.coordinator.calls] == [True]
     verifier.verification_config = VerificationConfig()
-    assert isinstance((await verifier.verify(producer(), {T0: 0}))[T0], VerificationGuard)
+    assert isinstance((await resolve(verifier.verify(producer(), {T0: 0})))[T0], VerificationGuard)

@@ -29,7 +29,7 @@ async def test_an_open_transaction_is_described_with_its_partitions() -> None:
 async def test_completed_transaction_keeps_start_time_until_reinitialized() -> None:
     harness = TransactionRig()
     producer = await harness.begin("x", ("t", 0))
-    await harness.coordinator.end_transaction("x", producer, is_commit=True, client_transaction_version=2)
+    await harness.end_transaction("x", producer, is_commit=True, client_transaction_version=2)
     await settle()
     request = DescribeTransactionsRequest(transactional_ids=["x"])
     (ended,) = (await harness.call(request, 0)).transaction_states

@@ -40,7 +40,7 @@ T0, T1, U0 = ("t", 0), ("t", 1), ("u", 0)
 async def end_txn(
     rig: TransactionRig, producer: ProducerIdAndEpoch, *, is_commit: bool = True, version: int = 2
 ) -> ProducerIdAndEpoch:
-    return await rig.coordinator.end_transaction("x", producer, is_commit=is_commit, client_transaction_version=version)
+    return await rig.end_transaction("x", producer, is_commit=is_commit, client_transaction_version=version)
 
 
 async def raised_error_code(call: object) -> ErrorCode:
@@ -67,9 +67,9 @@ async def test_end_txn_responds_after_prepare_and_writes_all_markers(version: in
         await raised_error_code(end_txn(rig, producer, is_commit=is_commit, version=version))
         == ErrorCode.CONCURRENT_TRANSACTIONS
     )
-    assert await raised_error_code(rig.coordinator.init_producer_id("x", 1, None)) == ErrorCode.CONCURRENT_TRANSACTIONS
+    assert await raised_error_code(rig.init_producer_id("x", 1, None)) == ErrorCode.CONCURRENT_TRANSACTIONS
     assert (
-        await raised_error_code(rig.coordinator.add_partitions("x", after, [TopicPartition("t", 2)]))
+        await raised_error_code(rig.add_partitions("x", after, [TopicPartition("t", 2)]))
         == ErrorCode.CONCURRENT_TRANSACTIONS
     )
     rig.partitions.stall.set()
@@ -161,7 +161,7 @@ async def test_failed_prepare_write_leaves_transaction_ongoing() -> None:
     rig.log.failure = StorageDown()
     assert await raised_error_code(end_txn(rig, producer)) == ErrorCode.NOT_COORDINATOR
     assert rig.state("x").state is S.ONGOING
-    assert await raised_error_code(rig.coordinator.init_producer_id("x", 1, None)) == ErrorCode.NOT_COORDINATOR
+    assert await raised_error_code(rig.init_producer_id("x", 1, None)) == ErrorCode.NOT_COORDINATOR
     rig.log.failure = None
     await end_txn(rig, producer)
     await settle()
@@ -213,7 +213,7 @@ async def test_ongoing_transaction_continues_after_crash() -> None:
     before = rig.state("x")
     restarted = rig.restarted()
     assert restarted.state("x") == before
-    await restarted.coordinator.add_partitions("x", producer, [TopicPartition(*T1)])
+    await restarted.add_partitions("x", producer, [TopicPartition(*T1)])
     await end_txn(restarted, producer)
     await settle()
     assert len(restarted.markers(*T0)) == len(restarted.markers(*T1)) == 1
@@ -278,13 +278,13 @@ async def test_write_finishing_after_unload_is_not_acknowledged() -> None:
 async def test_requests_are_rejected_without_topic_and_after_close() -> None:
     rig = TransactionRig(is_started=False)
     with pytest.raises(NotCoordinator):
-        await rig.coordinator.init_producer_id("x", 1, None)
+        await rig.init_producer_id("x", 1, None)
     assert await rig.coordinator.list_transactions(TransactionFilter()) == []
     assert await rig.coordinator.ensure_topic()
-    await rig.coordinator.init_producer_id("x", 1, None)
+    await rig.init_producer_id("x", 1, None)
     rig.coordinator.close()
     with pytest.raises(CoordinatorNotAvailable):
-        await rig.coordinator.init_producer_id("x", 1, None)
+        await rig.init_producer_id("x", 1, None)
     with pytest.raises(CoordinatorNotAvailable):
         await rig.coordinator.list_transactions(TransactionFilter())
 
@@ -310,33 +310,31 @@ async def test_large_log_loads_incrementally(monkeypatch: pytest.MonkeyPatch) ->
 async def test_init_aborts_ongoing_transaction_first() -> None:
     rig = TransactionRig()
     first = await rig.begin("x", T0)
-    assert (
-        await raised_error_code(rig.coordinator.init_producer_id("x", 1_000, None)) == ErrorCode.CONCURRENT_TRANSACTIONS
-    )
+    assert await raised_error_code(rig.init_producer_id("x", 1_000, None)) == ErrorCode.CONCURRENT_TRANSACTIONS
     await settle()
     assert rig.state("x").state is S.COMPLETE_ABORT
     assert rig.markers(*T0) == [WrittenMarker(first.producer_id, first.epoch + 1, False, 3)]
-    second = await rig.coordinator.init_producer_id("x", 1_000, None)
+    second = await rig.init_producer_id("x", 1_000, None)
     assert second == ProducerIdAndEpoch(first.producer_id, first.epoch + 2)
     with pytest.raises(ProducerFenced):
         await end_txn(rig, first)
     with pytest.raises(ProducerFenced):
-        await rig.coordinator.add_partitions("x", first, [TopicPartition(*T0)])
+        await rig.add_partitions("x", first, [TopicPartition(*T0)])
 
 
 @pytest.mark.parametrize("timeout_ms", [0, -1, 900_001])
 async def test_invalid_timeout_is_rejected(timeout_ms: int) -> None:
     rig = TransactionRig()
     with pytest.raises(InvalidTransactionTimeout):
-        await rig.coordinator.init_producer_id("x", timeout_ms, None)
+        await rig.init_producer_id("x", timeout_ms, None)
     with pytest.raises(InvalidTransactionalRequest):
-        await rig.coordinator.init_producer_id("", timeout_ms, None)
+        await rig.init_producer_id("", timeout_ms, None)
 
 
 async def test_concurrent_inits_share_batches() -> None:
     rig = TransactionRig(partition_count=1)
     rig.log.is_slow = True
-    producers = await asyncio.gather(*(rig.coordinator.init_producer_id(f"x{n}", 1, None) for n in range(50)))
+    producers = await asyncio.gather(*(rig.init_producer_id(f"x{n}", 1, None) for n in range(50)))
     assert len({item.producer_id for item in producers}) == 50
     assert rig.log.batch_count() < 15
 
@@ -344,7 +342,7 @@ async def test_concurrent_inits_share_batches() -> None:
 async def test_same_id_cannot_be_initialized_twice_in_one_batch() -> None:
     rig = TransactionRig()
     rig.log.stall = asyncio.Event()
-    requests = [asyncio.ensure_future(rig.coordinator.init_producer_id("x", 1, None)) for _ in range(3)]
+    requests = [asyncio.ensure_future(rig.init_producer_id("x", 1, None)) for _ in range(3)]
     await settle()
     rig.log.stall.set()
     responses = await asyncio.gather(*requests, return_exceptions=True)
@@ -365,7 +363,7 @@ async def test_verify_adds_partitions_only_when_requested() -> None:
     rig = TransactionRig()
     producer = await rig.begin("x", T0)
     t0, t1 = TopicPartition(*T0), TopicPartition(*T1)
-    verify = rig.coordinator.verify
+    verify = rig.verify
     assert await verify("x", *producer, [t0, t1], add=False) == {t0: 0, t1: ErrorCode.TRANSACTION_ABORTABLE}
     assert await verify("x", *producer, [t0, t1], add=True) == {t0: 0, t1: 0}
     assert rig.state("x").partitions == {t0, t1}
@@ -384,10 +382,10 @@ async def test_verify_adds_partitions_only_when_requested() -> None:
 @pytest.mark.parametrize("server_version", [0, 2])
 async def test_timed_out_transaction_is_aborted_and_producer_fenced(server_version: int) -> None:
     rig = TransactionRig(server_version=server_version)
-    producer = await rig.coordinator.init_producer_id("x", 25_000, None)
-    await rig.coordinator.add_partitions("x", producer, [TopicPartition(*T0)])
+    producer = await rig.init_producer_id("x", 25_000, None)
+    await rig.add_partitions("x", producer, [TopicPartition(*T0)])
     await rig.time.advance(20_000)
-    await rig.coordinator.add_partitions("x", producer, [TopicPartition(*T1)])
+    await rig.add_partitions("x", producer, [TopicPartition(*T1)])
     assert rig.state("x").state is S.ONGOING
     await rig.time.advance(10_000)
     assert rig.state("x").state is S.COMPLETE_ABORT
@@ -397,13 +395,13 @@ async def test_timed_out_transaction_is_aborted_and_producer_fenced(server_versi
     with pytest.raises(ProducerFenced):
         await end_txn(rig, producer, version=0)
     with pytest.raises(ProducerFenced):
-        await rig.coordinator.add_partitions("x", producer, [TopicPartition(*T0)])
+        await rig.add_partitions("x", producer, [TopicPartition(*T0)])
 
 
 async def test_transaction_timeout_spans_restart() -> None:
     rig = TransactionRig()
-    producer = await rig.coordinator.init_producer_id("x", 25_000, None)
-    await rig.coordinator.add_partitions("x", producer, [TopicPartition(*T0)])
+    producer = await rig.init_producer_id("x", 25_000, None)
+    await rig.add_partitions("x", producer, [TopicPartition(*T0)])
     await rig.time.advance(9_000)
     restarted = rig.restarted()
     await restarted.time.advance(20_001)
@@ -412,8 +410,8 @@ async def test_transaction_timeout_spans_restart() -> None:
 
 async def test_failed_timeout_abort_is_retried_by_next_scan() -> None:
     rig = TransactionRig(timeout_check_interval_ms=1_000)
-    producer = await rig.coordinator.init_producer_id("x", 500, None)
-    await rig.coordinator.add_partitions("x", producer, [TopicPartition(*T0)])
+    producer = await rig.init_producer_id("x", 500, None)
+    await rig.add_partitions("x", producer, [TopicPartition(*T0)])
     rig.log.failure = StorageDown()
     await rig.time.advance(3_500)
     assert rig.state("x").state is S.ONGOING
@@ -427,9 +425,7 @@ async def test_only_idle_ids_expire_and_expiration_is_persisted() -> None:
     rig = TransactionRig(transactional_id_expiration_ms=10_000, expiration_check_interval_ms=4_000)
     idle = await rig.begin("idle")
     await rig.begin("ended", T0)
-    await rig.coordinator.end_transaction(
-        "ended", rig.state("ended").producer, is_commit=True, client_transaction_version=2
-    )
+    await rig.end_transaction("ended", rig.state("ended").producer, is_commit=True, client_transaction_version=2)
     await rig.begin("open", T1)
     await rig.time.advance(12_001)
     for is_restarted in (False, True):
@@ -440,7 +436,7 @@ async def test_only_idle_ids_expire_and_expiration_is_persisted() -> None:
                 rig_now.coordinator.describe(expired_id)
         assert rig_now.state("open").state is S.ONGOING
         with pytest.raises(InvalidProducerIdMapping):
-            await rig_now.coordinator.add_partitions("idle", idle, [TopicPartition(*T0)])
+            await rig_now.add_partitions("idle", idle, [TopicPartition(*T0)])
 
 
 async def test_partly_written_expiration_is_harmless(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -544,3 +540,13 @@ async def test_listing_filters_by_state_producer_duration_and_pattern() -> None:
         await listed(pattern="a(")
     assert TransactionFilter(["Dead", "PrepareEpochFence", "dead"]).unknown_states() == ["dead"]
     assert rig.coordinator.count_by_state() == {"Ongoing": 2, "Empty": 1}
+
+
+async def test_requests_return_their_results_directly_unless_a_write_waits() -> None:
+    rig, tp = TransactionRig(), TopicPartition(*T0)
+    await rig.begin("first")  # allocates a block of producer ids
+    producer = rig.coordinator.init_producer_id("x", 1_000, None)
+    assert producer == rig.state("x").producer
+    assert rig.coordinator.verify("x", *producer, [tp], add=True) == {tp: ErrorCode.NONE}
+    assert rig.coordinator.end_transaction("x", producer, is_commit=True, client_transaction_version=0) == producer
+    await settle()

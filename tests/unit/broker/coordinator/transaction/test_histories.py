@@ -117,15 +117,13 @@ class History:
     async def _send_request(self, name: str, key: str, tp: TopicPartition, number: int, kind: int) -> None:
         producers = self.producers[key]
         if name == "initialize" or not producers:
-            self._register_producer(
-                key, await self.rig.coordinator.init_producer_id(key, TIMEOUT_MS, None), version=2 * (kind % 2)
-            )
+            self._register_producer(key, await self.rig.init_producer_id(key, TIMEOUT_MS, None), version=2 * (kind % 2))
             return
         # Zombie producers also send requests.
         producer = producers[-1] if number < 4 else producers[-min(len(producers), number - 2)]
         if name == "reinitialize":
             before = producers[-1]
-            after = await self.rig.coordinator.init_producer_id(key, TIMEOUT_MS, producer)
+            after = await self.rig.init_producer_id(key, TIMEOUT_MS, producer)
             assert producer in producers[-2:]
             if after != before:
                 self._register_producer(key, after, version=self.versions[producer])
@@ -142,7 +140,7 @@ class History:
         self.open[key] = None
 
     async def _write(self, key: str, producer: ProducerIdAndEpoch, tp: TopicPartition) -> None:
-        codes = await self.rig.coordinator.verify(key, *producer, [tp], add=True)
+        codes = await self.rig.verify(key, *producer, [tp], add=True)
         if codes[tp]:
             return
         assert producer == self.producers[key][-1]
@@ -155,9 +153,7 @@ class History:
 
     async def _end(self, key: str, producer: ProducerIdAndEpoch, *, is_commit: bool) -> None:
         version = self.versions[producer]
-        after = await self.rig.coordinator.end_transaction(
-            key, producer, is_commit=is_commit, client_transaction_version=version
-        )
+        after = await self.rig.end_transaction(key, producer, is_commit=is_commit, client_transaction_version=version)
         ended = self.last.get(producer)
         if is_commit:
             # A zombie that never started a transaction may be treated as retrying its successor's commit, which has no

@@ -44,11 +44,11 @@ async def init(rig: TransactionRig, key: str) -> int:
 
 async def add(rig: TransactionRig, key: str, principal: str = ANONYMOUS_PRINCIPAL) -> ErrorCode:
     tp = TopicPartition("t", 0)
-    return (await rig.coordinator.verify(key, *rig.state(key).producer, [tp], add=True, principal=principal))[tp]
+    return (await rig.verify(key, *rig.state(key).producer, [tp], add=True, principal=principal))[tp]
 
 
 async def commit(rig: TransactionRig, key: str) -> None:
-    await rig.coordinator.end_transaction(key, rig.state(key).producer, is_commit=True, client_transaction_version=2)
+    await rig.end_transaction(key, rig.state(key).producer, is_commit=True, client_transaction_version=2)
     await settle()
 
 
