@@ -5,11 +5,13 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable, Mapping
+from functools import partial
 from typing import Any
 
-from odradek.broker.network.connection import PendingRequest
+from odradek.broker.api.handler_runner import HandlerRunner
+from odradek.broker.network.connection import Connection
+from odradek.broker.network.pipeline import PendingRequest
 from odradek.broker.network.route import RequestContext, Route
-from odradek.broker.network.run_queue import get_run_queue
 from odradek.broker.runtime.errors import exc_info_if_unexpected
 from odradek.broker.security.audit import AuditLog
 from odradek.broker.security.sasl import SaslListener, SaslServerAuthenticator, State
@@ -40,20 +42,26 @@ class SaslGate:
     ) -> None:
         self._context = context
         self._routes = routes
-        self._clock = clock
         self._failure_delay_s = listener.failure_delay_ms / 1000
         self._authenticator = SaslServerAuthenticator(
             listener, host=context.client_host, clock=clock, audit=audit, handle_api_versions=self._handle_api_versions
         )
 
-    def intercept(self, frame: memoryview, context: RequestContext) -> PendingRequest | None:
+    def intercept(self, frame: memoryview, connection: Connection) -> PendingRequest | None:
         """Take over a frame unless it is an ordinary request of a valid session. See `RequestGate.intercept`."""
         if self._authenticator.admits(frame):
             return None
-        self._context = context
+        self._context = context = connection.context
         context.continues_after_disconnect = False
         request = PendingRequest(context)
-        request.handler = self._process(frame if context.owns_frame else bytes(frame), request)
+        request.waiter = runner = HandlerRunner(
+            self._process(frame if context.owns_frame else bytes(frame), connection),
+            context,
+            connection.resources.tasks,
+            partial(self._respond, request, connection),
+            lambda _: connection.close(),
+        )
+        runner.step()
         return request
 
     def record_timeout(self) -> None:
@@ -66,24 +74,23 @@ class SaslGate:
         response: ApiVersionsResponse = await handler(request, self._context, is_before_login=True)
         return response
 
-    async def _process(self, frame: bytes | memoryview, request: PendingRequest) -> None:
-        authenticator, connection = self._authenticator, request.connection
-        assert connection is not None
-        run_queue = get_run_queue()
-        if run_queue.is_congested(self._clock.monotonic_ns()):  # tokens are verified on the event loop
-            await run_queue.wait_for_turn(request.context.client_host)
+    async def _process(self, frame: bytes | memoryview, connection: Connection) -> list[Any]:
+        await asyncio.sleep(0)  # waits for a turn, because tokens are verified on the event loop
         response: list[Any] = []
         try:
-            response = await authenticator.receive(frame)
+            response = await self._authenticator.receive(frame)
         except Exception as failure:  # the state is FAILED
             logger.error("authentication failed reason=%r", type(failure), exc_info=exc_info_if_unexpected(failure))
         del frame  # it may not count towards any limit during the delay
-        if authenticator.state is State.FAILED:
+        if self._authenticator.state is State.FAILED:
             await asyncio.sleep(self._failure_delay_s)
             connection.stop()
+        return response
+
+    def _respond(self, request: PendingRequest, connection: Connection, response: list[Any]) -> None:
         # `finish` releases the frame's memory, which `complete_login` requires. It resumes the connection only in a
         # later event loop iteration, so the next request has the principal.
         request.finish(response)
-        if authenticator.state is State.AUTHENTICATED:
-            assert authenticator.identity is not None
-            connection.complete_login(authenticator.identity.principal)
+        if self._authenticator.state is State.AUTHENTICATED:
+            assert self._authenticator.identity is not None
+            connection.complete_login(self._authenticator.identity.principal)

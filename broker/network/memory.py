@@ -163,11 +163,6 @@ class RequestMemory:
         self.add_buffered(delta_bytes, tenant)
         return True
 
-    def add_buffered_until_done(self, task: asyncio.Task[None], size: int, tenant: str) -> None:
-        """Count the data that a suspended handler has copied from a receive buffer."""
-        self.add_buffered(size, tenant)
-        task.add_done_callback(lambda _: self.add_buffered(-size, tenant))
-
     def try_reserve(self, user: MemoryUser, size: int, is_buffer_full: bool, tenant: str) -> bool:
         """Reserve memory for a frame. If that fails and the receive buffer is full, queue the connection.
 

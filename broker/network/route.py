@@ -1,8 +1,8 @@
 """Routes and request contexts: the interface between connections and API handlers.
 
-A handler is a function or coroutine function of `(request, context)`. It returns a response, None if the client expects
-no response, or a `DelayedOperation` that supplies the response later. The dispatcher starts a coroutine synchronously
-and creates an asyncio task only if it suspends.
+A handler is a function of `(request, context)`. It returns a response, None if the client expects no response, a
+`DelayedOperation` that supplies the response later, or an awaitable of one of these. The dispatcher starts an awaitable
+synchronously and without an asyncio task.
 """
 
 from __future__ import annotations
@@ -32,50 +32,55 @@ TIME_SLICE_NS: Final = 250_000
 _THROTTLE_TIME: Final = Struct(">i")
 
 
-@dataclass(slots=True)
+class CloseConnection(Exception):
+    """Raised to close the connection instead of responding."""
+
+
 class RequestContext:
     """The client, listener and header fields of the current request.
 
     A connection reuses one instance for consecutive requests, except that a pipelined request keeps its own.
     """
 
-    connection_id: int
-    listener: ListenerConfig
-    client_host: str
-    api_key: int = -1
-    api_version: int = -1
-    correlation_id: int = -1
-    client_id: str = ""
-    client_port: int = -1
-    software_name: str = "unknown"
-    software_version: str = "unknown"
-    """The software name and version are reported by the client in ApiVersions."""
-    principal: str = ANONYMOUS_PRINCIPAL
-    authorizer: StandardAuthorizer | None = None
-    """Set by the dispatcher. None if authorization is disabled."""
-    should_close: bool = False
-    """Set by a handler to close the connection instead of responding, as when a Produce with acks=0 fails."""
-    continues_after_disconnect: bool = False
-    """If True, the handler is not cancelled when the client disconnects.
+    def __init__(
+        self,
+        connection_id: int,
+        listener: ListenerConfig,
+        client_host: str,
+        api_key: int = -1,
+        api_version: int = -1,
+        correlation_id: int = -1,
+        client_id: str = "",
+        *,
+        principal: str = ANONYMOUS_PRINCIPAL,
+        authorizer: StandardAuthorizer | None = None,
+    ) -> None:
+        self.connection_id, self.listener = connection_id, listener
+        self.client_host, self.client_port = client_host, -1
+        self.api_key, self.api_version = api_key, api_version
+        self.correlation_id, self.client_id = correlation_id, client_id
+        self.software_name = self.software_version = "unknown"  # reported by the client in ApiVersions
+        self.principal = principal
+        self.needs_login = False  # True on a SASL listener until the client has authenticated
+        self.authorizer = authorizer  # set by the dispatcher; None if authorization is disabled
+        self.group_id = ""  # set by the dispatcher for APIs that name one group, and not cleared by other requests
+        self.request_quotas: RequestQuotas | None = None  # set until the response is encoded, if the client has a quota
+        self.throttle_ms = 0  # set together with the response, to mute the connection for this long
+        self.time_slice_end_ns = 0  # monotonic time at which a handler should stop running straight through
+        self.should_close = False  # set by a handler instead of responding, as when a Produce with acks=0 fails
+        # A handler sets this before it awaits in the middle of a state change, so that a disconnect does not cancel it.
+        # If the client has only closed its sending side, the connection also waits for the delayed response.
+        self.continues_after_disconnect = False
+        # Whether views of the frame (`records`) stay valid until the handler returns. Otherwise they point into a
+        # shared buffer, and the handler must copy them before it suspends.
+        self.owns_frame = False
 
-    A handler sets this before it awaits in the middle of a state change that must not be left half done. If the
-    client has only closed its sending side, the connection also waits for the delayed response.
-    """
-    request_quotas: RequestQuotas | None = None
-    """Records quota usage. None if the client has no quota, and cleared when the response is encoded."""
-    throttle_ms: int = 0
-    """Set together with the response, to mute the connection for this long."""
-    owns_frame: bool = False
-    """Whether views of the frame (`records`) stay valid until the handler returns.
-
-    Otherwise they point into a shared buffer, and the handler must copy them before it suspends.
-    """
-    time_slice_end_ns: int = 0
-    """Monotonic time at which a long-running handler should yield to other connections."""
-    group_id: str = ""
-    """Set by the dispatcher for the APIs whose requests name one group, and not cleared by other requests."""
-    needs_login: bool = False
-    """True on a SASL listener until the client has authenticated."""
+    def copy_client(self) -> RequestContext:
+        """Return a context for the next request of the same connection."""
+        other = RequestContext(self.connection_id, self.listener, self.client_host, principal=self.principal)
+        other.needs_login, other.client_port, other.group_id = self.needs_login, self.client_port, self.group_id
+        other.software_name, other.software_version = self.software_name, self.software_version
+        return other
 
     @property
     def tenant(self) -> str:

@@ -10,6 +10,8 @@ import asyncio
 from collections.abc import Callable
 from typing import Final
 
+MAX_BATCHED_BYTES: Final = 1024
+"""A send is delayed only if neither the requests nor their responses are larger than this."""
 MAX_DELAY_NS: Final = 1_000_000
 """A batch ends with the first request that starts this long after its first one, or with the event loop iteration."""
 MIN_USEFUL_SIZE: Final = 3

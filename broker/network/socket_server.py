@@ -96,7 +96,7 @@ class SocketServer:
         self._request_memory = RequestMemory(self._resource_limits.requests)
         self.response_memory = ResponseMemory(self._resource_limits.responses)
         self._login_memory = RequestMemory(self._resource_limits.login_requests)
-        self._logins: dict[str, tuple[LoginPolicy, ConnectionResources]] = {}  # by listener name; set by open()
+        self._logins: dict[str, LoginPolicy] = {}  # by listener name; set by open()
         self._slots = ConnectionSlots(self._resource_limits.connections)
         self._resource_limits.samplers |= {
             self._resource_limits.connections: lambda tenant: _sample_clients(self._slots.list_connections(tenant)),
@@ -106,7 +106,7 @@ class SocketServer:
         self._rate_quotas = rate_quotas
         self._scheduler = scheduler
         self._loop = asyncio.get_running_loop()
-        self._tasks = TaskOwner("connections")
+        self.tasks = TaskOwner("connections")
         self._page_loader = page_loader
         self._resources: dict[str, ConnectionResources] = {}  # by listener name; set by open()
         self.controller_listeners: tuple[ListenerConfig, ...] = ()  # set by bind()
@@ -205,7 +205,7 @@ class SocketServer:
         """
         create_resources = partial(
             ConnectionResources,
-            tasks=self._tasks,
+            tasks=self.tasks,
             max_frame_bytes=self._config.socket_request_max_bytes,
             page_loader=self._page_loader,
             on_close=self._on_connection_closed,
@@ -221,13 +221,7 @@ class SocketServer:
             )
         for sock, listener in self._listening_sockets:
             if listener.uses_sasl:
-                policy = (logins or {})[listener.name]
-                self._logins[listener.name] = (
-                    policy,
-                    create_resources(
-                        dispatcher, max_frame_bytes=policy.max_frame_bytes, request_memory=self._login_memory
-                    ),
-                )
+                self._logins[listener.name] = (logins or {})[listener.name]
             try:
                 sock.listen(max(self._config.socket_listen_backlog_size, 1024))
             except OSError as exc:  # another process bound the port as well, and listened first
@@ -316,15 +310,15 @@ class SocketServer:
         connection = Connection(self._resources[listener.name], transport, listener, host, self._accepted_count)
         connection.context.client_port = port
         if listener.name in self._logins:
-            policy, resources = self._logins[listener.name]
-            timeout_s = self._config.authentication_timeout_ms / 1000
-            connection.require_login(policy.create_gate(connection.context), resources, timeout_s)
+            policy, timeout_s = self._logins[listener.name], self._config.authentication_timeout_ms / 1000
+            gate = policy.create_gate(connection.context)
+            connection.require_login(gate, self._login_memory, policy.max_frame_bytes, timeout_s)
         self._slots.add(connection, is_pending=is_pending)
         connection.on_authenticated = self._on_authenticated if is_pending else None
         if tls is None:
             connection.complete_handshake()
         else:
-            tls.start_handshake(connection, self._tasks)
+            tls.start_handshake(connection, self.tasks)
         self._register(connection)
 
     def _register(self, connection: Connection) -> None:
@@ -557,13 +551,14 @@ class SocketServer:
             await asyncio.wait([self._all_closed_future], timeout=timeout_ms / 1000)
         for connection in tuple(self._connections.values()):
             connection.close()
-        await self._tasks.close()
+        await asyncio.sleep(0)  # cancelled handlers unwind, and the others move to tasks
+        await self.tasks.close()
 
 
 def _estimate_memory(connection: Connection) -> int:
-    received_bytes = len(connection.large_frame or connection.recv_buffer)
+    received_bytes = len(connection.frames.large_frame) + connection.frames.buffered_bytes
     unsent_bytes = connection.send_queue.memory_bytes() if connection.send_queue else 0
-    return received_bytes + sum(request.size_bytes for request in connection.pending) + unsent_bytes
+    return received_bytes + connection.pipeline.size_bytes + unsent_bytes
 
 
 def _sample_clients(connections: list[Connection]) -> list[str]:

@@ -40,10 +40,8 @@ def measure_buffer_usage(connections: Iterable[Connection]) -> Iterator[BufferUs
     for index, connection in enumerate(tuple(connections)):
         if not index % ITEMS_PER_YIELD:
             yield None
-        received_bytes += len(connection.recv_buffer)
-        if connection.large_frame is not None:
-            received_bytes += connection.large_frame_received_bytes
-            large_frame_bytes += len(connection.large_frame)
+        received_bytes += connection.frames.buffered_bytes + connection.frames.large_frame_received_bytes
+        large_frame_bytes += len(connection.frames.large_frame)
         unsent_bytes += connection.send_queue.size_bytes
     yield BufferUsage(received_bytes, large_frame_bytes, unsent_bytes)
 
@@ -61,7 +59,7 @@ def count_pending_requests(connections: Iterable[Connection]) -> Iterator[Counte
     for index, connection in enumerate(tuple(connections)):
         if not index % ITEMS_PER_YIELD:
             yield None
-        for request in connection.pending:
+        for request in connection.pipeline.requests:
             if request.outcome is None and request.context.api_key >= 0:  # a login has no API key
                 counts[request.context.api_key] += 1
     yield counts

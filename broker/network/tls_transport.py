@@ -313,9 +313,9 @@ class TlsTransport:
     def _set_ciphertext(self, data: memoryview) -> None:
         self._ciphertext = data
         connection = self._connection
-        if self._handshake is None and connection is not None and connection.get_request_memory() is not self._memory:
+        if self._handshake is None and connection is not None and connection.frames.memory is not self._memory:
             self._memory.add_buffered(-self._buffered_bytes, self._tenant)  # the client has authenticated
-            self._memory, self._tenant = connection.get_request_memory(), connection.context.tenant
+            self._memory, self._tenant = connection.frames.memory, connection.context.tenant
             self._buffered_bytes = 0
         self._memory.add_buffered(len(data) - self._buffered_bytes, self._tenant)
         self._buffered_bytes = len(data)

@@ -16,8 +16,7 @@ RequestHandlerHelper.
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Coroutine, Generator
-from types import coroutine
+from collections.abc import Callable
 from typing import Any
 
 from odradek.broker.quota.manager import (
@@ -168,11 +167,6 @@ class ClientQuotas:
         now_ms = self.now_ms()
         for manager in self.managers:
             manager.expire_idle(now_ms)
-
-    @property
-    def has_request_quota(self) -> bool:
-        """True if any request_percentage quota is set, so that requests must be timed."""
-        return self.request.has_quotas
 
     def create_request_quotas(
         self, principal: str, client_id: str, request_bytes: int, started_ns: int
@@ -349,29 +343,6 @@ class RequestQuotas:
             self._request_time_sensor.stat.record(
                 (now_ns - self._running_since_ns) / NS_PER_PERCENT, now_ns // 1_000_000
             )
-
-    @coroutine
-    def run_timed(self, coro: Coroutine[Any, Any, Any]) -> Generator[Any, Any, Any]:
-        """Run `coro` and return its result, measuring only the time during which it is not suspended.
-
-        Args:
-            coro: The handler's coroutine, which must not have been started.
-        """
-        resume: Callable[[Any], Any] = coro.send
-        value: Any = None
-        while True:
-            try:
-                awaited = resume(value)
-            except StopIteration as stop:
-                return stop.value
-            self.pause_timer()
-            try:
-                value = yield awaited
-                resume = coro.send
-            except BaseException as failure:
-                value = failure
-                resume = coro.throw
-            self.resume_timer()
 
     def _record_request_time(self, now_ms: int) -> None:
         if self._skip_request_time:

@@ -45,16 +45,8 @@ class Histogram:
         """The total number of observations."""
         return sum(self.counts)
 
-    def observe(self, value: float) -> None:
-        """Record one observation.
-
-        Args:
-            value: The observed value, in the unit of the bucket bounds.
-        """
-        self.observe_many(value, 1)
-
-    def observe_many(self, value: float, count: int) -> None:
-        """Record `count` observations of the same `value`."""
+    def observe(self, value: float, count: int = 1) -> None:
+        """Record `count` observations of a value in the unit of the bucket bounds."""
         bucket = 0
         for bound in self.bounds:  # compiled, this is faster than calling bisect
             if value <= bound:
@@ -201,7 +193,7 @@ class DeliveryStats:
         Args:
             lateness_ms: Time since the batches became due.
         """
-        self.lateness.observe_many(lateness_ms / 1000, count)
+        self.lateness.observe(lateness_ms / 1000, count)
 
 
 class BlockedDeadLetters(NamedTuple):

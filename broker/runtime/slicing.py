@@ -9,10 +9,9 @@ from __future__ import annotations
 import asyncio
 import heapq
 from collections import deque
-from collections.abc import AsyncIterator, Callable, Coroutine, Generator, Iterable, Iterator
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Iterator
 from functools import partial
 from itertools import repeat, starmap
-from types import coroutine
 from typing import Any, Final, Generic, TypeVar
 
 from odradek.broker.runtime.tasks import start_inline
@@ -60,41 +59,6 @@ class TimeSlice:
 
     def _begin(self) -> None:
         self._end_ns = self._monotonic_ns() + SLICE_NS
-
-
-async def run_in_turns(handler: Coroutine[Any, Any, T], wait_for_turn: Callable[[], asyncio.Future[None]]) -> T:
-    """Await a handler, and make it wait for a turn whenever it yields at the end of a time slice.
-
-    Otherwise every busy handler would run in every event loop iteration.
-
-    Args:
-        handler: It continues without delay after any other suspension.
-        wait_for_turn: Returns a future that completes when the handler may continue.
-    """
-    return await _drive_in_turns(handler, wait_for_turn)
-
-
-@coroutine
-def _drive_in_turns(
-    handler: Coroutine[Any, Any, T], wait_for_turn: Callable[[], asyncio.Future[None]]
-) -> Generator[Any, None, T]:
-    monotonic_ns = current_threads.get().monotonic_ns
-    failures: list[BaseException] = []  # popped when thrown, because a traceback refers to this frame
-    while True:
-        started_ns = monotonic_ns()
-        try:
-            awaited = handler.throw(failures.pop()) if failures else handler.send(None)
-        except StopIteration as stop:
-            result: T = stop.value
-            return result
-        try:
-            if awaited is None and monotonic_ns() - started_ns >= SCAN_SLICE_NS:
-                yield from wait_for_turn()
-            else:
-                yield awaited
-        except BaseException as failure:
-            failures.append(failure)
-        del awaited
 
 
 def iter_snapshot(items: Iterable[T]) -> Iterator[T]:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable, Coroutine, Generator
+from functools import partial
 from types import coroutine
 from typing import Any, Final
 
@@ -16,8 +17,8 @@ from odradek.broker.runtime.errors import BrokerStopping, exc_info_if_unexpected
 
 logger: Final = logging.getLogger(__name__)
 
-# The coroutines that `start_inline` is running. An entry of a broker on another thread only causes an extra yield.
-_inline_coroutines: Final[list[object]] = []
+# The scopes that are running a step. An entry of a broker on another thread only causes an extra yield or task.
+_inline_scopes: Final[list[InlineScope]] = []
 
 
 class TaskOwner:
@@ -107,6 +108,21 @@ class TaskOwner:
             await asyncio.wait(tasks)
 
 
+class InlineScope:
+    """Runs steps of a coroutine that has no task of its own, and records whether it has called `ensure_task`."""
+
+    def __init__(self) -> None:
+        self.needs_task = False
+
+    def run(self, step: Callable[[], Any]) -> Any:
+        """Return the result of `step`."""
+        _inline_scopes.append(self)
+        try:
+            return step()
+        finally:
+            _inline_scopes.remove(self)
+
+
 def start_inline(coro: Coroutine[Any, Any, Any]) -> tuple[bool, Any]:
     """Run a coroutine eagerly until it first suspends, without creating a task.
 
@@ -116,19 +132,18 @@ def start_inline(coro: Coroutine[Any, Any, Any]) -> tuple[bool, Any]:
     Returns:
         (True, result) if it finished, or (False, continuation), where the continuation must be run in a task.
     """
-    _inline_coroutines.append(coro)
     try:
-        awaited = coro.send(None)
+        awaited = InlineScope().run(partial(coro.send, None))
     except StopIteration as stop:
         return True, stop.value
-    finally:
-        _inline_coroutines.pop()
     return False, _resume_as_coroutine(coro, awaited)
 
 
 async def ensure_task() -> None:
-    """Suspend once if the caller is being run by `start_inline`, so that it continues in a task of its own."""
-    if _inline_coroutines:
+    """Suspend once if the caller is in an `InlineScope`, so that it continues in a task of its own."""
+    if _inline_scopes:
+        for scope in tuple(_inline_scopes):
+            scope.needs_task = True
         await asyncio.sleep(0)
 
 

@@ -496,6 +496,7 @@ class Broker:
         )
         create_dispatcher = partial(
             RequestDispatcher,
+            tasks=network.socket_server.tasks,
             unsent=network.socket_server.response_memory,
             run_in_executor=partial(runtime.executors.run, Pool.CPU),
             authorizer=runtime.authorizer,

@@ -42,9 +42,8 @@ class LocalProducer:
         call, entry = ProduceCall(None, ACKS_ALL, self._timeout_ms), ProduceTopic(topic.name, topic.topic_id)
         call.topics = [entry]
         call.batches = entry.batches = [ProduceBatch(entry, index, memoryview(records))]
-        context = RequestContext(
-            -1, self._listener, "", ApiKey.PRODUCE, self._version, principal=principal, owns_frame=True
-        )
+        context = RequestContext(-1, self._listener, "", ApiKey.PRODUCE, self._version, principal=principal)
+        context.owns_frame = True
         context.time_slice_end_ns = self._clock.monotonic_ns() + TIME_SLICE_NS
         await _wait_for_response(self._produce(call, context))
         return call.batches[0].error

@@ -17,8 +17,7 @@ from typing import Any
 from odradek.broker.api.fetch.sessions import FINAL_EPOCH, INITIAL_EPOCH
 from odradek.broker.client.peers import PEER_CLIENT_ID_PREFIX
 from odradek.broker.metadata.image import MetadataImage
-from odradek.broker.network.connection import CloseConnection
-from odradek.broker.network.route import Handler, RequestContext, Route
+from odradek.broker.network.route import CloseConnection, Handler, RequestContext, Route
 from odradek.broker.partition.purgatory import DelayedOperation
 from odradek.protocol.api_keys import ApiKey
 from odradek.protocol.errors import ErrorCode

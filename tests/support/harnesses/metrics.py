@@ -214,18 +214,17 @@ class _FakeConnections:
     def __iter__(self) -> Iterator[Any]:
         listener = SimpleNamespace(name="PLAINTEXT")
         yield SimpleNamespace(
-            recv_buffer=b"four",
-            large_frame=bytearray(100),
-            large_frame_received_bytes=60,
+            frames=SimpleNamespace(buffered_bytes=4, large_frame=bytearray(100), large_frame_received_bytes=60),
             send_queue=SimpleNamespace(size_bytes=7),
-            pending=[SimpleNamespace(context=SimpleNamespace(api_key=ApiKey.FETCH), outcome=None)],
+            pipeline=SimpleNamespace(
+                requests=[SimpleNamespace(context=SimpleNamespace(api_key=ApiKey.FETCH), outcome=None)]
+            ),
             listener=listener,
         )
         yield SimpleNamespace(
-            recv_buffer=b"",
-            large_frame=None,
+            frames=SimpleNamespace(buffered_bytes=0, large_frame=b"", large_frame_received_bytes=0),
             send_queue=SimpleNamespace(size_bytes=0),
-            pending=[],
+            pipeline=SimpleNamespace(requests=[]),
             listener=listener,
         )
 

@@ -13,12 +13,11 @@ import pytest
 
 from odradek.broker.api.dispatcher import MAX_INLINE_ELEMENTS, RequestDispatcher
 from odradek.broker.api.routes import ROUTES
-from odradek.broker.network.connection import CloseConnection, PendingRequest
-from odradek.broker.network.route import EncodedResponse, RequestContext, Route, RouteCodec
+from odradek.broker.network.pipeline import PendingRequest
+from odradek.broker.network.route import CloseConnection, EncodedResponse, RequestContext, Route, RouteCodec
 from odradek.broker.partition.purgatory import DelayedOperation, Purgatory
 from odradek.broker.quota.clients import ClientQuotas
 from odradek.broker.quota.rates import QuotaWindows
-from odradek.broker.runtime import slicing
 from odradek.broker.runtime.instruments import BrokerStats
 from odradek.broker.runtime.limits import MAX_LARGE_REQUESTS
 from odradek.broker.runtime.request_errors import RequestErrorLog
@@ -36,7 +35,8 @@ from odradek.protocol.messages.sync_group import SyncGroupRequest
 from odradek.protocol.messages.write_txn_markers import WriteTxnMarkersResponse
 from tests.support.faults.large_requests import build_request, to_frame
 from tests.support.harnesses.partition_host import LISTENER
-from tests.support.runner.waiting import wait_until
+from tests.support.harnesses.pending import wait_for_outcomes
+from tests.support.runner.waiting import settle, wait_until
 
 LIST_GROUPS_V0 = bytes.fromhex("0010 0000 0000002a 0003 617070")
 """Key 16, version 0, correlation id 42, client id "app"."""
@@ -67,7 +67,7 @@ class DispatcherHarness:
 
     async def _handle(self, request: Any, context: RequestContext) -> Any:
         self.requests.append(request)
-        self.contexts.append(replace(context))
+        self.contexts.append(context)
         if self.gate is not None:
             await self.gate
         return self.make_response()
@@ -127,15 +127,14 @@ def test_none_result_sends_no_response(harness: DispatcherHarness) -> None:
     assert harness.run(LIST_GROUPS_V0) == []
 
 
-async def test_suspended_handler_is_returned_as_coroutine(harness: DispatcherHarness) -> None:
+async def test_suspended_handler_is_returned_as_pending_request(harness: DispatcherHarness) -> None:
     harness.gate = asyncio.get_running_loop().create_future()
     pending = harness.run(LIST_GROUPS_V0)
     assert isinstance(pending, PendingRequest)
-    task = asyncio.ensure_future(pending.handler)
     await asyncio.sleep(0)
-    assert not task.done()
+    assert pending.outcome is None
     harness.gate.set_result(None)
-    await task
+    await wait_for_outcomes(pending)
     assert b"".join(pending.outcome)[4:8] == bytes.fromhex("0000002a")
 
 
@@ -228,7 +227,7 @@ async def test_processing_and_wait_time_are_recorded_separately(harness: Dispatc
     harness.gate = asyncio.get_running_loop().create_future()
     pending = harness.run(LIST_GROUPS_V0)
     harness.gate.set_result(None)
-    await pending.handler
+    await wait_for_outcomes(pending)
     stats = harness.stats.for_api("list_groups")
     assert stats.delayed is not None
     assert (stats.delayed.local_time.total, stats.delayed.wait_time.total) == (
@@ -306,7 +305,7 @@ async def test_suspended_request_is_throttled_for_processing_time(harness: Dispa
     harness.gate = asyncio.get_running_loop().create_future()
     pending = harness.run(LIST_GROUPS_V1)
     harness.gate.set_result(None)
-    await pending.handler
+    await wait_for_outcomes(pending)
     response = decode(ListGroupsResponse, 1, b"".join(pending.outcome)[8:])
     assert response.throttle_time_ms == pending.context.throttle_ms == 1_000
 
@@ -339,7 +338,7 @@ def test_route_codec_replaces_declared_codec() -> None:
 async def test_delayed_response_is_encoded_and_counted_on_completion(harness: DispatcherHarness) -> None:
     operation, pending = harness.run_delayed(LIST_GROUPS_V0)
     stats = harness.stats.for_api("list_groups")
-    assert (pending.outcome, pending.handler, sum(stats.latency.counts)) == (None, None, 0)
+    assert (pending.outcome, pending.is_handler_running, sum(stats.latency.counts)) == (None, False, 0)
     operation.complete(ListGroupsResponse(error_code=7))
     assert b"".join(pending.outcome)[4:8] == bytes.fromhex("0000002a")
     assert (stats.errors, stats.failed_count, stats.received_bytes) == ({7: 1}, 0, len(LIST_GROUPS_V0))
@@ -365,7 +364,7 @@ async def test_request_is_pipelined_only_after_its_handler_returns(is_pipelined:
     _, pending = harness.run_delayed(LIST_GROUPS_V0)
     assert not pending.is_pipelined
     harness.gate.set_result(None)
-    await pending.handler
+    await settle()
     assert (pending.is_pipelined, pending.outcome) == (is_pipelined, None)
 
 
@@ -378,10 +377,7 @@ async def test_delay_does_not_count_towards_request_quota(harness: DispatcherHar
     assert pending.outcome and not pending.context.throttle_ms
 
 
-async def test_long_response_is_built_in_time_slices(
-    harness: DispatcherHarness, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(slicing, "SLICE_NS", 0)
+async def test_long_response_is_built_in_time_slices(harness: DispatcherHarness) -> None:
     names, built, progress = [str(index) for index in range(100)], [], set()
     harness.make_response = lambda: ListGroupsResponse(
         groups=lazy_map(lambda name: built.append(name) or ListedGroup(group_id=name), names)
@@ -406,12 +402,12 @@ async def test_large_requests_wait_for_a_slot_that_cancellation_frees(harness: D
     harness.dispatcher = RequestDispatcher(routes, harness.stats, harness.quotas, lambda: 0, run_inline)
     body = encode_bytes(ListGroupsRequest(states_filter=[""] * (MAX_INLINE_ELEMENTS + 1)), 4)
     frame = encode_request_header(ApiKey.LIST_GROUPS, 4, 1, "app") + body
-    tasks = [asyncio.ensure_future(harness.run(frame).handler) for _ in range(MAX_LARGE_REQUESTS + 2)]
-    for cancelled_count, task in enumerate(tasks):
+    requests = [run_on_new_connection(harness, frame) for _ in range(MAX_LARGE_REQUESTS + 2)]
+    for cancelled_count, pending in enumerate(requests):
         await asyncio.sleep(0)
-        assert len(harness.requests) == min(MAX_LARGE_REQUESTS + cancelled_count, len(tasks))
-        task.cancel()
-        await asyncio.wait([task])
+        assert len(harness.requests) == min(MAX_LARGE_REQUESTS + cancelled_count, len(requests))
+        pending.abandon()
+        await wait_for_outcomes(pending)
 
 
 LARGE_LIST_GROUPS = to_frame(ListGroupsRequest(states_filter=[""] * (MAX_INLINE_ELEMENTS + 1)), 4)[4:]
@@ -425,7 +421,7 @@ def run_on_new_connection(harness: DispatcherHarness, frame: bytes, principal: s
 async def test_a_burst_of_large_requests_waits(harness: DispatcherHarness) -> None:
     harness.stats.limits.waiting_requests.resize(len(LARGE_LIST_GROUPS))
     waiting = [run_on_new_connection(harness, LARGE_LIST_GROUPS) for _ in range(10)]
-    await asyncio.gather(*(pending.handler for pending in waiting))
+    await wait_for_outcomes(*waiting)
     assert all(isinstance(pending.outcome, list) for pending in waiting)
 
 
@@ -434,8 +430,7 @@ async def test_a_burst_with_large_responses_waits() -> None:
     harness.stats.limits.waiting_responses.resize(1_000_000)
     harness.make_response = lambda: ListGroupsResponse(groups=[ListedGroup(group_id="x" * 30_000)] * 20)
     waiting = [run_on_new_connection(harness, LIST_GROUPS_V0) for _ in range(30)]
-    await asyncio.gather(*(pending.handler for pending in waiting if pending.handler is not None))
-    await harness.dispatcher.tasks.join()
+    await wait_for_outcomes(*waiting)
     assert all(len(pending.outcome[0]) > 600_000 for pending in waiting)
 
 
@@ -451,28 +446,28 @@ async def test_large_listing_waits_while_its_tenant_reads_earlier_responses() ->
     assert pending.outcome is None
     assert isinstance(run_on_new_connection(harness, LIST_GROUPS_V0, "User:neighbour"), list)
     harness.dispatcher.unsent.update(readers[0], 0, "User:app")
-    await pending.handler
+    await wait_for_outcomes(pending)
     assert isinstance(pending.outcome, list)
 
 
 @pytest.mark.parametrize("option", ["is_listing", "is_pipelined"])
 async def test_one_tenant_cannot_take_every_slot(option: str) -> None:
     harness = DispatcherHarness(**{option: True})
-    frame, tasks = LIST_GROUPS_V0 if option == "is_listing" else LARGE_LIST_GROUPS, []
+    frame, requests = LIST_GROUPS_V0 if option == "is_listing" else LARGE_LIST_GROUPS, []
     for principal in ["heavy"] * 5 + ["neighbour"]:
         harness.gate = asyncio.get_running_loop().create_future()
-        tasks.append(asyncio.ensure_future(run_on_new_connection(harness, frame, principal).handler))
+        requests.append(run_on_new_connection(harness, frame, principal))
     await wait_until(lambda: len(harness.contexts) > MAX_LARGE_REQUESTS)
     assert sorted(context.tenant for context in harness.contexts) == ["heavy", "heavy", "neighbour"]
-    await asyncio.sleep(0)  # like `abandon`, lets the tasks start
-    for task in tasks:
-        task.cancel()
-    await asyncio.wait(tasks)
+    for pending in requests:
+        pending.context.continues_after_disconnect = False
+        pending.abandon()
+    await wait_for_outcomes(*requests)
 
 
 async def test_requests_that_outlive_their_connection_are_limited() -> None:
     harness = DispatcherHarness(is_pipelined=True)
-    limit, tasks = harness.stats.limits.waiting_requests, []
+    limit = harness.stats.limits.waiting_requests
     limit.resize(100_000)
 
     def send_and_disconnect(principal: str, count: int) -> None:
@@ -480,14 +475,13 @@ async def test_requests_that_outlive_their_connection_are_limited() -> None:
             harness.gate = asyncio.ensure_future(asyncio.sleep(0))
             pending = run_on_new_connection(harness, LIST_GROUPS_V0, principal)
             pending.context.continues_after_disconnect = True
-            pending.waiter = asyncio.ensure_future(pending.handler)
-            tasks.append(pending.waiter)
+            pending.on_progress = lambda request: request.abandon()  # as a closed connection does
             pending.abandon()
 
     with pytest.raises(CloseConnection):
         send_and_disconnect("heavy", 20)
     send_and_disconnect("neighbour", 1)
-    await asyncio.gather(*tasks)
+    await harness.dispatcher.tasks.join()
     assert limit.used == 0
 
 
@@ -500,7 +494,7 @@ async def test_unfinished_responses_are_limited(harness: DispatcherHarness) -> N
             accepted.extend(run_on_new_connection(harness, LIST_GROUPS_V0) for _ in range(20))
         for pending in accepted if is_abandoned else ():
             pending.abandon()
-        await harness.dispatcher.tasks.join()
+        await wait_for_outcomes(*accepted)
         assert is_abandoned or all(len(pending.outcome[0]) > 4_500_000 for pending in accepted)
 
 
@@ -517,8 +511,7 @@ async def test_listings_hold_a_slot_until_their_response_is_encoded() -> None:
 
     harness.make_response = list_groups
     requests.extend(run_on_new_connection(harness, LIST_GROUPS_V0) for _ in range(10))
-    await asyncio.gather(*(pending.handler for pending in requests if pending.handler is not None))
-    await harness.dispatcher.tasks.join()
+    await wait_for_outcomes(*requests)
     assert max(unfinished_counts) == MAX_LARGE_REQUESTS
     assert all(len(pending.outcome[0]) > 300_000 for pending in requests)
 
@@ -526,14 +519,14 @@ async def test_listings_hold_a_slot_until_their_response_is_encoded() -> None:
 @pytest.mark.parametrize("is_listing", [True, False])
 async def test_route_can_decide_per_request_whether_it_needs_a_listing_slot(*, is_listing: bool) -> None:
     harness = DispatcherHarness(is_listing=lambda request: is_listing)
-    gates, handlers = [asyncio.get_running_loop().create_future() for _ in range(MAX_LARGE_REQUESTS + 1)], []
+    gates, requests = [asyncio.get_running_loop().create_future() for _ in range(MAX_LARGE_REQUESTS + 1)], []
     for gate in gates:
         harness.gate = gate
-        handlers.append(run_on_new_connection(harness, LIST_GROUPS_V0).handler)
+        requests.append(run_on_new_connection(harness, LIST_GROUPS_V0))
     assert len(harness.requests) == MAX_LARGE_REQUESTS + (not is_listing)
     for gate in gates:
         gate.set_result(None)
-    await asyncio.gather(*handlers)
+    await wait_for_outcomes(*requests)
 
 
 async def test_failed_and_cancelled_listings_free_their_slots() -> None:
@@ -543,14 +536,15 @@ async def test_failed_and_cancelled_listings_free_their_slots() -> None:
         with pytest.raises(CloseConnection):
             harness.run(LIST_GROUPS_V0)
     harness.make_response = ListGroupsResponse
-    tasks = []
+    requests = []
     for _ in range(MAX_LARGE_REQUESTS + 2):
         harness.gate = asyncio.get_running_loop().create_future()
-        tasks.append(asyncio.ensure_future(run_on_new_connection(harness, LIST_GROUPS_V0).handler))
+        requests.append(run_on_new_connection(harness, LIST_GROUPS_V0))
     await asyncio.sleep(0)
-    for task in tasks:
-        task.cancel()
-    await asyncio.wait(tasks)
+    for pending in requests:
+        pending.context.continues_after_disconnect = False
+        pending.abandon()
+    await wait_for_outcomes(*requests)
     harness.gate = None
     assert isinstance(harness.run(LIST_GROUPS_V0), list)
 
@@ -572,11 +566,11 @@ async def test_waiting_for_a_rebalance_does_not_block_other_large_requests(harne
     harness.dispatcher = RequestDispatcher(routes, harness.stats, harness.quotas, lambda: 0, run_inline)
     sync = to_frame(build_request(SyncGroupRequest, {("assignments",): MAX_INLINE_ELEMENTS + 1}, str), 4)[4:]
     frames = [sync] * MAX_LARGE_REQUESTS + [LARGE_LIST_GROUPS]
-    handlers = asyncio.gather(*(run_on_new_connection(harness, frame).handler for frame in frames))
+    requests = [run_on_new_connection(harness, frame) for frame in frames]
     await asyncio.sleep(0)
     rebalanced.set()
     assert ApiKey.LIST_GROUPS in handled
-    await handlers
+    await wait_for_outcomes(*requests)
 
 
 @pytest.mark.parametrize("api_key", [ApiKey.JOIN_GROUP, ApiKey.SYNC_GROUP])
@@ -599,7 +593,7 @@ async def test_large_rebalance_requests_do_not_wait_for_each_other(harness: Disp
     frame = to_frame(request, 4)[4:]
     requests = [run_on_new_connection(harness, frame) for _ in range(member_count)]
     async with asyncio.timeout(30):  # shorter than the leases that the last member would have to wait for
-        await asyncio.gather(*(request.handler for request in requests))
+        await wait_for_outcomes(*requests)
     assert [request.outcome for request in requests] == [[]] * member_count
 
 
@@ -637,11 +631,10 @@ def test_recorded_errors_per_response_are_bounded() -> None:
 
 
 @pytest.mark.parametrize("is_listing", [False, True])
-async def test_disconnect_cancels_a_suspended_handler_whose_task_has_not_started(is_listing: bool) -> None:
+async def test_disconnect_cancels_a_suspended_handler(is_listing: bool) -> None:
     harness = DispatcherHarness(is_listing=is_listing)
     harness.gate = asyncio.get_running_loop().create_future()
     pending = harness.run(LIST_GROUPS_V0)
-    task = pending.waiter = asyncio.create_task(pending.handler)
     pending.abandon()
-    await asyncio.wait([task])
+    await wait_for_outcomes(pending)
     assert harness.gate.cancelled()

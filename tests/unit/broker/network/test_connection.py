@@ -15,21 +15,17 @@ from typing import Any
 
 import pytest
 
-from odradek.broker.network.connection import (
-    LARGE_FRAME_THRESHOLD_BYTES,
-    SMALL_REQUEST_BYTES,
-    CloseConnection,
-    Connection,
-    ConnectionResources,
-    PendingRequest,
-)
+from odradek.broker.network.connection import Connection, ConnectionResources, Phase
+from odradek.broker.network.framing import LARGE_FRAME_THRESHOLD_BYTES
 from odradek.broker.network.memory import POOLED_BUFFER_BYTES, RequestMemory
-from odradek.broker.network.route import TIME_SLICE_NS, RequestContext
-from odradek.broker.network.run_queue import MAX_OVERRUN_NS
+from odradek.broker.network.pipeline import PendingRequest
+from odradek.broker.network.route import TIME_SLICE_NS, CloseConnection, RequestContext
+from odradek.broker.network.run_queue import MAX_BUSY_NS
 from odradek.broker.network.transport import PlaintextTransport
 from odradek.broker.runtime.resource_limit import ResourceLimit
-from odradek.broker.runtime.tasks import TaskOwner, start_inline
+from odradek.broker.runtime.tasks import TaskOwner
 from odradek.config.views import ListenerConfig
+from tests.support.harnesses.pending import run_handler
 from tests.support.harnesses.socket_peer import create_socket_pair
 from tests.support.runner.waiting import settle, wait_until
 
@@ -74,15 +70,7 @@ class EchoDispatcher:
             self.delayed.append(FakeDelayedRequest())
             request.delay(self.delayed[-1], False)
             return request
-        is_done, result = start_inline(self._handle(bytes(data), context))
-        if is_done:
-            return result
-
-        async def finish() -> None:
-            request.finish(await result)
-
-        request.handler = finish()
-        return request
+        return run_handler(request, self._handle(bytes(data), context))
 
     async def _handle(self, data: bytes, context: RequestContext) -> list[Any]:
         self.seen.append(data)
@@ -222,8 +210,8 @@ async def test_slow_pipelined_requests_yield_to_event_loop(
 
 
 async def test_small_request_overtakes_a_burst_of_slow_ones(peer: Peer) -> None:
-    peer.echo.request_ns = MAX_OVERRUN_NS
-    payloads = [b"%d" % number * 2 * SMALL_REQUEST_BYTES for number in range(8)] + [b"small"]
+    peer.echo.request_ns = MAX_BUSY_NS
+    payloads = [b"slow%d" % number * 400 for number in range(8)] + [b"small"]
     with ExitStack() as stack:
         for number, payload in enumerate(payloads):
             client, server = map(stack.enter_context, create_socket_pair())
@@ -234,7 +222,7 @@ async def test_small_request_overtakes_a_burst_of_slow_ones(peer: Peer) -> None:
             connection.start()
         await wait_until(lambda: len(peer.echo.seen) == len(payloads))
     assert sorted(peer.echo.seen) == payloads
-    assert peer.echo.seen.index(b"small") <= 1
+    assert peer.echo.seen.index(b"small") <= 2, "one slow request starts immediately, and one has the first turn"
 
 
 async def test_pending_request_blocks_later_requests(peer: Peer) -> None:
@@ -252,7 +240,7 @@ async def test_delayed_request_preserves_response_order(peer: Peer) -> None:
     await peer.send(frame(b"poll") + frame(b"next"))
     await wait_until(lambda: bool(peer.echo.delayed))
     assert peer.echo.seen == [b"poll"] and peer.connection.is_busy()
-    peer.connection.pending[0].finish([frame(b"poll")])
+    peer.connection.pipeline.requests[0].finish([frame(b"poll")])
     assert await peer.receive(16) == frame(b"poll") + frame(b"next")
     assert not peer.connection.is_busy()
 
@@ -260,7 +248,7 @@ async def test_delayed_request_preserves_response_order(peer: Peer) -> None:
 async def test_delayed_request_ends_on_failure_or_disconnect(peer: Peer) -> None:
     await peer.send(frame(b"poll"))
     await wait_until(lambda: bool(peer.echo.delayed))
-    peer.connection.pending[0].finish(CloseConnection("delayed request failed"))
+    peer.connection.pipeline.requests[0].finish(CloseConnection("delayed request failed"))
     assert peer.closed == [peer.connection]
     other = Peer()
     await other.send(frame(b"poll"))
@@ -297,7 +285,7 @@ async def test_state_changing_request_survives_disconnect(peer: Peer) -> None:
     await wait_until(lambda: b"write more" in peer.echo.gates)
     peer.connection.close()
     peer.echo.gates[b"write more"].set_result(None)
-    await wait_until(lambda: not peer.tasks)
+    await settle()
     assert peer.echo.seen == [b"write", b"silent", b"write more"]
     assert not peer.echo.gates[b"write more"].cancelled()
 
@@ -555,7 +543,7 @@ async def test_region_that_becomes_cached_during_its_load_is_sent(
     loading = peer.page_loader.loading = peer.loop.create_future()
     await peer.send(frame(b"file100") + frame(b"poll"))
     await wait_until(lambda: bool(peer.page_loader.loaded))
-    peer.connection.pending[0].finish([frame(b"poll")])
+    peer.connection.pipeline.requests[0].finish([frame(b"poll")])
     loading.set_result(None)
     assert (await peer.receive(116))[8:] == peer.echo.regions[0].content + frame(b"poll")
     await peer.tasks.join()
@@ -567,9 +555,9 @@ async def test_response_after_eof_waits_for_a_full_socket(peer: Peer) -> None:
     await peer.send(frame(large))
     await wait_until(lambda: bool(peer.echo.gates))
     peer.client_socket.shutdown(socket.SHUT_WR)
-    await wait_until(lambda: peer.connection._eof_received)
+    await wait_until(lambda: peer.connection.phase is Phase.HALF_CLOSED)
     peer.echo.gates[large].set_result(None)
-    await wait_until(lambda: not peer.connection.pending)
+    await wait_until(lambda: not peer.connection.pipeline.requests)
     assert peer.connection.send_queue
     assert await peer.receive(4 + len(large)) == frame(large)
     await wait_until(lambda: peer.connection.closed)
@@ -577,11 +565,11 @@ async def test_response_after_eof_waits_for_a_full_socket(peer: Peer) -> None:
 
 async def test_suspended_request_counts_as_buffered_until_its_handler_ends(peer: Peer) -> None:
     limit, request = ResourceLimit(maximum=20_000), b"write" + bytes(6000)
-    peer.shared.request_memory = RequestMemory(limit)
+    peer.connection.frames.memory = RequestMemory(limit)
     await peer.send(frame(request))
     await wait_until(lambda: request in peer.echo.gates)
     peer.connection.close()
-    assert peer.shared.request_memory.is_buffering_restricted
+    assert peer.connection.frames.memory.is_buffering_restricted
     peer.echo.gates[request].set_result(None)
     await wait_until(lambda: limit.used == 0)
 
@@ -589,7 +577,7 @@ async def test_suspended_request_counts_as_buffered_until_its_handler_ends(peer:
 @pytest.mark.parametrize("field", ["client_id", "group_id"])
 async def test_long_ids_count_towards_the_request_memory(peer: Peer, field: str) -> None:
     limit = ResourceLimit(maximum=20_000)
-    peer.shared.request_memory = RequestMemory(limit)
+    peer.connection.frames.memory = RequestMemory(limit)
     setattr(peer.connection.context, field, "x" * 2000)
     await peer.send(frame(b"a"))
     await peer.receive(5)

@@ -10,17 +10,14 @@ from typing import Any
 
 import pytest
 
-from odradek.broker.network.connection import (
-    LARGE_FRAME_THRESHOLD_BYTES,
-    MAX_PIPELINED_REQUESTS,
-    MAX_UNSENT_BYTES,
-    SHARED_BUFFER_BYTES,
-    PendingRequest,
-)
+from odradek.broker.network.connection import MAX_UNSENT_BYTES
+from odradek.broker.network.framing import LARGE_FRAME_THRESHOLD_BYTES, SHARED_BUFFER_BYTES
 from odradek.broker.network.memory import RequestMemory, ResponseMemory
+from odradek.broker.network.pipeline import MAX_PIPELINED_REQUESTS, PendingRequest
 from odradek.broker.network.route import TIME_SLICE_NS, RequestContext
 from odradek.broker.runtime.resource_limit import ResourceLimit
 from tests.support.harnesses.clocks import advance_loop_time
+from tests.support.harnesses.pending import run_handler
 from tests.support.harnesses.socket_peer import SocketPeer, create_resources
 from tests.support.runner.sweeps import sized
 
@@ -49,7 +46,10 @@ class ModelDispatcher:
         _, api_key, client, flags = frame[:4]
         assert frame.tobytes() == self.expected[client].popleft()
         waiting = self.waiting[client] = [request for request in self.waiting[client] if request.outcome is None]
-        assert all(api_key == earlier.context.api_key == PIPELINED_API and not earlier.handler for earlier in waiting)
+        assert all(
+            api_key == earlier.context.api_key == PIPELINED_API and not earlier.is_handler_running
+            for earlier in waiting
+        )
         assert len(waiting) < MAX_PIPELINED_REQUESTS
         self.now_ns += self.rng.choice([0, 0, TIME_SLICE_NS // 3, TIME_SLICE_NS])
         correlation_id = len(self.expected[client])
@@ -75,7 +75,7 @@ class ModelDispatcher:
                 request.finish(respond(bytes(data)))
 
         if flags & SUSPENDS:
-            request.handler = suspend(frame if context.owns_frame else bytes(frame))
+            run_handler(request, suspend(frame if context.owns_frame else bytes(frame)))
         elif flags & IS_DELAYED:
             delay(bytes(frame))
         else:

@@ -5,8 +5,8 @@ from unittest.mock import Mock
 
 import pytest
 
-from odradek.broker.network.connection import PendingRequest
 from odradek.broker.network.memory import LONG_WAIT_S, RequestMemory, ResponseMemory
+from odradek.broker.network.pipeline import PendingRequest
 from odradek.broker.runtime.resource_limit import ResourceLimit
 from tests.support.harnesses.socket_peer import SocketPeer, create_resources
 from tests.support.runner.waiting import settle
@@ -187,26 +187,23 @@ async def test_trickling_connections_of_the_heaviest_tenant_yield_to_a_lighter_o
 
 @pytest.mark.parametrize("continues_after_disconnect", [False, True])
 async def test_suspended_handler_yields_to_a_lighter_tenant_only_if_that_frees_memory(continues_after_disconnect):
-    server, released = Server(request_bytes=40 * MIB), asyncio.Event()
+    server = Server(request_bytes=40 * MIB)
 
     def suspend(frame, context):
         context.continues_after_disconnect = continues_after_disconnect
-        request = PendingRequest(context)
-        request.handler = released.wait()
-        return request
+        return PendingRequest(context)
 
     server.execute = suspend
     heavy = await server.send(20 * MIB)
     await server.send(9 * MIB, missing=8 * MIB, principal="light")
     assert close_trickling([heavy], TIMEOUT_S / 5) == [not continues_after_disconnect]
-    released.set()
     for peer in server.peers:
         peer.close()
 
 
 async def test_buffered_bytes_move_to_the_principal_at_login(server):
     peer = server.connect()
-    peer.connection.require_login(object(), server.resources, TIMEOUT_S)
+    peer.connection.require_login(object(), server.memory, MIB, TIMEOUT_S)
     peer.connection.complete_handshake()
     peer.unsent += bytes(3)
     await peer.exchange()

@@ -7,8 +7,14 @@ from unittest.mock import Mock
 
 import pytest
 
-from odradek.broker.network.connection import SHARED_BUFFER_BYTES, SMALL_REQUEST_BYTES
-from odradek.broker.network.send_batch import BACKOFF_RESPONSES, MAX_DELAY_NS, MIN_USEFUL_SIZE, SendBatch
+from odradek.broker.network.framing import SHARED_BUFFER_BYTES
+from odradek.broker.network.send_batch import (
+    BACKOFF_RESPONSES,
+    MAX_BATCHED_BYTES,
+    MAX_DELAY_NS,
+    MIN_USEFUL_SIZE,
+    SendBatch,
+)
 from tests.support.harnesses.socket_peer import SocketPeer, create_resources
 from tests.support.runner.waiting import settle
 
@@ -63,7 +69,7 @@ async def test_small_responses_after_the_first_two_are_sent_together_until_the_d
 
 
 async def test_large_requests_are_not_batched(server: EchoServer) -> None:
-    assert await server.exchange(6, bytes(SMALL_REQUEST_BYTES)) == list(range(6))
+    assert await server.exchange(6, bytes(MAX_BATCHED_BYTES)) == list(range(6))
 
 
 async def test_batching_pauses_after_an_iteration_with_few_requests(server: EchoServer) -> None:
@@ -73,7 +79,7 @@ async def test_batching_pauses_after_an_iteration_with_few_requests(server: Echo
 
 async def test_delayed_responses_are_sent_before_a_large_request_is_handled(server: EchoServer) -> None:
     server.sent_counts.clear()
-    for peer, size in zip(server.peers, (1, 1, 1, 1, SMALL_REQUEST_BYTES), strict=False):
+    for peer, size in zip(server.peers, (1, 1, 1, 1, MAX_BATCHED_BYTES), strict=False):
         peer.queue(bytes(size))
         peer.write()
     await settle(3)

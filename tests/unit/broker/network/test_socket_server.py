@@ -13,8 +13,8 @@ from typing import Any
 
 import pytest
 
-from odradek.broker.network.connection import PendingRequest
 from odradek.broker.network.connection_slots import GUARANTEED_PENDING_CONNECTIONS
+from odradek.broker.network.pipeline import PendingRequest
 from odradek.broker.network.route import RequestContext
 from odradek.broker.network.socket_server import LoginPolicy, SocketServer
 from odradek.broker.quota.connections import ConnectionRateQuotas
@@ -24,6 +24,7 @@ from odradek.broker.runtime.scheduler import Scheduler
 from odradek.config.views import ConnectionLimits, ListenerConfig, ListenerLimits, NetworkConfig
 from odradek.storage.env.posix import PosixFileSystem
 from odradek.storage.segment.region import FileRegion
+from tests.support.harnesses.pending import run_handler
 from tests.support.runner.waiting import wait_until
 
 
@@ -55,19 +56,17 @@ class EchoDispatcher:
         self.listener_names.append(context.listener.name)
         if data != b"wait":
             return [frame(bytes(data))]
-        request = PendingRequest(context)
-        request.handler = self._wait(request)
-        return request
+        return run_handler(PendingRequest(context), self._wait())
 
-    async def _wait(self, request: PendingRequest) -> None:
+    async def _wait(self) -> list[bytes]:
         await self.gate
-        request.finish([frame(b"wait")])
+        return [frame(b"wait")]
 
 
 class OpenGate:
     """Admits every frame. The test completes the login."""
 
-    def intercept(self, frame: memoryview, context: RequestContext) -> None:
+    def intercept(self, frame: memoryview, connection: object) -> None:
         return None
 
 

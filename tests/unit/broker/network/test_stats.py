@@ -16,19 +16,20 @@ from odradek.broker.runtime.scheduler import ITEMS_PER_YIELD
 
 def connection(**values: Any) -> Any:
     defaults = {
-        "recv_buffer": b"",
-        "large_frame": None,
+        "buffered_bytes": 0,
+        "large_frame": b"",
         "large_frame_received_bytes": 0,
         "send_queue": SimpleNamespace(size_bytes=0),
-        "pending": [],
+        "requests": [],
         "listener": SimpleNamespace(name="PLAINTEXT"),
     }
-    return SimpleNamespace(**{**defaults, **values})
+    parts = SimpleNamespace(**{**defaults, **values})
+    return SimpleNamespace(frames=parts, pipeline=parts, send_queue=parts.send_queue, listener=parts.listener)
 
 
 def test_buffer_usage_is_summed() -> None:
     connections = [
-        connection(recv_buffer=b"abc", send_queue=SimpleNamespace(size_bytes=10)),
+        connection(buffered_bytes=3, send_queue=SimpleNamespace(size_bytes=10)),
         connection(large_frame=bytearray(100), large_frame_received_bytes=40, send_queue=SimpleNamespace(size_bytes=5)),
     ]
     assert list(measure_buffer_usage(connections))[-1] == BufferUsage(
@@ -41,10 +42,10 @@ def test_pending_requests_are_counted_by_api_excluding_finished_ones() -> None:
         return SimpleNamespace(context=SimpleNamespace(api_key=api_key), outcome=outcome)
 
     connections = [
-        connection(pending=[request(1)]),
-        connection(pending=[request(11)]),
-        connection(pending=[request(-1)]),  # a login
-        connection(pending=[request(0), request(0, [b"response"]), request(0, []), request(0)]),
+        connection(requests=[request(1)]),
+        connection(requests=[request(11)]),
+        connection(requests=[request(-1)]),  # a login
+        connection(requests=[request(0), request(0, [b"response"]), request(0, []), request(0)]),
         connection(),
     ]
     assert list(count_pending_requests(connections))[-1] == {0: 2, 1: 1, 11: 1}

@@ -7,12 +7,14 @@ from typing import Any
 
 import pytest
 
+from odradek.broker.network.pipeline import PendingRequest
 from odradek.broker.quota import clients as clients_module
 from odradek.broker.quota import manager as manager_module
 from odradek.broker.quota.clients import ClientQuotas, RequestQuotas
 from odradek.broker.quota.manager import MAX_CACHED_NAME_LENGTH, SENSOR_BYTES, SENSOR_EXPIRY_MS, Entity, SensorKey
 from odradek.broker.quota.rates import INT_MAX, QuotaWindows
-from odradek.broker.runtime.tasks import start_inline
+from tests.support.harnesses.partition_host import request_context
+from tests.support.harnesses.pending import run_handler, wait_for_outcomes
 
 PRINCIPAL = "User:ann"
 DEFAULT_CLIENT_ENTITY = (("client-id", None),)
@@ -52,9 +54,9 @@ def test_quotas_are_active_while_any_client_has_one(harness: QuotaHarness) -> No
     harness.quotas.update_quotas({(("ip", None),): {"connection_creation_rate": 1.0}})
     assert not harness.quotas.is_active
     harness.set_default_quotas(consumer_byte_rate=1)
-    assert harness.quotas.is_active and not harness.quotas.has_request_quota
+    assert harness.quotas.is_active and not harness.quotas.request.has_quotas
     harness.set_default_quotas(request_percentage=1)
-    assert harness.quotas.is_active and harness.quotas.has_request_quota
+    assert harness.quotas.is_active and harness.quotas.request.has_quotas
     harness.set_default_quotas()
     assert not harness.quotas.is_active
 
@@ -156,7 +158,7 @@ async def test_suspended_time_is_not_recorded(harness: QuotaHarness) -> None:
     gate = asyncio.get_running_loop().create_future()
     request_quotas = harness.request_quotas()
 
-    async def work() -> str:
+    async def work() -> list[str]:
         harness.advance_ms(30)
         value = await gate
         harness.advance_ms(70)
@@ -164,19 +166,19 @@ async def test_suspended_time_is_not_recorded(harness: QuotaHarness) -> None:
         with pytest.raises(ZeroDivisionError):
             await failing
         harness.advance_ms(5)
-        return value
+        return [value]
 
     failing, waiting = asyncio.get_running_loop().create_future(), asyncio.Event()
-    done, rest = start_inline(request_quotas.run_timed(work()))  # type: ignore[arg-type]
-    assert not done
-    task = asyncio.ensure_future(rest)
-    await asyncio.sleep(0)
+    request = PendingRequest(request_context(0, 0))
+    request.context.request_quotas = request_quotas
+    run_handler(request, work())
     harness.advance_ms(60_000)
     gate.set_result("value")
     await waiting.wait()
     harness.advance_ms(60_000)
     failing.set_exception(ZeroDivisionError())
-    assert await task == "value"
+    await wait_for_outcomes(request)
+    assert request.outcome == ["value"]
     assert request_quotas.record_and_get_throttle_ms() == 500  # 105 ms needs 10,500 ms at 1%; the period is 10,000 ms
 
 

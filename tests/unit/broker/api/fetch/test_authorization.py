@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -66,7 +65,9 @@ class SecuredConsumer(Consumer):
             request.replica_id = self.replica_id
         else:
             request.replica_state = ReplicaState(replica_id=self.replica_id)
-        context = replace(request_context(ApiKey.FETCH, version), authorizer=self.authorizer, **self.client)
+        context = request_context(ApiKey.FETCH, version)
+        for name, value in {"authorizer": self.authorizer, **self.client}.items():
+            setattr(context, name, value)
         return self.api.fetch(decode_fetch_request(memoryview(encode_bytes(request, version)), 0, version), context)
 
     def set_acls(self, rules: str) -> None:

@@ -1,6 +1,5 @@
 """Tests for Fetch requests that need a dispatcher slot and several time slices."""
 
-import asyncio
 from itertools import count
 
 from odradek.broker.api.dispatcher import MAX_INLINE_ELEMENTS, RequestDispatcher
@@ -20,7 +19,8 @@ from odradek.protocol.messages.fetch import FetchPartition, FetchRequest, FetchR
 from odradek.storage.env.threads import SYSTEM_THREADS
 from tests.support.faults.large_requests import to_frame
 from tests.support.harnesses.partition_host import request_context
-from tests.support.runner.waiting import settle
+from tests.support.harnesses.pending import wait_for_outcomes
+from tests.support.runner.waiting import settle, wait_until
 
 VERSION = 11
 INDEXES = range(MAX_INLINE_ELEMENTS + 10)
@@ -51,10 +51,9 @@ async def test_fetch_keeps_its_slot_while_it_reads(hosted, monkeypatch):
     monkeypatch.setattr(SYSTEM_THREADS, "monotonic_ns", count(0, SLICE_NS).__next__)
     server = Server(hosted)
     fetches = [server.fetch(INDEXES) for _ in range(MAX_LARGE_REQUESTS + 1)]
-    handlers = asyncio.gather(*(fetch.handler for fetch in fetches))
     await settle(50)
     assert len(server.requests) == MAX_LARGE_REQUESTS
-    await handlers
+    await wait_for_outcomes(*fetches)
     [topic] = decode(FetchResponse, VERSION, b"".join(fetches[-1].outcome), 8).responses
     assert [row.partition_index for row in topic.partitions] == list(INDEXES)
 
@@ -63,7 +62,7 @@ async def test_waiting_fetch_releases_its_slot_and_its_duplicate_partitions(host
     hosted.create("t")
     server = Server(hosted)
     fetches = [server.fetch([0] * len(INDEXES)) for _ in range(MAX_LARGE_REQUESTS + 1)]
-    await asyncio.gather(*(fetch.handler for fetch in fetches))
+    await wait_until(lambda: not any(fetch.is_handler_running for fetch in fetches))
     for fetch, request in zip(fetches, server.requests, strict=True):
         assert (fetch.outcome, request.partitions) == (None, [])
         fetch.abandon()

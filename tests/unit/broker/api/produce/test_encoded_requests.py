@@ -15,8 +15,7 @@ from odradek.broker.api.dispatcher import RequestDispatcher
 from odradek.broker.api.leader_hints import LeaderHints
 from odradek.broker.api.produce.handler import ProduceApi
 from odradek.broker.api.routes import build_handler_table
-from odradek.broker.network.connection import CloseConnection
-from odradek.broker.network.route import RequestContext, Route
+from odradek.broker.network.route import CloseConnection, RequestContext, Route
 from odradek.broker.quota.clients import ClientQuotas
 from odradek.broker.quota.rates import QuotaWindows
 from odradek.broker.runtime.executors import Executors
@@ -62,7 +61,8 @@ class FakeConnection:
         self.dispatcher = RequestDispatcher(
             routes, self.stats, self.quotas, lambda: 0, lambda call, _: asyncio.to_thread(call)
         )
-        self.context = RequestContext(1, LISTENER, "127.0.0.1", time_slice_end_ns=hosted.clock.monotonic_ns() + 1)
+        self.context = RequestContext(1, LISTENER, "127.0.0.1")
+        self.context.time_slice_end_ns = hosted.clock.monotonic_ns() + 1
         self.mutes: list[int] = []
         self.throttle_ms = 0  # from the last response
         self.correlation_id = 0

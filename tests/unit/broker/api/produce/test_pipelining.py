@@ -9,13 +9,13 @@ from pathlib import Path
 import pytest
 
 from odradek import _platform
-from odradek.broker.network.connection import (
+from odradek.broker.network.memory import RequestMemory
+from odradek.broker.network.pipeline import (
     GUARANTEED_PIPELINED_REQUESTS,
     MAX_PIPELINED_BYTES,
     MAX_PIPELINED_REQUESTS,
     PIPELINED_REQUEST_BYTES,
 )
-from odradek.broker.network.memory import RequestMemory
 from odradek.broker.network.stats import count_pending_requests
 from odradek.broker.runtime.resource_limit import SHARE_PERCENT, ResourceLimit
 from odradek.config.views import LogConfig

@@ -7,9 +7,9 @@ import asyncio
 import pytest
 
 from odradek.broker.api.produce.validation import MAX_EXECUTOR_CALL_NS, MAX_RECOMPRESSED_BYTES
-from odradek.broker.network.connection import SHARED_BUFFER_BYTES
+from odradek.broker.network.framing import SHARED_BUFFER_BYTES
 from odradek.broker.network.route import TIME_SLICE_NS
-from odradek.broker.network.run_queue import MAX_OVERRUN_NS
+from odradek.broker.network.run_queue import MAX_BUSY_NS
 from odradek.broker.runtime.executors import Pool
 from odradek.config.views import LogConfig
 from odradek.protocol.errors import ErrorCode
@@ -70,7 +70,7 @@ async def test_suspended_request_keeps_its_records(server, peer, cpu, size, disc
     other = server.connect()
     other.queue(produce(*["plain"] * count, value=b"b" * size))
     peer.queue(produce(*["t"] * count, value=value))
-    while not peer.connection.pending:
+    while not peer.connection.pipeline.requests:
         peer.write()
         await asyncio.sleep(0)
     if disconnects:
@@ -158,7 +158,7 @@ async def test_decompression_bomb_does_not_occupy_the_cpu_pool(server, peer, cod
 
 async def test_slow_decompression_on_many_connections_is_spread_over_loop_iterations(server):
     log = server.host.manager.get("plain", 0).log
-    server.tick_ns = MAX_OVERRUN_NS
+    server.tick_ns = MAX_BUSY_NS
     peers = [server.connect() for _ in range(10)]
     for peer in peers:
         peer.queue(produce("plain", codec=CompressionType.LZ4))
