@@ -59,6 +59,7 @@ SMALL_RESPONSE_BYTES: Final = 64 * 1024
 ABANDONED_REQUEST_BYTES: Final = 16 * 1024
 """The estimated memory of a handler that outlives its connection, and that `max.connections` thus does not limit."""
 _DRAIN_POLL_INTERVAL_S: Final = 0.01
+_STEPS_PER_CLOCK_READ: Final = 8
 _MAX_SCANNED_ERRORS: Final = 256
 _MALFORMED: Final = "malformed request"
 _TOO_LARGE: Final = object()
@@ -331,12 +332,13 @@ class _WaitingRequest(PendingRequest):
     def _encode_slice(self, writer: Writer, max_bytes: int) -> None:
         """Encode for one time slice, or until the size exceeds `max_bytes`."""
         monotonic_ns, limit = self._dispatcher.monotonic_ns, self._entry.response_limit
-        end_ns = monotonic_ns() + SLICE_NS
+        end_ns, step_count = monotonic_ns() + SLICE_NS, 0
         while not writer.is_complete and writer.size <= max_bytes:
             writer.step()
             if writer.size > limit.maximum:
                 raise self._entry.reject_response(self.context)
-            if monotonic_ns() >= end_ns:
+            step_count += 1
+            if not step_count % _STEPS_PER_CLOCK_READ and monotonic_ns() >= end_ns:
                 break
         if self.context.request_quotas is not None:
             self.context.request_quotas.record_response_encoding_time()
