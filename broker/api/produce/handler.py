@@ -42,7 +42,7 @@ from odradek.broker.api.produce.validation import (
 )
 from odradek.broker.metadata.image import MetadataImage
 from odradek.broker.metadata.topic_names import REMOTE_LOG_METADATA
-from odradek.broker.network.route import RequestContext
+from odradek.broker.network.route import TIME_SLICE_NS, RequestContext
 from odradek.broker.partition.errors import (
     NotEnoughReplicas,
     NotLeader,
@@ -234,6 +234,7 @@ class ProduceApi:
                     except StorageError as failure:
                         self._invalidate(append, failure.with_traceback(None), context)
                 is_written_in_place = _is_written_in_place(append)
+                context.time_slice_end_ns = self._clock.monotonic_ns() + TIME_SLICE_NS
                 self._append_batches(request, is_first_ready=True)
                 # 4. The request keeps its memory and its slot for as long as the log uses its buffer.
                 if is_written_in_place and append.partition.log.direct_writes.has_unwritten:
