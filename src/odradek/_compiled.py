@@ -76,6 +76,7 @@ MODULES = (
     "odradek.broker.coordinator.runtime.writer",
     "odradek.broker.coordinator.transaction.memory",
     "odradek.broker.coordinator.transaction.producer_ids",
+    "odradek.broker.coordinator.transaction.records",
     "odradek.broker.coordinator.transaction.rules",
     "odradek.broker.coordinator.transaction.shard",
     "odradek.broker.mirror.fetch_loop",

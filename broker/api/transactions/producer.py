@@ -27,7 +27,7 @@ from odradek.broker.coordinator.group.coordinator import GroupCoordinator
 from odradek.broker.coordinator.transaction.coordinator import TransactionCoordinator
 from odradek.broker.coordinator.transaction.producer_ids import ProducerIdManager
 from odradek.broker.coordinator.transaction.state import TRANSACTION_VERSION_2, ProducerIdAndEpoch
-from odradek.broker.metadata.image import MetadataImage
+from odradek.broker.metadata.image import NO_LEADER, MetadataImage
 from odradek.broker.metadata.topic_names import INTERNAL_TOPICS
 from odradek.broker.network.route import RequestContext
 from odradek.broker.runtime.slicing import gather_sliced
@@ -159,11 +159,12 @@ class TransactionsApi:
             return AddOffsetsToTxnResponse(error_code=ErrorCode.TRANSACTIONAL_ID_AUTHORIZATION_FAILED)
         if not context.is_authorized(GROUP_READ, request.group_id):
             return AddOffsetsToTxnResponse(error_code=ErrorCode.GROUP_AUTHORIZATION_FAILED)
+        groups = self._group_coordinator
 
         def add(has_topic: bool) -> MaybeAwaitable[AddOffsetsToTxnResponse]:
             if not has_topic:
                 raise CoordinatorNotAvailable
-            partition = TopicPartition(CONSUMER_OFFSETS_TOPIC, self._group_coordinator.partition_for(request.group_id))
+            partition = TopicPartition(CONSUMER_OFFSETS_TOPIC, groups.partition_for(request.group_id))
             producer = ProducerIdAndEpoch(request.producer_id, request.producer_epoch)
             added = self._coordinator.add_partitions(
                 request.transactional_id, producer, (partition,), principal=context.principal
@@ -172,7 +173,7 @@ class TransactionsApi:
 
         return catch(
             CoordinatorError,
-            lambda: then(self._group_coordinator.ensure_topic(), add),
+            lambda: then(groups.find_coordinator(request.group_id) != NO_LEADER or groups.ensure_topic(), add),
             lambda error: AddOffsetsToTxnResponse(error_code=_to_code(error, context)),
         )
 
