@@ -24,7 +24,7 @@ from odradek.broker.api.groups.admin import GroupAdminApi
 from odradek.broker.api.groups.classic import ClassicGroupApi
 from odradek.broker.api.groups.consumer import ConsumerGroupApi
 from odradek.broker.api.groups.find_coordinator import FindCoordinatorApi
-from odradek.broker.api.groups.offsets import GroupOffsetsApi, OffsetDeleteApi, TxnOffsetCommitApi, fetches_all_topics
+from odradek.broker.api.groups.offsets import GroupOffsetsApi, fetches_all_topics
 from odradek.broker.api.groups.share_routes import ShareGroupRoutes
 from odradek.broker.api.groups.share_state import ShareStateApi
 from odradek.broker.api.groups.streams_routes import StreamsGroupRoutes
@@ -184,7 +184,7 @@ _TABLE = (
     ),
     _route(
         ApiKey.TXN_OFFSET_COMMIT,
-        TxnOffsetCommitApi.txn_offset_commit,
+        GroupOffsetsApi.txn_offset_commit,
         acl.TRANSACTIONAL_ID_WRITE,
         acl.GROUP_READ,
         acl.TOPIC_READ,
@@ -251,7 +251,7 @@ _TABLE = (
         acl.CLUSTER_DESCRIBE,
         is_on_controller=True,
     ),
-    _route(ApiKey.OFFSET_DELETE, OffsetDeleteApi.offset_delete, acl.GROUP_DELETE, acl.TOPIC_READ, has_group_id=True),
+    _route(ApiKey.OFFSET_DELETE, GroupOffsetsApi.offset_delete, acl.GROUP_DELETE, acl.TOPIC_READ, has_group_id=True),
     _route(
         ApiKey.DESCRIBE_CLIENT_QUOTAS,
         ClientQuotasApi.describe_client_quotas,

@@ -17,14 +17,10 @@ from weakref import WeakKeyDictionary
 
 from odradek.broker.client.errors import ClientError, format_error_code
 from odradek.broker.coordinator.errors import CoordinatorError, CoordinatorLoadInProgress, CoordinatorNotAvailable
+from odradek.broker.coordinator.group.commits import CommitRequest
 from odradek.broker.coordinator.group.coordinator import NO_LEADER_EPOCH, GroupCoordinator
 from odradek.broker.coordinator.group.records import CommittedOffset, OffsetKey, offset_tombstone
-from odradek.broker.coordinator.group.shard import (
-    NO_RETENTION_TIME,
-    CommitRequest,
-    GroupCoordinatorShard,
-    OffsetCommitEntry,
-)
+from odradek.broker.coordinator.group.shard import GroupCoordinatorShard
 from odradek.broker.coordinator.runtime.interfaces import CoordinatorRecord, CoordinatorResult
 from odradek.broker.metadata.controller.base import Controller
 from odradek.broker.mirror.model import MirrorState, MirrorTopic, find_mirror_topic
@@ -239,7 +235,7 @@ class _Step:
             existing = shard.offsets.get_group_offsets(group_id).get(tp.topic, {}).get(tp.partition)
             if existing is not None and not existing.is_mirrored:
                 has_local_offsets = True
-            elif existing != self.copies.get(group_id, {}).get(tp):  # changed since the step began
+            elif existing is not self.copies.get(group_id, {}).get(tp):  # changed since the step began
                 self.incomplete.add(self.shard_for(group_id))
             elif position is None:
                 is_changed = True
@@ -247,19 +243,11 @@ class _Step:
             else:
                 is_changed |= position != _to_position(existing)
                 topic_id, (offset, metadata) = self.topics[tp.topic].topic_id, position
-                entries.append(OffsetCommitEntry(tp.topic, topic_id, tp.partition, offset, NO_LEADER_EPOCH, metadata))
+                committed = CommittedOffset(offset, NO_LEADER_EPOCH, metadata, topic_id=topic_id, is_mirrored=True)
+                entries.append((OffsetKey(group_id, *tp), committed))
         if has_local_offsets:
             self.note(group_id, "has committed offsets at the destination, which are not overwritten")
-        request = CommitRequest(
-            group_id=group_id,
-            generation_id=-1,
-            member_id="",
-            group_instance_id=None,
-            retention_time_ms=NO_RETENTION_TIME,
-            entries=entries,
-            is_mirrored=True,
-        )
-        result = shard.commit_offsets(request)
+        result = shard.commit_offsets(CommitRequest(group_id, entries))
         if code := next(filter(None, result.response), None):
             self.fail_group(group_id, format_error_code(code))
         if is_changed:

@@ -31,7 +31,7 @@ from odradek.storage.errors import InvalidRecord
 from odradek.storage.producers.verification import VERIFICATION_DISABLED, VerificationGuard, VerificationRequest
 from odradek.storage.types import TopicPartition
 
-MarkerHandler = Callable[[int, TransactionMarker], Awaitable[object]]
+MarkerHandler = Callable[[int, TransactionMarker], MaybeAwaitable[None]]
 """Writes a marker to the given partition of a coordinator's state topic."""
 
 NO_SEQUENCE = -1
@@ -117,7 +117,7 @@ class LocalMarkerAppender:
             await append_marker(self._partitions, tp, marker)
         else:
             self._partitions.get(*tp).ensure_leader()
-            await handler(tp.partition, marker)
+            await resolve(handler(tp.partition, marker))
         if is_new_producer and not log.is_closed:
             self._partitions.budget.on_marker_added_producer(log, producer_id)
         if not is_commit:  # outside the handler, so that the coordinator's other writes do not wait

@@ -19,7 +19,7 @@ from odradek.broker.api.groups.admin import GroupAdminApi
 from odradek.broker.api.groups.classic import ClassicGroupApi
 from odradek.broker.api.groups.consumer import ConsumerGroupApi
 from odradek.broker.api.groups.find_coordinator import FindCoordinatorApi
-from odradek.broker.api.groups.offsets import GroupOffsetsApi, OffsetDeleteApi, TxnOffsetCommitApi
+from odradek.broker.api.groups.offsets import GroupOffsetsApi
 from odradek.broker.api.groups.share_routes import ShareGroupRoutes
 from odradek.broker.api.groups.share_state import ShareStateApi
 from odradek.broker.api.groups.streams_routes import StreamsGroupRoutes
@@ -139,8 +139,6 @@ def build_routes(
         ShareGroupRoutes(groups, image),
         StreamsGroupRoutes(groups, group_config, controller),
         GroupOffsetsApi(groups, image),
-        TxnOffsetCommitApi(groups, image),
-        OffsetDeleteApi(groups, image),
         GroupAdminApi(groups),
         ApiVersionsApi(lambda: routes, image, config.node_id),
     )

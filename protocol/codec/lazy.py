@@ -78,8 +78,8 @@ def lazy_map(build: Callable[[T], R], items: Collection[T]) -> list[R]:
     return list(map(build, items)) if len(items) <= MAX_EAGER_ELEMENTS else cast("list[R]", _LazyArray(build, items))
 
 
-lazy_collection: Callable[[Callable[[T], R], Collection[T]], Collection[R]] = lazy_map
-"""`lazy_map` with its true return type, for compiled modules, which check declared types at run time."""
+lazy_collection: Callable[[Callable[[T], Any], Collection[T]], Any] = lazy_map
+"""`lazy_map` for compiled modules, which would check at run time that its result is a list."""
 
 
 def lazy_starmap(build: Callable[[T, U], R], pairs: Collection[tuple[T, U]]) -> list[R]:

@@ -1,7 +1,5 @@
 """Loading `__consumer_offsets` gives the same state as applying each record, and its decoders match the schemas."""
 
-from copy import deepcopy
-
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -13,7 +11,7 @@ from odradek.protocol.errors import ProtocolError
 from odradek.protocol.records.builder import build_batch
 from odradek.protocol.records.control import build_marker
 from odradek.protocol.stored.group import GroupMetadataValue, OffsetCommitKey, OffsetCommitValue
-from tests.support.sim.groups import GroupRig
+from tests.support.sim.groups import GroupRig, offset_fields
 
 INT32 = st.integers(-(1 << 31), (1 << 31) - 1)
 INT64 = st.integers(-(1 << 63), (1 << 63) - 1)
@@ -51,7 +49,14 @@ def state(shard):
     """Return the groups, and their offsets before and after the open transactions commit."""
     result = [{name: group.generation_id for name, group in shard.classic_groups.items()}]
     for producer_id in range(3):
-        result.append({name: deepcopy(shard.offsets.get_group_offsets(name)) for name in shard.offsets.group_ids()})
+        result.append(
+            {
+                (name, topic, index): offset_fields(commit)
+                for name in shard.offsets.group_ids()
+                for topic, commits in shard.offsets.get_group_offsets(name).items()
+                for index, commit in commits.items()
+            }
+        )
         shard.replay_end_transaction(producer_id, is_commit=True)
     return result
 
@@ -110,4 +115,5 @@ def test_offset_decoders_agree_with_the_generic_codec(record, byte):
             False,
             7,
         )
-        assert try_decode(records.parse_offset_value, data, record_offset=7) == expected
+        parsed = try_decode(records.parse_offset_value, data, record_offset=7)
+        assert (parsed and offset_fields(parsed)) == expected

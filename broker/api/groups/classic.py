@@ -24,9 +24,8 @@ from odradek.broker.coordinator.group.classic.requests import (
 )
 from odradek.broker.coordinator.group.coordinator import GroupCoordinator
 from odradek.broker.network.route import RequestContext
-from odradek.broker.runtime.slicing import collect
+from odradek.broker.runtime.waiting import MaybeAwaitable, catch, then
 from odradek.broker.security.acl import GROUP_READ, TOPIC_DESCRIBE
-from odradek.protocol.codec.lazy import lazy_map
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.messages.heartbeat import HeartbeatRequest, HeartbeatResponse
 from odradek.protocol.messages.join_group import JoinGroupRequest, JoinGroupResponse, JoinGroupResponseMember
@@ -97,17 +96,18 @@ class ClassicGroupApi:
             assignment=result.assignment,
         )
 
-    async def heartbeat(self, request: HeartbeatRequest, context: RequestContext) -> HeartbeatResponse:
+    def heartbeat(self, request: HeartbeatRequest, context: RequestContext) -> MaybeAwaitable[HeartbeatResponse]:
         """Renew a member's session."""
         if not context.is_authorized(GROUP_READ, request.group_id):
             return HeartbeatResponse(error_code=ErrorCode.GROUP_AUTHORIZATION_FAILED)
-        try:
-            code = await self._coordinator.heartbeat(
+        result: MaybeAwaitable[ErrorCode] = catch(
+            CoordinatorError,
+            lambda: self._coordinator.heartbeat(
                 request.group_id, request.member_id, request.group_instance_id, request.generation_id, context.principal
-            )
-        except CoordinatorError as exc:
-            code = exc.error_code
-        return HeartbeatResponse(error_code=code)
+            ),
+            lambda error: error.error_code,
+        )
+        return then(result, lambda code: HeartbeatResponse(error_code=code))
 
     async def leave_group(self, request: LeaveGroupRequest, context: RequestContext) -> LeaveGroupResponse:
         """Remove one or more members from a group."""
@@ -115,9 +115,7 @@ class ClassicGroupApi:
             return LeaveGroupResponse(error_code=ErrorCode.GROUP_AUTHORIZATION_FAILED)
         is_batched = context.api_version >= FIRST_BATCHED_LEAVE_VERSION
         if is_batched:
-            leaving_members = await collect(
-                LeavingMember(m.member_id, m.group_instance_id, m.reason) for m in request.members
-            )
+            leaving_members = [LeavingMember(m.member_id, m.group_instance_id, m.reason) for m in request.members]
         else:
             leaving_members = [LeavingMember(request.member_id)]
         context.continues_after_disconnect = True
@@ -128,12 +126,7 @@ class ClassicGroupApi:
         if not is_batched:
             return LeaveGroupResponse(error_code=results[0].error)
         return LeaveGroupResponse(
-            members=lazy_map(
-                lambda result: MemberResponse(
-                    member_id=result.member_id, group_instance_id=result.group_instance_id, error_code=result.error
-                ),
-                results,
-            )
+            members=[MemberResponse(result.member_id, result.group_instance_id, result.error) for result in results]
         )
 
 

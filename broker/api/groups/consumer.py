@@ -18,6 +18,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
+from typing import Any
 
 from odradek.broker.coordinator.errors import CoordinatorError, GroupIdNotFound
 from odradek.broker.coordinator.group.consumer.group import ConsumerGroup
@@ -27,17 +28,21 @@ from odradek.broker.coordinator.group.consumer.member import (
     MemberAssignment,
     merge_assignments,
 )
-from odradek.broker.coordinator.group.consumer.requests import ConsumerHeartbeatRequest, validate_heartbeat
+from odradek.broker.coordinator.group.consumer.requests import (
+    ConsumerHeartbeatRequest,
+    ConsumerHeartbeatResult,
+    validate_heartbeat,
+)
 from odradek.broker.coordinator.group.coordinator import GroupCoordinator
 from odradek.broker.metadata.features import GROUP_VERSION
 from odradek.broker.metadata.image import MetadataImage
 from odradek.broker.network.route import RequestContext
-from odradek.broker.runtime.slicing import collect, sliced
+from odradek.broker.runtime.slicing import sliced
+from odradek.broker.runtime.waiting import MaybeAwaitable, catch, then
 from odradek.broker.security.acl import GROUP_DESCRIBE, GROUP_READ, TOPIC_DESCRIBE, ResourceType
 from odradek.config.views import GroupCoordinatorConfig
-from odradek.protocol.codec.lazy import lazy_map
+from odradek.protocol.codec.lazy import lazy_collection
 from odradek.protocol.errors import ErrorCode
-from odradek.protocol.messages import consumer_group_heartbeat
 from odradek.protocol.messages.consumer_group_describe import (
     Assignment,
     ConsumerGroupDescribeRequest,
@@ -46,6 +51,7 @@ from odradek.protocol.messages.consumer_group_describe import (
     Member,
     TopicPartitions,
 )
+from odradek.protocol.messages.consumer_group_heartbeat import Assignment as HeartbeatAssignment
 from odradek.protocol.messages.consumer_group_heartbeat import (
     ConsumerGroupHeartbeatRequest,
     ConsumerGroupHeartbeatResponse,
@@ -73,42 +79,26 @@ class ConsumerGroupApi:
 
     # -- heartbeat --------------------------------------------------------------------------------------------------
 
-    async def consumer_group_heartbeat(
+    def consumer_group_heartbeat(
         self, request: ConsumerGroupHeartbeatRequest, context: RequestContext
-    ) -> ConsumerGroupHeartbeatResponse:
+    ) -> MaybeAwaitable[ConsumerGroupHeartbeatResponse]:
         """Process a member's heartbeat and return its epoch and any new assignment."""
         if not self._is_protocol_enabled or not self._is_group_version_enabled():
             code = ErrorCode.UNSUPPORTED_VERSION
             return ConsumerGroupHeartbeatResponse(error_code=code, error_message=code.text)
         if not context.is_authorized(GROUP_READ, request.group_id):
             return ConsumerGroupHeartbeatResponse(error_code=ErrorCode.GROUP_AUTHORIZATION_FAILED)
-        if request.subscribed_topic_names and not await may_describe_topics(request.subscribed_topic_names, context):
+        if request.subscribed_topic_names and not may_describe_topics(request.subscribed_topic_names, context):
             return ConsumerGroupHeartbeatResponse(error_code=ErrorCode.TOPIC_AUTHORIZATION_FAILED)
-        heartbeat_request = await _to_heartbeat_request(request, context)
-        try:
-            validate_heartbeat(
-                heartbeat_request,
-                self._assignor_names,
-                requires_member_id=context.api_version >= FIRST_VERSION_WITH_CLIENT_GENERATED_MEMBER_ID,
-            )
-            result = await self._coordinator.consumer_group_heartbeat(heartbeat_request)
-        except CoordinatorError as exc:
-            code = exc.error_code
-            return ConsumerGroupHeartbeatResponse(error_code=code, error_message=str(exc) or code.text)
-        assignment = result.assignment
-        return ConsumerGroupHeartbeatResponse(
-            member_id=result.member_id,
-            member_epoch=result.epoch,
-            heartbeat_interval_ms=result.heartbeat_interval_ms,
-            assignment=None
-            if assignment is None
-            else consumer_group_heartbeat.Assignment(
-                topic_partitions=[
-                    ResponseTopicPartitions(topic_id=topic_id, partitions=sorted(partitions))
-                    for topic_id, partitions in sorted(assignment.items())
-                ]
-            ),
-        )
+        return catch(CoordinatorError, lambda: self._heartbeat(request, context), _build_heartbeat_error)
+
+    def _heartbeat(
+        self, request: ConsumerGroupHeartbeatRequest, context: RequestContext
+    ) -> MaybeAwaitable[ConsumerGroupHeartbeatResponse]:
+        heartbeat = _to_heartbeat_request(request, context)
+        requires_member_id = context.api_version >= FIRST_VERSION_WITH_CLIENT_GENERATED_MEMBER_ID
+        validate_heartbeat(heartbeat, self._assignor_names, requires_member_id=requires_member_id)
+        return then(self._coordinator.consumer_group_heartbeat(heartbeat), _build_heartbeat_response)
 
     def _is_group_version_enabled(self) -> bool:
         return self._image().features.get(GROUP_VERSION, 0) >= 1
@@ -125,8 +115,8 @@ class ConsumerGroupApi:
                 group_id: await _hide_unless_topics_are_visible(describe(group_id), context)
                 async for group_id in sliced(dict.fromkeys(request.group_ids))
             }
-            return ConsumerGroupDescribeResponse(groups=lazy_map(descriptions.__getitem__, request.group_ids))
-        return ConsumerGroupDescribeResponse(groups=lazy_map(describe, request.group_ids))
+            return ConsumerGroupDescribeResponse(groups=[descriptions[group_id] for group_id in request.group_ids])
+        return ConsumerGroupDescribeResponse(groups=lazy_collection(describe, request.group_ids))
 
     def _describe_if_authorized(
         self, request: ConsumerGroupDescribeRequest, context: RequestContext, group_id: str
@@ -159,7 +149,7 @@ class ConsumerGroupApi:
             group_epoch=group.epoch,
             assignment_epoch=group.assignment_epoch,
             assignor_name=assignor,
-            members=lazy_map(
+            members=lazy_collection(
                 partial(self._describe_member, dict(group.target_assignments)), list(group.members.values())
             ),
         )
@@ -191,19 +181,20 @@ class ConsumerGroupApi:
         )
 
 
-async def may_describe_topics(names: Iterable[str], context: RequestContext) -> bool:
+def may_describe_topics(names: Iterable[str], context: RequestContext) -> bool:
     """Return whether the client may describe all of the topics."""
-    return context.authorizer is None or all(await collect(context.is_authorized(TOPIC_DESCRIBE, n) for n in names))
+    return context.authorizer is None or all(context.is_authorized(TOPIC_DESCRIBE, name) for name in names)
 
 
 async def _hide_unless_topics_are_visible(group: DescribedGroup, context: RequestContext) -> DescribedGroup:
+    description: Any = group  # its members are a lazy array, which compiled code would reject as a list
     names = {
         topic.topic_name
-        async for member in sliced(group.members)
+        async for member in sliced(description.members)
         for assignment in (member.assignment, member.target_assignment)
         for topic in assignment.topic_partitions
     }
-    if await may_describe_topics(names, context):
+    if may_describe_topics(names, context):
         return group
     return DescribedGroup(
         group_id=group.group_id,
@@ -212,9 +203,7 @@ async def _hide_unless_topics_are_visible(group: DescribedGroup, context: Reques
     )
 
 
-async def _to_heartbeat_request(
-    request: ConsumerGroupHeartbeatRequest, context: RequestContext
-) -> ConsumerHeartbeatRequest:
+def _to_heartbeat_request(request: ConsumerGroupHeartbeatRequest, context: RequestContext) -> ConsumerHeartbeatRequest:
     names = request.subscribed_topic_names
     timeout_ms = request.rebalance_timeout_ms
     return ConsumerHeartbeatRequest(
@@ -227,7 +216,7 @@ async def _to_heartbeat_request(
         topic_names=None if names is None else frozenset(names),
         topic_regex=request.subscribed_topic_regex,
         server_assignor=request.server_assignor,
-        owned_partitions=await _to_owned_partitions(request.topic_partitions),
+        owned_partitions=_to_owned_partitions(request.topic_partitions),
         client_id=context.client_id,
         client_host=f"/{context.client_host}",
         principal=context.principal,
@@ -235,10 +224,32 @@ async def _to_heartbeat_request(
     )
 
 
-async def _to_owned_partitions(topics: Sequence[RequestTopicPartitions] | None) -> MemberAssignment | None:
+def _to_owned_partitions(topics: Sequence[RequestTopicPartitions] | None) -> MemberAssignment | None:
     if topics is None:
         return None
     owned: dict[bytes, list[int]] = {}
-    async for topic in sliced(topics):
+    for topic in topics:
         owned.setdefault(topic.topic_id, []).extend(topic.partitions)
-    return {topic_id: frozenset(partitions) async for topic_id, partitions in sliced(owned.items())}
+    return {topic_id: frozenset(partitions) for topic_id, partitions in owned.items()}
+
+
+def _build_heartbeat_response(result: ConsumerHeartbeatResult) -> ConsumerGroupHeartbeatResponse:
+    assignment = result.assignment
+    return ConsumerGroupHeartbeatResponse(
+        member_id=result.member_id,
+        member_epoch=result.epoch,
+        heartbeat_interval_ms=result.heartbeat_interval_ms,
+        assignment=None
+        if assignment is None
+        else HeartbeatAssignment(
+            topic_partitions=[
+                ResponseTopicPartitions(topic_id=topic_id, partitions=sorted(partitions))
+                for topic_id, partitions in sorted(assignment.items())
+            ]
+        ),
+    )
+
+
+def _build_heartbeat_error(error: CoordinatorError) -> ConsumerGroupHeartbeatResponse:
+    code = error.error_code
+    return ConsumerGroupHeartbeatResponse(error_code=code, error_message=str(error) or code.text)

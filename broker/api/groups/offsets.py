@@ -33,23 +33,20 @@ See KIP-496, KIP-709, KIP-848 and Kafka's KafkaApis and OffsetMetadataManager.
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import Callable, Sequence
-from typing import NamedTuple
+from collections.abc import Callable, Iterable
+from functools import partial
+from typing import Any, Final
 
-from odradek.broker.coordinator.errors import CoordinatorError, GroupIdNotFound
+from odradek.broker.coordinator.errors import CoordinatorError
+from odradek.broker.coordinator.group.commits import CommitRequest
 from odradek.broker.coordinator.group.coordinator import GroupCoordinator
-from odradek.broker.coordinator.group.offsets import (
-    NO_OFFSET,
-    OffsetFetchPartitionResult,
-    OffsetFetchTopicQuery,
-    OffsetFetchTopicResult,
-)
-from odradek.broker.coordinator.group.shard import NO_RETENTION_TIME, CommitRequest, OffsetCommitEntry
-from odradek.broker.metadata.image import MetadataImage, TopicImage
+from odradek.broker.coordinator.group.offsets import NO_OFFSET, OffsetMetadataManager
+from odradek.broker.coordinator.group.records import CommittedOffset, OffsetKey
+from odradek.broker.metadata.image import MetadataImage
 from odradek.broker.network.route import RequestContext
 from odradek.broker.partition.transactions import TransactionalProducer, TransactionSupportedOperation
-from odradek.broker.runtime.slicing import TimeSlice, collect, sliced
+from odradek.broker.runtime.slicing import sliced
+from odradek.broker.runtime.waiting import MaybeAwaitable, catch, resolve, then
 from odradek.broker.security.acl import (
     GROUP_DELETE,
     GROUP_DESCRIBE,
@@ -58,12 +55,10 @@ from odradek.broker.security.acl import (
     TOPIC_READ,
     TRANSACTIONAL_ID_WRITE,
 )
-from odradek.protocol.codec.lazy import lazy_map, lazy_starmap
+from odradek.protocol.codec.lazy import lazy_collection
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.messages.offset_commit import (
     OffsetCommitRequest,
-    OffsetCommitRequestPartition,
-    OffsetCommitRequestTopic,
     OffsetCommitResponse,
     OffsetCommitResponsePartition,
     OffsetCommitResponseTopic,
@@ -77,7 +72,6 @@ from odradek.protocol.messages.offset_delete import (
 from odradek.protocol.messages.offset_fetch import (
     OffsetFetchRequest,
     OffsetFetchRequestGroup,
-    OffsetFetchRequestTopic,
     OffsetFetchRequestTopics,
     OffsetFetchResponse,
     OffsetFetchResponseGroup,
@@ -88,41 +82,27 @@ from odradek.protocol.messages.offset_fetch import (
 )
 from odradek.protocol.messages.txn_offset_commit import (
     TxnOffsetCommitRequest,
-    TxnOffsetCommitRequestPartition,
-    TxnOffsetCommitRequestTopic,
     TxnOffsetCommitResponse,
     TxnOffsetCommitResponsePartition,
     TxnOffsetCommitResponseTopic,
 )
 from odradek.protocol.uuids import ZERO_UUID
-from odradek.storage.types import TopicPartition
 
-FIRST_COMMIT_VERSION_WITH_GROUP_ID_NOT_FOUND = 9
-FIRST_COMMIT_VERSION_WITH_MEMBER_EPOCHS = 9
-FIRST_COMMIT_VERSION_WITH_TOPIC_IDS = 10
-FIRST_FETCH_VERSION_WITH_TOP_LEVEL_ERROR = 2
-FIRST_BATCHED_FETCH_VERSION = 8
-FIRST_FETCH_VERSION_WITH_TOPIC_IDS = 10
+FIRST_COMMIT_VERSION_WITH_GROUP_ID_NOT_FOUND: Final = 9
+FIRST_COMMIT_VERSION_WITH_MEMBER_EPOCHS: Final = 9
+FIRST_COMMIT_VERSION_WITH_TOPIC_IDS: Final = 10
+FIRST_FETCH_VERSION_WITH_TOP_LEVEL_ERROR: Final = 2
+FIRST_BATCHED_FETCH_VERSION: Final = 8
+FIRST_FETCH_VERSION_WITH_TOPIC_IDS: Final = 10
 
-_new_tuple = tuple.__new__
-
-RequestedTopic = OffsetFetchRequestTopic | OffsetFetchRequestTopics
-
-FIRST_TXN_COMMIT_VERSION_WITH_LOAD_IN_PROGRESS = 2
-FIRST_TXN_COMMIT_VERSION_WITH_ABORTABLE_ERROR = 4
-FIRST_TXN_COMMIT_VERSION_WITH_IMPLICIT_ADD_PARTITION = 5
-FIRST_TXN_COMMIT_VERSION_WITH_TOPIC_IDS = 6
-FIRST_TXN_COMMIT_VERSION_WITH_GROUP_ERRORS = 6
+FIRST_TXN_COMMIT_VERSION_WITH_LOAD_IN_PROGRESS: Final = 2
+FIRST_TXN_COMMIT_VERSION_WITH_ABORTABLE_ERROR: Final = 4
+FIRST_TXN_COMMIT_VERSION_WITH_IMPLICIT_ADD_PARTITION: Final = 5
+FIRST_TXN_COMMIT_VERSION_WITH_TOPIC_IDS: Final = 6
+FIRST_TXN_COMMIT_VERSION_WITH_GROUP_ERRORS: Final = 6
 
 
-class _GroupFetchResult(NamedTuple):
-    """One group's OffsetFetch result.
-
-    If `error` is set, `topics` is empty. Otherwise, each topic is paired with its own error code.
-    """
-
-    error: ErrorCode
-    topics: list[tuple[OffsetFetchTopicResult, ErrorCode]]
+_NO_COMMIT: Final = CommittedOffset(offset=NO_OFFSET, leader_epoch=-1, metadata="")
 
 
 def fetches_all_topics(request: OffsetFetchRequest) -> bool:
@@ -131,7 +111,7 @@ def fetches_all_topics(request: OffsetFetchRequest) -> bool:
 
 
 class GroupOffsetsApi:
-    """Handles OffsetCommit and OffsetFetch."""
+    """Handles OffsetCommit, TxnOffsetCommit, OffsetFetch and OffsetDelete."""
 
     def __init__(self, coordinator: GroupCoordinator, image: Callable[[], MetadataImage]) -> None:
         self._coordinator = coordinator
@@ -139,392 +119,145 @@ class GroupOffsetsApi:
 
     # -- commit -----------------------------------------------------------------------------------------------------
 
-    async def offset_commit(self, request: OffsetCommitRequest, context: RequestContext) -> OffsetCommitResponse:
+    def offset_commit(
+        self, request: OffsetCommitRequest, context: RequestContext
+    ) -> MaybeAwaitable[OffsetCommitResponse]:
         """Store a group's offsets."""
-        entries: list[OffsetCommitEntry] = []
-        # One response for each item of `entries`, in the same order. The error codes are set after the commit.
-        pending_responses: list[OffsetCommitResponsePartition] = []
-        topics, time_slice = [], TimeSlice()
-        denial = None if context.is_authorized(GROUP_READ, request.group_id) else ErrorCode.GROUP_AUTHORIZATION_FAILED
-        for topic in request.topics:
-            topics.append(
-                await self._prepare_topic_commit(topic, context, denial, entries, pending_responses, time_slice)
-            )
-            if time_slice.step():
-                await asyncio.sleep(0)
-        if entries:
-            context.continues_after_disconnect = True
-            codes = await self._commit(request, context.api_version, entries, context.principal)
-            for partition_response, code in zip(pending_responses, codes, strict=True):
-                partition_response.error_code = code
-        return OffsetCommitResponse(topics=topics)
+        version = context.api_version
+        commit, rejections = self._parse_commit(request, context, None, version >= FIRST_COMMIT_VERSION_WITH_TOPIC_IDS)
+        if not commit.offsets:
+            return _build_commit_response(request, rejections, [])
+        commit.retention_time_ms = request.retention_time_ms
+        commit.supports_member_epochs = version >= FIRST_COMMIT_VERSION_WITH_MEMBER_EPOCHS
+        context.continues_after_disconnect = True
+        codes: MaybeAwaitable[list[ErrorCode]] = catch(
+            CoordinatorError,
+            partial(self._coordinator.commit_offsets, commit),
+            lambda error: [_to_commit_error(error.error_code, version)] * len(commit.offsets),
+        )
+        return then(codes, partial(_build_commit_response, request, rejections))
 
-    async def _prepare_topic_commit(
+    def txn_offset_commit(
+        self, request: TxnOffsetCommitRequest, context: RequestContext
+    ) -> MaybeAwaitable[TxnOffsetCommitResponse]:
+        """Store a group's offsets in a transaction."""
+        version = context.api_version
+        may_write = context.is_authorized(TRANSACTIONAL_ID_WRITE, request.transactional_id)
+        denial = None if may_write else ErrorCode.TRANSACTIONAL_ID_AUTHORIZATION_FAILED
+        uses_topic_ids = version >= FIRST_TXN_COMMIT_VERSION_WITH_TOPIC_IDS
+        commit, rejections = self._parse_commit(request, context, denial, uses_topic_ids)
+        if not commit.offsets:
+            return _build_txn_commit_response(request, rejections, [])
+        operation = TransactionSupportedOperation.for_version(
+            version,
+            abortable_error_since=FIRST_TXN_COMMIT_VERSION_WITH_ABORTABLE_ERROR,
+            add_partition_since=FIRST_TXN_COMMIT_VERSION_WITH_IMPLICIT_ADD_PARTITION,
+        )
+        producer = TransactionalProducer(
+            request.transactional_id, request.producer_id, request.producer_epoch, operation, context.principal
+        )
+        context.continues_after_disconnect = True
+        codes: MaybeAwaitable[list[ErrorCode]] = catch(
+            CoordinatorError,
+            partial(self._coordinator.commit_transactional_offsets, commit, producer),
+            lambda error: [_to_txn_commit_error(error.error_code, version)] * len(commit.offsets),
+        )
+        return then(codes, partial(_build_txn_commit_response, request, rejections))
+
+    def _parse_commit(
         self,
-        requested: OffsetCommitRequestTopic,
+        request: OffsetCommitRequest | TxnOffsetCommitRequest,
         context: RequestContext,
         denial: ErrorCode | None,
-        entries: list[OffsetCommitEntry],
-        pending_responses: list[OffsetCommitResponsePartition],
-        time_slice: TimeSlice,
-    ) -> OffsetCommitResponseTopic:
-        """Build a topic's response, and append each accepted partition to `entries` and `pending_responses`.
+        uses_topic_ids: bool,
+    ) -> tuple[CommitRequest, list[ErrorCode | None]]:
+        """Authorize and look up the partitions of either commit API.
 
-        If the whole request was denied, `denial` is the error of every partition.
+        Args:
+            denial: An error that rejects every partition.
+
+        Returns:
+            The commit of the accepted partitions, and an error or None for each partition of the request.
         """
-        uses_topic_ids = context.api_version >= FIRST_COMMIT_VERSION_WITH_TOPIC_IDS
-        topic, error = _find_commit_topic(self._image(), requested, context, denial, uses_topic_ids)
-        partition_count = 0 if topic is None else len(topic.partitions)
-        partition_responses: list[OffsetCommitResponsePartition] = []
-        for partition in requested.partitions:
-            if time_slice.step():
-                await asyncio.sleep(0)
-            partition_index = partition.partition_index
-            partition_response = OffsetCommitResponsePartition(partition_index=partition_index)
-            partition_responses.append(partition_response)
-            if topic is None or not 0 <= partition_index < partition_count:
-                partition_response.error_code = error
-                continue
-            pending_responses.append(partition_response)
-            entries.append(_to_offset_entry(topic, partition))
-        return OffsetCommitResponseTopic(
-            name=requested.name, topic_id=requested.topic_id, partitions=partition_responses
-        )
-
-    async def _commit(
-        self, request: OffsetCommitRequest, version: int, entries: list[OffsetCommitEntry], principal: str
-    ) -> Sequence[ErrorCode]:
+        group_id, image = request.group_id, self._image()
+        if denial is None and not context.is_authorized(GROUP_READ, group_id):
+            denial = ErrorCode.GROUP_AUTHORIZATION_FAILED
+        offsets: list[tuple[OffsetKey, CommittedOffset]] = []
+        rejections: list[ErrorCode | None] = []
+        for requested in request.topics:
+            name, error = requested.name, denial
+            topic = image.topics_by_id.get(requested.topic_id) if uses_topic_ids else image.topics_by_name.get(name)
+            if error is None and uses_topic_ids and topic is None:
+                error = ErrorCode.UNKNOWN_TOPIC_ID
+            if error is None and not context.is_authorized(TOPIC_READ, name if topic is None else topic.name):
+                error = ErrorCode.TOPIC_AUTHORIZATION_FAILED
+            for entry in requested.partitions:
+                if error is not None or topic is None or not 0 <= entry.partition_index < len(topic.partitions):
+                    rejections.append(error or ErrorCode.UNKNOWN_TOPIC_OR_PARTITION)
+                    continue
+                metadata = entry.committed_metadata or ""
+                committed = CommittedOffset(
+                    entry.committed_offset, entry.committed_leader_epoch, metadata, topic_id=topic.topic_id
+                )
+                offsets.append((OffsetKey(group_id, topic.name, entry.partition_index), committed))
+                rejections.append(None)
         commit = CommitRequest(
-            group_id=request.group_id,
+            group_id,
+            offsets,
             generation_id=request.generation_id_or_member_epoch,
             member_id=request.member_id,
             group_instance_id=request.group_instance_id,
-            retention_time_ms=request.retention_time_ms,
-            entries=entries,
-            principal=principal,
-            supports_member_epochs=version >= FIRST_COMMIT_VERSION_WITH_MEMBER_EPOCHS,
+            principal=context.principal,
         )
-        try:
-            return await self._coordinator.commit_offsets(commit)
-        except GroupIdNotFound:
-            supports_not_found = version >= FIRST_COMMIT_VERSION_WITH_GROUP_ID_NOT_FOUND
-            code = ErrorCode.GROUP_ID_NOT_FOUND if supports_not_found else ErrorCode.ILLEGAL_GENERATION
-        except CoordinatorError as exc:
-            code = exc.error_code
-        return [code] * len(entries)
+        return commit, rejections
 
     # -- fetch ------------------------------------------------------------------------------------------------------
 
-    async def offset_fetch(self, request: OffsetFetchRequest, context: RequestContext) -> OffsetFetchResponse:
+    def offset_fetch(self, request: OffsetFetchRequest, context: RequestContext) -> MaybeAwaitable[OffsetFetchResponse]:
         """Return the committed offsets of the requested groups."""
-        version = context.api_version
-        if version < FIRST_BATCHED_FETCH_VERSION:
-            group = OffsetFetchRequestGroup(group_id=request.group_id)
-            fetched = await self._fetch(group, request.topics, request.require_stable, context)
-            return _build_single_group_response(request, fetched, version)
-        groups, time_slice = [], TimeSlice()
-        groups_with_all_topics_fetched: set[str] = set()
-        for group in request.groups:
-            if time_slice.step():
-                await asyncio.sleep(0)
+        if context.api_version < FIRST_BATCHED_FETCH_VERSION:
+            fetched = self._fetch_group(_to_group_request(request), request.require_stable, context)
+            return then(fetched, _to_single_group_response)
+        if len(request.groups) == 1:
+            fetched = self._fetch_group(request.groups[0], request.require_stable, context)
+            return then(fetched, lambda group: OffsetFetchResponse(groups=[group]))
+        return self._fetch_groups(request, context)
+
+    async def _fetch_groups(self, request: OffsetFetchRequest, context: RequestContext) -> OffsetFetchResponse:
+        groups: list[OffsetFetchResponseGroup] = []
+        listed_group_ids: set[str] = set()
+        async for group in sliced(request.groups):
             if group.topics is None:
                 # Skip repeats. Otherwise a small request could ask for all of a group's offsets so often that the
                 # response exhausts memory.
-                if group.group_id in groups_with_all_topics_fetched:
+                if group.group_id in listed_group_ids:
                     continue
-                groups_with_all_topics_fetched.add(group.group_id)
-            fetched = await self._fetch(group, group.topics, request.require_stable, context)
-            topics = lazy_starmap(_build_topic_response, fetched.topics)
-            groups.append(OffsetFetchResponseGroup(group_id=group.group_id, error_code=fetched.error, topics=topics))
+                listed_group_ids.add(group.group_id)
+            fetched: OffsetFetchResponseGroup = await resolve(self._fetch_group(group, request.require_stable, context))
+            groups.append(fetched)
         return OffsetFetchResponse(groups=groups)
 
-    async def _fetch(
-        self,
-        group: OffsetFetchRequestGroup,
-        topics: Sequence[RequestedTopic] | None,
-        require_stable: bool,
-        context: RequestContext,
-    ) -> _GroupFetchResult:
+    def _fetch_group(
+        self, group: OffsetFetchRequestGroup, require_stable: bool, context: RequestContext
+    ) -> MaybeAwaitable[OffsetFetchResponseGroup]:
+        reader = _GroupReader(group, require_stable, self._image, context)
         if not context.is_authorized(GROUP_DESCRIBE, group.group_id):
-            return _GroupFetchResult(ErrorCode.GROUP_AUTHORIZATION_FAILED, [])
-        image, time_slice = self._image(), TimeSlice()
-        queries, valid_queries = [], []
-        for requested in topics or ():
-            query, error = _to_topic_query(requested, image, context)
-            queries.append((query, error))
-            if not error:
-                valid_queries.append(query)
-            if time_slice.step():
-                await asyncio.sleep(0)
-        try:
-            fetched = await self._coordinator.fetch_offsets(
+            return reader.reject(ErrorCode.GROUP_AUTHORIZATION_FAILED)
+
+        def fetch() -> MaybeAwaitable[OffsetFetchResponseGroup]:
+            offsets = self._coordinator.fetch_offsets(
                 group.group_id,
-                None if topics is None else valid_queries,
                 require_stable=require_stable,
                 member_id=group.member_id,
                 member_epoch=group.member_epoch,
                 principal=context.principal,
+                request=group,
             )
-        except CoordinatorError as exc:
-            return _GroupFetchResult(exc.error_code, [])
-        if len(valid_queries) < len(queries):
-            remaining = iter(fetched)
-            return _GroupFetchResult(
-                ErrorCode.NONE,
-                await collect(
-                    (_build_empty_result(query) if error else next(remaining), error) for query, error in queries
-                ),
-            )
-        if topics is None and (may_describe := context.get_filter(TOPIC_DESCRIBE)) is not None:
-            fetched = [topic async for topic in sliced(fetched) if may_describe(topic.topic)]
-        results = lazy_map(lambda topic: (topic, ErrorCode.NONE), fetched)
-        if topics is None and context.api_version >= FIRST_FETCH_VERSION_WITH_TOPIC_IDS:
-            results = await self._resolve_topic_ids(results)
-        return _GroupFetchResult(ErrorCode.NONE, results)
+            return then(offsets, reader.read)
 
-    async def _resolve_topic_ids(
-        self, topics: list[tuple[OffsetFetchTopicResult, ErrorCode]]
-    ) -> list[tuple[OffsetFetchTopicResult, ErrorCode]]:
-        """Fill in current topic ids, omitting topics that were deleted or recreated since the commit."""
-        existing_topics = self._image().topics_by_name
-        resolved: list[tuple[OffsetFetchTopicResult, ErrorCode]] = []
-        async for topic, error in sliced(topics):
-            current = existing_topics.get(topic.topic)
-            if current is not None and topic.topic_id in (ZERO_UUID, current.topic_id):
-                resolved.append((topic._replace(topic_id=current.topic_id), error))
-        return resolved
+        return catch(CoordinatorError, fetch, lambda error: reader.reject(error.error_code))
 
-
-def _find_commit_topic(
-    image: MetadataImage,
-    requested: OffsetCommitRequestTopic | TxnOffsetCommitRequestTopic,
-    context: RequestContext,
-    denial: ErrorCode | None,
-    uses_topic_ids: bool,
-) -> tuple[TopicImage | None, ErrorCode]:
-    """Return the topic if the client may commit offsets for it, and the error for the partitions that are rejected."""
-    if denial is not None:
-        return None, denial
-    topic = image.topics_by_id.get(requested.topic_id) if uses_topic_ids else image.topics_by_name.get(requested.name)
-    if uses_topic_ids and topic is None:
-        return None, ErrorCode.UNKNOWN_TOPIC_ID
-    if not context.is_authorized(TOPIC_READ, requested.name if topic is None else topic.name):
-        return None, ErrorCode.TOPIC_AUTHORIZATION_FAILED
-    return topic, ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
-
-
-def _to_offset_entry(
-    topic: TopicImage, request_partition: OffsetCommitRequestPartition | TxnOffsetCommitRequestPartition
-) -> OffsetCommitEntry:
-    """Convert a partition of an OffsetCommit or TxnOffsetCommit request for the coordinator."""
-    return _new_tuple(
-        OffsetCommitEntry,
-        (
-            topic.name,
-            topic.topic_id,
-            request_partition.partition_index,
-            request_partition.committed_offset,
-            request_partition.committed_leader_epoch,
-            request_partition.committed_metadata or "",
-        ),
-    )
-
-
-def _to_topic_query(
-    requested: RequestedTopic, image: MetadataImage, context: RequestContext
-) -> tuple[OffsetFetchTopicQuery, ErrorCode]:
-    """Resolve and authorize a topic of an OffsetFetch request. The query may be run only if the code is NONE."""
-    if context.api_version >= FIRST_FETCH_VERSION_WITH_TOPIC_IDS:
-        assert isinstance(requested, OffsetFetchRequestTopics)
-        topic = image.topics_by_id.get(requested.topic_id)
-        query = OffsetFetchTopicQuery(topic.name if topic else "", requested.topic_id, requested.partition_indexes)
-        if topic is None:
-            return query, ErrorCode.UNKNOWN_TOPIC_ID
-    else:
-        topic = image.topics_by_name.get(requested.name)
-        query = OffsetFetchTopicQuery(
-            requested.name, topic.topic_id if topic else ZERO_UUID, requested.partition_indexes
-        )
-    is_authorized = context.is_authorized(TOPIC_DESCRIBE, query.topic)
-    return query, ErrorCode.NONE if is_authorized else ErrorCode.TOPIC_AUTHORIZATION_FAILED
-
-
-def _build_empty_result(query: OffsetFetchTopicQuery) -> OffsetFetchTopicResult:
-    return OffsetFetchTopicResult(query.topic, query.topic_id, lazy_map(OffsetFetchPartitionResult, query.partitions))
-
-
-def _get_partition_error(partition_result: OffsetFetchPartitionResult, topic_error: ErrorCode) -> ErrorCode:
-    return ErrorCode.UNSTABLE_OFFSET_COMMIT if partition_result.is_unstable else topic_error
-
-
-def _build_topic_response(topic: OffsetFetchTopicResult, error: ErrorCode) -> OffsetFetchResponseTopics:
-    return OffsetFetchResponseTopics(
-        name=topic.topic,
-        topic_id=topic.topic_id,
-        partitions=lazy_map(
-            lambda partition_result: OffsetFetchResponsePartitions(
-                partition_index=partition_result.partition,
-                committed_offset=partition_result.offset,
-                committed_leader_epoch=partition_result.leader_epoch,
-                metadata=partition_result.metadata,
-                error_code=_get_partition_error(partition_result, error),
-            ),
-            topic.partitions,
-        ),
-    )
-
-
-def _build_single_group_response(
-    request: OffsetFetchRequest, fetched: _GroupFetchResult, version: int
-) -> OffsetFetchResponse:
-    """Build a pre-v8 response. v1 has no top-level error, so a group error is set on each partition."""
-    if fetched.error is not ErrorCode.NONE and version < FIRST_FETCH_VERSION_WITH_TOP_LEVEL_ERROR:
-        return OffsetFetchResponse(
-            topics=lazy_map(
-                lambda topic: OffsetFetchResponseTopic(
-                    name=topic.name,
-                    partitions=lazy_map(
-                        lambda partition: OffsetFetchResponsePartition(
-                            partition_index=partition,
-                            committed_offset=NO_OFFSET,
-                            metadata="",
-                            error_code=fetched.error,
-                        ),
-                        topic.partition_indexes,
-                    ),
-                ),
-                request.topics or (),
-            )
-        )
-    return OffsetFetchResponse(
-        error_code=fetched.error,
-        topics=lazy_starmap(
-            lambda topic, error: OffsetFetchResponseTopic(
-                name=topic.topic,
-                partitions=lazy_map(
-                    lambda partition_result: OffsetFetchResponsePartition(
-                        partition_index=partition_result.partition,
-                        committed_offset=partition_result.offset,
-                        committed_leader_epoch=partition_result.leader_epoch,
-                        metadata=partition_result.metadata,
-                        error_code=_get_partition_error(partition_result, error),
-                    ),
-                    topic.partitions,
-                ),
-            ),
-            fetched.topics,
-        ),
-    )
-
-
-class TxnOffsetCommitApi:
-    """Handles TxnOffsetCommit."""
-
-    def __init__(self, coordinator: GroupCoordinator, image: Callable[[], MetadataImage]) -> None:
-        self._coordinator = coordinator
-        self._image = image
-
-    async def txn_offset_commit(
-        self, request: TxnOffsetCommitRequest, context: RequestContext
-    ) -> TxnOffsetCommitResponse:
-        """Store a group's offsets in a transaction."""
-        entries: list[OffsetCommitEntry] = []
-        # One response for each item of `entries`, in the same order. The error codes are set after the commit.
-        pending_responses: list[TxnOffsetCommitResponsePartition] = []
-        topics, time_slice = [], TimeSlice()
-        denial = None
-        if not context.is_authorized(TRANSACTIONAL_ID_WRITE, request.transactional_id):
-            denial = ErrorCode.TRANSACTIONAL_ID_AUTHORIZATION_FAILED
-        elif not context.is_authorized(GROUP_READ, request.group_id):
-            denial = ErrorCode.GROUP_AUTHORIZATION_FAILED
-        for topic in request.topics:
-            topics.append(
-                await self._prepare_topic_commit(topic, context, denial, entries, pending_responses, time_slice)
-            )
-            if time_slice.step():
-                await asyncio.sleep(0)
-        if entries:
-            context.continues_after_disconnect = True
-            codes = await self._commit(request, context.api_version, entries, context.principal)
-            for partition_response, code in zip(pending_responses, codes, strict=True):
-                partition_response.error_code = code
-        return TxnOffsetCommitResponse(topics=topics)
-
-    async def _prepare_topic_commit(
-        self,
-        requested: TxnOffsetCommitRequestTopic,
-        context: RequestContext,
-        denial: ErrorCode | None,
-        entries: list[OffsetCommitEntry],
-        pending_responses: list[TxnOffsetCommitResponsePartition],
-        time_slice: TimeSlice,
-    ) -> TxnOffsetCommitResponseTopic:
-        """Build a topic's response, and append each accepted partition to `entries` and `pending_responses`.
-
-        If the whole request was denied, `denial` is the error of every partition.
-        """
-        uses_topic_ids = context.api_version >= FIRST_TXN_COMMIT_VERSION_WITH_TOPIC_IDS
-        topic, error = _find_commit_topic(self._image(), requested, context, denial, uses_topic_ids)
-        partition_responses: list[TxnOffsetCommitResponsePartition] = []
-        for partition in requested.partitions:
-            if time_slice.step():
-                await asyncio.sleep(0)
-            partition_response = TxnOffsetCommitResponsePartition(partition_index=partition.partition_index)
-            partition_responses.append(partition_response)
-            if topic is None or not 0 <= partition.partition_index < len(topic.partitions):
-                partition_response.error_code = error
-                continue
-            pending_responses.append(partition_response)
-            entries.append(_to_offset_entry(topic, partition))
-        return TxnOffsetCommitResponseTopic(
-            name=requested.name, topic_id=requested.topic_id, partitions=partition_responses
-        )
-
-    async def _commit(
-        self, request: TxnOffsetCommitRequest, version: int, entries: list[OffsetCommitEntry], principal: str
-    ) -> Sequence[ErrorCode]:
-        commit = CommitRequest(
-            group_id=request.group_id,
-            generation_id=request.generation_id_or_member_epoch,
-            member_id=request.member_id,
-            group_instance_id=request.group_instance_id,
-            retention_time_ms=NO_RETENTION_TIME,
-            entries=entries,
-            principal=principal,
-        )
-        producer = TransactionalProducer(
-            request.transactional_id,
-            request.producer_id,
-            request.producer_epoch,
-            _get_transaction_supported_operation(version),
-            principal,
-        )
-        try:
-            return await self._coordinator.commit_transactional_offsets(commit, producer)
-        except CoordinatorError as exc:
-            code = exc.error_code
-        is_group_error = code in (ErrorCode.GROUP_ID_NOT_FOUND, ErrorCode.STALE_MEMBER_EPOCH)
-        if is_group_error and version < FIRST_TXN_COMMIT_VERSION_WITH_GROUP_ERRORS:
-            code = ErrorCode.ILLEGAL_GENERATION
-        if code is ErrorCode.COORDINATOR_LOAD_IN_PROGRESS and version < FIRST_TXN_COMMIT_VERSION_WITH_LOAD_IN_PROGRESS:
-            code = ErrorCode.COORDINATOR_NOT_AVAILABLE
-        return [code] * len(entries)
-
-
-def _get_transaction_supported_operation(version: int) -> TransactionSupportedOperation:
-    return TransactionSupportedOperation.for_version(
-        version,
-        abortable_error_since=FIRST_TXN_COMMIT_VERSION_WITH_ABORTABLE_ERROR,
-        add_partition_since=FIRST_TXN_COMMIT_VERSION_WITH_IMPLICIT_ADD_PARTITION,
-    )
-
-
-class OffsetDeleteApi:
-    """Handles OffsetDelete."""
-
-    def __init__(self, coordinator: GroupCoordinator, image: Callable[[], MetadataImage]) -> None:
-        self._coordinator = coordinator
-        self._image = image
+    # -- delete -----------------------------------------------------------------------------------------------------
 
     async def offset_delete(self, request: OffsetDeleteRequest, context: RequestContext) -> OffsetDeleteResponse:
         """Delete offsets of partitions that no member of the group subscribes to."""
@@ -532,38 +265,164 @@ class OffsetDeleteApi:
             return OffsetDeleteResponse(error_code=ErrorCode.GROUP_AUTHORIZATION_FAILED)
         image = self._image()
         topics = [topic for topic in request.topics if topic.partitions]
-        denied = {topic.name async for topic in sliced(topics) if not context.is_authorized(TOPIC_READ, topic.name)}
-        requested = await collect((topic.name, entry.partition_index) for topic in topics for entry in topic.partitions)
-        existing = [
-            tp
-            async for tp in sliced(requested)
-            if tp[0] not in denied and image.partition(TopicPartition(*tp)) is not None
-        ]
+        codes: dict[tuple[str, int], ErrorCode] = {}
+        for topic in topics:
+            may_read, current = context.is_authorized(TOPIC_READ, topic.name), image.topics_by_name.get(topic.name)
+            for entry in topic.partitions:
+                exists = current is not None and 0 <= entry.partition_index < len(current.partitions)
+                code = ErrorCode.NONE if exists else ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
+                codes[topic.name, entry.partition_index] = code if may_read else ErrorCode.TOPIC_AUTHORIZATION_FAILED
+        accepted = [key for key in codes if codes[key] is ErrorCode.NONE]
         context.continues_after_disconnect = True
         try:
-            codes = dict(
-                zip(
-                    existing,
-                    await self._coordinator.delete_offsets(request.group_id, existing, context.principal),
-                    strict=True,
-                )
-            )
-        except CoordinatorError as exc:
-            return OffsetDeleteResponse(error_code=exc.error_code)
-        return OffsetDeleteResponse(
-            topics=lazy_map(
-                lambda topic: OffsetDeleteResponseTopic(
-                    name=topic.name,
-                    partitions=lazy_map(
-                        lambda entry: OffsetDeleteResponsePartition(
-                            partition_index=entry.partition_index,
-                            error_code=ErrorCode.TOPIC_AUTHORIZATION_FAILED
-                            if topic.name in denied
-                            else codes.get((topic.name, entry.partition_index), ErrorCode.UNKNOWN_TOPIC_OR_PARTITION),
-                        ),
-                        topic.partitions,
-                    ),
-                ),
-                topics,
-            )
-        )
+            results = await self._coordinator.delete_offsets(request.group_id, accepted, context.principal)
+        except CoordinatorError as error:
+            return OffsetDeleteResponse(error_code=error.error_code)
+        codes.update(zip(accepted, results, strict=True))
+        response = OffsetDeleteResponse()
+        for topic in topics:
+            indexes = [entry.partition_index for entry in topic.partitions]
+            partitions = [OffsetDeleteResponsePartition(index, codes[topic.name, index]) for index in indexes]
+            response.topics.append(OffsetDeleteResponseTopic(name=topic.name, partitions=partitions))
+        return response
+
+
+def _build_commit_response(
+    request: OffsetCommitRequest, rejections: list[ErrorCode | None], codes: list[ErrorCode]
+) -> OffsetCommitResponse:
+    topics, rejected, accepted = [], iter(rejections), iter(codes)
+    for topic in request.topics:
+        partitions = []
+        for entry in topic.partitions:
+            code = next(rejected) or next(accepted)
+            partitions.append(OffsetCommitResponsePartition(partition_index=entry.partition_index, error_code=code))
+        topics.append(OffsetCommitResponseTopic(name=topic.name, topic_id=topic.topic_id, partitions=partitions))
+    return OffsetCommitResponse(topics=topics)
+
+
+def _build_txn_commit_response(
+    request: TxnOffsetCommitRequest, rejections: list[ErrorCode | None], codes: list[ErrorCode]
+) -> TxnOffsetCommitResponse:
+    topics, rejected, accepted = [], iter(rejections), iter(codes)
+    for topic in request.topics:
+        partitions = []
+        for entry in topic.partitions:
+            code = next(rejected) or next(accepted)
+            partitions.append(TxnOffsetCommitResponsePartition(partition_index=entry.partition_index, error_code=code))
+        topics.append(TxnOffsetCommitResponseTopic(name=topic.name, topic_id=topic.topic_id, partitions=partitions))
+    return TxnOffsetCommitResponse(topics=topics)
+
+
+def _to_commit_error(code: ErrorCode, version: int) -> ErrorCode:
+    if code is ErrorCode.GROUP_ID_NOT_FOUND and version < FIRST_COMMIT_VERSION_WITH_GROUP_ID_NOT_FOUND:
+        return ErrorCode.ILLEGAL_GENERATION
+    return code
+
+
+def _to_txn_commit_error(code: ErrorCode, version: int) -> ErrorCode:
+    is_group_error = code in (ErrorCode.GROUP_ID_NOT_FOUND, ErrorCode.STALE_MEMBER_EPOCH)
+    if is_group_error and version < FIRST_TXN_COMMIT_VERSION_WITH_GROUP_ERRORS:
+        return ErrorCode.ILLEGAL_GENERATION
+    if code is ErrorCode.COORDINATOR_LOAD_IN_PROGRESS and version < FIRST_TXN_COMMIT_VERSION_WITH_LOAD_IN_PROGRESS:
+        return ErrorCode.COORDINATOR_NOT_AVAILABLE
+    return code
+
+
+def _to_group_request(request: OffsetFetchRequest) -> OffsetFetchRequestGroup:
+    """Convert a request from before v8, which is for a single group."""
+    topics = [
+        OffsetFetchRequestTopics(name=topic.name, partition_indexes=topic.partition_indexes)
+        for topic in request.topics or ()
+    ]
+    return OffsetFetchRequestGroup(group_id=request.group_id, topics=None if request.topics is None else topics)
+
+
+def _to_single_group_response(group: Any) -> OffsetFetchResponse:
+    return OffsetFetchResponse(error_code=group.error_code, topics=group.topics)
+
+
+class _GroupReader:
+    """Builds one group's part of an OffsetFetch response, with the topic and partition types of its version."""
+
+    def __init__(
+        self,
+        group: OffsetFetchRequestGroup,
+        require_stable: bool,
+        image: Callable[[], MetadataImage],
+        context: RequestContext,
+    ) -> None:
+        self._group = group
+        self._require_stable = require_stable
+        self._image = image
+        self._context = context
+        self._is_batched = context.api_version >= FIRST_BATCHED_FETCH_VERSION
+        self._uses_topic_ids = context.api_version >= FIRST_FETCH_VERSION_WITH_TOPIC_IDS
+
+    def reject(self, error: ErrorCode) -> OffsetFetchResponseGroup:
+        """Return an error for the group. v1 has no field for it, and repeats it for each partition."""
+        has_field = self._context.api_version >= FIRST_FETCH_VERSION_WITH_TOP_LEVEL_ERROR
+        topics = [] if has_field else [self._reject_topic(topic, error) for topic in self._group.topics or ()]
+        return OffsetFetchResponseGroup(group_id=self._group.group_id, error_code=error, topics=topics)
+
+    def read(self, offsets: OffsetMetadataManager) -> MaybeAwaitable[OffsetFetchResponseGroup]:
+        """Return the requested offsets in request order."""
+        if self._group.topics is None:
+            return self._read_all(offsets)
+        topics = [self._read_topic(offsets, topic) for topic in self._group.topics]
+        return OffsetFetchResponseGroup(group_id=self._group.group_id, topics=topics)
+
+    async def _read_all(self, offsets: OffsetMetadataManager) -> OffsetFetchResponseGroup:
+        """Return all offsets, sorted by topic and partition. They are read while the response is encoded."""
+        stored = dict(offsets.get_group_offsets(self._group.group_id))
+        visible: list[tuple[str, bytes]] = []
+        async for name in sliced(sorted(stored)):
+            topic_id = self._find_topic_id(name, stored[name].values()) if self._uses_topic_ids else ZERO_UUID
+            if topic_id is not None and self._context.is_authorized(TOPIC_DESCRIBE, name, audit=False):
+                visible.append((name, topic_id))
+        topics = lazy_collection(partial(self._read_stored_topic, offsets), visible)
+        return OffsetFetchResponseGroup(group_id=self._group.group_id, topics=topics)
+
+    def _find_topic_id(self, name: str, commits: Iterable[CommittedOffset]) -> bytes | None:
+        """Return a topic's current id, or None if it was deleted or recreated since the commits."""
+        topic = self._image().topics_by_name.get(name)
+        stored_id = next((each.topic_id for each in commits if each.topic_id != ZERO_UUID), ZERO_UUID)
+        return topic.topic_id if topic is not None and stored_id in (ZERO_UUID, topic.topic_id) else None
+
+    def _read_stored_topic(self, offsets: OffsetMetadataManager, topic: tuple[str, bytes]) -> Any:
+        name, topic_id = topic
+        indexes = sorted(offsets.get_group_offsets(self._group.group_id).get(name, {}))
+        partitions = lazy_collection(partial(self._read_partition, offsets, name, ZERO_UUID), indexes)
+        return self._build_topic(name, topic_id, partitions)
+
+    def _read_topic(self, offsets: OffsetMetadataManager, requested: OffsetFetchRequestTopics) -> Any:
+        image, name, topic_id = self._image(), requested.name, requested.topic_id
+        topic = image.topics_by_id.get(topic_id) if self._uses_topic_ids else image.topics_by_name.get(name)
+        if topic is not None:
+            name, topic_id = topic.name, topic.topic_id
+        elif self._uses_topic_ids:
+            return self._reject_topic(requested, ErrorCode.UNKNOWN_TOPIC_ID)
+        if not self._context.is_authorized(TOPIC_DESCRIBE, name):
+            return self._reject_topic(requested, ErrorCode.TOPIC_AUTHORIZATION_FAILED)
+        partitions = [self._read_partition(offsets, name, topic_id, index) for index in requested.partition_indexes]
+        return self._build_topic(name, topic_id, partitions)
+
+    def _reject_topic(self, requested: OffsetFetchRequestTopics, error: ErrorCode) -> Any:
+        partitions = [self._build_partition(index, _NO_COMMIT, error) for index in requested.partition_indexes]
+        return self._build_topic(requested.name, requested.topic_id, partitions)
+
+    def _read_partition(self, offsets: OffsetMetadataManager, topic: str, topic_id: bytes, index: int) -> Any:
+        group_id = self._group.group_id
+        may_be_unstable = self._require_stable and offsets.has_open_transactions(group_id)
+        if may_be_unstable and offsets.is_pending(OffsetKey(group_id, topic, index)):  # KIP-447
+            return self._build_partition(index, _NO_COMMIT, ErrorCode.UNSTABLE_OFFSET_COMMIT)
+        return self._build_partition(index, offsets.get(group_id, topic, index, topic_id) or _NO_COMMIT, ErrorCode.NONE)
+
+    def _build_topic(self, name: str, topic_id: bytes, partitions: Any) -> Any:
+        if self._is_batched:
+            return OffsetFetchResponseTopics(name=name, topic_id=topic_id, partitions=partitions)
+        return OffsetFetchResponseTopic(name=name, partitions=partitions)
+
+    def _build_partition(self, index: int, commit: CommittedOffset, error: ErrorCode) -> Any:
+        if self._is_batched:
+            return OffsetFetchResponsePartitions(index, commit.offset, commit.leader_epoch, commit.metadata, error)
+        return OffsetFetchResponsePartition(index, commit.offset, commit.leader_epoch, commit.metadata, error)

@@ -20,6 +20,7 @@ from odradek.broker.coordinator.errors import CoordinatorError, CoordinatorNotAv
 from odradek.broker.coordinator.group.consumer.member import ConsumerGroupMember
 from odradek.broker.coordinator.group.consumer.requests import (
     ConsumerHeartbeatRequest,
+    ConsumerHeartbeatResult,
     validate_share_heartbeat,
 )
 from odradek.broker.coordinator.group.coordinator import GroupCoordinator
@@ -31,6 +32,7 @@ from odradek.broker.metadata.features import supports_share_groups
 from odradek.broker.metadata.image import MetadataImage
 from odradek.broker.network.route import RequestContext
 from odradek.broker.runtime.slicing import sliced
+from odradek.broker.runtime.waiting import MaybeAwaitable, catch, then
 from odradek.broker.security.acl import (
     GROUP_DELETE,
     GROUP_DESCRIBE,
@@ -111,9 +113,9 @@ class ShareGroupApi:
 
     # -- membership -------------------------------------------------------------------------------------------------
 
-    async def share_group_heartbeat(
+    def share_group_heartbeat(
         self, request: ShareGroupHeartbeatRequest, context: RequestContext
-    ) -> ShareGroupHeartbeatResponse:
+    ) -> MaybeAwaitable[ShareGroupHeartbeatResponse]:
         """Process a member's heartbeat and return its epoch and any new assignment."""
         names = request.subscribed_topic_names
         code = self._check_access(context, GROUP_READ, request.group_id)
@@ -121,7 +123,7 @@ class ShareGroupApi:
             return ShareGroupHeartbeatResponse(error_code=code)
         if not 0 < len(request.member_id) <= MAX_MEMBER_ID_LENGTH:
             return ShareGroupHeartbeatResponse(error_code=ErrorCode.INVALID_REQUEST)
-        if names and not await may_describe_topics(names, context):
+        if names and not may_describe_topics(names, context):
             return ShareGroupHeartbeatResponse(error_code=ErrorCode.TOPIC_AUTHORIZATION_FAILED)
         heartbeat = ConsumerHeartbeatRequest(
             group_id=request.group_id,
@@ -133,35 +135,23 @@ class ShareGroupApi:
             client_host=f"/{context.client_host}",
             principal=context.principal,
         )
-        try:
-            validate_share_heartbeat(heartbeat)
-            result = await self._coordinator.share_group_heartbeat(heartbeat)
-        except CoordinatorError as exc:
-            code = exc.error_code
-            return ShareGroupHeartbeatResponse(error_code=code, error_message=str(exc) or code.text)
-        response = ShareGroupHeartbeatResponse(
-            member_id=result.member_id, member_epoch=result.epoch, heartbeat_interval_ms=result.heartbeat_interval_ms
-        )
-        if result.assignment is not None:
-            response.assignment = share_group_heartbeat.Assignment(
-                topic_partitions=[
-                    share_group_heartbeat.TopicPartitions(topic_id=topic_id, partitions=sorted(partitions))
-                    for topic_id, partitions in sorted(result.assignment.items())
-                ]
-            )
-        return response
+        return catch(CoordinatorError, partial(self._heartbeat, heartbeat), _build_heartbeat_error)
+
+    def _heartbeat(self, heartbeat: ConsumerHeartbeatRequest) -> MaybeAwaitable[ShareGroupHeartbeatResponse]:
+        validate_share_heartbeat(heartbeat)
+        return then(self._coordinator.share_group_heartbeat(heartbeat), _build_heartbeat_response)
 
     async def share_group_describe(
         self, request: ShareGroupDescribeRequest, context: RequestContext
     ) -> ShareGroupDescribeResponse:
         """Describe groups and their members, in request order."""
         descriptions = {
-            group_id: await self._describe_group(group_id, context, request.include_authorized_operations)
+            group_id: self._describe_group(group_id, context, request.include_authorized_operations)
             async for group_id in sliced(dict.fromkeys(request.group_ids))
         }
         return ShareGroupDescribeResponse(groups=[descriptions[group_id] for group_id in request.group_ids])
 
-    async def _describe_group(self, group_id: str, context: RequestContext, has_operations: bool) -> DescribedGroup:
+    def _describe_group(self, group_id: str, context: RequestContext, has_operations: bool) -> DescribedGroup:
         if code := self._check_access(context, GROUP_DESCRIBE, group_id):
             return DescribedGroup(group_id=group_id, error_code=code)
         try:
@@ -180,7 +170,7 @@ class ShareGroupApi:
         if has_operations:
             description.authorized_operations = context.authorized_operations(ResourceType.GROUP, group_id)
         topic_ids = set().union(*(member.assigned for member in members)) & image.topics_by_id.keys()
-        if await may_describe_topics((image.topics_by_id[topic_id].name for topic_id in topic_ids), context):
+        if may_describe_topics((image.topics_by_id[topic_id].name for topic_id in topic_ids), context):
             return description
         return DescribedGroup(
             group_id=group_id,
@@ -344,6 +334,25 @@ class ShareGroupApi:
             )
 
         return DeleteShareGroupOffsetsResponse(responses=[result(topic) for topic in request.topics])
+
+
+def _build_heartbeat_response(result: ConsumerHeartbeatResult) -> ShareGroupHeartbeatResponse:
+    response = ShareGroupHeartbeatResponse(
+        member_id=result.member_id, member_epoch=result.epoch, heartbeat_interval_ms=result.heartbeat_interval_ms
+    )
+    if result.assignment is not None:
+        response.assignment = share_group_heartbeat.Assignment(
+            topic_partitions=[
+                share_group_heartbeat.TopicPartitions(topic_id=topic_id, partitions=sorted(partitions))
+                for topic_id, partitions in sorted(result.assignment.items())
+            ]
+        )
+    return response
+
+
+def _build_heartbeat_error(error: CoordinatorError) -> ShareGroupHeartbeatResponse:
+    code = error.error_code
+    return ShareGroupHeartbeatResponse(error_code=code, error_message=str(error) or code.text)
 
 
 def _message(code: ErrorCode) -> str | None:

@@ -31,7 +31,7 @@ from odradek.broker.coordinator.group.consumer.member import EMPTY_ASSIGNMENT, C
 from odradek.broker.coordinator.group.coordinator import GroupCoordinator
 from odradek.broker.coordinator.group.streams.assignor import ASSIGNOR_NAME, Task
 from odradek.broker.coordinator.group.streams.group import NO_TASK_OFFSETS, StreamsGroup, TaskOffsets
-from odradek.broker.coordinator.group.streams.requests import parse_heartbeat
+from odradek.broker.coordinator.group.streams.requests import StreamsHeartbeatResult, parse_heartbeat
 from odradek.broker.coordinator.group.streams.tasks import to_task_ids
 from odradek.broker.coordinator.group.streams.topology import StatusCode, all_topics
 from odradek.broker.metadata.controller.base import Controller
@@ -41,7 +41,8 @@ from odradek.broker.metadata.errors import MetadataError, TopicAlreadyExists
 from odradek.broker.metadata.features import supports_streams_groups
 from odradek.broker.metadata.topic_names import INTERNAL_TOPICS
 from odradek.broker.network.route import RequestContext
-from odradek.broker.runtime.slicing import collect, sliced
+from odradek.broker.runtime.slicing import sliced
+from odradek.broker.runtime.waiting import MaybeAwaitable, catch, then
 from odradek.broker.security.acl import CLUSTER_CREATE, GROUP_DESCRIBE, GROUP_READ, TOPIC_CREATE, ResourceType
 from odradek.config.views import GroupCoordinatorConfig
 from odradek.protocol.codec.lazy import lazy_map
@@ -88,32 +89,41 @@ class StreamsGroupApi:
 
     # -- heartbeat --------------------------------------------------------------------------------------------------
 
-    async def streams_group_heartbeat(
+    def streams_group_heartbeat(
         self, request: StreamsGroupHeartbeatRequest, context: RequestContext
-    ) -> StreamsGroupHeartbeatResponse:
+    ) -> MaybeAwaitable[StreamsGroupHeartbeatResponse]:
         """Process a member's heartbeat, and return its epoch, any new tasks and the status of the group."""
         if code := self._check_member_access(request.group_id, context):
             return StreamsGroupHeartbeatResponse(error_code=code)
-        try:
-            if request.topology is not None:
-                names = dict.fromkeys(await collect(all_topics(request.topology.subtopologies)))
-                await _validate_topic_names(names)
-                if not await may_describe_topics(
-                    chain(names, self._find_newer_topics(request.group_id, request.topology.epoch)), context
-                ):
-                    return StreamsGroupHeartbeatResponse(error_code=ErrorCode.TOPIC_AUTHORIZATION_FAILED)
-            heartbeat = await parse_heartbeat(
-                request,
-                version=context.api_version,
-                client_id=context.client_id,
-                client_host=f"/{context.client_host}",
-                principal=context.principal,
-            )
-            response, missing_topics = await self._coordinator.streams_group_heartbeat(heartbeat)
-        except CoordinatorError as exc:
-            message = str(exc)[:MAX_MESSAGE_LENGTH] or exc.error_code.text
-            return StreamsGroupHeartbeatResponse(error_code=exc.error_code, error_message=message)
-        if missing_topics and (failure := await self._create_internal_topics(await collect(missing_topics), context)):
+        return catch(CoordinatorError, partial(self._heartbeat, request, context), _build_heartbeat_error)
+
+    def _heartbeat(
+        self, request: StreamsGroupHeartbeatRequest, context: RequestContext
+    ) -> MaybeAwaitable[StreamsGroupHeartbeatResponse]:
+        if request.topology is not None:
+            names = dict.fromkeys(all_topics(request.topology.subtopologies))
+            _validate_topic_names(names)
+            if not may_describe_topics(
+                chain(names, self._find_newer_topics(request.group_id, request.topology.epoch)), context
+            ):
+                return StreamsGroupHeartbeatResponse(error_code=ErrorCode.TOPIC_AUTHORIZATION_FAILED)
+        heartbeat = parse_heartbeat(
+            request,
+            version=context.api_version,
+            client_id=context.client_id,
+            client_host=f"/{context.client_host}",
+            principal=context.principal,
+        )
+        return then(
+            self._coordinator.streams_group_heartbeat(heartbeat),
+            lambda result: self._respond_after_creation(result, context) if result.missing_topics else result.response,
+        )
+
+    async def _respond_after_creation(
+        self, result: StreamsHeartbeatResult, context: RequestContext
+    ) -> StreamsGroupHeartbeatResponse:
+        response, topics = result.response, [topic async for topic in sliced(result.missing_topics)]
+        if failure := await self._create_internal_topics(topics, context):
             (status,) = (
                 each for each in response.status or () if each.status_code == StatusCode.MISSING_INTERNAL_TOPICS
             )
@@ -170,14 +180,12 @@ class StreamsGroupApi:
     ) -> StreamsGroupDescribeResponse:
         """Describe groups with their topologies and members, in request order."""
         descriptions = {
-            group_id: await self._describe(group_id, request, context)
+            group_id: self._describe(group_id, request, context)
             async for group_id in sliced(dict.fromkeys(request.group_ids))
         }
         return StreamsGroupDescribeResponse(groups=[descriptions[group_id] for group_id in request.group_ids])
 
-    async def _describe(
-        self, group_id: str, request: StreamsGroupDescribeRequest, context: RequestContext
-    ) -> DescribedGroup:
+    def _describe(self, group_id: str, request: StreamsGroupDescribeRequest, context: RequestContext) -> DescribedGroup:
         if not self._is_enabled():
             return DescribedGroup(group_id=group_id, error_code=ErrorCode.UNSUPPORTED_VERSION)
         if not context.is_authorized(GROUP_DESCRIBE, group_id):
@@ -192,7 +200,7 @@ class StreamsGroupApi:
             message = str(exc)[:MAX_MESSAGE_LENGTH] or exc.error_code.text
             return DescribedGroup(group_id=group_id, error_code=exc.error_code, error_message=message)
         description, topology = _describe_group(group), group.topology
-        if topology is not None and not await may_describe_topics(all_topics(topology.subtopologies.values()), context):
+        if topology is not None and not may_describe_topics(all_topics(topology.subtopologies.values()), context):
             return DescribedGroup(
                 group_id=group_id,
                 error_code=ErrorCode.TOPIC_AUTHORIZATION_FAILED,
@@ -205,12 +213,17 @@ class StreamsGroupApi:
         return description
 
 
-async def _validate_topic_names(names: Collection[str]) -> None:
+def _build_heartbeat_error(error: CoordinatorError) -> StreamsGroupHeartbeatResponse:
+    code = error.error_code
+    return StreamsGroupHeartbeatResponse(error_code=code, error_message=str(error)[:MAX_MESSAGE_LENGTH] or code.text)
+
+
+def _validate_topic_names(names: Collection[str]) -> None:
     if prohibited := list(filter(INTERNAL_TOPICS.__contains__, names)):
         raise StreamsInvalidTopology(
             f"Use of Kafka internal topics {','.join(prohibited)} in a Kafka Streams topology is prohibited."
         )
-    if invalid := [name[:MAX_MESSAGE_LENGTH] async for name in sliced(names) if not is_valid_topic_name(name)]:
+    if invalid := [name[:MAX_MESSAGE_LENGTH] for name in names if not is_valid_topic_name(name)]:
         raise StreamsInvalidTopology(f"Topic names {','.join(invalid[:1000])} are not valid topic names.")
 
 

@@ -11,9 +11,10 @@ from __future__ import annotations
 
 import asyncio
 import uuid
-from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from functools import cached_property
-from typing import TYPE_CHECKING, TypeVar
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import partial
+from operator import methodcaller
+from typing import TYPE_CHECKING, ClassVar, Final, Protocol, TypeVar
 
 from odradek.broker.coordinator.errors import (
     CoordinatorError,
@@ -35,21 +36,17 @@ from odradek.broker.coordinator.group.classic.requests import (
     SyncRequest,
     SyncResult,
 )
+from odradek.broker.coordinator.group.commits import CommitRequest
 from odradek.broker.coordinator.group.consumer.context import ConsumerGroupContext
 from odradek.broker.coordinator.group.consumer.requests import (
     JOIN_GROUP_MEMBER_EPOCH,
     ConsumerHeartbeatRequest,
     ConsumerHeartbeatResult,
 )
-from odradek.broker.coordinator.group.limits import AnyGroup, request_bytes
-from odradek.broker.coordinator.group.offsets import (
-    OffsetFetchTopicQuery,
-    OffsetFetchTopicResult,
-    OffsetMetadataManager,
-)
+from odradek.broker.coordinator.group.limits import AnyGroup
+from odradek.broker.coordinator.group.offsets import OffsetMetadataManager
 from odradek.broker.coordinator.group.records import CommittedOffset
-from odradek.broker.coordinator.group.shard import CommitRequest, GroupCoordinatorShard
-from odradek.broker.coordinator.group.sizes import ENTRY_BYTES
+from odradek.broker.coordinator.group.shard import GroupCoordinatorShard
 from odradek.broker.coordinator.runtime.base import Coordinator
 from odradek.broker.coordinator.runtime.context import TransactionalWrite
 from odradek.broker.coordinator.runtime.interfaces import CoordinatorLog, CoordinatorResult, TaskSpawner
@@ -58,12 +55,12 @@ from odradek.broker.coordinator.runtime.timers import TimeSource
 from odradek.broker.metadata.image import GROUP_RESOURCE, NO_LEADER, MetadataDelta, MetadataImage
 from odradek.broker.partition.errors import NotLeader, PartitionError
 from odradek.broker.partition.partition import TransactionMarker
-from odradek.broker.partition.transactions import NO_SEQUENCE, TransactionalProducer, TransactionVerifier
+from odradek.broker.partition.transactions import NO_SEQUENCE, TransactionalProducer, VerificationResults
 from odradek.broker.runtime.executors import RunInExecutor
 from odradek.broker.runtime.limits import ResourceLimits
-from odradek.broker.runtime.slicing import collect, sliced
+from odradek.broker.runtime.slicing import TimeSlice
 from odradek.broker.runtime.state_budget import StateKind, StateSource
-from odradek.broker.runtime.waiting import resolve
+from odradek.broker.runtime.waiting import MaybeAwaitable, catch, then
 from odradek.config.builders import build_per_group_config
 from odradek.config.constants import ANONYMOUS_PRINCIPAL
 from odradek.config.views import ConsumerGroupConfig, GroupCoordinatorConfig, PerGroupConfig
@@ -82,14 +79,20 @@ if TYPE_CHECKING:
     from odradek.config.streams_groups import StreamsGroupConfig
 
 R = TypeVar("R")
-T = TypeVar("T")
 
-MAX_CHUNK_KEY_BYTES = 4 * 1024 * 1024
-"""Limits the chunks of a group with a very long id, which every record repeats."""
-GROUPS_PER_DELETION = 200
-MAX_INLINE_TOPIC_HASHES = 1000
+GROUPS_PER_DELETION: Final = 200
+MAX_INLINE_TOPIC_HASHES: Final = 1000
 
-NO_LEADER_EPOCH = -1
+NO_LEADER_EPOCH: Final = -1
+
+
+class Verifier(Protocol):
+    """Verifies transactional writes. Implemented by `TransactionVerifier`."""
+
+    def verify(
+        self, producer: TransactionalProducer, sequences: dict[TopicPartition, int], /
+    ) -> MaybeAwaitable[VerificationResults]:
+        """Return a guard or an error code for each partition."""
 
 
 def random_member_uuid(rng: Rng) -> str:
@@ -115,8 +118,8 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
         shards_move: Whether shards move between brokers, and so may miss the deletion of a topic.
     """
 
-    NAME = "group-coordinator"
-    TOPIC = CONSUMER_OFFSETS_TOPIC
+    NAME: ClassVar[str] = "group-coordinator"
+    TOPIC: ClassVar[str] = CONSUMER_OFFSETS_TOPIC
 
     def __init__(
         self,
@@ -127,7 +130,7 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
         time_source: TimeSource,
         config: GroupCoordinatorConfig,
         internal_topics: InternalTopicCreator,
-        verifier: TransactionVerifier,
+        verifier: Verifier,
         now_ms: Callable[[], int],
         new_uuid: Callable[[], str],
         image: Callable[[], MetadataImage],
@@ -149,6 +152,7 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
         self._share_config = share_config
         self._streams_config = streams_config
         self._persister = persister
+        self._share_groups: ShareGroupService | None = None
         self._list_end_offsets = list_end_offsets
         self._context = ConsumerGroupContext(
             config=config,
@@ -263,10 +267,9 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
             self._consumer_config(), self._image().configs.get((GROUP_RESOURCE, group_id), {})
         )
 
-    async def _ensure_topic_and_get_partition(self, group_id: str) -> int:
-        if self.is_internal_topic_missing and not await self.ensure_topic():
+    async def _create_topic(self) -> None:
+        if self._is_closed or not await self.ensure_topic():
             raise CoordinatorNotAvailable
-        return self.partition_for(group_id)
 
     # -- membership -------------------------------------------------------------------------------------------------
 
@@ -286,21 +289,22 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
         _validate_group_id(request.group_id)
         if not self._config.min_session_timeout_ms <= request.session_timeout_ms <= self._config.max_session_timeout_ms:
             raise InvalidSessionTimeout
-        partition = await self._ensure_topic_and_get_partition(request.group_id)
+        if self.is_internal_topic_missing:
+            await self._create_topic()
         group_id = request.group_id
+        partition = self.partition_for(group_id)
         while self._runtime.get_shard(partition).has_replaceable_group(group_id):
             await self._runtime.execute(
                 partition,
                 lambda shard: shard.delete_replaceable_group(group_id),
                 tenant=request.principal,
-                size_bytes=len(group_id),
+                request=group_id,
             )
         return await self._execute_and_await_response(
             partition,
             lambda shard, respond: shard.join(request, respond),
             lambda code: JoinResult(code, request.member_id),
-            principal=request.principal,
-            size_bytes=request_bytes(request),
+            request,
         )
 
     async def sync(self, request: SyncRequest) -> SyncResult:
@@ -314,14 +318,9 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
             UnknownMemberId: The offsets topic does not exist.
         """
         _validate_group_id(request.group_id)
-        partition = self._partition_for_member_request(request.group_id)
-        size_bytes = _fields_bytes(request) + sum(map(_fields_bytes, request.assignments.items()))
+        partition = self._resolve_partition(request.group_id, UnknownMemberId)
         return await self._execute_and_await_response(
-            partition,
-            lambda shard, respond: shard.sync(request, respond),
-            SyncResult,
-            principal=request.principal,
-            size_bytes=size_bytes,
+            partition, lambda shard, respond: shard.sync(request, respond), SyncResult, request
         )
 
     async def _execute_and_await_response(
@@ -329,9 +328,7 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
         partition: int,
         operation: Callable[[GroupCoordinatorShard, Callable[[R], None]], CoordinatorResult[None]],
         build_error_response: Callable[[ErrorCode], R],
-        *,
-        principal: str,
-        size_bytes: int,
+        request: JoinRequest | SyncRequest,
     ) -> R:
         """Run `operation` on the shard for a JoinGroup or SyncGroup request and wait for its response.
 
@@ -342,9 +339,9 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
         try:
             write_future = self._runtime.schedule(
                 partition,
-                lambda shard: operation(shard, lambda response: _complete_future(response_future, response)),
-                tenant=principal,
-                size_bytes=size_bytes,
+                lambda shard: operation(shard, partial(_complete_future, response_future)),
+                tenant=request.principal,
+                request=request,
             )
         except WriteFailed as error:
             _complete_future(response_future, build_error_response(error.error_code))
@@ -367,14 +364,14 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
         elif error is not None and not response_future.done():
             response_future.set_exception(error)
 
-    async def heartbeat(
+    def heartbeat(
         self,
         group_id: str,
         member_id: str,
         group_instance_id: str | None,
         generation_id: int,
         principal: str = ANONYMOUS_PRINCIPAL,
-    ) -> ErrorCode:
+    ) -> MaybeAwaitable[ErrorCode]:
         """Handle a classic Heartbeat and reset the member's session timeout.
 
         Args:
@@ -388,13 +385,13 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
             CoordinatorError: The group id, member id, instance id or generation is invalid.
         """
         _validate_group_id(group_id)
-        partition = self._partition_for_member_request(group_id)
+        partition = self._resolve_partition(group_id, UnknownMemberId)
         try:
-            return await self._runtime.execute(
+            return self._runtime.schedule(
                 partition,
                 lambda shard: shard.heartbeat(group_id, member_id, group_instance_id, generation_id),
                 tenant=principal,
-                size_bytes=len(group_id) + len(member_id) + len(group_instance_id or ""),
+                request=(group_id, member_id, group_instance_id),
             )
         except CoordinatorLoadInProgress:
             return ErrorCode.NONE
@@ -412,22 +409,13 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
         """
         _validate_group_id(group_id)
         if self.is_internal_topic_missing:
-            return await collect(
-                LeaveResult(m.member_id, m.group_instance_id, ErrorCode.UNKNOWN_MEMBER_ID) for m in leaving
-            )
+            return [LeaveResult(m.member_id, m.group_instance_id, ErrorCode.UNKNOWN_MEMBER_ID) for m in leaving]
         partition = self.partition_for(group_id)
-        return await _run_in_chunks(
-            group_id,
-            leaving,
-            lambda chunk: self._runtime.execute(
-                partition,
-                lambda shard: shard.leave(group_id, chunk),
-                tenant=principal,
-                size_bytes=len(group_id) + sum(map(_fields_bytes, chunk)),
-            ),
+        return await self._runtime.execute(
+            partition, lambda shard: shard.leave(group_id, leaving), tenant=principal, request=(group_id, leaving)
         )
 
-    async def consumer_group_heartbeat(self, request: ConsumerHeartbeatRequest) -> ConsumerHeartbeatResult:
+    def consumer_group_heartbeat(self, request: ConsumerHeartbeatRequest) -> MaybeAwaitable[ConsumerHeartbeatResult]:
         """Handle ConsumerGroupHeartbeat. A joining member creates the group if necessary.
 
         Args:
@@ -439,15 +427,16 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
         Raises:
             CoordinatorError: The heartbeat is rejected; see `ConsumerMembershipHandler.heartbeat`.
         """
-        partition = await self._prepare_heartbeat(request, request.topic_names)
-        return await self._runtime.execute(
-            partition,
-            lambda shard: shard.consumer_group_heartbeat(request),
-            tenant=request.principal,
-            size_bytes=request_bytes(request),
+
+        def heartbeat(shard: GroupCoordinatorShard) -> CoordinatorResult[ConsumerHeartbeatResult]:
+            return shard.consumer_group_heartbeat(request)
+
+        return then(
+            self._prepare_heartbeat(request, request.topic_names),
+            lambda partition: self._runtime.schedule(partition, heartbeat, tenant=request.principal, request=request),
         )
 
-    async def share_group_heartbeat(self, request: ConsumerHeartbeatRequest) -> ConsumerHeartbeatResult:
+    def share_group_heartbeat(self, request: ConsumerHeartbeatRequest) -> MaybeAwaitable[ConsumerHeartbeatResult]:
         """Handle ShareGroupHeartbeat. A joining member creates the group if necessary.
 
         Args:
@@ -459,10 +448,11 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
         Raises:
             CoordinatorError: The heartbeat is rejected; see `ShareGroupManager.heartbeat`.
         """
-        await self._prepare_heartbeat(request, request.topic_names)
-        return await self.share_groups.heartbeat(request)
+        return then(
+            self._prepare_heartbeat(request, request.topic_names), lambda _: self.share_groups.heartbeat(request)
+        )
 
-    async def streams_group_heartbeat(self, request: StreamsHeartbeatRequest) -> StreamsHeartbeatResult:
+    def streams_group_heartbeat(self, request: StreamsHeartbeatRequest) -> MaybeAwaitable[StreamsHeartbeatResult]:
         """Handle StreamsGroupHeartbeat. A joining member creates the group if necessary.
 
         Args:
@@ -474,128 +464,121 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
         Raises:
             CoordinatorError: The heartbeat is rejected; see `StreamsGroupManager.heartbeat`.
         """
-        topology = request.topology
-        return await self._runtime.execute(
-            await self._prepare_heartbeat(request.common, None if topology is None else topology.required_topics),
-            lambda shard: shard.streams_manager.heartbeat(request),
-            tenant=request.common.principal,
-            size_bytes=request.size_bytes,
+        common, topology = request.common, request.topology
+
+        def heartbeat(shard: GroupCoordinatorShard) -> CoordinatorResult[StreamsHeartbeatResult]:
+            return shard.streams_manager.heartbeat(request)
+
+        return then(
+            self._prepare_heartbeat(common, None if topology is None else topology.required_topics),
+            lambda partition: self._runtime.schedule(partition, heartbeat, tenant=common.principal, request=request),
         )
 
-    async def _prepare_heartbeat(self, request: ConsumerHeartbeatRequest, topic_names: frozenset[str] | None) -> int:
-        if request.epoch == JOIN_GROUP_MEMBER_EPOCH:
-            partition = await self._ensure_topic_and_get_partition(request.group_id)
-        else:
-            partition = self.partition_for(request.group_id)
+    def _prepare_heartbeat(
+        self, request: ConsumerHeartbeatRequest, topic_names: frozenset[str] | None
+    ) -> MaybeAwaitable[int]:
+        """Return the group's partition, once the offsets topic exists and a large subscription has been hashed."""
+        if request.epoch == JOIN_GROUP_MEMBER_EPOCH and self.is_internal_topic_missing:
+            return then(self._create_topic(), lambda _: self._prepare_heartbeat(request, topic_names))
+        partition = self.partition_for(request.group_id)
         if topic_names and len(topic_names) > MAX_INLINE_TOPIC_HASHES:
-            await self._context.topic_hashes.preload(topic_names, self._context.image)
+            return then(self._context.topic_hashes.preload(topic_names, self._image), lambda _: partition)
         return partition
 
-    @cached_property
+    @property
     def share_groups(self) -> ShareGroupService:
         """The requests that change or read the state of share-partitions, imported on first use."""
-        from odradek.broker.coordinator.group.share.service import ShareGroupService
+        if self._share_groups is None:
+            from odradek.broker.coordinator.group.share.service import ShareGroupService
 
-        async def execute(
-            group_id: str,
-            operation: Callable[[ShareGroupManager], CoordinatorResult[R]],
-            principal: str,
-            size_bytes: int = 0,
-        ) -> R:
-            return await self._runtime.execute(
-                self.partition_for(group_id),
-                lambda shard: operation(shard.share_manager),
-                tenant=principal,
-                size_bytes=len(group_id) + size_bytes,
+            self._share_groups = ShareGroupService(
+                schedule=self._schedule_share_operation,
+                flush=self._flush,
+                tasks=self._tasks,
+                persister=self._persister,
+                list_end_offsets=self._list_end_offsets,
             )
+        return self._share_groups
 
-        async def flush(group_id: str) -> None:
-            try:
-                await self._log.flush(self.partition_for(group_id))
-            except (PartitionError, StorageError) as failure:
-                raise CoordinatorNotAvailable from failure
-
-        return ShareGroupService(
-            execute=execute,
-            flush=flush,
-            tasks=self._tasks,
-            persister=self._persister,
-            list_end_offsets=self._list_end_offsets,
+    def _schedule_share_operation(
+        self,
+        group_id: str,
+        operation: Callable[[ShareGroupManager], CoordinatorResult[R]],
+        principal: str,
+        request: object = None,
+    ) -> MaybeAwaitable[R]:
+        partition = self.partition_for(group_id)
+        return self._runtime.schedule(
+            partition, lambda shard: operation(shard.share_manager), tenant=principal, request=request or group_id
         )
 
-    def _partition_for_member_request(self, group_id: str) -> int:
-        """Return the group's partition, raising UnknownMemberId if the offsets topic does not exist."""
+    async def _flush(self, group_id: str) -> None:
         try:
-            return self.partition_for(group_id)
-        except GroupIdNotFound:
-            raise UnknownMemberId from None
+            await self._log.flush(self.partition_for(group_id))
+        except (PartitionError, StorageError) as failure:
+            raise CoordinatorNotAvailable from failure
 
     # -- offsets ----------------------------------------------------------------------------------------------------
 
-    async def commit_offsets(self, request: CommitRequest) -> list[ErrorCode]:
+    def commit_offsets(self, request: CommitRequest) -> MaybeAwaitable[list[ErrorCode]]:
         """Handle OffsetCommit, returning once the records are committed.
 
         Returns:
-            One error code per entry, in request order.
+            One error code per offset, in request order.
 
         Raises:
             CoordinatorError: The group or member fails validation.
         """
-        if len(request.entries) > _chunk_size(request.group_id):
-            return await _run_in_chunks(
-                request.group_id, request.entries, lambda chunk: self.commit_offsets(request._replace(entries=chunk))
-            )
-        if request.generation_id < 0:
-            partition = await self._ensure_topic_and_get_partition(request.group_id)
-        else:
-            partition = self.partition_for(request.group_id)
-        return await self._runtime.execute(
-            partition,
-            lambda shard: shard.commit_offsets(request),
+        if not self._partition_count:
+            if request.generation_id >= 0 and self.is_internal_topic_missing:
+                raise GroupIdNotFound(request.group_id)
+            return then(self._create_topic(), lambda _: self.commit_offsets(request))
+        return self._runtime.schedule(
+            partition_for(request.group_id, self._partition_count),
+            methodcaller("commit_offsets", request),
             is_batchable=True,
             tenant=request.principal,
-            size_bytes=_commit_bytes(request),
+            request=request,
         )
 
-    async def commit_transactional_offsets(
+    def commit_transactional_offsets(
         self, request: CommitRequest, producer: TransactionalProducer
-    ) -> list[ErrorCode]:
+    ) -> MaybeAwaitable[list[ErrorCode]]:
         """Handle TxnOffsetCommit. The offsets take effect when the transaction commits.
 
         The transaction coordinator checks that the group's `__consumer_offsets` partition is part of the transaction,
         or adds it. The member is validated after that.
 
         Returns:
-            One error code per entry, in request order.
+            One error code per offset, in request order.
 
         Raises:
             TransactionVerificationFailed: The transaction could not be verified.
             CoordinatorError: The group or member fails validation.
         """
-        if len(request.entries) > _chunk_size(request.group_id):
-            return await _run_in_chunks(
-                request.group_id,
-                request.entries,
-                lambda chunk: self.commit_transactional_offsets(request._replace(entries=chunk), producer),
-            )
         _validate_group_id(request.group_id)
-        partition = await self._ensure_topic_and_get_partition(request.group_id)
-        shard = self._runtime.get_shard(partition)
-        tp = TopicPartition(CONSUMER_OFFSETS_TOPIC, partition)
-        verification = (await resolve(self._verifier.verify(producer, {tp: NO_SEQUENCE})))[tp]
-        if isinstance(verification, ErrorCode):
-            raise TransactionVerificationFailed(verification)
-        if self._runtime.get_shard(partition) is not shard:  # a reopened log would reject the guard with a fatal error
-            raise NotCoordinator
-        return await self._runtime.execute(
-            partition,
-            lambda shard: shard.commit_transactional_offsets(request),
-            transaction=TransactionalWrite(producer.producer_id, producer.producer_epoch, verification),
-            tenant=request.principal,
-            size_bytes=_commit_bytes(request),
-        )
+        if self.is_internal_topic_missing:
+            return then(self._create_topic(), lambda _: self.commit_transactional_offsets(request, producer))
+        tp = TopicPartition(CONSUMER_OFFSETS_TOPIC, self.partition_for(request.group_id))
+        shard = self._runtime.get_shard(tp.partition)
 
-    async def end_transaction(self, partition: int, marker: TransactionMarker) -> None:
+        def commit(verifications: VerificationResults) -> MaybeAwaitable[list[ErrorCode]]:
+            verification = verifications[tp]
+            if isinstance(verification, ErrorCode):
+                raise TransactionVerificationFailed(verification)
+            if self._runtime.get_shard(tp.partition) is not shard:
+                raise NotCoordinator  # a reopened log would reject the guard with a fatal error
+            return self._runtime.schedule(
+                tp.partition,
+                lambda current: current.commit_offsets(request, is_transactional=True),
+                transaction=TransactionalWrite(producer.producer_id, producer.producer_epoch, verification),
+                tenant=request.principal,
+                request=request,
+            )
+
+        return then(self._verifier.verify(producer, {tp: NO_SEQUENCE}), commit)
+
+    def end_transaction(self, partition: int, marker: TransactionMarker) -> MaybeAwaitable[None]:
         """Write a transaction marker, then apply or discard the transaction's pending offsets.
 
         Partition and storage errors from the append propagate unchanged.
@@ -606,53 +589,44 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
         Raises:
             NotLeader: The partition has no active shard on this broker.
         """
-        try:
-            await self._runtime.execute(partition, lambda shard: CoordinatorResult(None), transaction=marker)
-        except CoordinatorError as error:
-            raise NotLeader(NO_LEADER, NO_LEADER_EPOCH) from error
+        return catch(
+            CoordinatorError,
+            lambda: self._runtime.schedule(partition, lambda shard: CoordinatorResult(None), transaction=marker),
+            _raise_not_leader,
+        )
 
-    async def fetch_offsets(
+    def fetch_offsets(
         self,
         group_id: str,
-        topics: Sequence[OffsetFetchTopicQuery] | None,
         *,
         require_stable: bool,
         member_id: str | None = None,
         member_epoch: int = -1,
         principal: str = ANONYMOUS_PRINCIPAL,
-    ) -> Collection[OffsetFetchTopicResult]:
-        """Handle OffsetFetch for one group.
+        request: object = None,
+    ) -> MaybeAwaitable[OffsetMetadataManager]:
+        """Validate an OffsetFetch for one group, and return the offsets of the group's shard for reading.
 
         Args:
-            topics: Partitions to fetch, or None for all committed offsets.
-            require_stable: Wait for in-flight writes and flag partitions with pending transactional commits.
+            require_stable: Whether to wait for the writes in flight.
             member_id: Consumer group member to validate, or None.
             member_epoch: That member's epoch, or -1.
-
-        Returns:
-            Offsets by topic. Partitions without a commit have offset -1.
+            request: The data that the caller keeps while it waits.
 
         Raises:
             CoordinatorError: The member is unknown or its epoch is not current.
         """
         if self.is_internal_topic_missing:
-            return OffsetMetadataManager().fetch(group_id, topics or (), require_stable=False)
+            return OffsetMetadataManager()
         partition = self.partition_for(group_id)
-
-        def fetch(shard: GroupCoordinatorShard) -> Collection[OffsetFetchTopicResult]:
-            if (group := shard.find_modern_group(group_id)) is not None:
-                group.validate_offset_fetch(member_id=member_id, epoch=member_epoch)
-            if topics is None:
-                return shard.offsets.fetch_all(group_id, require_stable=require_stable)
-            return shard.offsets.fetch(group_id, topics, require_stable=require_stable)
-
-        if require_stable:
-            size_bytes = len(group_id) + len(member_id or "")
-            size_bytes += sum(len(query.topic) + ENTRY_BYTES * (1 + len(query.partitions)) for query in topics or ())
-            return await self._runtime.execute(
-                partition, lambda shard: CoordinatorResult(fetch(shard)), tenant=principal, size_bytes=size_bytes
-            )
-        return fetch(self._runtime.get_shard(partition))
+        if not require_stable:
+            return self._runtime.get_shard(partition).get_offsets(group_id, member_id, member_epoch)
+        return self._runtime.schedule(
+            partition,
+            lambda shard: CoordinatorResult(shard.get_offsets(group_id, member_id, member_epoch)),
+            tenant=principal,
+            request=request,
+        )
 
     async def delete_offsets(
         self, group_id: str, partitions: Sequence[tuple[str, int]], principal: str = ANONYMOUS_PRINCIPAL
@@ -669,15 +643,11 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
         """
         _validate_group_id(group_id)
         partition = self.partition_for(group_id)
-        codes = await _run_in_chunks(
-            group_id,
-            partitions,
-            lambda chunk: self._runtime.execute(
-                partition,
-                lambda shard: shard.delete_offsets(group_id, chunk),
-                tenant=principal,
-                size_bytes=len(group_id) + sum(map(_fields_bytes, chunk)),
-            ),
+        codes = await self._runtime.execute(
+            partition,
+            lambda shard: shard.delete_offsets(group_id, partitions),
+            tenant=principal,
+            request=(group_id, partitions),
         )
         if ErrorCode.NONE in codes:
             self._limits.state.invalidate()
@@ -783,14 +753,14 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
         if not partition_count:
             return codes
         by_partition: dict[int, list[str]] = {}
-        async for group_id in sliced(codes):
+        time_slice = TimeSlice()
+        for group_id in codes:
             by_partition.setdefault(partition_for(group_id, partition_count), []).append(group_id)
         for partition, partition_group_ids in by_partition.items():
             for start in range(0, len(partition_group_ids), GROUPS_PER_DELETION):
+                await time_slice.maybe_yield()
                 chunk = partition_group_ids[start : start + GROUPS_PER_DELETION]
                 codes.update(await self._delete_groups_in_partition(partition, chunk, principal))
-                if len(codes) > 1:
-                    await asyncio.sleep(0)
         if ErrorCode.NONE in codes.values():
             self._limits.state.invalidate()
         return codes
@@ -800,10 +770,7 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
     ) -> dict[str, ErrorCode]:
         try:
             codes = await self._runtime.execute(
-                partition,
-                lambda shard: shard.delete_groups(group_ids),
-                tenant=principal,
-                size_bytes=_fields_bytes(group_ids),
+                partition, lambda shard: shard.delete_groups(group_ids), tenant=principal, request=group_ids
             )
         except CoordinatorError as error:
             return dict.fromkeys(group_ids, error.error_code)
@@ -817,29 +784,8 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
         return codes
 
 
-def _fields_bytes(fields: Iterable[object]) -> int:
-    return ENTRY_BYTES + sum([len(field) for field in fields if isinstance(field, (str, bytes))])
-
-
-def _commit_bytes(request: CommitRequest) -> int:
-    size = len(request.group_id) + len(request.member_id) + len(request.group_instance_id or "")
-    return size + sum([2 * ENTRY_BYTES + len(entry.metadata) for entry in request.entries])
-
-
-def _chunk_size(group_id: str) -> int:
-    return min(2_000, MAX_CHUNK_KEY_BYTES // (len(group_id) + 1))
-
-
-async def _run_in_chunks(
-    group_id: str, items: Sequence[T], run: Callable[[Sequence[T]], Awaitable[list[R]]]
-) -> list[R]:
-    """Split a request into operations that each block the event loop briefly. A failure keeps the earlier ones."""
-    size = _chunk_size(group_id)
-    results = await run(items[:size])
-    for start in range(size, len(items), size):
-        await asyncio.sleep(0)
-        results += await run(items[start : start + size])
-    return results
+def _raise_not_leader(error: CoordinatorError) -> None:
+    raise NotLeader(NO_LEADER, NO_LEADER_EPOCH)
 
 
 def _validate_group_id(group_id: str) -> None:

@@ -1,4 +1,4 @@
-"""Admission checks for classic groups, and memory estimates for the members and requests of all groups.
+"""Admission checks for classic groups, and memory estimates for the members of all groups.
 
 All state is counted under its group id. The `admit` functions raise CoordinatorError if the growth does not fit.
 """
@@ -17,7 +17,6 @@ from odradek.broker.coordinator.group.consumer.limits import (
     reserved_bytes,
     target_bytes,
 )
-from odradek.broker.coordinator.group.consumer.requests import ConsumerHeartbeatRequest
 from odradek.broker.coordinator.group.consumer_protocol import CONSUMER_PROTOCOL_TYPE, count_subscribed_topics
 from odradek.broker.coordinator.group.sizes import ENTRY_BYTES, MIN_METADATA_BYTES, member_bytes, topic_names_bytes
 from odradek.broker.coordinator.runtime.budget import admit_group, admit_state, check_state
@@ -80,19 +79,6 @@ def measure_members(group: AnyGroup) -> Iterator[int]:
                 assignment_bytes(group.target_assignment(member)),
                 min_assignment_bytes(group, member),
             )
-
-
-def request_bytes(request: JoinRequest | ConsumerHeartbeatRequest) -> int:
-    """Estimate the memory of a queued request."""
-    texts = (request.group_id, request.member_id, request.client_id)
-    if isinstance(request, JoinRequest):
-        return member_bytes(
-            (*texts, request.group_instance_id, request.protocol_type, request.reason), request.protocols
-        )
-    size = member_bytes(
-        (*texts, request.instance_id, request.rack_id, request.topic_regex), (), request.topic_names or ()
-    )
-    return size + (assignment_bytes(request.owned_partitions) if request.owned_partitions else 0)
 
 
 def _find_member(group: ClassicGroup, member_id: str, instance_id: str | None) -> ClassicGroupMember | None:

@@ -12,16 +12,15 @@ Mirrors Kafka's OffsetMetadataManager.
 from __future__ import annotations
 
 import logging
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping
 from sys import getsizeof
-from typing import Final, NamedTuple
+from typing import Final
 
 from odradek.broker.coordinator.group.classic.group import ClassicGroup, ClassicGroupState
 from odradek.broker.coordinator.group.consumer.group import ConsumerGroup
 from odradek.broker.coordinator.group.records import NO_TIMESTAMP, CommittedOffset, OffsetKey, offset_tombstone
 from odradek.broker.coordinator.runtime.interfaces import CoordinatorRecord
 from odradek.broker.metadata.image import MetadataImage
-from odradek.protocol.codec.lazy import lazy_collection
 from odradek.protocol.uuids import ZERO_UUID
 
 logger = logging.getLogger(__name__)
@@ -31,42 +30,12 @@ TOPIC_BYTES: Final = 450
 """The estimated memory for each topic of a group, excluding its name and offsets."""
 SHORT_METADATA_BYTES: Final = 113
 """Metadata of up to 64 ASCII characters counts as this size, so that ordinary commits continue at the limit."""
-NO_OFFSET = -1
+NO_OFFSET: Final = -1
 
 PartitionOffsets = dict[int, CommittedOffset]
 TopicOffsets = dict[str, PartitionOffsets]
 
-_EMPTY_TOPICS: TopicOffsets = {}
-
-
-class OffsetFetchPartitionResult(NamedTuple):
-    """The OffsetFetch result for one partition.
-
-    `offset` is -1 if no offset is committed or `is_unstable` is True. `is_unstable` means that the request requires
-    stable offsets and the partition has a pending transactional commit.
-    """
-
-    partition: int
-    offset: int = NO_OFFSET
-    leader_epoch: int = -1
-    metadata: str = ""
-    is_unstable: bool = False
-
-
-class OffsetFetchTopicResult(NamedTuple):
-    """The OffsetFetch results for one topic."""
-
-    topic: str
-    topic_id: bytes
-    partitions: Collection[OffsetFetchPartitionResult]
-
-
-class OffsetFetchTopicQuery(NamedTuple):
-    """The requested partitions of one topic. `topic_id` is the zero UUID if unknown."""
-
-    topic: str
-    topic_id: bytes
-    partitions: Sequence[int]
+_EMPTY_TOPICS: Final[TopicOffsets] = {}
 
 
 class OffsetMetadataManager:
@@ -76,6 +45,7 @@ class OffsetMetadataManager:
         # Modified only during replay.
         self._offsets_by_group: dict[str, TopicOffsets] = {}
         self._pending_by_producer: dict[int, dict[OffsetKey, CommittedOffset]] = {}
+        self._pending_counts: dict[OffsetKey, int] = {}  # how many producers have a pending offset for each key
         self._open_transactions_by_group: dict[str, set[int]] = {}
 
     # -- reading ----------------------------------------------------------------------------------------------------
@@ -102,55 +72,12 @@ class OffsetMetadataManager:
 
     def is_pending(self, key: OffsetKey) -> bool:
         """Return whether the partition has a pending transactional commit."""
-        producer_ids = self._open_transactions_by_group.get(key.group_id, ())
-        return any(key in self._pending_by_producer.get(producer_id, ()) for producer_id in producer_ids)
+        return key in self._pending_counts
 
-    def fetch(
-        self, group_id: str, topics: Sequence[OffsetFetchTopicQuery], *, require_stable: bool
-    ) -> Collection[OffsetFetchTopicResult]:
-        """Return the committed offsets of the given partitions, in request order.
-
-        The result of a long query is lazy: its offsets are read while the response is encoded.
-
-        Args:
-            group_id: The group, which need not exist.
-            require_stable: Whether to mark a partition as unstable while a transaction has a pending offset for it
-                (KIP-447).
-        """
-        return lazy_collection(lambda query: self._fetch_topic(group_id, query, query.topic_id, require_stable), topics)
-
-    def fetch_all(self, group_id: str, *, require_stable: bool) -> Collection[OffsetFetchTopicResult]:
-        """Return all committed offsets of a group, sorted by topic and partition."""
-        topics = dict(self._offsets_by_group.get(group_id, _EMPTY_TOPICS))
-
-        def fetch_topic(topic: str) -> OffsetFetchTopicResult:
-            query = OffsetFetchTopicQuery(topic, ZERO_UUID, sorted(topics[topic]))
-            return self._fetch_topic(group_id, query, _find_topic_id(topics[topic]), require_stable)
-
-        return lazy_collection(fetch_topic, sorted(topics))
-
-    def _fetch_topic(
-        self, group_id: str, query: OffsetFetchTopicQuery, topic_id: bytes, require_stable: bool
-    ) -> OffsetFetchTopicResult:
-        """The offsets of a long query are read later, while the response is encoded."""
-
-        def fetch_partition(partition: int) -> OffsetFetchPartitionResult:
-            committed = self.get_group_offsets(group_id).get(query.topic, {}).get(partition)
-            key = OffsetKey(group_id, query.topic, partition)
-            return self._partition_result(
-                key, _filter_by_topic_id(committed, query.topic_id), require_stable=require_stable
-            )
-
-        return OffsetFetchTopicResult(query.topic, topic_id, lazy_collection(fetch_partition, query.partitions))
-
-    def _partition_result(
-        self, key: OffsetKey, committed: CommittedOffset | None, *, require_stable: bool
-    ) -> OffsetFetchPartitionResult:
-        if require_stable and self._open_transactions_by_group and self.is_pending(key):
-            return OffsetFetchPartitionResult(key.partition, is_unstable=True)
-        if committed is None:
-            return OffsetFetchPartitionResult(key.partition)
-        return OffsetFetchPartitionResult(key.partition, committed.offset, committed.leader_epoch, committed.metadata)
+    def get(self, group_id: str, topic: str, partition: int, topic_id: bytes = ZERO_UUID) -> CommittedOffset | None:
+        """Return a committed offset, or None if there is none or it belongs to another topic with the same name."""
+        partitions = self._offsets_by_group.get(group_id, _EMPTY_TOPICS).get(topic)
+        return None if partitions is None else _filter_by_topic_id(partitions.get(partition), topic_id)
 
     # -- memory estimates --
 
@@ -206,7 +133,7 @@ class OffsetMetadataManager:
         """Return whether a committed or pending offset of a key belongs to another topic with the same name."""
         producer_ids = self._open_transactions_by_group[key.group_id]
         offsets = [self._pending_by_producer[producer_id].get(key) for producer_id in producer_ids]
-        offsets.append(self.get_group_offsets(key.group_id).get(key.topic, {}).get(key.partition))
+        offsets.append(self.get(key.group_id, key.topic, key.partition))
         return any(each is not None and _filter_by_topic_id(each, topic_id) is None for each in offsets)
 
     def tombstones_for_missing_topics(self, image: MetadataImage) -> Iterator[CoordinatorRecord]:
@@ -247,10 +174,14 @@ class OffsetMetadataManager:
         """
         if committed is None:
             self._remove(key)
-            for open_producer_id in self._open_transactions_by_group.get(key.group_id, ()):
-                self._pending_by_producer[open_producer_id].pop(key, None)
+            if self._pending_counts.pop(key, 0):
+                for open_producer_id in self._open_transactions_by_group[key.group_id]:
+                    self._pending_by_producer[open_producer_id].pop(key, None)
         elif producer_id >= 0:
-            self._pending_by_producer.setdefault(producer_id, {})[key] = committed
+            pending = self._pending_by_producer.setdefault(producer_id, {})
+            if key not in pending:
+                self._pending_counts[key] = self._pending_counts.get(key, 0) + 1
+            pending[key] = committed
             self._open_transactions_by_group.setdefault(key.group_id, set()).add(producer_id)
         else:
             group_id, topic, partition = key
@@ -270,11 +201,11 @@ class OffsetMetadataManager:
             self._open_transactions_by_group[group_id].discard(producer_id)
             if not self._open_transactions_by_group[group_id]:
                 del self._open_transactions_by_group[group_id]
-        if not is_commit:
-            return
         for key, committed in pending.items():
-            existing = self._offsets_by_group.get(key.group_id, _EMPTY_TOPICS).get(key.topic, {}).get(key.partition)
-            if existing is None or committed.record_offset > existing.record_offset:
+            if other_count := self._pending_counts.pop(key) - 1:
+                self._pending_counts[key] = other_count
+            existing = self.get(key.group_id, key.topic, key.partition)
+            if is_commit and (existing is None or committed.record_offset > existing.record_offset):
                 self._put(key, committed)
 
     def _put(self, key: OffsetKey, committed: CommittedOffset) -> None:
@@ -306,10 +237,6 @@ def _filter_by_topic_id(committed: CommittedOffset | None, topic_id: bytes) -> C
     if committed is None or ZERO_UUID in (committed.topic_id, topic_id) or committed.topic_id == topic_id:
         return committed
     return None
-
-
-def _find_topic_id(partitions: PartitionOffsets) -> bytes:
-    return next((c.topic_id for c in partitions.values() if c.topic_id != ZERO_UUID), ZERO_UUID)
 
 
 def may_expire_offsets(group: ClassicGroup | ConsumerGroup) -> bool:

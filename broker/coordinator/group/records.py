@@ -37,8 +37,6 @@ GROUP_VALUE_VERSION: Final = 3
 NO_TIMESTAMP: Final = -1
 NO_RECORD_OFFSET: Final = -1
 
-_new_tuple: Final = tuple.__new__  # Three times faster than a NamedTuple constructor; used several times per commit.
-
 _OFFSET_VALUE_PREFIX: Final = Struct(">hqi")
 _OFFSET_VALUE_WITHOUT_METADATA: Final = Struct(">hqibq")
 _LONG: Final = Struct(">q")
@@ -59,62 +57,70 @@ class OffsetKey(NamedTuple):
     partition: int
 
 
-class CommittedOffset(NamedTuple):
+class CommittedOffset:
     """A committed offset and its metadata.
 
     `record_offset` is the offset of the commit record in `__consumer_offsets`, or -1 until that record is written.
     `is_mirrored` is True if a mirror has copied the offset from its source (ADR 37).
     """
 
-    offset: int
-    leader_epoch: int
-    metadata: str
-    commit_timestamp_ms: int
-    expire_timestamp_ms: int = NO_TIMESTAMP
-    topic_id: bytes = ZERO_UUID
-    is_mirrored: bool = False
-    record_offset: int = NO_RECORD_OFFSET
+    __slots__ = (
+        "commit_timestamp_ms",
+        "expire_timestamp_ms",
+        "is_mirrored",
+        "leader_epoch",
+        "metadata",
+        "offset",
+        "record_offset",
+        "topic_id",
+    )
 
-
-class ParsedOffset(NamedTuple):
-    """A deserialized offset commit record whose `record_offset` is not yet set."""
-
-    key: OffsetKey
-    committed: CommittedOffset
+    def __init__(
+        self,
+        offset: int,
+        leader_epoch: int,
+        metadata: str,
+        commit_timestamp_ms: int = NO_TIMESTAMP,
+        expire_timestamp_ms: int = NO_TIMESTAMP,
+        topic_id: bytes = ZERO_UUID,
+        is_mirrored: bool = False,
+        record_offset: int = NO_RECORD_OFFSET,
+    ) -> None:
+        self.offset = offset
+        self.leader_epoch = leader_epoch
+        self.metadata = metadata
+        self.commit_timestamp_ms = commit_timestamp_ms
+        self.expire_timestamp_ms = expire_timestamp_ms
+        self.topic_id = topic_id
+        self.is_mirrored = is_mirrored
+        self.record_offset = record_offset
 
 
 def offset_record(key: OffsetKey, committed: CommittedOffset) -> CoordinatorRecord:
-    """Build an offset commit record."""
+    """Build an offset commit record. Its parsed form is the pair of the arguments."""
     headers = _MIRROR_HEADERS if committed.is_mirrored else NO_HEADERS
-    if committed.expire_timestamp_ms == NO_TIMESTAMP:
-        parsed = _new_tuple(ParsedOffset, (key, committed))
-        return CoordinatorRecord(_encode_offset_key(key), _encode_offset_value(committed), parsed, headers)
+    offset, leader_epoch, timestamp_ms = committed.offset, committed.leader_epoch, committed.commit_timestamp_ms
+    if committed.expire_timestamp_ms != NO_TIMESTAMP:
+        return CoordinatorRecord(_encode_offset_key(key), _encode_expiring_offset(committed), None, headers)
+    # This is an OffsetCommitValue at OFFSET_VALUE_VERSION, encoded several times faster than by the generic codec.
+    if committed.metadata:
+        metadata = committed.metadata.encode()
+        value = _OFFSET_VALUE_PREFIX.pack(OFFSET_VALUE_VERSION, offset, leader_epoch)
+        value += encode_uvarint(len(metadata) + 1) + metadata + _LONG.pack(timestamp_ms)
+    else:
+        value = _OFFSET_VALUE_WITHOUT_METADATA.pack(OFFSET_VALUE_VERSION, offset, leader_epoch, 1, timestamp_ms)
+    value += _NO_TAGS if committed.topic_id == ZERO_UUID else _TOPIC_ID_TAG + committed.topic_id
+    return CoordinatorRecord(_encode_offset_key(key), value, (key, committed), headers)
+
+
+def _encode_expiring_offset(committed: CommittedOffset) -> bytes:
     value = OffsetCommitValue(
         offset=committed.offset,
         metadata=committed.metadata,
         commit_timestamp=committed.commit_timestamp_ms,
         expire_timestamp=committed.expire_timestamp_ms,
     )
-    version = OFFSET_VALUE_VERSION_WITH_EXPIRY
-    return CoordinatorRecord(
-        _encode_offset_key(key), prefix_version(version, encode_bytes(value, version)), None, headers
-    )
-
-
-def _encode_offset_value(committed: CommittedOffset) -> bytes:
-    """Encode an OffsetCommitValue at OFFSET_VALUE_VERSION, ten times faster than the generic codec."""
-    offset, leader_epoch, metadata, commit_timestamp_ms, _, topic_id, _, _ = committed
-    tags = _NO_TAGS if topic_id == ZERO_UUID else _TOPIC_ID_TAG + topic_id
-    if not metadata:
-        return (
-            _OFFSET_VALUE_WITHOUT_METADATA.pack(OFFSET_VALUE_VERSION, offset, leader_epoch, 1, commit_timestamp_ms)
-            + tags
-        )
-    metadata_bytes = metadata.encode()
-    head = _OFFSET_VALUE_PREFIX.pack(OFFSET_VALUE_VERSION, offset, leader_epoch)
-    return b"".join(
-        (head, encode_uvarint(len(metadata_bytes) + 1), metadata_bytes, _LONG.pack(commit_timestamp_ms), tags)
-    )
+    return prefix_version(OFFSET_VALUE_VERSION_WITH_EXPIRY, encode_bytes(value, OFFSET_VALUE_VERSION_WITH_EXPIRY))
 
 
 def offset_tombstone(key: OffsetKey) -> CoordinatorRecord:
@@ -150,7 +156,7 @@ def parse_offset_key(key: bytes) -> OffsetKey:
     try:
         group_id, position = _read_string(key, VERSION_SIZE)
         topic, position = _read_string(key, position)
-        return _new_tuple(OffsetKey, (group_id, topic, read_int32(key, position)))
+        return OffsetKey(group_id, topic, read_int32(key, position))
     except (IndexError, UnicodeDecodeError) as error:
         raise ProtocolError(f"malformed OffsetCommitKey: {error}") from error
 
@@ -175,17 +181,10 @@ def parse_offset_value(value: bytes, *, record_offset: int, headers: bytes = NO_
         parsed = decode_versioned(OffsetCommitValue, value)[0]
         offset, leader_epoch, timestamp_ms = parsed.offset, parsed.leader_epoch, parsed.commit_timestamp
         metadata, expiry_ms, topic_id = parsed.metadata, parsed.expire_timestamp, parsed.topic_id
-    fields = (
-        offset,
-        leader_epoch,
-        metadata,
-        timestamp_ms,
-        expiry_ms,
-        _intern_topic_id(topic_id),
-        headers.endswith(_MIRROR_HEADER),
-        record_offset,
+    topic_id, is_mirrored = _intern_topic_id(topic_id), headers.endswith(_MIRROR_HEADER)
+    return CommittedOffset(
+        offset, leader_epoch, metadata, timestamp_ms, expiry_ms, topic_id, is_mirrored, record_offset
     )
-    return _new_tuple(CommittedOffset, fields)
 
 
 def parse_group_key(key: bytes) -> str:
@@ -210,7 +209,7 @@ def _offset_key_prefix(group_id: str, topic: str) -> bytes:
     return prefix_version(OFFSET_TYPE, body[: -_INT.size])
 
 
-_cached_offset_key_prefix = lru_cache(maxsize=8192)(_offset_key_prefix)
+_cached_offset_key_prefix: Final = lru_cache(maxsize=8192)(_offset_key_prefix)
 _intern_topic_id = lru_cache(maxsize=8192)(bytes)  # a copy per loaded offset would be a fifth of its memory
 
 

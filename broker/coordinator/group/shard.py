@@ -13,7 +13,8 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Iterator, Sequence
-from typing import TYPE_CHECKING, NamedTuple
+from itertools import starmap
+from typing import TYPE_CHECKING, Final
 
 from odradek.broker.coordinator.errors import (
     ApiError,
@@ -33,6 +34,7 @@ from odradek.broker.coordinator.group.classic.requests import (
     SyncRequest,
     SyncResult,
 )
+from odradek.broker.coordinator.group.commits import NO_RETENTION_TIME, CommitRequest
 from odradek.broker.coordinator.group.consumer.context import ConsumerGroupContext
 from odradek.broker.coordinator.group.consumer.group import ConsumerGroup
 from odradek.broker.coordinator.group.consumer.manager import ConsumerGroupManager, SpawnTask
@@ -48,12 +50,10 @@ from odradek.broker.coordinator.group.offsets import OffsetMetadataManager, expi
 from odradek.broker.coordinator.group.records import (
     GROUP_TYPE,
     LEGACY_OFFSET_TYPE,
-    NO_RECORD_OFFSET,
     NO_TIMESTAMP,
     OFFSET_TYPE,
     CommittedOffset,
     OffsetKey,
-    ParsedOffset,
     classic_group_tombstone,
     offset_record,
     offset_tombstone,
@@ -74,7 +74,7 @@ from odradek.broker.coordinator.runtime.internal_topics import VERSION_SIZE, jav
 from odradek.broker.coordinator.runtime.timers import TimerQueue
 from odradek.broker.metadata.image import MetadataImage
 from odradek.broker.runtime.state_budget import StateKind
-from odradek.config.constants import ANONYMOUS_PRINCIPAL
+from odradek.config.constants import LONG_MAX
 from odradek.config.views import GroupCoordinatorConfig
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.stored.group import GroupMetadataValue, MemberMetadata
@@ -89,40 +89,12 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-MAX_COMMIT_KEY_BYTES = 16 * 1024 * 1024
-"""Every offset record repeats the group id, so a small request could otherwise allocate gigabytes."""
-NO_RETENTION_TIME = -1
+MAX_COMMIT_KEY_BYTES: Final = 16 * 1024 * 1024
+"""Every offset record repeats the group id, so a small request could otherwise write gigabytes."""
+MAX_ATOMIC_OFFSETS: Final = 2_000
+"""A commit of more offsets is written in several batches, and a failure keeps the earlier ones."""
 SHARE_GROUP_RECORD_TYPES = frozenset(range(10, 16))
 STREAMS_GROUP_RECORD_TYPES = frozenset({17, *range(19, 24)})
-
-_new_tuple = tuple.__new__
-
-
-class OffsetCommitEntry(NamedTuple):
-    """The offset to commit for one partition."""
-
-    topic: str
-    topic_id: bytes
-    partition: int
-    offset: int
-    leader_epoch: int
-    metadata: str
-
-
-class CommitRequest(NamedTuple):
-    """A version-independent offset commit request. The API handler has removed unknown partitions."""
-
-    group_id: str
-    generation_id: int
-    member_id: str
-    group_instance_id: str | None
-    retention_time_ms: int
-    entries: Sequence[OffsetCommitEntry]
-    supports_member_epochs: bool = True
-    """True for OffsetCommit v9 and later, which KIP-848 members must use."""
-    principal: str = ANONYMOUS_PRINCIPAL
-    is_mirrored: bool = False
-    """True if a mirror copies the offsets from its source."""
 
 
 class GroupCoordinatorShard:
@@ -311,25 +283,29 @@ class GroupCoordinatorShard:
     def replay(self, record: CoordinatorRecord, *, offset: int, producer_id: int) -> None:
         """Apply a record, ignoring unknown record types."""
         parsed = record.parsed
-        if parsed is not None:
-            if type(parsed) is not ParsedOffset:
-                if parse_type_or_version(record.key) in STREAMS_GROUP_RECORD_TYPES:
-                    self.streams_manager.replayer.apply_parsed(parsed)
-                else:
-                    self._consumer_replayer.apply_parsed(parsed)
-                return
+        key: OffsetKey
+        committed: CommittedOffset | None = None
+        if type(parsed) is tuple:  # see `offset_record`
             key, committed = parsed
-            self._replay_offset(key, _new_tuple(CommittedOffset, (*committed[:-1], offset)), producer_id)
-            return
-        record_type = parse_type_or_version(record.key)
-        if record_type in (LEGACY_OFFSET_TYPE, OFFSET_TYPE):
+        elif parse_type_or_version(record.key) in (LEGACY_OFFSET_TYPE, OFFSET_TYPE):
             key = parse_offset_key(record.key)
-            value = record.value
-            self._replay_offset(
-                key,
-                None if value is None else parse_offset_value(value, record_offset=offset, headers=record.headers),
-                producer_id,
-            )
+            if record.value is not None:
+                committed = parse_offset_value(record.value, record_offset=offset, headers=record.headers)
+        else:
+            self._replay_group(record, offset)
+            return
+        if committed is not None:
+            committed.record_offset = offset
+            if key.group_id not in self.classic_groups and self.find_modern_group(key.group_id) is None:
+                self.classic_groups[key.group_id] = self._rebalancer.new_group(key.group_id)
+        self.offsets.replay(key, committed, producer_id)
+
+    def _replay_group(self, record: CoordinatorRecord, offset: int) -> None:
+        record_type, parsed = parse_type_or_version(record.key), record.parsed
+        if parsed is not None and record_type in STREAMS_GROUP_RECORD_TYPES:
+            self.streams_manager.replayer.apply_parsed(parsed)
+        elif parsed is not None:
+            self._consumer_replayer.apply_parsed(parsed)
         elif record_type == GROUP_TYPE:
             group_id = parse_group_key(record.key)
             self._remove_classic_group(group_id)
@@ -348,12 +324,6 @@ class GroupCoordinatorShard:
             self.streams_manager.replayer.apply(record)
         elif record_type in SHARE_GROUP_RECORD_TYPES:
             self.share_manager.replay(record)
-
-    def _replay_offset(self, key: OffsetKey, committed: CommittedOffset | None, producer_id: int) -> None:
-        self.offsets.replay(key, committed, producer_id)
-        group_id = key.group_id
-        if group_id not in self.classic_groups and committed is not None and self.find_modern_group(group_id) is None:
-            self.classic_groups[group_id] = self._rebalancer.new_group(group_id)
 
     def replay_end_transaction(self, producer_id: int, *, is_commit: bool) -> None:
         """Apply a transaction's marker."""
@@ -471,103 +441,58 @@ class GroupCoordinatorShard:
 
     # -- offsets ----------------------------------------------------------------------------------------------------
 
-    def commit_offsets(self, request: CommitRequest) -> CoordinatorResult[list[ErrorCode]]:
-        """Commit offsets, responding with one error code per entry.
+    def commit_offsets(
+        self, request: CommitRequest, is_transactional: bool = False
+    ) -> CoordinatorResult[list[ErrorCode]]:
+        """Validate the sender and create one record per offset. The response has one error code per offset.
 
         Raises:
             GroupIdNotFound: The request has a generation but the group does not exist.
-            CoordinatorError: The member fails the group's validation.
+            CoordinatorError: The member fails the group's validation, or the offsets exceed a limit.
         """
         group = self.find_group(request.group_id)
-        if group is None:
-            if request.generation_id >= 0:
-                raise GroupIdNotFound(request.group_id)
-        elif isinstance(group, ConsumerGroup):
-            self._validate_consumer_group_commit(group, request, is_transactional=False)
-        else:
-            member = group.validate_offset_commit(
-                member_id=request.member_id,
-                group_instance_id=request.group_instance_id,
-                generation_id=request.generation_id,
-                is_transactional=False,
-            )
-            if member is not None:
-                member.refresh_session()
-        return self._build_commit_result(request, is_transactional=False)
-
-    def commit_transactional_offsets(self, request: CommitRequest) -> CoordinatorResult[list[ErrorCode]]:
-        """Commit offsets in a transaction. Unlike in `commit_offsets`, the member id is optional.
-
-        Raises:
-            GroupIdNotFound: The request has a generation but the group does not exist.
-            CoordinatorError: The member fails the group's validation.
-        """
-        group = self.find_group(request.group_id)
-        if isinstance(group, ConsumerGroup):
-            self._validate_consumer_group_commit(group, request, is_transactional=True)
-        elif group is not None:
-            group.validate_offset_commit(
-                member_id=request.member_id,
-                group_instance_id=request.group_instance_id,
-                generation_id=request.generation_id,
-                is_transactional=True,
-            )
+        if group is not None:
+            group.validate_offset_commit(request, is_transactional)
         elif request.generation_id >= 0:
             raise GroupIdNotFound(request.group_id)
-        return self._build_commit_result(request, is_transactional=True)
+        codes = self._check_limits(request, is_transactional)
 
-    def _validate_consumer_group_commit(
-        self, group: ConsumerGroup, request: CommitRequest, *, is_transactional: bool
-    ) -> None:
-        group.validate_offset_commit(
-            member_id=request.member_id,
-            group_instance_id=request.group_instance_id,
-            epoch=request.generation_id,
-            partitions=[
-                (group.assignment_key(entry.topic, entry.topic_id), entry.partition) for entry in request.entries
-            ],
-            is_transactional=is_transactional,
-            supports_member_epochs=request.supports_member_epochs,
-        )
-
-    def _build_commit_result(
-        self, request: CommitRequest, *, is_transactional: bool, may_grow: bool = True
-    ) -> CoordinatorResult[list[ErrorCode]]:
         now_ms = self._now_ms()
-        has_expiry = request.retention_time_ms != NO_RETENTION_TIME
-        expire_timestamp_ms = min(now_ms + request.retention_time_ms, (1 << 63) - 1) if has_expiry else NO_TIMESTAMP
-        group_id, max_metadata_bytes = request.group_id, self._config.offset_metadata_max_bytes
-        codes: list[ErrorCode] = []
-        records: list[CoordinatorRecord] = []
-        if len(group_id) * len(request.entries) > MAX_COMMIT_KEY_BYTES:
+        accepted: list[tuple[OffsetKey, CommittedOffset]] = []
+        for index, (key, committed) in enumerate(request.offsets):
+            if codes[index] is ErrorCode.NONE:
+                committed.commit_timestamp_ms = now_ms
+                if request.retention_time_ms != NO_RETENTION_TIME:
+                    committed.expire_timestamp_ms = min(now_ms + request.retention_time_ms, LONG_MAX)
+                accepted.append((key, committed))
+        self._stats.offset_commits += len(accepted)
+        records = starmap(offset_record, accepted)
+        if len(accepted) > MAX_ATOMIC_OFFSETS:
+            return bulk_result(codes, records)
+        return CoordinatorResult(codes, list(records))
+
+    def _check_limits(self, request: CommitRequest, is_transactional: bool) -> list[ErrorCode]:
+        """Return an error code per offset, and charge the state budget for the accepted ones."""
+        if len(request.group_id) * len(request.offsets) > MAX_COMMIT_KEY_BYTES:
             raise ApiError(ErrorCode.INVALID_COMMIT_OFFSET_SIZE, "the group id is too long for this many offsets")
-        previous_topic, growth_bytes, is_mirrored = "", 0, request.is_mirrored
-        for topic, topic_id, partition, offset, leader_epoch, metadata in request.entries:
-            if metadata and java_string_length(metadata) > max_metadata_bytes:
-                codes.append(ErrorCode.OFFSET_METADATA_TOO_LARGE)
-                continue
-            key = _new_tuple(OffsetKey, (group_id, topic, partition))
-            if size := self.offsets.estimate_growth(key, metadata, topic != previous_topic):
-                if not may_grow:
-                    codes.append(ErrorCode.POLICY_VIOLATION)
-                    continue
-                previous_topic, growth_bytes = topic, growth_bytes + size
-            codes.append(ErrorCode.NONE)
-            committed = _new_tuple(
-                CommittedOffset,
-                (offset, leader_epoch, metadata, now_ms, expire_timestamp_ms, topic_id, is_mirrored, NO_RECORD_OFFSET),
-            )
-            records.append(offset_record(key, committed))
-        if growth_bytes or (is_transactional and records):
+        codes = [ErrorCode.NONE] * len(request.offsets)
+        growth: dict[int, int] = {}  # bytes by index
+        previous_topic = ""
+        for index, (key, committed) in enumerate(request.offsets):
+            if committed.metadata and java_string_length(committed.metadata) > self._config.offset_metadata_max_bytes:
+                codes[index] = ErrorCode.OFFSET_METADATA_TOO_LARGE
+            elif size := self.offsets.estimate_growth(key, committed.metadata, key.topic != previous_topic):
+                growth[index], previous_topic = size, key.topic
+        if growth or (is_transactional and ErrorCode.NONE in codes):
             try:
-                self._admit_commit(request, growth_bytes, is_transactional=is_transactional)
+                self._admit_commit(request, sum(growth.values()), is_transactional=is_transactional)
             except ApiError as error:
+                is_mirrored = any(each.is_mirrored for _, each in request.offsets)
                 if is_transactional or is_mirrored or error.error_code is not ErrorCode.POLICY_VIOLATION:
                     raise
-                # One new partition must not stop the commits for a consumer's other partitions.
-                return self._build_commit_result(request, is_transactional=False, may_grow=False)
-        self._stats.offset_commits += len(records)
-        return CoordinatorResult(codes, records)
+                for index in growth:  # one new partition must not stop the commits for a consumer's other partitions
+                    codes[index] = ErrorCode.POLICY_VIOLATION
+        return codes
 
     def _admit_commit(self, request: CommitRequest, offset_bytes: int, *, is_transactional: bool) -> None:
         group_id, growth = request.group_id, {StateKind.OFFSETS: offset_bytes}
@@ -575,9 +500,15 @@ class GroupCoordinatorShard:
             growth[StateKind.GROUPS] = group_bytes(group_id)
         if is_transactional:
             growth[StateKind.OPEN_TRANSACTIONS] = sum(
-                pending_offset_bytes(group_id, entry.metadata) for entry in request.entries
+                pending_offset_bytes(group_id, committed.metadata) for _, committed in request.offsets
             )
         admit_state(self._budget, group_id, growth, request.principal)
+
+    def get_offsets(self, group_id: str, member_id: str | None, member_epoch: int) -> OffsetMetadataManager:
+        """Validate the sender of an OffsetFetch request, and return the offsets of this shard."""
+        if (group := self.find_modern_group(group_id)) is not None:
+            group.validate_offset_fetch(member_id=member_id, epoch=member_epoch)
+        return self.offsets
 
     def delete_offsets(
         self, group_id: str, partitions: Sequence[tuple[str, int]]
@@ -594,17 +525,16 @@ class GroupCoordinatorShard:
         if isinstance(group, ClassicGroup) and not group.is_empty and group.protocol_type != CONSUMER_PROTOCOL_TYPE:
             raise NonEmptyGroup
         codes: list[ErrorCode] = []
-        records: dict[OffsetKey, CoordinatorRecord] = {}
+        deleted: dict[OffsetKey, None] = {}
         for topic, partition in partitions:
             if group.is_subscribed_to(topic) and not group.is_empty:
                 codes.append(ErrorCode.GROUP_SUBSCRIBED_TO_TOPIC)
                 continue
             codes.append(ErrorCode.NONE)
             key = OffsetKey(group_id, topic, partition)
-            if partition in self.offsets.get_group_offsets(group_id).get(topic, {}) or self.offsets.is_pending(key):
-                records[key] = offset_tombstone(key)
-        self._stats.offset_deletions += len(records)
-        return CoordinatorResult(codes, list(records.values()))
+            if self.offsets.get(group_id, topic, partition) is not None or self.offsets.is_pending(key):
+                deleted[key] = None
+        return bulk_result(codes, self._count_deletions(map(offset_tombstone, deleted)))
 
     def delete_topic_offsets(self, topic_ids: dict[str, bytes]) -> CoordinatorResult[None]:
         """Delete the offsets of deleted topics in all groups, given their ids by name."""

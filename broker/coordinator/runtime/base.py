@@ -7,7 +7,6 @@ that, and deleting the topic discards all state.
 
 from __future__ import annotations
 
-import asyncio
 from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import Callable, Collection, Iterator
@@ -15,6 +14,7 @@ from functools import partial
 from itertools import chain
 from typing import ClassVar, Generic, TypeVar
 
+from odradek._compiled import mypyc_attr
 from odradek.broker.coordinator.errors import CoordinatorLoadInProgress, CoordinatorNotAvailable
 from odradek.broker.coordinator.runtime.interfaces import (
     CoordinatorLog,
@@ -28,11 +28,13 @@ from odradek.broker.coordinator.runtime.runtime import CoordinatorRuntime
 from odradek.broker.coordinator.runtime.timers import TimerQueue, TimeSource
 from odradek.broker.metadata.image import NO_LEADER, MetadataDelta, MetadataImage
 from odradek.broker.runtime.limits import ResourceLimits
+from odradek.broker.runtime.slicing import sliced
 from odradek.broker.runtime.state_budget import StateKind, StateSource
 
 S = TypeVar("S", bound=CoordinatorShard)
 
 
+@mypyc_attr(allow_interpreted_subclasses=True)
 class Coordinator(ABC, Generic[S]):
     """Base class that loads and unloads shards as partition leadership changes.
 
@@ -69,14 +71,13 @@ class Coordinator(ABC, Generic[S]):
             log=log,
             tasks=tasks,
             wall_clock_ms=now_ms,
-            monotonic_ms=time_source.now_ms,
             shard_factory=self._new_shard,
             on_loaded=self._on_shard_loaded,
             max_batch_bytes=max_batch_bytes,
             limits=limits,
         )
         self.stats = self._runtime.stats
-        # Partition count of the internal topic, or 0 if it does not exist. Set by update_leadership.
+        # Partition count of the internal topic, or 0 if it does not exist or the coordinator is closed.
         self._partition_count = 0
         self._leaders: list[int] = []  # by partition; set by on_metadata_update
         self._is_closed = False
@@ -135,7 +136,7 @@ class Coordinator(ABC, Generic[S]):
             A node id, or NO_LEADER if the partition has no leader, the internal topic does not exist, or this broker's
             metadata may be outdated.
         """
-        if self._is_closed or not self._partition_count or not self._log.has_lease():
+        if not self._partition_count or not self._log.has_lease():
             return NO_LEADER
         partition = partition_for(key, self._partition_count, suffix)
         if partition in self._runtime:
@@ -153,7 +154,7 @@ class Coordinator(ABC, Generic[S]):
 
     def close(self) -> None:
         """Fail all pending requests and stop all timers."""
-        self._is_closed = True
+        self._is_closed, self._partition_count = True, 0
         self._runtime.unload_all()
         self._timers.close()
 
@@ -211,11 +212,10 @@ class Coordinator(ABC, Generic[S]):
     async def _submit_to_all_shards(self, operation: Callable[[S], CoordinatorResult[None]]) -> None:
         """Submit an operation (a function that returns records to write) to every active shard.
 
-        Yields to the event loop after each shard, because the operation may scan all of the shard's state.
+        Runs in time slices, because the operation may scan all of the shard's state.
         """
-        for partition in self._runtime.active_partitions():
+        async for partition in sliced(self._runtime.active_partitions()):
             self._runtime.submit(partition, operation)
-            await asyncio.sleep(0)
 
     def _resolve_partition(self, key: str, missing_topic_error: Callable[[], Exception], suffix: str = "") -> int:
         """Return the partition for a key.
@@ -224,8 +224,6 @@ class Coordinator(ABC, Generic[S]):
             CoordinatorNotAvailable: The coordinator is closed.
             Exception: The result of missing_topic_error(), if the internal topic does not exist.
         """
-        if self._is_closed:
-            raise CoordinatorNotAvailable
         if not self._partition_count:
-            raise missing_topic_error() if self._log.has_lease() else CoordinatorNotAvailable()
+            raise missing_topic_error() if self.is_internal_topic_missing else CoordinatorNotAvailable()
         return partition_for(key, self._partition_count, suffix)

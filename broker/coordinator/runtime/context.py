@@ -77,7 +77,7 @@ class CoordinatorOperation(Generic[S]):
         self.tenant = tenant
         self.future: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
         self.result: CoordinatorResult[Any] | None = None  # set once the command has run
-        self.enqueued_at_ms = 0.0
+        self.enqueued_at_ns = 0
         self._charge: tuple[ResourceLimit, int] | None = None
 
     def charge(self, limit: ResourceLimit, request_bytes: int) -> None:

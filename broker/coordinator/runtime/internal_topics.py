@@ -6,20 +6,16 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable
 from functools import lru_cache
-from operator import mul
-from struct import iter_unpack
+from typing import Final
 
 from odradek.broker.metadata.image import MetadataDelta, MetadataImage
 from odradek.broker.runtime.errors import exc_info_if_unexpected
 
-_HASH_WEIGHTS = tuple(pow(31, exponent, 1 << 32) for exponent in range(15, -1, -1))
-_HASH_BLOCK_WEIGHT = pow(31, 16, 1 << 32)
-
-VERSION_SIZE = 2
+VERSION_SIZE: Final = 2
 
 logger = logging.getLogger(__name__)
 
-MAX_CACHED_KEY_LENGTH = 256
+MAX_CACHED_KEY_LENGTH: Final = 256
 """Keys longer than this use only a small cache, to bound memory: an id can be 32 KiB."""
 
 
@@ -27,8 +23,8 @@ def java_string_hash(text: str) -> int:
     """Compute Java's String.hashCode, a signed 32-bit hash of the UTF-16 code units."""
     result = 0
     units = text.encode("utf-16-be", "surrogatepass")
-    for block in iter_unpack(">16H", bytes(-len(units) % 32) + units):  # leading zeros do not change the hash
-        result = (_HASH_BLOCK_WEIGHT * result + sum(map(mul, block, _HASH_WEIGHTS))) & 0xFFFFFFFF
+    for index in range(0, len(units), 2):
+        result = (31 * result + (units[index] << 8 | units[index + 1])) & 0xFFFFFFFF
     return result - (1 << 32) if result >= 1 << 31 else result
 
 
@@ -56,7 +52,7 @@ def _partition_for(key: str, partition_count: int, suffix: str = "") -> int:
 
 
 _cached_hash = lru_cache(maxsize=16)(java_string_hash)
-_cached_partition_for = lru_cache(maxsize=16_384)(_partition_for)
+_cached_partition_for: Final = lru_cache(maxsize=16_384)(_partition_for)
 
 
 def leaders_if_changed(delta: MetadataDelta, image: MetadataImage, topic: str) -> list[int] | None:

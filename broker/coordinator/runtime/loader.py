@@ -19,6 +19,7 @@ from odradek.broker.coordinator.runtime.interfaces import (
 from odradek.broker.coordinator.runtime.metrics import CoordinatorRuntimeMetrics
 from odradek.broker.runtime.errors import exc_info_if_unexpected
 from odradek.broker.runtime.slicing import TimeSlice
+from odradek.broker.runtime.threads import current_threads
 from odradek.protocol.records.batch import CONTROL_BIT, NO_PRODUCER_ID, TRANSACTIONAL_BIT
 from odradek.protocol.records.compression import MAX_DECOMPRESSED_BYTES
 from odradek.protocol.records.control import ControlRecordType
@@ -40,13 +41,12 @@ class CoordinatorLoader(Generic[S]):
         self,
         name: str,
         log: CoordinatorLog,
-        monotonic_ms: Callable[[], float],
         stats: CoordinatorRuntimeMetrics,
         reload: Callable[[int], None],
     ) -> None:
         self._name = name
         self._log = log
-        self._monotonic_ms = monotonic_ms
+        self._monotonic_ns: Callable[[], int] = current_threads.get().monotonic_ns
         self._stats = stats
         self._reload = reload
         self._replay_lock = asyncio.Lock()
@@ -77,7 +77,7 @@ class CoordinatorLoader(Generic[S]):
                 self._reload(context.partition)
 
     async def _replay(self, context: CoordinatorContext[S], replayer: ShardReplayer) -> None:
-        started_ms, time_slice = self._monotonic_ms(), TimeSlice()
+        started_ns, time_slice = self._monotonic_ns(), TimeSlice()
         async for data in self._log.scan(context.partition):
             if context.state is not CoordinatorState.LOADING:
                 return
@@ -92,7 +92,7 @@ class CoordinatorLoader(Generic[S]):
         context.shard.on_loaded()
         while context.on_loaded_callbacks:
             context.on_loaded_callbacks.popleft()()
-        self._stats.load_seconds.observe((self._monotonic_ms() - started_ms) / 1000)
+        self._stats.load_seconds.observe((self._monotonic_ns() - started_ns) / 1e9)
         if replayer.record_count:
             logger.info(
                 "coordinator loaded coordinator=%s partition=%d records=%d",

@@ -51,6 +51,7 @@ from odradek.broker.partition.partition import TransactionMarker
 from odradek.broker.runtime.limits import ResourceLimits
 from odradek.broker.runtime.resource_limit import UNKNOWN_TENANT
 from odradek.broker.runtime.tasks import start_inline
+from odradek.broker.runtime.threads import current_threads
 from odradek.protocol.errors import ErrorCode
 
 S = TypeVar("S", bound=CoordinatorShard)
@@ -79,7 +80,6 @@ class CoordinatorRuntime(Generic[S]):
         log: CoordinatorLog,
         tasks: TaskSpawner,
         wall_clock_ms: Callable[[], int],
-        monotonic_ms: Callable[[], float],
         shard_factory: Callable[[int], S],
         max_batch_bytes: int,
         on_loaded: Callable[[int, S], None] = lambda partition, shard: None,
@@ -92,18 +92,17 @@ class CoordinatorRuntime(Generic[S]):
         self._tasks = tasks
         self._shard_factory = shard_factory
         self.stats = CoordinatorRuntimeMetrics()
-        self._monotonic_ms = monotonic_ms
+        self._monotonic_ns: Callable[[], int] = current_threads.get().monotonic_ns
         self._writer: CoordinatorWriter[S] = CoordinatorWriter(
             name=name,
             log=log,
             tasks=tasks,
             wall_clock_ms=wall_clock_ms,
-            monotonic_ms=monotonic_ms,
             max_batch_bytes=max_batch_bytes,
             stats=self.stats,
             check_active=self._check_active,
         )
-        self._loader: CoordinatorLoader[S] = CoordinatorLoader(name, log, monotonic_ms, self.stats, self._reload)
+        self._loader: CoordinatorLoader[S] = CoordinatorLoader(name, log, self.stats, self._reload)
         # Updated by load and unload.
         self._contexts: dict[int, CoordinatorContext[S]] = {}
 
@@ -235,7 +234,6 @@ class CoordinatorRuntime(Generic[S]):
         *,
         is_batchable: bool = False,
         tenant: str = UNKNOWN_TENANT,
-        size_bytes: int = 0,
         request: object = None,
         transaction: InTransaction = None,
         is_background: bool = False,
@@ -248,7 +246,6 @@ class CoordinatorRuntime(Generic[S]):
             is_batchable: Whether the command may share a batch with adjacent commands. Such commands must not depend on
                 each other's records.
             tenant: Determines the command's turn, and is charged while it is queued.
-            size_bytes: The memory of the request that the command refers to.
             request: The client's data that the command refers to. Its memory is measured only if it is queued.
             transaction: The producer's transaction to write the records in, or the marker to write instead of records.
                 The append errors of a marker propagate unchanged.
@@ -272,8 +269,8 @@ class CoordinatorRuntime(Generic[S]):
             command, transaction, is_batchable=is_batchable, is_background=is_background, tenant=tenant
         )
         if not is_background:
-            operation.charge(self._limits.coordinator_queues, size_bytes + estimate_memory(request))
-        operation.enqueued_at_ms = self._monotonic_ms()
+            operation.charge(self._limits.coordinator_queues, estimate_memory(request))
+        operation.enqueued_at_ns = self._monotonic_ns()
         context.queue.append(operation)
         return operation.future
 

@@ -17,6 +17,7 @@ import logging
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from functools import partial
 from itertools import chain
+from operator import attrgetter
 from typing import Any, Final, Generic, TypeVar
 
 from odradek.broker.coordinator.errors import (
@@ -41,6 +42,7 @@ from odradek.broker.coordinator.runtime.metrics import CoordinatorRuntimeMetrics
 from odradek.broker.partition.partition import TransactionMarker
 from odradek.broker.runtime.slicing import TimeSlice
 from odradek.broker.runtime.tasks import start_inline
+from odradek.broker.runtime.threads import current_threads
 from odradek.broker.runtime.waiting import MaybeAwaitable, resolve, then
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.records.batch import NO_PRODUCER_EPOCH, NO_PRODUCER_ID, NO_SEQUENCE
@@ -59,6 +61,8 @@ MAX_SHARED_BATCH_BYTES: Final = 256 * 1024
 MAX_BULK_BATCH_RECORDS: Final = 1_000
 """Limits the batches of a result that is not atomic, because the event loop runs only between them."""
 
+_get_encoded_fields: Final = attrgetter("key", "value", "headers")
+
 
 class CoordinatorWriter(Generic[S]):
     """Writes to the shards of one coordinator. The *outcome* of a write is the exception of its append, or None."""
@@ -70,13 +74,12 @@ class CoordinatorWriter(Generic[S]):
         log: CoordinatorLog,
         tasks: TaskSpawner,
         wall_clock_ms: Callable[[], int],
-        monotonic_ms: Callable[[], float],
         max_batch_bytes: int,
         stats: CoordinatorRuntimeMetrics,
         check_active: Callable[[CoordinatorContext[S]], bool],
     ) -> None:
         self._check_active = check_active
-        self._monotonic_ms = monotonic_ms
+        self._monotonic_ns: Callable[[], int] = current_threads.get().monotonic_ns
         self._stats = stats
         self._name = name
         self._log = log
@@ -117,15 +120,15 @@ class CoordinatorWriter(Generic[S]):
     ) -> MaybeAwaitable[Exception | None]:
         """Perform the three steps and return the outcome. Raises only if the shard fails to apply the result."""
         if not result.records and not isinstance(transaction, TransactionMarker):
-            return self._finish(result, 0.0, None)
-        started_ms = self._monotonic_ms()
+            return self._finish(result, 0, None)
+        started_ns = self._monotonic_ns()
         if result.is_atomic:
             outcome = self._write_batch(context, result.records, result.replay_records, transaction)
         else:
             outcome = self._write_bulk(context, result, transaction)
         if outcome is None:
-            return self._finish(result, started_ms, None)
-        return then(outcome, partial(self._finish, result, started_ms))
+            return self._finish(result, started_ns, None)
+        return then(outcome, partial(self._finish, result, started_ns))
 
     def _write_batch(
         self,
@@ -139,7 +142,7 @@ class CoordinatorWriter(Generic[S]):
                 end_offset = self._log.append_marker(context.partition, transaction)
             else:
                 batch = build_key_value_batch(
-                    [(record.key, record.value, record.headers) for record in records],
+                    list(map(_get_encoded_fields, records)),
                     timestamp=self._wall_clock_ms(),
                     leader_epoch=context.leader_epoch,
                     producer_id=transaction.producer_id if transaction else NO_PRODUCER_ID,
@@ -191,9 +194,9 @@ class CoordinatorWriter(Generic[S]):
                 return NotCoordinator()
         return None
 
-    def _finish(self, result: CoordinatorResult[Any], started_ms: float, error: Exception | None) -> Exception | None:
+    def _finish(self, result: CoordinatorResult[Any], started_ns: int, error: Exception | None) -> Exception | None:
         if result.records:
-            self._stats.write_seconds.observe((self._monotonic_ms() - started_ms) / 1000)
+            self._stats.write_seconds.observe((self._monotonic_ns() - started_ns) / 1e9)
         if result.on_written is not None:
             result.on_written(ErrorCode.NONE if error is None else _to_error_code(error))
         return error
@@ -256,10 +259,10 @@ class CoordinatorWriter(Generic[S]):
             free_bytes -= sum([_estimate_size(record) for record in result.records])
             if results and (free_bytes < 0 or not can_share):
                 break
-            self._stats.queue_seconds.observe((self._monotonic_ms() - operation.enqueued_at_ms) / 1000)
+            self._stats.queue_seconds.observe((self._monotonic_ns() - operation.enqueued_at_ns) / 1e9)
             context.queue.popleft()
             if can_share and not result.records:  # it does not depend on the outcome of the batch
-                operation.complete(self._finish(result, 0.0, None))
+                operation.complete(self._finish(result, 0, None))
                 continue
             context.in_flight.append(operation)
             results.append(result)

@@ -16,7 +16,7 @@ from odradek.broker.coordinator.runtime.interfaces import CoordinatorLog, TaskSp
 from odradek.broker.coordinator.runtime.internal_topics import InternalTopicCreator
 from odradek.broker.coordinator.runtime.timers import TimeSource
 from odradek.broker.coordinator.share.persister import ShareStateError
-from odradek.broker.coordinator.share.state import BATCH_BYTES, UNINITIALIZED, SharePartitionKey, ShareState
+from odradek.broker.coordinator.share.state import UNINITIALIZED, SharePartitionKey, ShareState
 from odradek.broker.metadata.image import MetadataDelta, MetadataImage
 from odradek.broker.metadata.topic_names import SHARE_GROUP_STATE
 from odradek.broker.partition.errors import PartitionError
@@ -128,7 +128,7 @@ class ShareCoordinator(Coordinator["ShareCoordinatorShard"]):
                     methodcaller(OPERATIONS[api_key], key, part),
                     is_batchable=is_write,
                     tenant=request.client_principal or api_key.name,  # writes must not wait for a large deletion
-                    size_bytes=BATCH_BYTES * len(part.batches),
+                    request=part,
                 )
             if needs_flush:
                 await self._log.flush(partition)

@@ -17,7 +17,6 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
-from sys import getsizeof
 from typing import NamedTuple, TypeVar
 
 from odradek.broker.coordinator.errors import (
@@ -39,7 +38,7 @@ from odradek.broker.coordinator.transaction.errors import (
     TransactionalIdNotFound,
 )
 from odradek.broker.coordinator.transaction.markers import ExponentialBackoff, TransactionMarkerSender
-from odradek.broker.coordinator.transaction.memory import PARTITION_BYTES, TransactionMemory, estimate_id_bytes
+from odradek.broker.coordinator.transaction.memory import TransactionMemory, estimate_id_bytes
 from odradek.broker.coordinator.transaction.producer_ids import ProducerIdManager
 from odradek.broker.coordinator.transaction.shard import TransactionShard
 from odradek.broker.coordinator.transaction.state import (
@@ -292,8 +291,8 @@ class TransactionCoordinator(Coordinator[TransactionShard]):
         def add(shard: TransactionShard) -> CoordinatorResult[None]:
             return shard.add_partitions(transactional_id, producer, partitions, client_transaction_version, principal)
 
-        partition, size_bytes = self._partition_for(transactional_id), PARTITION_BYTES * len(partitions)
-        attempt = partial(self._schedule, partition, transactional_id, add, principal, size_bytes)
+        partition = self._partition_for(transactional_id)
+        attempt = partial(self._schedule, partition, transactional_id, add, principal, partitions)
         return self._retry_concurrent_add(transactional_id, attempt) if self._has_remote_leaders else attempt()
 
     async def _retry_concurrent_add(self, transactional_id: str, attempt: Callable[[], MaybeAwaitable[None]]) -> None:
@@ -436,10 +435,10 @@ class TransactionCoordinator(Coordinator[TransactionShard]):
         transactional_id: str,
         operation: Callable[[TransactionShard], CoordinatorResult[R]],
         tenant: str = UNKNOWN_TENANT,
-        size_bytes: int = 0,
+        partitions: Collection[TopicPartition] = (),
     ) -> MaybeAwaitable[R]:
-        size_bytes += len(transactional_id)
-        return self._runtime.schedule(partition, operation, is_batchable=True, tenant=tenant, size_bytes=size_bytes)
+        request = transactional_id, partitions
+        return self._runtime.schedule(partition, operation, is_batchable=True, tenant=tenant, request=request)
 
     # -- markers ----------------------------------------------------------------------------------------------------
 
@@ -543,7 +542,7 @@ class TransactionCoordinator(Coordinator[TransactionShard]):
                 for start in range(0, len(keys), EXPIRED_IDS_PER_OPERATION):
                     batch = keys[start : start + EXPIRED_IDS_PER_OPERATION]
                     operation = partial(TransactionShard.expire, transactional_ids=batch, used_before_ms=used_before_ms)
-                    counts.append(await self._runtime.execute(partition, operation, size_bytes=getsizeof(batch)))
+                    counts.append(await self._runtime.execute(partition, operation))
 
         with suppress(TimeoutError):
             async with timeout(EXPIRY_TIMEOUT_S):

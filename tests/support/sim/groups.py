@@ -5,18 +5,20 @@ from __future__ import annotations
 import asyncio
 import itertools
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Sequence
+from operator import attrgetter
 from typing import Any
 
 from odradek.broker.api.groups.admin import GroupAdminApi
 from odradek.broker.api.groups.classic import ClassicGroupApi
 from odradek.broker.api.groups.consumer import ConsumerGroupApi
 from odradek.broker.api.groups.find_coordinator import FindCoordinatorApi
-from odradek.broker.api.groups.offsets import GroupOffsetsApi, OffsetDeleteApi, TxnOffsetCommitApi
+from odradek.broker.api.groups.offsets import GroupOffsetsApi
 from odradek.broker.api.groups.share_routes import ShareGroupRoutes
 from odradek.broker.api.groups.streams_routes import StreamsGroupRoutes
 from odradek.broker.api.routes import build_handler_table
+from odradek.broker.coordinator.group.commits import CommitRequest
 from odradek.broker.coordinator.group.coordinator import GroupCoordinator
-from odradek.broker.coordinator.group.shard import CommitRequest, OffsetCommitEntry
+from odradek.broker.coordinator.group.records import CommittedOffset, OffsetKey
 from odradek.broker.coordinator.runtime.internal_topics import InternalTopicCreator
 from odradek.broker.metadata.controller.topics import CreateTopicResult, NewTopic
 from odradek.broker.metadata.image import MetadataImage, PartitionImage, TopicImage
@@ -174,6 +176,19 @@ class FakeTaskSpawner:
         return task
 
 
+offset_fields = attrgetter(
+    "offset",
+    "leader_epoch",
+    "metadata",
+    "commit_timestamp_ms",
+    "expire_timestamp_ms",
+    "topic_id",
+    "is_mirrored",
+    "record_offset",
+)
+"""Converts a CommittedOffset to a tuple, which can be compared."""
+
+
 def topic_image(name: str, topic_id: bytes, partition_count: int) -> TopicImage:
     """Build a topic image led by NODE_ID."""
     partition = PartitionImage(NODE_ID, 0, 0, (NODE_ID,), (NODE_ID,), (bytes(16),))
@@ -182,6 +197,8 @@ def topic_image(name: str, topic_id: bytes, partition_count: int) -> TopicImage:
 
 class StubCoordinator:
     """A stub that claims to be the coordinator for every key."""
+
+    is_internal_topic_missing = False
 
     async def ensure_topic(self) -> bool:
         return True
@@ -286,8 +303,6 @@ class GroupRig:
             ClassicGroupApi(self.coordinator),
             ConsumerGroupApi(self.coordinator, self.config, self.image),
             GroupOffsetsApi(self.coordinator, self.image),
-            TxnOffsetCommitApi(self.coordinator, self.image),
-            OffsetDeleteApi(self.coordinator, self.image),
             GroupAdminApi(self.coordinator),
             ShareGroupRoutes(self.coordinator, self.image),
             StreamsGroupRoutes(self.coordinator, self.config, self.topic_creator),  # type: ignore[arg-type]
@@ -347,27 +362,20 @@ class GroupRig:
         """Send a request that may block, as a background task."""
         return self.tasks.spawn("request", self.call(request, version, client_id=client_id))
 
-    async def commit(
-        self,
-        group_id: str,
-        offset: int,
-        *,
-        topic: str = "t",
-        partition: int = 0,
-        generation_id: int = -1,
-        member_id: str = "",
-        metadata: str = "m",
-        retention_time_ms: int = -1,
-    ) -> list[ErrorCode]:
-        entry = OffsetCommitEntry(topic, self.topics[topic].topic_id, partition, offset, 0, metadata)
-        return await self.coordinator.commit_offsets(
-            CommitRequest(group_id, generation_id, member_id, None, retention_time_ms, [entry])
-        )
+    def commit_request(
+        self, group_id: str, offset: int, *, topic: str = "t", partition: int = 0, metadata: str = "m", **fields: Any
+    ) -> CommitRequest:
+        committed = CommittedOffset(offset, 0, metadata, topic_id=self.topics[topic].topic_id)
+        return CommitRequest(group_id, [(OffsetKey(group_id, topic, partition), committed)], **fields)
+
+    async def commit(self, group_id: str, offset: int, **fields: Any) -> list[ErrorCode]:
+        return await resolve(self.coordinator.commit_offsets(self.commit_request(group_id, offset, **fields)))
 
     async def committed(self, group_id: str) -> dict[tuple[str, int], int]:
         """Return all committed offsets of a group."""
-        topics = await self.coordinator.fetch_offsets(group_id, None, require_stable=False)
-        return {(topic.topic, p.partition): p.offset for topic in topics for p in topic.partitions}
+        offsets = await resolve(self.coordinator.fetch_offsets(group_id, require_stable=False))
+        topics = offsets.get_group_offsets(group_id)
+        return {(topic, index): commit.offset for topic in topics for index, commit in topics[topic].items()}
 
     def _exists(self, topic: str) -> bool:
         return topic in self.created

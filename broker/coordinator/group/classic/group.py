@@ -36,6 +36,7 @@ from odradek.broker.coordinator.group.classic.requests import (
     SyncCallback,
     SyncResult,
 )
+from odradek.broker.coordinator.group.commits import CommitRequest
 from odradek.broker.coordinator.group.consumer_protocol import CONSUMER_PROTOCOL_TYPE, parse_subscribed_topics
 from odradek.broker.coordinator.group.records import NO_TIMESTAMP, classic_group_record
 from odradek.broker.coordinator.runtime.interfaces import CoordinatorRecord
@@ -465,13 +466,8 @@ class ClassicGroup:
 
     # -- validation --
 
-    def validate_offset_commit(
-        self, *, member_id: str, group_instance_id: str | None, generation_id: int, is_transactional: bool
-    ) -> ClassicGroupMember | None:
-        """Validate the sender of an offset commit.
-
-        Returns:
-            The committing member, or None for a commit from outside the group.
+    def validate_offset_commit(self, request: CommitRequest, is_transactional: bool) -> None:
+        """Validate the sender of an offset commit. Outside a transaction, the commit also counts as a heartbeat.
 
         Raises:
             UnknownMemberId: The member is unknown, or is required and missing.
@@ -482,18 +478,17 @@ class ClassicGroup:
         """
         if self.state is ClassicGroupState.DEAD:
             raise CoordinatorNotAvailable
-        if generation_id < 0 and self.is_empty:
-            return None
-        member = None
-        if generation_id >= 0 or member_id or group_instance_id is not None:
-            member = self.validate_member(member_id, group_instance_id)
-            if generation_id != self.generation_id:
-                raise IllegalGeneration
-        elif not is_transactional:
-            raise UnknownMemberId
-        if not is_transactional and self.state is ClassicGroupState.COMPLETING_REBALANCE:
-            raise RebalanceInProgress
-        return member
+        if request.generation_id < 0:
+            is_anonymous = not request.member_id and request.group_instance_id is None
+            if self.state is ClassicGroupState.EMPTY or (is_anonymous and is_transactional):
+                return
+        member = self.validate_member(request.member_id, request.group_instance_id)
+        if request.generation_id != self.generation_id:
+            raise IllegalGeneration
+        if not is_transactional:
+            if self.state is ClassicGroupState.COMPLETING_REBALANCE:
+                raise RebalanceInProgress
+            member.refresh_session()
 
     def validate_delete_group(self) -> None:
         """Raise GroupIdNotFound if the group is Dead, or NonEmptyGroup if it is not Empty."""

@@ -17,6 +17,7 @@ from collections.abc import Iterable, Mapping, Set
 from enum import Enum
 from typing import ClassVar, NamedTuple
 
+from odradek._compiled import mypyc_attr
 from odradek.broker.coordinator.errors import (
     IllegalGeneration,
     NonEmptyGroup,
@@ -24,6 +25,7 @@ from odradek.broker.coordinator.errors import (
     UnknownMemberId,
     UnsupportedVersion,
 )
+from odradek.broker.coordinator.group.commits import CommitRequest
 from odradek.broker.coordinator.group.consumer.member import (
     EMPTY_ASSIGNMENT,
     ConsumerGroupMember,
@@ -66,6 +68,7 @@ class ResolvedRegex(NamedTuple):
 EMPTY_RESOLVED_REGEX = ResolvedRegex()
 
 
+@mypyc_attr(allow_interpreted_subclasses=True)
 class ConsumerGroup:
     """A group that uses the consumer protocol (KIP-848).
 
@@ -348,20 +351,10 @@ class ConsumerGroup:
 
     # -- validation --
 
-    def validate_offset_commit(
-        self,
-        *,
-        member_id: str,
-        group_instance_id: str | None,
-        epoch: int,
-        partitions: Iterable[tuple[bytes, int]],
-        is_transactional: bool = False,
-        supports_member_epochs: bool = True,
-    ) -> None:
+    def validate_offset_commit(self, request: CommitRequest, is_transactional: bool) -> None:
         """Validate the sender of an offset commit.
 
-        An older member epoch is accepted for partitions that the member already owned in that epoch. Each of
-        `partitions` is an `assignment_key` and a partition index.
+        An older member epoch is accepted for partitions that the member already owned in that epoch.
 
         Raises:
             UnknownMemberId: The member does not exist.
@@ -369,13 +362,14 @@ class ConsumerGroup:
             IllegalGeneration: The generation of a classic member is invalid.
             UnsupportedVersion: A KIP-848 member used OffsetCommit before v9.
         """
+        member_id, epoch = request.member_id, request.generation_id
         if epoch < 0 and self.is_empty:
             return
-        if is_transactional and epoch == -1 and not member_id and group_instance_id is None:
+        if is_transactional and epoch == -1 and not member_id and request.group_instance_id is None:
             return
         member = self.get_member(member_id)
         error_type = IllegalGeneration if member.classic_info is not None else StaleMemberEpoch
-        if not is_transactional and member.classic_info is None and not supports_member_epochs:
+        if not is_transactional and member.classic_info is None and not request.supports_member_epochs:
             raise UnsupportedVersion(
                 "OffsetCommit version 9 or above must be used by members using the consumer group protocol"
             )
@@ -383,8 +377,8 @@ class ConsumerGroup:
             raise error_type(f"Received member epoch {epoch} is newer than current member epoch {member.epoch}.")
         if epoch == member.epoch:
             return
-        for topic_id, partition in partitions:
-            assigned_at_epoch = member.assignment_epoch_for(topic_id, partition)
+        for (_, topic, partition), committed in request.offsets:
+            assigned_at_epoch = member.assignment_epoch_for(self.assignment_key(topic, committed.topic_id), partition)
             if assigned_at_epoch is None or epoch < assigned_at_epoch:
                 raise error_type(f"Received member epoch {epoch} is older than that of partition {partition}.")
 

@@ -10,6 +10,7 @@ from collections.abc import Iterable, Mapping
 from typing import ClassVar, NamedTuple, NoReturn
 
 from odradek.broker.coordinator.errors import GroupIdNotFound
+from odradek.broker.coordinator.group.commits import CommitRequest
 from odradek.broker.coordinator.group.consumer.group import ConsumerGroup, ConsumerGroupState
 from odradek.broker.coordinator.group.consumer.member import merge_assignments
 from odradek.broker.coordinator.group.consumer.metadata_hash import find_existing_topics
@@ -64,7 +65,7 @@ class ShareGroup(ConsumerGroup):
         """Stable if the group has members, otherwise Empty."""
         return ConsumerGroupState.STABLE if self.members else ConsumerGroupState.EMPTY
 
-    def validate_offset_commit(self, **_: object) -> NoReturn:
+    def validate_offset_commit(self, request: CommitRequest, is_transactional: bool) -> NoReturn:
         """Raise GroupIdNotFound."""
         raise GroupIdNotFound(self.group_id, f"Group {self.group_id} is not a consumer group.")
 

@@ -25,7 +25,6 @@ from typing import NamedTuple, Protocol, TypeVar
 
 from odradek.broker.coordinator.errors import CoordinatorError, CoordinatorNotAvailable
 from odradek.broker.coordinator.group.consumer.requests import ConsumerHeartbeatRequest, ConsumerHeartbeatResult
-from odradek.broker.coordinator.group.limits import request_bytes
 from odradek.broker.coordinator.group.share.group import from_keys, to_keys
 from odradek.broker.coordinator.group.share.manager import ShareGroupManager
 from odradek.broker.coordinator.runtime.interfaces import CoordinatorResult, TaskSpawner
@@ -33,6 +32,7 @@ from odradek.broker.coordinator.share.persister import Persister, ShareStateErro
 from odradek.broker.coordinator.share.state import UNINITIALIZED, SharePartitionKey, ShareState
 from odradek.broker.runtime.slicing import sliced
 from odradek.broker.runtime.timeouts import timeout
+from odradek.broker.runtime.waiting import MaybeAwaitable, resolve, then
 from odradek.config.constants import ANONYMOUS_PRINCIPAL
 from odradek.protocol.errors import ErrorCode
 from odradek.storage.env.log_rate_limiter import LogRateLimiter
@@ -50,17 +50,17 @@ ListEndOffsets = Callable[[Collection[tuple[bytes, int]]], Awaitable[Mapping[tup
 """Returns end offsets by topic id and partition, omitting partitions whose leader is unavailable."""
 
 
-class ExecuteOperation(Protocol):
+class ScheduleOperation(Protocol):
     """Runs an operation on the shard of a group, and returns its response once the records are committed."""
 
-    async def __call__(
+    def __call__(
         self,
         group_id: str,
         operation: Callable[[ShareGroupManager], CoordinatorResult[R]],
         principal: str,
-        size_bytes: int = 0,
-    ) -> R:
-        """Run the operation in the principal's turn. See `CoordinatorRuntime.schedule` for `size_bytes`."""
+        request: object = None,
+    ) -> MaybeAwaitable[R]:
+        """Run the operation in the principal's turn. See `CoordinatorRuntime.schedule` for `request`."""
 
 
 class SharePartitionOffsets(NamedTuple):
@@ -84,26 +84,31 @@ class ShareGroupService:
     """Serves the share groups that this broker coordinates. Methods raise the errors of `GroupCoordinator`.
 
     Args:
-        execute: Runs an operation on a group's shard.
+        schedule: Runs an operation on a group's shard.
         flush: Waits until the records of a group would survive a power failure.
     """
 
     def __init__(
         self,
         *,
-        execute: ExecuteOperation,
+        schedule: ScheduleOperation,
         flush: Callable[[str], Awaitable[None]],
         tasks: TaskSpawner,
         persister: Persister,
         list_end_offsets: ListEndOffsets,
     ) -> None:
-        self._execute = execute
+        self._schedule = schedule
         self._flush = flush
         self._failure_log = LogRateLimiter(WARNING_INTERVAL_S)
         self._tasks = tasks
         self._persister = persister
         self._list_end_offsets = list_end_offsets
         self._changes: dict[str, asyncio.Event] = {}  # by group id; set when the change has ended
+
+    async def _execute(
+        self, group_id: str, operation: Callable[[ShareGroupManager], CoordinatorResult[R]], principal: str
+    ) -> R:
+        return await resolve(self._schedule(group_id, operation, principal))
 
     @asynccontextmanager
     async def _change_state(self, group_id: str) -> AsyncIterator[None]:
@@ -120,7 +125,7 @@ class ShareGroupService:
         finally:
             self._changes.pop(group_id).set()
 
-    async def heartbeat(self, request: ConsumerHeartbeatRequest) -> ConsumerHeartbeatResult:
+    def heartbeat(self, request: ConsumerHeartbeatRequest) -> MaybeAwaitable[ConsumerHeartbeatResult]:
         """Handle ShareGroupHeartbeat. New partitions are initialized in the background, for a later heartbeat.
 
         Args:
@@ -140,14 +145,16 @@ class ShareGroupService:
             may_need_initialization = bool(result.records) or manager.get_group(group_id).may_need_initialization
             return result
 
-        response = await self._execute(group_id, heartbeat, request.principal, request_bytes(request))
-        if may_need_initialization and response.epoch > 0 and group_id not in self._changes:
-            self._changes[group_id] = asyncio.Event()
-            self._tasks.spawn(
-                "initialize-share-partitions",
-                self._initialize_subscribed(group_id, request.member_id, request.principal),
-            )
-        return response
+        def initialize(response: ConsumerHeartbeatResult) -> ConsumerHeartbeatResult:
+            if may_need_initialization and response.epoch > 0 and group_id not in self._changes:
+                self._changes[group_id] = asyncio.Event()
+                self._tasks.spawn(
+                    "initialize-share-partitions",
+                    self._initialize_subscribed(group_id, request.member_id, request.principal),
+                )
+            return response
+
+        return then(self._schedule(group_id, heartbeat, request.principal, request), initialize)
 
     async def _initialize_subscribed(self, group_id: str, member_id: str, principal: str) -> None:
         try:

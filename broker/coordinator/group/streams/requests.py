@@ -6,16 +6,13 @@ from collections.abc import Collection, Mapping, Sequence
 from typing import NamedTuple
 
 from odradek.broker.coordinator.errors import InvalidRequest
-from odradek.broker.coordinator.group.consumer.limits import streams_info_bytes
-from odradek.broker.coordinator.group.consumer.member import LEAVE_GROUP_STATIC_MEMBER_EPOCH, StreamsMemberInfo
+from odradek.broker.coordinator.group.consumer.member import LEAVE_GROUP_STATIC_MEMBER_EPOCH
 from odradek.broker.coordinator.group.consumer.requests import (
     JOIN_GROUP_MEMBER_EPOCH,
     ConsumerHeartbeatRequest,
     ensure_not_blank,
 )
-from odradek.broker.coordinator.group.limits import request_bytes
 from odradek.broker.coordinator.group.streams.assignor import Task
-from odradek.broker.coordinator.group.streams.group import TaskOffsets
 from odradek.broker.coordinator.group.streams.tasks import from_task_ids
 from odradek.broker.coordinator.group.streams.topology import (
     MAX_INPUT_PARTITIONS,
@@ -25,7 +22,6 @@ from odradek.broker.coordinator.group.streams.topology import (
     validate_topology,
 )
 from odradek.broker.metadata.controller.topics import NewTopic
-from odradek.broker.runtime.slicing import sliced
 from odradek.protocol.messages.streams_group_heartbeat import (
     StreamsGroupHeartbeatRequest,
     StreamsGroupHeartbeatResponse,
@@ -63,17 +59,6 @@ class StreamsHeartbeatRequest(NamedTuple):
         """Whether any of the fields for a StreamsMemberInfo is present, which is rare after the join."""
         return (self.topology, self.process_id, self.user_endpoint, self.client_tags) != (None, None, None, None)
 
-    @property
-    def size_bytes(self) -> int:
-        """The estimated memory of the queued request."""
-        size = request_bytes(self.common) + (0 if self.topology is None else self.topology.size_bytes)
-        if self.has_member_info:
-            info = StreamsMemberInfo(0, self.process_id or "", self.user_endpoint, self.client_tags or {})
-            size += streams_info_bytes(info)
-        if self.task_offsets or self.task_end_offsets:
-            size += TaskOffsets(self.task_offsets or {}, self.task_end_offsets or {}).size_bytes
-        return size
-
 
 class StreamsHeartbeatResult(NamedTuple):
     """The response, and the internal topics that the caller should create on behalf of the member."""
@@ -82,7 +67,7 @@ class StreamsHeartbeatResult(NamedTuple):
     missing_topics: Collection[NewTopic] = ()
 
 
-async def parse_heartbeat(
+def parse_heartbeat(
     request: StreamsGroupHeartbeatRequest, *, version: int, client_id: str, client_host: str, principal: str
 ) -> StreamsHeartbeatRequest:
     """Validate a heartbeat before its group is looked up, and convert it.
@@ -124,8 +109,8 @@ async def parse_heartbeat(
         process_id=request.process_id,
         user_endpoint=None if endpoint is None else (endpoint.host, endpoint.port),
         client_tags=None if tags is None else {tag.key: tag.value for tag in tags},
-        task_offsets=None if offsets is None else await _parse_offsets(offsets),
-        task_end_offsets=None if end_offsets is None else await _parse_offsets(end_offsets),
+        task_offsets=None if offsets is None else _parse_offsets(offsets),
+        task_end_offsets=None if end_offsets is None else _parse_offsets(end_offsets),
         endpoint_information_epoch=request.endpoint_information_epoch,
         shutdown_application=request.shutdown_application,
         understands_missing_tags=version >= 1,
@@ -163,10 +148,10 @@ def _validate(request: StreamsGroupHeartbeatRequest) -> None:
         raise InvalidRequest(f"ClientTags can't have duplicate keys, or more than {MAX_CLIENT_TAGS} tags.")
 
 
-async def _parse_offsets(entries: Sequence[TaskOffset]) -> dict[Task, int]:
+def _parse_offsets(entries: Sequence[TaskOffset]) -> dict[Task, int]:
     """Return the offsets in task order. They are only hints, so those that no topology can have are dropped."""
     offsets: dict[Task, int] = {}
-    async for entry in sliced(entries[:MAX_INPUT_PARTITIONS]):
+    for entry in entries[:MAX_INPUT_PARTITIONS]:
         if (task := (entry.subtopology_id, entry.partition)) in offsets:
             raise InvalidRequest(
                 f"Task offsets contain a duplicate entry for subtopology {task[0]} and partition {task[1]}."

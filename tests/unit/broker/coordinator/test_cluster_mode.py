@@ -7,11 +7,11 @@ import asyncio
 import pytest
 
 from odradek.broker.coordinator.errors import CoordinatorError, CoordinatorNotAvailable, NotCoordinator
-from odradek.broker.coordinator.group.shard import CommitRequest, OffsetCommitEntry
 from odradek.broker.coordinator.transaction import coordinator as transaction_coordinator
 from odradek.broker.coordinator.transaction.errors import ConcurrentTransactions
 from odradek.broker.coordinator.transaction.state import TransactionState
 from odradek.broker.partition.transactions import TransactionalProducer, TransactionSupportedOperation
+from odradek.broker.runtime.waiting import resolve
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.messages.find_coordinator import FindCoordinatorRequest
 from odradek.protocol.messages.list_groups import ListGroupsRequest
@@ -87,10 +87,10 @@ async def test_offset_commit_is_retriable_if_the_log_is_reopened_during_verifica
         return await verify(*args)
 
     rig.verifier.verify = verify_and_reopen
-    request = CommitRequest("g", -1, "", None, -1, [OffsetCommitEntry("t", rig.topics["t"].topic_id, 0, 1, 0, "")])
+    request = rig.commit_request("g", 1)
     producer = TransactionalProducer("x", 1, 0, TransactionSupportedOperation.DEFAULT_ERROR)
     with pytest.raises(NotCoordinator):
-        await rig.coordinator.commit_transactional_offsets(request, producer)
+        await resolve(rig.coordinator.commit_transactional_offsets(request, producer))
     assert rig.log.batch_count() == 0
 
 

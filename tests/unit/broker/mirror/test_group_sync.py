@@ -7,10 +7,11 @@ import pytest
 
 from odradek.broker.client.errors import BrokerConnectionError
 from odradek.broker.coordinator.errors import CoordinatorLoadInProgress
-from odradek.broker.coordinator.group.shard import CommitRequest, OffsetCommitEntry
 from odradek.broker.metadata.image import MIRROR_TOPIC_RESOURCE, TOPIC_RESOURCE
 from odradek.broker.mirror.groups import MAX_REPORTED, GroupSynchronizer
 from odradek.broker.mirror.model import MirrorState, MirrorTopic
+from odradek.broker.partition.transactions import TransactionalProducer, TransactionSupportedOperation
+from odradek.broker.runtime.waiting import resolve
 from odradek.config.mirror import parse_mirror_config
 from odradek.protocol.api_keys import ApiKey
 from odradek.protocol.errors import ErrorCode
@@ -144,8 +145,12 @@ async def commit(mirror):
 
 
 async def commit_in_transaction(mirror):
-    request = CommitRequest("g", -1, "", None, -1, [OffsetCommitEntry("t", bytes(16), 0, 6, -1, "")])
-    await mirror.rig.coordinator.commit_transactional_offsets(request, Fields(producer_id=1, producer_epoch=0))
+    request = mirror.rig.commit_request("g", 6)
+    await resolve(
+        mirror.rig.coordinator.commit_transactional_offsets(
+            request, TransactionalProducer("x", 1, 0, TransactionSupportedOperation.ADD_PARTITION)
+        )
+    )
 
 
 async def promote(mirror):
@@ -208,7 +213,7 @@ async def test_loading_shards_are_incomplete_and_share_one_error(mirror, monkeyp
     async def execute(*args, **kwargs):
         raise CoordinatorLoadInProgress
 
-    monkeypatch.setattr(mirror.rig.coordinator, "execute", execute)
+    monkeypatch.setattr(type(mirror.rig.coordinator), "execute", execute)
     response = await mirror.sync()
     assert (len(response.errors), response.group_shards) == (1, [])
 

@@ -327,10 +327,7 @@ async def test_heartbeat_request_validation(version: int) -> None:
 async def test_heartbeat_completes_synchronously_when_no_write_is_in_progress() -> None:
     harness = GroupRig()
     first = await join_and_sync(harness)
-    heartbeat = harness.coordinator.heartbeat("g", first.member_id, None, 1)
-    with pytest.raises(StopIteration) as ended:
-        heartbeat.send(None)
-    assert ended.value.value is E.NONE
+    assert harness.coordinator.heartbeat("g", first.member_id, None, 1) is E.NONE
 
 
 async def test_heartbeats_and_commits_refresh_the_session_also_during_a_rebalance() -> None:

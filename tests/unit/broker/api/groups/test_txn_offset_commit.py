@@ -11,6 +11,7 @@ from odradek.broker.coordinator.runtime.internal_topics import partition_for
 from odradek.broker.partition.errors import NotLeader
 from odradek.broker.partition.partition import TransactionMarker
 from odradek.broker.partition.transactions import TransactionalProducer, TransactionSupportedOperation
+from odradek.broker.runtime.waiting import resolve
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.messages.delete_groups import DeleteGroupsRequest
 from odradek.protocol.messages.offset_commit import (
@@ -79,7 +80,7 @@ async def fetch(harness: GroupRig, partition: int = 0, *, stable: bool = False) 
 
 async def end_transaction(harness: GroupRig, *, commit: bool, producer_id: int = PRODUCER_ID) -> None:
     marker = TransactionMarker(producer_id, EPOCH, commit, 0, 0)
-    await harness.coordinator.end_transaction(partition_for("g", harness.partition_count), marker)
+    await resolve(harness.coordinator.end_transaction(partition_for("g", harness.partition_count), marker))
 
 
 @pytest.mark.parametrize("version", VERSIONS)
@@ -285,8 +286,7 @@ async def test_topic_deletion_drops_pending_offsets() -> None:
     harness.add_topic("t", 3)
     await end_transaction(harness, commit=True)
     assert await fetch(harness, stable=True) == (-1, 0)
-    committed = await harness.coordinator.fetch_offsets("g", None, require_stable=True)
-    assert [topic.topic for topic in committed] == ["u"]
+    assert list(harness.coordinator.committed_offsets("g")) == ["u"]
 
 
 async def test_repeated_topic_deletion_keeps_pending_offsets_of_the_recreated_topic() -> None:

@@ -15,6 +15,7 @@ from odradek.protocol.codec.serde import encode_bytes
 from odradek.protocol.records.builder import build_batch
 from odradek.protocol.records.key_value import build_key_value_batch
 from odradek.protocol.stored.group import OffsetCommitKey, OffsetCommitValue
+from tests.support.sim.groups import offset_fields
 
 names = st.text(max_size=40)
 int64s = st.integers(-(1 << 63), (1 << 63) - 1)
@@ -47,10 +48,9 @@ def test_offset_record_matches_codec(key: OffsetKey, committed: CommittedOffset)
     )
     assert record.key == b"\x00\x01" + encode_bytes(stored_key, 0)
     assert record.value == b"\x00\x04" + encode_bytes(value, 4)
-    assert record.parsed == (
-        parse_offset_key(record.key),
-        parse_offset_value(record.value, record_offset=committed.record_offset, headers=record.headers),
-    )
+    assert record.parsed == (parse_offset_key(record.key), committed)
+    parsed = parse_offset_value(record.value, record_offset=committed.record_offset, headers=record.headers)
+    assert offset_fields(parsed) == offset_fields(committed)
 
 
 @pytest.mark.slow

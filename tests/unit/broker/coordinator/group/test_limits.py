@@ -3,6 +3,7 @@
 import asyncio
 from collections import Counter
 from contextlib import suppress
+from functools import partial
 
 import pytest
 
@@ -11,7 +12,6 @@ from odradek.broker.coordinator.group.classic.requests import JoinRequest, Leavi
 from odradek.broker.coordinator.group.consumer.requests import ConsumerHeartbeatRequest
 from odradek.broker.coordinator.group.consumer_protocol import serialize_assignment
 from odradek.broker.coordinator.group.records import CommittedOffset, OffsetKey, offset_record
-from odradek.broker.coordinator.group.shard import CommitRequest, OffsetCommitEntry
 from odradek.broker.partition.partition import TransactionMarker
 from odradek.broker.partition.transactions import TransactionalProducer, TransactionSupportedOperation
 from odradek.broker.runtime.waiting import resolve
@@ -24,8 +24,7 @@ from tests.support.sim.groups import BatchTooLarge, GroupRig
 
 
 async def commit(rig, principal, *, group="g", partition=0, metadata=""):
-    entry = OffsetCommitEntry("t", rig.topics["t"].topic_id, partition, 1, 0, metadata)
-    return await rig.coordinator.commit_offsets(CommitRequest(group, -1, "", None, -1, [entry], principal=principal))
+    return await rig.commit(group, 1, partition=partition, metadata=metadata, principal=principal)
 
 
 async def join(rig, principals, metadata=b"", assignment=b"", protocol_type="consumer"):
@@ -97,7 +96,7 @@ async def test_principals_pay_for_the_state_that_they_cause_and_loaded_state_is_
             await commit(rig, "heavy", partition=partition, metadata="x" * 4000)
     else:
         for principal, topic in [("light", "u")] * 2 + [("heavy", "large")] * 2:
-            await getattr(rig.coordinator, f"{kind}_group_heartbeat")(heartbeat(principal, topic))
+            await resolve(getattr(rig.coordinator, f"{kind}_group_heartbeat")(heartbeat(principal, topic)))
             await rig.time.advance(2000)
     totals = await measure(rig)
     assert totals[ANONYMOUS_PRINCIPAL] < 100 < totals["light"] < 7000 and totals["heavy"] > 40_000
@@ -118,8 +117,8 @@ async def test_leak_stops_neither_running_groups_nor_other_principals(restarts):
     assert await rig.commit("g", 2) == await commit(rig, "other", group="new") == [ErrorCode.NONE]
     for member_id in "abc":
         request = heartbeat(member_id, "large")._replace(principal=ANONYMOUS_PRINCIPAL)
-        assert len((await rig.coordinator.consumer_group_heartbeat(request)).assignment[topic_id]) == 40
-        await rig.coordinator.consumer_group_heartbeat(request._replace(epoch=-1))
+        assert len((await resolve(rig.coordinator.consumer_group_heartbeat(request))).assignment[topic_id]) == 40
+        await resolve(rig.coordinator.consumer_group_heartbeat(request._replace(epoch=-1)))
         await measure(rig)
         await leak_groups(rig)
 
@@ -129,18 +128,20 @@ async def test_pending_offsets_are_bounded_but_fit_into_a_full_budget():
     await rig.commit("g", 1)
     rig.limits.state.limit.resize(200_000)
     await leak_groups(rig)
-    request = CommitRequest("g", -1, "", None, -1, [OffsetCommitEntry("t", rig.topics["t"].topic_id, 0, 2, 0, "")])
+    request = rig.commit_request("g", 2, metadata="")
 
     async def commit_in_transaction(producer_id):
         await measure(rig)
         producer = TransactionalProducer("id", producer_id, 0, TransactionSupportedOperation.ADD_PARTITION)
-        return await rig.coordinator.commit_transactional_offsets(request, producer)
+        return await resolve(rig.coordinator.commit_transactional_offsets(request, producer))
 
     with pytest.raises(CoordinatorNotAvailable):
         for producer_id in range(20):
             await commit_in_transaction(producer_id)
     assert producer_id > 10
-    await rig.coordinator.end_transaction(rig.coordinator.partition_for("g"), TransactionMarker(0, 0, True, 0, 2))
+    await resolve(
+        rig.coordinator.end_transaction(rig.coordinator.partition_for("g"), TransactionMarker(0, 0, True, 0, 2))
+    )
     assert await commit_in_transaction(producer_id) == [ErrorCode.NONE]
 
 
@@ -148,8 +149,9 @@ async def test_new_partition_does_not_fail_the_other_offsets_of_its_commit():
     rig = GroupRig()
     await rig.commit("g", 1)
     rig.limits.state.limit.resize(1)
-    entries = [OffsetCommitEntry("t", rig.topics["t"].topic_id, partition, 2, 0, "longer") for partition in (1, 0)]
-    codes = await rig.coordinator.commit_offsets(CommitRequest("g", -1, "", None, -1, entries))
+    request = rig.commit_request("g", 2, partition=1, metadata="longer")
+    request.offsets += rig.commit_request("g", 2, metadata="longer").offsets
+    codes = await resolve(rig.coordinator.commit_offsets(request))
     assert codes == [ErrorCode.POLICY_VIOLATION, ErrorCode.NONE]
     assert await rig.committed("g") == {("t", 0): 2}
 
@@ -173,7 +175,7 @@ async def test_subscription_whose_partitions_do_not_fit_gets_a_retriable_error(k
     rig.add_topic("large", 500)
     rig.limits.state.limit.resize(30_000)
     with pytest.raises(CoordinatorNotAvailable, match="budget"):
-        await getattr(rig.coordinator, f"{kind}_group_heartbeat")(heartbeat("a", "large"))
+        await resolve(getattr(rig.coordinator, f"{kind}_group_heartbeat")(heartbeat("a", "large")))
     assert not await measure(rig)
 
 
@@ -184,7 +186,7 @@ async def test_share_consumers_that_all_get_every_partition_stay_within_the_budg
         for index in range(20):
             request = heartbeat(str(index), *names[index % 2 :])._replace(principal="a")
             with suppress(CoordinatorNotAvailable):
-                await rig.coordinator.share_group_heartbeat(request)
+                await resolve(rig.coordinator.share_group_heartbeat(request))
             await measure(rig)
         if not has_topics:
             rig.limits.state.limit.resize(450_000)  # leaves memory for the share-partitions
@@ -202,7 +204,7 @@ async def test_parsed_subscriptions_and_regex_matches_stay_within_the_budget(cap
         await send_join(rig, subscription(400))
     for index in range(400):
         rig.add_topic(f"t{index}", 1)
-    await rig.coordinator.consumer_group_heartbeat(heartbeat("a", group="regex", topic_regex=".*"))
+    await resolve(rig.coordinator.consumer_group_heartbeat(heartbeat("a", group="regex", topic_regex=".*")))
     async with asyncio.timeout(30):
         while "odradek.state.memory.bytes" not in caplog.text:
             await rig.time.advance(1)
@@ -213,21 +215,21 @@ async def test_parsed_subscriptions_and_regex_matches_stay_within_the_budget(cap
 async def test_member_cannot_grow_by_omitting_a_field_that_stays_stored(omitted):
     rig, long = GroupRig(), "x" * 20_000
     if omitted == "consumer instance id":
-        await rig.coordinator.consumer_group_heartbeat(heartbeat("a", "t", instance_id=long))
-        grow = rig.coordinator.consumer_group_heartbeat(heartbeat("a", *map(str, range(100))))
+        await resolve(rig.coordinator.consumer_group_heartbeat(heartbeat("a", "t", instance_id=long)))
+        grow = partial(rig.coordinator.consumer_group_heartbeat, heartbeat("a", *map(str, range(100))))
     else:
         fields = {"client_id": long} if omitted == "client id" else {"group_instance_id": long}
         joined = await send_join(rig, **fields)
-        grow = send_join(rig, bytes(15_000), member_id=joined.member_id)
+        grow = partial(send_join, rig, bytes(15_000), member_id=joined.member_id)
     rig.limits.state.limit.resize(1)
     with pytest.raises(CoordinatorError, match="budget"):
-        await grow
+        await resolve(grow())
 
 
 async def test_classic_member_of_a_consumer_group_pays_for_its_parsed_subscription():
     rig = GroupRig()
     rig.limits.state.limit.resize(30_000)
-    await rig.coordinator.consumer_group_heartbeat(heartbeat("a", "t"))
+    await resolve(rig.coordinator.consumer_group_heartbeat(heartbeat("a", "t")))
     assert (await send_join(rig, subscription(1000))).error is ErrorCode.COORDINATOR_NOT_AVAILABLE
     member_id = (await send_join(rig, subscription(100))).member_id
     rig.limits.state.limit.resize(1)
@@ -242,7 +244,7 @@ async def test_upgrade_pays_for_the_parsed_subscriptions_and_assignments(topic_c
     await join(rig, ["a"], metadata, serialize_assignment({"t": range(partition_count)}, subscription=metadata))
     rig.limits.state.limit.resize(rig.limits.state.limit.used + 30_000)
     with pytest.raises(CoordinatorError, match="budget"):
-        await rig.coordinator.consumer_group_heartbeat(heartbeat("a", "t"))
+        await resolve(rig.coordinator.consumer_group_heartbeat(heartbeat("a", "t")))
     assert rig.coordinator.get_group("g").group_type == "classic"
 
 
@@ -276,13 +278,13 @@ async def test_loaded_group_above_the_budget_reassigns_the_partitions_of_a_membe
         ("a", "large"),
         ("b", "large"),
     ] * 2:  # a share group keeps its state for "t"
-        await getattr(rig.coordinator, f"{kind}_group_heartbeat")(heartbeat(principal, topic))
+        await resolve(getattr(rig.coordinator, f"{kind}_group_heartbeat")(heartbeat(principal, topic)))
         await rig.time.advance(2000)
     rig = rig.restarted()
     rig.limits.state.limit.resize(1)
     send = getattr(rig.coordinator, f"{kind}_group_heartbeat")
-    await send(ConsumerHeartbeatRequest("g", "b", -1, principal="b"))
-    await send(heartbeat("a", "large"))
+    await resolve(send(ConsumerHeartbeatRequest("g", "b", -1, principal="b")))
+    await resolve(send(heartbeat("a", "large")))
     assert len(rig.coordinator.get_group("g").target_assignments["a"][topic_id]) == 100
 
 
@@ -296,7 +298,7 @@ async def test_group_that_may_not_grow_still_reassigns_its_partitions(kind, part
 
     async def rebalance(principals, *topics):
         for principal in principals * 3:
-            await send(heartbeat(principal, *topics))
+            await resolve(send(heartbeat(principal, *topics)))
             await rig.time.advance(2000)
         return {
             topic_id: len(each) for topic_id, each in rig.coordinator.get_group("g").target_assignments["a"].items()
@@ -306,7 +308,7 @@ async def test_group_that_may_not_grow_still_reassigns_its_partitions(kind, part
     new_id = create_topic(rig, "new", 100)
     rig.limits.state.limit.resize(1)
     assert await rebalance("ab", "old", "new") == {old_id: partition_count // 2}
-    await send(ConsumerHeartbeatRequest("g", "b", -1, principal="b"))
+    await resolve(send(ConsumerHeartbeatRequest("g", "b", -1, principal="b")))
     assert await rebalance("a", "old", "new") == {old_id: partition_count}
     rig.limits.state.limit.resize(-1)
     assert await rebalance("a", "old", "new") == {old_id: partition_count, new_id: 100}
@@ -314,13 +316,13 @@ async def test_group_that_may_not_grow_still_reassigns_its_partitions(kind, part
 
 async def test_rejected_assignment_is_logged_and_retried_once_per_assignment_interval(caplog):
     rig = GroupRig()
-    await rig.coordinator.consumer_group_heartbeat(heartbeat("a", "large"))
+    await resolve(rig.coordinator.consumer_group_heartbeat(heartbeat("a", "large")))
     create_topic(rig, "large", 500)
     rig.limits.state.limit.resize(30_000)
     for _ in range(3):
         await rig.time.advance(2000)
         for _ in range(5):
-            await rig.coordinator.consumer_group_heartbeat(heartbeat("a", "large"))
+            await resolve(rig.coordinator.consumer_group_heartbeat(heartbeat("a", "large")))
     assert rig.limits.state.limit.hit_count == 3
     assert "odradek.state.memory.bytes" in caplog.text
 
@@ -332,7 +334,7 @@ async def test_failed_join_of_a_group_that_may_not_grow_leaves_no_partition_unas
 
     async def rebalance(*topics):
         for _ in range(3):
-            await send(heartbeat("a", *topics))
+            await resolve(send(heartbeat("a", *topics)))
             await rig.time.advance(2000)
         return {key: len(each) for key, each in rig.coordinator.get_group("g").target_assignments["a"].items()}
 
@@ -342,7 +344,7 @@ async def test_failed_join_of_a_group_that_may_not_grow_leaves_no_partition_unas
     assert await rebalance("old", "new") == {old_id: 5000}
     rig.log.failure = BatchTooLarge()
     with pytest.raises(CoordinatorError):
-        await send(heartbeat("b", "old", "new"))
+        await resolve(send(heartbeat("b", "old", "new")))
     rig.log.failure = None
     await rig.time.advance(2000)
     rig.limits.state.limit.resize(-1)

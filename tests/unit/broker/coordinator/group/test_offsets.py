@@ -4,10 +4,8 @@ import asyncio
 
 import pytest
 
-from odradek.broker.coordinator.group.offsets import OffsetFetchTopicQuery, OffsetMetadataManager
+from odradek.broker.coordinator.group.offsets import OffsetMetadataManager
 from odradek.broker.coordinator.group.records import CommittedOffset, OffsetKey
-from odradek.broker.coordinator.group.shard import GroupCoordinatorShard
-from odradek.broker.coordinator.runtime.interfaces import CoordinatorResult
 from odradek.protocol.uuids import ZERO_UUID
 from tests.support.runner.waiting import settle
 from tests.support.sim.groups import GroupRig
@@ -139,9 +137,20 @@ def committed(offset: int, record_offset: int) -> CommittedOffset:
     return CommittedOffset(offset, -1, "", 0, record_offset=record_offset)
 
 
-def fetched(offsets: OffsetMetadataManager, *, require_stable: bool) -> tuple[int, bool]:
-    [topic] = offsets.fetch("g", [OffsetFetchTopicQuery("t", ZERO_UUID, [0])], require_stable=require_stable)
-    return topic.partitions[0].offset, topic.partitions[0].is_unstable
+def fetched(offsets: OffsetMetadataManager) -> tuple[int, bool]:
+    """Return the committed offset, and whether another is pending."""
+    commit = offsets.get("g", "t", 0)
+    return -1 if commit is None else commit.offset, offsets.is_pending(OffsetKey("g", "t", 0))
+
+
+def test_offset_is_pending_until_all_its_transactions_have_ended() -> None:
+    offsets = OffsetMetadataManager()
+    for producer_id in (8, 9, 9):
+        offsets.replay(OffsetKey("g", "t", 0), committed(producer_id, 0), producer_id)
+    offsets.replay_end_transaction(8, is_commit=True)
+    assert fetched(offsets) == (8, True)
+    offsets.replay_end_transaction(9, is_commit=False)
+    assert fetched(offsets) == (8, False)
 
 
 def test_transactional_offset_is_visible_only_after_commit() -> None:
@@ -149,11 +158,9 @@ def test_transactional_offset_is_visible_only_after_commit() -> None:
     key = OffsetKey("g", "t", 0)
     offsets.replay(key, committed(1, 0), -1)
     offsets.replay(key, committed(2, 1), 9)
-    assert fetched(offsets, require_stable=False) == (1, False)
-    assert fetched(offsets, require_stable=True) == (-1, True)
-    assert offsets.fetch_all("g", require_stable=True)[0].partitions[0].is_unstable
+    assert fetched(offsets) == (1, True)
     offsets.replay_end_transaction(9, is_commit=True)
-    assert fetched(offsets, require_stable=True) == (2, False)
+    assert fetched(offsets) == (2, False)
     assert not offsets.has_open_transactions("g")
 
 
@@ -162,7 +169,7 @@ def test_aborted_offset_is_never_visible() -> None:
     offsets.replay(OffsetKey("g", "t", 0), committed(2, 1), 9)
     offsets.replay_end_transaction(9, is_commit=False)
     offsets.replay_end_transaction(9, is_commit=True)
-    assert fetched(offsets, require_stable=True) == (-1, False)
+    assert fetched(offsets) == (-1, False)
     assert not offsets.has_offsets("g")
 
 
@@ -173,7 +180,7 @@ def test_later_record_wins_between_regular_and_transactional_commit(regular_reco
     offsets.replay(key, committed(2, 3), 9)
     offsets.replay(key, committed(1, regular_record_offset), -1)
     offsets.replay_end_transaction(9, is_commit=True)
-    assert fetched(offsets, require_stable=True) == (expected, False)
+    assert fetched(offsets) == (expected, False)
 
 
 def test_tombstone_removes_pending_commits() -> None:
@@ -184,31 +191,21 @@ def test_tombstone_removes_pending_commits() -> None:
     assert len(list(offsets.tombstones_for_topics({"t": ZERO_UUID}))) == 1
     offsets.replay(key, None, -1)
     offsets.replay_end_transaction(9, is_commit=True)
-    assert fetched(offsets, require_stable=True) == (-1, False)
+    assert fetched(offsets) == (-1, False)
 
 
 async def test_offset_expiration_yields_between_partitions(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     rig = GroupRig(partition_count=4)
-    iterations = 0
-    scan_iterations: list[int] = []
-
-    async def count_iterations() -> None:
-        nonlocal iterations
-        while True:
-            iterations += 1
-            await asyncio.sleep(0)
-
-    def record_scan(shard: GroupCoordinatorShard) -> CoordinatorResult[None]:
-        scan_iterations.append(iterations)
-        return CoordinatorResult(None)
-
-    monkeypatch.setattr(GroupCoordinatorShard, "expire_offsets", record_scan)
-    counter_task = asyncio.ensure_future(count_iterations())
-    await rig.coordinator.expire_offsets()
-    counter_task.cancel()
-    assert len(set(scan_iterations)) == 4
+    for group_id in "abcd":  # one in each partition
+        await rig.commit(group_id, 1, retention_time_ms=0)
+    monkeypatch.setattr("odradek.broker.runtime.slicing.SLICE_NS", 0)
+    expiration, counts = asyncio.ensure_future(rig.coordinator.expire_offsets()), set()
+    while not expiration.done():
+        await asyncio.sleep(0)
+        counts.add(rig.coordinator.group_stats.offset_expirations)
+    assert counts >= {1, 2, 3, 4}
 
 
 async def test_topic_deleted_during_load_loses_its_offsets(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -16,7 +16,7 @@ from odradek.broker.coordinator.group.records import (
 from odradek.broker.coordinator.runtime.interfaces import CoordinatorRecord
 from odradek.broker.coordinator.runtime.internal_topics import MAX_CACHED_KEY_LENGTH
 from odradek.protocol.errors import ProtocolError
-from tests.support.sim.groups import START_MS, GroupRig
+from tests.support.sim.groups import START_MS, GroupRig, offset_fields
 from tests.support.sim.members import join_request, sync_request
 
 KEY = OffsetKey("g", "t", 2)
@@ -42,8 +42,8 @@ def test_commit_uses_version_4_with_topic_id() -> None:
     record = offset_record(KEY, CommittedOffset(7, 3, "m", 1234, topic_id=topic_id))
     fixed = (7).to_bytes(8, "big") + (3).to_bytes(4, "big") + b"\x02m" + TIMESTAMP_BYTES
     assert record.value == b"\x00\x04" + fixed + b"\x01\x00\x10" + topic_id
-    assert parse_offset_value(record.value, record_offset=5) == CommittedOffset(
-        7, 3, "m", 1234, topic_id=topic_id, record_offset=5
+    assert offset_fields(parse_offset_value(record.value, record_offset=5)) == offset_fields(
+        CommittedOffset(7, 3, "m", 1234, topic_id=topic_id, record_offset=5)
     )
     without_id = offset_record(KEY, CommittedOffset(7, 3, "m", 1234))
     assert without_id.value == b"\x00\x04" + fixed + b"\x00"

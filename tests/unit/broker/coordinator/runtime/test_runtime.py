@@ -61,7 +61,6 @@ def make_runtime(
         log=log,
         tasks=FakeTaskSpawner(),
         wall_clock_ms=lambda: 1000,
-        monotonic_ms=lambda: 0.0,
         shard_factory=ListShard,
         max_batch_bytes=max_batch_bytes,
         limits=limits,

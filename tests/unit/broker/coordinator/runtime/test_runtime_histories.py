@@ -50,7 +50,6 @@ class History:
             log=self.log,
             tasks=FakeTaskSpawner(),
             wall_clock_ms=lambda: 1,
-            monotonic_ms=lambda: 0.0,
             shard_factory=RecordingShard,
             max_batch_bytes=600,
         )

@@ -193,8 +193,9 @@ async def test_share_group_is_listed_but_is_not_a_consumer_group() -> None:
     assert (row.group_id, row.protocol_type, row.group_type, row.group_state) == ("g", "share", "share", "Empty")
     [group] = (await rig.call(ConsumerGroupDescribeRequest(group_ids=["g"]), 1)).groups
     assert group.error_code == ErrorCode.GROUP_ID_NOT_FOUND
-    join = rig.coordinator.consumer_group_heartbeat(ConsumerHeartbeatRequest("g", "c", 0))
-    for request in (rig.commit("g", 1), rig.coordinator.delete_offsets("g", [("t", 0)]), join):
+    with pytest.raises(GroupIdNotFound):
+        rig.coordinator.consumer_group_heartbeat(ConsumerHeartbeatRequest("g", "c", 0))
+    for request in (rig.commit("g", 1), rig.coordinator.delete_offsets("g", [("t", 0)])):
         with pytest.raises(GroupIdNotFound):
             await request
     rig.features["share.version"] = 0

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Any, cast
 
 import pytest
 
@@ -13,6 +12,7 @@ from odradek.broker.coordinator.group.consumer.group import ConsumerGroup
 from odradek.broker.coordinator.group.consumer.member import ConsumerGroupMember
 from odradek.broker.coordinator.group.consumer_protocol import serialize_assignment
 from odradek.broker.coordinator.group.records import CommittedOffset
+from odradek.broker.coordinator.runtime.timers import TimerQueue
 from odradek.broker.monitoring.lag.history import EndOffsets, LagSample
 from odradek.broker.monitoring.lag.peers import PeerOffsets
 from odradek.broker.web.console.model import GroupRow, MemberRow, OffsetRow
@@ -32,6 +32,7 @@ from tests.support.clients.groups import subscription
 from tests.support.harnesses.clocks import NOW_MS
 from tests.support.harnesses.console import StatusHarness
 from tests.support.harnesses.partition_host import OTHER_ID, topic_id_for
+from tests.support.sim.groups import SimTime
 
 
 @pytest.fixture
@@ -43,7 +44,7 @@ def harness(tmp_path: Path) -> StatusHarness:
 
 
 def classic_group(name: str, *, protocol_type: str = "consumer", assignment: bytes = b"") -> ClassicGroup:
-    timer = cast(Any, None)
+    timer = TimerQueue(SimTime()).create_timer(print)
     group = ClassicGroup(name, now_ms=NOW_MS, join_timer=timer, sync_timer=timer)
     protocols = (("range", subscription("t")),)
     request = JoinRequest(name, "", "i-1", "app", "/10.0.0.1", 1000, 1000, protocol_type, protocols)
