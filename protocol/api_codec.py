@@ -15,15 +15,11 @@ from odradek.protocol.messages import REQUESTS, RESPONSES
 
 
 class ApiCodec:
-    """The broker's codec for one version of an API. Creating it imports the messages, which may raise OSError.
-
-    Attributes:
-        decode_request: Takes the frame, the position of the body and the element limit. See `serde.decode`.
-    """
+    """The broker's codec for one version of an API. Creating it imports the messages, which may raise OSError."""
 
     def __init__(self, api_key: int, version: int) -> None:
         response_type = RESPONSES[ApiKey(api_key)]
-        self.decode_request = get_decoder(REQUESTS[ApiKey(api_key)], version).decode
+        self.request_decoder = get_decoder(REQUESTS[ApiKey(api_key)], version)
         self._encoder = get_encoder(response_type, version)
         self._version = version
         has_header_tags = len(encode_response_header(api_key, version, 0)) > 4

@@ -25,6 +25,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from typing import Final
 
 from odradek.broker.api.admin.partitions import DeleteRecordsApi
+from odradek.broker.api.produce.append import FIRST_VERSION_WITH_TOPIC_IDS, ProduceBatch, copy_records
 from odradek.broker.api.produce.handler import ProduceApi, ProduceResult
 from odradek.broker.api.transactions.admin import PartitionTransactionsApi, WriteMarker
 from odradek.broker.cluster.host import ClusterHosting
@@ -48,9 +49,9 @@ from odradek.broker.runtime.slicing import sliced
 from odradek.broker.runtime.waiting import MaybeAwaitable, then
 from odradek.broker.security.acl import CLUSTER_ACTION, TOPIC_DELETE, TOPIC_WRITE, TRANSACTIONAL_ID_WRITE
 from odradek.protocol.errors import ErrorCode
-from odradek.protocol.fast.produce import ProduceBatch, ProduceCall
 from odradek.protocol.messages.delete_records import DeleteRecordsRequest, DeleteRecordsResponse
 from odradek.protocol.messages.describe_producers import PartitionResponse
+from odradek.protocol.messages.produce import ProduceRequest
 from odradek.protocol.messages.write_txn_markers import WritableTxnMarker, WriteTxnMarkersRequest
 from odradek.protocol.records.batch import HEADER, MAGIC_V2, header_from_fields
 from odradek.storage.env.disk import Disk
@@ -85,33 +86,34 @@ class ClusteredProduceApi:
         self._hosting = hosting
         self._image = image
 
-    def produce(self, call: ProduceCall, context: RequestContext) -> MaybeAwaitable[ProduceResult]:
+    def produce(self, request: ProduceRequest, context: RequestContext) -> MaybeAwaitable[ProduceResult]:
         """See `ProduceApi.produce`."""
-        missing = [_to_ref(batch) for batch in call.batches if self._must_wait(batch, context)]
+        missing: list[PartitionRef] = []
+        for topic in request.topic_data:
+            key = topic.topic_id if context.api_version >= FIRST_VERSION_WITH_TOPIC_IDS else topic.name
+            missing += [(key, data.index) for data in topic.partition_data if self._must_wait(key, data.index, context)]
         if not missing:
-            return self._api.produce(call, context)
-        transactional_id = call.transactional_id
+            return self._api.produce(request, context)
+        transactional_id = request.transactional_id
         if transactional_id is not None and not context.is_authorized(
             TRANSACTIONAL_ID_WRITE, transactional_id, audit=False
         ):
-            return self._api.produce(call, context)
+            return self._api.produce(request, context)
         context.continues_after_disconnect = True
-        if not context.owns_frame:
-            context.owns_frame = True
-            for batch in call.batches:
-                batch.records = None if batch.records is None else memoryview(bytearray(batch.records))
-        opening = self._hosting.wait_for_missing(missing, to_timeout_s(call.timeout_ms))
-        return then(opening, lambda _: self._api.produce(call, context))
+        copy_records(request, context)
+        opening = self._hosting.wait_for_missing(missing, to_timeout_s(request.timeout_ms))
+        return then(opening, lambda _: self._api.produce(request, context))
 
-    def _must_wait(self, batch: ProduceBatch, context: RequestContext) -> bool:
-        """Return whether a batch's partition is not hosted, unless the client may not write to it."""
-        name = batch.topic_name
-        if batch.topic_id is not None:
-            topic = self._image().topics_by_id.get(batch.topic_id)
+    def _must_wait(self, name_or_id: str | bytes, index: int, context: RequestContext) -> bool:
+        """Return whether a partition is not hosted, unless the client may not write to it."""
+        if isinstance(name_or_id, str):
+            name = name_or_id
+        else:
+            topic = self._image().topics_by_id.get(name_or_id)
             if topic is None:
                 return context.could_be_authorized(TOPIC_WRITE)
             name = topic.name
-        is_missing = self._partitions.find((name, batch.index)) is None
+        is_missing = self._partitions.find((name, index)) is None
         return is_missing and context.is_authorized(TOPIC_WRITE, name, audit=False)
 
 

@@ -18,13 +18,12 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable
 from functools import partial
-from itertools import islice
 from typing import Any, Final
 
 from odradek.broker.api.handler_runner import HandlerRunner
 from odradek.broker.network.memory import LONG_WAIT_S, Holders, ResponseMemory
 from odradek.broker.network.pipeline import PendingRequest
-from odradek.broker.network.route import CloseConnection, EncodedResponse, RequestContext, Route, RouteCodec
+from odradek.broker.network.route import CloseConnection, EncodedResponse, RequestContext, Route
 from odradek.broker.partition.purgatory import DelayedOperation
 from odradek.broker.quota.clients import ClientQuotas
 from odradek.broker.runtime.errors import exc_info_if_unexpected, is_descriptor_shortage
@@ -38,7 +37,7 @@ from odradek.broker.runtime.waiting import resolve
 from odradek.broker.security.authorizer import StandardAuthorizer
 from odradek.protocol.api_codec import ApiCodec
 from odradek.protocol.api_keys import ApiKey
-from odradek.protocol.codec.writer import MAX_ERROR_SAMPLES, Writer
+from odradek.protocol.codec.writer import Writer
 from odradek.protocol.errors import ErrorCode, MessageTooLarge, ProtocolError
 from odradek.protocol.headers import (
     UnsupportedVersion,
@@ -60,7 +59,6 @@ ABANDONED_REQUEST_BYTES: Final = 16 * 1024
 """The estimated memory of a handler that outlives its connection, and that `max.connections` thus does not limit."""
 _DRAIN_POLL_INTERVAL_S: Final = 0.01
 _STEPS_PER_CLOCK_READ: Final = 8
-_MAX_SCANNED_ERRORS: Final = 256
 _MALFORMED: Final = "malformed request"
 _TOO_LARGE: Final = object()
 _TLS_HANDSHAKE_PREFIX: Final = 0x1603
@@ -129,7 +127,7 @@ class RequestDispatcher:
         try:
             result = self.call_handler(entry, request, context, len(frame), started_ns)
             if not (isinstance(result, DelayedOperation) or hasattr(result, "__await__")):
-                result = entry.encode(result, context, is_large=False)
+                result = entry.encode(result, context)
         except Exception as failure:
             raise entry.record_failure(failure, context) from failure
         if not isinstance(result, list):
@@ -222,7 +220,6 @@ class _WaitingRequest(PendingRequest):
         super().__init__(context)
         self._dispatcher = dispatcher
         self._entry = entry
-        self._is_large = False
         self._slots = entry.slots
         self._lease: asyncio.TimerHandle | None = None  # set while the request has one of those slots
         self._started_ns = started_ns
@@ -256,7 +253,7 @@ class _WaitingRequest(PendingRequest):
         elif not isinstance(result, (list, Writer)):
             # 3. The response is encoded, unless it is large.
             try:
-                encoded = self._entry.encode(result, context, is_large=self._is_large)
+                encoded = self._entry.encode(result, context)
             except Exception as failure:
                 self._fail(failure)
             else:
@@ -278,7 +275,7 @@ class _WaitingRequest(PendingRequest):
         _check_backlog(dispatcher.request_backlog, 0, context.tenant)
         if not context.owns_frame:
             frame = memoryview(bytearray(frame))
-        self._is_large = context.owns_frame = True
+        context.owns_frame = True
         context.continues_after_disconnect = True  # an acks=0 producer may close immediately
         await self._acquire_slot()
         started_ns = dispatcher.monotonic_ns()
@@ -397,7 +394,6 @@ class _RouteEntry:
         self.stats = stats.for_api(route.api_key.name.lower())
         self.response_limit = stats.limits.response_size
         self.min_version = route.min_accepted_version
-        self._codec = route.codec
         self._codecs: dict[int, ApiCodec] = {}
         self._broker_stats = stats
 
@@ -410,41 +406,30 @@ class _RouteEntry:
 
     def decode(self, frame: memoryview, position: int, version: int, max_elements: int) -> Any:
         """Decode a request body. Message classes are imported on first use, to keep startup fast."""
-        if self._codec is not None:
-            return self._codec.decode(frame, position, version, max_elements)
-        codec = self._codecs.get(version) or self._load_codec(version)
-        return codec.decode_request(frame, position, max_elements)
+        codec = self._codecs.get(version)
+        if codec is None:
+            codec = self._codecs[version] = ApiCodec(self.api_key, version)
+        return codec.request_decoder.decode(frame, position, max_elements)
 
-    def _load_codec(self, version: int) -> ApiCodec:
-        return self._codecs.setdefault(version, ApiCodec(self.api_key, version))
-
-    def encode(self, response: Any, context: RequestContext, *, is_large: bool) -> list[Any] | Writer:
+    def encode(self, response: Any, context: RequestContext) -> list[Any] | Writer:
         """Apply quotas to a handler's result and count its errors. Return its buffers, or an unfinished writer."""
-        quotas, codec, version = context.request_quotas, self._codec, context.api_version
+        quotas, version = context.request_quotas, context.api_version
         throttle_ms = quotas.record_and_get_throttle_ms() if quotas is not None else 0
         if context.should_close:
-            if response is not None and codec is not None:
-                self._count_errors(codec, response, context)
+            if response is not None:
+                self._count_unsent_errors(response, context)
             raise CloseConnection("request failed and has no response to carry the error (acks=0)")
         context.throttle_ms = throttle_ms
         if throttle_ms and hasattr(response, "throttle_time_ms"):
             response.throttle_time_ms = throttle_ms
-        if is_large and response is not None and codec is not None and codec.to_message is not None:
-            message = codec.to_message(response)
-            if message is not None:
-                response, codec = message, None
         buffers: list[Any]
         if response is None:
             buffers, size = [], 0
         elif type(response) is EncodedResponse:
             body = response.with_throttle_time(throttle_ms).body if throttle_ms else response.body
             buffers, size = encode_response_frame(body, self.api_key, version, context.correlation_id), len(body)
-        elif codec is not None:
-            self._count_errors(codec, response, context)
-            buffers, size = codec.encode(response, version, context.correlation_id), 0  # the handler limits the size
         else:
-            declared = self._codecs.get(version) or self._load_codec(version)
-            writer = declared.encode_response(response, context.correlation_id, self.stats.errors)
+            writer = self._codecs[version].encode_response(response, context.correlation_id, self.stats.errors)
             buffers, size = writer.buffers, writer.size
             if not writer.is_complete and size <= self.response_limit.maximum:
                 return writer
@@ -466,15 +451,10 @@ class _RouteEntry:
         for code, topic, group_id in writer.error_samples:
             self.record_error(context, code, topic, group_id)
 
-    def _count_errors(self, codec: RouteCodec, response: Any, context: RequestContext) -> None:
-        codes: list[int] = []
-        codec.collect_error_codes(response, codes)
-        if codes:
-            self.stats.count_errors(codes)
-            if codec.iter_errors is not None:
-                errors = dict.fromkeys(islice(codec.iter_errors(response), _MAX_SCANNED_ERRORS))
-                for code, topic in list(errors)[:MAX_ERROR_SAMPLES]:
-                    self.record_error(context, code, topic)
+    def _count_unsent_errors(self, response: Any, context: RequestContext) -> None:
+        writer = self._codecs[context.api_version].encode_response(response, context.correlation_id, self.stats.errors)
+        writer.discard()
+        self.record_sampled_errors(writer, context)
 
     def record_error(
         self, context: RequestContext, error: int | str, topic: str | bytes = "", group_id: str = ""

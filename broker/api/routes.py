@@ -30,38 +30,14 @@ from odradek.broker.api.groups.share_state import ShareStateApi
 from odradek.broker.api.groups.streams_routes import StreamsGroupRoutes
 from odradek.broker.api.metadata import MetadataApi
 from odradek.broker.api.produce.handler import ProduceApi
-from odradek.broker.api.share_fetch.routes import SHARE_FETCH_CODEC, ShareFetchRoutes
+from odradek.broker.api.share_fetch.routes import ShareFetchRoutes
 from odradek.broker.api.telemetry.handler import TelemetryApi
 from odradek.broker.api.transactions.admin import PartitionTransactionsApi, TransactionAdminApi
 from odradek.broker.api.transactions.producer import InitProducerIdApi, TransactionsApi
 from odradek.broker.api.versions import ApiVersionsApi
-from odradek.broker.network.route import Route, RouteCodec
+from odradek.broker.network.route import Route
 from odradek.broker.security import acl
 from odradek.protocol.api_keys import VERSIONS, ApiKey
-from odradek.protocol.fast.fetch import (
-    collect_fetch_error_codes,
-    decode_fetch_request,
-    encode_fetch_response,
-    iter_fetch_errors,
-)
-from odradek.protocol.fast.produce import (
-    collect_produce_error_codes,
-    decode_produce_request,
-    encode_produce_response,
-    iter_produce_errors,
-    to_message_if_slow,
-)
-
-_PRODUCE_CODEC = RouteCodec(
-    decode_produce_request,
-    encode_produce_response,
-    collect_produce_error_codes,
-    to_message_if_slow,
-    iter_produce_errors,
-)
-_FETCH_CODEC = RouteCodec(
-    decode_fetch_request, encode_fetch_response, collect_fetch_error_codes, iter_errors=iter_fetch_errors
-)
 
 
 def _route(key: ApiKey, method: Callable[..., Any], *permissions: acl.Permission, **options: Any) -> Route:
@@ -77,11 +53,10 @@ _TABLE = (
         acl.TRANSACTIONAL_ID_WRITE,
         min_version=0,
         reject_below_version=3,
-        codec=_PRODUCE_CODEC,
         is_pipelined=True,
         is_forwardable=True,
     ),
-    _route(ApiKey.FETCH, FetchApi.fetch, acl.TOPIC_READ, acl.CLUSTER_ACTION, codec=_FETCH_CODEC, is_forwardable=True),
+    _route(ApiKey.FETCH, FetchApi.fetch, acl.TOPIC_READ, acl.CLUSTER_ACTION, is_forwardable=True),
     _route(ApiKey.LIST_OFFSETS, ListOffsetsApi.list_offsets, acl.TOPIC_DESCRIBE, is_forwardable=True),
     _route(
         ApiKey.METADATA,
@@ -351,7 +326,6 @@ _TABLE = (
         ShareFetchRoutes.share_fetch,
         acl.GROUP_READ,
         acl.TOPIC_READ,
-        codec=SHARE_FETCH_CODEC,
         has_group_id=True,
     ),
     _route(

@@ -15,8 +15,14 @@ from odradek.broker.client.errors import (
 from odradek.broker.mirror.partition import MirrorPartition
 from odradek.broker.runtime.timeouts import timeout
 from odradek.protocol.api_keys import ApiKey
-from odradek.protocol.fast.fetch import DEBUGGING_REPLICA_ID
-from odradek.protocol.messages.fetch import FetchRequest, FetchResponse, FetchTopic, PartitionData, ReplicaState
+from odradek.protocol.messages.fetch import (
+    DEBUGGING_REPLICA_ID,
+    FetchRequest,
+    FetchResponse,
+    FetchTopic,
+    PartitionData,
+    ReplicaState,
+)
 from odradek.protocol.messages.list_offsets import ListOffsetsPartition, ListOffsetsRequest, ListOffsetsTopic
 
 REQUEST_TIMEOUT_S = 30.0

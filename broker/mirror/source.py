@@ -30,8 +30,8 @@ from odradek.broker.security import jaas
 from odradek.broker.security.errors import describe_error
 from odradek.config.errors import InvalidConfig
 from odradek.config.mirror import ALLOWED_URLS_KEY, check_no_file_references
-from odradek.protocol.fast.fetch import DEBUGGING_REPLICA_ID
 from odradek.protocol.messages.describe_configs import DescribeConfigsResourceResult
+from odradek.protocol.messages.fetch import DEBUGGING_REPLICA_ID
 from odradek.protocol.messages.list_offsets import CONSUMER_REPLICA_ID
 from odradek.protocol.messages.metadata import (
     MetadataRequest,

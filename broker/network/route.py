@@ -7,7 +7,7 @@ synchronously and without an asyncio task.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
 from struct import Struct
@@ -159,36 +159,6 @@ class EncodedResponse(NamedTuple):
 Handler = Callable[[Any, RequestContext], Any]
 
 
-class RouteCodec:
-    """Converts between bytes and a handler's request and response objects.
-
-    Args:
-        decode: Takes (frame, position of the body, version, element limit). Returns the request or raises
-            ProtocolError. It runs in an executor if the request is large.
-        encode: Takes (response, version, correlation id). Returns the buffers of the size prefix, header and body.
-        collect_error_codes: Lists a response's error codes for the request metrics.
-        to_message: Converts the response to a large request for the declared codec, which encodes in time slices.
-            It returns None if `encode` is fast enough.
-        iter_errors: Yields the code and the topic name or id of each error. Called only if a response has errors.
-    """
-
-    __slots__ = ("collect_error_codes", "decode", "encode", "iter_errors", "to_message")
-
-    def __init__(
-        self,
-        decode: Callable[[memoryview, int, int, int], Any],
-        encode: Callable[[Any, int, int], list[Any]],
-        collect_error_codes: Callable[[Any, list[int]], None],
-        to_message: Callable[[Any], Any] | None = None,
-        iter_errors: Callable[[Any], Iterator[tuple[int, str | bytes]]] | None = None,
-    ) -> None:
-        self.iter_errors = iter_errors
-        self.decode = decode
-        self.encode = encode
-        self.to_message = to_message
-        self.collect_error_codes = collect_error_codes
-
-
 @dataclass(frozen=True, slots=True)
 class Route:
     """An API's version range and handler.
@@ -199,7 +169,6 @@ class Route:
         max_version: Highest advertised version.
         handler: Handles decoded requests.
         permissions: The permissions that the handler checks. Empty if every client may use the API.
-        codec: A specialised codec, or None for the one declared in `protocol.messages`.
         reject_below_version: Versions below this are rejected although they are advertised. -1 rejects none. Only
             Produce sets this, because librdkafka before 2.11.1 disables some compression codecs unless Produce v0 is
             advertised.
@@ -220,7 +189,6 @@ class Route:
     max_version: int
     handler: Handler
     permissions: tuple[Permission, ...]
-    codec: RouteCodec | None = None
     reject_below_version: int = -1
     is_quota_exempt: bool = False
     is_pipelined: bool = False

@@ -89,6 +89,12 @@ class Writer:
             elements.encoder(self, item, version, topic, group_id)
         self.end_step()
 
+    def discard(self) -> None:
+        """Count the remaining errors of a response that will not be sent, without keeping its encoding."""
+        while not self.is_complete:
+            del self.out[_SIZE_PREFIX_BYTES:]
+            self.step()
+
     def end_step(self) -> None:
         """After an encoder has returned, cut the output at the first skipped element, or complete the message."""
         out = self.out

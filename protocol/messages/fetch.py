@@ -17,11 +17,14 @@
 - v18: request adds high_watermark.
 """
 
-from typing import ClassVar
+from typing import ClassVar, Final
 
 from odradek.protocol.api_keys import ApiKey
 from odradek.protocol.codec.primitives import INT8, INT16, INT32, INT64, RECORDS, STRING, UUID, RecordData, array
 from odradek.protocol.codec.schema import field, message
+
+DEBUGGING_REPLICA_ID: Final = -2
+"""Identifies a debugging tool in Fetch and ListOffsets. Kafka's DEBUGGING_REPLICA_ID."""
 
 
 @message

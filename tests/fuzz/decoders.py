@@ -25,11 +25,8 @@ from odradek.broker.tools.dump.decoders import (
 )
 from odradek.broker.tools.verify.verifier import LogDirVerifier
 from odradek.config.views import LogConfig
-from odradek.protocol.api_keys import ApiKey
 from odradek.protocol.codec.serde import decode, encode_bytes
 from odradek.protocol.errors import ProtocolError
-from odradek.protocol.fast.fetch import decode_fetch_request
-from odradek.protocol.fast.produce import decode_produce_request
 from odradek.protocol.headers import decode_request_header, encode_request_header
 from odradek.protocol.messages import REQUESTS
 from odradek.protocol.records.batch import HEADER_SIZE
@@ -57,7 +54,6 @@ from tests.support.sim import compaction, logs
 from tests.support.sim.logs import NOW, offset_for_timestamp, offset_of_max_timestamp
 from tests.support.sim.rng import SeededRng
 
-_FAST_DECODERS = {ApiKey.PRODUCE: decode_produce_request, ApiKey.FETCH: decode_fetch_request}
 _CONFIGS = (
     LogConfig(),
     LogConfig(cleanup_policy=("compact",), max_decompressed_message_bytes=30),
@@ -77,10 +73,7 @@ def fuzz_request(data: bytes) -> None:
     frame = memoryview(data)
     with suppress(ProtocolError):
         header = decode_request_header(frame)
-        if header.api_key in _FAST_DECODERS:
-            _FAST_DECODERS[header.api_key](frame, header.body_position, header.api_version)
-        else:
-            decode(REQUESTS[header.api_key], header.api_version, frame, header.body_position)
+        decode(REQUESTS[header.api_key], header.api_version, frame, header.body_position)
 
 
 def request_seeds() -> Iterator[bytes]:

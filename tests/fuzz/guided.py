@@ -13,7 +13,6 @@ from tests.fuzz.decoders import TARGETS
 _MODULES = {
     "request": (
         "protocol.headers",
-        "protocol.fast",
         "protocol.codec.reader",
         "protocol.codec.primitives",
         "protocol.codec.serde",

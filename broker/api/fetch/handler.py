@@ -38,6 +38,13 @@ from operator import attrgetter
 from typing import TYPE_CHECKING, Any, Final
 
 from odradek.broker.api.errors import to_error_code
+from odradek.broker.api.fetch.results import (
+    TopicKey,
+    create_result,
+    create_topic_result,
+    release_records,
+    set_aborted_transactions,
+)
 from odradek.broker.api.fetch.sessions import INITIAL_EPOCH, CachedPartition, FetchSession, FetchSessionCache
 from odradek.broker.api.leader_hints import LeaderHints
 from odradek.broker.metadata.image import MetadataImage
@@ -59,18 +66,19 @@ from odradek.broker.runtime.limits import FETCHED_PARTITION_BYTES, ResourceLimit
 from odradek.broker.runtime.slicing import sliced
 from odradek.broker.runtime.waiting import MaybeAwaitable
 from odradek.broker.security.acl import CLUSTER_ACTION, TOPIC_ALTER_CONFIGS, TOPIC_READ
-from odradek.protocol.api_keys import ApiKey
+from odradek.protocol.codec.serde import encode
 from odradek.protocol.errors import ErrorCode
-from odradek.protocol.fast.fetch import (
-    FetchParams,
-    FetchResult,
-    PartitionParams,
-    PartitionResult,
-    TopicKey,
-    encode_fetch_response,
+from odradek.protocol.headers import SIZE_PREFIX_BYTES
+from odradek.protocol.messages.fetch import (
+    DEBUGGING_REPLICA_ID,
+    EpochEndOffset,
+    FetchableTopicResponse,
+    FetchRequest,
+    FetchResponse,
+    LeaderIdAndEpoch,
+    NodeEndpoint,
+    PartitionData,
 )
-from odradek.protocol.headers import encode_response_header
-from odradek.protocol.messages.fetch import EpochEndOffset, LeaderIdAndEpoch, NodeEndpoint
 from odradek.storage.delivery.watermark import ScanBudget
 from odradek.storage.errors import (
     CheckPending,
@@ -87,6 +95,7 @@ if TYPE_CHECKING:
     from odradek.broker.remote.reader import RemoteLogReader
 
 FIRST_VERSION_WITH_STORAGE_ERROR: Final = 6
+FIRST_VERSION_WITH_REPLICA_STATE: Final = 15
 
 PARTITIONS_PER_STEP: Final = 32
 """A fetch that starts with more active partitions reads them in time slices, because each read may open files."""
@@ -187,19 +196,21 @@ class FetchApi:
             max_bytes = min(max_bytes, context.request_quotas.fetch_limit_bytes())
         return max_bytes
 
-    def fetch(self, request: FetchParams, context: RequestContext) -> MaybeAwaitable[FetchResult | DelayedFetch]:
+    def fetch(self, request: FetchRequest, context: RequestContext) -> MaybeAwaitable[FetchResponse | DelayedFetch]:
         """Read the requested partitions, waiting up to max_wait_ms for min_bytes."""
-        session = self.sessions.resolve(request, _get_session_owner(request, context))
+        if context.api_version >= FIRST_VERSION_WITH_REPLICA_STATE:
+            request.replica_id = request.replica_state.replica_id
+        session = self.sessions.resolve(request, context.api_version, _get_session_owner(request, context))
         if not isinstance(session, FetchSession):
-            return FetchResult([], error_code=session.value)
+            return FetchResponse(error_code=session.value)
         return DelayedFetch(self, request, context, session).start()
 
 
-def _get_session_owner(request: FetchParams, context: RequestContext) -> object:
+def _get_session_owner(request: FetchRequest, context: RequestContext) -> object:
     """Identify a client by everything on which the authorization decisions in its session depend."""
     if context.authorizer is None:
         return context.principal
-    return context.principal, context.client_host, request.is_from_follower
+    return context.principal, context.client_host, request.replica_id >= 0
 
 
 class DelayedFetch(DelayedOperation):
@@ -211,7 +222,7 @@ class DelayedFetch(DelayedOperation):
 
     __slots__ = ("_api", "_context", "_may_wait", "_reader", "_request", "_reserved_bytes", "_session")
 
-    def __init__(self, api: FetchApi, request: FetchParams, context: RequestContext, session: FetchSession) -> None:
+    def __init__(self, api: FetchApi, request: FetchRequest, context: RequestContext, session: FetchSession) -> None:
         super().__init__(api.purgatory)
         self._api = api
         self._request = request
@@ -221,7 +232,7 @@ class DelayedFetch(DelayedOperation):
         self._reserved_bytes = 0
         self._may_wait = request.max_wait_ms > 0 and session.size > 0
 
-    def start(self) -> MaybeAwaitable[FetchResult | DelayedFetch]:
+    def start(self) -> MaybeAwaitable[FetchResponse | DelayedFetch]:
         """Return the response if it is ready. Otherwise enter the purgatory and return self."""
         session = self._session
         if session.fetch is not None:
@@ -238,7 +249,7 @@ class DelayedFetch(DelayedOperation):
             self.cancel()
             raise
 
-    async def _start_in_time_slices(self, partitions: list[CachedPartition]) -> FetchResult | DelayedFetch:
+    async def _start_in_time_slices(self, partitions: list[CachedPartition]) -> FetchResponse | DelayedFetch:
         try:
             async for start in sliced(range(0, len(partitions), PARTITIONS_PER_STEP)):
                 if self._session.fetch is not self:
@@ -254,7 +265,8 @@ class DelayedFetch(DelayedOperation):
 
     def _delay(self) -> DelayedFetch:
         request = self._request
-        request.partitions, request.forgotten = [], []  # no limit covers them, and the client decides how long to wait
+        # No limit covers these fields, and the client decides how long to wait.
+        request.topics, request.forgotten_topics_data, request.rack_id, request.cluster_id = [], [], "", None
         # A fetch that waits only for the broker still responds to a client that has half-closed its connection.
         self._context.continues_after_disconnect = not self._wants_more_data()
         self._purgatory.add(self, max(self._reader.storage_wait_ms(), request.max_wait_ms))
@@ -313,10 +325,10 @@ class DelayedFetch(DelayedOperation):
             self._reserved_bytes = size_bytes if self._may_wait else 0
         return self._may_wait
 
-    def _try_respond(self) -> FetchResult | None:
+    def _try_respond(self) -> FetchResponse | None:
         """End the fetch and return its response, or return None if it must wait."""
         if self._session.fetch is not self:
-            response = FetchResult([], error_code=ErrorCode.INVALID_FETCH_SESSION_EPOCH.value)
+            response = FetchResponse(error_code=ErrorCode.INVALID_FETCH_SESSION_EPOCH.value)
         elif (self._wants_more_data() and self._try_reserve_memory()) or self._reader.storage_wait_ms():
             return None
         else:
@@ -324,13 +336,12 @@ class DelayedFetch(DelayedOperation):
         self.cancel()
         return response
 
-    def _build_response(self) -> FetchResult:
+    def _build_response(self) -> FetchResponse:
         session, reader, context = self._session, self._reader, self._context
         if not reader.is_ordered:
             reader.results = {key: reader.results[key] for key in sorted(reader.results, key=_READ_ORDER)}
         results = reader.results
-        is_full = self._request.session_epoch <= INITIAL_EPOCH
-        response = FetchResult([result for cached, result in results.items() if is_full or cached.must_respond(result)])
+        response = _group_by_topic(results, is_full=self._request.session_epoch <= INITIAL_EPOCH)
         if reader.leader_ids:
             response.node_endpoints = self._api.leader_hints.build_node_endpoints(
                 reader.leader_ids, NodeEndpoint, context
@@ -340,7 +351,7 @@ class DelayedFetch(DelayedOperation):
         if context.request_quotas is not None and not context.request_quotas.try_record_fetch(
             partial(_quota_size, response, context.api_version)
         ):
-            return FetchResult([], session.id)  # the session is unchanged, so the next response reports the changes
+            return FetchResponse(session_id=session.id)  # the unchanged session reports the changes next time
         if self._request.session_epoch == INITIAL_EPOCH and not reader.unauthorized_count:
             self._api.sessions.try_add(session)
         response.session_id = session.id
@@ -349,7 +360,7 @@ class DelayedFetch(DelayedOperation):
         for cached, result in results.items():
             if cached.stats is not None and not result.error_code:
                 cached.stats.fetch_requests += 1
-                cached.stats.bytes_out += result.size
+                cached.stats.bytes_out += len(result.records or b"")
         results.clear()  # the response now owns the regions
         return response
 
@@ -358,25 +369,38 @@ def _sort_in_read_order(partitions: list[CachedPartition]) -> list[CachedPartiti
     return sorted(partitions, key=_READ_ORDER) if len(partitions) > 1 else partitions
 
 
-def _quota_size(response: FetchResult, version: int) -> int:
+def _group_by_topic(results: dict[CachedPartition, PartitionData], *, is_full: bool) -> FetchResponse:
+    """Return a response with the results that the client needs. Consecutive ones for a topic share its entry."""
+    topics: list[FetchableTopicResponse] = []
+    partitions: list[PartitionData] = []
+    topic: object = None
+    for cached, result in results.items():
+        if is_full or cached.must_respond(result):
+            if cached.topic is not topic and cached.topic != topic:
+                topics.append(create_topic_result(cached.topic))
+                topic, partitions = cached.topic, topics[-1].partitions
+            partitions.append(result)
+    return FetchResponse(responses=topics)
+
+
+def _quota_size(response: FetchResponse, version: int) -> int:
     """Return the size that Kafka charges to the quota: the size prefix and the body, without the header."""
-    header = encode_response_header(ApiKey.FETCH, version, 0)
-    return sum(map(len, encode_fetch_response(response, version, 0))) - len(header)
+    return SIZE_PREFIX_BYTES + sum(map(len, encode(response, version)))
 
 
 class _FetchReader:
     """Reads one request's partitions within its size limits, and owns the resulting regions."""
 
     def __init__(
-        self, api: FetchApi, request: FetchParams, context: RequestContext, topic_names: dict[TopicKey, str]
+        self, api: FetchApi, request: FetchRequest, context: RequestContext, topic_names: dict[TopicKey, str]
     ) -> None:
         max_bytes = api.limit_response_bytes(request.max_bytes, context)
         self._api = api
         self._context = context
         self._is_read_committed = request.isolation_level == READ_COMMITTED
-        self._is_debugging = request.is_debugging
-        self._includes_aborted = self._is_read_committed or request.is_debugging
-        self._is_from_follower = request.is_from_follower
+        self._is_debugging = request.replica_id == DEBUGGING_REPLICA_ID
+        self._includes_aborted = self._is_read_committed or self._is_debugging
+        self._is_from_follower = request.replica_id >= 0
         self.checked_topic: TopicKey | None = None  # the last topic that was authorized, and the decision
         self._is_checked_topic_allowed = False
         self._max_bytes = max_bytes
@@ -390,7 +414,7 @@ class _FetchReader:
         self.may_await_storage = True
         self.bytes_read = 0
         self._scan_budget = ScanBudget()  # bounds the work that this request spends searching for due batches
-        self.results: dict[CachedPartition, PartitionResult] = {}
+        self.results: dict[CachedPartition, PartitionData] = {}
         self.is_ordered = True  # whether `results` is in read order, which an idle partition that changes may break
         self._last_order = 0
         self._size_limited: set[CachedPartition] = set()  # their unused size limit was deducted from min_bytes
@@ -411,31 +435,30 @@ class _FetchReader:
             self._read_partition(cached)
 
     def _read_partition(self, cached: CachedPartition) -> None:
-        params, partition = cached.params, cached.watched
+        partition = cached.watched
         previous = self.results.get(cached)
         if previous is not None:
-            self._discard(previous)
+            self.bytes_read -= release_records(previous)
         else:
             self.is_ordered = self.is_ordered and cached.order > self._last_order
             self._last_order = cached.order
-        result = self.results[cached] = PartitionResult(params.topic, params.index)
+        result = self.results[cached] = create_result(cached.params.partition)
         try:
             if partition is None:
                 if self._context.authorizer is not None and not cached.is_authorized and not self._authorize(cached):
                     self._deny(result)
                     return
-                partition = self._get_partition(params)
+                partition = self._get_partition(cached)
             self._read_log(partition, cached, result)
             cached.watch(partition)
         except (PartitionError, StorageError) as failure:
-            self._discard(result)
+            self.bytes_read -= release_records(result)
             if partition is not None and isinstance(failure, StorageFailure) and isinstance(failure.os_error, DiskBusy):
                 self._has_busy_read = True
-                result.size = 0
                 cached.watch(partition)
                 partition.durability.wake_when_disk_responds()
             else:
-                self.results[cached] = self._handle_error(params, partition, failure)
+                self.results[cached] = self._handle_error(cached, partition, failure)
                 if isinstance(failure, PartitionOpening):
                     self._watch_opening(failure.done, cached)
                 elif partition is not None and isinstance(failure, _TRANSIENT_ERRORS):
@@ -448,7 +471,7 @@ class _FetchReader:
 
     def _authorize(self, cached: CachedPartition) -> bool:
         """Return whether the client may read a partition, or raise UnknownTopicId."""
-        topic = cached.params.topic
+        topic = cached.topic
         if topic is not self.checked_topic:
             self.unauthorized_count += 1
             if self._is_from_follower:
@@ -462,7 +485,7 @@ class _FetchReader:
         cached.is_authorized = self._is_checked_topic_allowed
         return cached.is_authorized
 
-    def _deny(self, result: PartitionResult) -> None:
+    def _deny(self, result: PartitionData) -> None:
         self.min_bytes = 0
         result.error_code = ErrorCode.TOPIC_AUTHORIZATION_FAILED.value
         result.aborted_transactions = []
@@ -474,19 +497,19 @@ class _FetchReader:
         self._topic_names[topic_id] = topic_image.name
         return topic_image.name
 
-    def _get_partition(self, params: PartitionParams) -> Partition:
-        partitions, topic = self._api.partitions, params.topic
+    def _get_partition(self, cached: CachedPartition) -> Partition:
+        partitions, topic = self._api.partitions, cached.topic
         if isinstance(topic, str):
-            return partitions.get(topic, params.index)
-        partition = partitions.find((self._topic_names.get(topic, ""), params.index))
+            return partitions.get(topic, cached.params.partition)
+        partition = partitions.find((self._topic_names.get(topic, ""), cached.params.partition))
         if partition is not None and partition.topic_id == topic:
             return partition
-        partition = partitions.get(self._resolve_topic_id(topic), params.index)
+        partition = partitions.get(self._resolve_topic_id(topic), cached.params.partition)
         if partition.topic_id != topic:
             raise InconsistentTopicIdRequested
         return partition
 
-    def _read_log(self, partition: Partition, cached: CachedPartition, result: PartitionResult) -> None:
+    def _read_log(self, partition: Partition, cached: CachedPartition, result: PartitionData) -> None:
         params, log = cached.params, partition.log
         partition.ensure_leader(params.current_leader_epoch)
         if self._is_from_follower:  # there are no followers, so this is Kafka's response to an unknown replica
@@ -517,7 +540,7 @@ class _FetchReader:
             max_offset = partition.visible_end_offset(max_offset, self._scan_budget)
         if params.fetch_offset < max_offset and (log.disk.is_stalled or not self._may_pin_file(cached)):
             max_offset = params.fetch_offset  # the client gets these records with a later fetch
-        max_bytes = max(0, min(params.max_bytes, self._max_bytes - self.bytes_read))
+        max_bytes = max(0, min(params.partition_max_bytes, self._max_bytes - self.bytes_read))
         offset, min_one_batch = params.fetch_offset, not self.bytes_read
         try:
             records = log.read(offset, max_bytes=max_bytes, max_offset=max_offset, min_one_batch=min_one_batch)
@@ -526,16 +549,16 @@ class _FetchReader:
             if offset < 0:
                 return
             records = log.read(offset, max_bytes=max_bytes, max_offset=max_offset, min_one_batch=min_one_batch)
-        result.region, result.size = records.region, records.size
+        if records.size:
+            result.records = records.region
         if self._includes_aborted:
             result.aborted_transactions = []
             if records.region is not None:
                 try:
-                    result.aborted_transactions = log.transactions.collect_aborted_for_fetch(offset, records)
+                    set_aborted_transactions(result, log.transactions.collect_aborted_for_fetch(offset, records))
                 except CheckPending:
                     self._has_busy_read = True
-                    records.region.release()
-                    result.region, result.size = None, 0
+                    release_records(result)
                     return
         self.bytes_read += records.size
         if 0 < self.bytes_read < self.min_bytes and params.fetch_offset < max_offset:
@@ -552,7 +575,7 @@ class _FetchReader:
         return self._is_debugging and self._context.is_authorized(TOPIC_ALTER_CONFIGS, partition.tp.topic, audit=False)
 
     def _read_remote(
-        self, partition: Partition, offset: int, max_bytes: int, max_offset: int, result: PartitionResult
+        self, partition: Partition, offset: int, max_bytes: int, max_offset: int, result: PartitionData
     ) -> int:
         """Read from the remote tier into `result`. Return -1, or the offset at which to read the local log instead."""
         is_first_partition = not self._remote_wait_ms
@@ -572,10 +595,10 @@ class _FetchReader:
             is_first_partition=is_first_partition,
         )
         if self._includes_aborted:
-            result.aborted_transactions = records.aborted_transactions or []
+            set_aborted_transactions(result, records.aborted_transactions or [])
         if records.region is not None:
-            result.region, result.size = records.region, len(records.region)
-            self.bytes_read += result.size
+            result.records = records.region
+            self.bytes_read += len(records.region)
         return records.local_offset
 
     def _may_pin_file(self, cached: CachedPartition) -> bool:
@@ -587,9 +610,7 @@ class _FetchReader:
             self.withheld.add(cached)
         return False
 
-    def _handle_error(
-        self, params: PartitionParams, partition: Partition | None, failure: Exception
-    ) -> PartitionResult:
+    def _handle_error(self, cached: CachedPartition, partition: Partition | None, failure: Exception) -> PartitionData:
         api, topic = self._api, partition.tp.topic if partition is not None else None
         if not isinstance(failure, _TRANSIENT_ERRORS):
             self.min_bytes, self._has_error = 0, True
@@ -599,24 +620,19 @@ class _FetchReader:
         code = to_error_code(failure, self._context)
         if code is ErrorCode.KAFKA_STORAGE_ERROR and self._context.api_version < FIRST_VERSION_WITH_STORAGE_ERROR:
             code = ErrorCode.NOT_LEADER_OR_FOLLOWER
-        result = PartitionResult(params.topic, params.index)
-        result.error_code = code.value
+        result = create_result(cached.params.partition, code.value)
         if topic is None and isinstance(failure, NotLeader):  # the partition is not hosted
-            topic = params.topic if isinstance(params.topic, str) else self._resolve_topic_id(params.topic)
-        leader = api.leader_hints.get_current_leader(topic, params.index, failure)
+            topic = cached.topic if isinstance(cached.topic, str) else self._resolve_topic_id(cached.topic)
+        leader = api.leader_hints.get_current_leader(topic, cached.params.partition, failure)
         if leader is not None:
             leader_id, leader_epoch = leader
             result.current_leader = LeaderIdAndEpoch(leader_id=leader_id, leader_epoch=leader_epoch)
             self.leader_ids.add(leader_id)
         return result
 
-    def _discard(self, result: PartitionResult) -> None:
-        self.bytes_read -= result.size
-        result.release()
-
     def release(self) -> None:
         """Release the regions of all results, and stop waiting for partitions to be opened."""
         for result in self.results.values():
-            result.release()
+            release_records(result)
         for opening, callback in self._openings.items():
             opening.remove_done_callback(callback)

@@ -18,15 +18,17 @@ import sys
 from collections.abc import Callable, Hashable
 from typing import Final
 
+from odradek.broker.api.fetch.results import NO_DIVERGING_EPOCH, TopicKey
 from odradek.broker.partition.partition import Partition
 from odradek.broker.partition.purgatory import DelayedOperation
 from odradek.broker.runtime.instruments import TopicStats
 from odradek.broker.runtime.limits import ResourceLimits
 from odradek.protocol.errors import ErrorCode
-from odradek.protocol.fast.fetch import FetchParams, PartitionParams, PartitionResult, TopicKey
+from odradek.protocol.messages.fetch import FetchPartition, FetchRequest, PartitionData
 from odradek.storage.env.clock import Rng
 from odradek.storage.segment.names import MAX_TOPIC_LENGTH
 
+FIRST_VERSION_WITH_TOPIC_IDS: Final = 13
 NO_SESSION_ID: Final = 0
 INITIAL_EPOCH: Final = 0
 FINAL_EPOCH: Final = -1
@@ -48,11 +50,13 @@ class CachedPartition:
         "order",
         "params",
         "stats",
+        "topic",
         "watched",
     )
 
-    def __init__(self, session: FetchSession, params: PartitionParams) -> None:
+    def __init__(self, session: FetchSession, topic: TopicKey, params: FetchPartition) -> None:
         self._session = session
+        self.topic = topic
         self.params = params
         self.order = session.next_order()  # partitions are read in ascending order
         self.high_watermark = -1  # also -1 after an error, so that the first result without one is reported
@@ -82,14 +86,14 @@ class CachedPartition:
         if session.fetch is not None and self.is_active:  # a forgotten partition stays inactive
             session.fetch.wake(self)
 
-    def must_respond(self, result: PartitionResult) -> bool:
+    def must_respond(self, result: PartitionData) -> bool:
         """Return whether an incremental response must include a result."""
         return (
-            result.size > 0
+            bool(result.records)
             or result.error_code != 0
             or result.high_watermark != self.high_watermark
             or result.log_start_offset != self.log_start_offset
-            or result.diverging_epoch is not None
+            or result.diverging_epoch is not NO_DIVERGING_EPOCH
         )
 
 
@@ -138,22 +142,25 @@ class FetchSession:
         self._last_order += 1
         return self._last_order
 
-    def update(self, request: FetchParams) -> None:
+    def update(self, request: FetchRequest) -> None:
         """Apply a request's forgotten, added and updated partitions. For duplicates, the last entry wins."""
-        if request.forgotten:
-            for forgotten_topic, index in request.forgotten:
-                self._forget(forgotten_topic, index)
+        if request.forgotten_topics_data:
+            for forgotten in request.forgotten_topics_data:
+                for index in forgotten.partitions:
+                    self._forget(forgotten.topic_id if self.uses_topic_ids else forgotten.topic, index)
             self.active = [remaining for remaining in self.active if remaining.is_active]
-        topic: object = None
         self.has_grown = False
-        for params in request.partitions:
-            if params.topic is not topic:
-                topic = params.topic
-                self.has_invalid_topic |= len(params.topic) > MAX_TOPIC_LENGTH
-                partitions = self.topics.setdefault(params.topic, {})
-            cached = partitions.get(params.index)
+        for entry in request.topics:
+            if entry.partitions:
+                self._update_topic(entry.topic_id if self.uses_topic_ids else entry.topic, entry.partitions)
+
+    def _update_topic(self, topic: TopicKey, requested: list[FetchPartition]) -> None:
+        self.has_invalid_topic |= len(topic) > MAX_TOPIC_LENGTH
+        partitions = self.topics.setdefault(topic, {})
+        for params in requested:
+            cached = partitions.get(params.partition)
             if cached is None:
-                cached = partitions[params.index] = CachedPartition(self, params)
+                cached = partitions[params.partition] = CachedPartition(self, topic, params)
                 self.size += 1
                 self.has_grown = True
                 self.active.append(cached)
@@ -192,7 +199,7 @@ class FetchSession:
                     cached.unwatch()
         self.acl_epoch = acl_epoch
 
-    def record_response(self, results: dict[CachedPartition, PartitionResult]) -> None:
+    def record_response(self, results: dict[CachedPartition, PartitionData]) -> None:
         """Remember what the client is being sent, and make the partitions idle on which it has caught up."""
         idle_counts = self._idle_counts
         for stats, count in idle_counts.items():
@@ -201,7 +208,7 @@ class FetchSession:
             cached.high_watermark = result.high_watermark
             cached.log_start_offset = result.log_start_offset
             partition = cached.watched
-            if result.size:
+            if result.records:
                 cached.order = self.next_order()  # so that a busy partition cannot starve the others
             elif (
                 partition is not None
@@ -264,7 +271,7 @@ class FetchSessionCache:
         """Total number of cached partitions across all sessions."""
         return self._limit.used
 
-    def resolve(self, request: FetchParams, owner: object) -> FetchSession | ErrorCode:
+    def resolve(self, request: FetchRequest, version: int, owner: object) -> FetchSession | ErrorCode:
         """Apply a request to its session.
 
         Args:
@@ -274,20 +281,21 @@ class FetchSessionCache:
         Returns:
             The updated session, a new uncached one for a full request, or the response's top-level error.
         """
+        uses_topic_ids = version >= FIRST_VERSION_WITH_TOPIC_IDS
         session = self._sessions.get(request.session_id)
         if session is not None and session.owner != owner:
             session = None
         if request.session_epoch in (INITIAL_EPOCH, FINAL_EPOCH):
             if session is not None:
                 self._remove(session)
-            session = FetchSession(request.uses_topic_ids, owner)
+            session = FetchSession(uses_topic_ids, owner)
             session.update(request)
             return session
         if session is None:
             return ErrorCode.FETCH_SESSION_ID_NOT_FOUND
         if session.epoch != request.session_epoch:
             return ErrorCode.INVALID_FETCH_SESSION_EPOCH
-        if session.uses_topic_ids != request.uses_topic_ids:
+        if session.uses_topic_ids != uses_topic_ids:
             return ErrorCode.FETCH_SESSION_TOPIC_ID_ERROR
         previous_size = session.size
         session.update(request)

@@ -2,14 +2,73 @@
 
 from __future__ import annotations
 
+from typing import Any, Final
+
+from odradek.broker.network.route import RequestContext
 from odradek.broker.partition.errors import NotEnoughReplicas
 from odradek.broker.partition.partition import Partition
 from odradek.protocol.errors import ErrorCode
-from odradek.protocol.fast.produce import ProduceBatch, ProduceCall
-from odradek.protocol.messages.produce import PartitionProduceResponse
+from odradek.protocol.messages.produce import (
+    BatchIndexAndErrorMessage,
+    LeaderIdAndEpoch,
+    PartitionProduceResponse,
+    ProduceRequest,
+    ProduceResponse,
+    TopicProduceResponse,
+)
 from odradek.storage.errors import StorageError
 from odradek.storage.log.validator import ValidatedBatch
 from odradek.storage.producers.verification import VerificationGuard
+
+FIRST_VERSION_WITH_TOPIC_IDS: Final = 13
+
+# All results share these defaults, so they must be replaced instead of modified.
+_NO_RECORD_ERRORS: Final[list[BatchIndexAndErrorMessage]] = []
+_NO_LEADER: Final = LeaderIdAndEpoch()
+
+
+class ProduceBatch:
+    """The records for one partition, and its part of the response.
+
+    Attributes:
+        topic_name: The topic's name, or "" until its id has been resolved.
+        topic_id: The topic's id, or None before v13.
+        records: A view of the request frame, or None if the field is null or has been processed.
+    """
+
+    __slots__ = ("index", "records", "result", "topic_id", "topic_name")
+
+    def __init__(self, topic_name: str, topic_id: bytes | None, index: int, records: Any) -> None:
+        self.topic_name = topic_name
+        self.topic_id = topic_id
+        self.index = index
+        self.records: memoryview | None = records
+        self.result = PartitionProduceResponse(
+            index=index, base_offset=-1, record_errors=_NO_RECORD_ERRORS, current_leader=_NO_LEADER
+        )
+
+
+class ProduceCall:
+    """The batches of a Produce request in request order, and the response that contains their results."""
+
+    __slots__ = ("acks", "batches", "response", "timeout_ms", "transactional_id")
+
+    def __init__(self, request: ProduceRequest, version: int) -> None:
+        self.transactional_id = request.transactional_id
+        self.acks = request.acks
+        self.timeout_ms = request.timeout_ms
+        self.batches: list[ProduceBatch] = []
+        topics = []
+        for topic in request.topic_data:
+            topic_id = topic.topic_id if version >= FIRST_VERSION_WITH_TOPIC_IDS else None
+            results = []
+            for data in topic.partition_data:
+                batch = ProduceBatch(topic.name, topic_id, data.index, data.records)
+                self.batches.append(batch)
+                results.append(batch.result)
+            topics.append(TopicProduceResponse(name=topic.name, topic_id=topic.topic_id, partition_responses=results))
+        request.topic_data.clear()  # only the batches may keep the frame alive
+        self.response = ProduceResponse(responses=topics)
 
 
 class Append:
@@ -36,15 +95,26 @@ class Append:
         self.guard: VerificationGuard | None = None
 
 
+def copy_records(request: ProduceRequest, context: RequestContext) -> None:
+    """Let a request wait before it is handled, although other connections overwrite the shared receive buffer."""
+    if not context.owns_frame:
+        context.owns_frame = True
+        for topic in request.topic_data:
+            for data in topic.partition_data:
+                if isinstance(data.records, memoryview):
+                    data.records = memoryview(bytearray(data.records))
+
+
 def set_error(batch: ProduceBatch, code: ErrorCode, message: str | None) -> PartitionProduceResponse:
     """Fail a batch, and return its part of the response."""
-    error = PartitionProduceResponse(index=batch.index, error_code=code, error_message=message, base_offset=-1)
-    batch.error = error
-    return error
+    result = batch.result
+    result.error_code, result.error_message = code, message
+    result.base_offset = result.log_append_time_ms = result.log_start_offset = -1  # it may fail after its append
+    return result
 
 
 def reject_request(call: ProduceCall, code: ErrorCode, message: str | None) -> None:
     """Fail every batch of a request."""
-    error = PartitionProduceResponse(error_code=code, error_message=message, base_offset=-1)
     for batch in call.batches:
-        batch.records, batch.error = None, error
+        batch.records = None
+        set_error(batch, code, message)

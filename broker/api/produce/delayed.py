@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
+from odradek.broker.api.produce.append import ProduceBatch, ProduceCall
 from odradek.broker.partition.errors import NotEnoughReplicasAfterAppend, NotLeader, ProduceTimeout
 from odradek.broker.partition.partition import ACKS_ALL, Partition
 from odradek.broker.partition.purgatory import DelayedOperation, Purgatory
-from odradek.protocol.fast.produce import ProduceBatch, ProduceCall
 from odradek.storage.env.io_queue import IoQueue
 
 DEFAULT_TIMEOUT_MS = 30_000
@@ -81,13 +81,13 @@ class DelayedProduce(DelayedOperation):
             if partition in self._pending and self._is_decided(partition):
                 self._finish_partition(partition)
         if not self._pending:
-            self.complete(self._call)
+            self.complete(self._call.response)
 
     def expire(self) -> None:
         """Respond with REQUEST_TIMED_OUT for the undecided partitions. Their batches stay in the log."""
         for partition in list(self._pending):
             self._finish_partition(partition)
-        self.complete(self._call)
+        self.complete(self._call.response)
 
     def cancel(self) -> None:
         """Stop waiting without responding."""

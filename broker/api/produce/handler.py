@@ -30,7 +30,7 @@ from typing import Final
 
 from odradek.broker.api.errors import to_error_code
 from odradek.broker.api.leader_hints import LeaderHints
-from odradek.broker.api.produce.append import Append, set_error
+from odradek.broker.api.produce.append import Append, ProduceBatch, ProduceCall, set_error
 from odradek.broker.api.produce.delayed import DelayedProduce, PendingAppends, expedite_writes
 from odradek.broker.api.produce.schema_validation import MAX_WAIT_S, SchemaIdVerifier, are_ids_cached, verify_ids
 from odradek.broker.api.produce.transactions import authorize_transaction, verify_transaction
@@ -64,8 +64,13 @@ from odradek.broker.runtime.timeouts import loop_time_s
 from odradek.broker.runtime.waiting import MaybeAwaitable
 from odradek.broker.security.acl import TOPIC_WRITE
 from odradek.protocol.errors import ErrorCode
-from odradek.protocol.fast.produce import ProduceBatch, ProduceCall
-from odradek.protocol.messages.produce import BatchIndexAndErrorMessage, LeaderIdAndEpoch, NodeEndpoint
+from odradek.protocol.messages.produce import (
+    BatchIndexAndErrorMessage,
+    LeaderIdAndEpoch,
+    NodeEndpoint,
+    ProduceRequest,
+    ProduceResponse,
+)
 from odradek.storage.env.clock import Clock
 from odradek.storage.errors import InvalidRecord, InvalidSchemaId, RecordValidationError, StorageError
 from odradek.storage.log.validator import ValidatedBatch
@@ -74,8 +79,8 @@ from odradek.storage.segment.direct_io import MAX_COPIED_BYTES
 INTERNAL_TOPICS_CLIENT_ID: Final = "__admin_client"
 """The only client id that may write to internal topics, as in Kafka."""
 
-ProduceResult = ProduceCall | DelayedProduce | None
-"""The request with its results, an operation that delivers it later, or None for a success with acks=0."""
+ProduceResult = ProduceResponse | DelayedProduce | None
+"""The response, an operation that delivers it later, or None for a success with acks=0."""
 
 
 class _Request:
@@ -130,9 +135,10 @@ class ProduceApi:
         self._recompression_slots = recompression_slots or FairSemaphore(RECOMPRESSION_SLOTS)
         self._schema_verifier = schema_verifier
 
-    def produce(self, call: ProduceCall, context: RequestContext) -> MaybeAwaitable[ProduceResult]:
+    def produce(self, message: ProduceRequest, context: RequestContext) -> MaybeAwaitable[ProduceResult]:
         """Append every batch of the request."""
         context.continues_after_disconnect = True
+        call = ProduceCall(message, context.api_version)
         request = _Request(call, context)
         if authorize_transaction(call, context):
             self._resolve_partitions(request)
@@ -274,9 +280,9 @@ class ProduceApi:
         finally:
             if log.active_segment is not active_segment:  # a rejected batch can roll the log too
                 self._budget.on_rolled(log, context.principal)
-        batch.base_offset = result.base_offset
-        batch.log_append_time_ms = result.log_append_time_ms
-        batch.log_start_offset = result.log_start_offset
+        batch.result.base_offset = result.base_offset
+        batch.result.log_append_time_ms = result.log_append_time_ms
+        batch.result.log_start_offset = result.log_start_offset
         if not partition.can_acknowledge(result.last_offset + 1, acks):
             pending = request.unacknowledged.setdefault(partition, PendingAppends())
             pending.batches.append(batch)
@@ -287,11 +293,11 @@ class ProduceApi:
         if context.request_quotas is not None:
             context.request_quotas.record_produce(expects_response=call.acks != 0)
         if call.acks == 0:
-            context.should_close = bool(call.errors())
-            return call if context.should_close else None  # the dispatcher counts its errors, but does not send it
+            context.should_close = any(batch.result.error_code for batch in call.batches)
+            return call.response if context.should_close else None  # the dispatcher only counts its errors
         if unacknowledged and not expedite_writes(unacknowledged, call.acks):
             return DelayedProduce(self._purgatory, call, unacknowledged, partial(self._set_exception, call, context))
-        return call
+        return call.response
 
     def _invalidate(self, append: Append, failure: StorageError | NotEnoughReplicas, context: RequestContext) -> None:
         """Make `_append` reject a valid batch. If the producer will retry it, later batches cannot overtake it."""
@@ -320,10 +326,10 @@ class ProduceApi:
         leader = self._leader_hints.get_current_leader(batch.topic_name, batch.index, failure)
         if leader is not None:
             error.current_leader = LeaderIdAndEpoch(leader_id=leader[0], leader_epoch=leader[1])
-            known_ids = {endpoint.node_id for endpoint in call.node_endpoints}
+            known_ids = {endpoint.node_id for endpoint in call.response.node_endpoints}
             if leader[0] not in known_ids:
                 known_ids.add(leader[0])
-                call.node_endpoints = self._leader_hints.build_node_endpoints(known_ids, NodeEndpoint, context)
+                call.response.node_endpoints = self._leader_hints.build_node_endpoints(known_ids, NodeEndpoint, context)
 
 
 def _is_written_in_place(append: Append) -> bool:

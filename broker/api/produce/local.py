@@ -12,8 +12,13 @@ from odradek.broker.partition.partition import ACKS_ALL
 from odradek.broker.partition.purgatory import DelayedOperation
 from odradek.config.views import ListenerConfig
 from odradek.protocol.api_keys import ApiKey
-from odradek.protocol.fast.produce import ProduceBatch, ProduceCall, ProduceTopic
-from odradek.protocol.messages.produce import PartitionProduceResponse
+from odradek.protocol.messages.produce import (
+    PartitionProduceData,
+    PartitionProduceResponse,
+    ProduceRequest,
+    ProduceResponse,
+    TopicProduceData,
+)
 from odradek.storage.env.clock import Clock
 
 
@@ -39,17 +44,17 @@ class LocalProducer:
         self, topic: TopicImage, index: int, records: bytearray, principal: str
     ) -> PartitionProduceResponse | None:
         """Produce a batch with acks=all, and return the partition's response if it has an error."""
-        call, entry = ProduceCall(None, ACKS_ALL, self._timeout_ms), ProduceTopic(topic.name, topic.topic_id)
-        call.topics = [entry]
-        call.batches = entry.batches = [ProduceBatch(entry, index, memoryview(records))]
+        data = TopicProduceData(topic.name, topic.topic_id, [PartitionProduceData(index, memoryview(records))])
+        request = ProduceRequest(acks=ACKS_ALL, timeout_ms=self._timeout_ms, topic_data=[data])
         context = RequestContext(-1, self._listener, "", ApiKey.PRODUCE, self._version, principal=principal)
         context.owns_frame = True
         context.time_slice_end_ns = self._clock.monotonic_ns() + TIME_SLICE_NS
-        await _wait_for_response(self._produce(call, context))
-        return call.batches[0].error
+        response: ProduceResponse = await _wait_for_response(self._produce(request, context))
+        result = response.responses[0].partition_responses[0]
+        return result if result.error_code else None
 
 
-async def _wait_for_response(result: Any) -> None:
+async def _wait_for_response(result: Any) -> Any:
     if inspect.isawaitable(result):
         result = await result
     if isinstance(result, DelayedOperation):
@@ -58,5 +63,7 @@ async def _wait_for_response(result: Any) -> None:
         try:
             if isinstance(outcome := await outcomes.get(), Exception):
                 raise outcome
+            return outcome
         finally:
             result.cancel()
+    return result

@@ -9,7 +9,7 @@ from collections import deque
 from collections.abc import Awaitable
 from functools import partial
 
-from odradek.broker.api.produce.append import Append, reject_request, set_error
+from odradek.broker.api.produce.append import Append, ProduceCall, reject_request, set_error
 from odradek.broker.network.route import RequestContext
 from odradek.broker.partition.durability import wait_for_disk
 from odradek.broker.partition.transactions import (
@@ -22,7 +22,6 @@ from odradek.broker.runtime.state_budget import STATE_BUDGET_KEY
 from odradek.broker.runtime.waiting import catch, then
 from odradek.broker.security.acl import TRANSACTIONAL_ID_WRITE
 from odradek.protocol.errors import ErrorCode
-from odradek.protocol.fast.produce import ProduceCall
 from odradek.protocol.records.batch import (
     ATTRIBUTES_LOW_BYTE_OFFSET,
     HEADER,

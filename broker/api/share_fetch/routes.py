@@ -2,14 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from typing import Any, Protocol
 
-from odradek.broker.network.route import RequestContext, RouteCodec
-from odradek.protocol.api_keys import ApiKey
-from odradek.protocol.codec.serde import decode
-from odradek.protocol.headers import encode_response_frame
-from odradek.protocol.messages import REQUESTS
+from odradek.broker.network.route import RequestContext
 
 
 class ShareFetchHandler(Protocol):
@@ -49,28 +45,3 @@ class ShareFetchRoutes:
     def share_acknowledge(self, request: Any, context: RequestContext) -> Any:
         """Handle ShareAcknowledge."""
         return self._get_handler().share_acknowledge(request, context)
-
-
-def _decode_request(frame: memoryview, position: int, version: int, max_elements: int) -> Any:
-    return decode(REQUESTS[ApiKey.SHARE_FETCH], version, frame, position, max_elements)
-
-
-def _encode_response(response: Any, version: int, correlation_id: int) -> list[Any]:
-    return encode_response_frame(response, ApiKey.SHARE_FETCH, version, correlation_id)
-
-
-def _collect_error_codes(response: Any, codes: list[int]) -> None:
-    codes += (code for code, _ in _iter_errors(response))
-
-
-def _iter_errors(response: Any) -> Iterator[tuple[int, str | bytes]]:
-    if response.error_code:
-        yield response.error_code, ""
-    for topic in response.responses:
-        for partition in topic.partitions:
-            for code in filter(None, (partition.error_code, partition.acknowledge_error_code)):
-                yield code, topic.topic_id
-
-
-SHARE_FETCH_CODEC = RouteCodec(_decode_request, _encode_response, _collect_error_codes, iter_errors=_iter_errors)
-"""The default codec cannot send regions."""

@@ -5,22 +5,24 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Iterable
 from typing import Any, NamedTuple
 
+from odradek.broker.api.fetch.results import TopicKey, create_result
 from odradek.broker.network.route import EncodedResponse, RequestContext
 from odradek.protocol.api_keys import ApiKey
 from odradek.protocol.codec.primitives import ArrayType
 from odradek.protocol.codec.schema import field_specs
 from odradek.protocol.codec.serde import decode
-from odradek.protocol.fast.fetch import FetchResult, PartitionResult, TopicKey
 from odradek.protocol.messages import REQUESTS, RESPONSES
+from odradek.protocol.messages.fetch import PartitionData
 from odradek.protocol.messages.find_coordinator import GROUP_KEY_TYPE
 from odradek.protocol.messages.produce import PartitionProduceResponse
 
 
 class _TopicFields(NamedTuple):
-    """The fields that list the topics in a request and in its response."""
+    """The fields that list the topics in a request and in its response, and the partitions of a requested topic."""
 
     request: str = "topics"
     response: str = "topics"
+    request_partitions: str = "partitions"
 
 
 _TOPIC_FIELDS = {
@@ -28,14 +30,17 @@ _TOPIC_FIELDS = {
     ApiKey.CREATE_PARTITIONS: _TopicFields(response="results"),
     ApiKey.CREATE_TOPICS: _TopicFields(),
     ApiKey.DELETE_RECORDS: _TopicFields(),
+    ApiKey.FETCH: _TopicFields(response="responses"),
     ApiKey.LIST_OFFSETS: _TopicFields(),
     ApiKey.METADATA: _TopicFields(),
     ApiKey.OFFSET_COMMIT: _TopicFields(),
+    ApiKey.PRODUCE: _TopicFields("topic_data", "responses", "partition_data"),
     ApiKey.TXN_OFFSET_COMMIT: _TopicFields(),
 }
-TOPIC_APIS = frozenset({ApiKey.PRODUCE, ApiKey.FETCH, *_TOPIC_FIELDS})
+TOPIC_APIS = frozenset(_TOPIC_FIELDS)
 """The APIs whose faults can be limited to a topic. Their errors are reported per topic or partition."""
 PARTITION_APIS = TOPIC_APIS - {ApiKey.CREATE_PARTITIONS, ApiKey.CREATE_TOPICS, ApiKey.METADATA}
+_INDEX_FIELDS = ("partition_index", "partition", "index")
 _GROUP_FIELDS = ("groups", "group_ids", "groups_names", "group_id")
 
 PartitionFilter = Callable[[TopicKey, int | None], bool]
@@ -58,13 +63,14 @@ def supports_errors(api_key: ApiKey) -> bool:
 
 def list_partitions(api_key: ApiKey, request: Any, all_topics: Iterable[str]) -> list[tuple[TopicKey, int | None]]:
     """Return the topic names or ids in a request of one of TOPIC_APIS, with each of their partitions or None."""
-    if api_key == ApiKey.PRODUCE:
-        return [(batch.topic_id or batch.topic_name, batch.index) for batch in request.batches]
-    if api_key == ApiKey.FETCH:
-        return [(partition.topic, partition.index) for partition in request.partitions]
-    topics = getattr(request, _TOPIC_FIELDS[api_key].request)
+    fields = _TOPIC_FIELDS[api_key]
+    topics = getattr(request, fields.request)
     if api_key in PARTITION_APIS:
-        return [(_get_topic_key(topic), _get_index(entry)) for topic in topics for entry in topic.partitions]
+        return [
+            (_get_topic_key(topic), _get_index(entry))
+            for topic in topics
+            for entry in getattr(topic, fields.request_partitions)
+        ]
     return [(key, None) for key in (all_topics if topics is None else map(_get_topic_key, topics))]
 
 
@@ -94,13 +100,14 @@ async def respond_with_error(
         handle: Runs the API's handler on the rest of the request and returns its response.
     """
     api_key = ApiKey(context.api_key)
-    if api_key == ApiKey.PRODUCE:
-        return await _fail_produce(request, context, code, should_fail, handle)
     if api_key == ApiKey.FETCH:
-        return await _fail_fetch(request, code, should_fail, handle)
+        request.max_wait_ms = 0  # as in Kafka, an error ends the wait
 
     async def handle_and_decode() -> Any:
         response = await handle()
+        if api_key == ApiKey.PRODUCE and request.acks == 0:
+            context.should_close = True
+            return response or RESPONSES[api_key]()
         is_encoded = isinstance(response, EncodedResponse)
         return decode(RESPONSES[api_key], context.api_version, response.body) if is_encoded else response
 
@@ -123,46 +130,6 @@ async def respond_with_error(
         request.groups = [entry for entry in request.groups if entry.group_id not in failed]
         if request.groups:
             response.groups += (await handle_and_decode()).groups
-    return response
-
-
-async def _fail_produce(
-    call: Any,
-    context: RequestContext,
-    code: int,
-    should_fail: PartitionFilter,
-    handle: Callable[[], Awaitable[Any]],
-) -> Any:
-    batches = call.batches
-    for batch in batches:
-        if should_fail(batch.topic_id or batch.topic_name, batch.index):
-            batch.records = None
-            batch.error = PartitionProduceResponse(index=batch.index, error_code=code, base_offset=-1)
-    call.batches = [batch for batch in batches if batch.error is None]
-    if call.batches:
-        await handle()  # stores the results in the batches
-    call.batches = batches
-    context.should_close = call.acks == 0
-    return call
-
-
-async def _fail_fetch(
-    request: Any, code: int, should_fail: PartitionFilter, handle: Callable[[], Awaitable[Any]]
-) -> FetchResult:
-    failed = [
-        PartitionResult(entry.topic, entry.index)
-        for entry in request.partitions
-        if should_fail(entry.topic, entry.index)
-    ]
-    for result in failed:
-        result.error_code = code
-    request.partitions = [entry for entry in request.partitions if not should_fail(entry.topic, entry.index)]
-    request.max_wait_ms = 0  # as in Kafka, an error ends the wait
-    response: FetchResult = await handle()
-    by_topic: dict[TopicKey, list[PartitionResult]] = {}  # a response lists each topic once
-    for result in (*response.partitions, *failed):
-        by_topic.setdefault(result.topic, []).append(result)
-    response.partitions = [result for results in by_topic.values() for result in results]
     return response
 
 
@@ -191,36 +158,46 @@ async def _fail_partitions(
     result_type = _get_element_type(RESPONSES[api_key], fields.response)
     (partitions_field,) = (name for name, spec in field_specs(result_type).items() if isinstance(spec.codec, ArrayType))
     partition_type = _get_element_type(result_type, partitions_field)
-    (error_field,) = (name for name in field_specs(partition_type) if name.endswith("error_code"))
-    requested, failed = getattr(request, fields.request), []
-    for topic in requested:
-        if indexes := [i for i in map(_get_index, topic.partitions) if should_fail(_get_topic_key(topic), i)]:
-            topic.partitions = [entry for entry in topic.partitions if _get_index(entry) not in indexes]
+    remaining, failed = [], []
+    for topic in getattr(request, fields.request):
+        entries = getattr(topic, fields.request_partitions)
+        if indexes := [i for i in map(_get_index, entries) if should_fail(_get_topic_key(topic), i)]:
+            entries[:] = [entry for entry in entries if _get_index(entry) not in indexes]
             failed.append((topic, _get_topic_key(topic), indexes))
-    setattr(request, fields.request, [topic for topic in requested if topic.partitions])
+        if entries:
+            remaining.append(topic)
+    setattr(request, fields.request, remaining)
     response = await handle()
     results = list(getattr(response, fields.response))
     for topic, key, indexes in failed:
         result = next((result for result in results if key in _get_identity(result).values()), None)
         if result is None:
             results.append(result := result_type(**_get_identity(topic)))
-        errors = [partition_type(partition_index=index, **{error_field: code}) for index in indexes]
+        errors = [_create_error(partition_type, index, code) for index in indexes]
         setattr(result, partitions_field, [*getattr(result, partitions_field), *errors])
     setattr(response, fields.response, results)
     return response
 
 
+def _create_error(partition_type: Any, index: int, code: int) -> Any:
+    if partition_type is PartitionData:
+        return create_result(index, code)
+    if partition_type is PartitionProduceResponse:
+        return PartitionProduceResponse(index=index, error_code=code, base_offset=-1)
+    (error_field,) = (name for name in field_specs(partition_type) if name.endswith("error_code"))
+    return partition_type(partition_index=index, **{error_field: code})
+
+
 def _get_identity(topic: Any) -> dict[str, TopicKey]:
-    return {name: getattr(topic, name) for name in ("name", "topic_id") if hasattr(topic, name)}
+    return {name: getattr(topic, name) for name in ("name", "topic", "topic_id") if hasattr(topic, name)}
 
 
 def _get_index(partition: Any) -> int:
-    return int(getattr(partition, "partition_index", partition))
+    return int(next((getattr(partition, name) for name in _INDEX_FIELDS if hasattr(partition, name)), partition))
 
 
 def _get_topic_key(topic: Any) -> TopicKey:
-    key: TopicKey = topic.name or getattr(topic, "topic_id", "")
-    return key
+    return next(filter(None, _get_identity(topic).values()), "")
 
 
 def _get_element_type(message_type: type, array_field: str) -> Any:

@@ -14,14 +14,16 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
+from odradek.broker.api.fetch.results import TopicKey, release_records
 from odradek.broker.api.fetch.sessions import FINAL_EPOCH, INITIAL_EPOCH
+from odradek.broker.api.produce.append import copy_records
 from odradek.broker.client.peers import PEER_CLIENT_ID_PREFIX
 from odradek.broker.metadata.image import MetadataImage
 from odradek.broker.network.route import CloseConnection, Handler, RequestContext, Route
 from odradek.broker.partition.purgatory import DelayedOperation
 from odradek.protocol.api_keys import ApiKey
 from odradek.protocol.errors import ErrorCode
-from odradek.protocol.fast.fetch import FetchResult, TopicKey
+from odradek.protocol.messages.fetch import FetchResponse
 from odradek.testing._error_responses import (
     PARTITION_APIS,
     TOPIC_APIS,
@@ -150,7 +152,7 @@ class FaultInjector:
             if context.api_key == ApiKey.FETCH:
                 # An incremental fetch does not name its topics, so make the client send full ones (KIP-227).
                 if request.session_epoch not in (INITIAL_EPOCH, FINAL_EPOCH):
-                    return FetchResult([], error_code=ErrorCode.FETCH_SESSION_ID_NOT_FOUND.value)
+                    return FetchResponse(error_code=ErrorCode.FETCH_SESSION_ID_NOT_FOUND.value)
                 request.session_epoch = FINAL_EPOCH
             named = list_partitions(ApiKey(context.api_key), request, self._image().topics_by_name)
             faults = [f for f in faults if not f.needs_topics or any(self._matches(f, *entry) for entry in named)]
@@ -176,10 +178,8 @@ class FaultInjector:
                 request, context, fault.error_code, should_fail=should_fail, group=rule.group, handle=handle
             )
         if rule.action == "delay":
-            if fault.api_key == ApiKey.PRODUCE and not context.owns_frame:
-                context.owns_frame = True
-                for batch in request.batches:
-                    batch.records = None if batch.records is None else memoryview(bytearray(batch.records))
+            if fault.api_key == ApiKey.PRODUCE:
+                copy_records(request, context)
             context.continues_after_disconnect = True
             await asyncio.wait([fault.removed], timeout=rule.delay_s)
             context.continues_after_disconnect = False
@@ -210,9 +210,10 @@ async def _run_to_completion(handler: Handler, request: Any, context: RequestCon
 
 def _release(response: Any) -> None:
     """Unpin the segments of a response that will not be sent."""
-    if isinstance(response, FetchResult):
-        for result in response.partitions:
-            result.release()
+    if isinstance(response, FetchResponse):
+        for topic in response.responses:
+            for result in topic.partitions:
+                release_records(result)
 
 
 def _format_apis(api_keys: list[ApiKey]) -> str:

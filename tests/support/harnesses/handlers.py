@@ -1,4 +1,4 @@
-"""Calls an API handler with declared message objects, whichever codec its route uses."""
+"""Calls an API handler with messages that have passed through the codec."""
 
 from __future__ import annotations
 
@@ -12,9 +12,7 @@ from odradek.broker.network.route import RequestContext
 from odradek.broker.partition.purgatory import DelayedOperation
 from odradek.broker.runtime.tasks import start_inline
 from odradek.broker.runtime.waiting import resolve
-from odradek.protocol.codec.primitives import UNLIMITED_ELEMENTS
 from odradek.protocol.codec.serde import decode, encode_bytes
-from odradek.protocol.headers import SIZE_PREFIX_BYTES, encode_response_header
 from odradek.protocol.messages import RESPONSES
 
 
@@ -45,13 +43,8 @@ async def call_handler(api: Any, request: Any, context: RequestContext) -> Any:
     """
     api_key, version = request.API_KEY, context.api_version
     route = build_handler_table([api])[api_key]
-    codec = route.codec
     body = bytearray(encode_bytes(request, version))
-    decoded = (
-        codec.decode(memoryview(body), 0, version, UNLIMITED_ELEMENTS)
-        if codec
-        else decode(type(request), version, body)
-    )
+    decoded = decode(type(request), version, body)
     result = route.handler(decoded, context)
     if inspect.isawaitable(result):
         is_done, result = start_inline(result)
@@ -62,8 +55,4 @@ async def call_handler(api: Any, request: Any, context: RequestContext) -> Any:
         result = await await_operation(result)
     if result is None:
         return None
-    if codec is None:
-        return decode(RESPONSES[api_key], version, encode_bytes(result, version))
-    frame = b"".join(codec.encode(result, version, context.correlation_id))
-    body_position = SIZE_PREFIX_BYTES + len(encode_response_header(api_key, version, context.correlation_id))
-    return decode(RESPONSES[api_key], version, frame, body_position)
+    return decode(RESPONSES[api_key], version, encode_bytes(result, version))

@@ -53,6 +53,14 @@ def test_large_response_grows_in_bounded_steps(version: int, outer: Any, inner: 
     assert errors == {3: 144, 16: 1}
 
 
+def test_discarded_response_counts_all_errors() -> None:
+    errors: dict[int, int] = {}
+    writer = ApiCodec(ApiKey.OFFSET_FETCH, 7).encode_response(offsets(12), 9, errors)
+    writer.discard()
+    assert errors == {3: 144, 16: 1}
+    assert writer.size < STEP_BYTES
+
+
 def test_response_with_regions_is_encoded_in_one_step() -> None:
     region = MemoryRegion(b"abc", 0)
     partitions = [*map(PartitionData, range(2000)), PartitionData(records=region)]
@@ -65,7 +73,9 @@ def test_response_with_regions_is_encoded_in_one_step() -> None:
 def test_long_strings_count_as_elements_but_records_do_not() -> None:
     def decode(name: str) -> ProduceRequest:
         topic = TopicProduceData(name, partition_data=[PartitionProduceData(records=bytes(10_000))])
-        return ApiCodec(ApiKey.PRODUCE, 9).decode_request(encode_bytes(ProduceRequest(topic_data=[topic]), 9), 0, 2)
+        return ApiCodec(ApiKey.PRODUCE, 9).request_decoder.decode(
+            encode_bytes(ProduceRequest(topic_data=[topic]), 9), 0, 2
+        )
 
     assert len(decode("t" * 249).topic_data[0].partition_data[0].records) == 10_000
     with pytest.raises(MessageTooLarge):

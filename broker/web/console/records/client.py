@@ -19,9 +19,8 @@ from odradek.broker.runtime.slicing import sliced
 from odradek.broker.web.console.client import ConsoleClient, QuotaExceeded
 from odradek.broker.web.server import HttpError
 from odradek.protocol.errors import ErrorCode
-from odradek.protocol.fast.fetch import DEBUGGING_REPLICA_ID
 from odradek.protocol.messages.describe_producers import DescribeProducersRequest, TopicRequest
-from odradek.protocol.messages.fetch import FetchRequest, PartitionData
+from odradek.protocol.messages.fetch import DEBUGGING_REPLICA_ID, FetchRequest, PartitionData
 
 LIST_OFFSETS_TIMEOUT_MS = 5_000
 

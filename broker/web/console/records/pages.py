@@ -37,7 +37,7 @@ from odradek.broker.web.console.schema_access import open_schemas
 from odradek.broker.web.policy import require_data_access
 from odradek.broker.web.server import HttpError, HttpResponse
 from odradek.config.validation import is_scheduled
-from odradek.protocol.fast.fetch import DEBUGGING_REPLICA_ID
+from odradek.protocol.messages.fetch import DEBUGGING_REPLICA_ID
 from odradek.protocol.messages.list_offsets import EARLIEST, LATEST
 from odradek.protocol.records.batch import BatchHeader, TimestampType
 from odradek.protocol.records.compression import CompressionType

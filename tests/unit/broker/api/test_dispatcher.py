@@ -14,7 +14,7 @@ import pytest
 from odradek.broker.api.dispatcher import MAX_INLINE_ELEMENTS, RequestDispatcher
 from odradek.broker.api.routes import ROUTES
 from odradek.broker.network.pipeline import PendingRequest
-from odradek.broker.network.route import CloseConnection, EncodedResponse, RequestContext, Route, RouteCodec
+from odradek.broker.network.route import CloseConnection, EncodedResponse, RequestContext, Route
 from odradek.broker.partition.purgatory import DelayedOperation, Purgatory
 from odradek.broker.quota.clients import ClientQuotas
 from odradek.broker.quota.rates import QuotaWindows
@@ -25,7 +25,6 @@ from odradek.protocol.api_keys import ApiKey
 from odradek.protocol.codec.lazy import lazy_map
 from odradek.protocol.codec.primitives import BYTES_PER_ELEMENT
 from odradek.protocol.codec.serde import decode, encode_bytes
-from odradek.protocol.codec.writer import MAX_ERROR_SAMPLES
 from odradek.protocol.errors import ErrorCode, ProtocolError
 from odradek.protocol.headers import encode_request_header
 from odradek.protocol.messages.api_versions import ApiVersionsResponse
@@ -322,17 +321,15 @@ def test_closing_request_does_not_mute_connection(harness: DispatcherHarness, mu
     assert not mutes
 
 
-def test_route_codec_replaces_declared_codec() -> None:
-    codec = RouteCodec(
-        lambda frame, position, version, max_elements: (bytes(frame[position:]), version),
-        lambda response, version, correlation_id: [b"response ", b"%d" % correlation_id],
-        lambda response, codes: codes.append(3),
-    )
-    harness = DispatcherHarness(codec=codec)
-    assert harness.run(LIST_GROUPS_V1 + b"body") == [b"response ", b"42"]
-    assert harness.requests == [(b"body", 1)]
-    stats = harness.stats.for_api("list_groups")
-    assert (sum(stats.latency.counts), stats.errors) == (1, {3: 1})
+def test_errors_of_an_unsent_response_are_counted(harness: DispatcherHarness) -> None:
+    def fail() -> ListGroupsResponse:
+        harness.context.should_close = True
+        return ListGroupsResponse(error_code=3)
+
+    harness.make_response = fail
+    with pytest.raises(CloseConnection):
+        harness.run(LIST_GROUPS_V1)
+    assert harness.stats.for_api("list_groups").errors == {3: 1}
 
 
 async def test_delayed_response_is_encoded_and_counted_on_completion(harness: DispatcherHarness) -> None:
@@ -617,17 +614,6 @@ def test_errors_and_closed_connections_are_recorded(
     harness: DispatcherHarness, frame: bytes, expected: tuple[Any, ...]
 ) -> None:
     assert read_request_errors(harness, frame) == [expected]
-
-
-def test_recorded_errors_per_response_are_bounded() -> None:
-    codec = RouteCodec(
-        lambda *_: None,
-        lambda *_: [b""],
-        lambda response, codes: codes.append(3),
-        iter_errors=lambda response: ((3, f"t{index // 2}") for index in count()),
-    )
-    errors = read_request_errors(DispatcherHarness(codec=codec), LIST_GROUPS_V0)
-    assert errors == [(16, 3, f"t{index}", "", "app") for index in range(MAX_ERROR_SAMPLES)]
 
 
 @pytest.mark.parametrize("is_listing", [False, True])

@@ -20,9 +20,8 @@ from odradek.broker.security.acl import (
 )
 from odradek.config.views import LogConfig
 from odradek.protocol.api_keys import ApiKey
-from odradek.protocol.codec.serde import encode_bytes
+from odradek.protocol.codec.serde import decode, encode_bytes
 from odradek.protocol.errors import ErrorCode
-from odradek.protocol.fast.fetch import decode_fetch_request
 from odradek.protocol.messages.fetch import FetchRequest, FetchResponse, ReplicaState
 from tests.support.harnesses.clocks import NOW_MS
 from tests.support.harnesses.handlers import await_operation
@@ -68,7 +67,7 @@ class SecuredConsumer(Consumer):
         context = request_context(ApiKey.FETCH, version)
         for name, value in {"authorizer": self.authorizer, **self.client}.items():
             setattr(context, name, value)
-        return self.api.fetch(decode_fetch_request(memoryview(encode_bytes(request, version)), 0, version), context)
+        return self.api.fetch(decode(FetchRequest, version, encode_bytes(request, version)), context)
 
     def set_acls(self, rules: str) -> None:
         self.authorizer.update(parse_acls(rules))

@@ -347,7 +347,7 @@ async def test_idle_partitions_are_counted_but_not_read(hosted: PartitionHost) -
     partition = hosted.create("a", 3)
     fetcher = create_fetcher_with_session(hosted, fetch_topic("a", *(fetch_partition(index, 0) for index in range(3))))
     partition.append(batch())
-    assert [cached.params.index for cached in fetcher.sessions._sessions[1].active] == [0]
+    assert [cached.params.partition for cached in fetcher.sessions._sessions[1].active] == [0]
     fetcher.fetch_now(incremental_request(1))
     assert (partition.stats.fetch_requests, partition.stats.bytes_out) == (6, BATCH_BYTES)
 

@@ -17,10 +17,10 @@ from odradek.broker.quota.clients import ClientQuotas, RequestQuotas
 from odradek.broker.quota.rates import QuotaWindows
 from odradek.broker.runtime.waiting import resolve
 from odradek.config.views import LogConfig
+from odradek.protocol.api_codec import ApiCodec
 from odradek.protocol.api_keys import ApiKey
 from odradek.protocol.codec.serde import decode, encode_bytes
 from odradek.protocol.errors import ErrorCode
-from odradek.protocol.fast.fetch import FetchResult, decode_fetch_request, encode_fetch_response
 from odradek.protocol.headers import encode_response_header
 from odradek.protocol.messages.fetch import (
     FetchPartition,
@@ -105,7 +105,7 @@ class Consumer:
         """Return the handler's response or delayed operation."""
         context = request_context(ApiKey.FETCH, version)
         context.request_quotas = request_quotas
-        return self.api.fetch(decode_fetch_request(memoryview(encode_bytes(request, version)), 0, version), context)
+        return self.api.fetch(decode(FetchRequest, version, encode_bytes(request, version)), context)
 
     async def fetch_partition(self, *requested: tuple[str, int, int], **options: Any) -> PartitionData:
         response = await self.fetch(*requested, **options)
@@ -118,9 +118,9 @@ async def consumer(hosted: PartitionHost) -> Consumer:
     return Consumer(hosted)
 
 
-def to_message(result: FetchResult, version: int) -> FetchResponse:
+def to_message(result: FetchResponse, version: int) -> FetchResponse:
     """Encode a response and decode it as a client would."""
-    encoded = join_buffers(encode_fetch_response(result, version, 7))
+    encoded = join_buffers(ApiCodec(ApiKey.FETCH, version).encode_response(result, 7, {}).buffers)
     prefix = (len(encoded) - 4).to_bytes(4, "big") + encode_response_header(ApiKey.FETCH, version, 7)
     assert encoded.startswith(prefix)
     return decode(FetchResponse, version, encoded, len(prefix))

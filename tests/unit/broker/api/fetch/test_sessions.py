@@ -6,6 +6,7 @@ from itertools import count
 
 import pytest
 
+from odradek.broker.api.fetch.results import create_result
 from odradek.broker.api.fetch.sessions import (
     EVICTABLE_AFTER_IDLE_MS,
     MAX_EPOCH,
@@ -14,10 +15,9 @@ from odradek.broker.api.fetch.sessions import (
     FetchSessionCache,
 )
 from odradek.broker.runtime.limits import ResourceLimits
-from odradek.protocol.codec.serde import encode_bytes
+from odradek.protocol.codec.serde import decode, encode_bytes
 from odradek.protocol.errors import ErrorCode
-from odradek.protocol.fast.fetch import PartitionResult, decode_fetch_request
-from odradek.protocol.messages.fetch import FetchPartition, FetchRequest, FetchTopic, ForgottenTopic
+from odradek.protocol.messages.fetch import FetchPartition, FetchRequest, FetchTopic, ForgottenTopic, PartitionData
 from tests.support.harnesses.clocks import ManualClock
 
 TOPIC_NAME_VERSION = 12
@@ -43,7 +43,7 @@ def new_cache(slots: int = 10, clock: ManualClock | None = None) -> FetchSession
 def resolve(
     cache: FetchSessionCache, message: FetchRequest, version: int = TOPIC_NAME_VERSION
 ) -> FetchSession | ErrorCode:
-    return cache.resolve(decode_fetch_request(memoryview(encode_bytes(message, version)), 0, version), "User:alice")
+    return cache.resolve(decode(FetchRequest, version, encode_bytes(message, version)), version, "User:alice")
 
 
 def create_session(cache: FetchSessionCache, *partitions: tuple[str, int]) -> FetchSession:
@@ -54,11 +54,11 @@ def create_session(cache: FetchSessionCache, *partitions: tuple[str, int]) -> Fe
 
 
 def read_order(session: FetchSession) -> list[object]:
-    return [cached.params.topic for cached in sorted(session.active, key=lambda cached: cached.order)]
+    return [cached.topic for cached in sorted(session.active, key=lambda cached: cached.order)]
 
 
-def result(**fields: int) -> PartitionResult:
-    partition_result = PartitionResult("a", 0)
+def result(**fields: int | bytes) -> PartitionData:
+    partition_result = create_result(0)
     for name, value in fields.items():
         setattr(partition_result, name, value)
     return partition_result
@@ -109,7 +109,7 @@ def test_forgetting_the_last_partition_ends_the_session() -> None:
 
 def test_a_partition_that_returned_data_is_served_last_next_time() -> None:
     session = create_session(new_cache(), ("a", 0), ("b", 0), ("c", 0))
-    session.record_response({session.topics["a"][0]: result(size=1)})
+    session.record_response({session.topics["a"][0]: result(records=b"r")})
     assert read_order(session) == ["b", "c", "a"]
 
 
@@ -117,7 +117,7 @@ def test_must_respond_on_records_errors_and_offset_changes() -> None:
     session = create_session(new_cache(), ("a", 0))
     cached = session.topics["a"][0]
 
-    def must_respond(**fields: int) -> bool:
+    def must_respond(**fields: int | bytes) -> bool:
         is_included = cached.must_respond(result(**fields))
         session.record_response({cached: result(**fields)})
         return is_included
@@ -127,7 +127,7 @@ def test_must_respond_on_records_errors_and_offset_changes() -> None:
     assert must_respond(high_watermark=6)
     assert must_respond(high_watermark=6, log_start_offset=1)
     assert must_respond(high_watermark=5)
-    assert must_respond(high_watermark=5, size=1)
+    assert must_respond(high_watermark=5, records=b"r")
     assert must_respond(error_code=3) and must_respond(error_code=3)
     assert must_respond(high_watermark=5)
     assert not must_respond(high_watermark=5)
