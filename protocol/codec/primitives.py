@@ -40,10 +40,6 @@ RecordData = bytes | bytearray | memoryview | Blob
 """Value of a records field. `serde.decode` returns it as a memoryview of the input buffer."""
 
 
-def offer_gil() -> None:
-    """Do nothing. Compiled code keeps the GIL, but the interpreter passes it to a waiting thread on each call."""
-
-
 def remaining_bytes(stream: Any) -> int:
     """Return the number of unread bytes in the stream."""
     size: int = stream_size(stream)
