@@ -64,5 +64,5 @@ async def test_waiting_fetch_releases_its_slot_and_its_duplicate_partitions(host
     fetches = [server.fetch([0] * len(INDEXES)) for _ in range(MAX_LARGE_REQUESTS + 1)]
     await wait_until(lambda: not any(fetch.is_handler_running for fetch in fetches))
     for fetch, request in zip(fetches, server.requests, strict=True):
-        assert (fetch.outcome, request.partitions) == (None, [])
+        assert (fetch.outcome, request.topics) == (None, [])
         fetch.abandon()
