@@ -8,7 +8,7 @@ the dispatcher, which is the only place where a request waits. A caller must ret
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from typing import Any, TypeAlias, TypeVar
+from typing import Any, TypeAlias, TypeVar, overload
 
 T = TypeVar("T")
 U = TypeVar("U")
@@ -17,7 +17,11 @@ E = TypeVar("E", bound=Exception)
 MaybeAwaitable: TypeAlias = T | Awaitable[T]
 
 
-def then(result: MaybeAwaitable[T], on_result: Callable[[T], MaybeAwaitable[U]]) -> MaybeAwaitable[U]:
+@overload
+def then(result: Awaitable[T], on_result: Callable[[T], MaybeAwaitable[U]]) -> MaybeAwaitable[U]: ...
+@overload
+def then(result: MaybeAwaitable[T], on_result: Callable[[T], MaybeAwaitable[U]]) -> MaybeAwaitable[U]: ...
+def then(result: Any, on_result: Callable[[Any], Any]) -> Any:
     """Return `on_result(result)`. If the result is not available yet, return an awaitable of that value."""
     if hasattr(result, "__await__"):
         return _await_then(result, on_result)

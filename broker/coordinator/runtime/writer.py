@@ -122,6 +122,7 @@ class CoordinatorWriter(Generic[S]):
         if not result.records and not isinstance(transaction, TransactionMarker):
             return self._finish(result, 0, None)
         started_ns = self._monotonic_ns()
+        outcome: Any  # an error, None, or an awaitable of either
         if result.is_atomic:
             outcome = self._write_batch(context, result.records, result.replay_records, transaction)
         else:
