@@ -34,7 +34,8 @@ from odradek.broker.mirror.source_groups import (
 )
 from odradek.broker.partition.errors import PartitionError
 from odradek.broker.partition.manager import PartitionManager
-from odradek.broker.runtime.slicing import TimeSlice, gather_sliced, sliced
+from odradek.broker.runtime.slicing import TimeSlice, sliced
+from odradek.broker.runtime.waiting import gather_inline
 from odradek.config.mirror import MirrorConfig
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.messages.run_mirror_step import RunMirrorStepResponse
@@ -138,7 +139,7 @@ class _Step:
                 # After divergence, the source's offsets may refer to other records.
                 if offset >= 0 and (self._is_sealing or tp.partition not in topic.failures):
                     self.end_offsets[tp] = offset
-        await gather_sliced(map(self._load_shard, self._groups.led_partitions()))
+        await gather_inline(map(self._load_shard, self._groups.led_partitions()))
         for shard in self.shards.values():
             async for group_id in sliced(shard.offsets.group_ids(), self.time_slice):
                 async for name, offsets in sliced(
@@ -197,7 +198,7 @@ class _Step:
             except CoordinatorError as error:
                 self.fail_shard(index, _describe(error))
 
-        await gather_sliced(map(write_shard, by_shard))
+        await gather_inline(map(write_shard, by_shard))
 
     def _plan(self, index: int, changes: Sequence[_Change], shard: GroupCoordinatorShard) -> CoordinatorResult[None]:
         """Check the changes and return their records. No join or commit can run between the checks and the write."""

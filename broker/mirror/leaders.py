@@ -12,8 +12,9 @@ from odradek.broker.mirror.log import MAX_LEADER_EPOCH
 from odradek.broker.mirror.model import FailureKind
 from odradek.broker.mirror.partition import Divergence, MirrorPartition
 from odradek.broker.mirror.source import SourceCluster
-from odradek.broker.runtime.slicing import gather_sliced, sliced
+from odradek.broker.runtime.slicing import sliced
 from odradek.broker.runtime.timeouts import timeout
+from odradek.broker.runtime.waiting import gather_inline
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.messages.metadata import (
     MetadataRequest,
@@ -46,7 +47,7 @@ class SourceLeaders:
             topics = [MetadataRequestTopic(name=name) for name in doubtful]
             request = MetadataRequest(topics=topics, allow_auto_topic_creation=False)
             node_ids = self._source.broker_ids[:MAX_POLLED_BROKERS]
-            response_count = sum(await gather_sliced(self._poll(node_id, request) for node_id in node_ids))
+            response_count = sum(await gather_inline(self._poll(node_id, request) for node_id in node_ids))
             self._has_majority = 2 * response_count > len(node_ids)
         # The local config alone does not prove that the source is Odradek.
         if scheduled := sorted({p.topic.name for p in partitions if p.local.log.config.is_scheduled}):

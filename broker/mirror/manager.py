@@ -40,9 +40,10 @@ from odradek.broker.mirror.records import (
     plan_transition,
 )
 from odradek.broker.mirror.source import to_printable
-from odradek.broker.runtime.slicing import gather_sliced, sliced
+from odradek.broker.runtime.slicing import sliced
 from odradek.broker.runtime.tasks import TaskOwner
 from odradek.broker.runtime.timeouts import timeout
+from odradek.broker.runtime.waiting import gather_inline
 from odradek.config.errors import InvalidConfig
 from odradek.config.mirror import parse_mirror_config, redact_mirror_configs
 from odradek.protocol.errors import ErrorCode, KafkaError
@@ -161,7 +162,7 @@ class MirrorManager:
             message = f"Mirror '{name[:249]}' does not exist."
             return DescribeMirrorsResponse(error_code=ErrorCode.RESOURCE_NOT_FOUND, error_message=message)
         mirrors = [self.mirrors[key] for key in sorted(self.mirrors) if name in (None, key)]
-        return DescribeMirrorsResponse(mirrors=await gather_sliced(map(_describe_mirror, mirrors)))
+        return DescribeMirrorsResponse(mirrors=await gather_inline(map(_describe_mirror, mirrors)))
 
     # --- AlterMirror ---
 
@@ -244,7 +245,7 @@ async def _find_source_ranges(mirror: Mirror) -> dict[PartitionId, range]:
         return {}
     described = (await mirror.source.metadata(list(failed))).topics
     same = [t for t in described if t.name in failed and t.topic_id == failed[t.name].source_topic_id]
-    bounds = await gather_sliced(mirror.source.list_offsets(same, timestamp) for timestamp in (EARLIEST, LATEST))
+    bounds = await gather_inline(mirror.source.list_offsets(same, timestamp) for timestamp in (EARLIEST, LATEST))
     return {
         (topic.topic_id, index): range(*(offsets.get(TopicPartition(name, index), 0) for offsets in bounds))
         async for name, topic in sliced(failed.items())

@@ -10,9 +10,10 @@ from odradek.broker.mirror.context import Findings, MirrorContext, limit_message
 from odradek.broker.mirror.fetcher import MirrorFetcher
 from odradek.broker.mirror.model import MirrorDefinition, MirrorState, MirrorTopic
 from odradek.broker.partition.partition import Partition
-from odradek.broker.runtime.slicing import gather_sliced, sliced
+from odradek.broker.runtime.slicing import sliced
 from odradek.broker.runtime.tasks import TaskOwner
 from odradek.broker.runtime.timeouts import timeout
+from odradek.broker.runtime.waiting import gather_inline
 from odradek.config.mirror import parse_mirror_config
 from odradek.protocol.errors import KafkaError
 from odradek.protocol.messages.describe_mirrors import MirrorPartitionStatus
@@ -91,7 +92,7 @@ class Mirror:
     async def run_step_everywhere(self, request: RunMirrorStepRequest) -> RunMirrorStepResponse:
         """Run a step on all unfenced brokers and combine the responses. A broker that fails adds an error."""
         context, combined = self._context, RunMirrorStepResponse()
-        for response in await gather_sliced(
+        for response in await gather_inline(
             self.run_step(request)
             if broker.broker_id == context.node_id
             else ask_peer(context, broker.broker_id, request)

@@ -8,7 +8,8 @@ from odradek.broker.mirror.mirror import ask_peer
 from odradek.broker.mirror.model import MirrorDefinition, find_mirror
 from odradek.broker.mirror.source import SourceCluster
 from odradek.broker.mirror.topics import TopicSynchronizer
-from odradek.broker.runtime.slicing import gather_sliced, sliced
+from odradek.broker.runtime.slicing import sliced
+from odradek.broker.runtime.waiting import gather_inline
 from odradek.broker.security.acl import AclOperation
 from odradek.config.mirror import MirrorConfig
 from odradek.protocol.errors import ErrorCode
@@ -36,7 +37,7 @@ async def run_preflight(
     # A broker of an older release would accept writes to the mirror topics.
     probe = RunMirrorStepRequest(step=MirrorStep.DESCRIBE_PARTITIONS)
     peer_ids = [b.broker_id for b in context.controller.image.unfenced_brokers() if b.broker_id != context.node_id]
-    for response in await gather_sliced(ask_peer(context, node_id, probe) for node_id in peer_ids):
+    for response in await gather_inline(ask_peer(context, node_id, probe) for node_id in peer_ids):
         findings.errors += response.errors
     synchronizer = TopicSynchronizer(context, mirror, config, source, validate_only=True)
     try:
@@ -54,7 +55,7 @@ async def run_preflight(
         if config.copies_acls and not context.get_resolver().get("authorizer.class.name"):
             findings.errors.append("ACLs cannot be copied, because this broker has no authorizer.")
         if config.groups_include:
-            await gather_sliced(_check_groups(config, source, node_id, findings) for node_id in source.broker_ids)
+            await gather_inline(_check_groups(config, source, node_id, findings) for node_id in source.broker_ids)
         previous = find_mirror(context.controller.image, mirror.name)
         if previous is not None and all(previous.configs.get(key) == mirror.configs.get(key) for key in _SCOPE_KEYS):
             findings.errors, findings.notes = [], findings.errors + findings.notes

@@ -23,9 +23,10 @@ from odradek.broker.client.requests import (
 )
 from odradek.broker.runtime.addresses import connect_to_any
 from odradek.broker.runtime.executors import RunInExecutor
-from odradek.broker.runtime.slicing import TimeSlice, gather_sliced, sliced
+from odradek.broker.runtime.slicing import TimeSlice, sliced
 from odradek.broker.runtime.threads import run_in_daemon_thread
 from odradek.broker.runtime.timeouts import loop_time_s, timeout
+from odradek.broker.runtime.waiting import gather_inline
 from odradek.broker.security import jaas
 from odradek.broker.security.errors import describe_error
 from odradek.config.errors import InvalidConfig
@@ -332,7 +333,7 @@ async def for_each_broker(node_ids: Sequence[int], ask: Callable[[int], Awaitabl
         for node_id in remaining:
             await ask(node_id)
 
-    await gather_sliced(work() for _ in node_ids[:MAX_CONCURRENT_BROKERS])
+    await gather_inline(work() for _ in node_ids[:MAX_CONCURRENT_BROKERS])
 
 
 def split(items: Sequence[T], size: int) -> list[Sequence[T]]:

@@ -7,14 +7,22 @@ the dispatcher, which is the only place where a request waits. A caller must ret
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+import asyncio
+from collections import deque
+from collections.abc import Awaitable, Callable, Coroutine, Iterable
+from functools import partial
 from typing import Any, TypeAlias, TypeVar, overload
+
+from odradek.broker.runtime.slicing import sliced
+from odradek.broker.runtime.tasks import start_inline
 
 T = TypeVar("T")
 U = TypeVar("U")
 E = TypeVar("E", bound=Exception)
 
 MaybeAwaitable: TypeAlias = T | Awaitable[T]
+
+MAX_SUSPENDED_CALLS = 1_024
 
 
 @overload
@@ -44,6 +52,41 @@ async def resolve(result: MaybeAwaitable[T]) -> T:
     value: Any = result
     resolved: T = await value if hasattr(value, "__await__") else value
     return resolved
+
+
+async def gather_inline(calls: Iterable[Coroutine[Any, Any, T]]) -> list[T]:
+    """Like `asyncio.gather`, but create a task only for a call that suspends, and cancel the others if one fails.
+
+    Args:
+        calls: Creates each coroutine on demand, in time slices. At most MAX_SUSPENDED_CALLS are suspended at a time.
+
+    Returns:
+        The results in order.
+    """
+    results: list[Any] = []
+    suspended: deque[tuple[int, asyncio.Future[T]]] = deque()
+    try:
+        async for call in sliced(calls):
+            is_done, result = start_inline(call)
+            if not is_done:
+                suspended.append((len(results), asyncio.ensure_future(result)))
+                suspended[-1][1].add_done_callback(partial(_close_if_cancelled, call))
+            results.append(result)
+            if len(suspended) == MAX_SUSPENDED_CALLS:
+                index, future = suspended.popleft()
+                results[index] = await future
+        for index, future in suspended:
+            results[index] = await future
+    finally:
+        for _, future in suspended:
+            future.cancel()
+    return results
+
+
+def _close_if_cancelled(call: Coroutine[Any, Any, Any], task: asyncio.Future[Any]) -> None:
+    """Unwind a coroutine whose task was cancelled before its first step, and which has therefore not noticed."""
+    if task.cancelled():
+        call.close()
 
 
 async def _await_then(result: Any, on_result: Callable[[Any], Any]) -> Any:

@@ -1,11 +1,9 @@
 """Response arrays whose elements are built while they are encoded, or are encoded only once."""
 
 from collections.abc import Callable, Collection, Iterable, Iterator
-from itertools import starmap
 from typing import Any, TypeVar, cast
 
 T = TypeVar("T")
-U = TypeVar("U")
 R = TypeVar("R")
 
 MAX_EAGER_ELEMENTS = 8
@@ -80,10 +78,3 @@ def lazy_map(build: Callable[[T], R], items: Collection[T]) -> list[R]:
 
 lazy_collection: Callable[[Callable[[T], Any], Collection[T]], Any] = lazy_map
 """`lazy_map` for compiled modules, which would check at run time that its result is a list."""
-
-
-def lazy_starmap(build: Callable[[T, U], R], pairs: Collection[tuple[T, U]]) -> list[R]:
-    """Like `lazy_map`, but pass each pair as two arguments."""
-    if len(pairs) <= MAX_EAGER_ELEMENTS:
-        return list(starmap(build, pairs))
-    return lazy_map(lambda pair: build(*pair), pairs)

@@ -19,7 +19,8 @@ from odradek.broker.coordinator.share.persister import ShareStateError
 from odradek.broker.coordinator.share.rpc import fill_row, load_messages, parse_row
 from odradek.broker.coordinator.share.state import MAX_WRITE_BATCHES, SharePartitionKey, ShareState
 from odradek.broker.network.route import RequestContext
-from odradek.broker.runtime.slicing import gather_sliced, sliced
+from odradek.broker.runtime.slicing import sliced
+from odradek.broker.runtime.waiting import gather_inline
 from odradek.broker.security.acl import CLUSTER_ACTION
 from odradek.protocol.api_keys import ApiKey
 from odradek.protocol.codec.lazy import lazy_map
@@ -95,7 +96,7 @@ class ShareStateApi:
             return messages.PartitionResult(partition=partition, error_code=outcome[0], error_message=outcome[1])
 
         calls = (execute(topic.topic_id, row) for topic in request.topics for row in topic.partitions)
-        outcomes = iter(await gather_sliced(calls))
+        outcomes = iter(await gather_inline(calls))
         results = [
             messages.TopicResult(
                 topic_id=topic.topic_id,

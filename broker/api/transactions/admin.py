@@ -32,7 +32,8 @@ from odradek.broker.metadata.topic_names import check_topic_name
 from odradek.broker.network.route import RequestContext
 from odradek.broker.partition.manager import PartitionManager
 from odradek.broker.partition.transactions import LocalMarkerAppender
-from odradek.broker.runtime.slicing import gather_sliced, sliced
+from odradek.broker.runtime.slicing import sliced
+from odradek.broker.runtime.waiting import gather_inline
 from odradek.broker.security.acl import (
     CLUSTER_ACTION,
     CLUSTER_ALTER,
@@ -213,7 +214,7 @@ class PartitionTransactionsApi:
         context.continues_after_disconnect = True
         codes_by_producer_id: dict[int, dict[TopicPartition, ErrorCode]] = {}
         write = self._authorize_markers(request, context) or _deny_marker
-        codes = iter(await gather_sliced(write(*entry) for marker in request.markers for entry in _expand(marker)))
+        codes = iter(await gather_inline(write(*entry) for marker in request.markers for entry in _expand(marker)))
         for marker in request.markers:
             partition_codes = codes_by_producer_id.setdefault(marker.producer_id, {})
             for _, tp, _ in _expand(marker):

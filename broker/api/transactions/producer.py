@@ -30,8 +30,7 @@ from odradek.broker.coordinator.transaction.state import TRANSACTION_VERSION_2, 
 from odradek.broker.metadata.image import NO_LEADER, MetadataImage
 from odradek.broker.metadata.topic_names import INTERNAL_TOPICS
 from odradek.broker.network.route import RequestContext
-from odradek.broker.runtime.slicing import gather_sliced
-from odradek.broker.runtime.waiting import MaybeAwaitable, catch, resolve, then
+from odradek.broker.runtime.waiting import MaybeAwaitable, catch, gather_inline, resolve, then
 from odradek.broker.security.acl import (
     CLUSTER_ACTION,
     CLUSTER_IDEMPOTENT_WRITE,
@@ -90,7 +89,7 @@ class TransactionsApi:
             if not context.is_authorized(CLUSTER_ACTION):
                 return AddPartitionsToTxnResponse(error_code=ErrorCode.CLUSTER_AUTHORIZATION_FAILED)
             # The transactions of a broker's request run concurrently, so that their writes share a commit.
-            calls = gather_sliced(map(partial(self._handle_batched, context), request.transactions))
+            calls = gather_inline(map(partial(self._handle_batched, context), request.transactions))
             return then(calls, lambda results: AddPartitionsToTxnResponse(results_by_transaction=results))
         transaction = AddPartitionsToTxnTransaction(
             transactional_id=request.v3_and_below_transactional_id,

@@ -9,8 +9,8 @@ from odradek.broker.coordinator.runtime.interfaces import TaskSpawner
 from odradek.broker.coordinator.share.coordinator import ShareCoordinator
 from odradek.broker.coordinator.share.persister import ShareStateError
 from odradek.broker.coordinator.share.state import SharePartitionKey, ShareState
-from odradek.broker.runtime.slicing import gather_sliced
 from odradek.broker.runtime.timeouts import loop_time_s
+from odradek.broker.runtime.waiting import gather_inline
 from odradek.config.constants import ANONYMOUS_PRINCIPAL
 from odradek.protocol.api_keys import ApiKey
 from odradek.protocol.errors import ErrorCode
@@ -94,7 +94,7 @@ class DefaultStatePersister:
             except ShareStateError as error:
                 return error.with_traceback(None)
 
-        return dict(zip(requests, await gather_sliced(map(call, requests)), strict=True))
+        return dict(zip(requests, await gather_inline(map(call, requests)), strict=True))
 
     async def _call(
         self, api_key: ApiKey, key: SharePartitionKey, request: ShareState, started_s: float | None = None

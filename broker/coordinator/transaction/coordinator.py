@@ -53,10 +53,10 @@ from odradek.broker.partition.errors import PartitionError
 from odradek.broker.runtime.executors import RunInExecutor
 from odradek.broker.runtime.limits import ResourceLimits
 from odradek.broker.runtime.resource_limit import UNKNOWN_TENANT
-from odradek.broker.runtime.slicing import gather_sliced, sliced
+from odradek.broker.runtime.slicing import sliced
 from odradek.broker.runtime.state_budget import IdleId, StateKind, StateSource
 from odradek.broker.runtime.timeouts import timeout
-from odradek.broker.runtime.waiting import MaybeAwaitable, catch, resolve, then
+from odradek.broker.runtime.waiting import MaybeAwaitable, catch, gather_inline, resolve, then
 from odradek.config.constants import ANONYMOUS_PRINCIPAL
 from odradek.config.views import TransactionConfig
 from odradek.protocol.errors import ErrorCode
@@ -546,7 +546,7 @@ class TransactionCoordinator(Coordinator[TransactionShard]):
 
         with suppress(TimeoutError):
             async with timeout(EXPIRY_TIMEOUT_S):
-                await gather_sliced(expire_in_shard(*entry) for entry in keys_by_partition.items())
+                await gather_inline(expire_in_shard(*entry) for entry in keys_by_partition.items())
         return sum(counts)
 
     # -- state budget -----------------------------------------------------------------------------------------------

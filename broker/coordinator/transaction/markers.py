@@ -19,7 +19,7 @@ from typing import Protocol
 from odradek.broker.coordinator.runtime.timers import TimeSource
 from odradek.broker.coordinator.transaction.state import TransactionMetadata, TransactionState
 from odradek.broker.runtime.backoff import Backoff
-from odradek.broker.runtime.slicing import gather_sliced
+from odradek.broker.runtime.waiting import gather_inline
 from odradek.protocol.errors import ErrorCode
 from odradek.storage.env.log_rate_limiter import LogRateLimiter
 from odradek.storage.types import TopicPartition
@@ -132,7 +132,7 @@ class TransactionMarkerSender:
             is_cancelled=is_cancelled,
         )
         if len(partitions) <= MARKERS_PER_YIELD:  # a marker that does not have to wait needs no task
-            return all(await gather_sliced(map(write, sorted(partitions))))
+            return all(await gather_inline(map(write, sorted(partitions))))
         chunks: deque[asyncio.Future[list[bool]]] = deque()
         try:
             for start in range(0, len(partitions), MARKERS_PER_YIELD):

@@ -6,7 +6,7 @@ from itertools import count
 
 import pytest
 
-from odradek.broker.runtime.slicing import SLICE_NS, TimeSlice, gather_sliced, iter_snapshot, sliced
+from odradek.broker.runtime.slicing import SLICE_NS, TimeSlice, iter_snapshot, sliced
 from odradek.storage.env.threads import SYSTEM_THREADS
 
 
@@ -41,19 +41,3 @@ async def test_sliced_reads_each_item_after_the_preceding_yield(monkeypatch) -> 
     async for _ in sliced(map(trace.append, range(2))):
         trace.append("body")
     assert trace == [0, "body", "other work", 1, "body"]
-
-
-async def test_gathered_call_is_unwound_if_it_is_cancelled_before_its_task_starts():
-    lock = asyncio.Lock()
-
-    async def hold() -> None:
-        async with lock:
-            await asyncio.Event().wait()
-
-    calls = [hold()]  # the reference keeps the garbage collector from closing it
-    task = asyncio.ensure_future(gather_sliced(calls))
-    await asyncio.sleep(0)
-    assert lock.locked()
-    task.cancel()
-    await asyncio.wait([task])
-    assert not lock.locked()

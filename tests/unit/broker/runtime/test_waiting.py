@@ -5,7 +5,7 @@ import inspect
 
 import pytest
 
-from odradek.broker.runtime.waiting import catch, resolve, then
+from odradek.broker.runtime.waiting import catch, gather_inline, resolve, then
 
 
 def immediately(function):
@@ -34,3 +34,19 @@ async def test_steps_wait_only_if_necessary(first, second, text, expected):
 async def test_other_errors_propagate_and_skip_later_steps(step):
     with pytest.raises(ValueError, match="not a number"):
         await resolve(then(catch(KeyError, lambda: step(int)("not a number"), pytest.fail), pytest.fail))
+
+
+async def test_gathered_call_is_unwound_if_it_is_cancelled_before_its_task_starts():
+    lock = asyncio.Lock()
+
+    async def hold() -> None:
+        async with lock:
+            await asyncio.Event().wait()
+
+    calls = [hold()]  # the reference keeps the garbage collector from closing it
+    task = asyncio.ensure_future(gather_inline(calls))
+    await asyncio.sleep(0)
+    assert lock.locked()
+    task.cancel()
+    await asyncio.wait([task])
+    assert not lock.locked()

@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 from odradek.broker.api.admin.log_dirs import DescribeLogDirsApi
+from odradek.broker.runtime.executors import Pool
 from odradek.config.views import LogConfig
 from odradek.protocol.api_keys import ApiKey
 from odradek.protocol.codec.serde import decode, encode_bytes
@@ -19,6 +20,7 @@ from odradek.protocol.messages.describe_log_dirs import (
     DescribeLogDirsResponse,
 )
 from odradek.protocol.records.builder import build_batch
+from odradek.storage.env.disk import Disk
 from odradek.storage.env.fs import DiskSpace
 from odradek.storage.errors import StorageFailure
 from odradek.storage.types import TopicPartition
@@ -39,17 +41,17 @@ class LogDirsHarness:
         self.hosted.create("t", 3)
         self.spaces: dict[str, DiskSpace | StorageFailure] = {}
         self.logs = self.hosted.logs
-        self.api = DescribeLogDirsApi(self.logs, self.run_in_executor)
+        self.api = DescribeLogDirsApi(self.logs, self)
         self.queried_dirs: list[str] = []
         self.during_query: Callable[[], object] | None = None
 
-    async def run_in_executor(self, log_dir: str, call: Callable[[], DiskSpace]) -> DiskSpace:
-        self.queried_dirs.append(log_dir)
+    async def run(self, pool: Pool, call: Callable[[], DiskSpace], *, disk: Disk) -> DiskSpace:
+        self.queried_dirs.append(disk.path)
         await asyncio.sleep(0)
         if self.during_query is not None:
             self.during_query()
         assert call().total_bytes > 0
-        space = self.spaces.get(log_dir, DiskSpace(1_000, 400))
+        space = self.spaces.get(disk.path, DiskSpace(1_000, 400))
         if isinstance(space, StorageFailure):
             raise space
         return space

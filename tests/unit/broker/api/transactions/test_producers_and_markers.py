@@ -130,7 +130,10 @@ async def test_duplicate_partitions_are_described_once(harness: TransactionsHarn
     assert [[row.partition_index for row in topic.partitions] for topic in response.topics] == [[0]]
 
 
-async def test_writing_many_markers_yields_to_event_loop(harness: TransactionsHarness) -> None:
+async def test_writing_many_markers_yields_to_event_loop(
+    harness: TransactionsHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("odradek.broker.runtime.slicing.SLICE_NS", 0)
     end_offsets: list[int] = []
     asyncio.get_running_loop().call_soon(lambda: end_offsets.append(harness.partition.log.log_end_offset))
     await harness.write_markers(*(marker(producer_id=producer_id) for producer_id in range(200)))

@@ -84,7 +84,10 @@ async def test_end_txn_responds_after_prepare_and_writes_all_markers(version: in
     assert len(rig.markers(*T0)) == 1
 
 
-async def test_markers_that_do_not_wait_are_written_in_one_event_loop_iteration() -> None:
+async def test_markers_that_do_not_wait_are_written_in_one_event_loop_iteration(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("odradek.broker.runtime.slicing.SLICE_NS", 10**12)
     rig = TransactionRig()
     await end_txn(rig, await rig.begin("x", T0, T1, U0))
     await settle(1)
@@ -440,6 +443,7 @@ async def test_only_idle_ids_expire_and_expiration_is_persisted() -> None:
 
 
 async def test_partly_written_expiration_is_harmless(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("odradek.broker.runtime.slicing.SLICE_NS", 10**12)
     rig = TransactionRig(transactional_id_expiration_ms=1_000, expiration_check_interval_ms=2_000)
     ids = [f"id-{n}" for n in range(20)]
     for transactional_id in ids:
