@@ -240,9 +240,10 @@ class Connection:
             return False
         if self.pipeline.requests and not self.pipeline.admits(self.frames.peek_api_key()):
             return False
-        if is_time_slice_used or self.resources.run_queue.is_congested:
+        run_queue, size = self.resources.run_queue, self.frames.buffered_bytes
+        if is_time_slice_used or (run_queue.is_congested and not run_queue.try_exempt(size)):
             # Requests of the same API and of similar size are likely to have a similar cost.
-            kind = f"{self.frames.peek_api_key()} {self.frames.buffered_bytes.bit_length()}"
+            kind = f"{self.frames.peek_api_key()} {size.bit_length()}"
             self._flow.wait_for_turn(self._on_turn, self.context.tenant, "" if is_time_slice_used else kind)
             return False
         return self.send_queue.size_bytes < MAX_UNSENT_BYTES or self._flush()

@@ -17,6 +17,9 @@ from odradek.broker.runtime.round_robin import RoundRobinQueue
 from odradek.broker.runtime.threads import current_threads
 
 MAX_BUSY_NS: Final = 25_000_000
+MAX_EXEMPT_REQUESTS: Final = 64
+MAX_EXEMPT_BYTES: Final = 256
+"""Some very small requests still start in a congested iteration, because queueing would add much to their cost."""
 _MAX_CARRIED_NS: Final = MAX_BUSY_NS // 8
 """Less busy time than this carries over to the next event loop iteration, because resetting it costs a callback."""
 
@@ -35,6 +38,7 @@ class RunQueue:
         self._is_scheduled = False
         self._deadline_ns = 0
         self._busy_ns = 0
+        self._exempt_count = 0
         self.is_congested = False  # whether new work must wait for a turn
 
     def record_busy_time(self, duration_ns: int) -> None:
@@ -43,6 +47,13 @@ class RunQueue:
         self.is_congested = self._busy_ns >= MAX_BUSY_NS
         if self._busy_ns > _MAX_CARRIED_NS and not self._is_scheduled:
             self._schedule()
+
+    def try_exempt(self, size: int) -> bool:
+        """Return whether a request of `size` bytes may start despite congestion."""
+        if size > MAX_EXEMPT_BYTES:
+            return False
+        self._exempt_count += 1
+        return self._exempt_count <= MAX_EXEMPT_REQUESTS
 
     def add(self, callback: Callable[[], None], tenant: str, kind: str = "") -> None:
         """Run `callback`, which should take about one time slice, at a later turn of its tenant.
@@ -68,6 +79,7 @@ class RunQueue:
     def _run(self, scheduled_at_ns: int) -> None:
         now_ns = self._clock_ns()
         self._deadline_ns = now_ns + max(TIME_SLICE_NS, min(now_ns - scheduled_at_ns, MAX_BUSY_NS))
+        self._exempt_count = 0
         try:
             for _ in range(self._size):
                 self._busy_ns, self.is_congested = 0, False

@@ -222,7 +222,7 @@ async def test_small_request_overtakes_a_burst_of_slow_ones(peer: Peer) -> None:
             connection.start()
         await wait_until(lambda: len(peer.echo.seen) == len(payloads))
     assert sorted(peer.echo.seen) == payloads
-    assert peer.echo.seen.index(b"small") <= 2, "one slow request starts immediately, and one has the first turn"
+    assert peer.echo.seen.index(b"small") <= 1
 
 
 async def test_pending_request_blocks_later_requests(peer: Peer) -> None:

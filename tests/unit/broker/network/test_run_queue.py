@@ -8,7 +8,7 @@ from unittest.mock import Mock
 import pytest
 
 from odradek.broker.network.route import TIME_SLICE_NS
-from odradek.broker.network.run_queue import MAX_BUSY_NS, RunQueue
+from odradek.broker.network.run_queue import MAX_BUSY_NS, MAX_EXEMPT_REQUESTS, RunQueue
 from tests.support.harnesses.socket_peer import SocketPeer, create_resources
 from tests.support.runner.waiting import wait_until
 
@@ -61,7 +61,7 @@ async def test_many_readable_connections_do_not_delay_a_different_request(light:
             execute=lambda frame, context: served.append((context.tenant, bytes(frame))) or [],
         )
     )
-    burst = [("busy", b"\0\x58")] * 50
+    burst = [("busy", b"\0\x58")] * 110
     requests = [*burst, light, *burst]
     peers = [SocketPeer(resources, principal) for principal, _ in requests]
     for peer, (_, api_key) in zip(peers, requests, strict=True):
@@ -70,10 +70,10 @@ async def test_many_readable_connections_do_not_delay_a_different_request(light:
     await wait_until(lambda: len(served) == len(peers))
     for peer in peers:
         peer.close()
-    assert served.index(light) < MAX_BUSY_NS // 1_000_000 + 2
+    assert served.index(light) < MAX_BUSY_NS // 1_000_000 + MAX_EXEMPT_REQUESTS + 2
 
 
-@pytest.mark.parametrize("size", [10, 150_000, 600_000])
+@pytest.mark.parametrize("size", [1000, 150_000, 600_000])
 async def test_queued_requests_arrive_intact_and_small_ones_keep_their_socket_registered(
     monkeypatch: pytest.MonkeyPatch, size: int
 ) -> None:
@@ -94,6 +94,6 @@ async def test_queued_requests_arrive_intact_and_small_ones_keep_their_socket_re
             peer.write()
         await asyncio.sleep(0)
     assert sorted(served) == payloads
-    assert size > 10 or not unregistered.called
+    assert size > 1000 or not unregistered.called
     for peer in peers:
         peer.close()

@@ -9,7 +9,7 @@ import pytest
 from odradek.broker.api.produce.validation import MAX_EXECUTOR_CALL_NS, MAX_RECOMPRESSED_BYTES
 from odradek.broker.network.framing import SHARED_BUFFER_BYTES
 from odradek.broker.network.route import TIME_SLICE_NS
-from odradek.broker.network.run_queue import MAX_BUSY_NS
+from odradek.broker.network.run_queue import MAX_BUSY_NS, MAX_EXEMPT_BYTES
 from odradek.broker.runtime.executors import Pool
 from odradek.config.views import LogConfig
 from odradek.protocol.errors import ErrorCode
@@ -161,7 +161,7 @@ async def test_slow_decompression_on_many_connections_is_spread_over_loop_iterat
     server.tick_ns = MAX_BUSY_NS
     peers = [server.connect() for _ in range(10)]
     for peer in peers:
-        peer.queue(produce("plain", codec=CompressionType.LZ4))
+        peer.queue(produce("plain", value=bytes(range(MAX_EXEMPT_BYTES)), codec=CompressionType.LZ4))
         peer.write()
     end_offsets = set()
     for _ in range(5):
