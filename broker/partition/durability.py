@@ -200,6 +200,7 @@ class PartitionDurability(Generic[P_contra]):
         self._append_queue: AppendQueue | None = None  # exists only while appends have to wait
         self._is_wakeup_scheduled = False
         self._pause_reasons = _NO_PAUSE_REASONS  # the queue drains once this is empty
+        self.is_replacing_log = False  # whether appends are paused for a log replacement
 
     def attach(self, log: PartitionLog) -> None:
         """Use a new log, and let `background_io` perform its flushes, direct writes and writeback."""
@@ -290,7 +291,7 @@ class PartitionDurability(Generic[P_contra]):
 
     def is_awaiting_disk(self, end_offset: int) -> bool:
         """Return whether the append ending at `end_offset` (exclusive) awaits a write, a flush or a commit."""
-        if self.acknowledgement.is_holding(end_offset):
+        if self.acknowledgement is not INLINE and self.acknowledgement.is_holding(end_offset):
             return True
         write_barrier, flush_barrier = self._write_barrier, self._flush_barrier
         if write_barrier is not None and end_offset > write_barrier.first_held_offset:
@@ -435,11 +436,6 @@ class PartitionDurability(Generic[P_contra]):
         """Resume the appends paused by `begin_log_replacement`."""
         self._resume(_PAUSE_LOG_REPLACEMENT)
 
-    @property
-    def is_replacing_log(self) -> bool:
-        """Whether appends are paused for a log replacement."""
-        return _PAUSE_LOG_REPLACEMENT in self._pause_reasons
-
     def _on_rolled(self) -> None:
         self._background_io.request_flush(self._partition, self._log.durability.sealed_end_offset)
 
@@ -448,12 +444,14 @@ class PartitionDurability(Generic[P_contra]):
 
     def _pause(self, reason: str) -> None:
         self._pause_reasons |= {reason}
+        self.is_replacing_log = _PAUSE_LOG_REPLACEMENT in self._pause_reasons
         if self._append_queue is None:
             self._append_queue = AppendQueue(self._on_append_queue_empty)
         self._append_queue.is_paused = True
 
     def _resume(self, reason: str) -> None:
         self._pause_reasons -= {reason}
+        self.is_replacing_log = _PAUSE_LOG_REPLACEMENT in self._pause_reasons
         if self._append_queue is not None and not self._pause_reasons:
             self._append_queue.resume()
 
@@ -467,6 +465,7 @@ class PartitionDurability(Generic[P_contra]):
             if barrier is not None:
                 barrier.fail(reason)
         self._pause_reasons = _NO_PAUSE_REASONS
+        self.is_replacing_log = False
         if self._append_queue is not None:
             self._append_queue.release_all()
             self._append_queue = None

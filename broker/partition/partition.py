@@ -116,6 +116,7 @@ class Partition:
         "durability",
         "failure",
         "is_deleted",
+        "is_leader",
         "isr",
         "leader_epoch",
         "leader_id",
@@ -145,6 +146,7 @@ class Partition:
         self._on_failure = on_failure
         self._delivery_scheduler = delivery_scheduler
         self.leader_id = -1
+        self.is_leader = False
         self.leader_epoch = -1
         self.isr: tuple[int, ...] = ()
         self.replica_count = 1
@@ -198,11 +200,6 @@ class Partition:
         return self._delayed_produces
 
     @property
-    def is_leader(self) -> bool:
-        """Whether this broker is the leader."""
-        return self.leader_id == self._node_id
-
-    @property
     def delivery(self) -> DeliveryTracker | None:
         """The scheduled delivery state, or None unless the topic is scheduled and this broker is the leader."""
         return self.log.delivery if self.is_leader and not self.is_deleted and not self.log.is_closed else None
@@ -231,6 +228,7 @@ class Partition:
         if leader_epoch > self.leader_epoch and leader_id == self._node_id:
             self.log.assign_epoch(leader_epoch)
         self.leader_id = leader_id
+        self.is_leader = leader_id == self._node_id
         self.leader_epoch = leader_epoch
         self.isr = isr
         self.replica_count = replica_count

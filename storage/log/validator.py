@@ -246,7 +246,7 @@ def try_skip_validation(batch: Buffer, config: LogConfig) -> ValidatedBatch | No
     """
     if (
         len(batch) > config.max_message_bytes
-        or get_target_codec(config, _NO_CODEC) != _NO_CODEC
+        or config.compression_type not in ("producer", "uncompressed")
         or config.message_timestamp_type != "CreateTime"
     ):
         return None

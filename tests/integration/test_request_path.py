@@ -9,6 +9,7 @@ from types import CodeType
 from typing import Any
 
 import pytest
+import thread_ownership
 import uvloop
 
 from odradek.testing import EmbeddedBroker
@@ -55,7 +56,7 @@ class ProfiledLoop(uvloop.Loop):
             assert not send()
         self.call_soon_threadsafe(sys.setprofile, None)
         assert all(samples[3:])
-        return samples[3:]
+        return [[code for code in calls if code.co_filename != thread_ownership.__file__] for calls in samples[3:]]
 
 
 @pytest.fixture(scope="module")

@@ -179,7 +179,8 @@ async def test_subscription_whose_partitions_do_not_fit_gets_a_retriable_error(k
     assert not await measure(rig)
 
 
-async def test_share_consumers_that_all_get_every_partition_stay_within_the_budget():
+async def test_share_consumers_that_all_get_every_partition_stay_within_the_budget(monkeypatch):
+    monkeypatch.setattr("odradek.broker.runtime.slicing.SLICE_NS", 10**12)  # `measure` must not run other tasks
     rig, names = GroupRig(), [f"t{index}" for index in range(40)]
     rig.limits.state.limit.resize(300_000)
     for has_topics in (False, True, True, True):

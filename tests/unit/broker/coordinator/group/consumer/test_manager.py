@@ -45,7 +45,8 @@ def stored_state(rig: GroupRig) -> dict[str, Any]:
         "reserved_partition_counts",
         "assignment_rejected_ms",
     )
-    state = {k: v for k, v in vars(group).items() if k not in transient}
+    names = getattr(group, "__mypyc_attrs__", None) or vars(group)
+    state = {name: getattr(group, name) for name in names if name not in transient and name != "__dict__"}
     return {k: dict(v) if isinstance(v, dict) else v for k, v in state.items()}
 
 
