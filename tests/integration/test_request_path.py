@@ -12,6 +12,8 @@ import pytest
 import thread_ownership
 import uvloop
 
+from odradek import testing
+from odradek.broker.network import run_queue
 from odradek.testing import EmbeddedBroker
 from tests.support.clients.offsets import commit
 from tests.support.clients.raw_client import RawClient, eventually
@@ -21,6 +23,8 @@ from tests.support.formats import batches
 pytestmark = pytest.mark.pure
 
 MAX_CALLS_PER_COMMIT = 90
+TEST_HOOKS = (thread_ownership.__file__, *testing.__path__)
+"""The paths of code that wraps the broker only in tests."""
 CONFIG = {
     "offsets.topic.num.partitions": 1,
     "transaction.state.log.num.partitions": 1,
@@ -56,7 +60,7 @@ class ProfiledLoop(uvloop.Loop):
             assert not send()
         self.call_soon_threadsafe(sys.setprofile, None)
         assert all(samples[3:])
-        return [[code for code in calls if code.co_filename != thread_ownership.__file__] for calls in samples[3:]]
+        return [[code for code in calls if not code.co_filename.startswith(TEST_HOOKS)] for calls in samples[3:]]
 
 
 @pytest.fixture(scope="module")
@@ -64,8 +68,9 @@ def profiled() -> Iterator[tuple[ProfiledLoop, RawClient]]:
     loop = ProfiledLoop()
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(uvloop, "new_event_loop", lambda: loop)
+        for name in ("MAX_BUSY_NS", "_MAX_CARRIED_NS"):  # the profiler makes the broker appear overloaded
+            patch.setattr(run_queue, name, sys.maxsize)
         with EmbeddedBroker(CONFIG, in_process=True) as broker:
-            patch.undo()
             host, port = broker.bootstrap_servers.split(":")
             with RawClient((host, int(port))) as client:
                 client.create_topic("t")

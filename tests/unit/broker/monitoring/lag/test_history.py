@@ -85,6 +85,6 @@ async def test_abandoned_groups_do_not_displace_active_ones(
         harness.groups.add(group := ConsumerGroup(name), {"t": {0: 1}})
     group.members["m"] = ConsumerGroupMember("m")
     commits = harness.groups.committed["d"]["t"]
-    commits[0] = commits[0]._replace(commit_timestamp_ms=commits[0].commit_timestamp_ms + 1)
+    commits[0].commit_timestamp_ms += 1
     await harness.context.sample_lag()
     assert list(filter(harness.context.lag_history.samples, "abcde")) == ["a", "d", "e"]

@@ -103,7 +103,7 @@ async def test_clients_of_the_source_are_not_diagnosed(
         group.members["m"] = ConsumerGroupMember("m")
     harness.groups.add(group, {"t": {0: 0}})
     commits = harness.groups.committed["g"]["t"]
-    commits[0] = commits[0]._replace(commit_timestamp_ms=NOW_MS, is_mirrored=is_copy)
+    commits[0].commit_timestamp_ms, commits[0].is_mirrored = NOW_MS, is_copy
 
     await diagnose_after(harness, 0)
     assert await diagnose_after(harness, 6) == expected
