@@ -415,7 +415,8 @@ def build_handler_table(handlers: Iterable[object]) -> dict[ApiKey, Route]:
     table: dict[ApiKey, Route] = {}
     for handler in handlers:
         for key, route in ROUTES.items():
-            if hasattr(type(handler), name := route.handler.__name__):
+            name = route.handler.__name__.rpartition(".")[2]  # a compiled coroutine's name includes its class
+            if hasattr(type(handler), name):
                 if key in table:
                     raise ValueError(f"{key.name} is served by two handlers")
                 table[key] = replace(route, handler=getattr(handler, name))
