@@ -14,6 +14,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Collection, Mapping
 from enum import Enum
+from functools import partial
 from typing import NamedTuple, Protocol
 
 from odradek._compiled import mypyc_attr
@@ -267,25 +268,33 @@ class TransactionVerifier:
         if not unverified:
             return results
         started_ms, add = self._monotonic_ms(), _adds_partitions(producer)
-
-        def on_response(codes: Mapping[TopicPartition, ErrorCode]) -> _Attempt:
-            self.latency_seconds.observe((self._monotonic_ms() - started_ms) / 1000)
-            if may_retry and ErrorCode.CONCURRENT_TRANSACTIONS in codes.values():
-                return None  # the marker of the previous transaction will invalidate these guards
-            errors = {tp: _translate_error(code, producer.supported_operation) for tp, code in codes.items() if code}
-            self.failure_count += len(errors)
-            # A marker may have arrived meanwhile, or a partition may have become available. Without epoch bumps, the
-            # marker may have ended the batch's own transaction, so its guard is not renewed.
-            renewable = {tp: sequences[tp] for tp in sequences if tp not in errors and (add or results[tp] is None)}
-            for key, guard in self._start_verification(producer, renewable).items():
-                if guard is not None and guard is not results[key]:
-                    return self._attempt(producer, sequences, may_retry)
-            results.update(errors)
-            return results
-
         identity = producer.transactional_id, producer.producer_id, producer.producer_epoch
         response = self._verify_with_coordinator(*identity, unverified, add=add, principal=producer.principal)
-        return then(response, on_response)
+        return then(response, partial(self._on_response, producer, sequences, may_retry, results, started_ms))
+
+    def _on_response(
+        self,
+        producer: TransactionalProducer,
+        sequences: FirstSequences,
+        may_retry: bool,
+        results: VerificationResults,
+        started_ms: float,
+        codes: Mapping[TopicPartition, ErrorCode],
+    ) -> _Attempt:
+        self.latency_seconds.observe((self._monotonic_ms() - started_ms) / 1000)
+        if may_retry and ErrorCode.CONCURRENT_TRANSACTIONS in codes.values():
+            return None  # the marker of the previous transaction will invalidate these guards
+        errors = {tp: _translate_error(code, producer.supported_operation) for tp, code in codes.items() if code}
+        self.failure_count += len(errors)
+        # A marker may have arrived meanwhile, or a partition may have become available. Without epoch bumps, the
+        # marker may have ended the batch's own transaction, so its guard is not renewed.
+        add = _adds_partitions(producer)
+        renewable = {tp: sequences[tp] for tp in sequences if tp not in errors and (add or results[tp] is None)}
+        for key, guard in self._start_verification(producer, renewable).items():
+            if guard is not None and guard is not results[key]:
+                return self._attempt(producer, sequences, may_retry)
+        results.update(errors)
+        return results
 
     def _start_verification(self, producer: TransactionalProducer, sequences: FirstSequences) -> VerificationResults:
         """Start verification on each partition, or reuse the one in progress."""

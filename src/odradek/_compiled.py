@@ -13,6 +13,7 @@ In addition to passing `mypy --strict`, a compiled module must not:
 - bind two exception types to the same `except ... as` name in one function;
 - rely on `raise ... from`, which sets only `__context__` and not `__cause__`;
 - rely on a generator expression being lazy, because it is evaluated like a list comprehension;
+- define a nested function on a request path, because it forms a reference cycle, which a lambda does not;
 - have a side effect in the bounds of a slice, which may be evaluated twice;
 - subclass a built-in type other than Exception, or assign undeclared attributes;
 - test an attribute for None in the function that set it to None (mypyc assumes that no call in between changes it);

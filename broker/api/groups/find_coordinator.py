@@ -78,13 +78,14 @@ class FindCoordinatorApi:
             message = f"Key type {key_type} is not supported. Supported types are {supported_types}."
             return _build_response([_reject(key, ErrorCode.INVALID_REQUEST, message) for key in keys], version)
         denials = _find_denied_keys(keys, key_type, context)
-
-        def respond(_: object) -> FindCoordinatorResponse:
-            return _build_response([self._describe(key, key_type, denials.get(key), context) for key in keys], version)
-
         # A client without permission must not create the internal topic.
         must_create = lookup.is_internal_topic_missing and any(key not in denials for key in keys)
-        return then(lookup.ensure_topic() if must_create else None, respond)
+        return then(
+            lookup.ensure_topic() if must_create else None,
+            lambda _: _build_response(
+                [self._describe(key, key_type, denials.get(key), context) for key in keys], version
+            ),
+        )
 
     def _describe(self, key: str, key_type: int, denial: ErrorCode | None, context: RequestContext) -> Coordinator:
         if denial is not None:

@@ -243,19 +243,21 @@ class GroupOffsetsApi:
         reader = _GroupReader(group, require_stable, self._image, context)
         if not context.is_authorized(GROUP_DESCRIBE, group.group_id):
             return reader.reject(ErrorCode.GROUP_AUTHORIZATION_FAILED)
-
-        def fetch() -> MaybeAwaitable[OffsetFetchResponseGroup]:
-            offsets = self._coordinator.fetch_offsets(
-                group.group_id,
-                require_stable=require_stable,
-                member_id=group.member_id,
-                member_epoch=group.member_epoch,
-                principal=context.principal,
-                request=group,
-            )
-            return then(offsets, reader.read)
-
-        return catch(CoordinatorError, fetch, lambda error: reader.reject(error.error_code))
+        return catch(
+            CoordinatorError,
+            lambda: then(
+                self._coordinator.fetch_offsets(
+                    group.group_id,
+                    require_stable=require_stable,
+                    member_id=group.member_id,
+                    member_epoch=group.member_epoch,
+                    principal=context.principal,
+                    request=group,
+                ),
+                reader.read,
+            ),
+            lambda error: reader.reject(error.error_code),
+        )
 
     # -- delete -----------------------------------------------------------------------------------------------------
 

@@ -128,14 +128,16 @@ class TransactionsApi:
         is_from_peer = is_from_broker and context.listener.name == self._peer_listener
         principal = transaction.client_principal if is_from_peer and transaction.client_principal else context.principal
         version = TRANSACTION_VERSION_2 if is_from_broker else 0
-
-        def add() -> MaybeAwaitable[dict[TopicPartition, ErrorCode]]:
-            added = self._coordinator.add_partitions(
-                transactional_id, producer, partitions, client_transaction_version=version, principal=principal
-            )
-            return then(added, lambda _: dict.fromkeys(partitions, ErrorCode.NONE))
-
-        return catch(CoordinatorError, add, lambda error: dict.fromkeys(partitions, _to_code(error, context)))
+        return catch(
+            CoordinatorError,
+            lambda: then(
+                self._coordinator.add_partitions(
+                    transactional_id, producer, partitions, client_transaction_version=version, principal=principal
+                ),
+                lambda _: dict.fromkeys(partitions, ErrorCode.NONE),
+            ),
+            lambda error: dict.fromkeys(partitions, _to_code(error, context)),
+        )
 
     def _find_partition_errors(
         self, partitions: Iterable[TopicPartition], denied_topics: set[str]
@@ -159,40 +161,47 @@ class TransactionsApi:
         if not context.is_authorized(GROUP_READ, request.group_id):
             return AddOffsetsToTxnResponse(error_code=ErrorCode.GROUP_AUTHORIZATION_FAILED)
         groups = self._group_coordinator
-
-        def add(has_topic: bool) -> MaybeAwaitable[AddOffsetsToTxnResponse]:
-            if not has_topic:
-                raise CoordinatorNotAvailable
-            partition = TopicPartition(CONSUMER_OFFSETS_TOPIC, groups.partition_for(request.group_id))
-            producer = ProducerIdAndEpoch(request.producer_id, request.producer_epoch)
-            added = self._coordinator.add_partitions(
-                request.transactional_id, producer, (partition,), principal=context.principal
-            )
-            return then(added, lambda _: AddOffsetsToTxnResponse())
-
         return catch(
             CoordinatorError,
-            lambda: then(groups.find_coordinator(request.group_id) != NO_LEADER or groups.ensure_topic(), add),
+            lambda: then(
+                groups.find_coordinator(request.group_id) != NO_LEADER or groups.ensure_topic(),
+                lambda has_topic: self._add_offsets(request, context, has_topic),
+            ),
             lambda error: AddOffsetsToTxnResponse(error_code=_to_code(error, context)),
         )
+
+    def _add_offsets(
+        self, request: AddOffsetsToTxnRequest, context: RequestContext, has_topic: bool
+    ) -> MaybeAwaitable[AddOffsetsToTxnResponse]:
+        if not has_topic:
+            raise CoordinatorNotAvailable
+        partition = TopicPartition(CONSUMER_OFFSETS_TOPIC, self._group_coordinator.partition_for(request.group_id))
+        producer = ProducerIdAndEpoch(request.producer_id, request.producer_epoch)
+        added = self._coordinator.add_partitions(
+            request.transactional_id, producer, (partition,), principal=context.principal
+        )
+        return then(added, lambda _: AddOffsetsToTxnResponse())
 
     def end_txn(self, request: EndTxnRequest, context: RequestContext) -> MaybeAwaitable[EndTxnResponse]:
         """Commit or abort a transaction. The response is sent once the commit or abort can no longer be reversed."""
         if not context.is_authorized(TRANSACTIONAL_ID_WRITE, request.transactional_id):
             return EndTxnResponse(error_code=ErrorCode.TRANSACTIONAL_ID_AUTHORIZATION_FAILED)
+        return catch(
+            CoordinatorError,
+            lambda: self._end(request, context),
+            lambda error: EndTxnResponse(error_code=_to_code(error, context)),
+        )
+
+    def _end(self, request: EndTxnRequest, context: RequestContext) -> MaybeAwaitable[EndTxnResponse]:
         bumps_epoch = context.api_version >= FIRST_END_TXN_VERSION_WITH_EPOCH_BUMP
-
-        def end() -> MaybeAwaitable[EndTxnResponse]:
-            producer = self._coordinator.end_transaction(
-                request.transactional_id,
-                ProducerIdAndEpoch(request.producer_id, request.producer_epoch),
-                is_commit=request.committed,
-                client_transaction_version=TRANSACTION_VERSION_2 if bumps_epoch else 0,
-                tenant=context.tenant,
-            )
-            return then(producer, lambda new: EndTxnResponse(producer_id=new.producer_id, producer_epoch=new.epoch))
-
-        return catch(CoordinatorError, end, lambda error: EndTxnResponse(error_code=_to_code(error, context)))
+        producer = self._coordinator.end_transaction(
+            request.transactional_id,
+            ProducerIdAndEpoch(request.producer_id, request.producer_epoch),
+            is_commit=request.committed,
+            client_transaction_version=TRANSACTION_VERSION_2 if bumps_epoch else 0,
+            tenant=context.tenant,
+        )
+        return then(producer, lambda new: EndTxnResponse(producer_id=new.producer_id, producer_epoch=new.epoch))
 
 
 def _to_code(

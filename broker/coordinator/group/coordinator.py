@@ -427,13 +427,14 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
         Raises:
             CoordinatorError: The heartbeat is rejected; see `ConsumerMembershipHandler.heartbeat`.
         """
-
-        def heartbeat(shard: GroupCoordinatorShard) -> CoordinatorResult[ConsumerHeartbeatResult]:
-            return shard.consumer_group_heartbeat(request)
-
         return then(
             self._prepare_heartbeat(request, request.topic_names),
-            lambda partition: self._runtime.schedule(partition, heartbeat, tenant=request.principal, request=request),
+            lambda partition: self._runtime.schedule(
+                partition,
+                lambda shard: shard.consumer_group_heartbeat(request),
+                tenant=request.principal,
+                request=request,
+            ),
         )
 
     def share_group_heartbeat(self, request: ConsumerHeartbeatRequest) -> MaybeAwaitable[ConsumerHeartbeatResult]:
@@ -465,13 +466,14 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
             CoordinatorError: The heartbeat is rejected; see `StreamsGroupManager.heartbeat`.
         """
         common, topology = request.common, request.topology
-
-        def heartbeat(shard: GroupCoordinatorShard) -> CoordinatorResult[StreamsHeartbeatResult]:
-            return shard.streams_manager.heartbeat(request)
-
         return then(
             self._prepare_heartbeat(common, None if topology is None else topology.required_topics),
-            lambda partition: self._runtime.schedule(partition, heartbeat, tenant=common.principal, request=request),
+            lambda partition: self._runtime.schedule(
+                partition,
+                lambda shard: shard.streams_manager.heartbeat(request),
+                tenant=common.principal,
+                request=request,
+            ),
         )
 
     def _prepare_heartbeat(
@@ -561,22 +563,31 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
             return then(self._create_topic(), lambda _: self.commit_transactional_offsets(request, producer))
         tp = TopicPartition(CONSUMER_OFFSETS_TOPIC, self.partition_for(request.group_id))
         shard = self._runtime.get_shard(tp.partition)
+        return then(
+            self._verifier.verify(producer, {tp: NO_SEQUENCE}),
+            partial(self._commit_verified, request, producer, tp, shard),
+        )
 
-        def commit(verifications: VerificationResults) -> MaybeAwaitable[list[ErrorCode]]:
-            verification = verifications[tp]
-            if isinstance(verification, ErrorCode):
-                raise TransactionVerificationFailed(verification)
-            if self._runtime.get_shard(tp.partition) is not shard:
-                raise NotCoordinator  # a reopened log would reject the guard with a fatal error
-            return self._runtime.schedule(
-                tp.partition,
-                lambda current: current.commit_offsets(request, is_transactional=True),
-                transaction=TransactionalWrite(producer.producer_id, producer.producer_epoch, verification),
-                tenant=request.principal,
-                request=request,
-            )
-
-        return then(self._verifier.verify(producer, {tp: NO_SEQUENCE}), commit)
+    def _commit_verified(
+        self,
+        request: CommitRequest,
+        producer: TransactionalProducer,
+        tp: TopicPartition,
+        shard: GroupCoordinatorShard,
+        verifications: VerificationResults,
+    ) -> MaybeAwaitable[list[ErrorCode]]:
+        verification = verifications[tp]
+        if isinstance(verification, ErrorCode):
+            raise TransactionVerificationFailed(verification)
+        if self._runtime.get_shard(tp.partition) is not shard:
+            raise NotCoordinator  # a reopened log would reject the guard with a fatal error
+        return self._runtime.schedule(
+            tp.partition,
+            lambda current: current.commit_offsets(request, is_transactional=True),
+            transaction=TransactionalWrite(producer.producer_id, producer.producer_epoch, verification),
+            tenant=request.principal,
+            request=request,
+        )
 
     def end_transaction(self, partition: int, marker: TransactionMarker) -> MaybeAwaitable[None]:
         """Write a transaction marker, then apply or discard the transaction's pending offsets.

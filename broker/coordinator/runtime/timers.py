@@ -96,6 +96,9 @@ class TimerQueue:
         timer.heap_entry_due_ms = at_ms
         self._sequence += 1
         heapq.heappush(self._heap, (at_ms, self._sequence, timer))
+        self._wake_by(at_ms)
+
+    def _wake_by(self, at_ms: float) -> None:
         if self._wakeup_handle is None or at_ms < self._wakeup_at_ms:
             self._schedule_wakeup(at_ms)
 
@@ -119,8 +122,8 @@ class TimerQueue:
                     self._fire_or_requeue(timer, now_ms)
         finally:
             # Reschedule even if a callback raised; otherwise no timer would fire again.
-            if self._heap and (self._wakeup_handle is None or self._heap[0][0] < self._wakeup_at_ms):
-                self._schedule_wakeup(self._heap[0][0])
+            if self._heap:
+                self._wake_by(self._heap[0][0])
 
     def close(self) -> None:
         """Discard all timers."""

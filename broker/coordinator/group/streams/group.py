@@ -18,6 +18,7 @@ from odradek.broker.coordinator.group.streams.tasks import TaskRole, parse_task_
 from odradek.broker.coordinator.group.streams.topology import ConfiguredTopology, StreamsTopology, input_topics
 from odradek.broker.metadata.image import MetadataImage
 from odradek.protocol.codec.lazy import encoded_array
+from odradek.protocol.codec.schema import field, message
 from odradek.protocol.codec.serde import encode_bytes
 from odradek.protocol.messages.streams_group_heartbeat import EndpointToPartitions, Status, TopicPartition
 from odradek.protocol.stored.streams_group import StreamsGroupMetadataValue
@@ -28,10 +29,13 @@ MAX_CACHED_BYTES_PER_TASK = 4 * ENTRY_BYTES
 ENDPOINT_PART_BYTES = 64 * 1024
 
 
-class _EndpointMessage(EndpointToPartitions):
+@message
+class _EndpointMessage:
     """Lets the codec encode the struct on its own. It is the same in all versions of the response."""
 
     MIN_VERSION = MAX_VERSION = FLEXIBLE_SINCE = 0
+
+    entry: EndpointToPartitions = field(EndpointToPartitions)
 
 
 class _MemberEndpoint:
@@ -187,9 +191,9 @@ class StreamsGroup(ConsumerGroup):
 
     def _encode_endpoint(self, image: MetadataImage, endpoint: _MemberEndpoint) -> bytes:
         tasks = endpoint.assigned
-        entry = _EndpointMessage(
+        entry = EndpointToPartitions(
             user_endpoint=Endpoint(*endpoint.address),
             active_partitions=self.find_input_partitions(tasks, (TaskRole.ACTIVE,), image),
             standby_partitions=self.find_input_partitions(tasks, (TaskRole.STANDBY, TaskRole.WARMUP), image),
         )
-        return encode_bytes(entry, 0)
+        return encode_bytes(_EndpointMessage(entry), 0)[:-1]  # without the wrapper's empty tagged fields
