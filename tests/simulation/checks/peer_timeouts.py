@@ -15,8 +15,8 @@ from tests.simulation.runtime.network import Socket
 
 MAX_SILENCE_S = 10.0
 """Twice the timeout of a request."""
-MAX_RESERVED_SILENCES_S = {ApiKey.ENVELOPE: 20.0, ApiKey.RUN_MIRROR_STEP: 40.0}
-"""For the requests of the schema registry and of mirrors. Their timeouts of 15 s and 35 s include the handshake."""
+MAX_RESERVED_SILENCES_S = {ApiKey.ENVELOPE: 20.0, ApiKey.RUN_MIRROR_STEP: 40.0, ApiKey.PRODUCE: 40.0}
+"""The schema registry's timeout is 15 s, and that of mirrors and dead letters is 35 s. They include the handshake."""
 
 
 def _may_carry(sock: Socket, api_key: ApiKey) -> bool:
@@ -41,7 +41,9 @@ class PeerTimeouts(Check):
             for sock, since_s in silent_since_s.items():
                 if since_s == now_s:
                     self.count("peer-timeouts: silent connection")
-                limits_s = (MAX_RESERVED_SILENCES_S[key] for key in used_keys if _may_carry(sock, key))
+                # Most scenarios have dead letters, so a connection that is still in its handshake gets no allowance.
+                keys = [*used_keys, ApiKey.PRODUCE] if len(sock.first_packets) > 1 else used_keys
+                limits_s = (MAX_RESERVED_SILENCES_S[key] for key in keys if _may_carry(sock, key))
                 if now_s - since_s > max(limits_s, default=MAX_SILENCE_S):
                     raise Violation(f"{sock.address[0]} has waited for {sock.peer.address[0]} since {since_s:.0f} s")
 
