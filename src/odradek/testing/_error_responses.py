@@ -197,7 +197,7 @@ def _get_index(partition: Any) -> int:
 
 
 def _get_topic_key(topic: Any) -> TopicKey:
-    return next(filter(None, _get_identity(topic).values()), "")
+    return next((key for key in _get_identity(topic).values() if key), "")
 
 
 def _get_element_type(message_type: type, array_field: str) -> Any:
