@@ -56,54 +56,44 @@ class UnsupportedVersion(ProtocolError):
 
 
 class RequestHeader:
-    """A decoded request header. `body_position` is the position of the request body in the frame."""
-
-    __slots__ = ("api_key", "api_version", "body_position", "client_id", "correlation_id")
-
-    def __init__(
-        self, api_key: int, api_version: int, correlation_id: int, client_id: str | None, body_position: int
-    ) -> None:
-        self.api_key = api_key
-        self.api_version = api_version
-        self.correlation_id = correlation_id
-        self.client_id = client_id
-        self.body_position = body_position
-
-
-def decode_request_header(frame: memoryview) -> RequestHeader:
-    """Decode a request header.
+    """The decoded header of a request. `body_position` is the position of the request body in the frame.
 
     Args:
         frame: The request without its size prefix.
-
-    Returns:
-        The header, including the position of the body.
 
     Raises:
         UnsupportedVersion: The API key or version is unknown.
         ProtocolError: The header is malformed.
     """
-    try:
-        start: tuple[int, int, int] = _unpack_header_start(frame)
-        api_key, version, correlation_id = start
-        versions = _VERSIONS_BY_KEY.get(api_key)
-        if versions is None:
-            raise UnsupportedVersion(api_key, version, correlation_id)
-        min_version, max_version, flexible_since = versions
-        if not min_version <= version <= max_version:
-            raise UnsupportedVersion(api_key, version, correlation_id)
-        client_id, position = None, _CLIENT_ID_POSITION
-        length = frame[position - 2] << 8 | frame[position - 1]
-        if length <= MAX_STRING_BYTES:  # otherwise negative, which means null
-            position += length
-            client_id = frame[_CLIENT_ID_POSITION:position].tobytes().decode()
-        if version >= flexible_since:
-            position = read_tags(frame, position, len(frame))[1] if frame[position] else position + 1
-    except (IndexError, StructError, UnicodeDecodeError) as error:
-        raise ProtocolError(f"malformed request header: {error}") from error
-    if position > len(frame):
-        raise ProtocolError("truncated request header")
-    return RequestHeader(api_key, version, correlation_id, client_id, position)
+
+    __slots__ = ("api_key", "api_version", "body_position", "client_id", "correlation_id")
+
+    def __init__(self, frame: memoryview) -> None:
+        try:
+            start: tuple[int, int, int] = _unpack_header_start(frame)
+            api_key, version, correlation_id = start
+            versions = _VERSIONS_BY_KEY.get(api_key)
+            if versions is None:
+                raise UnsupportedVersion(api_key, version, correlation_id)
+            min_version, max_version, flexible_since = versions
+            if not min_version <= version <= max_version:
+                raise UnsupportedVersion(api_key, version, correlation_id)
+            client_id, position = None, _CLIENT_ID_POSITION
+            length = frame[position - 2] << 8 | frame[position - 1]
+            if length <= MAX_STRING_BYTES:  # otherwise negative, which means null
+                position += length
+                client_id = frame[_CLIENT_ID_POSITION:position].tobytes().decode()
+            if version >= flexible_since:
+                position = read_tags(frame, position, len(frame))[1] if frame[position] else position + 1
+        except (IndexError, StructError, UnicodeDecodeError) as error:
+            raise ProtocolError(f"malformed request header: {error}") from error
+        if position > len(frame):
+            raise ProtocolError("truncated request header")
+        self.api_key = api_key
+        self.api_version = version
+        self.correlation_id = correlation_id
+        self.client_id: str | None = client_id
+        self.body_position: int = position
 
 
 def encode_request_header(api_key: int, version: int, correlation_id: int, client_id: str) -> bytes:

@@ -39,11 +39,7 @@ from odradek.protocol.api_codec import ApiCodec
 from odradek.protocol.api_keys import ApiKey
 from odradek.protocol.codec.writer import Writer
 from odradek.protocol.errors import ErrorCode, MessageTooLarge, ProtocolError
-from odradek.protocol.headers import (
-    UnsupportedVersion,
-    decode_request_header,
-    encode_response_frame,
-)
+from odradek.protocol.headers import RequestHeader, UnsupportedVersion, encode_response_frame
 from odradek.protocol.messages.api_versions import ApiVersion, ApiVersionsResponse
 
 logger: Final = logging.getLogger(__name__)
@@ -109,7 +105,10 @@ class RequestDispatcher:
         except UnsupportedVersion as unsupported:
             return self._handle_unsupported_version(unsupported, context)
         try:
-            request = entry.decode(frame, position, context.api_version, self._inline_elements)
+            codec = entry.codecs.get(context.api_version)
+            if codec is None:
+                codec = entry.codecs[context.api_version] = ApiCodec(entry.api_key, context.api_version)
+            request = codec.request_decoder.decode(frame, position, self._inline_elements)
         except MessageTooLarge:
             request = _TOO_LARGE
         except ProtocolError:
@@ -136,9 +135,9 @@ class RequestDispatcher:
         return result
 
     def _route(self, frame: memoryview, context: RequestContext) -> tuple[_RouteEntry, int]:
-        """Store the header in the context, and return the route and the position of the body."""
+        """Reset the context for a new request, and return the route and the position of the body."""
         try:
-            header = decode_request_header(frame)
+            header = RequestHeader(frame)
         except ProtocolError as failure:
             if not isinstance(failure, UnsupportedVersion):
                 self._stats.rejected_frames += 1
@@ -148,7 +147,10 @@ class RequestDispatcher:
         if entry is None or not entry.min_version <= header.api_version <= entry.route.max_version:
             raise UnsupportedVersion(header.api_key, header.api_version, header.correlation_id)
         entry.stats.received_bytes += len(frame)
-        context.begin_request(header.api_key, header.api_version, header.correlation_id, header.client_id or "")
+        context.api_key, context.api_version = header.api_key, header.api_version
+        context.correlation_id, context.client_id = header.correlation_id, header.client_id or ""
+        context.should_close = context.continues_after_disconnect = False
+        context.request_quotas = None
         context.authorizer = self._authorizer
         if entry.route.has_group_id:
             context.group_id = ""
@@ -171,7 +173,7 @@ class RequestDispatcher:
         """Decode a large request in the executor and return it, or raise CloseConnection."""
         limit = self._stats.limits.request_elements
         request = await self._run_in_executor(
-            partial(_try_decode, entry, frame, position, context.api_version, limit.maximum), context.tenant
+            partial(_try_decode, entry.codecs[context.api_version], frame, position, limit.maximum), context.tenant
         )
         if isinstance(request, MessageTooLarge):
             limit.record_hit(context.tenant)
@@ -394,7 +396,7 @@ class _RouteEntry:
         self.stats = stats.for_api(route.api_key.name.lower())
         self.response_limit = stats.limits.response_size
         self.min_version = route.min_accepted_version
-        self._codecs: dict[int, ApiCodec] = {}
+        self.codecs: dict[int, ApiCodec] = {}  # by version; created on first use, to keep startup fast
         self._broker_stats = stats
 
     def is_listing(self, request: Any) -> bool:
@@ -403,13 +405,6 @@ class _RouteEntry:
             return True  # a burst of similar requests waits instead of exhausting the memory
         is_listing = self.route.is_listing
         return is_listing if isinstance(is_listing, bool) else is_listing(request)
-
-    def decode(self, frame: memoryview, position: int, version: int, max_elements: int) -> Any:
-        """Decode a request body. Message classes are imported on first use, to keep startup fast."""
-        codec = self._codecs.get(version)
-        if codec is None:
-            codec = self._codecs[version] = ApiCodec(self.api_key, version)
-        return codec.request_decoder.decode(frame, position, max_elements)
 
     def encode(self, response: Any, context: RequestContext) -> list[Any] | Writer:
         """Apply quotas to a handler's result and count its errors. Return its buffers, or an unfinished writer."""
@@ -429,7 +424,7 @@ class _RouteEntry:
             body = response.with_throttle_time(throttle_ms).body if throttle_ms else response.body
             buffers, size = encode_response_frame(body, self.api_key, version, context.correlation_id), len(body)
         else:
-            writer = self._codecs[version].encode_response(response, context.correlation_id, self.stats.errors)
+            writer = self.codecs[version].encode_response(response, context.correlation_id, self.stats.errors)
             buffers, size = writer.buffers, writer.size
             if not writer.is_complete and size <= self.response_limit.maximum:
                 return writer
@@ -452,7 +447,7 @@ class _RouteEntry:
             self.record_error(context, code, topic, group_id)
 
     def _count_unsent_errors(self, response: Any, context: RequestContext) -> None:
-        writer = self._codecs[context.api_version].encode_response(response, context.correlation_id, self.stats.errors)
+        writer = self.codecs[context.api_version].encode_response(response, context.correlation_id, self.stats.errors)
         writer.discard()
         self.record_sampled_errors(writer, context)
 
@@ -496,9 +491,9 @@ def _record_unread_request(stats: BrokerStats, context: RequestContext, api_key:
         stats.request_errors.add(RequestError(api_key, reason, "", "", "", context.client_host, context.principal))
 
 
-def _try_decode(entry: _RouteEntry, frame: memoryview, position: int, version: int, max_elements: int) -> Any:
+def _try_decode(codec: ApiCodec, frame: memoryview, position: int, max_elements: int) -> Any:
     """Return the request, or an error that does not reference the partly decoded request."""
     try:
-        return entry.decode(frame, position, version, max_elements)
+        return codec.request_decoder.decode(frame, position, max_elements)
     except ProtocolError as failure:
         return type(failure)(str(failure))

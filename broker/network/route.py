@@ -87,19 +87,6 @@ class RequestContext:
         """The name under which this client gets memory and turns: its principal, or its address before its login."""
         return self.client_host if self.needs_login else self.principal
 
-    def begin_request(self, api_key: int, api_version: int, correlation_id: int, client_id: str) -> None:
-        """Store the header fields of the next request and reset the per-request flags.
-
-        Args:
-            client_id: The client id, or "" if it is null.
-        """
-        self.api_key = api_key
-        self.api_version = api_version
-        self.correlation_id = correlation_id
-        self.client_id = client_id
-        self.should_close = self.continues_after_disconnect = False
-        self.request_quotas = None
-
     def is_authorized(self, permission: Permission, name: str = CLUSTER_RESOURCE_NAME, *, audit: bool = True) -> bool:
         """Return whether the client may perform an operation on a resource. Always True without an authorizer.
 

@@ -159,7 +159,11 @@ class SendQueue:
         flags = MSG_MORE if len(iovecs) < len(items) else 0
         transport = self._transport
         sent = transport.send(iovecs[0], flags) if len(iovecs) == 1 else transport.sendmsg(iovecs, (), flags)
-        self._discard_sent_bytes(sent)
+        self.size_bytes -= sent
+        while sent and sent >= len(items[0]):
+            sent -= len(items.popleft())
+        if sent:
+            items[0] = memoryview(items[0])[sent:]
         return True
 
     def _try_copy(self, region: object) -> bytearray | None:
@@ -175,19 +179,6 @@ class SendQueue:
         if data is not None:
             region.release()
         return data
-
-    def _discard_sent_bytes(self, count: int) -> None:
-        """Remove `count` bytes from the head of the queue."""
-        items = self._items
-        self.size_bytes -= count
-        while count:
-            buffer = items[0]
-            size = len(buffer)
-            if count < size:
-                items[0] = memoryview(buffer)[count:]
-                return
-            items.popleft()
-            count -= size
 
     def _send_region_chunk(self, region: Any) -> bool:
         """Send the next chunk of a region. Return False if the chunk is not in the page cache."""

@@ -28,7 +28,6 @@ from odradek.protocol.headers import (
     SIZE_PREFIX_BYTES,
     RequestHeader,
     UnsupportedVersion,
-    decode_request_header,
     encode_response_frame,
 )
 from odradek.protocol.messages.api_versions import ApiVersion, ApiVersionsRequest, ApiVersionsResponse
@@ -169,7 +168,7 @@ class SaslServerAuthenticator:
 
     async def _receive_request(self, frame: memoryview, state: State) -> list[Any]:
         try:
-            header = decode_request_header(frame)
+            header = RequestHeader(frame)
         except UnsupportedVersion as unsupported:
             if unsupported.api_key != ApiKey.API_VERSIONS:
                 raise
@@ -212,7 +211,7 @@ class SaslServerAuthenticator:
         return [len(challenge).to_bytes(SIZE_PREFIX_BYTES) + challenge]
 
     async def _receive_authenticate(self, frame: memoryview) -> list[Any]:
-        header = decode_request_header(frame)
+        header = RequestHeader(frame)
         if header.api_key != ApiKey.SASL_AUTHENTICATE:
             reason = f"{ApiKey(header.api_key).name} request during the SASL exchange"
             if header.api_key == ApiKey.SASL_HANDSHAKE:

@@ -27,7 +27,7 @@ from odradek.broker.tools.verify.verifier import LogDirVerifier
 from odradek.config.views import LogConfig
 from odradek.protocol.codec.serde import decode, encode_bytes
 from odradek.protocol.errors import ProtocolError
-from odradek.protocol.headers import decode_request_header, encode_request_header
+from odradek.protocol.headers import RequestHeader, encode_request_header
 from odradek.protocol.messages import REQUESTS
 from odradek.protocol.records.batch import HEADER_SIZE
 from odradek.protocol.records.control import parse_marker
@@ -72,7 +72,7 @@ def fuzz_request(data: bytes) -> None:
     """Decode a request frame as the dispatcher does."""
     frame = memoryview(data)
     with suppress(ProtocolError):
-        header = decode_request_header(frame)
+        header = RequestHeader(frame)
         decode(REQUESTS[header.api_key], header.api_version, frame, header.body_position)
 
 

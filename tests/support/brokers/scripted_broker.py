@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 
 from odradek.protocol.api_keys import VERSIONS, ApiKey
 from odradek.protocol.codec.serde import decode, encode_bytes
-from odradek.protocol.headers import UnsupportedVersion, decode_request_header, encode_response_header
+from odradek.protocol.headers import RequestHeader, UnsupportedVersion, encode_response_header
 from odradek.protocol.messages import REQUESTS
 from odradek.protocol.messages.api_versions import ApiVersion, ApiVersionsResponse
 from odradek.protocol.messages.metadata import MetadataResponse, MetadataResponseBroker
@@ -110,7 +110,7 @@ class ScriptedBroker:
 
     def _handle(self, frame: bytes) -> bytes | None:
         try:
-            header = decode_request_header(memoryview(frame))
+            header = RequestHeader(memoryview(frame))
         except UnsupportedVersion as error:
             body = encode_bytes(ApiVersionsResponse(error_code=35), 0)
             return self._add_size_prefix(struct.pack(">i", error.correlation_id) + body)

@@ -368,6 +368,18 @@ async def test_truncated_file_closes_connection(peer: Peer) -> None:
     assert region.released == 1
 
 
+async def test_stop_completes_only_the_current_request_of_a_half_closed_connection(peer: Peer) -> None:
+    await peer.send(frame(b"write") + frame(b"later"))
+    peer.client_socket.shutdown(socket.SHUT_WR)
+    await wait_until(lambda: peer.connection.phase is Phase.HALF_CLOSED)
+    peer.connection.stop()
+    await settle()
+    peer.echo.gates[b"write"].set_result(None)
+    assert await peer.receive(9) == frame(b"write")
+    assert await peer.is_at_eof()
+    assert peer.echo.seen == [b"write"]
+
+
 async def test_stop_completes_current_request_then_closes(peer: Peer) -> None:
     await peer.send(frame(b"wait") + frame(b"later"))
     await wait_until(lambda: b"wait" in peer.echo.gates)

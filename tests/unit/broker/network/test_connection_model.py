@@ -53,7 +53,7 @@ class ModelDispatcher:
         assert len(waiting) < MAX_PIPELINED_REQUESTS
         self.now_ns += self.rng.choice([0, 0, TIME_SLICE_NS // 3, TIME_SLICE_NS])
         correlation_id = len(self.expected[client])
-        context.begin_request(api_key, 0, correlation_id, "")
+        context.api_key, context.correlation_id, context.continues_after_disconnect = api_key, correlation_id, False
         request = PendingRequest(context)
 
         def respond(data: bytes) -> list[Any]:
