@@ -66,9 +66,6 @@ class RecentEvents(Generic[Event]):
     def __iter__(self) -> Iterator[Event]:
         return iter(self._events)
 
-    def __reversed__(self) -> Iterator[Event]:
-        return reversed(self._events)
-
     def add(self, event: Event, source: str) -> None:
         """Add an `event` of `source`. If the list is full, drop the oldest event of the most frequent source."""
         self._events.append(event)
@@ -87,7 +84,7 @@ class AuditLog:
         denials: Counts by permission.
         console_actions: Counts by (action, whether it succeeded).
         suppressed_count: Number of events that the rate limit kept out of the log.
-        recent_denials: The latest denials, oldest first.
+        recent_denials: The latest denials within the rate limit, oldest first.
         recent_failed_logins: The latest failed logins, oldest first.
     """
 
@@ -156,24 +153,24 @@ class AuditLog:
             host: The client's IP address.
             api_key: The API of the request, or -1 for an HTTP request.
         """
+        level, event = (logging.DEBUG, "operation allowed") if is_allowed else (logging.INFO, "operation denied")
         if not is_allowed:
             self.denials[permission] += 1
-            self.recent_denials.add(
-                Denial(self._monotonic_ns(), _printable(principal), host, permission, _printable(name)),
-                _get_source(principal, host),
-            )
-        level, event = (logging.DEBUG, "operation allowed") if is_allowed else (logging.INFO, "operation denied")
-        if self._admit(level, event, principal, host):
-            self._write(
-                level,
-                event,
-                principal=principal,
-                host=host,
-                operation=permission.operation.name,
-                resource_type=permission.resource_type.name,
-                resource=name,
-                api="HTTP" if api_key < 0 else ApiKey(api_key).name,
-            )
+        if not self._admit(event, principal, host):
+            return  # this path must be cheap, because one request can name 100,000 denied resources
+        if not is_allowed:
+            denial = Denial(self._monotonic_ns(), _printable(principal), host, permission, _printable(name))
+            self.recent_denials.add(denial, _get_source(principal, host))
+        self._write(
+            level,
+            event,
+            principal=principal,
+            host=host,
+            operation=permission.operation.name,
+            resource_type=permission.resource_type.name,
+            resource=name,
+            api="HTTP" if api_key < 0 else ApiKey(api_key).name,
+        )
 
     def record_console_action(
         self, action: str, *, principal: str, host: str, error: str, details: Mapping[str, str]
@@ -193,13 +190,11 @@ class AuditLog:
         self._log(logging.INFO, event, action=action, principal=principal, host=host, **fields)
 
     def _log(self, level: int, event: str, **fields: str) -> None:
-        if self._admit(level, event, fields.get("principal", ANONYMOUS_PRINCIPAL), fields["host"]):
+        if self._admit(event, fields.get("principal", ANONYMOUS_PRINCIPAL), fields["host"]):
             self._write(level, event, **fields)
 
-    def _admit(self, level: int, event: str, principal: str, host: str) -> bool:
-        """Return whether an event's level is enabled and its rate limit permits another line."""
-        if not logger.isEnabledFor(level):
-            return False
+    def _admit(self, event: str, principal: str, host: str) -> bool:
+        """Return whether the rate limit permits another event."""
         now_s = self._monotonic_ns() // 1_000_000_000
         if now_s != self._current_second:
             self._current_second = now_s

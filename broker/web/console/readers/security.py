@@ -37,7 +37,7 @@ def read_security(components: MonitoredComponents, *, includes_events: bool) -> 
                 resource_type=denial.permission.resource_type.name,
                 resource_name=denial.resource_name,
             )
-            for denial in reversed(security.audit.recent_denials)
+            for denial in reversed(list(security.audit.recent_denials))
         ),
         failed_logins=tuple(
             FailedLoginRow(
@@ -48,6 +48,6 @@ def read_security(components: MonitoredComponents, *, includes_events: bool) -> 
                 mechanism=login.mechanism,
                 reason=login.reason,
             )
-            for login in reversed(security.audit.recent_failed_logins)
+            for login in reversed(list(security.audit.recent_failed_logins))
         ),
     )

@@ -20,3 +20,13 @@ def test_flood_from_many_addresses(caplog: pytest.LogCaptureFixture, address_cou
     assert len(caplog.messages) <= MAX_EVENTS_PER_SECOND + MAX_SOURCES_PER_SECOND
     audit.record_decision(False, principal, "10.0.0.1", TOPIC_READ, "payroll", -1)
     assert "payroll" in caplog.messages[-1]
+
+
+@pytest.mark.parametrize("level", [logging.INFO, logging.ERROR])
+def test_denials_above_the_rate_limit_are_only_counted(caplog: pytest.LogCaptureFixture, level: int) -> None:
+    caplog.set_level(level, "odradek.audit")
+    audit = AuditLog(lambda: 0)
+    for name in ["early"] * MAX_EVENTS_PER_SECOND + ["late"]:
+        audit.record_decision(False, "User:bob", "10.0.0.1", TOPIC_READ, name, -1)
+    assert audit.denials[TOPIC_READ] == MAX_EVENTS_PER_SECOND + 1
+    assert {denial.resource_name for denial in audit.recent_denials} == {"early"}
