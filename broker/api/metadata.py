@@ -452,7 +452,7 @@ class MetadataApi:
             return set()
         existing = self._controller.image.topics_by_name
         missing, uncreatable = [], set()
-        for name in names:
+        async for name in sliced(names):  # each takes three authorization decisions
             if name in existing or not context.is_authorized(TOPIC_DESCRIBE, name, audit=False):
                 continue
             if not (context.is_authorized(CLUSTER_CREATE, audit=False) or context.is_authorized(TOPIC_CREATE, name)):
