@@ -48,11 +48,8 @@ def load(fd: int, position: int, size: int) -> None:
         OSError: The read failed.
     """
     end = position + size
-    while position < end:
-        bytes_read = len(os.pread(fd, min(LOAD_CHUNK_BYTES, end - position), position))
-        if not bytes_read:
-            return
-        position += bytes_read
+    while position < end and (data := os.pread(fd, min(LOAD_CHUNK_BYTES, end - position), position)):
+        position += len(data)
 
 
 def read_ahead_end(position: int, size: int, max_bytes: int) -> int:
@@ -78,9 +75,7 @@ def advise_will_need(fd: int, position: int, end: int) -> None:
     """
     try:
         end = min(end, os.fstat(fd).st_size)
-        while position < end:
-            size = min(FADVISE_CHUNK_BYTES, end - position)
-            _platform.prefetch_pages(fd, position, size)
-            position += size
+        for start in range(position, end, FADVISE_CHUNK_BYTES):
+            _platform.prefetch_pages(fd, start, min(FADVISE_CHUNK_BYTES, end - start))
     except OSError:
         return

@@ -7,6 +7,7 @@ import operator
 import os
 import stat
 from collections.abc import Callable, Sequence
+from contextlib import closing, suppress
 from functools import partial
 from os import pread, pwrite
 from typing import Any, TypeVar
@@ -72,25 +73,17 @@ class PosixFile:
     def read_at(self, size: int, position: int) -> bytes:
         """Read `size` bytes at `position`, or fewer at end of file."""
         data: bytes = self.track(pread, self.fd, size, position)
-        if len(data) == size or not data:
-            return data
-        chunks = [data]  # a short read: the end of the file, a signal, or the 2 GiB limit of one call
-        size -= len(data)
-        position += len(data)
-        while size > 0 and (data := pread(self.fd, size, position)):
-            chunks.append(data)
-            size -= len(data)
-            position += len(data)
-        return b"".join(chunks)
+        # A read is short at the end of the file, after a signal, or at the 2 GiB limit of one call.
+        while 0 < len(data) < size and (chunk := pread(self.fd, size - len(data), position + len(data))):
+            data += chunk
+        return data
 
     def read_into(self, buffer: memoryview, position: int) -> int:
         """Read into `buffer` at `position` and return the byte count, which is short only at end of file."""
-        bytes_read: int = self.track(preadv, self.fd, (buffer,), position)
-        if bytes_read == len(buffer) or not bytes_read:
-            return bytes_read
-        while bytes_read < len(buffer) and (count := preadv(self.fd, (buffer[bytes_read:],), position + bytes_read)):
-            bytes_read += count
-        return bytes_read
+        filled: int = self.track(preadv, self.fd, (buffer,), position)
+        while 0 < filled < len(buffer) and (count := preadv(self.fd, (buffer[filled:],), position + filled)):
+            filled += count
+        return filled
 
     def write_at(self, data: Buffer, position: int) -> None:
         """Write all of `data` at `position` or raise."""
@@ -164,9 +157,6 @@ class PosixFile:
 
     def __del__(self) -> None:
         self._close_now()
-
-    def __repr__(self) -> str:
-        return f"PosixFile({self.path!r}, fd={self.fd}, pins={self._pin_count})"
 
 
 class PosixDirectFile(PosixFile):
@@ -345,9 +335,8 @@ class PosixFileSystem:
         Raises:
             OSError: The file is missing, unreadable or not a regular file.
         """
-        fd, size = self._open_with(
-            _open_regular_file, path, READ_ONLY_FLAGS
-        )  # avoids a file object: startup reads thousands of small files
+        # This avoids a file object, because startup reads thousands of small files.
+        fd, size = self._open_with(_open_regular_file, path, READ_ONLY_FLAGS)
         try:
             data = pread(fd, size, 0)
             while len(data) < size and (chunk := pread(fd, size - len(data), len(data))):
@@ -381,8 +370,7 @@ class PosixFileSystem:
                 is_file = stat.S_ISREG(stat_result.st_mode)
                 size = stat_result.st_size if is_file else 0
                 entries.append(DirEntry(entry.name, stat.S_ISDIR(stat_result.st_mode), is_file, size))
-        entries.sort()
-        return entries
+        return sorted(entries)
 
     def exists(self, path: str) -> bool:
         """Return whether the path exists.
@@ -422,10 +410,8 @@ class PosixFileSystem:
 
     def unlink(self, path: str) -> None:
         """Remove a file if it exists."""
-        try:
+        with suppress(FileNotFoundError):
             os.unlink(path)  # noqa: TID251
-        except FileNotFoundError:
-            return
 
     def make_dirs(self, path: str) -> None:
         """Create the directory and missing parents."""
@@ -433,10 +419,8 @@ class PosixFileSystem:
 
     def remove_dir(self, path: str) -> None:
         """Remove an empty directory if it exists."""
-        try:
+        with suppress(FileNotFoundError):
             os.rmdir(path)  # noqa: TID251
-        except FileNotFoundError:
-            return
 
     def sync_dir(self, path: str) -> None:
         """Make creations, renames and removals in `path` durable."""
@@ -454,14 +438,8 @@ class PosixFileSystem:
             position: Byte position at which the range starts.
             size: Length of the range in bytes.
         """
-        try:
-            fd, _ = self._open_with(_open_regular_file, path, READ_ONLY_FLAGS)
-        except FileNotFoundError:
-            return
-        try:
-            _platform.evict_pages(fd, position, size)
-        finally:
-            os.close(fd)
+        with suppress(FileNotFoundError), closing(self.open(path, writable=False)) as file:
+            _platform.evict_pages(file.fd, position, size)
 
     def lock(self, path: str) -> PosixLock:
         """Acquire an exclusive file lock, or raise BlockingIOError if another broker holds it."""
