@@ -40,9 +40,7 @@ from odradek.broker.client.errors import (
 from odradek.broker.client.requests import ACKS_ALL, ACKS_NONE, build_produce, parse_produce
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.messages.init_producer_id import InitProducerIdRequest
-from odradek.protocol.messages.produce import (
-    PartitionProduceResponse,
-)
+from odradek.protocol.messages.produce import PartitionProduceResponse
 from odradek.protocol.records.builder import build_batch
 from odradek.protocol.records.key_value import build_key_value_batch
 from odradek.protocol.records.partitioner import partition_for_key

@@ -113,14 +113,12 @@ async def _list_group_names(source: SourceCluster, config: MirrorConfig, acls: l
     listing = await list_groups(source, config)
     if listing.errors:
         raise ClientError(listing.errors[0])
-    names = dict.fromkeys(listing.groups)
+    names = set(listing.groups)
     async for acl in sliced(acls):
         is_literal_group = acl.resource_type == ResourceType.GROUP and acl.pattern_type == PatternType.LITERAL
         if is_literal_group and config.includes_group(acl.resource_name):
-            names[acl.resource_name] = None
-    for name in (WILDCARD, ""):  # valid group ids that a literal ACL cannot refer to
-        names.pop(name, None)
-    return sorted(names)
+            names.add(acl.resource_name)
+    return sorted(names - {WILDCARD, ""})  # valid group ids that a literal ACL cannot refer to
 
 
 async def _expand(acls: list[Acl], names: Mapping[int, list[str]], image: MetadataImage) -> dict[Acl, None]:

@@ -143,9 +143,7 @@ class SourceCluster:
     ) -> MetadataResponse:
         """Describe some topics, or all of them, without creating any. Updates `broker_ids`."""
         request = MetadataRequest(
-            topics=None
-            if topics is None
-            else [MetadataRequestTopic(name=name) async for name in sliced(tuple(topics))],
+            topics=None if topics is None else [MetadataRequestTopic(name=name) for name in topics],
             allow_auto_topic_creation=False,
             include_topic_authorized_operations=with_operations,
         )

@@ -35,10 +35,6 @@ def _abort_marker(txn: AbortedTxn) -> bytes:
     return bytes(marker)
 
 
-def _find_lost_aborts(partition: Partition, offsets: range) -> list[AbortedTxn]:
-    return [txn for txn in partition.log.transactions.aborts_without_marker() if txn.last_offset in offsets]
-
-
 async def scan_partition(
     partitions: PartitionManager, partition: Partition, offsets: range, executors: Executors
 ) -> AsyncIterator[bytes]:
@@ -54,8 +50,9 @@ async def scan_partition(
                 continue
             if skipped := range(offset, parse_prefix(data).base_offset if data else LONG_MAX):
                 # Replace damaged abort markers, or the producer's next commit would apply the aborted records.
-                for txn in await retry_transient(partial(_find_lost_aborts, partition, skipped)):
-                    yield _abort_marker(txn)
+                for txn in await retry_transient(lambda: list(partition.log.transactions.aborts_without_marker())):
+                    if txn.last_offset in skipped:
+                        yield _abort_marker(txn)
             if not data:
                 return
             last = find_last_batch(data)

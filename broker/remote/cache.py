@@ -284,16 +284,11 @@ class CacheDisks:
         """Delete the files in every cache directory, as far as possible."""
         for log_dir in list(self._online_dirs()):
             with suppress(OSError, StorageFailure):
-                await self._run(
-                    log_dir, partial(self._delete_files, os.path.join(log_dir.path, REMOTE_INDEX_CACHE_DIR))
-                )
+                await self._run(log_dir, partial(self._delete_files, log_dir))
 
-    def _delete_files(self, directory: str) -> None:
-        try:
-            entries = self._fs.list_dir(directory)
-        except FileNotFoundError:
-            return  # the first write creates it
-        for entry in entries:
+    def _delete_files(self, log_dir: LogDir) -> None:
+        directory = os.path.join(log_dir.path, REMOTE_INDEX_CACHE_DIR)
+        for entry in self._fs.list_dir(directory) if self._fs.exists(directory) else []:  # the first write creates it
             if entry.is_file:
                 self._fs.unlink(os.path.join(directory, entry.name))
 

@@ -17,9 +17,7 @@ from odradek.broker.runtime.slicing import sliced
 from odradek.broker.runtime.stalls import unless_stalled
 from odradek.broker.runtime.tasks import TaskOwner
 from odradek.broker.runtime.timeouts import timeout_at
-from odradek.protocol.messages.list_offsets import (
-    MAX_TIMESTAMP,
-)
+from odradek.protocol.messages.list_offsets import MAX_TIMESTAMP
 from odradek.protocol.records.errors import PoolLimitExceeded
 from odradek.storage.env.disk import Disk
 from odradek.storage.errors import LogClosed, StorageError
