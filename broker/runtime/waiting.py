@@ -22,8 +22,6 @@ E = TypeVar("E", bound=Exception)
 
 MaybeAwaitable: TypeAlias = T | Awaitable[T]
 
-MAX_SUSPENDED_CALLS = 1_024
-
 
 @overload
 def then(result: Awaitable[T], on_result: Callable[[T], MaybeAwaitable[U]]) -> MaybeAwaitable[U]: ...
@@ -54,11 +52,12 @@ async def resolve(result: MaybeAwaitable[T]) -> T:
     return resolved
 
 
-async def gather_inline(calls: Iterable[Coroutine[Any, Any, T]]) -> list[T]:
+async def gather_inline(calls: Iterable[Coroutine[Any, Any, T]], max_suspended: int = 1_024) -> list[T]:
     """Like `asyncio.gather`, but create a task only for a call that suspends, and cancel the others if one fails.
 
     Args:
-        calls: Creates each coroutine on demand, in time slices. At most MAX_SUSPENDED_CALLS are suspended at a time.
+        calls: Creates each coroutine on demand, in time slices.
+        max_suspended: Once this many calls have suspended, the next one starts only after the oldest has ended.
 
     Returns:
         The results in order.
@@ -72,7 +71,7 @@ async def gather_inline(calls: Iterable[Coroutine[Any, Any, T]]) -> list[T]:
                 suspended.append((len(results), asyncio.ensure_future(result)))
                 suspended[-1][1].add_done_callback(partial(_close_if_cancelled, call))
             results.append(result)
-            if len(suspended) == MAX_SUSPENDED_CALLS:
+            while suspended and (len(suspended) == max_suspended or suspended[0][1].done()):
                 index, future = suspended.popleft()
                 results[index] = await future
         for index, future in suspended:

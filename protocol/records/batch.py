@@ -4,8 +4,9 @@ The layout is that of Kafka's DefaultRecordBatch. The CRC does not cover the bas
 leader can assign them without recomputing it. Changing the attributes or the max timestamp requires a new CRC.
 """
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from enum import IntEnum
+from functools import partial
 from struct import Struct
 from typing import Final, NamedTuple
 
@@ -133,16 +134,8 @@ class BatchHeader(NamedTuple):
 _new_tuple: Final = tuple.__new__
 
 
-def header_from_fields(fields: tuple[int, ...]) -> BatchHeader:
-    """Create a BatchHeader from a tuple unpacked with HEADER, bypassing the slower constructor.
-
-    Args:
-        fields: The header values in wire order. They are not validated.
-
-    Returns:
-        The same values with named fields.
-    """
-    return _new_tuple(BatchHeader, fields)
+header_from_fields: Final[Callable[[tuple[int, ...]], BatchHeader]] = partial(tuple.__new__, BatchHeader)
+"""Creates a BatchHeader from a tuple unpacked with HEADER, bypassing the slower constructor. Validates nothing."""
 
 
 def parse_header(buffer: Buffer, position: int = 0) -> BatchHeader:

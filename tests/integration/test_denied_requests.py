@@ -43,6 +43,8 @@ from tests.support.clients.offsets import commit
 from tests.support.clients.raw_client import RawClient, eventually
 from tests.support.formats import batches
 
+pytestmark = pytest.mark.pure  # compiled callers would bypass the patched methods
+
 PASSWORD = "password"
 GRANTS = {"nobody": None, "owner": AclOperation.ALL, "observer": AclOperation.DESCRIBE}
 """Each user's only ACL, which is for TOPIC and EMPTY_GROUP."""
@@ -228,6 +230,11 @@ def test_denied_transactional_id_prevents_the_wait_for_an_allowed_partition(node
 def test_allowed_listing_refreshes_the_metadata(node: Node) -> None:
     with node.connect("owner") as client:
         assert node.counter.count(lambda: client.metadata(None))["refresh"] == 1
+
+
+def test_allowed_commit_reaches_the_coordinator(node: Node) -> None:
+    with node.connect("owner") as client:
+        assert node.counter.count(lambda: commit(client, requests.EMPTY_GROUP, TOPIC, 1))["schedule"]
 
 
 def request_page(node: Node, user: str, path: str, form: str | None) -> tuple[int, Counter[str]]:

@@ -17,6 +17,7 @@ from odradek.broker.network import run_queue
 from odradek.testing import EmbeddedBroker
 from tests.support.clients.offsets import commit
 from tests.support.clients.raw_client import RawClient, eventually
+from tests.support.clients.streams_groups import RawStreamsMember, subtopology, topology
 from tests.support.clients.transactional_producer import RawProducer, fetch_offset
 from tests.support.formats import batches
 
@@ -109,6 +110,8 @@ def prepare_requests(client: RawClient) -> dict[str, Callable[[], object]]:
         "consumer_group_heartbeat", 1, rebalance_timeout_ms=1000, topic_partitions=[], **join, **consumer
     ).member_epoch
     share_epoch = client.request("share_group_heartbeat", 1, **join, **share).member_epoch
+    streams = RawStreamsMember(client, "streams", "m")
+    assert not streams.join(topology(subtopology("0", "t"))).error_code
     producer = RawProducer(client, "open").init()
     partitions = [{"name": "t", "partition_indexes": [0]}]
     return {
@@ -124,6 +127,7 @@ def prepare_requests(client: RawClient) -> dict[str, Callable[[], object]]:
         "Heartbeat": request("heartbeat", 0, **classic),
         "ConsumerGroupHeartbeat": request("consumer_group_heartbeat", 1, member_epoch=epoch, **consumer),
         "ShareGroupHeartbeat": request("share_group_heartbeat", 1, member_epoch=share_epoch, **share),
+        "StreamsGroupHeartbeat": lambda: streams.heartbeat().error_code,
         "InitProducerId": request("init_producer_id", 1, transactional_id="idle", transaction_timeout_ms=60_000),
         "AddPartitionsToTxn": lambda: any(producer.add_partitions("t", 0)),
         "AddOffsetsToTxn": lambda: producer.add_group("simple"),
@@ -145,6 +149,15 @@ def test_steady_state_requests_do_not_wait(profiled: tuple[ProfiledLoop, RawClie
         if median(map(len, samples)):
             waits[name] = samples[-1]
     assert waits == {}
+
+
+def test_end_txn_responds_before_the_task_for_its_markers_starts(profiled: tuple[ProfiledLoop, RawClient]) -> None:
+    loop, client = profiled
+    producer, wait_counts = RawProducer(client, "ending").init(), []
+    for calls in loop.profile(lambda: any(producer.add_partitions("t", 0)) or producer.end(commit=True)):
+        names = [code.co_name for code in calls]
+        wait_counts.append(len(find_waits(calls[names.index("end_txn") : names.index("encode_EndTxnResponse")])))
+    assert median(wait_counts) == 2  # the task is created, and schedules its first step
 
 
 def test_commit_takes_few_calls(profiled: tuple[ProfiledLoop, RawClient]) -> None:

@@ -469,7 +469,7 @@ class GroupCoordinatorShard:
         records = starmap(offset_record, accepted)
         if len(accepted) > MAX_ATOMIC_OFFSETS:
             return bulk_result(codes, records)
-        return CoordinatorResult(codes, list(records))
+        return CoordinatorResult(codes, list(records), timestamp_ms=now_ms)
 
     def _check_limits(self, request: CommitRequest, is_transactional: bool) -> list[ErrorCode]:
         """Return an error code per offset, and charge the state budget for the accepted ones."""

@@ -9,15 +9,8 @@ from collections.abc import Callable
 from enum import Enum
 from typing import Any, Final, Generic, NamedTuple, TypeVar
 
-from odradek.broker.coordinator.errors import (
-    CoordinatorNotAvailable,
-    NotCoordinator,
-    WriteFailed,
-)
-from odradek.broker.coordinator.runtime.interfaces import (
-    CoordinatorResult,
-    CoordinatorShard,
-)
+from odradek.broker.coordinator.errors import CoordinatorNotAvailable, NotCoordinator, WriteFailed
+from odradek.broker.coordinator.runtime.interfaces import CoordinatorResult, CoordinatorShard
 from odradek.broker.partition.partition import TransactionMarker
 from odradek.broker.runtime.resource_limit import UNKNOWN_TENANT, ResourceLimit
 from odradek.broker.runtime.round_robin import RoundRobinQueue

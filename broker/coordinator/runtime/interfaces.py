@@ -107,6 +107,7 @@ class CoordinatorResult(Generic[R]):
         replay_records: False if the operation updates the state itself, either directly or in `on_written`.
         is_atomic: False if the records may be split across batches, as in bulk deletions.
         more_records: Produces further records on demand. No other operation on the shard runs in the meantime.
+        timestamp_ms: The timestamp of the records if the operation has read the clock, otherwise 0.
     """
 
     def __init__(
@@ -117,6 +118,7 @@ class CoordinatorResult(Generic[R]):
         replay_records: bool = True,
         is_atomic: bool = True,
         more_records: Iterator[CoordinatorRecord] | None = None,
+        timestamp_ms: int = 0,
     ) -> None:
         self.response = response
         self.records = records
@@ -124,6 +126,7 @@ class CoordinatorResult(Generic[R]):
         self.replay_records = replay_records
         self.is_atomic = is_atomic
         self.more_records = more_records
+        self.timestamp_ms = timestamp_ms
 
 
 INLINE_BULK_RECORDS: Final = 64

@@ -20,11 +20,7 @@ from itertools import chain
 from operator import attrgetter
 from typing import Any, Final, Generic, TypeVar
 
-from odradek.broker.coordinator.errors import (
-    NotCoordinator,
-    WriteFailed,
-    map_append_error,
-)
+from odradek.broker.coordinator.errors import NotCoordinator, WriteFailed, map_append_error
 from odradek.broker.coordinator.runtime.context import (
     CoordinatorContext,
     CoordinatorOperation,
@@ -124,7 +120,7 @@ class CoordinatorWriter(Generic[S]):
         started_ns = self._monotonic_ns()
         outcome: Any  # an error, None, or an awaitable of either
         if result.is_atomic:
-            outcome = self._write_batch(context, result.records, result.replay_records, transaction)
+            outcome = self._write_batch(context, result, result.records, transaction)
         else:
             outcome = self._write_bulk(context, result, transaction)
         if outcome is None:
@@ -134,8 +130,8 @@ class CoordinatorWriter(Generic[S]):
     def _write_batch(
         self,
         context: CoordinatorContext[S],
+        result: CoordinatorResult[Any],
         records: Sequence[CoordinatorRecord],
-        should_replay: bool,
         transaction: InTransaction,
     ) -> MaybeAwaitable[Exception | None]:
         try:
@@ -144,7 +140,7 @@ class CoordinatorWriter(Generic[S]):
             else:
                 batch = build_key_value_batch(
                     list(map(_get_encoded_fields, records)),
-                    timestamp=self._wall_clock_ms(),
+                    timestamp=result.timestamp_ms or self._wall_clock_ms(),
                     leader_epoch=context.leader_epoch,
                     producer_id=transaction.producer_id if transaction else NO_PRODUCER_ID,
                     producer_epoch=transaction.producer_epoch if transaction else NO_PRODUCER_EPOCH,
@@ -156,7 +152,7 @@ class CoordinatorWriter(Generic[S]):
                 )
         except Exception as error:
             return self._log_append_failure(context, transaction, error)
-        replayed = records if should_replay else ()
+        replayed = records if result.replay_records else ()
         if not isinstance(end_offset, int):
             return self._replay_when_committed(context, replayed, transaction, end_offset)
         _replay(context.shard, replayed, transaction, end_offset)
@@ -183,9 +179,7 @@ class CoordinatorWriter(Generic[S]):
     ) -> Exception | None:
         max_bytes, written_count = self._max_batch_bytes, 0
         for batch in chain(_split(result.records, max_bytes), _split(result.more_records or (), max_bytes)):
-            error: Exception | None = await resolve(
-                self._write_batch(context, batch, result.replay_records, transaction)
-            )
+            error: Exception | None = await resolve(self._write_batch(context, result, batch, transaction))
             written_count += len(batch)
             if error is not None or (result.more_records is None and written_count == len(result.records)):
                 return error

@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections import deque
 from collections.abc import Callable
 from functools import partial
 from typing import Protocol
@@ -26,7 +25,6 @@ from odradek.storage.types import TopicPartition
 
 logger = logging.getLogger(__name__)
 
-MARKERS_PER_YIELD = 64
 MIN_BACKOFF_S = 0.05
 MAX_BACKOFF_S = 5.0
 LOG_INTERVAL_MS = 5_000
@@ -123,7 +121,7 @@ class TransactionMarkerSender:
         Returns:
             False if it was cancelled before all markers were written.
         """
-        partitions = list(transaction.partitions)
+        partitions = sorted(transaction.partitions)
         write = partial(
             self._write_with_retries,
             transactional_id=transactional_id,
@@ -131,20 +129,8 @@ class TransactionMarkerSender:
             coordinator_epoch=coordinator_epoch,
             is_cancelled=is_cancelled,
         )
-        if len(partitions) <= MARKERS_PER_YIELD:  # a marker that does not have to wait needs no task
-            return all(await gather_inline(map(write, sorted(partitions))))
-        chunks: deque[asyncio.Future[list[bool]]] = deque()
-        try:
-            for start in range(0, len(partitions), MARKERS_PER_YIELD):
-                if start:
-                    await asyncio.sleep(0)  # without waiting for the earlier markers, whose disk may hang
-                while chunks and chunks[0].done() and all(chunks[0].result()):
-                    chunks.popleft()  # a finished task takes hundreds of bytes
-                chunks.append(asyncio.gather(*map(write, partitions[start : start + MARKERS_PER_YIELD])))
-            return all([all(await chunk) for chunk in chunks])
-        finally:
-            for chunk in chunks:
-                chunk.cancel()
+        # All writes may wait at the same time, so that an offline partition does not delay the markers of the others.
+        return all(await gather_inline(map(write, partitions), max_suspended=len(partitions)))
 
     async def _write_with_retries(
         self,

@@ -101,6 +101,7 @@ class Controller(ABC):
 
     Attributes:
         image: The committed metadata, which is visible to the rest of the broker.
+        get_image: Returns `image`. Unlike a method, it lets compiled handlers avoid the interpreter.
         damaged_partitions: The partitions that got no leader at startup, because their logs could not be loaded.
     """
 
@@ -130,6 +131,7 @@ class Controller(ABC):
         self._started = False
         self._auto_create_log = LogRateLimiter(AUTO_CREATE_WARNING_INTERVAL_NS)
         self.image = MetadataImage("")
+        self.get_image: Callable[[], MetadataImage] = partial(getattr, self, "image")
         self.damaged_partitions: frozenset[TopicPartition] = frozenset()
 
     @property
@@ -174,10 +176,6 @@ class Controller(ABC):
     @abstractmethod
     async def assign_directories(self, directories: DirectoryAssignments) -> None:
         """Report the log directories of this broker's replicas."""
-
-    def get_image(self) -> MetadataImage:
-        """Return `image`, for components that take a function. It is empty until the metadata is loaded."""
-        return self.image
 
     def subscribe(self, publisher: MetadataPublisher, pre_publish_hook: PrePublishHook | None = None) -> None:
         """Register a publisher. Must be called before `start`, which publishes the initial image.
