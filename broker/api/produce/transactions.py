@@ -74,7 +74,7 @@ def verify_transaction(
     verifier: TransactionVerifier, call: ProduceCall, context: RequestContext, appends: deque[Append]
 ) -> Awaitable[None] | None:
     """Verify the partitions that are new to the request's transaction, and remove the rejected `appends`."""
-    if call.transactional_id is None:
+    if call.transactional_id is None or not appends:
         return None
     producers: set[tuple[int, int]] = set()
     first_sequences: dict[TopicPartition, int] = {}
