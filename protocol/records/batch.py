@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator
 from enum import IntEnum
 from functools import partial
 from struct import Struct
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from odradek.protocol.records import Buffer
 from odradek.protocol.records.crc import crc32c
@@ -131,10 +131,9 @@ class BatchHeader(NamedTuple):
         return (self.base_sequence + self.last_offset_delta) & MAX_SEQUENCE
 
 
-_new_tuple: Final = tuple.__new__
+_new_tuple: Final[Any] = tuple.__new__
 
-
-header_from_fields: Final[Callable[[tuple[int, ...]], BatchHeader]] = partial(tuple.__new__, BatchHeader)
+header_from_fields: Final[Callable[[tuple[int, ...]], BatchHeader]] = partial(_new_tuple, BatchHeader)
 """Creates a BatchHeader from a tuple unpacked with HEADER, bypassing the slower constructor. Validates nothing."""
 
 
@@ -152,7 +151,7 @@ def parse_header(buffer: Buffer, position: int = 0) -> BatchHeader:
     """
     if len(buffer) - position < HEADER_SIZE:
         raise CorruptBatch(f"truncated batch header: only {len(buffer) - position} bytes available")
-    header = _new_tuple(BatchHeader, HEADER.unpack_from(buffer, position))
+    header = header_from_fields(HEADER.unpack_from(buffer, position))
     if header.magic != MAGIC_V2:
         raise CorruptBatch(f"magic {header.magic} is not 2")
     if header.batch_length < MIN_BATCH_LENGTH:

@@ -156,7 +156,8 @@ def test_end_txn_responds_before_the_task_for_its_markers_starts(profiled: tuple
     producer, wait_counts = RawProducer(client, "ending").init(), []
     for calls in loop.profile(lambda: any(producer.add_partitions("t", 0)) or producer.end(commit=True)):
         names = [code.co_name for code in calls]
-        wait_counts.append(len(find_waits(calls[names.index("end_txn") : names.index("encode_EndTxnResponse")])))
+        start = names.index("end_txn")
+        wait_counts.append(len(find_waits(calls[start : names.index("encode_response", start)])))
     assert median(wait_counts) == 2  # the task is created, and schedules its first step
 
 

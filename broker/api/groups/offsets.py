@@ -101,8 +101,7 @@ FIRST_TXN_COMMIT_VERSION_WITH_IMPLICIT_ADD_PARTITION: Final = 5
 FIRST_TXN_COMMIT_VERSION_WITH_TOPIC_IDS: Final = 6
 FIRST_TXN_COMMIT_VERSION_WITH_GROUP_ERRORS: Final = 6
 
-_new_offset_key: Final[Callable[[tuple[str, str, int]], OffsetKey]] = partial(tuple.__new__, OffsetKey)
-"""Bypasses the constructor of the named tuple, which is never compiled."""
+_new_tuple: Final = tuple.__new__  # the constructor of a named tuple is never compiled
 _NO_COMMIT: Final = CommittedOffset(offset=NO_OFFSET, leader_epoch=-1, metadata="")
 
 
@@ -200,7 +199,7 @@ class GroupOffsetsApi:
                 committed = CommittedOffset(
                     entry.committed_offset, entry.committed_leader_epoch, metadata, topic_id=topic.topic_id
                 )
-                offsets.append((_new_offset_key((group_id, topic.name, entry.partition_index)), committed))
+                offsets.append((_new_tuple(OffsetKey, (group_id, topic.name, entry.partition_index)), committed))
                 rejections.append(None)
         commit = CommitRequest(
             group_id,
