@@ -104,6 +104,8 @@ class MypycBuild(build_ext):
 
         includes = [f"-I{path}" for path in (generated_dir, *library.include_dirs, *self.compiler.include_dirs)]
         compile_c = [*self.compiler.compiler_so, *includes, *library.extra_compile_args, "-w", "-fvisibility=hidden"]
+        if sys.platform == "linux":
+            compile_c.append("-fno-plt")  # most generated statements call the interpreter's C API
         link = [*self.compiler.linker_so, *(["-s"] if sys.platform == "linux" else [])]
         compiler_version = subprocess.check_output([*self.compiler.compiler_so, "--version"], text=True)
         toolchain = sys.version + mypy_version + compiler_version + hashlib.sha256(headers.encode()).hexdigest()

@@ -362,7 +362,9 @@ class Connection:
             # One flush usually completes several pipelined requests, whose responses then share a system call. Buffered
             # requests get a new time slice, because the one that has just finished may have used up the current one.
             self._flow.wait_for_next_iteration(self._on_turn)
-        if not pending:
+        if not pending and 0 < self.send_queue.size_bytes <= MAX_BATCHED_BYTES:
+            self.resources.send_batch.add(self._send_and_wait, self.resources.monotonic_ns())
+        elif not pending:
             self._send_and_wait()
 
     def _release_unused_frame(self) -> None:

@@ -15,7 +15,6 @@ from __future__ import annotations
 
 import os
 from collections import deque
-from collections.abc import Iterable
 from enum import Enum
 from typing import Any, Final
 
@@ -92,7 +91,7 @@ class SendQueue:
     def __bool__(self) -> bool:
         return bool(self._items)
 
-    def add(self, buffers: Iterable[Any]) -> None:
+    def add(self, buffers: list[Any]) -> None:
         """Queue bytes-like objects and regions."""
         self._memory_bytes = 0
         for buffer in buffers:
@@ -127,9 +126,9 @@ class SendQueue:
             TruncatedRegionError: A file is shorter than its region.
         """
         items = self._items
-        deadline_ns = self._threads.monotonic_ns() + TIME_SLICE_NS
+        deadline_ns = self._threads.monotonic_ns() + TIME_SLICE_NS if self.size_bytes > MAX_GATHER_BYTES else 0
         try:
-            while items:
+            while self.size_bytes:
                 if not self._send_buffers() and not self._send_region_chunk(items[0]):
                     return SendStatus.COLD
                 if self.size_bytes > MAX_GATHER_BYTES and self._threads.monotonic_ns() >= deadline_ns:

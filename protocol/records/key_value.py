@@ -22,7 +22,7 @@ from odradek.protocol.records.batch import (
 from odradek.protocol.records.crc import crc32c
 from odradek.protocol.records.varint import encode_varint
 
-_pack_header_into: Final = HEADER.pack_into
+_pack_header: Final = HEADER.pack
 _pack_crc_into: Final = Struct(">I").pack_into
 _varint: Final = lru_cache(maxsize=4096)(encode_varint)
 
@@ -53,18 +53,19 @@ def build_key_value_batch(
         A writable batch.
     """
     assert records, "a batch holds at least one record"
-    batch = bytearray(HEADER_SIZE)
+    parts: list[bytes] = []
     for offset_delta, (key, value, headers) in enumerate(records):
         encoded_key = _varint(-1) if key is None else _varint(len(key)) + key
         encoded_value = _varint(-1) if value is None else _varint(len(value)) + value
         # The attributes and the timestamp delta are one zero byte each.
         record = b"".join([b"\0\0", _varint(offset_delta), encoded_key, encoded_value, headers or b"\0"])
-        batch += _varint(len(record))
-        batch += record
+        parts.append(_varint(len(record)) + record)
+    body = b"".join(parts)
     attributes = (TRANSACTIONAL_BIT if is_transactional else 0) | (CONTROL_BIT if is_control else 0)
-    _pack_header_into(
-        batch, 0, base_offset, len(batch) - LOG_OVERHEAD, leader_epoch, MAGIC_V2, 0, attributes, len(records) - 1,
-        timestamp, timestamp, producer_id, producer_epoch, base_sequence, len(records),
-    )  # fmt: skip
-    _pack_crc_into(batch, CRC_OFFSET, crc32c(memoryview(batch)[CRC_DATA_START:]))
+    data: bytes = _pack_header(
+        base_offset, HEADER_SIZE + len(body) - LOG_OVERHEAD, leader_epoch, MAGIC_V2, 0, attributes, len(parts) - 1,
+        timestamp, timestamp, producer_id, producer_epoch, base_sequence, len(parts),
+    ) + body  # fmt: skip
+    batch = bytearray(data)
+    _pack_crc_into(batch, CRC_OFFSET, crc32c(data[CRC_DATA_START:]))
     return batch

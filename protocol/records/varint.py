@@ -100,14 +100,11 @@ def encode_uvarint(value: int) -> bytes:
     Returns:
         The varint, with seven bits per byte and the least significant bits first.
     """
-    if value < 0x80:
-        return _ONE_BYTE[value]
-    out = bytearray()
+    prefix = b""
     while value >= 0x80:
-        out.append(value & 0x7F | 0x80)
+        prefix += _ONE_BYTE[value & 0x7F | 0x80]
         value >>= 7
-    out.append(value)
-    return bytes(out)
+    return prefix + _ONE_BYTE[value] if prefix else _ONE_BYTE[value]
 
 
-_ONE_BYTE: Final = tuple(bytes((value,)) for value in range(0x80))
+_ONE_BYTE: Final = tuple(bytes((value,)) for value in range(256))

@@ -159,6 +159,7 @@ MODULES = (
     "odradek.storage.compaction.rewrite",
     "odradek.storage.compaction.source",
     "odradek.storage.delivery.watermark",
+    "odradek.storage.env.clock",
     "odradek.storage.env.disk",
     "odradek.storage.env.io_queue",
     "odradek.storage.env.io_tracker",

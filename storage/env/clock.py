@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import os
 import time
-from typing import Final, Protocol
+from typing import Any, ClassVar, Final, Protocol
+
+from odradek._compiled import mypyc_attr
 
 _BOOT_CLOCK: Final = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)  # on macOS, the latter counts sleep
 
@@ -43,6 +45,7 @@ class Rng(Protocol):
         ...
 
 
+@mypyc_attr(allow_interpreted_subclasses=True)
 class SystemClock:
     """The operating system's clocks."""
 
@@ -52,7 +55,7 @@ class SystemClock:
         """Return the wall clock in milliseconds since the epoch."""
         return time.time_ns() // 1_000_000  # noqa: TID251
 
-    monotonic_ns = staticmethod(time.monotonic_ns)  # noqa: TID251
+    monotonic_ns: ClassVar[Any] = staticmethod(time.monotonic_ns)  # noqa: TID251
     """The monotonic time in nanoseconds. It has no wrapper method, because the broker calls it twice per request."""
 
 

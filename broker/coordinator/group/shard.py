@@ -466,10 +466,10 @@ class GroupCoordinatorShard:
                     committed.expire_timestamp_ms = min(now_ms + request.retention_time_ms, LONG_MAX)
                 accepted.append((key, committed))
         self._stats.offset_commits += len(accepted)
-        records = starmap(offset_record, accepted)
         if len(accepted) > MAX_ATOMIC_OFFSETS:
-            return bulk_result(codes, records)
-        return CoordinatorResult(codes, list(records), timestamp_ms=now_ms)
+            return bulk_result(codes, starmap(offset_record, accepted))
+        records = [offset_record(key, committed) for key, committed in accepted]
+        return CoordinatorResult(codes, records, timestamp_ms=now_ms)
 
     def _check_limits(self, request: CommitRequest, is_transactional: bool) -> list[ErrorCode]:
         """Return an error code per offset, and charge the state budget for the accepted ones."""
