@@ -11,6 +11,7 @@ from odradek.protocol.errors import ErrorCode
 from odradek.protocol.messages.produce import (
     BatchIndexAndErrorMessage,
     LeaderIdAndEpoch,
+    NodeEndpoint,
     PartitionProduceResponse,
     ProduceRequest,
     ProduceResponse,
@@ -24,6 +25,7 @@ FIRST_VERSION_WITH_TOPIC_IDS: Final = 13
 
 # All results share these defaults, so they must be replaced instead of modified.
 _NO_RECORD_ERRORS: Final[list[BatchIndexAndErrorMessage]] = []
+_NO_ENDPOINTS: Final[list[NodeEndpoint]] = []
 _NO_LEADER: Final = LeaderIdAndEpoch()
 
 
@@ -48,29 +50,6 @@ class ProduceBatch:
         )
 
 
-class ProduceCall:
-    """The batches of a Produce request in request order, and the response that contains their results."""
-
-    __slots__ = ("acks", "batches", "response", "timeout_ms", "transactional_id")
-
-    def __init__(self, request: ProduceRequest, version: int) -> None:
-        self.transactional_id = request.transactional_id
-        self.acks = request.acks
-        self.timeout_ms = request.timeout_ms
-        self.batches: list[ProduceBatch] = []
-        topics = []
-        for topic in request.topic_data:
-            topic_id = topic.topic_id if version >= FIRST_VERSION_WITH_TOPIC_IDS else None
-            results = []
-            for data in topic.partition_data:
-                batch = ProduceBatch(topic.name, topic_id, data.index, data.records)
-                self.batches.append(batch)
-                results.append(batch.result)
-            topics.append(TopicProduceResponse(name=topic.name, topic_id=topic.topic_id, partition_responses=results))
-        request.topic_data.clear()  # only the batches may keep the frame alive
-        self.response = ProduceResponse(responses=topics)
-
-
 class Append:
     """A batch for a hosted partition to which the client may write.
 
@@ -93,6 +72,46 @@ class Append:
         self.is_internal = self.needs_executor = is_internal
         self.validation: ValidatedBatch | StorageError | NotEnoughReplicas | None = None
         self.guard: VerificationGuard | None = None
+
+
+class PendingAppends:
+    """A request's unacknowledged batches on one partition, and the offset after the last of them."""
+
+    __slots__ = ("batches", "end_offset")
+
+    def __init__(self) -> None:
+        self.batches: list[ProduceBatch] = []
+        self.end_offset = 0
+
+
+class ProduceCall:
+    """A Produce request that is being handled.
+
+    Attributes:
+        batches: All batches, in request order. `response` contains their results.
+        appends: The batches that may be appended. The first `done_count` have been appended or rejected.
+    """
+
+    def __init__(self, request: ProduceRequest, context: RequestContext) -> None:
+        self.context = context
+        self.transactional_id = request.transactional_id
+        self.acks = request.acks
+        self.timeout_ms = request.timeout_ms
+        self.batches: list[ProduceBatch] = []
+        self.appends: list[Append] = []
+        self.done_count = 0
+        self.unacknowledged: dict[Partition, PendingAppends] = {}
+        topics = []
+        for topic in request.topic_data:
+            topic_id = topic.topic_id if context.api_version >= FIRST_VERSION_WITH_TOPIC_IDS else None
+            results = []
+            for data in topic.partition_data:
+                batch = ProduceBatch(topic.name, topic_id, data.index, data.records)
+                self.batches.append(batch)
+                results.append(batch.result)
+            topics.append(TopicProduceResponse(name=topic.name, topic_id=topic.topic_id, partition_responses=results))
+        request.topic_data.clear()  # only the batches may keep the frame alive
+        self.response = ProduceResponse(responses=topics, node_endpoints=_NO_ENDPOINTS)
 
 
 def copy_records(request: ProduceRequest, context: RequestContext) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from odradek.broker.api.produce.append import ProduceBatch, ProduceCall
+from odradek.broker.api.produce.append import PendingAppends, ProduceBatch, ProduceCall
 from odradek.broker.partition.errors import NotEnoughReplicasAfterAppend, NotLeader, ProduceTimeout
 from odradek.broker.partition.partition import ACKS_ALL, Partition
 from odradek.broker.partition.purgatory import DelayedOperation, Purgatory
@@ -13,16 +13,6 @@ from odradek.storage.env.io_queue import IoQueue
 
 DEFAULT_TIMEOUT_MS = 30_000
 """Used for acks=1, for which Kafka ignores the request's timeout, and if that timeout is not positive."""
-
-
-class PendingAppends:
-    """A request's unacknowledged batches on one partition, and the offset after the last of them."""
-
-    __slots__ = ("batches", "end_offset")
-
-    def __init__(self) -> None:
-        self.batches: list[ProduceBatch] = []
-        self.end_offset = 0
 
 
 def expedite_writes(pending: dict[Partition, PendingAppends], acks: int) -> bool:
@@ -52,25 +42,20 @@ class DelayedProduce(DelayedOperation):
 
     Args:
         call: The request, whose batches have all been appended or rejected.
-        pending: The appends to wait for.
         set_error: Records a batch's failure in the response.
     """
 
     __slots__ = ("_call", "_pending", "_set_error")
 
     def __init__(
-        self,
-        purgatory: Purgatory,
-        call: ProduceCall,
-        pending: dict[Partition, PendingAppends],
-        set_error: Callable[[ProduceBatch, Exception], None],
+        self, purgatory: Purgatory, call: ProduceCall, set_error: Callable[[ProduceBatch, Exception], None]
     ) -> None:
         super().__init__(purgatory)
         self._call = call
-        self._pending = pending
+        self._pending = call.unacknowledged
         self._set_error = set_error
         purgatory.add(self, call.timeout_ms if call.acks == ACKS_ALL and call.timeout_ms > 0 else DEFAULT_TIMEOUT_MS)
-        for partition in pending:
+        for partition in self._pending:
             partition.delayed_produces[self] = None
             if self._is_decided(partition):  # the handler may have suspended since the append
                 self.wake(partition)

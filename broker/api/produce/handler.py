@@ -22,7 +22,6 @@ See KafkaApis.handleProduceRequest.
 from __future__ import annotations
 
 import asyncio
-from collections import deque
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
@@ -30,8 +29,8 @@ from typing import Final
 
 from odradek.broker.api.errors import to_error_code
 from odradek.broker.api.leader_hints import LeaderHints
-from odradek.broker.api.produce.append import Append, ProduceBatch, ProduceCall, set_error
-from odradek.broker.api.produce.delayed import DelayedProduce, PendingAppends, expedite_writes
+from odradek.broker.api.produce.append import Append, PendingAppends, ProduceBatch, ProduceCall, set_error
+from odradek.broker.api.produce.delayed import DelayedProduce, expedite_writes
 from odradek.broker.api.produce.schema_validation import MAX_WAIT_S, SchemaIdVerifier, are_ids_cached, verify_ids
 from odradek.broker.api.produce.transactions import authorize_transaction, verify_transaction
 from odradek.broker.api.produce.validation import (
@@ -52,7 +51,6 @@ from odradek.broker.partition.errors import (
 )
 from odradek.broker.partition.log_budget import SEGMENT_BYTES
 from odradek.broker.partition.manager import PartitionManager
-from odradek.broker.partition.partition import Partition
 from odradek.broker.partition.purgatory import Purgatory
 from odradek.broker.partition.transactions import TransactionVerifier
 from odradek.broker.runtime.executors import Executors
@@ -81,19 +79,6 @@ INTERNAL_TOPICS_CLIENT_ID: Final = "__admin_client"
 
 ProduceResult = ProduceResponse | DelayedProduce | None
 """The response, an operation that delivers it later, or None for a success with acks=0."""
-
-
-class _Request:
-    """A Produce request that is being handled."""
-
-    __slots__ = ("appends", "call", "context", "size_bytes", "unacknowledged")
-
-    def __init__(self, call: ProduceCall, context: RequestContext) -> None:
-        self.call = call
-        self.context = context
-        self.appends: deque[Append] = deque()  # the batches that have been neither appended nor rejected
-        self.size_bytes = 0
-        self.unacknowledged: dict[Partition, PendingAppends] = {}
 
 
 class ProduceApi:
@@ -138,24 +123,23 @@ class ProduceApi:
     def produce(self, message: ProduceRequest, context: RequestContext) -> MaybeAwaitable[ProduceResult]:
         """Append every batch of the request."""
         context.continues_after_disconnect = True
-        call = ProduceCall(message, context.api_version)
-        request = _Request(call, context)
-        if authorize_transaction(call, context):
-            self._resolve_partitions(request)
-        verification = verify_transaction(self._verifier, call, context, request.appends)
+        call = ProduceCall(message, context)
+        if authorize_transaction(call):
+            self._resolve_partitions(call)
+        verification = verify_transaction(self._verifier, call)
         if verification is None:
-            self._append_batches(request, is_first_ready=False)
-        if not request.appends:
-            return self._respond(request)
+            self._append_batches(call, is_first_ready=False)
+        if call.done_count == len(call.appends):
+            return self._respond(call)
         if not context.owns_frame:  # other connections will overwrite the shared receive buffer
             context.owns_frame = True
-            for append in request.appends:
+            for append in call.appends:
                 append.records = memoryview(bytearray(append.records))
-        return self._wait_and_append(request, verification)
+        return self._wait_and_append(call, verification)
 
-    def _resolve_partitions(self, request: _Request) -> None:
-        """Add the batches that may be appended to `request.appends`, and record an error for each of the others."""
-        call, context = request.call, request.context
+    def _resolve_partitions(self, call: ProduceCall) -> None:
+        """Add the batches that may be appended to `call.appends`, and record an error for each of the others."""
+        context = call.context
         checked_topic: str | None = None
         is_topic_allowed = False
         for batch in call.batches:
@@ -182,18 +166,20 @@ class ProduceApi:
                 elif records is None:
                     raise InvalidRecord("The request has no records for the partition")
                 else:
-                    request.appends.append(Append(batch, partition, records, is_internal))
-                    request.size_bytes += len(records)
+                    call.appends.append(Append(batch, partition, records, is_internal))
             except (PartitionError, StorageError) as failure:
-                self._reject(request, batch, records, failure)
+                self._reject(call, batch, records, failure)
 
-    def _append_batches(self, request: _Request, *, is_first_ready: bool) -> None:
+    def _append_batches(self, call: ProduceCall, *, is_first_ready: bool) -> None:
         """Validate and append batches until none is left, one has to wait, or the connection's time slice has ended."""
-        appends, context = request.appends, request.context
-        while appends and (is_first_ready or self._try_prepare(appends[0], context)):
-            self._append(request, appends.popleft())
+        appends, context = call.appends, call.context
+        for index in range(call.done_count, len(appends)):
+            if not (is_first_ready or self._try_prepare(appends[index], context)):
+                break
+            self._append(call, appends[index])
+            call.done_count += 1
             is_first_ready = False
-            if appends and self._clock.monotonic_ns() >= context.time_slice_end_ns:
+            if call.done_count < len(appends) and self._clock.monotonic_ns() >= context.time_slice_end_ns:
                 break
 
     def _try_prepare(self, append: Append, context: RequestContext) -> bool:
@@ -208,23 +194,23 @@ class ProduceApi:
             return False
         return append.partition.durability.has_append_capacity and not _is_written_in_place(append)
 
-    async def _wait_and_append(self, request: _Request, verification: Awaitable[None] | None) -> ProduceResult:
+    async def _wait_and_append(self, call: ProduceCall, verification: Awaitable[None] | None) -> ProduceResult:
         """Finish a request that has to wait. This is the only place where the handler suspends."""
-        appends, context = request.appends, request.context
+        context, size_bytes = call.context, sum([len(append.records) for append in call.appends])
         validator = ExecutorValidator(self._executors, self._recompression_slots, self._clock, context)
         time_slice = TimeSlice()
         registry_deadline_s = 0.0
         try:
             if verification is not None:
                 await verification
-            while appends:
+            while call.done_count < len(call.appends):
                 await time_slice.maybe_yield()
-                append = appends[0]
+                append = call.appends[call.done_count]
                 # 1. Validation.
                 if append.validation is None and not is_worth_cpu_pool(append):
                     try_validate(append, context.api_version, self._clock.now_ms(), inline=True)
                 if append.validation is None:
-                    await validator.validate(appends)
+                    await validator.validate(call.appends, call.done_count)
                 # 2. The schema registry.
                 if isinstance(append.validation, ValidatedBatch) and (ids := append.validation.unverified_ids):
                     topic = append.batch.topic_name
@@ -236,23 +222,23 @@ class ProduceApi:
                 durability = append.partition.durability
                 if isinstance(append.validation, ValidatedBatch) and not durability.has_append_capacity:
                     try:
-                        await durability.wait_to_produce(request.size_bytes)
+                        await durability.wait_to_produce(size_bytes)
                     except StorageError as failure:
                         self._invalidate(append, failure.with_traceback(None), context)
                 is_written_in_place = _is_written_in_place(append)
                 context.time_slice_end_ns = self._clock.monotonic_ns() + TIME_SLICE_NS
-                self._append_batches(request, is_first_ready=True)
+                self._append_batches(call, is_first_ready=True)
                 # 4. The request keeps its memory and its slot for as long as the log uses its buffer.
                 if is_written_in_place and append.partition.log.direct_writes.has_unwritten:
                     with suppress(StorageError):  # the delayed response reports the failure
                         await durability.wait_to_produce(0)
         finally:
             validator.close()
-        return self._respond(request)
+        return self._respond(call)
 
-    def _append(self, request: _Request, append: Append) -> None:
+    def _append(self, call: ProduceCall, append: Append) -> None:
         """Append or reject a batch that has been validated, and record the result."""
-        batch, partition, context, acks = append.batch, append.partition, request.context, request.call.acks
+        batch, partition, context, acks = append.batch, append.partition, call.context, call.acks
         validation, append.validation = append.validation, None
         assert validation is not None
         log, limit = partition.log, self._state_limit
@@ -265,7 +251,7 @@ class ProduceApi:
                 raise UnknownPartition(f"Topic {batch.topic_name} was deleted.")
             partition.ensure_leader()
             if not isinstance(validation, ValidatedBatch):
-                self._reject(request, batch, append.records, validation)
+                self._reject(call, batch, append.records, validation)
                 return
             if log.producer_state.is_new(validation.header.producer_id) or limit.used + SEGMENT_BYTES > limit.maximum:
                 self._budget.admit_batch(log, validation.header, context.principal, context.client_id)
@@ -275,7 +261,7 @@ class ProduceApi:
                 with log.transactions.use_guard(append.guard):
                     result = partition.append(append.records, acks=acks, validated=validation)
         except (PartitionError, StorageError, StateBudgetExceeded) as failure:
-            self._reject(request, batch, append.records, failure)
+            self._reject(call, batch, append.records, failure)
             return
         finally:
             if log.active_segment is not active_segment:  # a rejected batch can roll the log too
@@ -284,19 +270,20 @@ class ProduceApi:
         batch.result.log_append_time_ms = result.log_append_time_ms
         batch.result.log_start_offset = result.log_start_offset
         if not partition.can_acknowledge(result.last_offset + 1, acks):
-            pending = request.unacknowledged.setdefault(partition, PendingAppends())
+            pending = call.unacknowledged.setdefault(partition, PendingAppends())
             pending.batches.append(batch)
             pending.end_offset = max(pending.end_offset, result.last_offset + 1)  # a duplicate has an earlier offset
 
-    def _respond(self, request: _Request) -> ProduceResult:
-        call, context, unacknowledged = request.call, request.context, request.unacknowledged
+    def _respond(self, call: ProduceCall) -> ProduceResult:
+        context, unacknowledged = call.context, call.unacknowledged
         if context.request_quotas is not None:
             context.request_quotas.record_produce(expects_response=call.acks != 0)
         if call.acks == 0:
             context.should_close = any(batch.result.error_code for batch in call.batches)
             return call.response if context.should_close else None  # the dispatcher only counts its errors
         if unacknowledged and not expedite_writes(unacknowledged, call.acks):
-            return DelayedProduce(self._purgatory, call, unacknowledged, partial(self._set_exception, call, context))
+            call.appends.clear()  # their records would keep the frame alive
+            return DelayedProduce(self._purgatory, call, partial(self._set_exception, call))
         return call.response
 
     def _invalidate(self, append: Append, failure: StorageError | NotEnoughReplicas, context: RequestContext) -> None:
@@ -307,15 +294,14 @@ class ProduceApi:
         if not isinstance(failure, InvalidSchemaId) and partition.failure is None:
             self._budget.on_append_failed(partition.log, validated.header, context.principal, context.client_id)
 
-    def _reject(self, request: _Request, batch: ProduceBatch, records: memoryview | None, failure: Exception) -> None:
+    def _reject(self, call: ProduceCall, batch: ProduceBatch, records: memoryview | None, failure: Exception) -> None:
         if self._on_rejected is not None:
-            failure = self._on_rejected(request.context, batch, records, failure)
+            failure = self._on_rejected(call.context, batch, records, failure)
         self._partitions.topic_stats.record_produce_error(batch.topic_name or None, failure)
-        self._set_exception(request.call, request.context, batch, failure)
+        self._set_exception(call, batch, failure)
 
-    def _set_exception(
-        self, call: ProduceCall, context: RequestContext, batch: ProduceBatch, failure: Exception
-    ) -> None:
+    def _set_exception(self, call: ProduceCall, batch: ProduceBatch, failure: Exception) -> None:
+        context = call.context
         code = to_error_code(failure, context)
         error = set_error(batch, code, str(failure) or code.text)
         if isinstance(failure, RecordValidationError):

@@ -5,12 +5,10 @@ See KIP-890 and Kafka's ReplicaManager.handleProduceAppend.
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Awaitable
 from functools import partial
 
-from odradek.broker.api.produce.append import Append, ProduceCall, reject_request, set_error
-from odradek.broker.network.route import RequestContext
+from odradek.broker.api.produce.append import ProduceCall, reject_request, set_error
 from odradek.broker.partition.durability import wait_for_disk
 from odradek.broker.partition.transactions import (
     TransactionalProducer,
@@ -56,24 +54,23 @@ def get_transaction_supported_operation(version: int) -> TransactionSupportedOpe
     )
 
 
-def authorize_transaction(call: ProduceCall, context: RequestContext) -> bool:
+def authorize_transaction(call: ProduceCall) -> bool:
     """Reject the request and return False if it has a transactional batch without WRITE on a transactional id."""
     for batch in call.batches:
         if batch.records is not None and _is_transactional(batch.records):
             message = None
             if call.transactional_id is None:
                 message = "A request with transactional batches must specify a transactional id."
-            elif context.is_authorized(TRANSACTIONAL_ID_WRITE, call.transactional_id):
+            elif call.context.is_authorized(TRANSACTIONAL_ID_WRITE, call.transactional_id):
                 return True
             reject_request(call, ErrorCode.TRANSACTIONAL_ID_AUTHORIZATION_FAILED, message)
             return False
     return True
 
 
-def verify_transaction(
-    verifier: TransactionVerifier, call: ProduceCall, context: RequestContext, appends: deque[Append]
-) -> Awaitable[None] | None:
-    """Verify the partitions that are new to the request's transaction, and remove the rejected `appends`."""
+def verify_transaction(verifier: TransactionVerifier, call: ProduceCall) -> Awaitable[None] | None:
+    """Verify the partitions that are new to the request's transaction, and remove the rejected appends."""
+    appends, context = call.appends, call.context
     if call.transactional_id is None or not appends:
         return None
     producers: set[tuple[int, int]] = set()
@@ -101,20 +98,18 @@ def verify_transaction(
         wait = partial(wait_for_disk, disk, sum([len(append.records) for append in appends]), results)
         unavailable: VerificationResults = dict.fromkeys(first_sequences, ErrorCode.COORDINATOR_NOT_AVAILABLE)
         results = catch(StorageError, wait, lambda _: unavailable)
-    return then(results, partial(_apply_results, appends, operation))
+    return then(results, partial(_apply_results, call, operation))
 
 
-def _apply_results(
-    appends: deque[Append], operation: TransactionSupportedOperation, results: VerificationResults
-) -> None:
-    for _ in range(len(appends)):
-        append = appends.popleft()
+def _apply_results(call: ProduceCall, operation: TransactionSupportedOperation, results: VerificationResults) -> None:
+    unverified, call.appends = call.appends, []
+    for append in unverified:
         result = results.get(append.partition.tp)
         if isinstance(result, ErrorCode):
             set_error(append.batch, *_map_error(result, operation))
         else:
             append.guard = result
-            appends.append(append)
+            call.appends.append(append)
 
 
 def _is_transactional(records: memoryview) -> bool:

@@ -11,7 +11,6 @@ other requests while they wait for a disk.
 
 from __future__ import annotations
 
-from collections import deque
 from functools import partial
 from typing import Final
 
@@ -71,9 +70,9 @@ class ExecutorValidator:
         self._tenant = context.tenant
         self._has_slot = False
 
-    async def validate(self, appends: deque[Append]) -> None:
-        """Validate the first batch, and as many of the following ones as fit into the same executor call."""
-        first, validate_all = appends[0], partial(self._validate_all, appends)
+    async def validate(self, appends: list[Append], start: int) -> None:
+        """Validate the batch at `start`, and as many of the following ones as fit into the same executor call."""
+        first, validate_all = appends[start], partial(self._validate_all, appends, start)
         if first.config.compression_type == "uncompressed":  # the batch will grow, so do not decompress it twice
             await self._acquire_slot(first)
         await self._executors.run(Pool.CPU, validate_all, self._tenant)
@@ -98,11 +97,12 @@ class ExecutorValidator:
         self._has_slot = True
         return True
 
-    def _validate_all(self, appends: deque[Append]) -> None:
+    def _validate_all(self, appends: list[Append], start: int) -> None:
         """Validate batches in the CPU pool, while their handler waits, until one is too expensive or needs a slot."""
         deadline_ns = self._clock.monotonic_ns() + MAX_EXECUTOR_CALL_NS
         total_bytes = 0
-        for append in appends:
+        for index in range(start, len(appends)):
+            append = appends[index]
             try_validate(append, self._version, self._clock.now_ms(), pooled=True)
             size = len(append.validation.buffer or b"") if isinstance(append.validation, ValidatedBatch) else 0
             if not self._has_slot and size > MAX_GROWTH_WITHOUT_SLOT * len(append.records) and _is_recompressed(append):
