@@ -54,7 +54,7 @@ class FrameReader:
     def __init__(
         self, transport: Transport, shared_buffer: memoryview, memory: RequestMemory, max_frame_bytes: int
     ) -> None:
-        self._transport = transport
+        self._recv_into = transport.recv_into
         self._shared_buffer = shared_buffer
         self.memory = memory
         self.max_frame_bytes = max_frame_bytes
@@ -73,7 +73,7 @@ class FrameReader:
     def receive(self) -> int:
         """Read from the transport, and return the number of bytes, or 0 at EOF. May raise OSError."""
         if self.state is Input.LARGE_PARTIAL:
-            count = self._transport.recv_into(self.large_frame[self.large_frame_received_bytes :])
+            count = self._recv_into(self.large_frame[self.large_frame_received_bytes :])
             self.large_frame_received_bytes += count
             if self.large_frame_received_bytes == len(self.large_frame):
                 self.state = Input.LARGE_COMPLETE
@@ -82,7 +82,7 @@ class FrameReader:
         target = shared[start:] if start else shared
         if self.memory.is_buffering_restricted:
             target = target[:RESTRICTED_THRESHOLD_BYTES]
-        count = self._transport.recv_into(target)
+        count = self._recv_into(target)
         if start:
             shared[:start] = self._buffer[self._position :]
         self._buffer, self._position, self.buffered_bytes = shared, 0, start + count

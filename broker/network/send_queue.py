@@ -14,7 +14,6 @@ prefetching.
 from __future__ import annotations
 
 import os
-from collections import deque
 from enum import Enum
 from typing import Any, Final
 
@@ -23,6 +22,7 @@ from odradek.broker.network.prefetch import PageCacheLoader
 from odradek.broker.network.route import TIME_SLICE_NS
 from odradek.broker.network.transport import Transport
 from odradek.broker.runtime.threads import current_threads
+from odradek.protocol.codec.writer import BYTES_LIKE
 from odradek.storage.env.page_cache import FADVISE_CHUNK_BYTES, read_ahead_end
 from odradek.storage.errors import DiskBusy
 from odradek.storage.segment.region import FileRegion, MemoryRegion
@@ -32,6 +32,9 @@ MAX_COALESCE_BYTES: Final = 32 * 1024
 
 MAX_GATHER_BYTES: Final = 256 * 1024
 """No more buffers are added to a sendmsg call of this size. This also bounds the copies that a connection holds."""
+
+MAX_JOINED_BYTES: Final = 8 * 1024
+"""Up to this total size, joining buffers costs less than passing them to sendmsg."""
 
 MAX_IOVECS: Final = 128
 ITEM_OVERHEAD_BYTES: Final = 80
@@ -72,6 +75,7 @@ class SendQueue:
         "_prefetch_ends",
         "_region_cached_bytes",
         "_region_sent_bytes",
+        "_send",
         "_threads",
         "_transport",
         "size_bytes",
@@ -79,10 +83,11 @@ class SendQueue:
 
     def __init__(self, transport: Transport, page_loader: PageCacheLoader) -> None:
         self._transport = transport
+        self._send = transport.send
         self._page_loader = page_loader
         self._threads = current_threads.get()
         self._prefetch_ends: dict[int, int] | None = None  # file descriptor -> end of the prefetched range
-        self._items: deque[Any] = deque()
+        self._items: list[Any] = []
         self._region_sent_bytes = 0  # bytes already sent of the region at the head of the queue
         self._region_cached_bytes = 0  # bytes at the start of that region known to be in the page cache
         self.size_bytes = 0
@@ -140,27 +145,32 @@ class SendQueue:
     def _send_buffers(self) -> bool:
         """Send the leading buffers and small regions in one call. Return False if the first item needs sendfile."""
         items = self._items
-        iovecs: list[Any] = []
-        size = 0
-        for index in range(min(len(items), MAX_IOVECS)):
-            buffer = items[index]
-            if not isinstance(buffer, (bytes, bytearray, memoryview)):
+        count = size = 0
+        while count < min(len(items), MAX_IOVECS) and size < MAX_GATHER_BYTES:
+            buffer = items[count]
+            if type(buffer) not in BYTES_LIKE:
                 buffer = self._try_copy(buffer)
                 if buffer is None:
                     break
-                items[index] = buffer
-            iovecs.append(buffer)
+                items[count] = buffer
+            count += 1
             size += len(buffer)
-            if size >= MAX_GATHER_BYTES:
-                break
-        if not iovecs:
+        if not count:
             return False
-        flags = MSG_MORE if len(iovecs) < len(items) else 0
-        transport = self._transport
-        sent = transport.send(iovecs[0], flags) if len(iovecs) == 1 else transport.sendmsg(iovecs, (), flags)
+        flags = MSG_MORE if count < len(items) else 0
+        if count == 1 or size <= MAX_JOINED_BYTES:
+            sent = self._send(items[0] if count == 1 else b"".join(items[:count]), flags)
+        else:
+            sent = self._transport.sendmsg(items[:count], (), flags)
         self.size_bytes -= sent
-        while sent and sent >= len(items[0]):
-            sent -= len(items.popleft())
+        if not self.size_bytes:
+            items.clear()
+            return True
+        count = 0
+        while sent >= len(items[count]):
+            sent -= len(items[count])
+            count += 1
+        del items[:count]
         if sent:
             items[0] = memoryview(items[0])[sent:]
         return True
@@ -197,7 +207,7 @@ class SendQueue:
             sent = self._transport.sendfile(region.fd, position, chunk_size)
         else:
             try:
-                sent = self._transport.send(file.read_at(min(chunk_size, MAX_GATHER_BYTES), position))
+                sent = self._send(file.read_at(min(chunk_size, MAX_GATHER_BYTES), position))
             except DiskBusy:
                 return False
         if not sent:
@@ -205,7 +215,7 @@ class SendQueue:
         self.size_bytes -= sent
         self._region_sent_bytes = already_sent + sent
         if self._region_sent_bytes == len(region):
-            self._items.popleft()
+            self._items.pop(0)
             self._region_sent_bytes = self._region_cached_bytes = 0
             region.release()
         return True

@@ -23,7 +23,7 @@ NEVER_PAUSE: Final = 1 << 60
 SINGLE_BYTES: Final = [bytes([value]) for value in range(128)]
 MAX_ERROR_SAMPLES: Final = 16
 _SIZE_PREFIX_BYTES: Final = 4
-_BYTES_LIKE: Final = {bytes, bytearray, memoryview}
+BYTES_LIKE: Final = {bytes, bytearray, memoryview}
 _pack_size_into: Final = Struct(">i").pack_into
 
 ErrorSamples = dict[tuple[int, str | bytes, str], None]
@@ -136,7 +136,7 @@ class Writer:
 
     def write_records(self, records: Any) -> None:
         """Write the data of a records field. A Blob is not read."""
-        if type(records) in _BYTES_LIKE:
+        if type(records) in BYTES_LIKE:
             self.out += records
         else:
             self.buffers.append(self.out.copy())
