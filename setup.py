@@ -30,14 +30,14 @@ from setuptools.command.build_ext import build_ext
 loader = SimpleNamespace(**runpy.run_path(str(Path(__file__).parent / "src/odradek/_compiled.py")))
 GENERATOR_MODULES = tuple(f"odradek.protocol.codec.{name}" for name in ("native", "compiler", "primitives", "schema"))
 """They generate code for the build, so the stamp covers their whole source although they are not compiled."""
-PER_RECORD_SOURCES = ("_scan.c", "_varint.c", "_view.c")
+PER_RECORD_SOURCES = ("codec___reader.c", "_scan.c", "_varint.c", "_view.c")
 """The generated files with per-record loops. They form one translation unit, which inlines the varint readers."""
 PER_RECORD_PRELUDE = """
 #include "__native_internal_odradek.h"
 #define ALWAYS_INLINE(function) extern inline __attribute__((always_inline)) __typeof__(function) function
 ALWAYS_INLINE(CPyDef_varint___read_varint);
 ALWAYS_INLINE(CPyDef_varint___read_varlong);
-ALWAYS_INLINE(CPyDef_varint____read_byte);
+ALWAYS_INLINE(CPyDef_varint___read_byte);
 """
 
 

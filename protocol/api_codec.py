@@ -33,7 +33,9 @@ class ApiCodec:
         Returns:
             A writer that is complete, unless the response is large or has lazy arrays.
         """
-        writer = Writer(bytearray(self._pack_header(correlation_id)), self._pause_size, error_counts, True)
+        header: bytes = self._pack_header(correlation_id)
+        out = bytearray(header[:])  # with a slice, mypyc avoids a generic call of the constructor
+        writer = Writer(out, self._pause_size, error_counts, True)
         self._encoder(writer, response, self._version, "", "")
         writer.end_step()
         return writer

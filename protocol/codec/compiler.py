@@ -35,14 +35,16 @@ from odradek.protocol.codec.schema import FieldSpec, field_specs, nested_types
 IMPORTS = """
 from struct import Struct, pack, unpack_from
 from odradek.protocol.codec.reader import charge, reject, reject_array
-from odradek.protocol.codec.reader import read_integer, read_string_length, read_tags, read_uvarint
+from odradek.protocol.codec.reader import read_integer, read_string, read_string_length, read_tags, read_uvarint
 from odradek.protocol.codec.writer import SINGLE_BYTES, Writer, encode_length, encode_string_length
+from odradek.protocol.records.varint import read_byte
 """
 
 ERROR_FIELDS = ("error_code", "partition_error_code", "acknowledge_error_code")
 TOPIC_FIELDS = ("name", "topic", "topic_name", "topic_id")
 """In a response struct that has or contains an error code, these fields identify a topic."""
 _INTEGER_FORMATS = ("b", "h", "l", "q")
+MAX_COPIED_BYTES = 4096
 MAX_FREE_STRING_BYTES = 255
 """In a message with records, longer strings, which cannot be topic names, count as several elements."""
 
@@ -170,14 +172,17 @@ class Generator:
 
 
 class DecoderGenerator(Generator):
-    """Generates `decode(data, position, max_elements, version)`."""
+    """Generates `decode(data, position, max_elements, version)`, where `data` is a memoryview."""
 
     VERB = "decode"
 
     def generate(self) -> str:
         """See `Generator.generate`."""
         with self._block(f"def {self._name}(data: Any, p: i64, budget: i64, version: i64) -> Any:"):
-            self._emit("b: Any = memoryview(data)" if self._reads_in_place else "b = bytes(data)")
+            if not self._reads_in_place:
+                self._emit("b: bytes = data.tobytes()")
+            else:
+                self._emit(f"b: Any = data.tobytes() if len(data) <= {MAX_COPIED_BYTES} else data")
             self._emit("n: i64 = len(b)", "size: i64 = 0", "message: Any")
             self._read_struct(self._message_type, "message")
             self._emit("if p > n: reject('truncated message')", "return message")
@@ -185,18 +190,19 @@ class DecoderGenerator(Generator):
 
     @property
     def _reads_in_place(self) -> bool:
-        """Other messages are copied first, because bytes are faster to index and slice than a memoryview."""
+        """Other messages, and small ones, are copied first, because bytes are faster to read than a memoryview."""
         return BYTES in self._types or RECORDS in self._types
 
     def _flush(self) -> None:
-        if self._is_native and not self._reads_in_place:  # compiled code is several times faster than `struct`
+        if self._is_native:  # compiled code is several times faster than `struct`
             while self._pending and self._pending[0][0] in _INTEGER_FORMATS:
                 code, target = self._pending.pop(0)
                 size = calcsize(f">{code}")
                 self._emit(f"{target} = read_integer(b, p, {size})", f"p += {size}")
         layout, targets = self._take_pending()
         if layout == "B":
-            self._emit(f"{targets} = b[p]", "p += 1")
+            byte = "read_byte(b, p)" if self._is_native and self._reads_in_place else "b[p]"
+            self._emit(f"{targets} = {byte}", "p += 1")
         elif layout:
             unpack = self._struct_method("unpack_from", layout)
             self._emit(f"{targets}, = {unpack}(b, p)", f"p += {calcsize('>' + layout)}")
@@ -231,11 +237,11 @@ class DecoderGenerator(Generator):
         self._emit("else: reject('null is not allowed')")
 
     def _read_data(self, codec: WireType, target: str) -> None:
-        value = "b[p : p + size]"
+        value = "data[p : p + size]" if codec is RECORDS else "b[p : p + size]"
         if codec is BYTES:
             value = f"bytes({value})"
         elif codec is STRING:
-            value = f"str({value}, 'utf-8')" if self._reads_in_place else f"{value}.decode()"
+            value = "read_string(b, p, size)" if self._reads_in_place else f"{value}.decode()"
             if RECORDS in self._types:
                 self._emit(f"if size > {MAX_FREE_STRING_BYTES}: budget = charge(budget, size // {BYTES_PER_ELEMENT})")
         self._emit(f"{target} = {value}", "p += size")
@@ -411,6 +417,8 @@ class EncoderGenerator(Generator):
             fields = self._fields(spec.codec, tagged=False) + self._fields(spec.codec, tagged=True)
             tests = [f"{value} is None"] if self._null_test(spec) else []
             tests += [self._differs_from_default(f"{value}.{name}", nested) for name, nested in fields]
+        elif default == [] and not self._null_test(spec):
+            tests = [f"len({value}) > 0"]
         else:
             tests = [f"{value} is not None" if default is None else f"{value} != {default!r}"]
         return " and ".join([*self._version_tests(spec), f"({' or '.join(tests)})"])

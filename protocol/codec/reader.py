@@ -6,16 +6,24 @@ from typing import TYPE_CHECKING, Any, NoReturn
 
 from odradek.protocol.codec.primitives import MAX_STRING_BYTES, MAX_TAGGED_FIELDS, UVARINT_VALUE_MASK
 from odradek.protocol.errors import MessageTooLarge, ProtocolError
+from odradek.protocol.records.varint import read_byte
 
 if TYPE_CHECKING:
     from mypy_extensions import i64
 
 
-def read_integer(buffer: bytes, position: i64, size: i64) -> i64:
+def read_string(buffer: Any, position: i64, size: i64) -> str:
+    """Decode `size` bytes as UTF-8."""
+    if isinstance(buffer, bytes):
+        return buffer[position : position + size].decode()
+    return str(buffer[position : position + size], "utf-8")
+
+
+def read_integer(buffer: Any, position: i64, size: i64) -> i64:
     """Read a signed big-endian integer of `size` bytes, or raise IndexError."""
-    value: i64 = -1 if buffer[position] >= 0x80 else 0  # sign extension
-    for index in range(position, position + size):
-        value = value * 256 + buffer[index]
+    value: i64 = (read_byte(buffer, position) ^ 0x80) - 0x80  # sign extension
+    for index in range(position + 1, position + size):
+        value = value * 256 + read_byte(buffer, index)
     return value
 
 
@@ -32,7 +40,7 @@ def read_uvarint(buffer: Any, position: i64) -> tuple[i64, i64]:
     value: i64 = 0
     shift: i64 = 0
     while True:
-        byte: i64 = buffer[position]
+        byte = read_byte(buffer, position)
         position += 1
         value |= (byte & UVARINT_VALUE_MASK) << shift
         if byte <= UVARINT_VALUE_MASK:

@@ -30,12 +30,12 @@ class Decoder:
         self._version = version
         self._has_records = RECORDS in nested_types(message_type)
 
-    def decode(self, data: Any, position: int, max_elements: int) -> Any:
+    def decode(self, data: memoryview, position: int, max_elements: int) -> Any:
         """Decode the message at `position` in a buffer. See the function `decode`."""
         max_bytes = max_elements * BYTES_PER_ELEMENT
         is_clipped = len(data) - position > max_bytes and not self._has_records
         if is_clipped:
-            data = memoryview(data)[: position + max_bytes]
+            data = data[: position + max_bytes]
         try:
             return self._function(data, position, max_elements, self._version)
         except (IndexError, StructError, UnicodeDecodeError, ProtocolError) as error:
@@ -104,7 +104,7 @@ def decode(
         ProtocolError: The data is malformed.
         ValueError: The message type has no such version.
     """
-    message: M = get_decoder(message_type, version).decode(data, pos, max_elements)
+    message: M = get_decoder(message_type, version).decode(memoryview(data), pos, max_elements)
     return message
 
 

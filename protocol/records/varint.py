@@ -59,13 +59,13 @@ def read_varlong(buffer: Buffer, position: i64) -> tuple[i64, i64]:
         IndexError: The buffer ends inside the varint.
     """
     # The sign is split off first, so that the other 63 bits fit a signed integer.
-    byte = _read_byte(buffer, position)
+    byte = read_byte(buffer, position)
     sign: i64 = -(byte & 1)
     magnitude: i64 = (byte & 0x7F) >> 1
     shift: i64 = 6
     while byte >= 0x80:
         position += 1
-        byte = _read_byte(buffer, position)
+        byte = read_byte(buffer, position)
         if shift == 62 and byte > 1:
             raise InvalidBatch("varint does not fit 64 bits")
         magnitude |= (byte & 0x7F) << shift
@@ -73,7 +73,8 @@ def read_varlong(buffer: Buffer, position: i64) -> tuple[i64, i64]:
     return magnitude ^ sign, position + 1
 
 
-def _read_byte(buffer: Buffer, position: i64) -> i64:
+def read_byte(buffer: Buffer, position: i64) -> i64:
+    """Read an unsigned byte, or raise IndexError."""
     if isinstance(buffer, bytes):
         return buffer[position]  # compiles to a bounds check and a load
     return buffer[position]
@@ -102,9 +103,9 @@ def encode_uvarint(value: int) -> bytes:
     """
     prefix = b""
     while value >= 0x80:
-        prefix += _ONE_BYTE[value & 0x7F | 0x80]
+        prefix = prefix + _ONE_BYTE[value & 0x7F | 0x80]
         value >>= 7
-    return prefix + _ONE_BYTE[value] if prefix else _ONE_BYTE[value]
+    return prefix + _ONE_BYTE[value] if len(prefix) else _ONE_BYTE[value]
 
 
 _ONE_BYTE: Final = tuple(bytes((value,)) for value in range(256))
