@@ -179,7 +179,7 @@ def _scan(
 def _copy(data: bytearray | memoryview) -> bytes:
     """Copy a buffer without holding the GIL for long."""
     if len(data) <= _COPY_CHUNK_SIZE:
-        return data.tobytes() if isinstance(data, memoryview) else bytes(data)
+        return bytes(data) if isinstance(data, bytearray) else data.tobytes()
     copy = BytesIO()
     for start in range(0, len(data), _COPY_CHUNK_SIZE):
         copy.write(memoryview(data)[start : start + _COPY_CHUNK_SIZE])

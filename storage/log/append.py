@@ -71,6 +71,7 @@ from odradek.storage.types import AppendOrigin
 
 NO_LIMIT: Final = 1 << 62
 
+_pack_offset_length_epoch_into: Final = OFFSET_LENGTH_EPOCH.pack_into
 _CLIENT: Final = AppendOrigin.CLIENT
 _RAFT: Final = AppendOrigin.RAFT
 _REPLICATION: Final = AppendOrigin.REPLICATION
@@ -325,9 +326,9 @@ class LogAppender:
             validated = validate(records, config=config, now_ms=state.clock.now_ms(), origin=origin)
         header, rewritten = validated.header, validated.buffer
         batch = records if rewritten is None else rewritten
-        size = len(batch)
-        if size > config.segment_bytes:
-            raise RecordListTooLarge(size, config.segment_bytes)
+        size, segment_bytes = len(batch), config.segment_bytes
+        if size > segment_bytes:
+            raise RecordListTooLarge(size, segment_bytes)
 
         offsets = state.offsets
         base_offset = offsets.log_end_offset
@@ -349,7 +350,7 @@ class LogAppender:
         segment_size = segment.log.size
         first_timestamp = segment.rolling_timestamp
         if (
-            segment_size > config.segment_bytes - size
+            segment_size > segment_bytes - size
             or first_timestamp < 0
             or max_timestamp - first_timestamp > self._max_segment_ms - segment.jitter_ms
             or segment.is_index_full
@@ -369,7 +370,7 @@ class LogAppender:
 
         if isinstance(batch, bytes) or (not isinstance(batch, bytearray) and batch.readonly):
             batch = bytearray(batch)
-        OFFSET_LENGTH_EPOCH.pack_into(batch, 0, base_offset, header.batch_length, leader_epoch)
+        _pack_offset_length_epoch_into(batch, 0, base_offset, header.batch_length, leader_epoch)
         epochs = state.epochs
         if leader_epoch != epochs.latest_epoch:
             epochs.assign(leader_epoch, base_offset)

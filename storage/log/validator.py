@@ -89,6 +89,8 @@ _CODECS: Final = {
     "lz4": CompressionType.LZ4,
     "zstd": CompressionType.ZSTD,
 }
+_unpack_header: Final = HEADER.unpack_from
+_crc32c: Final = crc32c
 _LENGTH_OFFSET: Final = 8
 _CRC_DATA: Final = slice(CRC_DATA_START, None)
 _CLIENT: Final = AppendOrigin.CLIENT
@@ -153,7 +155,7 @@ def validate(
     size = len(records)
     if size < HEADER_SIZE:
         _reject_partial_header(records)
-    header = header_from_fields(HEADER.unpack_from(records))
+    header = header_from_fields(_unpack_header(records))
     if header.magic != MAGIC_V2 or header.batch_length + LOG_OVERHEAD != size:
         _reject_framing(header.magic, header.batch_length, size)
     attributes, base_timestamp, count = header.attributes, header.base_timestamp, header.record_count
@@ -174,8 +176,8 @@ def validate(
         max_inline_bytes = 0 if is_slow else _MAX_INLINE_SLOW_PATH_BYTES
     if inline and (size > max_inline_bytes or count > MAX_INLINE_ITEMS):
         raise InlineLimitExceeded
-    view = records if isinstance(records, memoryview) else memoryview(records)
-    if crc32c(view[_CRC_DATA], 0, 0 if inline else -1) != header.crc:
+    view = memoryview(records) if isinstance(records, (bytes, bytearray)) else records
+    if _crc32c(view[_CRC_DATA], 0, 0 if inline else -1) != header.crc:
         raise ChecksumMismatch(f"Record batch is corrupt: its CRC does not match the stored one {header.crc:#010x}")
     if not is_client and origin in _UNCHECKED_ORIGINS:
         return ValidatedBatch(header, None)
@@ -250,7 +252,7 @@ def try_skip_validation(batch: Buffer, config: LogConfig) -> ValidatedBatch | No
         or config.message_timestamp_type != "CreateTime"
     ):
         return None
-    return ValidatedBatch(header_from_fields(HEADER.unpack_from(batch)), None)
+    return ValidatedBatch(header_from_fields(_unpack_header(batch)), None)
 
 
 def _rewrite_timestamps(records: Buffer, header: BatchHeader, attributes: int, max_timestamp: int) -> ValidatedBatch:
@@ -447,4 +449,4 @@ def _recompress(
     batch = assemble_batch(new_header, payload)
     if len(batch) > config.max_message_bytes:
         raise RecordTooLarge(len(batch), config.max_message_bytes)
-    return ValidatedBatch(header_from_fields(HEADER.unpack_from(batch)), batch)
+    return ValidatedBatch(header_from_fields(_unpack_header(batch)), batch)
