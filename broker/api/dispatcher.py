@@ -230,10 +230,10 @@ class _WaitingRequest(PendingRequest):
     def start(self, result: Any) -> list[Any] | PendingRequest:
         """Proceed as far as possible, and return or raise like `Dispatcher.execute`."""
         self.proceed(result)
-        if isinstance(self.outcome, Exception):
-            raise CloseConnection(str(self.outcome))
-        if self.outcome is not None:
+        if isinstance(self.outcome, list):
             return self.outcome
+        if self.outcome is not None:
+            raise CloseConnection(str(self.outcome))
         self._delayed_at_ns = self._dispatcher.monotonic_ns()
         return self
 
@@ -252,7 +252,7 @@ class _WaitingRequest(PendingRequest):
                 quotas.pause_timer()
             result.set_callbacks(self.proceed, self._fail)
             self.delay(result, self._entry.route.is_pipelined and (quotas is None or not quotas.is_throttled))
-        elif not isinstance(result, (list, Writer)):
+        elif not isinstance(result, list) and not isinstance(result, Writer):
             # 3. The response is encoded, unless it is large.
             try:
                 encoded = self._entry.encode(result, context)

@@ -52,7 +52,7 @@ class Histogram:
             if value <= bound:
                 break
             bucket += 1
-        self.counts[bucket] += count
+        self.counts[bucket] = self.counts[bucket] + count  # `+=` would compile to a generic call
         self.total += value * count
 
     def add(self, other: Histogram) -> None:

@@ -104,10 +104,12 @@ class ResourceLimit:
 
     def add(self, amount: int, tenant: str = UNKNOWN_TENANT) -> None:
         """Change a tenant's usage without checking the limit. A negative amount releases."""
-        before = self.used_by_tenant.pop(tenant, 0)
+        before = self.used_by_tenant.get(tenant, 0)
         after = before + amount
         if after:
             self.used_by_tenant[tenant] = after
+        elif before:
+            del self.used_by_tenant[tenant]
         self.used += amount
         guaranteed = self._guaranteed
         self._light_used += (after if after <= guaranteed else 0) - (before if before <= guaranteed else 0)

@@ -239,7 +239,7 @@ class DelayedFetch(DelayedOperation):
             session.fetch.wake(None)  # it is superseded
         session.fetch = self
         self._apply_acl_changes()
-        partitions = _sort_in_read_order(list(session.active))
+        partitions = _sort_in_read_order(session.active.copy())
         if len(partitions) > PARTITIONS_PER_STEP:
             return self._start_in_time_slices(partitions)
         try:
@@ -280,8 +280,7 @@ class DelayedFetch(DelayedOperation):
         if self._session.fetch is self:
             if self._apply_acl_changes():
                 changed.update(self._session.active)
-            changed.discard(None)
-            self._reader.read(_sort_in_read_order(list(changed)))
+            self._reader.read(_sort_in_read_order([cached for cached in changed if cached is not None]))
         response = self._try_respond()
         if response is not None:
             self.complete(response)
@@ -292,7 +291,7 @@ class DelayedFetch(DelayedOperation):
         """Complete the fetch with the available data, including batches that are due although no timer has fired."""
         self._may_wait = False
         self._reader.may_await_storage = False
-        self.try_complete(self.changed | self._reader.withheld)
+        self.try_complete(self.changed.union(self._reader.withheld))
 
     def cancel(self) -> None:
         """Leave the purgatory and the session, and release the regions that no response owns."""
@@ -344,7 +343,7 @@ class DelayedFetch(DelayedOperation):
         response = _group_by_topic(results, is_full=self._request.session_epoch <= INITIAL_EPOCH)
         if reader.leader_ids:
             response.node_endpoints = self._api.leader_hints.build_node_endpoints(
-                reader.leader_ids, NodeEndpoint, context
+                set(reader.leader_ids), NodeEndpoint, context
             )
         if reader.unauthorized_count and session.has_grown:
             self._api.sessions.close(session)
@@ -376,7 +375,7 @@ def _group_by_topic(results: dict[CachedPartition, PartitionData], *, is_full: b
     topic: object = None
     for cached, result in results.items():
         if is_full or cached.must_respond(result):
-            if cached.topic is not topic and cached.topic != topic:
+            if not topics or cached.topic != topic:
                 topics.append(create_topic_result(cached.topic))
                 topic, partitions = cached.topic, topics[-1].partitions
             partitions.append(result)
@@ -417,10 +416,11 @@ class _FetchReader:
         self.results: dict[CachedPartition, PartitionData] = {}
         self.is_ordered = True  # whether `results` is in read order, which an idle partition that changes may break
         self._last_order = 0
-        self._size_limited: set[CachedPartition] = set()  # their unused size limit was deducted from min_bytes
         self._topic_names = topic_names
-        self.leader_ids: set[int] = set()  # the leaders named in error results
-        self.withheld: set[CachedPartition] = set()  # their records may become readable without a notification
+        # These are usually empty, and an empty dict is much cheaper to create than an empty set.
+        self._size_limited: dict[CachedPartition, None] = {}  # their unused size limit was deducted from min_bytes
+        self.leader_ids: dict[int, None] = {}  # the leaders named in error results
+        self.withheld: dict[CachedPartition, None] = {}  # their records may become readable without a notification
 
     def storage_wait_ms(self) -> int:
         """Return how long to wait if the response is empty only because of a disk, a segment check or a download."""
@@ -536,7 +536,7 @@ class _FetchReader:
                 self.min_bytes = 0
                 return
         if log.delivery is not None and not self._may_read_pending(partition):
-            self.withheld.add(cached)
+            self.withheld[cached] = None
             max_offset = partition.visible_end_offset(max_offset, self._scan_budget)
         if params.fetch_offset < max_offset and (log.disk.is_stalled or not self._may_pin_file(cached)):
             max_offset = params.fetch_offset  # the client gets these records with a later fetch
@@ -567,7 +567,7 @@ class _FetchReader:
             elif self.bytes_read > REDUCED_FETCH_BYTES and isinstance(records.region, MemoryRegion):
                 self.min_bytes = 0
             elif (records.is_size_limited or not records.size) and cached not in self._size_limited:
-                self._size_limited.add(cached)
+                self._size_limited[cached] = None
                 self.min_bytes -= max(0, max_bytes - records.size)  # Kafka counts the partial batch that it sends
 
     def _may_read_pending(self, partition: Partition) -> bool:
@@ -607,7 +607,7 @@ class _FetchReader:
         if self.bytes_read:
             self.min_bytes = 0
         else:
-            self.withheld.add(cached)
+            self.withheld[cached] = None
         return False
 
     def _handle_error(self, cached: CachedPartition, partition: Partition | None, failure: Exception) -> PartitionData:
@@ -627,7 +627,7 @@ class _FetchReader:
         if leader is not None:
             leader_id, leader_epoch = leader
             result.current_leader = LeaderIdAndEpoch(leader_id=leader_id, leader_epoch=leader_epoch)
-            self.leader_ids.add(leader_id)
+            self.leader_ids[leader_id] = None
         return result
 
     def release(self) -> None:
