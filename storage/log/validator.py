@@ -198,7 +198,8 @@ def validate(
     schema_ids = None
     if key_ids is not None or value_ids is not None:
         schema_ids = [_check_schema_ids(ids) for ids in [key_ids, value_ids] if ids is not None]
-    if first_null_key_index >= 0 and config.is_compact and not attributes & CONTROL_BIT:
+    may_lack_keys = first_null_key_index >= 0 and "compact" in config.cleanup_policy  # cheaper than `is_compact`
+    if may_lack_keys and config.is_compact and not attributes & CONTROL_BIT:
         _reject_records(header, data, records_start, config, now_ms, inline)
     if config.message_timestamp_type == "CreateTime" or not config.is_log_append_time:  # the first test is cheaper
         # In a batch flagged LogAppendTime, the header's max timestamp applies to every record. A topic with scheduled
