@@ -74,7 +74,7 @@ def test_long_strings_count_as_elements_but_records_do_not() -> None:
     def decode(name: str) -> ProduceRequest:
         topic = TopicProduceData(name, partition_data=[PartitionProduceData(records=bytes(10_000))])
         return ApiCodec(ApiKey.PRODUCE, 9).request_decoder.decode(
-            encode_bytes(ProduceRequest(topic_data=[topic]), 9), 0, 2
+            memoryview(encode_bytes(ProduceRequest(topic_data=[topic]), 9)), 0, 2
         )
 
     assert len(decode("t" * 249).topic_data[0].partition_data[0].records) == 10_000
