@@ -98,7 +98,7 @@ CONSTANTS = {
     "broker.cluster.wal.reader.PAGE_BYTES": (KIB,),
     "broker.metadata.controller.base.MAX_INLINE_OPERATION_SIZE": (2,),
     "broker.metadata.controller.base.MIN_RECORDS_BETWEEN_SNAPSHOTS": (5,),
-    "broker.partition.internal_log.LOAD_BUFFER_BYTES": (300,),
+    "broker.partition.internal_scan.LOAD_BUFFER_BYTES": (300,),
     "broker.remote.cache.BLOCK_BYTES": (KIB, 4 * KIB),
     "broker.remote.topic_catalog.MIN_OBSOLETE_RECORDS": (4,),
     "broker.runtime.limits.MAX_OPEN_SEGMENT_FILES": (0,),  # selects the minimum
