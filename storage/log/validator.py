@@ -90,12 +90,10 @@ _CODECS: Final = {
     "zstd": CompressionType.ZSTD,
 }
 _unpack_header: Final = HEADER.unpack_from
-_crc32c: Final = crc32c
 _LENGTH_OFFSET: Final = 8
 _CRC_DATA: Final = slice(CRC_DATA_START, None)
 _CLIENT: Final = AppendOrigin.CLIENT
 _UNCHECKED_ORIGINS: Final = frozenset((AppendOrigin.RAFT, AppendOrigin.REPLICATION))
-_NO_CODEC: Final = int(CompressionType.NONE)
 _ZSTD: Final = int(CompressionType.ZSTD)  # members of an enum are slow to look up and compare
 
 
@@ -177,7 +175,7 @@ def validate(
     if inline and (size > max_inline_bytes or count > MAX_INLINE_ITEMS):
         raise InlineLimitExceeded
     view = memoryview(records) if isinstance(records, (bytes, bytearray)) else records
-    if _crc32c(view[_CRC_DATA], 0, 0 if inline else -1) != header.crc:
+    if crc32c(view[_CRC_DATA], 0, 0 if inline else -1) != header.crc:
         raise ChecksumMismatch(f"Record batch is corrupt: its CRC does not match the stored one {header.crc:#010x}")
     if not is_client and origin in _UNCHECKED_ORIGINS:
         return ValidatedBatch(header, None)
