@@ -13,7 +13,7 @@ from odradek.broker.cluster.catalog.compaction import RETRY_BACKOFF_S, Compactio
 from odradek.broker.cluster.catalog.offloader import Offloader
 from odradek.broker.cluster.context import ClusterContext
 from odradek.broker.cluster.errors import PreconditionFailed
-from odradek.broker.runtime.slicing import sliced
+from odradek.broker.runtime.executors import Pool
 from odradek.storage.errors import CheckPending, RemoteStorageError, StorageFailure
 from odradek.storage.remote.metadata import TopicIdPartition
 
@@ -64,7 +64,8 @@ class RepairRequestHandler:
             return self.release_offline(partition)
         await self.context.database.reload_segments(partition, owned.remote)
         await self.offloader.offload([owned])
-        damaged = [segment async for segment in sliced(owned.remote) if segment.segment_id in damaged_ids]
+        segments, executors = iter(owned.remote), self.context.executors
+        damaged = await executors.run(Pool.CPU, lambda: [s for s in segments if s.segment_id in damaged_ids])
         try:
             for segment in damaged:
                 if not await self.uploader.upload_if_cached(owned, segment):
