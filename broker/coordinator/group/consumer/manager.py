@@ -509,8 +509,13 @@ class ClassicMemberHandler:
             reconciled_member = update.reconcile(
                 epoch_and_target, owned_partitions, has_subscription_changed=has_subscription_changed
             )
+        # A stable classic group would never tell a member about the partitions that it is still waiting for.
+        is_reconciling = any(
+            member.classic_info is not None and not member.is_reconciled_to(group.assignment_epoch)
+            for member in group.members.values()
+        )
         downgrade_records, apply_downgrade = self._migrator.downgrade(
-            group, (), reconciled_member, should_rebalance=is_assignment_stale
+            group, (), reconciled_member, should_rebalance=is_assignment_stale or is_reconciling
         )
 
         def on_written(code: ErrorCode) -> None:

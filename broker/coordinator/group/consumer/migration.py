@@ -6,7 +6,7 @@ SyncGroup response must rejoin.
 
 A consumer group is downgraded when its last KIP-848 member leaves or is replaced by a classic static member. The group
 epoch becomes the generation. The members then run a classic rebalance, unless a static member was replaced and the
-target assignment is still up to date.
+other members have reached a target assignment that is still up to date.
 
 Mirrors Kafka's ConsumerGroup.fromClassicGroup, ClassicGroup.fromConsumerGroup and the conversion methods of
 GroupMetadataManager.

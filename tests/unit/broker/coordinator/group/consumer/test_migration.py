@@ -268,6 +268,20 @@ async def test_replacing_last_static_consumer_member_downgrades_group() -> None:
     assert classic_member.owned == [0, 1, 2]
 
 
+async def test_a_downgrade_by_replacement_rebalances_a_member_that_waits_for_partitions() -> None:
+    rig = GroupRig(consumer=CONFIG)
+    consumer_member = SimConsumer(rig, "new", instance_id="a")
+    await consumer_member.step()
+    await consumer_member.step()
+    waiting = ClassicConsumer(rig)
+    await waiting.join()
+    await waiting.sync()
+    assert (waiting.owned, await waiting.heartbeat()) == ([], ErrorCode.NONE)
+    await ClassicConsumer(rig, instance_id="a").join()
+    assert isinstance(rig.coordinator.get_group("g"), ClassicGroup)
+    assert await waiting.heartbeat() == ErrorCode.REBALANCE_IN_PROGRESS
+
+
 async def test_empty_group_changes_type_and_keeps_offsets() -> None:
     rig = GroupRig(consumer=CONFIG)
     await rig.commit("g", 7)
