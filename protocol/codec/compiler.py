@@ -36,7 +36,8 @@ IMPORTS = """
 from struct import Struct, pack, unpack_from
 from odradek.protocol.codec.reader import charge, reject, reject_array
 from odradek.protocol.codec.reader import read_integer, read_string, read_string_length, read_tags, read_uvarint
-from odradek.protocol.codec.writer import SINGLE_BYTES, Writer, encode_length, encode_string_length
+from odradek.protocol.codec.writer import Writer, encode_length, encode_string_length
+from odradek.protocol.records.varint import SINGLE_BYTES
 from odradek.protocol.records.varint import read_byte
 """
 

@@ -20,7 +20,6 @@ if TYPE_CHECKING:
 
 STEP_BYTES: Final = 16 * 1024
 NEVER_PAUSE: Final = 1 << 60
-SINGLE_BYTES: Final = [bytes([value]) for value in range(128)]
 MAX_ERROR_SAMPLES: Final = 16
 _SIZE_PREFIX_BYTES: Final = 4
 BYTES_LIKE: Final = {bytes, bytearray, memoryview}

@@ -15,6 +15,7 @@ if TYPE_CHECKING:
     from mypy_extensions import i64
 
 MAX_VARINT_SIZE: Final = 5
+SINGLE_BYTES: Final = [bytes([value]) for value in range(256)]
 
 
 def read_varint(buffer: Buffer, position: i64) -> tuple[i64, i64]:
@@ -103,9 +104,6 @@ def encode_uvarint(value: int) -> bytes:
     """
     prefix = b""
     while value >= 0x80:
-        prefix = prefix + _ONE_BYTE[value & 0x7F | 0x80]
+        prefix = prefix + SINGLE_BYTES[value & 0x7F | 0x80]
         value >>= 7
-    return prefix + _ONE_BYTE[value] if len(prefix) else _ONE_BYTE[value]
-
-
-_ONE_BYTE: Final = tuple(bytes((value,)) for value in range(256))
+    return prefix + SINGLE_BYTES[value] if len(prefix) else SINGLE_BYTES[value]
