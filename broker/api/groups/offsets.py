@@ -305,6 +305,7 @@ def _build_commit_response(
 def _build_txn_commit_response(
     request: TxnOffsetCommitRequest, rejections: list[ErrorCode | None], codes: list[ErrorCode]
 ) -> TxnOffsetCommitResponse:
+    """Separate from `_build_commit_response`, because mypyc calls a constructor directly only if the code names it."""
     topics, rejected, accepted = [], iter(rejections), iter(codes)
     for topic in request.topics:
         partitions = []

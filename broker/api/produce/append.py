@@ -115,7 +115,7 @@ class ProduceCall:
 
 
 def copy_records(request: ProduceRequest, context: RequestContext) -> None:
-    """Let a request wait before it is handled, although other connections overwrite the shared receive buffer."""
+    """Copy a request's records out of the shared receive buffer, so that they stay valid while the request waits."""
     if not context.owns_frame:
         context.owns_frame = True
         for topic in request.topic_data:
