@@ -28,9 +28,9 @@ from odradek.broker.partition.errors import DeliveryWatermarkTimeout
 from odradek.broker.partition.partition import Partition
 from odradek.broker.runtime.executors import Executors, Pool
 from odradek.broker.runtime.instruments import DeliveryStats
-from odradek.broker.runtime.slicing import SLICE_NS
+from odradek.broker.runtime.slicing import TimeSlice
 from odradek.broker.runtime.stalls import unless_stalled
-from odradek.broker.runtime.tasks import TaskOwner
+from odradek.broker.runtime.tasks import TaskOwner, start_inline
 from odradek.config.constants import LONG_MAX
 from odradek.storage.env.clock import Clock, monotonic_ms
 from odradek.storage.errors import LogClosed, StorageError, StorageFailure
@@ -348,17 +348,16 @@ class DeliveryScheduler:
             entry = heapq.heappop(heap)
             if self._is_live_heap_entry(entry):
                 self._due_partitions.append(entry[2])
-        self._process_due_partitions()
-
-    def _process_due_partitions(self) -> None:
-        """Process due partitions for one time slice and defer the rest to the next event loop iteration."""
         self._timer = None
-        deadline_ns = self._clock.monotonic_ns() + SLICE_NS
+        is_done, continuation = start_inline(self._process_due_partitions())
+        if not is_done:
+            self._tasks.spawn("release", continuation)
+
+    async def _process_due_partitions(self) -> None:
+        time_slice = TimeSlice(self._clock.monotonic_ns)
         while self._due_partitions:
             self._process_partition(self._due_partitions.popleft())
-            if self._due_partitions and self._clock.monotonic_ns() >= deadline_ns:
-                self._timer = self._timers.call_later(0, self._process_due_partitions)
-                return
+            await time_slice.maybe_yield()
         if self._next_check_ms:
             self._arm_timer()
 

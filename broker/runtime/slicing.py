@@ -21,19 +21,24 @@ SLICE_NS = 1_000_000
 
 
 class TimeSlice:
-    """The time for which a loop may run before other tasks get a turn. The first slice begins immediately."""
+    """The time for which a loop may run before other tasks get a turn. The first slice begins immediately.
+
+    Args:
+        monotonic_ns: The clock of a component that has its own. The default is that of the environment.
+    """
 
     __slots__ = ("_end_ns", "_monotonic_ns")
 
-    def __init__(self) -> None:
-        self._monotonic_ns: Callable[[], int] = current_threads.get().monotonic_ns
+    def __init__(self, monotonic_ns: Callable[[], int] | None = None) -> None:
+        self._monotonic_ns: Callable[[], int] = monotonic_ns or current_threads.get().monotonic_ns
         self._end_ns = self._monotonic_ns() + SLICE_NS
 
-    async def maybe_yield(self) -> None:
-        """If the time slice has ended, yield to the event loop and then begin the next one."""
-        if self._has_ended():
+    async def maybe_yield(self) -> bool:
+        """If the time slice has ended, yield to the event loop, begin the next slice and return True."""
+        if has_ended := self._has_ended():
             await asyncio.sleep(0)
             self._end_ns = self._monotonic_ns() + SLICE_NS
+        return has_ended
 
     def _has_ended(self) -> bool:
         return self._monotonic_ns() >= self._end_ns

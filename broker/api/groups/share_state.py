@@ -10,7 +10,6 @@ A large write is applied in parts, so one that fails may have taken effect partl
 
 from __future__ import annotations
 
-import asyncio
 from itertools import islice
 from typing import Any
 
@@ -28,25 +27,6 @@ from odradek.protocol.errors import ErrorCode
 from odradek.protocol.messages import RESPONSES
 
 Outcome = ShareState | tuple[ErrorCode, str]
-
-
-WRITE_OVERHEAD_BATCHES = 10
-"""The cost of a write without batches, in batches."""
-
-
-class _WritePacer:
-    """Limits the batches that a request submits per event loop iteration, because a shard writes its queue at once."""
-
-    def __init__(self) -> None:
-        self._lock = asyncio.Lock()
-        self._batch_count = 0
-
-    async def wait(self, batch_count: int) -> None:
-        async with self._lock:
-            if self._batch_count >= MAX_WRITE_BATCHES:
-                self._batch_count = 0
-                await asyncio.sleep(0)
-            self._batch_count += batch_count + WRITE_OVERHEAD_BATCHES
 
 
 class ShareStateApi:
@@ -70,7 +50,6 @@ class ShareStateApi:
         ):
             return RESPONSES[api_key]()
 
-        pacer = _WritePacer()
         is_from_peer = context.listener.name == self._peer_listener
 
         async def execute(topic_id: bytes, row: Any) -> tuple[int, Outcome]:
@@ -83,8 +62,7 @@ class ShareStateApi:
             try:
                 if api_key is not ApiKey.WRITE_SHARE_GROUP_STATE:
                     return row.partition, await self._coordinator.execute(api_key, key, parse_row(row))
-                for first in range(0, max(1, len(row.state_batches)), MAX_WRITE_BATCHES):
-                    await pacer.wait(len(row.state_batches) - first)
+                async for first in sliced(range(0, max(1, len(row.state_batches)), MAX_WRITE_BATCHES)):
                     await self._coordinator.execute(api_key, key, parse_row(row, first, first + MAX_WRITE_BATCHES))
                 return row.partition, ShareState()
             except ShareStateError as error:

@@ -2,7 +2,7 @@
 
 Broker state is not thread-safe, so values must be read on the event loop thread. Rendering stays there too, because
 another thread would hold the GIL and delay the event loop just as much. To keep serving clients, the scrape yields to
-the event loop whenever it has run for SLICE_NS.
+the event loop after each time slice.
 
 Concurrent scrapes share one result if they ask for the same format and encoding. Reading the `process_*` metrics and
 compressing the response happen in an executor.
@@ -21,7 +21,7 @@ from odradek.broker.monitoring.metrics.table import MetricSource
 from odradek.broker.runtime.executors import RunInExecutor
 from odradek.broker.runtime.instruments import ScrapeStats
 from odradek.broker.runtime.resource_limit import ResourceLimit
-from odradek.broker.runtime.slicing import SLICE_NS
+from odradek.broker.runtime.slicing import TimeSlice
 from odradek.broker.runtime.tasks import TaskOwner
 from odradek.config.views import MetricsConfig
 
@@ -116,19 +116,16 @@ class MetricsEndpoint:
 
     async def _write_in_time_slices(self, chunks: Iterator[str], buffer: io.BytesIO) -> None:
         clock = self._monotonic_ns
-        longest_time_slice_ns = 0
-        resumed_ns = clock()
+        time_slice, resumed_ns, durations_ns = TimeSlice(clock), clock(), []
         for chunk in chunks:
             buffer.write(chunk.encode(errors="replace"))
             elapsed_ns = clock() - resumed_ns
-            if elapsed_ns >= SLICE_NS:
-                self._stats.busy_ns += elapsed_ns
-                longest_time_slice_ns = max(longest_time_slice_ns, elapsed_ns)
-                await asyncio.sleep(0)
+            if await time_slice.maybe_yield():
+                durations_ns.append(elapsed_ns)
                 resumed_ns = clock()
-        elapsed_ns = clock() - resumed_ns
-        self._stats.busy_ns += elapsed_ns
-        self._stats.longest_time_slice_ns = max(longest_time_slice_ns, elapsed_ns)
+        durations_ns.append(clock() - resumed_ns)
+        self._stats.busy_ns += sum(durations_ns)
+        self._stats.longest_time_slice_ns = max(durations_ns)
 
 
 def _import_negotiate_format() -> Callable[[str], ExpositionFormat]:

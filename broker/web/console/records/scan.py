@@ -264,8 +264,10 @@ class RecordScanner:
             return True
         return self._now_s() >= self._deadline_s or self._bytes_read >= REQUEST_BYTES
 
-    async def _yield(self) -> None:
-        paused_s = self._now_s()
+    async def _maybe_yield(self) -> None:
+        """Like `TimeSlice.maybe_yield`, whose whole millisecond would multiply produce latency during a search."""
+        if (paused_s := self._now_s()) < self._time_slice_end_s:
+            return
         await asyncio.sleep(0)
         now_s = self._now_s()
         self._time_slice_end_s = now_s + min(
@@ -323,8 +325,7 @@ class RecordScanner:
     async def _read(self, partition: int) -> None:
         """Fetch once from a partition, and update its range and the page."""
         remaining, offset = self._ranges[partition], self._fetch_offset(partition)
-        if self._now_s() >= self._time_slice_end_s:
-            await self._yield()
+        await self._maybe_yield()
         result = await self._client.fetch(partition, offset, remaining.fetch_bytes)
         if result is None:
             return
@@ -359,8 +360,7 @@ class RecordScanner:
 
     async def _read_batches(self, partition: int, offset: int, result: PartitionData) -> list[_Candidates]:
         """Search the fetched batches. Return the candidates from the first batch that needs decoding onwards."""
-        if self._now_s() >= self._time_slice_end_s:
-            await self._yield()
+        await self._maybe_yield()
         remaining, is_backward = self._ranges[partition], self._state.is_backward
         batches, end = await self._list_batches(result, remaining.end)
         if end <= offset:
@@ -407,8 +407,7 @@ class RecordScanner:
         self._state.registry_error = self._decoder.registry_error
         async with self._decode_lock:
             for found in deferred:
-                if self._now_s() >= self._time_slice_end_s:
-                    await self._yield()
+                await self._maybe_yield()
                 await self._add_matches(partition, found, decoded)
                 if not self._is_needed(partition):
                     return
@@ -422,8 +421,7 @@ class RecordScanner:
         tracker = AbortedBatchTracker((txn.producer_id, txn.first_offset) for txn in result.aborted_transactions or ())
         with suppress(RecordsError):  # the next fetch starts at the corrupt batch
             for position, header in iter_batches(data):
-                if self._now_s() >= self._time_slice_end_s:
-                    await self._yield()
+                await self._maybe_yield()
                 if header.base_offset >= end_offset:
                     return batches, end_offset
                 is_aborted = tracker.is_aborted(data, position, header)
@@ -443,8 +441,7 @@ class RecordScanner:
         error, key, value = found.error, NOT_DECODED, NOT_DECODED
         try:
             for record in found.records:
-                if self._now_s() >= self._time_slice_end_s:
-                    await self._yield()
+                await self._maybe_yield()
                 if found.needs_decoding:
                     key, value = decoded.get(record.key(), NOT_DECODED), decoded.get(record.value(), NOT_DECODED)
                     if not self._filter.matches(record, key, value):
@@ -478,8 +475,7 @@ class RecordScanner:
     async def _find_candidates(self, batch: _Batch, remaining: OffsetRange) -> _Candidates:
         """Return a batch's first candidates in reading order, or raise RecordsError."""
         data, position, header, _, _ = batch
-        if self._now_s() >= self._time_slice_end_s:
-            await self._yield()
+        await self._maybe_yield()
         if not has_valid_crc(data, position, header):
             raise CorruptBatch("the batch has a wrong CRC")
         if header.record_count <= 0 or (header.is_control and not self._includes_markers):
@@ -519,7 +515,7 @@ class RecordScanner:
             if self._now_s() >= self._time_slice_end_s:
                 if self._now_s() >= deadline_s:
                     raise RecordsError(f"the batch of {header.record_count:,} records takes too long to decode")
-                await self._yield()
+                await self._maybe_yield()
         if self._state.is_backward:
             found.reverse()
         return _Candidates(batch, found, weight, needs_decoding=needs_decoding, is_partial=is_partial)
@@ -536,8 +532,7 @@ class RecordScanner:
 
     async def _contains_needle(self, data: bytes, start: int, end: int) -> bool:
         for position in range(start, end, FIND_CHUNK_BYTES):
-            if self._now_s() >= self._time_slice_end_s:
-                await self._yield()
+            await self._maybe_yield()
             for needle in self._needles:
                 if data.find(needle, position, min(position + FIND_CHUNK_BYTES + len(needle), end)) >= 0:
                     return True

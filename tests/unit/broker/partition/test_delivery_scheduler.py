@@ -6,6 +6,7 @@ Lateness is the metric for the release time minus the due time.
 
 from __future__ import annotations
 
+import asyncio
 import logging
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -24,6 +25,7 @@ from tests.support.harnesses.scheduled_topic import (
     TOPIC,
     ScheduledTopicHarness,
 )
+from tests.support.runner.waiting import settle
 
 HOUR_MS = 3_600_000
 
@@ -184,10 +186,10 @@ async def test_processing_yields_after_each_time_slice() -> None:
         harness.add_partition(50)
     assert harness.fire_next_timer() == 50
     processed_counts = [len(harness.released)]
-    while len(harness.released) < 7:
-        assert harness.fire_next_timer() == 0
+    for _ in range(5):
+        await asyncio.sleep(0)
         processed_counts.append(len(harness.released))
-    assert processed_counts == [3, 6, 7]
+    assert set(processed_counts) == {3, 6, 7}
     assert harness.stats.wakeups == 1
     assert harness.fire_next_timer() == 1000
 
@@ -197,8 +199,8 @@ async def test_timer_is_armed_once_after_processing() -> None:
     for next_due_ms in (900, 800, 700, 800):
         harness.add_partition(50).next_due_ms = next_due_ms
     harness.fire_next_timer()
-    assert [delay_ms for delay_ms, _ in harness.pending_timers] == [0]
-    harness.fire_next_timer()
+    assert not harness.pending_timers
+    await settle()
     (delay_ms, _), at_ms = harness.pending_timers[0], harness.clock.now_ms()
     assert len(harness.pending_timers) == 1 and at_ms + delay_ms == 700
 
@@ -209,7 +211,7 @@ async def test_partition_due_during_processing_waits_for_next_wakeup() -> None:
         harness.add_partition(50)
     harness.fire_next_timer()
     harness.add_partition(51)
-    harness.fire_next_timer()
+    await settle()
     assert len(harness.released) == 4
     assert harness.fire_next_timer() == 1
     assert len(harness.released) == 5 and harness.stats.wakeups == 2

@@ -226,7 +226,10 @@ async def test_the_first_start_offset_is_flushed(rig: Rig) -> None:
 
 
 @pytest.mark.parametrize("row_count", [1, 20])
-async def test_a_large_write_request_is_applied_in_steps(rig: Rig, row_count: int) -> None:
+async def test_a_large_write_request_is_applied_in_steps(
+    rig: Rig, row_count: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("odradek.broker.runtime.slicing.SLICE_NS", 0)
     messages, total = write_share_group_state, 6 * MAX_WRITE_BATCHES
     batches = [messages.StateBatch(2 * index, 2 * index, ACKNOWLEDGED, 1) for index in range(total)]
     size = total // row_count
