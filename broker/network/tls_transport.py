@@ -21,7 +21,7 @@ from odradek import _platform
 from odradek.broker.network.connection import Connection
 from odradek.broker.network.memory import Holders, RequestMemory
 from odradek.broker.network.transport import ReadPoller
-from odradek.broker.runtime.executors import Pool, RunInExecutor
+from odradek.broker.runtime.executors import RunInExecutor
 from odradek.broker.runtime.fair_semaphore import FairSemaphore
 from odradek.broker.runtime.resource_limit import ResourceLimit
 from odradek.broker.runtime.tasks import TaskOwner
@@ -39,6 +39,8 @@ CHUNK_BYTES = 256 * 1024
 MAX_RECORDS_PER_READ = 64
 MAX_CONTROL_RECORDS = 32
 """By how many the records without data (key updates, renegotiation attempts) may outnumber those with data."""
+MAX_HANDSHAKE_THREADS = 4
+"""For one tenant. One more thread is reserved for the other tenants."""
 MAX_HANDSHAKE_BYTES = 64 * 1024
 
 _HANDSHAKE_RECORD_TYPE = 22
@@ -73,9 +75,9 @@ class TlsAcceptor:
         self.buffer = memoryview(bytearray(MAX_RECORD_BYTES + CHUNK_BYTES))
         self.send_buffer = memoryview(bytearray(2 * CHUNK_BYTES))  # suffices for the smallest negotiable records
         # Only first steps wait here, so a burst of connections cannot delay the handshakes that have already begun.
-        slot_count = min(max(_platform.usable_cpu_count() - 1, 1), Pool.HANDSHAKE.max_threads - 1)
+        slot_count = min(max(_platform.usable_cpu_count() - 1, 1), MAX_HANDSHAKE_THREADS - 1)
         self.first_steps = FairSemaphore(slot_count + 1)
-        self.steps = FairSemaphore(Pool.HANDSHAKE.max_threads + 1)
+        self.steps = FairSemaphore(MAX_HANDSHAKE_THREADS + 1)
         self.handshakes: Holders[TlsTransport] = Holders(limit)
 
     def create_transport(self, sock: socket.socket, memory: RequestMemory, host: str) -> TlsTransport:
@@ -228,7 +230,8 @@ class TlsTransport:
     async def _find_principal(self, listener: TlsListener) -> str | None:
         if listener.principal_mapper is None or (certificate := self._ssl.get_client_certificate()) is None:
             return None
-        return await self._acceptor.run_in_executor(partial(listener.principal_mapper.get_principal, certificate))
+        async with self._acceptor.steps.hold(self._tenant):
+            return await self._acceptor.run_in_executor(partial(listener.principal_mapper.get_principal, certificate))
 
     async def _receive_record(self) -> None:
         """Receive until a record is complete."""

@@ -41,7 +41,8 @@ class Pool(Enum):
     """The kinds of blocking work, each with its maximum number of threads and its purpose.
 
     Each disk has its own instance of a pool, and the calls that name no disk share another. Work shares a pool only if
-    it waits for the same resource. To rule out deadlocks, a worker may wait for no pool other than SERIAL.
+    it waits for the same resource. DEDICATED is the exception: each caller must limit its concurrent calls, so that
+    every call gets a thread immediately. To rule out deadlocks, a worker may wait for no pool other than SERIAL.
     """
 
     WRITE = 4, "Flushes, writebacks and direct writes, for which producers wait"
@@ -50,10 +51,8 @@ class Pool(Enum):
     BACKGROUND = 4, "Moves, uploads, hydration, cleaner swaps and cache eviction. Without a disk: building packs"
     CPU = 9, "Computations for clients. It has a thread per core and a spare one, so that a tenant can use every core"
     SERIAL = 1, "Computations that need too much memory or time for the CPU pool, such as decompression bombs"
-    COORDINATOR = 4, "Large group assignments and regex matching"
-    HANDSHAKE = 4, "TLS handshakes"
     MONITORING = 4, "The console and the metrics endpoint"
-    EXTERNAL = 256, "Waiting for child processes and keystores. Callers bound their calls, so that each gets a thread"
+    DEDICATED = 256, "TLS handshakes, group assignments, regex matching, and waiting for child processes and keystores"
 
     def __init__(self, max_threads: int, purpose: str) -> None:
         self.max_threads = max_threads

@@ -310,7 +310,7 @@ class MaintenanceComponents:
             config=lambda: build_cleaner_config(
                 runtime.dynamic_config.resolver(controller.image), runtime.environment.memory_bytes
             ),
-            start_child=partial(runtime.environment.start_cleaner, partial(executors.run, Pool.EXTERNAL)),
+            start_child=partial(runtime.environment.start_cleaner, partial(executors.run, Pool.DEDICATED)),
             after_pass=self.retention.delete_old_segments,
         )
         self.log_dir_moves = AlterLogDirsManager(
@@ -428,10 +428,10 @@ def _create_tls_acceptor(
         listeners=TlsListeners(
             listeners,
             lambda: runtime.dynamic_config.resolver(controller.image),
-            partial(runtime.executors.run, Pool.EXTERNAL),
+            partial(runtime.executors.run, Pool.DEDICATED),
         ),
         audit=runtime.audit,
-        run_in_executor=partial(runtime.executors.run, Pool.HANDSHAKE),
+        run_in_executor=partial(runtime.executors.run, Pool.DEDICATED),
         limit=runtime.limits.tls_handshakes,
         timeout_ms=config.authentication_timeout_ms,
         failure_delay_ms=runtime.static_resolver.get("connection.failed.authentication.delay.ms"),

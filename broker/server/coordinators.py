@@ -56,7 +56,7 @@ class CoordinatorComponents:
         is_distributed: bool = False,
         min_producer_id: int = 0,
     ) -> None:
-        run_in_executor = partial(runtime.executors.run, Pool.COORDINATOR)
+        run_in_executor = partial(runtime.executors.run, Pool.DEDICATED)
         self._runtime = runtime
         self.peer_listener: str | None = None  # the inter-broker listener of a cluster member
         self._partitions = partitions

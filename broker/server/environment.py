@@ -50,7 +50,7 @@ class Environment:
         """Return the pool of child processes that handle schemas. Close it before the executors."""
         from odradek.broker.schemas.pool import SchemaProcessPool  # a broker without a registry does not import it
 
-        return SchemaProcessPool(partial(executors.run, Pool.EXTERNAL))
+        return SchemaProcessPool(partial(executors.run, Pool.DEDICATED))
 
     def open_store_backend(self, url: str) -> Backend:
         """Return the client of the object store at a valid odradek.object.store.url."""

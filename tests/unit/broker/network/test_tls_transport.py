@@ -309,7 +309,7 @@ async def test_a_failed_handshake_is_freed_without_garbage_collection(
 
     monkeypatch.setattr(tls_transport, "TlsSession", create_session)
     executors = Executors()
-    server.acceptor.run_in_executor = partial(executors.run, Pool.HANDSHAKE)
+    server.acceptor.run_in_executor = partial(executors.run, Pool.DEDICATED)
     server.acceptor.failure_delay_ms = 3_600_000
     gc.disable()
     try:

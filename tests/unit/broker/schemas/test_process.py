@@ -114,7 +114,7 @@ process.run(exec, "import os, time; os.kill(os.getppid(), 9); time.sleep(100)")
 @pytest.fixture
 def run_in_executor():
     with closing(Executors()) as executors:
-        yield partial(executors.run, Pool.EXTERNAL)
+        yield partial(executors.run, Pool.DEDICATED)
 
 
 async def test_tenant_cannot_take_all_processes_even_by_cancelling(run_in_executor) -> None:
