@@ -187,6 +187,8 @@ def test_auto_refresh_preserves_focus_and_scroll(page: Page, console: list[str],
     admin.create_topics([NewTopic("first", 1, 1)])["first"].result(10)
     page.set_viewport_size({"width": 800, "height": 400})
     page.goto(base_url(broker))
+    # A problem can appear above the viewport at any time. Scroll anchoring would add its height to scrollY.
+    page.evaluate("document.body.style.overflowAnchor = 'none'")
     page.evaluate("document.getElementById('all-topics').focus(); window.isSameDocument = true")
     before = page.evaluate("scrollY")
     assert before > 0
