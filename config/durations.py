@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-from datetime import UTC, datetime, timedelta
 
 _PATTERN = (
     r"(?i)(?P<sign>[+-]?)P(?:(?P<days>[+-]?\d+)D)?"
@@ -20,6 +19,8 @@ def parse_iso_duration_ms(text: str) -> int | None:
     Returns:
         Milliseconds, which may be negative, or None if the text is invalid or the duration too long.
     """
+    from datetime import timedelta
+
     match = re.fullmatch(_PATTERN, text)
     parts = {name: value for name, value in match.groupdict().items() if value and name != "sign"} if match else {}
     if match is None or not parts or text[-1] in "Tt":
@@ -40,6 +41,8 @@ def parse_iso_datetime_ms(text: str) -> int | None:
     Returns:
         Epoch milliseconds, which may be negative, or None if the text is invalid.
     """
+    from datetime import UTC, datetime, timedelta
+
     try:
         parsed = datetime.fromisoformat(text)
     except ValueError:

@@ -11,7 +11,6 @@ import os
 import re
 import stat
 from collections.abc import Callable, Mapping
-from pathlib import Path  # noqa: TID251 - process set-up
 
 from odradek.config.errors import InvalidConfig, invalid_value
 from odradek.config.sources import ConfigLayer, SourcedValue, read_properties
@@ -108,7 +107,7 @@ def _create_provider(alias: str, texts: Mapping[str, str], environ: Mapping[str,
     def provide(path: str, key: str) -> str | None:
         if allowed:
             path = _real_path(path)  # so that a symbolic link cannot lead out of the allowed paths
-            if not any(Path(path).is_relative_to(parent) for parent in allowed):
+            if not any(os.path.join(path, "").startswith(os.path.join(parent, "")) for parent in allowed):
                 return None
         return read(path, key) if path else None
 
@@ -122,10 +121,10 @@ def _real_path(path: str) -> str:
         raise InvalidConfig("invalid path") from None
 
 
-def _has_content(path: Path) -> bool:
+def _has_content(path: str) -> bool:
     """Return whether a file is not empty. Raise InvalidConfig if reading it might never end, as with a pipe."""
     try:
-        status = path.stat()
+        status = os.stat(path)  # noqa: TID251 - process set-up
     except (OSError, ValueError) as error:
         raise InvalidConfig(getattr(error, "strerror", "invalid path")) from None
     if not stat.S_ISREG(status.st_mode) or status.st_size > MAX_FILE_BYTES:
@@ -134,16 +133,19 @@ def _has_content(path: Path) -> bool:
 
 
 def _read_property(path: str, key: str) -> str | None:
-    value = read_properties(path, trim=False).get(key) if _has_content(Path(path)) else None
+    value = read_properties(path, trim=False).get(key) if _has_content(path) else None
     return None if value is None else value.text
 
 
 def _read_file(directory: str, name: str) -> str | None:
     if os.sep in name:
         return None
-    path = Path(directory, name)
+    path = os.path.join(directory, name)
     try:
-        return path.read_bytes().decode() if _has_content(path) else ""
+        if not _has_content(path):
+            return ""
+        with open(path, "rb") as file:  # noqa: PTH123 - process set-up
+            return file.read().decode()
     except OSError as error:
         raise InvalidConfig(str(error.strerror)) from None
     except UnicodeDecodeError:

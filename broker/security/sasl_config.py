@@ -6,7 +6,6 @@ import logging
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import cached_property, partial
-from pathlib import Path  # noqa: TID251 - SASL is not simulated
 from typing import TYPE_CHECKING, Any
 
 from odradek._extras import require_extras
@@ -207,7 +206,8 @@ class SaslListeners(Mapping[str, SaslListener]):
         if not path:
             return {}
         try:
-            sections = parse_jaas_file(Path(path).read_text(encoding="utf-8"))
+            with open(path, encoding="utf-8") as file:  # noqa: PTH123 - SASL is not simulated
+                sections = parse_jaas_file(file.read())
         except (OSError, JaasError) as error:
             raise InvalidConfig(f"cannot load the JAAS file {path}: {error}") from None
         except UnicodeDecodeError:

@@ -6,12 +6,12 @@ import asyncio
 from functools import partial
 from importlib import import_module
 
-from odradek.broker.monitoring.collectors.registry import broker_sources
 from odradek.broker.monitoring.components import MonitoredComponents
 from odradek.broker.monitoring.damage import describe_storage_problems
 from odradek.broker.monitoring.health_history import HEALTH_SAMPLE_INTERVAL_MS
 from odradek.broker.monitoring.lag.history import LAG_SAMPLE_INTERVAL_MS
 from odradek.broker.monitoring.metrics.endpoint import MetricsEndpoint, ScrapeResult
+from odradek.broker.monitoring.metrics.table import MetricSource
 from odradek.broker.monitoring.sampler import SAMPLE_INTERVAL_MS
 from odradek.broker.runtime.executors import Pool
 from odradek.broker.runtime.gc_tuning import GcGuard
@@ -44,7 +44,7 @@ class MonitoringServer:
         self._is_console_enabled = components.config.is_console_enabled
         run_in_executor = partial(components.executors.run, Pool.MONITORING)
         self._metrics = MetricsEndpoint(
-            broker_sources(components),
+            self._load_metric_sources,
             components.get_metrics_config,
             run_in_executor,
             components.clock.monotonic_ns,
@@ -63,6 +63,11 @@ class MonitoringServer:
             rate_quotas=components.connection_quotas,
         )
         self.port: int | None = None  # the bound port, set by open()
+
+    def _load_metric_sources(self) -> list[MetricSource]:
+        from odradek.broker.monitoring.collectors.registry import broker_sources
+
+        return list(broker_sources(self._components))
 
     def _load_application(self, gate: HttpGate | None) -> ServeConnection:
         from odradek.broker.web.application import HttpApplication

@@ -14,7 +14,7 @@ noticeably slow down broker startup.
 
 import dataclasses
 from dataclasses import MISSING, dataclass
-from typing import Any, TypeVar, dataclass_transform
+from typing import Any, TypeVar, cast, dataclass_transform
 
 from construct import Adapter, Container, Struct
 
@@ -32,7 +32,6 @@ T = TypeVar("T")
 
 
 TAGGED_SECTION_NAME = "tagged_section"
-SPEC_METADATA_KEY = "spec"
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,14 +83,14 @@ def field(
         nullable_since: First version that allows null; overrides `nullable`.
         tag: Tag number, or None for an untagged field.
         default: Value when the field is absent. Defaults to the type's zero value.
+        doc: A description for readers of the declaration. It is not stored.
 
     Returns:
-        A dataclass field that has the FieldSpec in its metadata.
+        A FieldSpec, which the dataclass stores in place of a default value.
     """
     if nullable_since is None:
         nullable_since = 0 if nullable else NEVER_FLEXIBLE
-    spec = FieldSpec(codec, since, until, nullable_since, tag, default)
-    return dataclasses.field(default_factory=spec.make_default, metadata={SPEC_METADATA_KEY: spec, "doc": doc})
+    return FieldSpec(codec, since, until, nullable_since, tag, default)
 
 
 @dataclass_transform()
@@ -138,7 +137,7 @@ def field_specs(message_type: type) -> dict[str, FieldSpec]:
     Args:
         message_type: A class declared with @message.
     """
-    return {entry.name: entry.metadata[SPEC_METADATA_KEY] for entry in dataclasses.fields(message_type)}
+    return {entry.name: cast(FieldSpec, entry.default) for entry in dataclasses.fields(message_type)}
 
 
 def _init_on_first_use(self: Any, *args: Any, **kwargs: Any) -> None:

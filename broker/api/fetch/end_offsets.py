@@ -8,7 +8,6 @@ from contextlib import suppress
 from typing import Final
 
 from odradek.broker.client.peers import Peers, PeerUnavailable
-from odradek.broker.client.requests import build_list_offsets, parse_list_offsets
 from odradek.broker.metadata.image import NO_LEADER, MetadataImage
 from odradek.broker.partition.manager import PartitionManager
 from odradek.broker.runtime.slicing import sliced
@@ -75,6 +74,8 @@ async def list_peer_offsets(
     Raises:
         PeerUnavailable: The broker did not respond.
     """
+    from odradek.broker.client.requests import build_list_offsets, parse_list_offsets
+
     request = build_list_offsets(
         keys, timestamp, timeout_ms=PARTITION_TIMEOUT_MS, isolation_level=int(is_read_committed)
     )

@@ -13,7 +13,7 @@ from __future__ import annotations
 import asyncio
 import io
 import zlib
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
 from odradek.broker.monitoring.metrics.exposition import render_exposition
@@ -45,14 +45,14 @@ class MetricsEndpoint:
     """Renders the broker's metrics.
 
     Args:
-        sources: Metric sources, in the order in which the response lists them.
+        load_sources: Returns the metric sources in response order. The first scrape calls it in the executor.
         stats: Records each scrape's duration and the event loop time that it used.
         size_limit: The maximum size of a response before compression. None means no limit.
     """
 
     def __init__(
         self,
-        sources: Iterable[MetricSource],
+        load_sources: Callable[[], Sequence[MetricSource]],
         get_config: Callable[[], MetricsConfig],
         run_in_executor: RunInExecutor,
         monotonic_ns: Callable[[], int],
@@ -61,7 +61,8 @@ class MetricsEndpoint:
     ) -> None:
         self._size_limit = size_limit
         self._render_lock = asyncio.Lock()  # the buffers of scrapes in different formats must not add up
-        self._sources = tuple(sources)
+        self._load_sources = load_sources
+        self._sources: Sequence[MetricSource] = ()
         self._get_config = get_config
         self._run_in_executor = run_in_executor
         self._monotonic_ns = monotonic_ns
@@ -100,6 +101,7 @@ class MetricsEndpoint:
     async def _scrape(self, exposition_format: ExpositionFormat, is_gzip: bool) -> ScrapeResult:
         started_ns = self._monotonic_ns()
         async with self._render_lock:
+            self._sources = self._sources or await self._run_in_executor(self._load_sources)
             chunks = render_exposition(
                 self._sources,
                 self._get_config(),

@@ -14,6 +14,9 @@ LAZY_MODULES = (
     "http.server",
     "email",
     "odradek.broker.monitoring.lag.collector",
+    "odradek.broker.monitoring.collectors.registry",
+    # Loaded only in a cluster, and by commands.
+    "odradek.broker.client.requests",
     # Loaded by the first console request.
     "odradek.broker.web.console.pages",
     "jinja2",

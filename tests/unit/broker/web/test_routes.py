@@ -12,7 +12,7 @@ from tests.support.clients.http_client import HTTP_ROUTES
 
 def test_every_route_is_fuzzed_and_leaves_connections_for_the_probes() -> None:
     stats = BrokerStats()
-    with mock.patch.multiple(monitoring, broker_sources=mock.DEFAULT, MetricsEndpoint=mock.DEFAULT):
+    with mock.patch.multiple(monitoring, MetricsEndpoint=mock.DEFAULT):
         routes = monitoring.MonitoringServer(mock.Mock(stats=stats), mock.Mock(), nullcontext, None).routes
     assert [route.path for route in routes] == HTTP_ROUTES
     slots = {route.slots.limit for route in routes if route.path not in PROBE_PATHS}

@@ -35,7 +35,9 @@ class EndpointHarness:
         self.now_ns = 0
         self.step_ns = step_ns
         self.stats = ScrapeStats()
-        self.endpoint = MetricsEndpoint(sources, MetricsConfig, self.run_in_executor, lambda: self.now_ns, self.stats)
+        self.endpoint = MetricsEndpoint(
+            lambda: sources, MetricsConfig, self.run_in_executor, lambda: self.now_ns, self.stats
+        )
 
     async def run_in_executor(self, call: Callable[[], Any]) -> Any:
         self.executor_calls.append(getattr(call, "__name__", ""))
