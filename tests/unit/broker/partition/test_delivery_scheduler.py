@@ -280,7 +280,7 @@ async def test_partition_removed_while_queued_is_skipped() -> None:
     harness.fire_next_timer()
     last.delivery = None
     harness.scheduler.reschedule(last)  # type: ignore[arg-type]
-    harness.fire_next_timer()
+    await settle()
     assert harness.released == ["t-0", "t-1", "t-2"] and len(harness.scheduler) == 3
 
 
