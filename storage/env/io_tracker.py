@@ -12,15 +12,16 @@ class IoTracker:
     """The running file operations of one disk. Jobs are not timed as a whole, because a long job is not a stall."""
 
     def __init__(self, threads: Threads) -> None:
-        self._get_thread_id = threads.current_id
-        self._monotonic_s = threads.monotonic_s
-        self._starts: dict[int, float] = {}  # by thread
+        # With `Any`, compiled code stores the results of these calls without converting them twice.
+        self._get_thread_id: Callable[[], Any] = threads.current_id
+        self._monotonic_s: Callable[[], Any] = threads.monotonic_s
+        self._starts: dict[Any, Any] = {}  # by thread
 
     @property
     def blocked_seconds(self) -> float:
         """The age of the oldest running file operation in any thread, or 0 if there is none."""
         starts = self._starts.copy()
-        return self._monotonic_s() - min(starts.values()) if starts else 0.0
+        return float(self._monotonic_s() - min(starts.values())) if starts else 0.0
 
     def track(self, operation: Callable[..., Any], *arguments: Any) -> Any:
         """Return `operation(*arguments)`, and include it in `blocked_seconds`. Nested calls count as part of it."""

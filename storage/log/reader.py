@@ -78,7 +78,7 @@ class LogReader:
             end_position = min(end_position, intact_span(segment.log.holes, position, segment.log.size)[1])
         is_size_limited = end_position - position > max_bytes
         if is_size_limited:
-            end_position = self._apply_size_limit(segment, position, end_position, max_bytes, min_one_batch)
+            end_position = min(end_position, segment.locate_end(position, max_bytes, min_one_batch=min_one_batch))
         if end_position <= position:
             return EMPTY_FETCH_DATA
         self._cache_end_position(segment, end_position, log_end_offset)
@@ -105,14 +105,6 @@ class LogReader:
         if location is None or location[0] is not segment:
             return segment.log.size if location is None or location[0].base_offset > segment.base_offset else 0
         return location[1]
-
-    def _apply_size_limit(
-        self, segment: LogSegment, position: int, end_position: int, max_bytes: int, min_one_batch: bool
-    ) -> int:
-        limited_end_position = segment.locate_end(position, max_bytes)
-        if limited_end_position == position and min_one_batch:
-            limited_end_position = segment.log.first_and_last_batch_ends(position, position)[0]
-        return min(limited_end_position, end_position)
 
     def _cache_end_position(self, segment: LogSegment, end_position: int, log_end_offset: int) -> None:
         """Cache the position at which a sequential consumer's next read will start."""

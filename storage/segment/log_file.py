@@ -383,7 +383,7 @@ class LogFile:
             window = self.read(window_start, HEADER_WINDOW_BYTES)
             window_pos = 0
             while window_pos + LOG_OVERHEAD <= len(window) and window_start + window_pos < end:
-                length = int.from_bytes(window[window_pos + 8 : window_pos + 12], "big", signed=True)
+                length: int = read_int32(window, window_pos + 8)
                 if length < MIN_LEGACY_LENGTH:
                     raise CorruptBatch(
                         f"invalid batch length {length} at position {window_start + window_pos} of {self.path}"

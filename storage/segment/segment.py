@@ -552,7 +552,7 @@ class LogSegment:
             raise CorruptBatch(f"inconsistent batch or index entry at position {position} of {self.log.path}")
         return found if found >= 0 else None
 
-    def locate_end(self, position: int, max_bytes: int) -> int:
+    def locate_end(self, position: int, max_bytes: int, *, min_one_batch: bool = False) -> int:
         """Find the batch boundary at which a read of at most `max_bytes` should end.
 
         To avoid reading the `.log`, this uses the last boundary in range that the offset index knows, even if a few
@@ -561,16 +561,20 @@ class LogSegment:
         Args:
             position: Byte position of the first batch.
             max_bytes: Maximum total size of the batches.
+            min_one_batch: Whether to include the first batch even if it does not fit.
 
         Returns:
-            The end position of the read, or `position` if the first batch does not fit.
+            The end position of the read, or `position` if it has no batches.
         """
         limit = position + max_bytes
         if limit >= self.log.size:
             return self.log.size
         self.ensure_indexes_loaded()
         boundary = self.offset_index.boundary_at_or_before(limit)
-        return boundary if boundary > position else self.log.first_and_last_batch_ends(position, limit)[1]
+        if boundary > position:
+            return boundary
+        first_end, last_end = self.log.first_and_last_batch_ends(position, limit)
+        return max(first_end, last_end) if min_one_batch else last_end
 
     def next_offset(self) -> int:
         """Return the offset after the last batch, scanning from the last index entry. May raise CorruptBatch."""

@@ -72,7 +72,7 @@ def test_locate_end_returns_batch_boundary_within_limit(fs, tmp_path):
             assert position <= end <= min(position + max_bytes, segment.size)
             if max_bytes >= size:
                 assert end > position
-    assert segment.log.first_and_last_batch_ends(0, 0) == (size, 0)
+            assert segment.locate_end(position, max_bytes, min_one_batch=True) == max(end, position + size)
 
 
 def test_iterates_batches_larger_than_window(fs, tmp_path):
