@@ -36,9 +36,8 @@ IMPORTS = """
 from struct import Struct, pack, unpack_from
 from odradek.protocol.codec.reader import charge, reject, reject_array
 from odradek.protocol.codec.reader import read_integer, read_string, read_string_length, read_tags, read_uvarint
-from odradek.protocol.codec.writer import Writer, encode_length, encode_string_length
-from odradek.protocol.records.varint import SINGLE_BYTES
-from odradek.protocol.records.varint import read_byte
+from odradek.protocol.codec.writer import Writer, encode_length_tail
+from odradek.protocol.records.varint import SINGLE_BYTES, read_byte
 """
 
 ERROR_FIELDS = ("error_code", "partition_error_code", "acknowledge_error_code")
@@ -356,10 +355,10 @@ class EncoderGenerator(Generator):
         size = self._variable(
             "i64", (f"-1 if {data} is None and {null_test} else " if null_test else "") + f"len({data})"
         )
-        if self._is_flexible:  # the last byte that is packed is the whole length, or is replaced
-            self._pending.append(("B", f"{size} + 1 & 127"))
+        if self._is_flexible:  # the first byte of the varint, usually its only one, is packed with the preceding fields
+            self._pending.append(("B", f"{size} + 1 if {size} < 127 else {size} + 1 & 127 | 128"))
             self._flush()
-            self._emit(f"if {size} >= 127: out[-1:] = encode{'_string' if codec is STRING else ''}_length({size})")
+            self._emit(f"if {size} >= 127: out += encode_length_tail({size}, {codec is STRING})")
         else:
             self._pending.append(("h" if codec is STRING else "l", size))
         with self._block(f"if {size} > 0:"):

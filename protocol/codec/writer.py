@@ -161,13 +161,8 @@ def _write_encoded(writer: Writer, part: Any, version: int, topic: Any, group_id
     writer.out += part
 
 
-def encode_length(length: i64) -> bytes:
-    """Encode the length prefix of a compact array or bytes field."""
-    return encode_uvarint(length + 1)
-
-
-def encode_string_length(length: i64) -> bytes:
-    """Encode and bounds-check the length prefix of a compact string."""
-    if length > MAX_STRING_BYTES:
+def encode_length_tail(length: i64, is_string: bool) -> bytes:
+    """Encode the length prefix of a compact field, except for its first byte."""
+    if is_string and length > MAX_STRING_BYTES:
         raise ValueError(f"string of {length} bytes is too long")
-    return encode_uvarint(length + 1)
+    return encode_uvarint((length + 1) >> 7)
