@@ -155,13 +155,17 @@ class PartitionManager:
             PartitionOpening: This member of a cluster leads it, but has not opened it yet.
         """
         hosted = self._hosted.get((topic, partition))
-        if hosted is not None:
-            return hosted
+        if hosted is None:
+            raise self.explain_absence(topic, partition)
+        return hosted
+
+    def explain_absence(self, topic: str, partition: int) -> PartitionError:
+        """Return the error that `get` raises for a partition that is not hosted."""
         if (topic, partition) in self._offline:
-            raise PartitionOffline(f"The log of partition {topic}-{partition} is offline.")
+            return PartitionOffline(f"The log of partition {topic}-{partition} is offline.")
         if (topic, partition) in self._leaderless_epochs:
-            raise NotLeader(NO_LEADER, self._leaderless_epochs[topic, partition])
-        raise self.hosting.explain_absence(topic, partition)
+            return NotLeader(NO_LEADER, self._leaderless_epochs[topic, partition])
+        return self.hosting.explain_absence(topic, partition)
 
     def is_offline(self, tp: TopicPartition) -> bool:
         """Return whether `get` raises PartitionOffline."""

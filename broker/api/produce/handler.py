@@ -144,31 +144,29 @@ class ProduceApi:
         is_topic_allowed = False
         for batch in call.batches:
             records, batch.records = batch.records, None  # a delayed response must not keep the frame alive
-            try:
-                if batch.topic_id is not None:
-                    topic = self._image().topics_by_id.get(batch.topic_id)
-                    if topic is None:
-                        raise UnknownTopicId
-                    batch.topic_name = topic.name
-                name = batch.topic_name
-                if name is not checked_topic:
-                    checked_topic, is_topic_allowed = name, context.is_authorized(TOPIC_WRITE, name)
-                if not is_topic_allowed:
-                    set_error(batch, ErrorCode.TOPIC_AUTHORIZATION_FAILED, None)
+            if batch.topic_id is not None:
+                topic = self._image().topics_by_id.get(batch.topic_id)
+                if topic is None:
+                    self._reject(call, batch, records, UnknownTopicId())
                     continue
-                partition = self._partitions.get(name, batch.index)
-                is_internal = name in self._internal_topics
-                if not -1 <= call.acks <= 1:
-                    message = f"acks must be -1 (all), 0 or 1, but it is {call.acks}."
-                    set_error(batch, ErrorCode.INVALID_REQUIRED_ACKS, message)
-                elif is_internal and (context.client_id != INTERNAL_TOPICS_CLIENT_ID or name == REMOTE_LOG_METADATA):
-                    set_error(batch, ErrorCode.INVALID_TOPIC_EXCEPTION, f"Clients are not allowed to write to {name}.")
-                elif records is None:
-                    raise InvalidRecord("The request has no records for the partition")
-                else:
-                    call.appends.append(Append(batch, partition, records, is_internal))
-            except (PartitionError, StorageError) as failure:
-                self._reject(call, batch, records, failure)
+                batch.topic_name = topic.name
+            name = batch.topic_name
+            if name is not checked_topic:
+                checked_topic, is_topic_allowed = name, context.is_authorized(TOPIC_WRITE, name)
+            partition, is_internal = self._partitions.find((name, batch.index)), name in self._internal_topics
+            if not is_topic_allowed:
+                set_error(batch, ErrorCode.TOPIC_AUTHORIZATION_FAILED, None)
+            elif partition is None:
+                self._reject(call, batch, records, self._partitions.explain_absence(name, batch.index))
+            elif not -1 <= call.acks <= 1:
+                message = f"acks must be -1 (all), 0 or 1, but it is {call.acks}."
+                set_error(batch, ErrorCode.INVALID_REQUIRED_ACKS, message)
+            elif is_internal and (context.client_id != INTERNAL_TOPICS_CLIENT_ID or name == REMOTE_LOG_METADATA):
+                set_error(batch, ErrorCode.INVALID_TOPIC_EXCEPTION, f"Clients are not allowed to write to {name}.")
+            elif records is None:
+                self._reject(call, batch, None, InvalidRecord("The request has no records for the partition"))
+            else:
+                call.appends.append(Append(batch, partition, records, is_internal))
 
     def _append_batches(self, call: ProduceCall, *, is_first_ready: bool) -> None:
         """Validate and append batches until none is left, one has to wait, or the connection's time slice has ended."""
