@@ -70,7 +70,11 @@ MODULES = (
     "odradek.broker.coordinator.group.classic.group",
     "odradek.broker.coordinator.group.commits",
     "odradek.broker.coordinator.group.consumer.group",
+    "odradek.broker.coordinator.group.consumer.heartbeat",
     "odradek.broker.coordinator.group.consumer.limits",
+    "odradek.broker.coordinator.group.consumer.membership",
+    "odradek.broker.coordinator.group.consumer.requests",
+    "odradek.broker.coordinator.group.consumer.timers",
     "odradek.broker.coordinator.group.coordinator",
     "odradek.broker.coordinator.group.limits",
     "odradek.broker.coordinator.group.offsets",
@@ -88,11 +92,13 @@ MODULES = (
     "odradek.broker.coordinator.runtime.runtime",
     "odradek.broker.coordinator.runtime.timers",
     "odradek.broker.coordinator.runtime.writer",
+    "odradek.broker.coordinator.transaction.coordinator",
     "odradek.broker.coordinator.transaction.memory",
     "odradek.broker.coordinator.transaction.producer_ids",
     "odradek.broker.coordinator.transaction.records",
     "odradek.broker.coordinator.transaction.rules",
     "odradek.broker.coordinator.transaction.shard",
+    "odradek.broker.coordinator.transaction.state",
     "odradek.broker.mirror.fetch_loop",
     "odradek.broker.mirror.fetch_session",
     "odradek.broker.mirror.fetcher",
@@ -184,7 +190,7 @@ MODULES = (
     "odradek.storage.segment.segment",
     "odradek.storage.types",
 )
-"""The hot paths of Produce, Fetch, coordinator writes, streams heartbeats, mirroring, compaction and recovery."""
+"""The hot paths of Produce, Fetch, coordinator writes, group heartbeats, mirroring, compaction and recovery."""
 
 PURE_ENV_VAR = "ODRADEK_PURE"
 LIBRARY = "odradek__mypyc"

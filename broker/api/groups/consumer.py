@@ -18,7 +18,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
-from typing import Any
+from typing import Any, Final
 
 from odradek.broker.coordinator.errors import CoordinatorError, GroupIdNotFound
 from odradek.broker.coordinator.group.consumer.group import ConsumerGroup
@@ -59,11 +59,11 @@ from odradek.protocol.messages.consumer_group_heartbeat import (
     ResponseTopicPartitions,
 )
 
-FIRST_VERSION_WITH_CLIENT_GENERATED_MEMBER_ID = 1
+FIRST_VERSION_WITH_CLIENT_GENERATED_MEMBER_ID: Final = 1
 
 CLASSIC_MEMBER_TYPE, CONSUMER_MEMBER_TYPE = 0, 1
 
-_UNSET_TIMEOUT_MS = -1
+_UNSET_TIMEOUT_MS: Final = -1
 
 
 class ConsumerGroupApi:

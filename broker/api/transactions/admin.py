@@ -26,7 +26,8 @@ from typing import Any
 
 from odradek.broker.api.errors import to_error_code
 from odradek.broker.coordinator.errors import CoordinatorError
-from odradek.broker.coordinator.transaction.coordinator import TransactionCoordinator, TransactionFilter
+from odradek.broker.coordinator.transaction.coordinator import TransactionCoordinator
+from odradek.broker.coordinator.transaction.listing import TransactionFilter
 from odradek.broker.coordinator.transaction.records import group_by_topic
 from odradek.broker.metadata.topic_names import check_topic_name
 from odradek.broker.network.route import RequestContext

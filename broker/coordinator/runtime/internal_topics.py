@@ -6,12 +6,14 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable
 from functools import lru_cache
+from struct import Struct
 from typing import Final
 
 from odradek.broker.metadata.image import MetadataDelta, MetadataImage
 from odradek.broker.runtime.errors import exc_info_if_unexpected
 
 VERSION_SIZE: Final = 2
+_pack_version: Final = Struct(">h").pack
 
 logger = logging.getLogger(__name__)
 
@@ -107,4 +109,4 @@ def java_string_length(text: str) -> int:
 
 def prefix_version(version: int, body: bytes) -> bytes:
     """Prepend the int16 that starts a coordinator record key (the record type) or value (the version)."""
-    return version.to_bytes(VERSION_SIZE, "big", signed=True) + body
+    return _pack_version(version) + body

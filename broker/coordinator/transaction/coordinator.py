@@ -14,10 +14,11 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import Counter, defaultdict
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import NamedTuple, TypeVar
+from itertools import chain, starmap
+from typing import ClassVar, TypeVar
 
 from odradek.broker.coordinator.errors import (
     CoordinatorError,
@@ -28,7 +29,6 @@ from odradek.broker.coordinator.errors import (
 from odradek.broker.coordinator.runtime.base import Coordinator
 from odradek.broker.coordinator.runtime.interfaces import CoordinatorLog, CoordinatorResult, TaskSpawner
 from odradek.broker.coordinator.runtime.internal_topics import InternalTopicCreator
-from odradek.broker.coordinator.runtime.regex import compile_regex
 from odradek.broker.coordinator.runtime.timers import TimeSource
 from odradek.broker.coordinator.transaction.errors import (
     ConcurrentTransactions,
@@ -37,14 +37,13 @@ from odradek.broker.coordinator.transaction.errors import (
     ProducerIdNeeded,
     TransactionalIdNotFound,
 )
+from odradek.broker.coordinator.transaction.listing import TransactionFilter, TransactionListing, filter_by_id_pattern
 from odradek.broker.coordinator.transaction.markers import ExponentialBackoff, TransactionMarkerSender
-from odradek.broker.coordinator.transaction.memory import TransactionMemory, estimate_id_bytes
+from odradek.broker.coordinator.transaction.memory import TransactionMemory
 from odradek.broker.coordinator.transaction.producer_ids import ProducerIdManager
 from odradek.broker.coordinator.transaction.shard import TransactionShard
 from odradek.broker.coordinator.transaction.state import (
-    IDLE_STATES,
     PREPARED_STATES,
-    STATES_BY_LABEL,
     TRANSACTION_VERSION_2,
     ProducerIdAndEpoch,
     TransactionMetadata,
@@ -76,63 +75,6 @@ EXPIRED_IDS_PER_OPERATION = 1_000
 EXPIRY_TIMEOUT_S = 5.0
 
 
-class TransactionListing(NamedTuple):
-    """One entry of a ListTransactions result."""
-
-    transactional_id: str
-    transaction: TransactionMetadata
-
-
-class TransactionFilter(NamedTuple):
-    """ListTransactions filters (KIP-664, KIP-994). An empty filter matches everything.
-
-    Mirrors Kafka's TransactionStateManager.listTransactionStates.
-    """
-
-    states: Sequence[str] = ()
-    producer_ids: Sequence[int] = ()
-    duration_ms: int = -1
-    """Match transactions that started more than this many milliseconds ago; -1 disables the filter.
-
-    A transactional id in the Empty state has start time -1 and therefore matches, as in Kafka.
-    """
-
-    def unknown_states(self) -> list[str]:
-        """Find the entries of `states` that are not valid state names.
-
-        Returns:
-            The invalid names in request order, for the response's UnknownStateFilters field.
-        """
-        return [label for label in self.states if label not in STATES_BY_LABEL]
-
-    async def select(self, shards: Iterable[TransactionShard], *, now_ms: int) -> list[TransactionListing]:
-        """Return the transactional ids of the shards that pass all filters."""
-        labels, producer_ids = frozenset(self.states), frozenset(self.producer_ids)
-        states = {state for label, state in STATES_BY_LABEL.items() if not labels or label in labels}
-        entries = (
-            entry
-            for shard in shards
-            for entry in (shard.transactions if states & IDLE_STATES else shard.unfinished).copy().items()
-        )
-        return [
-            TransactionListing(transactional_id, transaction)
-            async for transactional_id, transaction in sliced(entries)
-            if transaction.state in states
-            and (not producer_ids or transaction.producer_id in producer_ids)
-            and (self.duration_ms < 0 or now_ms - transaction.started_ms > self.duration_ms)
-        ]
-
-
-def filter_by_id_pattern(pattern: str, listings: Sequence[TransactionListing]) -> list[TransactionListing]:
-    """Return the listings whose transactional id fully matches the pattern (KIP-1152).
-
-    Raises:
-        InvalidRegularExpression: The pattern does not compile.
-    """
-    fullmatch = compile_regex(pattern, "Transaction ID pattern").fullmatch
-    return [listing for listing in listings if fullmatch(listing.transactional_id) is not None]
-
-
 def _require_producer(producer: ProducerIdAndEpoch | None) -> ProducerIdAndEpoch:
     if producer is None:
         raise ConcurrentTransactions
@@ -160,8 +102,8 @@ class TransactionCoordinator(Coordinator[TransactionShard]):
             because producers could not end their transactions before.
     """
 
-    NAME = "transaction-coordinator"
-    TOPIC = TRANSACTION_STATE_TOPIC
+    NAME: ClassVar[str] = "transaction-coordinator"
+    TOPIC: ClassVar[str] = TRANSACTION_STATE_TOPIC
 
     def __init__(
         self,
@@ -287,12 +229,16 @@ class TransactionCoordinator(Coordinator[TransactionShard]):
         Raises:
             CoordinatorError: The producer is unknown or fenced, or the transaction is still changing state.
         """
-
-        def add(shard: TransactionShard) -> CoordinatorResult[None]:
-            return shard.add_partitions(transactional_id, producer, partitions, client_transaction_version, principal)
-
-        partition = self._partition_for(transactional_id)
-        attempt = partial(self._schedule, partition, transactional_id, add, principal, partitions)
+        attempt = partial(
+            self._schedule,
+            self._partition_for(transactional_id),
+            transactional_id,
+            lambda shard: shard.add_partitions(
+                transactional_id, producer, partitions, client_transaction_version, principal
+            ),
+            principal,
+            partitions,
+        )
         return self._retry_concurrent_add(transactional_id, attempt) if self._has_remote_leaders else attempt()
 
     async def _retry_concurrent_add(self, transactional_id: str, attempt: Callable[[], MaybeAwaitable[None]]) -> None:
@@ -300,7 +246,8 @@ class TransactionCoordinator(Coordinator[TransactionShard]):
         # again queues the request behind that batch, which is much faster than the leader's retry backoff.
         for attempts_left in reversed(range(MAX_ADD_ATTEMPTS)):
             try:
-                return await resolve(attempt())
+                await resolve(attempt())
+                return
             except ConcurrentTransactions:
                 if not attempts_left or self.is_ending(transactional_id):
                     raise
@@ -324,21 +271,31 @@ class TransactionCoordinator(Coordinator[TransactionShard]):
             An error code per partition; NONE allows the write. Coordinator errors are returned, not raised.
         """
         producer = ProducerIdAndEpoch(producer_id, producer_epoch)
+        return catch(
+            CoordinatorError,
+            lambda: self._verify(transactional_id, producer, partitions, add, principal),
+            lambda error: dict.fromkeys(partitions, error.error_code),
+        )
 
-        def check() -> MaybeAwaitable[dict[TopicPartition, ErrorCode]]:
-            if not add:
-                partition = self._partition_for(transactional_id)
-                return self._runtime.get_shard(partition).verify(transactional_id, producer, partitions)
-            added = self.add_partitions(
-                transactional_id,
-                producer,
-                partitions,
-                client_transaction_version=TRANSACTION_VERSION_2,
-                principal=principal,
-            )
-            return then(added, lambda _: dict.fromkeys(partitions, ErrorCode.NONE))
-
-        return catch(CoordinatorError, check, lambda error: dict.fromkeys(partitions, error.error_code))
+    def _verify(
+        self,
+        transactional_id: str,
+        producer: ProducerIdAndEpoch,
+        partitions: Collection[TopicPartition],
+        add: bool,
+        principal: str,
+    ) -> MaybeAwaitable[dict[TopicPartition, ErrorCode]]:
+        if not add:
+            partition = self._partition_for(transactional_id)
+            return self._runtime.get_shard(partition).verify(transactional_id, producer, partitions)
+        added = self.add_partitions(
+            transactional_id,
+            producer,
+            partitions,
+            client_transaction_version=TRANSACTION_VERSION_2,
+            principal=principal,
+        )
+        return then(added, lambda _: dict.fromkeys(partitions, ErrorCode.NONE))
 
     def is_ending(self, transactional_id: str) -> bool:
         """Return whether a transaction is in the PrepareCommit or PrepareAbort state.
@@ -418,16 +375,22 @@ class TransactionCoordinator(Coordinator[TransactionShard]):
         transactional_id: str,
         operation: Callable[[TransactionShard, int | None], CoordinatorResult[R]],
         tenant: str = UNKNOWN_TENANT,
+        new_producer_id: int | None = None,
     ) -> MaybeAwaitable[R]:
         """Run `operation(shard, new_producer_id)`, write its records and return its response.
 
         The first attempt passes None. If it raises ProducerIdNeeded, allocate a producer id and try again with that id.
         """
-
-        def attempt(new_producer_id: int | None = None) -> MaybeAwaitable[R]:
-            return self._schedule(partition, transactional_id, lambda shard: operation(shard, new_producer_id), tenant)
-
-        return catch(ProducerIdNeeded, attempt, lambda _: then(self._producer_ids.generate_producer_id(), attempt))
+        return catch(
+            ProducerIdNeeded,
+            lambda: self._schedule(
+                partition, transactional_id, lambda shard: operation(shard, new_producer_id), tenant
+            ),
+            lambda _: then(
+                self._producer_ids.generate_producer_id(),
+                lambda new_id: self._schedule_with_producer_id(partition, transactional_id, operation, tenant, new_id),
+            ),
+        )
 
     def _schedule(
         self,
@@ -464,10 +427,12 @@ class TransactionCoordinator(Coordinator[TransactionShard]):
 
     async def _write_completion_with_retries(self, shard: TransactionShard, transactional_id: str) -> None:
         backoff = ExponentialBackoff(self._time_source)
-        complete = partial(TransactionShard.complete, transactional_id=transactional_id)
         while not shard.is_closed:
             try:
-                return await resolve(self._schedule(shard.partition, transactional_id, complete))
+                await resolve(
+                    self._schedule(shard.partition, transactional_id, lambda active: active.complete(transactional_id))
+                )
+                return
             except NotCoordinator:
                 return  # The partition's next leader completes the transaction.
             except CoordinatorError as error:
@@ -501,11 +466,14 @@ class TransactionCoordinator(Coordinator[TransactionShard]):
             self._is_timeout_scan_running = False
 
     async def _abort_if_timed_out(self, partition: int, transactional_id: str) -> None:
-        def abort(shard: TransactionShard, new_producer_id: int | None) -> CoordinatorResult[bool]:
-            return shard.abort_if_timed_out(transactional_id, new_producer_id)
-
         try:
-            was_aborted = await resolve(self._schedule_with_producer_id(partition, transactional_id, abort))
+            was_aborted = await resolve(
+                self._schedule_with_producer_id(
+                    partition,
+                    transactional_id,
+                    lambda shard, new_id: shard.abort_if_timed_out(transactional_id, new_id),
+                )
+            )
         except NotCoordinator:
             raise
         except CoordinatorError as error:
@@ -536,18 +504,18 @@ class TransactionCoordinator(Coordinator[TransactionShard]):
         async for idle in sliced(ids):
             keys_by_partition[idle.location].append(str(idle.key))
         counts: list[int] = []
-
-        async def expire_in_shard(partition: int, keys: list[str]) -> None:
-            with suppress(CoordinatorError):  # the runtime logs failed writes
-                for start in range(0, len(keys), EXPIRED_IDS_PER_OPERATION):
-                    batch = keys[start : start + EXPIRED_IDS_PER_OPERATION]
-                    operation = partial(TransactionShard.expire, transactional_ids=batch, used_before_ms=used_before_ms)
-                    counts.append(await self._runtime.execute(partition, operation))
-
+        expire = partial(self._expire_in_shard, used_before_ms=used_before_ms, counts=counts)
         with suppress(TimeoutError):
             async with timeout(EXPIRY_TIMEOUT_S):
-                await gather_inline(expire_in_shard(*entry) for entry in keys_by_partition.items())
+                await gather_inline(starmap(expire, keys_by_partition.items()))
         return sum(counts)
+
+    async def _expire_in_shard(self, partition: int, keys: list[str], used_before_ms: int, counts: list[int]) -> None:
+        with suppress(CoordinatorError):  # the runtime logs failed writes
+            for start in range(0, len(keys), EXPIRED_IDS_PER_OPERATION):
+                batch = keys[start : start + EXPIRED_IDS_PER_OPERATION]
+                operation = partial(TransactionShard.expire, transactional_ids=batch, used_before_ms=used_before_ms)
+                counts.append(await self._runtime.execute(partition, operation))
 
     # -- state budget -----------------------------------------------------------------------------------------------
 
@@ -559,10 +527,10 @@ class TransactionCoordinator(Coordinator[TransactionShard]):
         ]
 
     def _measure_ids(self) -> Iterator[tuple[str, int]]:
-        return ((key, estimate_id_bytes(key)) for shard in self.shards() for key in list(shard.transactions))
+        return chain.from_iterable([shard.measure_ids() for shard in self.shards()])
 
     def _list_idle_ids(self, used_before_ms: int) -> Iterator[IdleId | None]:
-        return (idle for shard in self.shards() for idle in shard.list_idle_ids(used_before_ms))
+        return chain.from_iterable([shard.list_idle_ids(used_before_ms) for shard in self.shards()])
 
     # -- admin requests --
 

@@ -10,6 +10,8 @@ Mirrors Kafka's TransactionLog.
 from __future__ import annotations
 
 from collections.abc import Collection
+from struct import Struct
+from typing import Final
 
 from odradek.broker.coordinator.runtime.interfaces import CoordinatorRecord
 from odradek.broker.coordinator.runtime.internal_topics import VERSION_SIZE, prefix_version
@@ -19,7 +21,8 @@ from odradek.protocol.errors import ProtocolError
 from odradek.protocol.stored.transaction import PartitionsSchema, TransactionLogKey, TransactionLogValue
 from odradek.storage.types import TopicPartition
 
-_FIRST_FLEXIBLE_VERSION = 1
+_FIRST_FLEXIBLE_VERSION: Final = 1
+_pack_type_and_length: Final = Struct(">hh").pack
 
 
 def transaction_record(
@@ -112,8 +115,8 @@ def _to_partitions_schema(transaction: TransactionMetadata) -> list[PartitionsSc
 
 
 def _encode_key(transactional_id: str) -> bytes:
-    key = TransactionLogKey(transactional_id=transactional_id)
-    return prefix_version(TransactionLogKey.RECORD_TYPE, encode_bytes(key, 0))
+    encoded_id = transactional_id.encode()
+    return _pack_type_and_length(TransactionLogKey.RECORD_TYPE, len(encoded_id)) + encoded_id
 
 
 def _parse_type_or_version(data: bytes) -> int:

@@ -48,6 +48,10 @@ class TransitionContext:
         self.has_pending_transition = has_pending_transition
         self.new_producer_id = new_producer_id
 
+    def effective_version(self, client_transaction_version: int) -> int:
+        """Return the client's transaction version, or 0 if it is higher than the cluster's transaction.version."""
+        return client_transaction_version if self.transaction_version >= client_transaction_version else 0
+
 
 def init_producer_id(
     metadata: TransactionMetadata | None,

@@ -13,7 +13,6 @@ Mirrors Kafka's TransactionStateManager and TransactionCoordinator.
 from __future__ import annotations
 
 import logging
-from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator
 from typing import TypeVar
 
@@ -79,7 +78,7 @@ class TransactionShard:
         self._on_prepared = on_prepared
         self.transactions: dict[str, TransactionMetadata] = {}
         self.unfinished: dict[str, TransactionMetadata] = {}
-        self.state_counts: Counter[TransactionState] = Counter()
+        self.state_counts = dict.fromkeys(TransactionState, 0)
         self._ids_being_written: set[str] = set()
         self.is_closed = False
 
@@ -151,6 +150,11 @@ class TransactionShard:
         current = self.transactions.get(transactional_id)
         return current is not None and current.state in PREPARED_STATES
 
+    def measure_ids(self) -> Iterator[tuple[str, int]]:
+        """Yield each transactional id with its estimated memory. The shard may change between two items."""
+        for key in list(self.transactions):
+            yield key, estimate_id_bytes(key)
+
     def list_idle_ids(self, used_before_ms: int) -> Iterator[IdleId | None]:
         """Yield the ids that can expire, and None for the others. The shard may change between two items."""
         for key, transaction in self.transactions.copy().items():
@@ -178,13 +182,6 @@ class TransactionShard:
     def _transition_context(self, transactional_id: str, new_producer_id: int | None = None) -> TransitionContext:
         is_pending = transactional_id in self._ids_being_written or self.is_ending(transactional_id)
         return TransitionContext(self._now_ms(), self._transaction_version(), is_pending, new_producer_id)
-
-    def _effective_transaction_version(self, client_transaction_version: int) -> int:
-        """Return the transaction protocol version to use for a request.
-
-        This is the client's version, or 0 if that is higher than the cluster's transaction.version.
-        """
-        return client_transaction_version if self._transaction_version() >= client_transaction_version else 0
 
     # -- operations ---------------------------------------------------------------------------------------------------
 
@@ -215,7 +212,7 @@ class TransactionShard:
         if transactional_id not in self.transactions:
             self._memory.admit_id(transactional_id, principal)
         return self._begin_transition(
-            transactional_id, updated, None if updated.state in PREPARED_STATES else updated.producer
+            transactional_id, updated, context, None if updated.state in PREPARED_STATES else updated.producer
         )
 
     def add_partitions(
@@ -237,14 +234,13 @@ class TransactionShard:
             CoordinatorError: See `rules.add_partitions`.
         """
         current = self._find_transaction(transactional_id, producer)
-        version = self._effective_transaction_version(client_transaction_version)
-        updated = rules.add_partitions(
-            current, producer, partitions, version, self._transition_context(transactional_id)
-        )
+        context = self._transition_context(transactional_id)
+        version = context.effective_version(client_transaction_version)
+        updated = rules.add_partitions(current, producer, partitions, version, context)
         if updated is None:
             return CoordinatorResult(None)
         self._memory.admit_partitions(transactional_id, updated.partitions, principal)
-        return self._begin_transition(transactional_id, updated, None)
+        return self._begin_transition(transactional_id, updated, context, None)
 
     def end_transaction(
         self,
@@ -267,14 +263,14 @@ class TransactionShard:
         """
         current = self._find_transaction(transactional_id, producer)
         context = self._transition_context(transactional_id, new_producer_id)
-        version = self._effective_transaction_version(client_transaction_version)
+        version = context.effective_version(client_transaction_version)
         updated = rules.end_transaction(
             current, producer, is_commit=is_commit, client_transaction_version=version, context=context
         )
         if updated is None:
             assert current is not None
             return CoordinatorResult(current.producer)
-        return self._begin_transition(transactional_id, updated, producer_after_completion(updated))
+        return self._begin_transition(transactional_id, updated, context, producer_after_completion(updated))
 
     def abort_if_timed_out(self, transactional_id: str, new_producer_id: int | None) -> CoordinatorResult[bool]:
         """Abort the transaction if it is still timed out, responding with whether it was aborted."""
@@ -282,7 +278,7 @@ class TransactionShard:
         context = self._transition_context(transactional_id, new_producer_id)
         if current is None or context.has_pending_transition or not self._is_timed_out(current, context.now_ms):
             return CoordinatorResult(False)
-        return self._begin_transition(transactional_id, rules.abort_and_fence(current, context), True)
+        return self._begin_transition(transactional_id, rules.abort_and_fence(current, context), context, True)
 
     def complete(self, transactional_id: str) -> CoordinatorResult[None]:
         """Complete a prepared transaction after all its markers are written. Does nothing in any other state.
@@ -295,7 +291,8 @@ class TransactionShard:
             return CoordinatorResult(None)
         if transactional_id in self._ids_being_written:
             raise ConcurrentTransactions
-        return self._begin_transition(transactional_id, prepare_complete(current, now_ms=self._now_ms()), None)
+        context = self._transition_context(transactional_id)
+        return self._begin_transition(transactional_id, prepare_complete(current, now_ms=context.now_ms), context, None)
 
     def expire(self, transactional_ids: Iterable[str], used_before_ms: int) -> CoordinatorResult[int]:
         """Delete those of the ids that can still expire, responding with their number. Must not share a batch."""
@@ -309,16 +306,17 @@ class TransactionShard:
         return bulk_result(len(expired_ids), map(transaction_tombstone, expired_ids))
 
     def _begin_transition(
-        self, transactional_id: str, updated: TransactionMetadata, response: R
+        self, transactional_id: str, updated: TransactionMetadata, context: TransitionContext, response: R
     ) -> CoordinatorResult[R]:
         """Mark the id as being written, and return a result that writes `updated` and then stores it in memory."""
         self._ids_being_written.add(transactional_id)
-        record = transaction_record(transactional_id, updated, transaction_version=self._transaction_version())
+        record = transaction_record(transactional_id, updated, transaction_version=context.transaction_version)
         return CoordinatorResult(
             response,
             (record,),
             on_written=lambda code: self._on_transition_written(transactional_id, updated, code),
             replay_records=False,
+            timestamp_ms=context.now_ms,
         )
 
     def _on_transition_written(self, transactional_id: str, updated: TransactionMetadata, code: ErrorCode) -> None:

@@ -13,21 +13,21 @@ from __future__ import annotations
 
 from collections.abc import Collection
 from enum import IntEnum
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from odradek.broker.coordinator.transaction.errors import ProducerFenced, ProducerIdNeeded
 from odradek.protocol.records.batch import NO_PRODUCER_EPOCH, NO_PRODUCER_ID
 from odradek.storage.types import TopicPartition
 
-NO_START_TIMESTAMP = -1
-NO_PARTITIONS: frozenset[TopicPartition] = frozenset()
+NO_START_TIMESTAMP: Final = -1
+NO_PARTITIONS: Final[frozenset[TopicPartition]] = frozenset()
 """Shared by all idle transactional ids, because each empty set takes 200 bytes."""
 
-MAX_EPOCH = 32_767
-MAX_USABLE_EPOCH = MAX_EPOCH - 1
+MAX_EPOCH: Final = 32_767
+MAX_USABLE_EPOCH: Final = MAX_EPOCH - 1
 """The highest epoch that is given to a producer."""
 
-TRANSACTION_VERSION_2 = 2
+TRANSACTION_VERSION_2: Final = 2
 """The first transaction.version that bumps the producer epoch after every transaction."""
 
 
@@ -49,12 +49,14 @@ class TransactionState(IntEnum):
         return self.name.title().replace("_", "")
 
 
-STATES_BY_LABEL = {state.label: state for state in TransactionState}
+STATES_BY_LABEL: Final = {state.label: state for state in TransactionState}
 
-PREPARED_STATES = frozenset({TransactionState.PREPARE_COMMIT, TransactionState.PREPARE_ABORT})
+PREPARED_STATES: Final = frozenset({TransactionState.PREPARE_COMMIT, TransactionState.PREPARE_ABORT})
 """States in which the decision to commit or abort is stored and the markers are being written."""
 
-IDLE_STATES = frozenset({TransactionState.EMPTY, TransactionState.COMPLETE_COMMIT, TransactionState.COMPLETE_ABORT})
+IDLE_STATES: Final = frozenset(
+    {TransactionState.EMPTY, TransactionState.COMPLETE_COMMIT, TransactionState.COMPLETE_ABORT}
+)
 """States without a transaction in progress. A new one can start, or the transactional id can expire."""
 
 
@@ -65,25 +67,59 @@ class ProducerIdAndEpoch(NamedTuple):
     epoch: int = NO_PRODUCER_EPOCH
 
 
-class TransactionMetadata(NamedTuple):
-    """The immutable state of one transactional id."""
+class TransactionMetadata:
+    """The state of one transactional id. It is never modified once a transition has returned it.
 
-    producer_id: int
-    timeout_ms: int
-    updated_ms: int
-    producer_epoch: int = NO_PRODUCER_EPOCH
-    state: TransactionState = TransactionState.EMPTY
-    partitions: frozenset[TopicPartition] = NO_PARTITIONS
-    started_ms: int = NO_START_TIMESTAMP
-    previous_producer_id: int = NO_PRODUCER_ID
-    """Producer id before the last transition. Used to recognize a retried request that has the old producer id after
-    epoch exhaustion."""
-    next_producer_id: int = NO_PRODUCER_ID
-    """Producer id to switch to once the markers are written, if the epoch is exhausted."""
-    last_producer_epoch: int = NO_PRODUCER_EPOCH
-    """Previous epoch, used to detect retries. Not persisted, so it is lost on restart."""
-    client_transaction_version: int = 0
-    """Transaction version (KIP-890) that the last transition used. From version 2, EndTxn bumps the epoch."""
+    Args:
+        previous_producer_id: Producer id before the last transition. Used to recognize a retried request that has the
+            old producer id after epoch exhaustion.
+        next_producer_id: Producer id to switch to once the markers are written, if the epoch is exhausted.
+        last_producer_epoch: Previous epoch, used to detect retries. Not persisted, so it is lost on restart.
+        client_transaction_version: Transaction version (KIP-890) that the last transition used. From version 2, EndTxn
+            bumps the epoch.
+    """
+
+    def __init__(
+        self,
+        producer_id: int,
+        timeout_ms: int,
+        updated_ms: int,
+        producer_epoch: int = NO_PRODUCER_EPOCH,
+        state: TransactionState = TransactionState.EMPTY,
+        partitions: frozenset[TopicPartition] = NO_PARTITIONS,
+        started_ms: int = NO_START_TIMESTAMP,
+        previous_producer_id: int = NO_PRODUCER_ID,
+        next_producer_id: int = NO_PRODUCER_ID,
+        last_producer_epoch: int = NO_PRODUCER_EPOCH,
+        client_transaction_version: int = 0,
+    ) -> None:
+        self.producer_id = producer_id
+        self.timeout_ms = timeout_ms
+        self.updated_ms = updated_ms
+        self.producer_epoch = producer_epoch
+        self.state = state
+        self.partitions = partitions
+        self.started_ms = started_ms
+        self.previous_producer_id = previous_producer_id
+        self.next_producer_id = next_producer_id
+        self.last_producer_epoch = last_producer_epoch
+        self.client_transaction_version = client_transaction_version
+
+    def copy(self) -> TransactionMetadata:
+        """Return a copy for a transition to modify."""
+        return TransactionMetadata(
+            producer_id=self.producer_id,
+            timeout_ms=self.timeout_ms,
+            updated_ms=self.updated_ms,
+            producer_epoch=self.producer_epoch,
+            state=self.state,
+            partitions=self.partitions,
+            started_ms=self.started_ms,
+            previous_producer_id=self.previous_producer_id,
+            next_producer_id=self.next_producer_id,
+            last_producer_epoch=self.last_producer_epoch,
+            client_transaction_version=self.client_transaction_version,
+        )
 
     @property
     def is_epoch_exhausted(self) -> bool:
@@ -141,6 +177,17 @@ def prepare_increment_epoch(
     )
 
 
+def _transition_to(state: TransactionState, current: TransactionMetadata, now_ms: int) -> TransactionMetadata:
+    """Return a copy in another state. Leaving an idle state starts a transaction."""
+    updated = current.copy()
+    updated.state = state
+    updated.previous_producer_id = current.producer_id
+    updated.updated_ms = now_ms
+    if current.state in IDLE_STATES:
+        updated.started_ms = now_ms
+    return updated
+
+
 def prepare_add_partitions(
     current: TransactionMetadata,
     added_partitions: Collection[TopicPartition],
@@ -149,14 +196,10 @@ def prepare_add_partitions(
     client_transaction_version: int,
 ) -> TransactionMetadata:
     """Add partitions, starting a transaction if none is ongoing."""
-    return current._replace(
-        previous_producer_id=current.producer_id,
-        state=TransactionState.ONGOING,
-        partitions=current.partitions.union(added_partitions),
-        started_ms=now_ms if current.state in IDLE_STATES else current.started_ms,
-        updated_ms=now_ms,
-        client_transaction_version=client_transaction_version,
-    )
+    updated = _transition_to(TransactionState.ONGOING, current, now_ms)
+    updated.partitions = current.partitions.union(added_partitions)
+    updated.client_transaction_version = client_transaction_version
+    return updated
 
 
 def prepare_abort_or_commit(
@@ -172,24 +215,17 @@ def prepare_abort_or_commit(
     Raises:
         ProducerIdNeeded: The epoch is exhausted and `new_producer_id` is None.
     """
-    updated = current._replace(
-        previous_producer_id=current.producer_id,
-        state=TransactionState.PREPARE_COMMIT if is_commit else TransactionState.PREPARE_ABORT,
-        started_ms=now_ms if current.state in IDLE_STATES else current.started_ms,
-        updated_ms=now_ms,
-        client_transaction_version=client_transaction_version,
-    )
-    if client_transaction_version < TRANSACTION_VERSION_2:
-        return updated
-    if current.is_epoch_exhausted and new_producer_id is None:
-        raise ProducerIdNeeded
-    return updated._replace(
-        producer_epoch=min(current.producer_epoch + 1, MAX_EPOCH),
-        last_producer_epoch=current.producer_epoch,
-        next_producer_id=new_producer_id
-        if current.is_epoch_exhausted and new_producer_id is not None
-        else NO_PRODUCER_ID,
-    )
+    state = TransactionState.PREPARE_COMMIT if is_commit else TransactionState.PREPARE_ABORT
+    updated = _transition_to(state, current, now_ms)
+    updated.client_transaction_version = client_transaction_version
+    if client_transaction_version >= TRANSACTION_VERSION_2:
+        next_producer_id = new_producer_id if current.is_epoch_exhausted else NO_PRODUCER_ID
+        if next_producer_id is None:
+            raise ProducerIdNeeded
+        updated.next_producer_id = next_producer_id
+        updated.producer_epoch = min(current.producer_epoch + 1, MAX_EPOCH)
+        updated.last_producer_epoch = current.producer_epoch
+    return updated
 
 
 def prepare_fence_producer(
@@ -201,8 +237,9 @@ def prepare_fence_producer(
         ProducerIdNeeded: The epoch is exhausted and `new_producer_id` is None.
     """
     if transaction_version < TRANSACTION_VERSION_2:
-        bumped_epoch = min(current.producer_epoch + 1, MAX_EPOCH)
-        current = current._replace(producer_epoch=bumped_epoch, last_producer_epoch=NO_PRODUCER_EPOCH)
+        current = current.copy()
+        current.producer_epoch = min(current.producer_epoch + 1, MAX_EPOCH)
+        current.last_producer_epoch = NO_PRODUCER_EPOCH
         transaction_version = 0
     return prepare_abort_or_commit(
         current,
@@ -216,15 +253,12 @@ def prepare_fence_producer(
 def prepare_complete(current: TransactionMetadata, *, now_ms: int) -> TransactionMetadata:
     """Transition to CompleteCommit or CompleteAbort after all markers are written."""
     is_commit = current.state is TransactionState.PREPARE_COMMIT
-    updated = current._replace(
-        previous_producer_id=current.producer_id,
-        next_producer_id=NO_PRODUCER_ID,
-        state=TransactionState.COMPLETE_COMMIT if is_commit else TransactionState.COMPLETE_ABORT,
-        partitions=NO_PARTITIONS,
-        updated_ms=now_ms,
-    )
+    state = TransactionState.COMPLETE_COMMIT if is_commit else TransactionState.COMPLETE_ABORT
+    updated = _transition_to(state, current, now_ms)
+    updated.next_producer_id = NO_PRODUCER_ID
+    updated.partitions = NO_PARTITIONS
     if current.client_transaction_version >= TRANSACTION_VERSION_2 and current.next_producer_id != NO_PRODUCER_ID:
-        return updated._replace(producer_id=current.next_producer_id, producer_epoch=0)
+        updated.producer_id, updated.producer_epoch = current.next_producer_id, 0
     return updated
 
 
@@ -237,7 +271,8 @@ def retire_producer_ids(current: TransactionMetadata, min_producer_id: int) -> T
     """Exhaust the epoch of a producer id below the minimum, so that the next producer gets a new id."""
     if current.producer_id >= min_producer_id:
         return current
-    return current._replace(
-        producer_epoch=max(current.producer_epoch, MAX_USABLE_EPOCH),
-        next_producer_id=current.next_producer_id if current.next_producer_id >= min_producer_id else NO_PRODUCER_ID,
-    )
+    retired = current.copy()
+    retired.producer_epoch = max(current.producer_epoch, MAX_USABLE_EPOCH)
+    if current.next_producer_id < min_producer_id:
+        retired.next_producer_id = NO_PRODUCER_ID
+    return retired

@@ -115,6 +115,20 @@ class FakePartitions:
         return seen, [number for numbers in undecided.values() for number in numbers]
 
 
+def to_dict(transaction: TransactionMetadata) -> dict[str, Any]:
+    """Return the attributes of the metadata, which has no `__dict__` when it is compiled."""
+    values = {name: getattr(transaction, name) for name in dir(transaction) if not name.startswith("_")}
+    return {name: value for name, value in values.items() if not callable(value)}
+
+
+def copy_with(transaction: TransactionMetadata, **changes: Any) -> TransactionMetadata:
+    """Return a modified copy of the metadata."""
+    copy = transaction.copy()
+    for name, value in changes.items():
+        setattr(copy, name, value)
+    return copy
+
+
 class TransactionRig:
     """A transaction coordinator and its API handlers with simulated dependencies."""
 

@@ -7,6 +7,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Iterable, Sequence
 from typing import Generic, Protocol, TypeVar
 
+from odradek._compiled import mypyc_attr
 from odradek.broker.coordinator.errors import FencedInstanceId, FencedMemberEpoch, UnknownMemberId, UnreleasedInstanceId
 from odradek.broker.coordinator.group.consumer.group import ConsumerGroup
 from odradek.broker.coordinator.group.consumer.member import (
@@ -40,6 +41,7 @@ class MemberRecords(Protocol):
         """Return the tombstones for a member."""
 
 
+@mypyc_attr(allow_interpreted_subclasses=True)
 class MembershipHandler(ABC, Generic[G]):
     """Validates, replaces and removes the members of one shard's groups of one type.
 
@@ -89,8 +91,7 @@ class MembershipHandler(ABC, Generic[G]):
             return group.members.get(member_id) or create_joining_member(group, member_id)
         else:
             member = group.get_member(member_id)
-        if not is_joining:
-            _validate_member_epoch(group, member, request.epoch, request.owned_partitions)
+        _validate_member_epoch(group, member, request.epoch, request.owned_partitions)
         return member
 
     # -- static members ---------------------------------------------------------------------------------------------
@@ -215,23 +216,24 @@ def apply_heartbeat(member: ConsumerGroupMember, request: ConsumerHeartbeatReque
         and request.server_assignor is None
         and request.topic_names is None
         and request.topic_regex is None
-        and (request.client_id, request.client_host) == (member.client_id, member.client_host)
+        and request.client_id == member.client_id
+        and request.client_host == member.client_host
         and member.classic_info is None
     )
     if is_unchanged:
         return member
-
-    def or_default(value: R | None, default: R) -> R:
-        return default if value is None else value
-
     return member._replace(
-        instance_id=or_default(request.instance_id, member.instance_id),
-        rack_id=or_default(request.rack_id, member.rack_id),
-        rebalance_timeout_ms=or_default(request.rebalance_timeout_ms, member.rebalance_timeout_ms),
-        server_assignor=or_default(request.server_assignor, member.server_assignor),
-        topic_names=or_default(request.topic_names, member.topic_names),
-        topic_regex=or_default(request.topic_regex, member.topic_regex),
+        instance_id=_or_default(request.instance_id, member.instance_id),
+        rack_id=_or_default(request.rack_id, member.rack_id),
+        rebalance_timeout_ms=_or_default(request.rebalance_timeout_ms, member.rebalance_timeout_ms),
+        server_assignor=_or_default(request.server_assignor, member.server_assignor),
+        topic_names=_or_default(request.topic_names, member.topic_names),
+        topic_regex=_or_default(request.topic_regex, member.topic_regex),
         client_id=request.client_id,
         client_host=request.client_host,
         classic_info=None,
     )
+
+
+def _or_default(value: R | None, default: R) -> R:
+    return default if value is None else value

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import NamedTuple
+from typing import Final
 
 from odradek.broker.coordinator.errors import InvalidRequest, UnsupportedAssignor
 from odradek.broker.coordinator.group.consumer.member import (
@@ -13,30 +13,52 @@ from odradek.broker.coordinator.group.consumer.member import (
 )
 from odradek.config.constants import ANONYMOUS_PRINCIPAL
 
-MAX_SUBSCRIBED_TOPICS = 50_000
+MAX_SUBSCRIBED_TOPICS: Final = 50_000
 """A subscription is applied in one step on the event loop, and stored in one record."""
-JOIN_GROUP_MEMBER_EPOCH = 0
+JOIN_GROUP_MEMBER_EPOCH: Final = 0
 """Member epoch sent to join a group, or to rejoin after being fenced."""
 
 
-class ConsumerHeartbeatRequest(NamedTuple):
-    """A ConsumerGroupHeartbeat request. A field is None if it is unchanged since the previous heartbeat."""
+class ConsumerHeartbeatRequest:
+    """A ConsumerGroupHeartbeat request. A field is None if it is unchanged since the previous heartbeat.
 
-    group_id: str
-    member_id: str
-    epoch: int
-    instance_id: str | None = None
-    rack_id: str | None = None
-    rebalance_timeout_ms: int | None = None
-    topic_names: frozenset[str] | None = None
-    topic_regex: str | None = None
-    server_assignor: str | None = None
-    owned_partitions: MemberAssignment | None = None
-    client_id: str = ""
-    client_host: str = ""
-    may_describe_topic: Callable[[str], bool] | None = None
-    """Restricts the topics that regexes match if this request starts their resolution. None allows all topics."""
-    principal: str = ANONYMOUS_PRINCIPAL
+    Args:
+        may_describe_topic: Restricts the topics that regexes match if this request starts their resolution. None allows
+            all topics.
+    """
+
+    def __init__(
+        self,
+        group_id: str,
+        member_id: str,
+        epoch: int,
+        *,
+        instance_id: str | None = None,
+        rack_id: str | None = None,
+        rebalance_timeout_ms: int | None = None,
+        topic_names: frozenset[str] | None = None,
+        topic_regex: str | None = None,
+        server_assignor: str | None = None,
+        owned_partitions: MemberAssignment | None = None,
+        client_id: str = "",
+        client_host: str = "",
+        may_describe_topic: Callable[[str], bool] | None = None,
+        principal: str = ANONYMOUS_PRINCIPAL,
+    ) -> None:
+        self.group_id = group_id
+        self.member_id = member_id
+        self.epoch = epoch
+        self.instance_id = instance_id
+        self.rack_id = rack_id
+        self.rebalance_timeout_ms = rebalance_timeout_ms
+        self.topic_names = topic_names
+        self.topic_regex = topic_regex
+        self.server_assignor = server_assignor
+        self.owned_partitions = owned_partitions
+        self.client_id = client_id
+        self.client_host = client_host
+        self.may_describe_topic = may_describe_topic
+        self.principal = principal
 
     @property
     def is_full_request(self) -> bool:
@@ -48,13 +70,16 @@ class ConsumerHeartbeatRequest(NamedTuple):
         return self.rebalance_timeout_ms is not None and has_subscription and self.owned_partitions is not None
 
 
-class ConsumerHeartbeatResult(NamedTuple):
+class ConsumerHeartbeatResult:
     """A ConsumerGroupHeartbeat response. `assignment` is None if it is unchanged."""
 
-    member_id: str
-    epoch: int
-    heartbeat_interval_ms: int = 0
-    assignment: MemberAssignment | None = None
+    def __init__(
+        self, member_id: str, epoch: int, heartbeat_interval_ms: int = 0, assignment: MemberAssignment | None = None
+    ) -> None:
+        self.member_id = member_id
+        self.epoch = epoch
+        self.heartbeat_interval_ms = heartbeat_interval_ms
+        self.assignment = assignment
 
 
 def validate_heartbeat(

@@ -54,9 +54,9 @@ def subscription(topic_count):
     return encode_versioned(ConsumerProtocolSubscription(topics=list(map(str, range(topic_count)))), 0)
 
 
-def heartbeat(principal, *topics, group="g", **fields):
+def heartbeat(principal, *topics, group="g", member_id=None, **fields):
     fields |= {"rebalance_timeout_ms": 1000, "topic_names": frozenset(topics), "owned_partitions": {}}
-    return ConsumerHeartbeatRequest(group, principal, 0, principal=principal, **fields)
+    return ConsumerHeartbeatRequest(group, member_id or principal, 0, principal=principal, **fields)
 
 
 def create_topic(rig, name, partition_count):
@@ -116,9 +116,9 @@ async def test_leak_stops_neither_running_groups_nor_other_principals(restarts):
         await measure(rig)
     assert await rig.commit("g", 2) == await commit(rig, "other", group="new") == [ErrorCode.NONE]
     for member_id in "abc":
-        request = heartbeat(member_id, "large")._replace(principal=ANONYMOUS_PRINCIPAL)
+        request = heartbeat(ANONYMOUS_PRINCIPAL, "large", member_id=member_id)
         assert len((await resolve(rig.coordinator.consumer_group_heartbeat(request))).assignment[topic_id]) == 40
-        await resolve(rig.coordinator.consumer_group_heartbeat(request._replace(epoch=-1)))
+        await resolve(rig.coordinator.consumer_group_heartbeat(ConsumerHeartbeatRequest("g", member_id, -1)))
         await measure(rig)
         await leak_groups(rig)
 
@@ -185,7 +185,7 @@ async def test_share_consumers_that_all_get_every_partition_stay_within_the_budg
     rig.limits.state.limit.resize(300_000)
     for has_topics in (False, True, True, True):
         for index in range(20):
-            request = heartbeat(str(index), *names[index % 2 :])._replace(principal="a")
+            request = heartbeat("a", *names[index % 2 :], member_id=str(index))
             with suppress(CoordinatorNotAvailable):
                 await resolve(rig.coordinator.share_group_heartbeat(request))
             await measure(rig)

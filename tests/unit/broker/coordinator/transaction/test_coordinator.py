@@ -16,7 +16,6 @@ from odradek.broker.coordinator.errors import (
     WriteFailed,
 )
 from odradek.broker.coordinator.runtime.internal_topics import partition_for
-from odradek.broker.coordinator.transaction.coordinator import TransactionFilter
 from odradek.broker.coordinator.transaction.errors import (
     ConcurrentTransactions,
     InvalidProducerIdMapping,
@@ -25,13 +24,14 @@ from odradek.broker.coordinator.transaction.errors import (
     ProducerFenced,
     TransactionalIdNotFound,
 )
+from odradek.broker.coordinator.transaction.listing import TransactionFilter
 from odradek.broker.coordinator.transaction.state import ProducerIdAndEpoch, TransactionState
 from odradek.broker.runtime.waiting import resolve
 from odradek.protocol.errors import ErrorCode
 from odradek.storage.types import TopicPartition
 from tests.support.runner.waiting import settle
 from tests.support.sim.groups import StorageDown
-from tests.support.sim.transactions import TransactionRig, WrittenMarker
+from tests.support.sim.transactions import TransactionRig, WrittenMarker, copy_with, to_dict
 
 S = TransactionState
 T0, T1, U0 = ("t", 0), ("t", 1), ("u", 0)
@@ -215,7 +215,7 @@ async def test_ongoing_transaction_continues_after_crash() -> None:
     producer = await rig.begin("x", T0)
     before = rig.state("x")
     restarted = rig.restarted()
-    assert restarted.state("x") == before
+    assert to_dict(restarted.state("x")) == to_dict(before)
     await restarted.add_partitions("x", producer, [TopicPartition(*T1)])
     await end_txn(restarted, producer)
     await settle()
@@ -228,7 +228,7 @@ async def test_producer_id_rotation_survives_crash() -> None:
     while producer.epoch < 32_766:
         # Skip ahead instead of using every epoch. The next write persists the change.
         shard = rig.coordinator._runtime.get_shard(partition_for("x", 4))
-        shard.transactions["x"] = rig.state("x")._replace(producer_epoch=32_766)
+        shard.transactions["x"] = copy_with(rig.state("x"), producer_epoch=32_766)
         producer = rig.state("x").producer
     rig.partitions.stall = asyncio.Event()
     after = await end_txn(rig, producer)
@@ -466,7 +466,7 @@ async def test_partly_written_expiration_is_harmless(monkeypatch: pytest.MonkeyP
     await rig.time.advance(2_000)
     for is_restarted in (False, True):
         current = rig.restarted() if is_restarted else rig
-        assert len(await current.coordinator.list_transactions(TransactionFilter(), None)) == 1
+        assert len(await current.coordinator.list_transactions(TransactionFilter())) == 1
         assert current.state(reused).producer == producer
 
 
@@ -497,7 +497,7 @@ async def test_id_pattern_is_not_matched_against_hidden_ids(monkeypatch: pytest.
     await rig.begin("hidden")
     monkeypatch.setattr(
         "odradek.broker.coordinator.transaction.coordinator.filter_by_id_pattern",
-        lambda pattern, listings: matched.extend(listing.transactional_id for listing in listings),
+        lambda pattern, listings: matched.extend(listing.transactional_id for listing in listings) or [],
     )
     await rig.coordinator.list_transactions(TransactionFilter(), ".*", lambda name: name == "visible")
     assert matched == ["visible"]

@@ -26,7 +26,7 @@ from odradek.broker.coordinator.transaction.state import (
 from odradek.storage.types import TopicPartition
 from tests.support.runner.waiting import settle
 from tests.support.sim.groups import StorageDown
-from tests.support.sim.transactions import TransactionRig, WrittenData
+from tests.support.sim.transactions import TransactionRig, WrittenData, copy_with
 
 IDS = ("x", "y")
 TIMEOUT_MS = 2_000
@@ -186,7 +186,8 @@ class History:
             shard = runtime.get_shard(partition)
             if key in shard.transactions and self.rig.log.failure is None:
                 before = shard.transactions[key]
-                after = before._replace(
+                after = copy_with(
+                    before,
                     producer_epoch=MAX_USABLE_EPOCH,
                     last_producer_epoch=-1,
                     previous_producer_id=before.producer_id,
@@ -194,7 +195,12 @@ class History:
                 )
                 shard.transactions[key] = after
                 # Persist it too, so that a crash does not restore the old epoch.
-                await runtime.execute(partition, lambda shard, after=after: shard._begin_transition(key, after, None))  # type: ignore[misc]
+                await runtime.execute(
+                    partition,
+                    lambda shard, after=after: shard._begin_transition(
+                        key, after, shard._transition_context(key), None
+                    ),
+                )
                 self._register_producer(key, after.producer, version=self.versions[self.producers[key][-1]])
 
     async def end(self) -> None:

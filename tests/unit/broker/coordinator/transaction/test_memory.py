@@ -9,7 +9,7 @@ import pytest
 
 from odradek.broker.cluster.peers.transactions import VerificationRouter
 from odradek.broker.coordinator.transaction import coordinator
-from odradek.broker.coordinator.transaction.coordinator import TransactionFilter
+from odradek.broker.coordinator.transaction.listing import TransactionFilter
 from odradek.broker.coordinator.transaction.memory import estimate_id_bytes
 from odradek.broker.runtime.state_budget import StateKind
 from odradek.config.constants import ANONYMOUS_PRINCIPAL

@@ -17,6 +17,7 @@ from odradek.broker.coordinator.transaction.state import TransactionMetadata, Tr
 from odradek.broker.runtime.state_budget import StateBudget
 from odradek.protocol.errors import ProtocolError
 from odradek.storage.types import TopicPartition
+from tests.support.sim.transactions import copy_with, to_dict
 
 ONGOING = TransactionMetadata(
     producer_id=4_000,
@@ -30,9 +31,13 @@ ONGOING = TransactionMetadata(
     client_transaction_version=2,
 )
 EMPTY = TransactionMetadata(4_000, 60_000, 1_700_000_000_123, producer_epoch=0, previous_producer_id=4_000)
-ENDED = ONGOING._replace(state=TransactionState.COMPLETE_ABORT, producer_epoch=6, partitions=frozenset())
-OVERFLOWING = ONGOING._replace(
-    state=TransactionState.PREPARE_COMMIT, producer_epoch=32_767, next_producer_id=9_000, previous_producer_id=3_999
+ENDED = copy_with(ONGOING, state=TransactionState.COMPLETE_ABORT, producer_epoch=6, partitions=frozenset())
+OVERFLOWING = copy_with(
+    ONGOING,
+    state=TransactionState.PREPARE_COMMIT,
+    producer_epoch=32_767,
+    next_producer_id=9_000,
+    previous_producer_id=3_999,
 )
 
 # Written by org.apache.kafka.coordinator.transaction.TransactionLog of Apache Kafka 4.3.1.
@@ -51,7 +56,7 @@ _OVERFLOWING_1 = (
 )
 _ENDED_1 = "00010000000000000fa000060000ea6005010000018bcfe5687b0000018bcfe568000200080000000000000fa002020002"
 REFERENCE = [
-    (ONGOING._replace(client_transaction_version=0), 0, _ONGOING_0),
+    (copy_with(ONGOING, client_transaction_version=0), 0, _ONGOING_0),
     (ONGOING, 1, _ONGOING_1),
     (ONGOING, 2, _ONGOING_1),
     (EMPTY, 0, _EMPTY_0),
@@ -75,17 +80,17 @@ def test_record_round_trips(transaction: TransactionMetadata) -> None:
     record = transaction_record("tx", transaction, transaction_version=2)
     assert record.value is not None
     assert parse_key(record.key) == "tx"
-    assert parse_value(record.value) == transaction
+    assert to_dict(parse_value(record.value)) == to_dict(transaction)
     oldest = transaction_record("tx", transaction, transaction_version=0)
     assert oldest.value is not None
-    assert parse_value(oldest.value) == transaction._replace(
-        previous_producer_id=-1, next_producer_id=-1, client_transaction_version=0
+    assert to_dict(parse_value(oldest.value)) == to_dict(
+        copy_with(transaction, previous_producer_id=-1, next_producer_id=-1, client_transaction_version=0)
     )
 
 
 def test_many_partitions_are_stored_by_topic() -> None:
     partitions = frozenset(TopicPartition(topic, number) for topic in ("b", "a") for number in (2, 0, 1))
-    record = transaction_record("tx", ONGOING._replace(partitions=partitions), transaction_version=2)
+    record = transaction_record("tx", copy_with(ONGOING, partitions=partitions), transaction_version=2)
     assert record.value is not None
     stored = parse_value(record.value)
     assert stored is not None
