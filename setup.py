@@ -117,6 +117,8 @@ class MypycBuild(build_ext):
         ]
         # A shim is a single file, so one command compiles and links it.
         link_shim = [*link, *includes, "-fPIC", "-DNDEBUG", "-O1"]
+        if sys.platform == "linux":
+            link_shim.append("-Wl,-z,noseparate-code")  # saves two resident pages per module
         outputs = {shim.name: cache.add(link_shim, Path(shim.sources[0]).read_text()) for shim in shims}
         cache.build()
 
