@@ -20,7 +20,8 @@ delegation token and voter APIs [only return errors](compatibility.md#unsupporte
 The permissions are those that the API may check if [ACLs are enabled](../how-to/acls.md). Which of them a request needs
 depends on its contents, and some are alternatives. An API without permissions is open to every client.
 
-Odradek also serves three [APIs for mirrors](mirroring.md#apis), which it does not advertise.
+Odradek also serves three [APIs for mirrors](mirroring.md#apis), which it does not advertise. It advertises the two
+telemetry APIs only while a [client metrics subscription](../how-to/monitor.md#collect-client-metrics) exists.
 
 | Key | API | Versions | Permissions | Handler |
 |---:|---|---|---|---|

@@ -6,7 +6,7 @@
   REBOOTSTRAP_REQUIRED. As in Kafka, the ids are not checked on a controller listener or before a SASL login.
 - The response header is always v0, and an unsupported version gets a v0 response. The dispatcher applies these two
   rules, because a request with an unsupported version cannot be decoded and never reaches the handler.
-- The response lists every API in the listener's handler table, in ascending key order.
+- The response lists the APIs that the listener advertises, in ascending key order.
 - Finalized feature levels come from the metadata image and are capped at the levels that this broker supports.
 
 See KIP-35, KIP-511, KIP-584, KIP-1022, KIP-1242 and Kafka's ApiVersionsResponse.

@@ -75,6 +75,9 @@ def build_routes(
     subscriptions = ClientMetricsManager(
         now_ms, runtime.rng.random_bytes, network.client_metrics.remove, runtime.limits.telemetry_instance_bytes
     )
+    telemetry = TelemetryApi(
+        image, subscriptions, network.client_metrics, executors, now_ms, config.telemetry_max_bytes
+    )
     fetch = FetchApi(
         partitions,
         image,
@@ -127,7 +130,7 @@ def build_routes(
         DisabledApis(image),
         AclsApi(controller, image, partial(random_uuid, runtime.rng.random_bytes)),
         ClientQuotasApi(controller, image),
-        TelemetryApi(image, subscriptions, network.client_metrics, executors, now_ms, config.telemetry_max_bytes),
+        telemetry,
         DescribeLogDirsApi(storage.logs, executors),
         InitProducerIdApi(coordinators.producer_ids, transactions),
         TransactionsApi(transactions, groups, image, coordinators.peer_listener),
@@ -140,7 +143,7 @@ def build_routes(
         StreamsGroupRoutes(groups, group_config, controller),
         GroupOffsetsApi(groups, image),
         GroupAdminApi(groups),
-        ApiVersionsApi(lambda: routes, image, config.node_id),
+        ApiVersionsApi(lambda: telemetry.select_advertised(routes), image, config.node_id),
     )
     routes: dict[ApiKey, Route] = build_handler_table(handlers)
     return routes, fetch, share_fetch

@@ -121,7 +121,7 @@ class _Sender:
         self._address = (broker.host, broker.port)
         self._generator = generator
         self._clients = deque([RawClient(self._address)])
-        self._versions = self._clients[0].versions()  # the broker's route table
+        self._versions = self._clients[0].served_versions()  # the broker's route table
         self._keys = [ApiKey(key) for key in self._versions for _ in range(_WEIGHTS.get(key, 1))]
         self._follow_ups: list[ApiKey] = []
 

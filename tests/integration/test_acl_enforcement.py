@@ -176,7 +176,8 @@ def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SecuredNode]:
 @pytest.mark.parametrize("listener", ROUTES)
 def test_every_served_route_declares_its_permissions(node: SecuredNode, listener: str) -> None:
     with node.connect(listener) as client:
-        assert client.versions() == {key: (row.min_version, row.max_version) for key, row in ROUTES[listener].items()}
+        versions = client.served_versions() if ApiKey.PUSH_TELEMETRY in ROUTES[listener] else client.versions()
+    assert versions == {key: (row.min_version, row.max_version) for key, row in ROUTES[listener].items()}
     assert {key for key, route in ROUTES[listener].items() if not route.permissions} <= OPEN_APIS
 
 

@@ -187,3 +187,21 @@ def test_decompression_bomb_is_rejected(
     result = client.produce(topic, build_bomb("value", codec, 65 * MEBIBYTE))
     assert result.error_code == (10 if compression == "uncompressed" else 87)  # MESSAGE_TOO_LARGE, INVALID_RECORD
     assert client.append(topic, batches.from_values("v")) == 0
+
+
+def test_telemetry_is_advertised_only_while_a_subscription_exists(broker: BrokerProcess) -> None:
+    def list_telemetry_apis() -> set[int]:
+        with broker.connect() as client:
+            return client.versions().keys() & {71, 72}
+
+    def alter_subscription(*configs: dict[str, str]) -> None:
+        resource = {"resource_type": 16, "resource_name": "all", "configs": list(configs)}
+        with broker.connect() as client:
+            response = client.request("alter_configs", 2, resources=[resource], validate_only=False)
+        assert response.responses[0].error_code == 0
+
+    assert not list_telemetry_apis()
+    alter_subscription({"name": "metrics", "value": "*"})
+    assert list_telemetry_apis() == {71, 72}
+    alter_subscription()
+    assert not list_telemetry_apis()

@@ -37,7 +37,7 @@ def peer(limited: BrokerProcess) -> Iterator[RawClient]:
 
 
 def test_every_api_accepts_the_limit_and_no_more(peer: RawClient) -> None:
-    for key, (_, version) in peer.versions().items():
+    for key, (_, version) in peer.served_versions().items():
         message_type = REQUESTS[ApiKey(key)]
         deepest_path = max(array_paths(message_type, version), key=len, default=())
         for total in (MAX_ELEMENTS, MAX_ELEMENTS + 1) if deepest_path else ():

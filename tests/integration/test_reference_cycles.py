@@ -78,7 +78,7 @@ def test_requests_are_not_kept_in_cycles_by_their_errors(authorizer: str) -> Non
         host, port = broker.bootstrap_servers.split(":")
         frames = []
         with RawClient((host, int(port))) as client:
-            for key, (_, version) in client.versions().items():
+            for key, (_, version) in client.served_versions().items():
                 message_type = REQUESTS[ApiKey(key)]
                 for path in array_paths(message_type, version):
                     for name in (str, "?{}".format):

@@ -24,8 +24,9 @@ from odradek.broker.api.telemetry.subscriptions import (
     TelemetryRequestError,
 )
 from odradek.broker.metadata.image import CLIENT_METRICS_RESOURCE, MetadataImage
-from odradek.broker.network.route import RequestContext
+from odradek.broker.network.route import RequestContext, Route
 from odradek.broker.runtime.executors import Executors, Pool
+from odradek.protocol.api_keys import ApiKey
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.messages.get_telemetry_subscriptions import (
     GetTelemetrySubscriptionsRequest,
@@ -42,6 +43,7 @@ MAX_COMPRESSION_RATIO = 20
 
 The ratio is high because payloads consist mostly of repetitive metric names.
 """
+TELEMETRY_APIS = (ApiKey.GET_TELEMETRY_SUBSCRIPTIONS, ApiKey.PUSH_TELEMETRY)
 
 
 class TelemetryApi:
@@ -71,6 +73,15 @@ class TelemetryApi:
         # A new image reuses the configs mapping if no config changed, so an `is` comparison detects changes.
         self._last_configs: object = None
         self._subscription_configs: dict[str, Mapping[str, str]] = {}
+
+    def select_advertised(self, routes: Mapping[ApiKey, Route]) -> Mapping[ApiKey, Route]:
+        """Omit the telemetry APIs unless a subscription exists, as Kafka does unless it has a plugin.
+
+        A client that sees them requests its subscription. If an acks=0 producer closes its socket with that response
+        unread, its operating system discards the records that it has not sent yet.
+        """
+        self._refresh_subscriptions()
+        return {key: route for key, route in routes.items() if self._subscription_configs or key not in TELEMETRY_APIS}
 
     async def get_telemetry_subscriptions(
         self, request: GetTelemetrySubscriptionsRequest, context: RequestContext

@@ -142,23 +142,29 @@ class RawClient:
     # --- versions
 
     def versions(self) -> dict[int, tuple[int, int]]:
-        """Return the broker's supported versions as {api key: (min, max)}. The result is cached."""
+        """Return the broker's advertised versions as {api key: (min, max)}. The result is cached."""
         if self._versions is None:
             response = self.request("api_versions", 0)
             assert response.error_code == 0
             self._versions = {row.api_key: (row.min_version, row.max_version) for row in response.api_keys}
         return self._versions
 
+    def served_versions(self) -> dict[int, tuple[int, int]]:
+        """Like `versions`, with the telemetry APIs, which a broker listener serves even if it does not list them."""
+        return self.versions() | {
+            wire.API_KEYS[api]: (0, 0) for api in ("get_telemetry_subscriptions", "push_telemetry")
+        }
+
     def supports(self, api: str, version: int) -> bool:
-        low, high = self.versions().get(wire.API_KEYS[api], (0, -1))
+        low, high = self.served_versions().get(wire.API_KEYS[api], (0, -1))
         return low <= version <= high
 
     def max_version(self, api: str) -> int:
-        return self.versions()[wire.API_KEYS[api]][1]
+        return self.served_versions()[wire.API_KEYS[api]][1]
 
     def supported_versions(self, api: str, *requested: int) -> list[int]:
         """Filter versions (default: all) to the supported ones. Produce v0-v2 are advertised but unusable."""
-        low, high = self.versions().get(wire.API_KEYS[api], (0, -1))
+        low, high = self.served_versions().get(wire.API_KEYS[api], (0, -1))
         if api == "produce":
             low = max(low, 3)
         return [version for version in (requested or range(low, high + 1)) if low <= version <= high]
