@@ -11,9 +11,7 @@ from odradek.broker.client.peers import Peers, PeerUnavailable
 from odradek.broker.metadata.image import NO_LEADER, MetadataImage
 from odradek.broker.partition.manager import PartitionManager
 from odradek.broker.runtime.slicing import sliced
-from odradek.protocol.messages.list_offsets import (
-    LATEST,
-)
+from odradek.protocol.messages.list_offsets import LATEST
 
 PARTITIONS_PER_REQUEST: Final = 500
 PARTITION_TIMEOUT_MS: Final = 200

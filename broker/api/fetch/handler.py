@@ -38,13 +38,7 @@ from operator import attrgetter
 from typing import TYPE_CHECKING, Any, Final
 
 from odradek.broker.api.errors import to_error_code
-from odradek.broker.api.fetch.results import (
-    TopicKey,
-    create_result,
-    create_topic_result,
-    release_records,
-    set_aborted_transactions,
-)
+from odradek.broker.api.fetch.results import TopicKey, create_result, release_records, set_aborted_transactions
 from odradek.broker.api.fetch.sessions import INITIAL_EPOCH, CachedPartition, FetchSession, FetchSessionCache
 from odradek.broker.api.leader_hints import LeaderHints
 from odradek.broker.metadata.image import MetadataImage
@@ -371,14 +365,16 @@ def _sort_in_read_order(partitions: list[CachedPartition]) -> list[CachedPartiti
 def _group_by_topic(results: dict[CachedPartition, PartitionData], *, is_full: bool) -> FetchResponse:
     """Return a response with the results that the client needs. Consecutive ones for a topic share its entry."""
     topics: list[FetchableTopicResponse] = []
-    partitions: list[PartitionData] = []
-    topic: object = None
+    topic: TopicKey | None = None
     for cached, result in results.items():
         if is_full or cached.must_respond(result):
             if not topics or cached.topic != topic:
-                topics.append(create_topic_result(cached.topic))
-                topic, partitions = cached.topic, topics[-1].partitions
-            partitions.append(result)
+                topic = cached.topic
+                if isinstance(topic, str):
+                    topics.append(FetchableTopicResponse(topic=topic))
+                else:
+                    topics.append(FetchableTopicResponse(topic_id=topic))
+            topics[-1].partitions.append(result)
     return FetchResponse(responses=topics)
 
 
@@ -446,7 +442,9 @@ class _FetchReader:
         try:
             if partition is None:
                 if self._context.authorizer is not None and not cached.is_authorized and not self._authorize(cached):
-                    self._deny(result)
+                    self.min_bytes = 0
+                    result.error_code = ErrorCode.TOPIC_AUTHORIZATION_FAILED.value
+                    result.aborted_transactions = []
                     return
                 partition = self._get_partition(cached)
             self._read_log(partition, cached, result)
@@ -484,11 +482,6 @@ class _FetchReader:
                 self.unauthorized_count -= 1
         cached.is_authorized = self._is_checked_topic_allowed
         return cached.is_authorized
-
-    def _deny(self, result: PartitionData) -> None:
-        self.min_bytes = 0
-        result.error_code = ErrorCode.TOPIC_AUTHORIZATION_FAILED.value
-        result.aborted_transactions = []
 
     def _resolve_topic_id(self, topic_id: bytes) -> str:
         topic_image = self._api.image().topics_by_id.get(topic_id)

@@ -20,19 +20,19 @@ See KIP-320, KIP-734, KIP-1005, KIP-1023, KafkaApis.handleListOffsetRequest and 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Iterable
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from odradek.broker.api.errors import to_error_code
-from odradek.broker.api.fetch.timestamps import TimestampSearcher, needs_remote_search, run_concurrently
+from odradek.broker.api.fetch.timestamps import MAX_CONCURRENT_REMOTE_SEARCHES, TimestampSearcher, needs_remote_search
 from odradek.broker.network.route import RequestContext
 from odradek.broker.partition.manager import PartitionManager
 from odradek.broker.partition.partition import Partition
 from odradek.broker.runtime.executors import Executors
 from odradek.broker.runtime.resource_limit import UNKNOWN_TENANT
 from odradek.broker.runtime.slicing import sliced
-from odradek.broker.runtime.waiting import MaybeAwaitable, then
+from odradek.broker.runtime.waiting import MaybeAwaitable, gather_inline, then
 from odradek.broker.security.acl import CLUSTER_ACTION, TOPIC_DESCRIBE
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.messages.list_offsets import (
@@ -155,26 +155,26 @@ class ListOffsetsApi:
         deadline = asyncio.get_running_loop().time() + timeout_ms / 1000
         keys = [(topic, entry.partition_index) for topic, entry, _ in pending]
         await self._partitions.hosting.wait_until_open(keys, timeout_ms)
-        remote_lookups: list[Callable[[], Awaitable[None]]] = []
-        async for lookup in sliced(pending):
-            topic, entry, _ = lookup
-            if needs_remote_search(self._partitions.find((topic, entry.partition_index)), entry.timestamp):
-                remote_lookups.append(partial(self._look_up, lookup, request, context, deadline))
-            else:
-                await self._look_up(lookup, request, context, deadline)
-        if remote_lookups:
-            await run_concurrently(remote_lookups)
+        local: list[_PendingLookup] = []
+        remote: list[_PendingLookup] = []
+        for topic, entry, row in pending:
+            partition = self._partitions.find((topic, entry.partition_index))
+            (remote if needs_remote_search(partition, entry.timestamp) else local).append((topic, entry, row))
+        look_up = partial(self._look_up, request, context, deadline)
+        await look_up(local)
+        if remote:  # the workers share one iterator, so a slow search delays no other
+            await gather_inline(map(look_up, [iter(remote)] * MAX_CONCURRENT_REMOTE_SEARCHES))
         return response
 
     async def _look_up(
-        self, lookup: _PendingLookup, request: ListOffsetsRequest, context: RequestContext, deadline: float
+        self, request: ListOffsetsRequest, context: RequestContext, deadline: float, lookups: Iterable[_PendingLookup]
     ) -> None:
-        topic, entry, row = lookup
-        try:
-            result = await self._find_offset(topic, entry, request, deadline, context.tenant)
-            self._set_result(row, result)
-        except Exception as failure:
-            row.error_code = self._handle_error(failure, context)
+        async for topic, entry, row in sliced(lookups):
+            try:
+                result = await self._find_offset(topic, entry, request, deadline, context.tenant)
+                self._set_result(row, result)
+            except Exception as failure:
+                row.error_code = self._handle_error(failure, context)
 
     async def find_offset(self, partition: Partition, timestamp: int) -> int:
         """Return the offset that a read_uncommitted consumer would get, or -1 if there is none.
@@ -259,7 +259,6 @@ class ListOffsetsApi:
     def _get_epoch_end_offset(
         self, topic: str, requested: OffsetForLeaderPartition, context: RequestContext
     ) -> EpochEndOffset:
-        partition_response = EpochEndOffset(partition=requested.partition, leader_epoch=-1, end_offset=-1)
         try:
             partition = self._partitions.get(topic, requested.partition)
             partition.ensure_leader(requested.current_leader_epoch)
@@ -267,12 +266,10 @@ class ListOffsetsApi:
             log, epoch = partition.log, requested.leader_epoch
             # A copied group offset can have an epoch of the source in which nothing was written.
             is_ahead = bool(log.config.mirror_name) and log.latest_epoch < epoch <= partition.leader_epoch
-            partition_response.leader_epoch, partition_response.end_offset = (
-                (epoch, log.log_end_offset) if is_ahead else log.end_offset_for_epoch(epoch)
-            )
+            epoch, end_offset = (epoch, log.log_end_offset) if is_ahead else log.end_offset_for_epoch(epoch)
+            return EpochEndOffset(partition=requested.partition, leader_epoch=epoch, end_offset=end_offset)
         except Exception as failure:
-            partition_response.error_code = self._handle_error(failure, context)
-        return partition_response
+            return EpochEndOffset(partition=requested.partition, error_code=self._handle_error(failure, context))
 
 
 def _find_duplicates(request: ListOffsetsRequest) -> set[tuple[str, int]]:

@@ -7,7 +7,6 @@ from typing import Any, Final
 from odradek.protocol.messages.fetch import (
     AbortedTransaction,
     EpochEndOffset,
-    FetchableTopicResponse,
     LeaderIdAndEpoch,
     PartitionData,
     SnapshotId,
@@ -33,11 +32,6 @@ def create_result(index: int, error_code: int = 0) -> PartitionData:
         snapshot_id=_NO_SNAPSHOT,
         aborted_transactions=None,
     )
-
-
-def create_topic_result(topic: TopicKey) -> FetchableTopicResponse:
-    """Return a topic's entry without any partitions."""
-    return FetchableTopicResponse(topic=topic) if isinstance(topic, str) else FetchableTopicResponse(topic_id=topic)
 
 
 def set_aborted_transactions(result: PartitionData, aborted: list[tuple[int, int]]) -> None:

@@ -100,25 +100,6 @@ class CachedPartition:
 class FetchSession:
     """The partitions that one client fetches. A sessionless fetch uses a session that is never cached."""
 
-    __slots__ = (
-        "_idle_counts",
-        "_last_order",
-        "acl_epoch",
-        "active",
-        "epoch",
-        "fetch",
-        "has_grown",
-        "has_invalid_topic",
-        "id",
-        "is_cached",
-        "last_used_ms",
-        "owner",
-        "size",
-        "topic_names",
-        "topics",
-        "uses_topic_ids",
-    )
-
     def __init__(self, uses_topic_ids: bool, owner: object) -> None:
         self.id = NO_SESSION_ID
         self.owner = owner
@@ -302,8 +283,7 @@ class FetchSessionCache:
         if session.size != previous_size:
             self._limit.add(session.size - previous_size)
         if (session.size > previous_size or session.has_invalid_topic) and not self._make_space(session, 0):
-            self._remove(session)
-            self.evicted_count += 1
+            self._try_evict(session)
             return ErrorCode.FETCH_SESSION_ID_NOT_FOUND
         session.epoch = session.epoch + 1 if session.epoch < MAX_EPOCH else 1
         session.last_used_ms = self._now_ms()
@@ -322,7 +302,7 @@ class FetchSessionCache:
         """Cache a new session and assign its id, unless the cache is full and nothing can be evicted."""
         if not self._make_space(session, session.size):
             return
-        if self._slots.used < self._slots.maximum or self._try_free_slot(session):
+        if self._slots.used < self._slots.maximum or self._try_evict(self._find_idle() or self._find_smaller(session)):
             self._limit.add(session.size)
             self._slots.add(1)
             while session.id == NO_SESSION_ID or session.id in self._sessions:
@@ -337,11 +317,9 @@ class FetchSessionCache:
             return False
         while self._limit.available() < added_count:
             victim = self._find_idle()
-            if victim is None or victim is session:
+            if victim is session or not self._try_evict(victim):
                 self._limit.record_hit()
                 return False
-            self._remove(victim)
-            self.evicted_count += 1
         return True
 
     def _remove(self, session: FetchSession) -> None:
@@ -353,8 +331,7 @@ class FetchSessionCache:
             session.fetch.wake(None)  # its partitions now count towards the limit on waiting fetches
         session.close_if_unused()
 
-    def _try_free_slot(self, session: FetchSession) -> bool:
-        victim = self._find_idle() or self._find_smaller(session)
+    def _try_evict(self, victim: FetchSession | None) -> bool:
         if victim is not None:
             self._remove(victim)
             self.evicted_count += 1

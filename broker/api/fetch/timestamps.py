@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import defaultdict
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable
 from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING
@@ -13,9 +13,7 @@ from odradek.broker.api.fetch.handler import require_remote_reader
 from odradek.broker.partition.errors import RemoteLookupTimeout
 from odradek.broker.partition.partition import Partition
 from odradek.broker.runtime.executors import Executors, Pool
-from odradek.broker.runtime.slicing import sliced
 from odradek.broker.runtime.stalls import unless_stalled
-from odradek.broker.runtime.tasks import TaskOwner
 from odradek.broker.runtime.timeouts import timeout_at
 from odradek.protocol.messages.list_offsets import MAX_TIMESTAMP
 from odradek.protocol.records.errors import PoolLimitExceeded
@@ -108,19 +106,3 @@ async def _await_remote(search: Awaitable[TimestampAndOffset | None], deadline: 
             return await search
     except TimeoutError:
         raise RemoteLookupTimeout from None
-
-
-async def run_concurrently(lookups: list[Callable[[], Awaitable[None]]]) -> None:
-    """Run remote lookups, MAX_CONCURRENT_REMOTE_SEARCHES at a time."""
-    remaining, tasks = iter(lookups), TaskOwner("list-offsets")
-
-    async def run_remaining() -> None:
-        async for look_up in sliced(remaining):
-            await look_up()
-
-    try:
-        for _ in range(min(len(lookups), MAX_CONCURRENT_REMOTE_SEARCHES)):
-            tasks.spawn("remote", run_remaining())
-        await tasks.join()
-    finally:
-        await tasks.close()
