@@ -53,9 +53,6 @@ class _LazyArray:
     def __len__(self) -> int:
         return len(self._items)
 
-    def __contains__(self, value: object) -> bool:
-        return value in iter(self)
-
     def __iter__(self) -> Iterator[Any]:
         return map(self._build, self._items)
 

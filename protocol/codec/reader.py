@@ -39,17 +39,14 @@ def read_uvarint(buffer: Any, position: i64) -> tuple[i64, i64]:
     """
     value: i64 = 0
     shift: i64 = 0
-    while True:
+    while shift < 32:
         byte = read_byte(buffer, position)
         position += 1
         value |= (byte & UVARINT_VALUE_MASK) << shift
-        if byte <= UVARINT_VALUE_MASK:
-            if value >= 1 << 32:
-                raise ProtocolError("varint longer than 32 bits")
+        if byte <= UVARINT_VALUE_MASK and value < 1 << 32:
             return value, position
         shift += 7
-        if shift > 28:
-            raise ProtocolError("varint longer than 32 bits")
+    raise ProtocolError("varint longer than 32 bits")
 
 
 def read_string_length(buffer: Any, position: i64) -> tuple[i64, i64]:

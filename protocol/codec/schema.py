@@ -30,7 +30,6 @@ from odradek.protocol.codec.primitives import (
 
 T = TypeVar("T")
 
-
 TAGGED_SECTION_NAME = "tagged_section"
 
 
@@ -46,11 +45,7 @@ class FieldSpec:
     default: Any
 
     def exists_in(self, version: int) -> bool:
-        """Return whether the field exists in this version.
-
-        Args:
-            version: Schema version of the enclosing message.
-        """
+        """Return whether the field exists in a version of its message."""
         return self.since <= version <= self.until
 
     def make_default(self) -> Any:
@@ -108,8 +103,7 @@ def message(cls: type[T]) -> type[T]:
     message_class.__repr__ = _repr
     message_class.__eq__ = messages_equal
     message_class.__hash__ = None
-    result: type[T] = message_class
-    return result
+    return cast("type[T]", message_class)
 
 
 def declare_native(cls: Any, /, **fields: Any) -> None:
@@ -132,11 +126,7 @@ def nested_types(codec: Any) -> set[Any]:
 
 
 def field_specs(message_type: type) -> dict[str, FieldSpec]:
-    """Return the fields of a message in wire order.
-
-    Args:
-        message_type: A class declared with @message.
-    """
+    """Return the fields of a class declared with @message, in wire order."""
     return {entry.name: cast(FieldSpec, entry.default) for entry in dataclasses.fields(message_type)}
 
 

@@ -124,12 +124,11 @@ def copy_records(request: ProduceRequest, context: RequestContext) -> None:
                     data.records = memoryview(bytearray(data.records))
 
 
-def set_error(batch: ProduceBatch, code: ErrorCode, message: str | None) -> PartitionProduceResponse:
-    """Fail a batch, and return its part of the response."""
+def set_error(batch: ProduceBatch, code: ErrorCode, message: str | None) -> None:
+    """Record an error in a batch's part of the response."""
     result = batch.result
     result.error_code, result.error_message = code, message
     result.base_offset = result.log_append_time_ms = result.log_start_offset = -1  # it may fail after its append
-    return result
 
 
 def reject_request(call: ProduceCall, code: ErrorCode, message: str | None) -> None:

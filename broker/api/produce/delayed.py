@@ -16,10 +16,7 @@ DEFAULT_TIMEOUT_MS = 30_000
 
 
 def expedite_writes(pending: dict[Partition, PendingAppends], acks: int) -> bool:
-    """Try to write a request's queued appends now, which is faster than delaying its response.
-
-    Args:
-        pending: The appends that could not be acknowledged.
+    """Try to write a request's unacknowledged appends now, which is faster than delaying its response.
 
     Returns:
         Whether all of them have succeeded.

@@ -301,15 +301,15 @@ class ProduceApi:
     def _set_exception(self, call: ProduceCall, batch: ProduceBatch, failure: Exception) -> None:
         context = call.context
         code = to_error_code(failure, context)
-        error = set_error(batch, code, str(failure) or code.text)
+        set_error(batch, code, str(failure) or code.text)
         if isinstance(failure, RecordValidationError):
-            error.record_errors = [
+            batch.result.record_errors = [
                 BatchIndexAndErrorMessage(batch_index=record.batch_index, batch_index_error_message=record.message)
                 for record in failure.record_errors
             ]
         leader = self._leader_hints.get_current_leader(batch.topic_name, batch.index, failure)
         if leader is not None:
-            error.current_leader = LeaderIdAndEpoch(leader_id=leader[0], leader_epoch=leader[1])
+            batch.result.current_leader = LeaderIdAndEpoch(leader_id=leader[0], leader_epoch=leader[1])
             known_ids = {endpoint.node_id for endpoint in call.response.node_endpoints}
             if leader[0] not in known_ids:
                 known_ids.add(leader[0])

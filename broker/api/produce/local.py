@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-import inspect
 from typing import Any
 
 from odradek.broker.metadata.image import TopicImage
 from odradek.broker.network.route import TIME_SLICE_NS, Handler, RequestContext
 from odradek.broker.partition.partition import ACKS_ALL
 from odradek.broker.partition.purgatory import DelayedOperation
+from odradek.broker.runtime.waiting import resolve
 from odradek.config.views import ListenerConfig
 from odradek.protocol.api_keys import ApiKey
 from odradek.protocol.messages.produce import (
@@ -49,14 +49,12 @@ class LocalProducer:
         context = RequestContext(-1, self._listener, "", ApiKey.PRODUCE, self._version, principal=principal)
         context.owns_frame = True
         context.time_slice_end_ns = self._clock.monotonic_ns() + TIME_SLICE_NS
-        response: ProduceResponse = await _wait_for_response(self._produce(request, context))
+        response: ProduceResponse = await _wait_for_response(await resolve(self._produce(request, context)))
         result = response.responses[0].partition_responses[0]
         return result if result.error_code else None
 
 
 async def _wait_for_response(result: Any) -> Any:
-    if inspect.isawaitable(result):
-        result = await result
     if isinstance(result, DelayedOperation):
         outcomes: asyncio.Queue[object] = asyncio.Queue()
         result.set_callbacks(outcomes.put_nowait, outcomes.put_nowait)
