@@ -151,9 +151,9 @@ class TransactionShard:
         return current is not None and current.state in PREPARED_STATES
 
     def measure_ids(self) -> Iterator[tuple[str, int]]:
-        """Yield each transactional id with its estimated memory. The shard may change between two items."""
-        for key in list(self.transactions):
-            yield key, estimate_id_bytes(key)
+        """Return the ids that exist now with their estimated memory. The budget has already counted later ones."""
+        keys = list(self.transactions)
+        return zip(keys, map(estimate_id_bytes, keys), strict=True)
 
     def list_idle_ids(self, used_before_ms: int) -> Iterator[IdleId | None]:
         """Yield the ids that can expire, and None for the others. The shard may change between two items."""

@@ -180,3 +180,11 @@ async def test_a_backlog_of_one_principal_does_not_delay_another() -> None:
     rig.log.stall.set()
     await calls
     assert "User:modest" in finished[:5]
+
+
+async def test_measurement_omits_ids_that_are_admitted_while_it_runs() -> None:
+    rig = TransactionRig(partition_count=1)
+    await rig.begin("earlier")
+    [measurement] = [source.measure() for source in rig.budget.sources if source.kind is StateKind.TRANSACTIONAL_IDS]
+    await rig.begin("later")  # the budget adds this id to the result, and would otherwise count it twice
+    assert list(measurement) == [("earlier", estimate_id_bytes("earlier"))]
