@@ -16,11 +16,12 @@ from odradek.broker.network.route import TIME_SLICE_NS
 from odradek.broker.runtime.round_robin import RoundRobinQueue
 from odradek.broker.runtime.threads import current_threads
 
-MAX_BUSY_NS: Final = 25_000_000
+MAX_BUSY_NS: Final = 10_000_000
+"""This also bounds the wait of a background task, which gets one time slice per event loop iteration."""
 MAX_EXEMPT_REQUESTS: Final = 64
 MAX_EXEMPT_BYTES: Final = 256
 """Some very small requests still start in a congested iteration, because queueing would add much to their cost."""
-_MAX_CARRIED_NS: Final = MAX_BUSY_NS // 8
+_MAX_CARRIED_NS: Final = MAX_BUSY_NS // 4
 """Less busy time than this carries over to the next event loop iteration, because resetting it costs a callback."""
 
 

@@ -44,7 +44,7 @@ async def test_failed_callback_does_not_stop_the_queue() -> None:
 async def test_only_the_time_of_one_iteration_causes_congestion() -> None:
     queue = RunQueue()
     for _ in range(10):
-        for _ in range(64):
+        for _ in range(MAX_BUSY_NS // TIME_SLICE_NS - 1):
             queue.record_busy_time(TIME_SLICE_NS)
         assert not queue.is_congested
         await asyncio.sleep(0)
