@@ -37,9 +37,10 @@ from odradek.broker.cluster.catalog.packs import (
 from odradek.broker.cluster.context import ClusterContext, OwnedPartition
 from odradek.broker.cluster.database import OffloadedState
 from odradek.broker.cluster.errors import PreconditionFailed
-from odradek.broker.partition.errors import PartitionError
+from odradek.broker.partition.errors import PartitionError, PartitionOffline
 from odradek.broker.partition.partition import Partition
 from odradek.broker.runtime.backoff import Backoff
+from odradek.broker.runtime.errors import BrokerStopping
 from odradek.broker.runtime.executors import Executors, Pool
 from odradek.broker.runtime.instruments import Histogram
 from odradek.broker.runtime.slicing import TimeSlice, sliced
@@ -173,6 +174,7 @@ class Offloader:
         Raises:
             WriterFenced: The writer is fenced.
             StorageError: A local log is damaged or has failed.
+            BrokerStopping: A log directory is offline.
         """
         await asyncio.shield(self._tasks.spawn("offload", self._run_on_demand(list(partitions))))
 
@@ -330,6 +332,8 @@ def _delays_cleaner(owned: OwnedPartition) -> bool:
 
 async def _capture(owned: OwnedPartition, executors: Executors) -> _Capture:
     """Capture a partition without yielding, and then encode its state."""
+    if isinstance(owned.partition.failure, PartitionOffline):  # the failure of a log directory stops the broker
+        raise BrokerStopping
     log = owned.partition.log
     state, epoch, start_offset = capture_state(log), log.latest_epoch, owned.offloaded_offset
     planned = plan_segments(owned.id, log, start_offset, state.end_offset)

@@ -25,10 +25,11 @@ from odradek.broker.cluster.wal.log import WriteAheadLog
 from odradek.broker.cluster.wal.reader import read_wal
 from odradek.broker.cluster.writer import Writer
 from odradek.broker.remote.store import ObjectStore
+from odradek.broker.runtime.errors import BrokerStopping
 from odradek.broker.runtime.tasks import TaskOwner
 from odradek.config.views import ClusterConfig, LogConfig
 from odradek.protocol.records.control import build_marker
-from odradek.storage.errors import CorruptRecord, RemoteStorageError
+from odradek.storage.errors import CorruptRecord, RemoteStorageError, StorageFailure
 from odradek.storage.log import direct_writes
 from odradek.storage.log.partition_log import PartitionLog
 from odradek.storage.log.upload import MemoryUpload, OffsetRange
@@ -491,6 +492,16 @@ async def test_a_damaged_segment_ends_the_writer_and_the_wal_has_the_records(tak
     assert isinstance(node.failures[0], CorruptRecord)
     node = await take_over()
     assert await node.read_all(await node.open()) == content
+
+
+async def test_an_offline_directory_is_not_reported_again_by_an_offload(take_over: TakeOver) -> None:
+    node = await take_over()
+    owned = await node.open()
+    await node.append(owned, batch())
+    node.host.manager.handle_storage_failure(StorageFailure("not responding", owned.partition.log.path))
+    with pytest.raises(BrokerStopping):
+        await node.offloader.offload([owned])
+    assert not node.failures
 
 
 async def test_a_lost_write_to_a_transaction_index_is_not_offloaded(take_over: TakeOver) -> None:
