@@ -27,6 +27,7 @@ from odradek.config.views import (
     ClusterConfig,
     ConnectionLimits,
     ConsumerGroupConfig,
+    DiskBudgetConfig,
     GroupCoordinatorConfig,
     HttpSecurityConfig,
     ListenerConfig,
@@ -44,6 +45,7 @@ from odradek.config.views import (
 )
 
 build_cluster_config = partial(read_config, ClusterConfig)
+build_disk_budget_config = partial(read_config, DiskBudgetConfig)
 build_log_manager_config = partial(read_config, LogManagerConfig)
 build_metrics_config = partial(read_config, MetricsConfig)
 build_quota_config = partial(read_config, QuotaConfig)

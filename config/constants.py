@@ -20,3 +20,10 @@ MIRROR_TOPIC_CONFIGS = (MIRROR_NAME_CONFIG, MIRROR_PROMOTION_EPOCH_CONFIG)
 """The topic configs that only the broker sets."""
 
 ANONYMOUS_PRINCIPAL = "User:ANONYMOUS"
+
+MIN_DISK_BUDGET_BYTES = 32 * 1024 * 1024
+
+
+def get_min_disk_budget_bytes(max_message_bytes: int) -> int:
+    """Return the smallest disk budget, in which the tenth that is kept free holds the largest batch."""
+    return max(MIN_DISK_BUDGET_BYTES, 10 * max_message_bytes)

@@ -17,6 +17,7 @@ from collections.abc import Callable, Iterable, Mapping
 from typing import Any, NamedTuple
 
 from odradek.config import regex
+from odradek.config.constants import get_min_disk_budget_bytes
 from odradek.config.definition import ConfigKey, ListOf, parse_value
 from odradek.config.errors import InvalidConfig, invalid_value
 from odradek.config.keys import (
@@ -138,6 +139,12 @@ def check_consistency(resolver: ConfigResolver) -> None:
     if get("odradek.schema.registry.url") and get("odradek.schema.registry.listener"):
         raise InvalidConfig("odradek.schema.registry.url and odradek.schema.registry.listener are mutually exclusive")
     _check_topic_defaults(resolver)
+    max_bytes, min_bytes = get("odradek.log.dir.max.bytes"), get_min_disk_budget_bytes(get("message.max.bytes"))
+    if 0 <= max_bytes < min_bytes:
+        reason = f"must be at least {min_bytes} (32 MiB, and ten times message.max.bytes), or -1 for no limit"
+        raise invalid_value("odradek.log.dir.max.bytes", max_bytes, reason)
+    if get("odradek.log.dir.max.percent") == 0:
+        raise invalid_value("odradek.log.dir.max.percent", 0, "must be at least 1, or -1 for no limit")
     if get("remote.log.storage.system.enable"):
         _check_default_local_retention(resolver)
     min_ms, max_ms = get("log.cleaner.min.compaction.lag.ms"), get("log.cleaner.max.compaction.lag.ms")

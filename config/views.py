@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, fields, replace
 from typing import Any, NamedTuple
 
-from odradek.config.constants import INT_MAX, LONG_MAX
+from odradek.config.constants import INT_MAX, LONG_MAX, get_min_disk_budget_bytes
 from odradek.config.fields import DEFAULTS, key, typed_config
 from odradek.config.keys import TOPIC_KEYS
 from odradek.config.keys.coordinator import ASSIGNORS_BY_CLASS
@@ -73,6 +73,8 @@ class LogConfig:
     # Retention: any negative value is "unlimited".
     retention_ms: int = _log_key("retention.ms")
     retention_bytes: int = _log_key("retention.bytes")
+    dir_max_bytes: int = _log_key("odradek.log.dir.max.bytes")
+    dir_max_percent: int = _log_key("odradek.log.dir.max.percent")
     # Append validation and compression.
     max_message_bytes: int = _log_key("max.message.bytes")
     max_decompressed_message_bytes: int = _log_key("max.decompressed.message.bytes")
@@ -140,6 +142,11 @@ class LogConfig:
     def has_remote_tier(self) -> bool:
         """Whether records may be only in the remote tier, with tiered storage or in cluster mode."""
         return self.remote_storage_enable or self.is_cache
+
+    @property
+    def has_disk_budget(self) -> bool:
+        """Whether the log directories have a disk budget, which rolls segments before they reach segment.bytes."""
+        return self.dir_max_bytes > 0 or self.dir_max_percent > 0
 
     @property
     def first_local_epoch(self) -> int:
@@ -232,6 +239,16 @@ class LogManagerConfig(NamedTuple):
     producer_id_expiration_ms: int = key("producer.id.expiration.ms")
     producer_id_expiration_check_interval_ms: int = key("producer.id.expiration.check.interval.ms")
     scrub_bytes_per_second: int = key("odradek.log.scrub.bytes.per.second")
+
+
+@typed_config
+class DiskBudgetConfig(NamedTuple):
+    """The disk budget of each log directory. A negative maximum means no limit."""
+
+    max_bytes: int = key("odradek.log.dir.max.bytes")
+    max_percent: int = key("odradek.log.dir.max.percent")
+    min_retention_ms: int = key("odradek.log.dir.min.retention.ms")
+    min_budget_bytes: int = key("message.max.bytes", get_min_disk_budget_bytes)
 
 
 @typed_config

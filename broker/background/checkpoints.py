@@ -179,6 +179,12 @@ class CheckpointScheduler:
         if not self._config.flush_start_offset_checkpoint_interval_ms:
             await self.checkpoint_log_start_offsets()
 
+    async def purge_now(self, log_dir: LogDir) -> None:
+        """Unlink a directory's deleted logs and segments before their delay. May raise a transient StorageFailure."""
+        self._logs.deleted_logs.expedite(log_dir)
+        self._logs.file_deletion_queue.expedite(log_dir.path)
+        await self.purge.run_in(log_dir)
+
     async def _purge(self, log_dir: LogDir) -> None:
         """Fsync the renames of deleted logs, then unlink the deleted logs and segments whose delay has expired.
 

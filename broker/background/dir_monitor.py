@@ -195,6 +195,11 @@ class LogDirMonitor:
         space = log_dir.disk_space()
         return space.usable_bytes - 2 * (self._get_min_free_bytes(space) + MAX_EMERGENCY_BYTES)
 
+    def get_capacity_bytes(self, space: DiskSpace) -> int:
+        """Return how much a directory can store on an otherwise empty volume before it counts as full."""
+        emergency_bytes = min(MAX_EMERGENCY_BYTES, space.total_bytes // SMALL_DISK_DIVISOR)
+        return space.total_bytes - space.reserved_bytes - self._get_min_free_bytes(space) - emergency_bytes
+
     def _get_min_free_bytes(self, space: DiskSpace) -> int:
         default_bytes = min(DEFAULT_MIN_FREE_BYTES, space.total_bytes // SMALL_DISK_DIVISOR)
         return self._min_free_bytes if self._min_free_bytes >= 0 else default_bytes

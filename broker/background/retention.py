@@ -93,14 +93,20 @@ class RetentionManager:
             await self._checkpoints.checkpoint_log_start_offsets()
         self.last_run_duration_seconds = (self._clock.monotonic_ns() - started_ns) / 1e9
 
-    async def delete_old_segments(self, partition: Partition) -> int:
+    async def delete_old_segments(
+        self, partition: Partition, detach: Callable[[PartitionLog], SegmentDeletion | None] | None = None
+    ) -> int:
         """Delete the segments that breach retention, unless the log is being compacted.
 
         An I/O error takes the log directory offline. Other storage errors are logged and affect only this log.
 
+        Args:
+            detach: Replaces `PartitionLog.delete_old_segments`, to delete segments by another rule.
+
         Returns:
             The number of segments deleted.
         """
+        detach = detach or (lambda log: log.delete_old_segments(self._clock.now_ms()))
         log, deleted_count = partition.log, 0
         try:
             while (
@@ -108,7 +114,7 @@ class RetentionManager:
                 and not self._is_cleaning(log.tp)
                 and not log.disk.is_stalled
                 and log not in self._renaming_logs
-                and (deletion := self._unfinished.pop(log, None) or log.delete_old_segments(self._clock.now_ms()))
+                and (deletion := self._unfinished.pop(log, None) or detach(log))
             ):
                 partition.wake_waiters()  # delayed fetches at a deleted offset must be completed
                 self._renaming_logs.add(log)

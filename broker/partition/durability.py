@@ -9,7 +9,8 @@ An append is acknowledged once the partition's `Acknowledgement` has released it
 The start of an append is delayed in two cases:
 
 - Backpressure. Appended data is synced in the background in fixed-size chunks, called writeback windows. Appends pause
-  if the disk falls behind with these syncs or with direct writes, or if the write-ahead log is full.
+  if the disk falls behind with these syncs or with direct writes, if the write-ahead log is full, or while the disk
+  budget frees space.
 - Log replacement. At the end of a log directory move, the future log replaces the current log.
 
 A DurabilityBarrier delays acknowledgements, and an AppendQueue delays the start of appends. Both are created lazily,
@@ -43,6 +44,7 @@ _PAUSE_BACKPRESSURE: Final = "backpressure"
 _PAUSE_UNWRITTEN: Final = "unwritten appends"
 _PAUSE_LOG_REPLACEMENT: Final = "log replacement"
 _NO_PAUSE_REASONS: frozenset[str] = frozenset()  # shared by all partitions, since even an empty set takes 200 bytes
+BUDGET_POLL_INTERVAL_S: Final = 0.005
 MAX_EXCESS_WAIT_S: Final = 0.05
 """How long a disk operation may take while the requests that wait for the disk exceed its share of request memory."""
 
@@ -168,6 +170,14 @@ async def wait_for_disk(disk: Disk, request_bytes: int, operation: Awaitable[T])
             task.cancel()
     finally:
         disk.waiting_bytes -= request_bytes
+
+
+async def wait_for_disk_budget(disk: Disk) -> None:
+    """Wait while the disk budget frees space. Raise a transient StorageFailure if the disk is unavailable."""
+    while disk.budget is not None and disk.budget.is_used_up and not disk.budget.is_exhausted:
+        if _must_reject(disk):
+            raise disk.unavailable_error()
+        await asyncio.sleep(BUDGET_POLL_INTERVAL_S)
 
 
 def _on_backlog_written(future: asyncio.Future[None], unused: int) -> None:
@@ -356,7 +366,8 @@ class PartitionDurability(Generic[P_contra]):
         """Whether an append can proceed without queueing."""
         if self._append_queue is not None or self.acknowledgement.is_paused:
             return False
-        if self._get_direct_write_queue() is not None:
+        budget = self._log.disk.budget
+        if (budget is not None and budget.is_used_up) or self._get_direct_write_queue() is not None:
             return False
         return self._io_queue is None or not self._io_queue.is_backlogged
 
@@ -378,6 +389,7 @@ class PartitionDurability(Generic[P_contra]):
         try:
             if _must_reject(disk):
                 raise disk.unavailable_error()
+            await wait_for_disk_budget(disk)
             while queue is not None and queue.is_backlogged:
                 future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
                 queue.notify(partial(_on_backlog_written, future))

@@ -359,6 +359,8 @@ class Partition:
         if result.is_duplicate:
             self.durability.on_duplicate(result.base_offset, end_offset)
             return result
+        if (budget := log.disk.budget) is not None:
+            budget.charge(len(result.batch))
         self.stats.bytes_in += len(records)
         self.stats.messages_in += end_offset - result.base_offset
         is_written = self.durability.acknowledgement is INLINE and not log.write_queue.files
@@ -379,6 +381,8 @@ class Partition:
         # Offset commits and transaction markers continue on a full disk, so that consumers can make progress.
         if disk.is_stalled or (disk.is_full and is_from_client):
             raise disk.unavailable_error()
+        if disk.budget is not None and disk.budget.is_exhausted and is_from_client:
+            raise disk.create_space_error("has reached its disk budget, and its remaining records are protected")
         if acknowledgement.is_replicated:
             acknowledgement.ensure_accepts_append(is_from_client)
 
@@ -398,6 +402,8 @@ class Partition:
         except StorageFailure as failure:
             self._on_failure(failure)
             raise
+        if (budget := log.disk.budget) is not None:
+            budget.charge(len(batches))
         self.stats.bytes_in += len(batches)
         self._after_append(batches, start_offset, log.log_end_offset)
         self.release_due_records()

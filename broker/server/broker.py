@@ -127,6 +127,7 @@ class Broker:
             recovery=storage.recovery,
             socket_server=self._network.socket_server,
             log_dir_moves=self._maintenance.log_dir_moves,
+            disk_budget=self._maintenance.disk_budget,
             metrics_config=build_metrics_config(resolver),
             limits=runtime.limits,
             memory_bytes=runtime.environment.memory_bytes,

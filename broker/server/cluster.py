@@ -189,6 +189,7 @@ class ClusterMode:
             health=self.health,
         )
         self.maintenance = MaintenanceComponents(runtime=runtime, storage=storage, controller=self.controller)
+        self.maintenance.disk_budget.request_offload = self.offloader.request
         self.remote_reader = create_remote_reader(
             runtime, storage, self.controller, context.store, self.remote_stats, context.pack_cache
         )

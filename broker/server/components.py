@@ -17,6 +17,7 @@ from odradek.broker.api.telemetry.store import ClientMetricsStore
 from odradek.broker.background.checkpoints import CheckpointScheduler
 from odradek.broker.background.cleaner.log_cleaner import LogCleaner
 from odradek.broker.background.dir_monitor import DiskStallMonitor, LogDirMonitor
+from odradek.broker.background.disk_budget import DiskBudgetManager
 from odradek.broker.background.durability import DurabilityManager, FsyncMetrics
 from odradek.broker.background.moves.manager import AlterLogDirsManager
 from odradek.broker.background.recovery import LogRecoveryManager
@@ -57,6 +58,7 @@ from odradek.config.builders import (
     build_authorizer_config,
     build_broker_config,
     build_cleaner_config,
+    build_disk_budget_config,
     build_log_manager_config,
     build_network_config,
     build_quota_config,
@@ -282,7 +284,7 @@ def _create_disks(runtime: RuntimeComponents) -> list[Disk]:
 
 
 class MaintenanceComponents:
-    """Checkpointing, retention, compaction and log directory moves."""
+    """Checkpointing, retention, the disk budget, compaction and log directory moves."""
 
     def __init__(self, *, runtime: RuntimeComponents, storage: StorageComponents, controller: Controller) -> None:
         logs, partitions, executors, clock = storage.logs, storage.partitions, runtime.executors, runtime.clock
@@ -313,6 +315,17 @@ class MaintenanceComponents:
             start_child=partial(runtime.environment.start_cleaner, partial(executors.run, Pool.DEDICATED)),
             after_pass=self.retention.delete_old_segments,
         )
+        self.disk_budget = DiskBudgetManager(
+            fs=storage.fs,
+            logs=logs,
+            partitions=partitions,
+            executors=executors,
+            dir_monitor=storage.log_dir_monitor,
+            checkpoints=self.checkpoints,
+            retention=self.retention,
+            config=build_disk_budget_config(runtime.static_resolver),
+            request_cleaning=self.cleaner.request_scan,
+        )
         self.log_dir_moves = AlterLogDirsManager(
             logs=logs,
             partitions=partitions,
@@ -323,6 +336,7 @@ class MaintenanceComponents:
             monotonic_ns=clock.monotonic_ns,
             config=build_alter_log_dirs_config(runtime.static_resolver),
             assign_directories=controller.assign_directories,
+            ensure_fits=self.disk_budget.ensure_fits,
         )
 
     async def persist_log_starts(self) -> None:
@@ -332,6 +346,7 @@ class MaintenanceComponents:
 
     async def start(self, scheduler: Scheduler) -> None:
         """Start the services and their periodic jobs."""
+        await self.disk_budget.start(scheduler)
         if not self._is_cache:
             self.checkpoints.start(scheduler)
         self.checkpoints.start_cleanup(scheduler)

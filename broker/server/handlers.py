@@ -121,7 +121,9 @@ def build_routes(
         MetadataApi(controller, config),
         TopicsApi(controller, lambda overrides: describe_topic(runtime.dynamic_config.resolver(image()), overrides)),
         DescribeConfigsApi(image, runtime.dynamic_config.resolver, config.node_id, controller.refresh),
-        AlterConfigsApi(controller, config.node_id, network.tls_listeners),
+        AlterConfigsApi(
+            controller, config.node_id, network.tls_listeners, mode.maintenance.disk_budget.validate_percent
+        ),
         ReassignmentsApi(controller, image),
         ElectLeadersApi(controller),
         ClusterAdminApi(controller, runtime.clock.now_ms, network.socket_server.controller_listeners),

@@ -11,6 +11,7 @@ import logging
 import sys
 from collections.abc import Callable
 
+from odradek.broker.background.disk_budget import DiskBudgetManager
 from odradek.broker.background.moves.manager import AlterLogDirsManager
 from odradek.broker.background.recovery import LogRecoveryManager
 from odradek.broker.metadata.dynamic_config import DynamicBrokerConfig
@@ -26,6 +27,7 @@ from odradek.broker.runtime.tasks import TaskOwner
 from odradek.config.builders import (
     build_alter_log_dirs_config,
     build_connection_limits,
+    build_disk_budget_config,
     build_log_manager_config,
     build_metrics_config,
     build_resource_limits,
@@ -109,6 +111,7 @@ class DynamicConfigPublisher:
         recovery: LogRecoveryManager,
         socket_server: SocketServer,
         log_dir_moves: AlterLogDirsManager,
+        disk_budget: DiskBudgetManager,
         metrics_config: MetricsConfig,
         limits: ResourceLimits,
         memory_bytes: int,
@@ -120,6 +123,7 @@ class DynamicConfigPublisher:
         self._recovery = recovery
         self._socket_server = socket_server
         self._log_dir_moves = log_dir_moves
+        self._disk_budget = disk_budget
         self.metrics_config = metrics_config
         self._delivery_conflicts: dict[str, str] = {}  # topic name -> last logged conflict with scheduled delivery
 
@@ -138,6 +142,7 @@ class DynamicConfigPublisher:
         budget.min_idle_ms = maximums["odradek.state.min.idle.ms"]
         budget.invalidate()
         self._log_dir_moves.reconfigure(build_alter_log_dirs_config(resolver))
+        self._disk_budget.reconfigure(build_disk_budget_config(resolver))
         self.metrics_config = build_metrics_config(resolver)
         self._logs.cordoned_paths = cordoned_log_dirs(resolver)
         self._logs.set_producer_id_expiration_ms(resolver.get("producer.id.expiration.ms"))

@@ -10,6 +10,7 @@ from odradek.broker.remote.stats import RemoteStats
 from odradek.broker.remote.store import ObjectStore
 from odradek.broker.server.components import RuntimeComponents, StorageComponents
 from odradek.config.builders import build_remote_reader_config
+from odradek.config.views import RemoteReaderConfig
 
 
 def create_remote_reader(
@@ -21,6 +22,16 @@ def create_remote_reader(
     packs: PackCache | None = None,
 ) -> RemoteLogReader:
     """Return a reader that caches in the log directories."""
+    get_dynamic_config = DynamicConfigCache(runtime.dynamic_config, controller.get_image, build_remote_reader_config)
+
+    def get_config() -> RemoteReaderConfig:
+        """Limit the cache to a step of the disk budget, so that it does not displace records that have no copy."""
+        config = get_dynamic_config()
+        for log_dir in storage.logs.online_dirs():
+            if (budget := log_dir.disk.budget) is not None and 0 < budget.step_bytes < config.cache_bytes:
+                config = config._replace(cache_bytes=budget.step_bytes)
+        return config
+
     return RemoteLogReader(
         store=store,
         disks=CacheDisks(
@@ -31,7 +42,7 @@ def create_remote_reader(
         ),
         packs=packs or PackCache(),
         executors=runtime.executors,
-        config=DynamicConfigCache(runtime.dynamic_config, controller.get_image, build_remote_reader_config),
+        config=get_config,
         stats=stats,
         limits=runtime.limits,
         now_ms=runtime.clock.now_ms,

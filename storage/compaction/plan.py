@@ -38,6 +38,7 @@ class DirtyRange(NamedTuple):
     exceeds_max_compaction_lag: bool  # if so, the log is cleaned regardless of its dirty ratio
     compaction_delay_ms: int  # time beyond max.compaction.lag.ms, or 0
     needs_checkpoint_reset: bool  # the checkpoint is out of range; replace it with first_dirty_offset
+    is_space_needed: bool = False  # the disk budget is exhausted, so the log may never reach its dirty ratio
 
     @property
     def ratio(self) -> float:
@@ -138,9 +139,11 @@ def _compaction_delay_ms(dirty: Iterable[LogSegment], config: LogConfig, now_ms:
 
 
 def is_cleanable(dirty_range: DirtyRange, config: LogConfig) -> bool:
-    """Return whether a log exceeds min.cleanable.dirty.ratio or max.compaction.lag.ms."""
+    """Return whether a log exceeds min.cleanable.dirty.ratio or max.compaction.lag.ms, or must free space."""
     return dirty_range.cleanable_bytes > 0 and (
-        dirty_range.exceeds_max_compaction_lag or dirty_range.ratio > config.min_cleanable_dirty_ratio
+        dirty_range.exceeds_max_compaction_lag
+        or dirty_range.is_space_needed
+        or dirty_range.ratio > config.min_cleanable_dirty_ratio
     )
 
 

@@ -717,6 +717,10 @@ class LogManager:
         """
         return self._future_log_manager.promote_future_log(tp, retired)
 
+    def list_deleted_paths(self, log_dir: LogDir) -> list[str]:
+        """Return the logs and segment files in a directory that wait for their deletion delay."""
+        return self.deleted_logs.list_paths(log_dir) + self.file_deletion_queue.list_paths(log_dir.path)
+
     def take_due_deletions(self, now_ms: int) -> list[tuple[LogDir, Callable[[], None]]]:
         """Dequeue the deleted segment files whose delay has expired. Call on the event loop thread.
 

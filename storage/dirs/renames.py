@@ -154,6 +154,14 @@ class LogDeletionQueue:
         """Schedule the log at `path` for deletion at monotonic time `due_ms`."""
         self._pending.append((due_ms, log_dir, path))
 
+    def list_paths(self, log_dir: LogDir) -> list[str]:
+        """Return the queued logs of a log directory."""
+        return [path for _, owner, path in self._pending if owner is log_dir]
+
+    def expedite(self, log_dir: LogDir) -> None:
+        """Make the queued logs of a log directory due now."""
+        self._pending = [(0 if owner is log_dir else due_ms, owner, path) for due_ms, owner, path in self._pending]
+
     def next_purge_ms(self) -> int | None:
         """Return the monotonic time of the next purge: 0 if an fsync is pending, None if there is no work."""
         if self._unsynced_dirs or self._postponed_renames:

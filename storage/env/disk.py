@@ -26,7 +26,43 @@ MAX_EMERGENCY_BYTES: Final = 16 * 1024 * 1024
 EMERGENCY_STEP_BYTES: Final = 128 * 1024
 STALL_POLL_INTERVAL_S: Final = 0.025
 MIN_CALL_TIMEOUT_S: Final = 0.5
+BUDGET_STEPS: Final = 20
 _METADATA_LOG: Final = "/__cluster_metadata-0"
+
+
+class DiskBudget:
+    """Counts the bytes written to a log directory that has a disk budget. Use it only on the event loop thread.
+
+    Args:
+        request_check: Called when a step has been written or the budget is used up. See `DiskBudgetManager`.
+    """
+
+    def __init__(self, request_check: Callable[[], None]) -> None:
+        self._request_check = request_check
+        self._step_start_bytes = 0
+        self._max_written_bytes = 0
+        self.written_bytes = 0
+        self.max_bytes = 0  # 0 until the first check
+        self.step_bytes = 0
+        self.is_used_up = True  # producers wait for a check
+        self.is_exhausted = False  # the check could free nothing, so producers get an error instead
+
+    def charge(self, size_bytes: int) -> None:
+        """Count a write."""
+        self.written_bytes += size_bytes
+        self.is_used_up = self.written_bytes >= self._max_written_bytes
+        if self.is_used_up or self.written_bytes >= self._step_start_bytes + self.step_bytes:
+            self._request_check()
+
+    def start_step(self) -> None:
+        """Make the next check due after another `step_bytes`."""
+        self._step_start_bytes = self.written_bytes
+
+    def update(self, *, max_bytes: int, max_written_bytes: int) -> None:
+        """Set the budget, and the value of `written_bytes` at which it is used up."""
+        self.max_bytes, self.step_bytes = max_bytes, max_bytes // BUDGET_STEPS
+        self._max_written_bytes = max_written_bytes
+        self.is_used_up = self.written_bytes >= max_written_bytes
 
 
 class Disk:
@@ -46,6 +82,7 @@ class Disk:
         self.is_full = False  # set by any thread, and cleared by the directory monitor
         self.is_low = False  # caches should shrink; written by the directory monitor
         self.spare_bytes = sys.maxsize  # the free space above the minimum; written by the directory monitor
+        self.budget: DiskBudget | None = None  # written by DiskBudgetManager
         self.is_overdue = False  # an operation has exceeded the stall timeout; written by the stall monitor
         self.is_stalled = False  # overdue and isolated, so that work fails or skips the disk instead of waiting
         self.lock_path = ""  # this and `posix` are set once the directory is locked
@@ -76,15 +113,19 @@ class Disk:
         failure.__cause__ = DiskFull(errno.ENOSPC, "full") if is_full else DiskBusy(errno.EBUSY, "not responding")
         return failure
 
+    def create_space_error(self, reason: str) -> StorageFailure:
+        """Return the transient error "Log directory <path> <reason>." for a write that does not fit."""
+        failure = StorageFailure(f"Log directory {self.path} {reason}.", self.path)
+        failure.__cause__ = DiskFull(errno.ENOSPC, "full")
+        return failure
+
     def claim_space(self, size_bytes: int) -> None:
         """Deduct a deferred write from `spare_bytes`, or raise a transient StorageFailure if it does not fit.
 
         An accepted write is retried until it succeeds, and each attempt would fill the disk for all other logs.
         """
         if size_bytes > self.spare_bytes:
-            failure = StorageFailure(f"Log directory {self.path} has no space for {size_bytes} bytes.", self.path)
-            failure.__cause__ = DiskFull(errno.ENOSPC, "full")
-            raise failure
+            raise self.create_space_error(f"has no space for {size_bytes} bytes")
         self.spare_bytes -= size_bytes
 
     def run_unless_stalled(self, call: Callable[[], Any], undo: Callable[[Any], None], *, is_long: bool = False) -> Any:

@@ -26,6 +26,8 @@ class DiskSpace(NamedTuple):
 
     total_bytes: int
     usable_bytes: int
+    reserved_bytes: int = 0
+    """The free space that only privileged users may use."""
 
 
 class FileCounter(Protocol):

@@ -458,7 +458,8 @@ class PosixFileSystem:
     def space(self, path: str) -> DiskSpace:
         """Return the disk space of the file system that contains `path`."""
         stat_result = os.statvfs(path)  # noqa: TID251
-        return DiskSpace(stat_result.f_blocks * stat_result.f_frsize, stat_result.f_bavail * stat_result.f_frsize)
+        blocks = stat_result.f_blocks, stat_result.f_bavail, stat_result.f_bfree - stat_result.f_bavail
+        return DiskSpace(*(count * stat_result.f_frsize for count in blocks))
 
     def realpath(self, path: str) -> str:
         """Return the path with links resolved."""

@@ -6,6 +6,7 @@ from odradek.config.views import CleanerConfig
 from odradek.storage.compaction.output import remove_cleaned
 from odradek.storage.compaction.plan import DirtyRange, compute_dirty_range, create_cleaning_task, is_cleanable
 from odradek.storage.compaction.task import CleanedGroup, CleaningResult, CleaningTask
+from odradek.storage.env.disk_fs import find_disk
 from odradek.storage.errors import CheckPending
 from odradek.storage.log.integrity import ensure_trusted
 from odradek.storage.log.state import LogState
@@ -54,6 +55,8 @@ class LogCompaction:
         dirty_range = state.with_storage_errors(
             "compute the dirty range of", lambda: compute_dirty_range(state, checkpoint, now_ms)
         )
+        if (budget := find_disk(state.fs, state.path).budget) is not None:
+            dirty_range = dirty_range._replace(is_space_needed=budget.is_exhausted)
         # With a damaged or missing transaction index, the cleaner would delete committed records.
         needs_all = state.stats.had_transactions and is_cleanable(dirty_range, state.config)
         if not ensure_trusted(state, [segment for segment in state.segments if needs_all or segment.txn_index.size]):

@@ -165,6 +165,8 @@ class CopyStep:
             future_log.truncate_to(self._truncation_offset)
         if self._region is None:
             return b""
+        if future_log.config.has_disk_budget and self.cursor is not None and not self.cursor.position:
+            future_log.roll()  # like the source, whose segments the budget has kept small
         try:
             data = self._region.read()
         except OSError as error:

@@ -62,6 +62,18 @@ class FileDeletionQueue:
         self._file_count -= len(due)
         return due
 
+    def list_paths(self, log_dir: str) -> list[str]:
+        """Return the queued files of a log directory."""
+        prefix = log_dir + os.sep
+        return [path for _, _, paths in self._pending if paths[0].startswith(prefix) for path in paths]
+
+    def expedite(self, log_dir: str) -> None:
+        """Make the queued files of a log directory due now."""
+        prefix = log_dir + os.sep
+        self._pending = sorted(  # a sorted list is also a heap
+            (0 if paths[0].startswith(prefix) else due_ms, sequence, paths) for due_ms, sequence, paths in self._pending
+        )
+
     def next_due_ms(self) -> int | None:
         """Return the earliest deadline in monotonic ms, or None if the queue is empty."""
         return self._pending[0][0] if self._pending else None

@@ -62,6 +62,7 @@ class SegmentDeletionReason(Enum):
     LOG_START = "log_start"
     SIZE = "size"
     TIME = "time"
+    DISK_BUDGET = "disk_budget"
 
 
 class RetentionCandidate(Protocol):
@@ -242,13 +243,18 @@ def apply_retention(state: LogState, now_ms: int) -> SegmentDeletion | None:
 
     The log start offset advances first, so that no read targets a detached segment. May raise OSError or CorruptBatch.
     """
-    offsets, segments, is_tiered = state.offsets, state.segments, state.config.has_remote_tier
     if state.config.is_cache:
         decision = _decide_eviction(state, now_ms)
-    elif is_tiered:
+    elif state.config.has_remote_tier:
         decision = _decide_local_retention(state, now_ms)
     else:
-        decision = _decide(state, segments.ascending(), now_ms)
+        decision = _decide(state, state.segments.ascending(), now_ms)
+    return apply_decision(state, decision)
+
+
+def apply_decision(state: LogState, decision: RetentionDecision) -> SegmentDeletion | None:
+    """Roll if necessary, and detach the selected segments. Returns and raises like `apply_retention`."""
+    offsets, segments, is_tiered = state.offsets, state.segments, state.config.has_remote_tier
     disk = find_disk(state.fs, state.path)
     if disk.is_full and len(decision.reasons) > 1:
         # Deleting the last of these segments may require a new one, and so the space of the others.
@@ -264,7 +270,9 @@ def apply_retention(state: LogState, now_ms: int) -> SegmentDeletion | None:
     for segment, reason in zip(deletable_segments, decision.reasons, strict=True):
         state.stats.record_segment_deletion(reason.value, segment.size)
     deletion = detach_segments(state, deletable_segments)
-    logger.info(
+    logger.log(
+        # The broker reports the frequent deletions of the disk budget per topic.
+        logging.DEBUG if SegmentDeletionReason.DISK_BUDGET in decision.reasons else logging.INFO,
         "segments expired partition=%s count=%d reasons=%s log_start_offset=%d%s",
         state.tp,
         count,

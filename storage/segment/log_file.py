@@ -189,7 +189,7 @@ class LogFile:
                 self.target = self
                 if self.open_segment_handle is not None:
                     self.open_segment_handle.on_opened()
-            else:
+            elif reserve_bytes:
                 try_reserve(file, reserve_bytes)
         if self._queue.files:  # a write must not overtake those of the previous segment
             self._ensure_appender()

@@ -758,7 +758,9 @@ class LogSegment:
 
 
 def _preallocation_from_config(config: LogConfig) -> Preallocation | None:
-    return Preallocation(config.segment_bytes, config.tail_cache_bytes) if config.preallocate else None
+    if not config.preallocate:
+        return None
+    return Preallocation(0 if config.has_disk_budget else config.segment_bytes, config.tail_cache_bytes)
 
 
 class LogSegments:

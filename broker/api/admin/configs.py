@@ -29,7 +29,7 @@ from __future__ import annotations
 import logging
 from collections import Counter
 from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
-from functools import lru_cache, partial
+from functools import lru_cache
 from typing import TYPE_CHECKING
 
 from odradek.broker.api.admin.authorization import authorize
@@ -75,6 +75,7 @@ from odradek.config.describe import (
     describe_group,
     describe_topic,
 )
+from odradek.config.errors import InvalidConfig
 from odradek.config.resolver import ConfigResolver, ConfigSource
 from odradek.protocol.codec.lazy import lazy_map
 from odradek.protocol.errors import ErrorCode
@@ -101,6 +102,7 @@ from odradek.protocol.messages.list_config_resources import (
 if TYPE_CHECKING:
     from odradek.broker.security.tls_listeners import TlsListeners
 
+_DISK_PERCENT_KEY = "odradek.log.dir.max.percent"
 BROKER_LOGGER_RESOURCE = 8
 
 RESOURCE_TYPES = (TOPIC_RESOURCE, BROKER_RESOURCE, BROKER_LOGGER_RESOURCE, CLIENT_METRICS_RESOURCE, GROUP_RESOURCE)
@@ -292,9 +294,17 @@ class AlterConfigsApi:
     Args:
         node_id: This broker's id. Log level changes for another node are rejected.
         tls_listeners: Checks and loads the stores that this broker's configs name. None if no listener uses TLS.
+        validate_disk_percent: Raises InvalidConfig if odradek.log.dir.max.percent is too small for a volume.
     """
 
-    def __init__(self, controller: Controller, node_id: int, tls_listeners: TlsListeners | None = None) -> None:
+    def __init__(
+        self,
+        controller: Controller,
+        node_id: int,
+        tls_listeners: TlsListeners | None = None,
+        validate_disk_percent: Callable[[int], None] = lambda percent: None,
+    ) -> None:
+        self._validate_disk_percent = validate_disk_percent
         self._tls_listeners = tls_listeners
         self._controller = controller
         self._node_id = node_id
@@ -412,26 +422,39 @@ class AlterConfigsApi:
     async def _persist(
         self, changes: Sequence[ResourceChange], principal: str, *, validate_only: bool
     ) -> list[AlterConfigResult]:
-        """Pass the changes to the controller, except one that a TLS listener rejects. Then reload the stores."""
-        alter = partial(self._controller.alter_configs, principal=principal)
-        tls_listeners, resource = self._tls_listeners, (BROKER_RESOURCE, str(self._node_id))
-        own_changes = [change for change in changes if change.resource == resource] if tls_listeners else []
-        if tls_listeners is None or len(own_changes) != 1:  # the controller rejects duplicates
-            return await alter(changes, validate_only=validate_only)
-        (change,) = own_changes
-        if (await alter(own_changes, validate_only=True))[0].error is None:
-            values = preview_changes(change, self._controller.image.configs.get(resource, {}))
+        """Pass the changes to the controller, except those that this broker rejects. Then reload the TLS stores."""
+        own_resource = (BROKER_RESOURCE, str(self._node_id))
+        errors: dict[tuple[int, str], MetadataError] = {}
+        for resource in ((BROKER_RESOURCE, ""), own_resource):
+            matches = [change for change in changes if change.resource == resource]
             try:
-                await tls_listeners.validate(values, [each.name for each in change.changes])
-            except InvalidSslConfig as error:
-                others = [other for other in changes if other is not change]
-                results = await alter(others, validate_only=validate_only)
-                results.insert(changes.index(change), AlterConfigResult(resource, InvalidRequest(str(error))))
-                return results
-        results = await alter(changes, validate_only=validate_only)
-        if not validate_only:
-            await tls_listeners.reload()
+                if len(matches) == 1:  # the controller rejects duplicates
+                    await self._validate_locally(matches[0], principal)
+            except (InvalidConfig, InvalidSslConfig) as error:
+                errors[resource] = InvalidRequest(str(error))
+        accepted = [change for change in changes if change.resource not in errors]
+        results = await self._controller.alter_configs(accepted, principal=principal, validate_only=validate_only)
+        for index, change in enumerate(changes):
+            if change.resource in errors:
+                results.insert(index, AlterConfigResult(change.resource, errors[change.resource]))
+        if self._tls_listeners and not validate_only and any(change.resource == own_resource for change in accepted):
+            await self._tls_listeners.reload()
         return results
+
+    async def _validate_locally(self, change: ResourceChange, principal: str) -> None:
+        """Check a change of broker configs against this broker's TLS stores and volumes."""
+        names, (_, broker_name) = [each.name for each in change.changes], change.resource
+        tls_listeners = self._tls_listeners if broker_name else None
+        if tls_listeners is None and _DISK_PERCENT_KEY not in names:
+            return
+        (result,) = await self._controller.alter_configs([change], principal=principal, validate_only=True)
+        if result.error is not None:
+            return
+        values = preview_changes(change, self._controller.image.configs.get(change.resource, {}))
+        if _DISK_PERCENT_KEY in names and _DISK_PERCENT_KEY in values:
+            self._validate_disk_percent(int(values[_DISK_PERCENT_KEY]))
+        if tls_listeners is not None:
+            await tls_listeners.validate(values, names)
 
     def _alter_loggers(self, resource_change: ResourceChange, *, validate_only: bool) -> MetadataError | None:
         """Apply log level changes atomically. Return the validation error, or None on success."""

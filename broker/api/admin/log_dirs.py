@@ -201,7 +201,8 @@ class DescribeLogDirsApi:
             result.error_code = to_error_code(space_or_error, context)
             result.is_cordoned = False
         else:
-            result.total_bytes, result.usable_bytes = (min(size, LONG_MAX) for size in space_or_error)
+            result.total_bytes = min(space_or_error.total_bytes, LONG_MAX)
+            result.usable_bytes = min(space_or_error.usable_bytes, LONG_MAX)
         return result
 
     async def _group_logs_by_dir(

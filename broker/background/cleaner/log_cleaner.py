@@ -147,6 +147,10 @@ class LogCleaner:
         """
         return tp in self._passes
 
+    def request_scan(self) -> None:
+        """Look for cleanable logs without waiting for log.cleaner.backoff.ms."""
+        self._scan_requested.set()
+
     def abort(self, tp: TopicPartition, reason: str) -> None:
         """Abort the partition's pass, if any, without waiting for it to finish."""
         cleaning_pass = self._passes.get(tp)
@@ -328,6 +332,8 @@ class LogCleaner:
         task = log.compaction.create_task(dirty_range, now_ms=self._clock.now_ms(), cleaner_config=config)
         if task is None:
             return
+        if (budget := log.disk.budget) is not None:  # it leaves room for one group of this size
+            task = task._replace(segment_bytes=min(task.segment_bytes, budget.step_bytes))
         cleaning_pass = CleaningPass(log, task, dirty_range, self._clock.monotonic_ns())
         self._passes[log.tp] = cleaning_pass
         cleaning_pass.report_started()
@@ -465,6 +471,8 @@ class LogCleaner:
         await retry_transient(lambda: None if log.is_closed else swap.commit())
         if log.is_closed:
             return False
+        if (budget := log.disk.budget) is not None:
+            budget.charge(sum(segment.log_bytes for segment in group.segments))
         await run_in_executor(swap.sync)
         return True
 

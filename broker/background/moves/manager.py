@@ -22,6 +22,7 @@ from odradek.broker.background.moves.swap import AssignDirectories, FutureLogSwa
 from odradek.broker.background.moves.worker import MoveThrottle, MoveWorker, worker_index
 from odradek.broker.metadata.errors import MetadataError
 from odradek.broker.metadata.image import MetadataDelta, MetadataImage
+from odradek.broker.partition.durability import wait_for_disk_budget
 from odradek.broker.partition.errors import (
     FutureLogNameTooLong,
     LogDirCordoned,
@@ -114,6 +115,7 @@ class AlterLogDirsManager:
         cleaner: Paused for a partition while it moves.
         durability: Used to wait for a log's in-flight writes and flushes before the log is replaced.
         assign_directories: Commits directory assignments to the metadata log.
+        ensure_fits: Raises StorageFailure if a partition does not fit into the disk budget of a directory.
     """
 
     def __init__(
@@ -128,7 +130,9 @@ class AlterLogDirsManager:
         monotonic_ns: Callable[[], int],
         config: AlterLogDirsConfig,
         assign_directories: AssignDirectories,
+        ensure_fits: Callable[[Partition, LogDir], Awaitable[None]],
     ) -> None:
+        self._ensure_fits = ensure_fits
         self._logs = logs
         self._partitions = partitions
         self._cleaner = cleaner
@@ -283,6 +287,7 @@ class AlterLogDirsManager:
             )
         if log_dir.disk.is_stalled or log_dir.disk.is_full:
             raise log_dir.disk.unavailable_error()
+        await self._ensure_fits(partition, log_dir)
         if log_dir.may_have_checkpoint_entry(partition.tp):  # the future log must not inherit a stale recovery point
             await self._checkpoints.checkpoint_dir(log_dir)
         try:
@@ -417,6 +422,7 @@ class AlterLogDirsManager:
         """Run one step unless the move is stopped, then record its progress or schedule a retry."""
         previous_copied_bytes, previous_recovery_point = move.copier.copied_bytes, move.future_log.log.recovery_point
         try:
+            await wait_for_disk_budget(move.destination.disk)
             if not move.is_stopped:
                 await step()
             move.last_error = ""

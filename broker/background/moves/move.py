@@ -223,6 +223,8 @@ class CopyStepRunner:
                 move.partition.fail_log_dir(failure)  # the caller may have stopped waiting
             raise
         else:
+            if (budget := move.destination.disk.budget) is not None:
+                budget.charge(step.copied_bytes)
             move.copier.on_step_completed(step)
         finally:
             if not is_abandoned:

@@ -71,6 +71,7 @@ class LogDirMoveHarness:
         self.assigned: list[tuple[TopicPartition, bytes]] = []
         self.before_assigned: Callable[[], None] = lambda: None
         self.moves = AlterLogDirsManager(
+            ensure_fits=lambda partition, log_dir: asyncio.sleep(0),
             logs=self.logs,
             partitions=self.host.manager,
             cleaner=self.cleaner,

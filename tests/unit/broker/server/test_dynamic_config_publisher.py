@@ -44,6 +44,7 @@ class Harness:
             cast("Any", self.recovery),
             cast("Any", listeners),
             cast("Any", moves),
+            cast("Any", SimpleNamespace(reconfigure=lambda config: None)),
             MetricsConfig(),
             self.resource_limits,
             memory_bytes=1 << 30,

@@ -1,0 +1,348 @@
+"""Keeps each log directory within odradek.log.dir.max.bytes and odradek.log.dir.max.percent.
+
+A step is a twentieth of the budget. Whenever a step has been written to a directory, a check rolls its larger active
+segments, so that records can be deleted, compacted and uploaded in small portions. The check then frees space until
+two steps are unused: one for the appends until the next check, and one for those that arrive during that check.
+
+See docs/design/adr/0041-strict-retention-and-disk-budget.md.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import heapq
+import logging
+import os.path
+from collections.abc import Callable
+from functools import partial
+from typing import NamedTuple
+
+from odradek.broker.background.checkpoints import CheckpointScheduler
+from odradek.broker.background.dir_monitor import LogDirMonitor
+from odradek.broker.background.retention import RetentionManager
+from odradek.broker.partition.manager import PartitionManager
+from odradek.broker.partition.partition import Partition
+from odradek.broker.runtime.executors import Executors, Pool
+from odradek.broker.runtime.scheduler import Scheduler
+from odradek.broker.runtime.slicing import iter_snapshot, sliced
+from odradek.broker.runtime.stalls import unless_stalled
+from odradek.config.errors import invalid_value
+from odradek.config.views import DiskBudgetConfig
+from odradek.storage.dirs.log_dir import LogDir
+from odradek.storage.dirs.manager import LogManager
+from odradek.storage.env.disk import BUDGET_STEPS, STALL_POLL_INTERVAL_S, DiskBudget
+from odradek.storage.env.fs import DiskSpace, FileSystem
+from odradek.storage.env.log_rate_limiter import LogRateLimiter
+from odradek.storage.errors import StorageError, StorageFailure
+from odradek.storage.log import reclaim
+from odradek.storage.log.partition_log import PartitionLog
+from odradek.storage.log.reclaim import ReclaimableSegment
+from odradek.storage.log.retention import SegmentDeletion
+from odradek.storage.segment.names import CLUSTER_METADATA_TOPIC, REMOTE_INDEX_CACHE_DIR
+from odradek.storage.types import TopicPartition
+
+MIN_ROLL_BYTES = 64 * 1024
+MAX_CONCURRENT_DELETIONS = 4
+RETRY_INTERVAL_S = 1.0
+WARNING_INTERVAL_S = 60
+
+logger = logging.getLogger(__name__)
+
+
+class DirUsage(NamedTuple):
+    """The disk space that the broker uses in a log directory. The files of other programs are not included."""
+
+    partitions: list[Partition]
+    """Includes those that are being moved to the directory, which count with their full size."""
+    used_bytes: int
+    deleted_bytes: int
+    """The part of `used_bytes` that only waits for file.delete.delay.ms."""
+    compaction_bytes: int
+    """The additional space that the cleaner may need for its output."""
+    max_bytes: int
+    """The budget or, if that is less or there is none, the capacity of the volume."""
+    config: DiskBudgetConfig
+    """The settings from which `max_bytes` was derived."""
+
+    @property
+    def excess_bytes(self) -> int:
+        """The space that a check must free. It is negative while the directory is below that threshold."""
+        return self.used_bytes + self.compaction_bytes + 2 * self.max_bytes // BUDGET_STEPS - self.max_bytes
+
+    @property
+    def spare_bytes(self) -> int:
+        """The space that producers may still use. A quarter of a step is left for commits and metadata."""
+        return self.max_bytes - self.max_bytes // BUDGET_STEPS // 4 - self.compaction_bytes - self.used_bytes
+
+
+class EarlyDeletion(NamedTuple):
+    """Records that the disk budget has deleted before their retention ended."""
+
+    tp: TopicPartition
+    start_offset: int
+    end_offset: int
+    size_bytes: int
+    timestamp_ms: int
+    """The time of the newest of the records."""
+
+
+class DiskBudgetManager:
+    """Measures the log directories and frees space in those that exceed their budget.
+
+    Args:
+        config: The static config, which applies until `reconfigure`.
+        request_cleaning: Makes the log cleaner look for work.
+
+    Attributes:
+        on_early_deletion: Called after records have become unreadable.
+        request_offload: Called by each check, because a member of a cluster can evict only offloaded segments.
+    """
+
+    def __init__(
+        self,
+        *,
+        fs: FileSystem,
+        logs: LogManager,
+        partitions: PartitionManager,
+        executors: Executors,
+        dir_monitor: LogDirMonitor,
+        checkpoints: CheckpointScheduler,
+        retention: RetentionManager,
+        config: DiskBudgetConfig,
+        request_cleaning: Callable[[], None],
+    ) -> None:
+        self._fs = fs
+        self._logs = logs
+        self._partitions = partitions
+        self._executors = executors
+        self._dir_monitor = dir_monitor
+        self._checkpoints = checkpoints
+        self._retention = retention
+        self._config = self._static_config = config
+        self._request_cleaning = request_cleaning
+        self._check_requests = {log_dir: asyncio.Event() for log_dir in logs.dirs}
+        self._warnings = {log_dir: LogRateLimiter(WARNING_INTERVAL_S) for log_dir in logs.dirs}
+        self.on_early_deletion: Callable[[EarlyDeletion], None] = lambda deletion: None
+        self.request_offload: Callable[[], None] = lambda: None
+
+    async def start(self, scheduler: Scheduler) -> None:
+        """Start one job per directory, which is idle until a check is requested. Raises like `validate_percent`."""
+        if self._static_config.max_percent > 0:
+            await asyncio.gather(*map(self._dir_monitor.check, self._logs.dirs))
+            self.validate_percent(self._static_config.max_percent)
+        for log_dir in self._logs.dirs:
+            scheduler.schedule_periodic("disk-budget", 0, partial(self._check_when_requested, log_dir))
+
+    def validate_percent(self, percent: int) -> None:
+        """Raise InvalidConfig if odradek.log.dir.max.percent would leave a directory less than the minimum budget."""
+        min_bytes = self._config.min_budget_bytes
+        for log_dir, space in self._dir_monitor.disk_space.items():
+            if 0 < space.total_bytes * percent < 100 * min_bytes:
+                min_percent = -(-100 * min_bytes // space.total_bytes)
+                reason = f"must be at least {min_percent}, so that {log_dir.path} gets the minimum of {min_bytes} bytes"
+                raise invalid_value("odradek.log.dir.max.percent", percent, reason)
+
+    def reconfigure(self, config: DiskBudgetConfig) -> None:
+        """Enable, change or disable the budgets. Producers wait for the first check of a new budget."""
+        self._config = config
+        for log_dir, request in self._check_requests.items():
+            if config.max_bytes < 0 and config.max_percent < 0:
+                log_dir.disk.budget = None
+            else:
+                log_dir.disk.budget = log_dir.disk.budget or DiskBudget(request.set)
+                request.set()
+
+    # --- measuring and planning ---
+
+    async def measure(self, log_dir: LogDir, max_bytes: int | None = None) -> DirUsage:
+        """Measure a directory, whether or not it has a budget.
+
+        Args:
+            max_bytes: A budget to assume instead of the configured one.
+
+        Raises:
+            StorageFailure: The disk is stalled, or a file operation failed.
+        """
+        deleted_paths = self._logs.list_deleted_paths(log_dir)
+        paths = [os.path.join(log_dir.path, name) for name in (f"{CLUSTER_METADATA_TOPIC}-0", REMOTE_INDEX_CACHE_DIR)]
+        paths += [log.path for log in log_dir.offline_logs.values()]
+
+        def read_sizes() -> tuple[DiskSpace, int, int]:
+            measure = partial(reclaim.measure_paths, self._fs)
+            return log_dir.disk_space(), measure(deleted_paths), measure(paths)
+
+        run = partial(self._executors.run, Pool.METADATA, read_sizes, disk=log_dir.disk)
+        space, deleted_bytes, used_bytes = await unless_stalled(run, log_dir.disk)
+        config, max_bytes = self._config, self._resolve_budget(space, max_bytes)
+        partitions, compaction_bytes = [], 0
+        async for partition in sliced(iter_snapshot(self._partitions)):
+            log, future_log = partition.log, self._logs.future_logs.get(partition.tp)
+            if log.disk is log_dir.disk or (future_log is not None and future_log.log_dir is log_dir):
+                partitions.append(partition)
+                used_bytes += reclaim.estimate_disk_bytes(log)
+                compaction_bytes = max(compaction_bytes, _estimate_compaction_bytes(log, max_bytes))
+        return DirUsage(partitions, used_bytes + deleted_bytes, deleted_bytes, compaction_bytes, max_bytes, config)
+
+    def _resolve_budget(self, space: DiskSpace, max_bytes: int | None) -> int:
+        config = self._config
+        limits = [config.max_bytes, space.total_bytes * config.max_percent // 100] if max_bytes is None else [max_bytes]
+        limits.append(self._dir_monitor.get_capacity_bytes(space))  # some file systems report no size
+        return max(min([limit for limit in limits if limit > 0], default=1 << 60), config.min_budget_bytes)
+
+    async def plan(self, usage: DirUsage) -> dict[Partition, list[ReclaimableSegment]]:
+        """Select the segments that remove the excess: first local copies of remote data, then the oldest records.
+
+        Returns:
+            The segments of each log, oldest first. They free too little if the other data is protected.
+
+        Raises:
+            StorageFailure: An index could not be read.
+        """
+        wanted_bytes, min_age_ms = usage.excess_bytes - usage.deleted_bytes, usage.config.min_retention_ms
+        candidates = []
+        async for partition in sliced(usage.partitions if wanted_bytes > 0 else ()):
+            segments = reclaim.list_reclaimable(partition.log, wanted_bytes=wanted_bytes, min_age_ms=min_age_ms)
+            candidates.append([(segment, partition) for segment in segments])
+        plan: dict[Partition, list[ReclaimableSegment]] = {}
+        async for segment, partition in sliced(heapq.merge(*candidates, key=_get_deletion_order)):
+            plan.setdefault(partition, []).append(segment)
+            if (wanted_bytes := wanted_bytes - segment.size_bytes) <= 0:
+                break
+        return plan
+
+    async def ensure_fits(self, partition: Partition, destination: LogDir) -> None:
+        """Raise a transient StorageFailure if a move would fill the destination's budget with protected data."""
+        if destination.disk.budget is None:
+            return
+        usage = await self.measure(destination)
+        usage = usage._replace(
+            partitions=[*usage.partitions, partition],
+            used_bytes=usage.used_bytes + reclaim.estimate_disk_bytes(partition.log),
+        )
+        freed_bytes = sum(segment.size_bytes for segments in (await self.plan(usage)).values() for segment in segments)
+        if usage.deleted_bytes + freed_bytes < usage.excess_bytes:
+            logger.warning("move does not fit into the disk budget partition=%s to=%s", partition.tp, destination.path)
+            raise destination.disk.create_space_error(f"has no space for {partition.tp} in its disk budget")
+
+    # --- checks ---
+
+    async def _check_when_requested(self, log_dir: LogDir) -> None:
+        request = self._check_requests[log_dir]
+        await request.wait()
+        request.clear()
+        budget = log_dir.disk.budget
+        if budget is None:
+            return
+        budget.start_step()
+        try:
+            is_stuck = not log_dir.is_online or not await self._check(log_dir, budget)
+        except StorageFailure as failure:
+            self._partitions.handle_storage_failure(failure)
+            is_stuck = True
+        except Exception:  # producers must not keep waiting for the check
+            logger.exception("disk budget check failed dir=%s", log_dir.path)
+            is_stuck = True
+        budget.is_exhausted = budget.is_used_up and (is_stuck or budget.is_exhausted)
+        if log_dir.is_online and (is_stuck or budget.is_used_up):
+            await asyncio.sleep(RETRY_INTERVAL_S if is_stuck else 0)
+            request.set()
+
+    async def _check(self, log_dir: LogDir, budget: DiskBudget) -> bool:
+        """Roll segments and free space. Return False if producers have no space and nothing could be freed."""
+        usage = await self._update(log_dir, budget)
+        await self._roll_segments(usage)
+        self.request_offload()
+        has_freed = False
+        for delete in (self._has_deleted_files, self._delete_expired, self._delete_planned):
+            if usage.excess_bytes > 0 and await delete(usage):
+                await self._checkpoints.purge_now(log_dir)
+                usage, has_freed = await self._update(log_dir, budget), True
+        if has_freed or usage.spare_bytes > 0:
+            return True
+        self._request_cleaning()
+        if self._warnings[log_dir].allow(asyncio.get_running_loop().time()):
+            logger.warning(
+                "disk budget is filled with protected data, rejecting produce requests dir=%s used_bytes=%d "
+                "max_bytes=%d largest_partition=%s",
+                log_dir.path,
+                usage.used_bytes,
+                usage.max_bytes,
+                max([(each.log.size_bytes, str(each.tp)) for each in usage.partitions], default=(0, "none"))[1],
+            )
+        return False
+
+    async def _update(self, log_dir: LogDir, budget: DiskBudget) -> DirUsage:
+        written_bytes = budget.written_bytes  # the measurement may miss later appends
+        usage = await self.measure(log_dir)
+        if abs(usage.max_bytes - budget.max_bytes) > budget.step_bytes:  # the size of some file systems fluctuates
+            logger.info(
+                "disk budget dir=%s max_bytes=%d used_bytes=%d", log_dir.path, usage.max_bytes, usage.used_bytes
+            )
+        budget.update(max_bytes=usage.max_bytes, max_written_bytes=written_bytes + usage.spare_bytes)
+        return usage
+
+    async def _roll_segments(self, usage: DirUsage) -> None:
+        """Roll the larger active segments. The others total at most two steps, or MIN_ROLL_BYTES each."""
+        partitions = [each for each in usage.partitions if each.log.active_segment.size >= MIN_ROLL_BYTES]
+        min_bytes = 2 * usage.max_bytes // BUDGET_STEPS // max(len(partitions), 4)
+        async for partition in sliced(partitions):
+            log = partition.log
+            is_writable = partition.failure is None and not (log.is_closed or log.disk.is_full or log.disk.is_stalled)
+            if not is_writable or log.active_segment.size < min_bytes:
+                continue
+            try:
+                log.roll()
+            except StorageFailure as failure:
+                self._partitions.handle_storage_failure(failure)
+            except StorageError as failure:  # the log is corrupt, or its config prevents a roll
+                logger.error("cannot roll for the disk budget partition=%s reason=%s", log.tp, failure)
+            if log.config.is_compact:
+                self._request_cleaning()
+
+    async def _has_deleted_files(self, usage: DirUsage) -> bool:
+        return usage.deleted_bytes > 0
+
+    async def _delete_expired(self, usage: DirUsage) -> bool:
+        return any([await self._retention.delete_old_segments(each) async for each in sliced(usage.partitions)])
+
+    async def _delete_planned(self, usage: DirUsage) -> bool:
+        plan = iter((await self.plan(usage)).items())
+
+        async def work() -> int:
+            count = 0
+            for partition, segments in plan:
+                while self._retention.is_renaming(partition.tp) and not partition.log.disk.is_stalled:  # noqa: ASYNC110
+                    await asyncio.sleep(STALL_POLL_INTERVAL_S)
+                detach = partial(self._detach, segments[-1], usage.config)
+                count += await self._retention.delete_old_segments(partition, detach)
+            return count
+
+        return any(await asyncio.gather(*(work() for _ in range(MAX_CONCURRENT_DELETIONS))))
+
+    def _detach(self, last: ReclaimableSegment, config: DiskBudgetConfig, log: PartitionLog) -> SegmentDeletion | None:
+        if config != self._config:  # the operator may have raised the budget
+            return None
+        start_offset = log.log_start_offset
+        deletion = reclaim.detach_reclaimable(log, end_offset=last.end_offset, min_age_ms=config.min_retention_ms)
+        if deletion is not None and log.log_start_offset > start_offset:
+            self.on_early_deletion(
+                EarlyDeletion(log.tp, start_offset, log.log_start_offset, deletion.size_bytes, last.timestamp_ms)
+            )
+        return deletion
+
+
+def _get_deletion_order(candidate: tuple[ReclaimableSegment, Partition]) -> tuple[bool, int]:
+    segment, _ = candidate
+    return segment.is_only_copy, segment.timestamp_ms
+
+
+def _estimate_compaction_bytes(log: PartitionLog, max_bytes: int) -> int:
+    """Return the size of the largest group of segments that the cleaner may rewrite at once.
+
+    The result is at most a quarter of the budget, so that a large segment from before the budget does not displace all
+    other topics.
+    """
+    if not log.config.is_compact:
+        return 0
+    sizes = [segment.size for segment in log.log_segments()]
+    return min(sum(sizes), max(max_bytes // BUDGET_STEPS, *sizes), max_bytes // 4)

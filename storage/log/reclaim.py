@@ -1,0 +1,155 @@
+"""The segments that the disk budget may delete before their retention ends, and the disk space that logs use."""
+
+from __future__ import annotations
+
+import os.path
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from itertools import islice, takewhile
+from typing import NamedTuple
+
+from odradek.config.constants import LONG_MAX
+from odradek.config.views import LogConfig
+from odradek.storage.env.fs import FileSystem
+from odradek.storage.errors import StorageFailure
+from odradek.storage.log.partition_log import PartitionLog
+from odradek.storage.log.retention import (
+    MAX_SEGMENTS_PER_DECISION,
+    RetentionDecision,
+    SegmentDeletion,
+    SegmentDeletionReason,
+    apply_decision,
+)
+from odradek.storage.log.state import LogState
+from odradek.storage.log.tiering import is_locally_deletable
+from odradek.storage.segment.names import INDEX_SUFFIX, SCHEMAS_TOPIC, TIME_INDEX_SUFFIX
+from odradek.storage.segment.retention_limits import get_retention_limits
+from odradek.storage.segment.segment import LogSegment
+
+LOG_OVERHEAD_BYTES = 3 * 4096
+"""One block each for the partition directory, the topic ID and the leader epochs."""
+SEGMENT_OVERHEAD_BYTES = 3 * 4096
+"""The partly used blocks of a segment's files."""
+LOG_BYTES_PER_INDEX_BYTE = 200
+SNAPSHOT_BYTES_PER_PRODUCER = 46
+
+
+class ReclaimableSegment(NamedTuple):
+    """A segment that may be deleted together with all earlier segments of its log."""
+
+    end_offset: int
+    size_bytes: int
+    """The estimated disk space of all its files."""
+    timestamp_ms: int
+    """The time of the newest record in this segment or an earlier one."""
+    is_only_copy: bool
+    """False if the records stay readable in the remote tier."""
+
+
+def allows_early_deletion(topic: str, config: LogConfig) -> bool:
+    """Return whether the disk budget may delete a topic's records, and not only local copies of them."""
+    is_internal = topic.startswith("__") or topic == SCHEMAS_TOPIC
+    limits = get_retention_limits(config)
+    is_unlimited = limits.retention_ms in (None, LONG_MAX) and limits.retention_bytes in (None, LONG_MAX)
+    return not (is_internal or is_unlimited or "compact" in config.cleanup_policy or config.has_remote_tier)
+
+
+def list_reclaimable(log: PartitionLog, *, wanted_bytes: int, min_age_ms: int) -> list[ReclaimableSegment]:
+    """Return the oldest segments that are not protected, without changing the log. May block on index pages.
+
+    Args:
+        wanted_bytes: The list ends once the segments use this much space.
+        min_age_ms: Younger records are protected, unless the remote tier has them.
+
+    Raises:
+        StorageFailure: A file operation failed.
+        CorruptRecord: A segment is corrupt.
+    """
+
+    def collect() -> list[ReclaimableSegment]:
+        segments, size_bytes = [], 0
+        for segment in _iter_reclaimable(log._state, min_age_ms):
+            segments.append(segment)
+            if (size_bytes := size_bytes + segment.size_bytes) >= wanted_bytes:
+                break
+        return segments
+
+    return log._state.with_storage_errors("list the segments of", collect)
+
+
+def detach_reclaimable(log: PartitionLog, *, end_offset: int, min_age_ms: int) -> SegmentDeletion | None:
+    """Like `PartitionLog.delete_old_segments`, for the segments below `end_offset` that are still not protected."""
+    state = log._state
+
+    def detach() -> SegmentDeletion | None:
+        segments = takewhile(lambda segment: segment.end_offset <= end_offset, _iter_reclaimable(state, min_age_ms))
+        reasons = tuple(SegmentDeletionReason.DISK_BUDGET for _ in islice(segments, MAX_SEGMENTS_PER_DECISION))
+        return apply_decision(state, RetentionDecision(reasons, len(reasons) == len(state.segments), None))
+
+    return None if state.is_closed else state.with_storage_errors("delete segments of", detach)
+
+
+def _iter_reclaimable(state: LogState, min_age_ms: int) -> Iterator[ReclaimableSegment]:
+    is_only_copy, now_ms, newest_ms = not state.config.has_remote_tier, state.clock.now_ms(), 0
+    if state.is_closed or (is_only_copy and not allows_early_deletion(state.tp.topic, state.config)):
+        return
+    for segment in state.segments:
+        successor, end_offset = state.segments.next_segment(segment), state.segment_end_offset(segment)
+        if (successor is None and not segment.size) or _is_needed(state, segment.base_offset, end_offset):
+            return
+        timestamp_ms = segment.retention_timestamp()
+        if timestamp_ms > now_ms:  # a producer's wrong clock must not make other topics lose their records instead
+            timestamp_ms = now_ms if successor is None else successor.created_ms
+        newest_ms = max(newest_ms, timestamp_ms)
+        if is_only_copy and min_age_ms and now_ms - newest_ms < min_age_ms:
+            return
+        yield ReclaimableSegment(end_offset, _estimate_segment_bytes(state, segment), newest_ms, is_only_copy)
+
+
+def _is_needed(state: LogState, base_offset: int, end_offset: int) -> bool:
+    """Return whether a segment has pending scheduled records, an open transaction or records that await upload."""
+    if end_offset > state.consumable_end_offset:
+        return True
+    if state.config.is_cache:
+        return end_offset > state.offloaded_offset or state.needs_all_records or bool(state.outdated_offsets)
+    if state.config.has_remote_tier:
+        return not is_locally_deletable(state, base_offset, end_offset)
+    return end_offset > state.offsets.last_stable_offset
+
+
+def estimate_disk_bytes(log: PartitionLog) -> int:
+    """Estimate the disk space of a log's segments, indexes and producer snapshots, without I/O."""
+    state = log._state
+    return LOG_OVERHEAD_BYTES + sum(_estimate_segment_bytes(state, segment) for segment in state.segments.ascending())
+
+
+def _estimate_segment_bytes(state: LogState, segment: LogSegment) -> int:
+    if not (size := segment.size):
+        return 0
+    snapshot_bytes = min(len(state.producers.producers) * SNAPSHOT_BYTES_PER_PRODUCER, size)
+    return size + size // LOG_BYTES_PER_INDEX_BYTE + snapshot_bytes + SEGMENT_OVERHEAD_BYTES
+
+
+def measure_paths(fs: FileSystem, paths: Iterable[str]) -> int:
+    """Return the size of files and directory trees, except indexes, which may be sparse. May run in any thread.
+
+    Raises:
+        StorageFailure: A file operation failed. Missing paths are ignored.
+    """
+    size_bytes = 0
+    for path in paths:
+        try:
+            with suppress(FileNotFoundError):
+                if fs.is_dir(path):
+                    entries = fs.list_dir(path)
+                    size_bytes += sum(entry.size_bytes for entry in entries if not _is_index(entry.name))
+                    size_bytes += measure_paths(fs, [os.path.join(path, each.name) for each in entries if each.is_dir])
+                elif not _is_index(os.path.basename(path)):
+                    size_bytes += fs.file_size(path)
+        except OSError as error:
+            raise StorageFailure(f"cannot measure {path}: {error}", path) from error
+    return size_bytes
+
+
+def _is_index(file_name: str) -> bool:
+    return INDEX_SUFFIX in file_name or TIME_INDEX_SUFFIX in file_name
