@@ -20,6 +20,10 @@ NO_DECOMPRESSED_LIMIT = INT_MAX - 8
 """Default of max.decompressed.message.bytes, treated as unlimited."""
 _MAX_RECORD_LENGTH_BYTES = 5
 """Size of the varint before a record, which max.decompressed.message.bytes does not count."""
+STRICT_SEGMENTS = 20
+"""Strict retention divides each limit into this many segments. A log exceeds the limit by at most two of them."""
+MIN_STRICT_SEGMENT_MS = 1_000
+MIN_STRICT_SEGMENT_BYTES = 50 * 1024
 
 
 def _log_key(name: str) -> Any:
@@ -75,6 +79,7 @@ class LogConfig:
     retention_bytes: int = _log_key("retention.bytes")
     dir_max_bytes: int = _log_key("odradek.log.dir.max.bytes")
     dir_max_percent: int = _log_key("odradek.log.dir.max.percent")
+    retention_strict: bool = _log_key("retention.strict")
     # Append validation and compression.
     max_message_bytes: int = _log_key("max.message.bytes")
     max_decompressed_message_bytes: int = _log_key("max.decompressed.message.bytes")
@@ -192,6 +197,35 @@ class LogConfig:
         if self.is_compact and self.max_compaction_lag_ms > 0:
             return min(self.segment_ms, self.max_compaction_lag_ms)
         return self.segment_ms
+
+    @property
+    def has_strict_retention(self) -> bool:
+        """Whether retention.strict is set and has a limit to enforce. A mirror follows its source."""
+        has_limit = self.retention_ms >= 0 or self.retention_bytes >= 0
+        return self.retention_strict and has_limit and self.is_delete and not self.mirror_name
+
+    @property
+    def strict_segment_ms(self) -> int:
+        """The range of timestamps at which strict retention rolls a segment, or LONG_MAX.
+
+        Segments are merged only within a *period*: their largest timestamps, divided by this value, must be equal.
+        Periods are fixed, so that repeated merges delay a record's deletion by at most one of them in total.
+        """
+        if self.retention_ms < 0 or not self.has_strict_retention:
+            return LONG_MAX
+        return max(self.retention_ms // STRICT_SEGMENTS, MIN_STRICT_SEGMENT_MS)
+
+    @property
+    def strict_segment_bytes(self) -> int:
+        """The size at which strict retention rolls a segment, or LONG_MAX. A larger batch gets its own segment."""
+        if self.retention_bytes < 0 or not self.has_strict_retention:
+            return LONG_MAX
+        return max(self.retention_bytes // STRICT_SEGMENTS, MIN_STRICT_SEGMENT_BYTES)
+
+    @property
+    def max_segment_bytes(self) -> int:
+        """The size up to which segments are filled or merged."""
+        return min(self.segment_bytes, self.strict_segment_bytes)
 
     def compression_level(self, codec: str) -> int | None:
         """Return the configured compression level, or None if the codec has no levels.

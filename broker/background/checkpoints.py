@@ -12,12 +12,13 @@ from collections import defaultdict
 from collections.abc import Callable
 from functools import partial
 
+from odradek.broker.background.dir_monitor import LOW_SPACE_BYTES
 from odradek.broker.background.durability import LogFlusher
 from odradek.broker.partition.manager import PartitionManager
 from odradek.broker.runtime.executors import Executors, Pool
 from odradek.broker.runtime.scheduler import Scheduler
 from odradek.broker.runtime.slicing import TimeSlice, iter_snapshot, sliced
-from odradek.broker.runtime.stalls import PerDirJob
+from odradek.broker.runtime.stalls import PerDirJob, unless_stalled
 from odradek.config.constants import LONG_MAX
 from odradek.config.views import LogManagerConfig
 from odradek.storage.dirs.log_dir import LogDir
@@ -29,6 +30,7 @@ from odradek.storage.segment.names import (
     LOG_START_CHECKPOINT,
     RECOVERY_POINT_CHECKPOINT,
 )
+from odradek.storage.types import TopicPartition
 
 CHECKPOINT_REQUEST_POLL_INTERVAL_MS = 1_000
 """Interval between checks whether a segment roll or a log directory move has requested an early checkpoint."""
@@ -202,6 +204,17 @@ class CheckpointScheduler:
         while unlinks:
             await self._executors.run(Pool.METADATA, unlinks[0], disk=log_dir.disk)
             del unlinks[0]
+
+    async def purge_if_low(self, tp: TopicPartition) -> None:
+        """Call `purge_now` if a partition's volume is low on space. May raise StorageFailure.
+
+        This measures the space, because producers can fill a small volume between two checks of the directory monitor.
+        """
+        if (log_dir := self._logs.dir_for_partition(tp)) is not None:
+            measure = partial(self._executors.run, Pool.METADATA, log_dir.disk_space, disk=log_dir.disk)
+            space = await unless_stalled(measure, log_dir.disk)
+            if log_dir.disk.is_low or space.usable_bytes < min(LOW_SPACE_BYTES, space.total_bytes // 2):
+                await self.purge_now(log_dir)
 
     async def save_producer_times(self) -> None:
         """Save what early expiry needs after a restart. A broker that is far from its state budget writes nothing."""

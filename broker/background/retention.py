@@ -120,10 +120,14 @@ class RetentionManager:
                 self._renaming_logs.add(log)
                 await unless_stalled(partial(self._rename, log, deletion), log.disk)
                 deleted_count += deletion.segment_count
+                if partition.strict_retention is not None:
+                    await self._checkpoints.purge_if_low(log.tp)
         except StorageFailure as failure:
             self._partitions.handle_storage_failure(failure)
         except StorageError as failure:  # the log is corrupt, or its config prevents a roll
             logger.error("cannot apply retention partition=%s reason=%s", partition.tp, failure)
+        if partition.strict_retention is not None and (deleted_count or log.config.is_compact):
+            partition.strict_retention.reschedule(partition)
         return deleted_count
 
     def is_renaming(self, tp: TopicPartition) -> bool:

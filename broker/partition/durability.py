@@ -43,6 +43,7 @@ from odradek.storage.log.partition_log import PartitionLog
 _PAUSE_BACKPRESSURE: Final = "backpressure"
 _PAUSE_UNWRITTEN: Final = "unwritten appends"
 _PAUSE_LOG_REPLACEMENT: Final = "log replacement"
+_PAUSE_RETENTION: Final = "retention"
 _NO_PAUSE_REASONS: frozenset[str] = frozenset()  # shared by all partitions, since even an empty set takes 200 bytes
 BUDGET_POLL_INTERVAL_S: Final = 0.005
 MAX_EXCESS_WAIT_S: Final = 0.05
@@ -439,6 +440,14 @@ class PartitionDurability(Generic[P_contra]):
     def resume_appends(self) -> None:
         """Lift the backpressure applied by `pause_appends`."""
         self._resume(_PAUSE_BACKPRESSURE)
+
+    def pause_for_retention(self) -> None:
+        """Pause appends, because strict retention cannot delete segments as fast as they are written."""
+        self._pause(_PAUSE_RETENTION)
+
+    def resume_after_retention(self) -> None:
+        """Resume any appends paused by `pause_for_retention`."""
+        self._resume(_PAUSE_RETENTION)
 
     def begin_log_replacement(self) -> None:
         """Pause appends until `end_log_replacement`, so that the log can be replaced."""

@@ -78,6 +78,8 @@ class LogBudget:
             NotEnoughReplicas: The broker is freeing memory. All producers retry this error.
             StateBudgetExceeded: The producer or the segment does not fit.
         """
+        if log.config.retention_strict and not self._may_roll(log, principal):
+            log.skip_early_roll()  # a late deletion does less harm than a rejected batch
         last_offset = log.log_end_offset + header.last_offset_delta
         would_roll = log.would_seal_small_segment(header.size_bytes, last_offset, header.max_timestamp)
         try:
@@ -176,18 +178,20 @@ class LogBudget:
 
     def check_roll(self, log: PartitionLog, principal: str) -> None:
         """Raise StateBudgetExceeded or StateBudgetBusy if a log may not leave another small segment behind."""
+        if not self._may_roll(log, principal):
+            error, topic = self._budget.reject(SEGMENT_BYTES, principal), log.tp.topic
+            raise type(error)(f"Topic {topic} has too many small segments; check segment.ms and segment.bytes. {error}")
+
+    def _may_roll(self, log: PartitionLog, principal: str) -> bool:
         budget, limit, topic = self._budget, self.limit, log.tp.topic
         allowance = limit.maximum * SEGMENTS_FRACTION
-        if (
+        return (
             budget.available_bytes(StateKind.SEGMENTS, principal) >= SEGMENT_BYTES
             or topic in COORDINATOR_TOPICS
             or _estimate_segment_bytes(log) < GUARANTEED_SEGMENTS * SEGMENT_BYTES
             or budget.usage[StateKind.SEGMENTS].used_bytes < allowance
             or (2 * self._segment_bytes[topic] < self._largest_topic_bytes and limit.used < limit.maximum + allowance)
-        ):
-            return
-        error = budget.reject(SEGMENT_BYTES, principal)
-        raise type(error)(f"Topic {topic} has too many small segments; check segment.ms and segment.bytes. {error}")
+        )
 
     def on_rolled(self, log: PartitionLog, principal: str) -> None:
         """Count the segment that a principal's append has created."""

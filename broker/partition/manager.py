@@ -83,6 +83,7 @@ class PartitionManager:
         budget: Admits new producer ids and segments.
         hosting: Adds and removes the partitions as the metadata changes.
         failed_dirs: The directory of each log that went offline while the broker was running.
+        on_changed: Called after a partition was added, reconfigured or removed.
     """
 
     def __init__(
@@ -116,6 +117,7 @@ class PartitionManager:
         self.failed_dirs: dict[TopicPartition, LogDir] = {}
         self.topic_stats = BrokerTopicStats()
         self.find = self._hosted.get  # hot-path lookup: (topic, partition) -> Partition or None
+        self.on_changed: Callable[[Partition], None] = lambda partition: None
         self.hosting = create_hosting(self)
 
     def __iter__(self) -> Iterator[Partition]:
@@ -193,6 +195,7 @@ class PartitionManager:
         """Host a result of `create_partition`."""
         self._offline.discard(partition.tp)
         self._hosted[partition.tp] = partition
+        self.on_changed(partition)
 
     def mark_offline(self, tp: TopicPartition) -> None:
         """Report a partition that cannot be opened as offline, until `add` or `remove`."""
@@ -207,7 +210,10 @@ class PartitionManager:
         self._offline.discard(tp)
         self._leaderless_epochs.pop(tp, None)
         self.failed_dirs.pop(tp, None)
-        return self._hosted.pop(tp, None)
+        partition = self._hosted.pop(tp, None)
+        if partition is not None:
+            self.on_changed(partition)
+        return partition
 
     def reconfigure_in_steps(self, delta: MetadataDelta, image: MetadataImage) -> Iterator[None]:
         """Apply changed configs, and handle the directories that failed while `hosting` applied the same delta.
@@ -221,6 +227,7 @@ class PartitionManager:
                 partition = self._hosted.get((topic.name, index))
                 if partition is not None:
                     partition.reconfigure(config)
+                    self.on_changed(partition)
                 yield
         self._process_failed_dirs()
 

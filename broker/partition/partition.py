@@ -92,6 +92,19 @@ class DeliveryService(Protocol):
         """
 
 
+class StrictRetentionService(Protocol):
+    """The part of StrictRetention that is used through a partition."""
+
+    def on_segment_started(self, partition: Partition) -> None:
+        """Apply retention.bytes and schedule a check, after the append of a segment's first readable batch."""
+
+    def reschedule(self, partition: Partition) -> None:
+        """Schedule a check, because records were removed that may have kept later ones from expiring."""
+
+    def get_obstacle(self, partition: Partition) -> str | None:
+        """Return why the latest check found that strict retention cannot be met, or None if it can."""
+
+
 class Partition:
     """A partition with a replica on this broker.
 
@@ -123,6 +136,7 @@ class Partition:
         "log",
         "replica_count",
         "stats",
+        "strict_retention",
         "tp",
     )
 
@@ -145,6 +159,7 @@ class Partition:
         self._now_ms = now_ms
         self._on_failure = on_failure
         self._delivery_scheduler = delivery_scheduler
+        self.strict_retention: StrictRetentionService | None = None  # set by the service, while it applies
         self.leader_id = -1
         self.is_leader = False
         self.leader_epoch = -1
@@ -368,6 +383,10 @@ class Partition:
             self._after_append(result.batch, result.base_offset, end_offset)
         elif log.advance_high_watermark(end_offset) and self._waiters:
             self.wake_waiters()
+        if self.strict_retention is not None and (
+            log.active_segment.size == len(result.batch) or result.base_offset == result.log_start_offset
+        ):
+            self.strict_retention.on_segment_started(self)
         return result
 
     def _ensure_available(self, *, is_from_client: bool, acks: int) -> None:
@@ -474,6 +493,8 @@ class Partition:
         if log.increment_log_start_offset(offset):
             logger.info("records deleted partition=%s log_start_offset=%d", self.tp, log.log_start_offset)
             self.wake_waiters()
+            if self.strict_retention is not None:
+                self.strict_retention.reschedule(self)
 
     def _after_append(self, batch: Buffer, base_offset: int, end_offset: int) -> None:
         log = self.log

@@ -190,6 +190,7 @@ class ClusterMode:
         )
         self.maintenance = MaintenanceComponents(runtime=runtime, storage=storage, controller=self.controller)
         self.maintenance.disk_budget.request_offload = self.offloader.request
+        self.maintenance.strict_retention.is_clock_trusted = lambda: writer.clock_error is None
         self.remote_reader = create_remote_reader(
             runtime, storage, self.controller, context.store, self.remote_stats, context.pack_cache
         )

@@ -23,6 +23,7 @@ from odradek.broker.background.moves.manager import AlterLogDirsManager
 from odradek.broker.background.recovery import LogRecoveryManager
 from odradek.broker.background.retention import RetentionManager
 from odradek.broker.background.scrubber import LogScrubber
+from odradek.broker.background.strict_retention import StrictRetention
 from odradek.broker.metadata.bootstrap import build_bootstrap_records
 from odradek.broker.metadata.controller.base import Controller
 from odradek.broker.metadata.controller.partitions import LOCAL_REPLICAS
@@ -302,6 +303,7 @@ class MaintenanceComponents:
             checkpoints=self.checkpoints,
             is_cleaning=lambda tp: self.cleaner.is_cleaning(tp),
         )
+        self.strict_retention = StrictRetention(partitions, self.retention, self.checkpoints, clock)
         self.scrubber = LogScrubber(logs, partitions, executors, log_manager_config)
         self.cleaner = LogCleaner(
             logs=logs,
@@ -351,6 +353,7 @@ class MaintenanceComponents:
             self.checkpoints.start(scheduler)
         self.checkpoints.start_cleanup(scheduler)
         self.retention.start(scheduler)
+        self.strict_retention.start(scheduler)
         self.scrubber.start(scheduler)
         await self.log_dir_moves.start()
         if self._is_cleaner_enabled:
@@ -366,6 +369,7 @@ class MaintenanceComponents:
         await self.log_dir_moves.close()
         await self.cleaner.close()
         await self.scrubber.close()
+        await self.strict_retention.close()
 
 
 class NetworkComponents:

@@ -498,6 +498,16 @@ KEYS: tuple[ConfigKey, ...] = (
         "Whether every append is flushed to disk with fsync before it is acknowledged.",
     ),
     broker_key(
+        "odradek.log.retention.strict",
+        BOOLEAN,
+        False,
+        None,
+        HIGH,
+        "Whether segments are rolled and deleted early enough that a topic exceeds its retention time and size by at "
+        "most a tenth. This is the default for the topic config retention.strict.",
+        CLUSTER_WIDE,
+    ),
+    broker_key(
         "odradek.log.validate.on.open",
         BOOLEAN,
         True,

@@ -322,6 +322,16 @@ KEYS: tuple[ConfigKey, ...] = (
         (Synonym("max.decompressed.message.bytes"),),
     ),
     topic_key(
+        "retention.strict",
+        BOOLEAN,
+        False,
+        None,
+        "Whether retention.ms and retention.bytes are also upper bounds. If true, a record is unreadable after 1.1 "
+        "times retention.ms plus a few seconds, and a partition stays within 1.1 times retention.bytes plus a batch. "
+        "Odradek-specific: set it with kafka-configs.sh, because kafka-topics.sh does not recognize it.",
+        (Synonym("odradek.log.retention.strict"),),
+    ),
+    topic_key(
         "delivery.mode",
         STRING,
         "immediate",

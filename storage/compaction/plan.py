@@ -193,7 +193,7 @@ def create_cleaning_task(
         # A cache is rebuilt from its uploads, so its cleaned range keeps its end.
         retained_end_offset=dirty_range.first_uncleanable_offset if config.is_cache else high_watermark,
         now_ms=now_ms,
-        segment_bytes=config.segment_bytes,
+        segment_bytes=config.max_segment_bytes,
         segment_index_bytes=config.segment_index_bytes,
         index_interval_bytes=config.index_interval_bytes,
         delete_retention_ms=config.delete_retention_ms,
@@ -202,6 +202,7 @@ def create_cleaning_task(
         dedupe_buffer_bytes=cleaner_config.dedupe_buffer_size // max(cleaner_config.threads, 1),
         load_factor=cleaner_config.io_buffer_load_factor,
         io_buffer_bytes=cleaner_config.io_buffer_size // max(cleaner_config.threads, 1) // 2,
+        period_ms=config.strict_segment_ms if config.strict_segment_ms < LONG_MAX else None,
     )
 
 
@@ -211,6 +212,8 @@ class SegmentSizes(NamedTuple):
     source: SourceSegment
     index_bytes: int
     time_index_bytes: int
+    period: int = 0
+    """Segments of different periods are not merged; see `LogConfig.strict_segment_ms`."""
 
 
 def group_segments(
@@ -222,10 +225,11 @@ def group_segments(
     """
     groups: list[list[SourceSegment]] = []
     group_log_bytes = group_index_bytes = group_time_index_bytes = 0
-    for index, (source, index_size, time_index_size) in enumerate(segments):
+    for index, (source, index_size, time_index_size, period) in enumerate(segments):
         next_base_offset = segments[index + 1].source.base_offset if index + 1 < len(segments) else end_offset
         fits = (
             bool(groups)
+            and period == segments[index - 1].period
             and group_log_bytes + source.log_bytes <= segment_bytes
             and group_index_bytes + index_size <= segment_index_bytes
             and group_time_index_bytes + time_index_size <= segment_index_bytes

@@ -49,7 +49,7 @@ from odradek.storage.compaction.task import (
 from odradek.storage.env.clock import Clock
 from odradek.storage.env.fs import FileSystem
 from odradek.storage.errors import CorruptIndex, UncleanableLog
-from odradek.storage.segment.indexes import OffsetIndex
+from odradek.storage.segment.indexes import TIME_ENTRY, OffsetIndex
 from odradek.storage.segment.log_file import BatchView
 from odradek.storage.segment.names import (
     INDEX_SUFFIX,
@@ -283,8 +283,9 @@ class _Cleaner:
                 source,
                 self._index_size(source.base_offset, INDEX_SUFFIX),
                 self._index_size(source.base_offset, TIME_INDEX_SUFFIX),
+                period,
             )
-            for source in sources
+            for source, period in zip(sources, self._find_periods(sources), strict=True)
         ]
         return group_segments(
             sizes,
@@ -292,6 +293,23 @@ class _Cleaner:
             segment_index_bytes=task.segment_index_bytes,
             end_offset=self._end_offsets[sources[-1].base_offset],
         )
+
+    def _find_periods(self, sources: list[SourceSegment]) -> list[int]:
+        """Return each segment's period under strict retention. An empty segment has that of its predecessor."""
+        period_ms, period = self._task.period_ms, 0
+        periods: list[int] = []
+        for source in sources:
+            if period_ms is not None and source.log_bytes:
+                period = self._read_retention_timestamp(source.base_offset) // period_ms
+            periods.append(period)
+        return periods
+
+    def _read_retention_timestamp(self, base_offset: int) -> int:
+        timestamp = -1
+        if (size := self._index_size(base_offset, TIME_INDEX_SUFFIX)) >= TIME_ENTRY.size:
+            entries = self._fs.read_file(self._path(base_offset, TIME_INDEX_SUFFIX))
+            timestamp = TIME_ENTRY.unpack_from(entries, size - TIME_ENTRY.size)[0]
+        return timestamp if timestamp >= 0 else self._fs.mtime_ms(self._path(base_offset, LOG_SUFFIX))
 
     def _index_size(self, base_offset: int, extension: str) -> int:
         path = self._path(base_offset, extension)

@@ -59,6 +59,7 @@ class CleaningTask(NamedTuple):
     dedupe_buffer_bytes: int
     load_factor: float
     io_buffer_bytes: int
+    period_ms: int | None = None  # see LogConfig.strict_segment_ms
 
 
 class CleanedSegment(NamedTuple):

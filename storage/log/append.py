@@ -235,6 +235,17 @@ def should_roll(
     )
 
 
+def should_roll_early(state: LogState, *, size: int, timestamp: int, now_ms: int) -> bool:
+    """Return whether strict retention needs a new segment for a batch with this size and max timestamp."""
+    config, segment = state.config, state.segments.active
+    if not segment.log.size or state.skipped_roll_offset == state.offsets.log_end_offset:
+        return False
+    if segment.log.size + size > config.strict_segment_bytes:
+        return True
+    is_expired = 0 <= timestamp < now_ms - config.retention_ms  # such a batch delays no deletion
+    return not is_expired and segment.time_waited_for_roll_ms(now_ms, timestamp) > config.strict_segment_ms
+
+
 def roll(state: LogState, new_base_offset: int, *, end_offset: int | None = None) -> LogSegment:
     """Close the active segment to appends and create a new one. Blocks on file creation.
 
@@ -301,12 +312,13 @@ def _mark_unflushed(state: LogState, segment: LogSegment, end_offset: int) -> No
 class LogAppender:
     """The append path of one log."""
 
-    __slots__ = ("_config", "_disk", "_max_segment_ms", "_state")
+    __slots__ = ("_config", "_disk", "_max_segment_bytes", "_max_segment_ms", "_state")
 
     def __init__(self, state: LogState, disk: Disk) -> None:
         self._state = state
         self._disk = disk
-        self._config: LogConfig | None = None  # the config that _max_segment_ms was derived from
+        self._config: LogConfig | None = None  # the config that the next two were derived from
+        self._max_segment_bytes = 0
         self._max_segment_ms = 0
 
     def append(
@@ -350,7 +362,7 @@ class LogAppender:
         segment_size = segment.log.size
         first_timestamp = segment.rolling_timestamp
         if (
-            segment_size > segment_bytes - size
+            segment_size > self._max_segment_bytes - size
             or first_timestamp < 0
             or max_timestamp - first_timestamp > self._max_segment_ms - segment.jitter_ms
             or segment.is_index_full
@@ -506,14 +518,18 @@ class LogAppender:
         except OSError as error:
             raise StorageFailure(f"cannot apply the log config: {error}", active.log.path) from error
         self._config = config
-        self._max_segment_ms = config.max_segment_ms
+        self._max_segment_bytes = config.max_segment_bytes
+        self._max_segment_ms = min(config.max_segment_ms, config.strict_segment_ms)
 
     def _maybe_roll(self, size: int, first_offset: int, last_offset: int, max_timestamp: int) -> LogSegment:
         state = self._state
         segment = state.segments.active
         config, now_ms = state.config, state.clock.now_ms()
         try:
-            if not should_roll(
+            is_early = config.retention_strict and should_roll_early(
+                state, size=size, timestamp=max_timestamp, now_ms=now_ms
+            )
+            if not is_early and not should_roll(
                 segment, config, size=size, last_offset=last_offset, timestamp=max_timestamp, now_ms=now_ms
             ):
                 return segment

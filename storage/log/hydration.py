@@ -145,13 +145,15 @@ def _select_sources(log: PartitionLog, end_offset: int) -> list[RemoteSegment]:
     remote, size, offset = log.remote, 0, end_offset
     sources: list[RemoteSegment] = []
     assert remote is not None
-    first_offset = first_needed_offset(log)
+    first_offset, period_ms = first_needed_offset(log), log.config.strict_segment_ms
     while offset > first_offset and len(sources) < MAX_SOURCES and (source := remote.find(offset - 1)) is not None:
         size += source.size
-        is_too_large = size > log.config.segment_bytes or end_offset - source.base_offset > MAX_RELATIVE_OFFSET
+        is_too_large = size > log.config.max_segment_bytes or end_offset - source.base_offset > MAX_RELATIVE_OFFSET
         # The dirty ratio counts whole segments, so clean and dirty records do not share one.
         if sources and (is_too_large or offset == remote.cleaner_offset):
             break
+        if sources and source.max_timestamp // period_ms != sources[0].max_timestamp // period_ms:
+            break  # the cleaner's output would replace them with one remote segment
         sources.append(source)
         offset = source.base_offset
     if not sources:

@@ -368,6 +368,11 @@ class PartitionLog:
         except OSError:
             return False  # the append reports it
 
+    def skip_early_roll(self) -> None:
+        """Keep strict retention from leaving a small segment behind at the next append."""
+        if self._state.segments.active.size < SMALL_SEGMENT_BYTES:
+            self._state.skipped_roll_offset = self._offsets.log_end_offset
+
     @property
     def first_segment_base_offset(self) -> int:
         """The base offset of the oldest segment, including segments that retention has dropped from the segment list

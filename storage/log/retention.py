@@ -137,7 +137,12 @@ def find_deletable_segments(
             break
         later_bytes -= segment.size
         if not is_last and end_offset <= bounds.log_start_offset:
-            reasons.append(SegmentDeletionReason.LOG_START)
+            reason = SegmentDeletionReason.LOG_START
+            if config.retention_strict and limits.is_excess(later_bytes):  # it advances the log start offset first
+                reason = SegmentDeletionReason.SIZE
+            elif config.retention_strict and limits.is_expired(segment.retention_timestamp(), now_ms):
+                reason = SegmentDeletionReason.TIME
+            reasons.append(reason)
         elif limits.is_excess(later_bytes):
             reasons.append(SegmentDeletionReason.SIZE)
         elif limits.retention_ms is None:  # do not load the timestamp
@@ -248,7 +253,7 @@ def apply_retention(state: LogState, now_ms: int) -> SegmentDeletion | None:
     elif state.config.has_remote_tier:
         decision = _decide_local_retention(state, now_ms)
     else:
-        decision = _decide(state, state.segments.ascending(), now_ms)
+        decision = decide_retention(state, state.segments.ascending(), now_ms)
     return apply_decision(state, decision)
 
 
@@ -289,7 +294,7 @@ def _retention_bounds(state: LogState) -> RetentionBounds:
     return RetentionBounds(state.offsets.log_start_offset, state.consumable_end_offset, state.offsets.log_end_offset)
 
 
-def _decide(state: LogState, segments: Sequence[LogSegment], now_ms: int) -> RetentionDecision:
+def decide_retention(state: LogState, segments: Sequence[LogSegment], now_ms: int) -> RetentionDecision:
     """Apply retention.ms and retention.bytes to the log's last `segments`."""
     decision = find_deletable_segments(segments, _retention_bounds(state), state.config, now_ms)
     for index, reason in enumerate(decision.reasons):
@@ -299,7 +304,7 @@ def _decide(state: LogState, segments: Sequence[LogSegment], now_ms: int) -> Ret
             continue
         if not get_retention_limits(state.config).is_expired(state.fs.mtime_ms(segment.log.path), now_ms):
             if ensure_trusted(state, segments[index : len(decision.reasons)]):
-                return _decide(state, segments, now_ms)
+                return decide_retention(state, segments, now_ms)
             return RetentionDecision(decision.reasons[:index], False, None)
     _maybe_warn_future_timestamp(state, segments, decision, now_ms)
     return decision
@@ -329,6 +334,9 @@ def _decide_eviction(state: LogState, now_ms: int) -> RetentionDecision:
     config, end_offset = with_local_retention(state.config), min(state.consumable_end_offset, state.offloaded_offset)
     if state.needs_all_records:
         config = replace(config, retention_ms=-1, retention_bytes=-1)
+        is_deleted = state.offsets.log_start_offset == state.offsets.log_end_offset
+        if config.retention_strict and is_deleted and state.segments.active.size:
+            roll(state, state.offsets.log_end_offset)
     elif find_disk(state.fs, state.path).is_low:
         if state.segments.active.size >= MAX_ACTIVE_BYTES_ON_LOW_DISK:
             roll(state, state.offsets.log_end_offset)
@@ -355,7 +363,7 @@ def _expire_local_segments(state: LogState, now_ms: int) -> None:
     The segments are deleted after the new log start offset has been checkpointed.
     """
     segments = state.segments.from_offset(state.offsets.log_start_offset)
-    if count := len(_decide(state, segments, now_ms).reasons):
+    if count := len(decide_retention(state, segments, now_ms).reasons):
         advance_log_start(state, state.segment_end_offset(segments[count - 1]))
 
 

@@ -73,6 +73,7 @@ class LogState(LocalLog):
         "roll_markers",
         "saved_delivery_watermark",
         "saved_producer_times",
+        "skipped_roll_offset",
         "topic_id",
         "unsynced_files",
         "unsynced_index_offset",
@@ -116,6 +117,7 @@ class LogState(LocalLog):
         self.epochs = LeaderEpochCache(fs, path)  # updated by assign_epoch, appends, recovery and truncation
         self.delivery: DeliveryTracker | None = None  # None unless the topic uses scheduled delivery.
         self.saved_delivery_watermark = 0  # saved when scheduled delivery is disabled
+        self.skipped_roll_offset = -1  # see PartitionLog.skip_early_roll
         self.warned_segment_base_offset = -1  # the last segment that caused a future timestamp warning
         # Future logs only: the log may differ from its source from this offset on. Set by `mark_for_recopy_from`,
         # and cleared by LogCopier or when the future log becomes the current log.

@@ -67,14 +67,26 @@ def is_locally_deletable(state: LogState, base_offset: int, end_offset: int) -> 
     return True
 
 
+def measure_both_tiers(state: LogState) -> int:
+    """Return a lower bound for the size of the remote segments and the local records after them, without I/O."""
+    remote = state.remote
+    assert remote is not None
+    size = remote.size_bytes + sum(each.size for each in state.segments if each.base_offset >= remote.end_offset)
+    shared = state.segments.floor(remote.end_offset - 1)  # an offload can end inside a local segment
+    if state.config.retention_strict and shared is not None and not state.outdated_offsets:
+        copies = remote.overlapping(shared.base_offset, remote.end_offset)
+        if copies[0].base_offset <= shared.base_offset:
+            size += max(shared.size - sum(copy.size for copy in copies), 0)
+    return size
+
+
 def find_remote_retention_start(state: LogState, now_ms: int) -> int:
     """Apply total retention to the remote segments. See `PartitionLog.remote_retention_start_offset`."""
     config, remote, log_start_offset = state.config, state.remote, state.offsets.log_start_offset
     if not remote or not config.is_delete:
         return log_start_offset
-    limits, later_bytes = get_retention_limits(config), remote.size_bytes
-    if limits.retention_bytes is not None:
-        later_bytes += sum(segment.size for segment in state.segments if segment.base_offset >= remote.end_offset)
+    limits = get_retention_limits(config)
+    later_bytes = remote.size_bytes if limits.retention_bytes is None else measure_both_tiers(state)
     consumable_end_offset = state.consumable_end_offset
     for segment in islice(remote, MAX_REMOTE_SEGMENTS_PER_DECISION):
         later_bytes -= segment.size

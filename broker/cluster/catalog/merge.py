@@ -77,7 +77,7 @@ class Merge(NamedTuple):
 def max_merge_span_ms(config: LogConfig) -> int:
     """Return the largest difference between the timestamps of the segments that one merge may combine."""
     if (retention_ms := get_retention_limits(config).retention_ms) is not None:
-        return min(config.segment_ms, retention_ms // RETENTION_FRACTION)
+        return min(config.segment_ms, retention_ms // RETENTION_FRACTION, config.strict_segment_ms)
     return config.segment_ms
 
 
@@ -91,11 +91,12 @@ def plan_merges(
         overdue_ids: The segments that must leave their shared packs.
         damaged_ids: The segments that cannot be read.
     """
-    target_bytes = min(packs.LARGE_SEGMENT_BYTES, config.segment_bytes)
+    # A run can have almost twice the target size.
+    target_bytes = min(packs.LARGE_SEGMENT_BYTES, config.segment_bytes, config.strict_segment_bytes // 2)
     if (retention_bytes := get_retention_limits(config).retention_bytes) is not None:
         target_bytes = min(target_bytes, retention_bytes // RETENTION_FRACTION)
     merges = []
-    for run in _find_runs(segments, target_bytes, max_merge_span_ms(config), damaged_ids):
+    for run in _find_runs(segments, target_bytes, config, damaged_ids):
         if any(segment.segment_id in overdue_ids for segment in run):
             merges.append(Merge(run, needs_own_pack=True))
         elif config.is_compact:
@@ -108,8 +109,9 @@ def plan_merges(
 
 
 def _find_runs(
-    segments: Iterable[RemoteSegment], target_bytes: int, max_span_ms: int, damaged_ids: Collection[bytes]
+    segments: Iterable[RemoteSegment], target_bytes: int, config: LogConfig, damaged_ids: Collection[bytes]
 ) -> Iterator[list[RemoteSegment]]:
+    max_span_ms, period_ms = max_merge_span_ms(config), config.strict_segment_ms
     run: list[RemoteSegment] = []
     # A segment expires only after all earlier ones, so what counts is the largest timestamp so far.
     size = timestamp = first_timestamp = 0
@@ -121,6 +123,7 @@ def _find_runs(
             segment.base_offset != run[-1].end_offset
             or max(size, segment.size) >= target_bytes
             or timestamp - first_timestamp > max_span_ms
+            or timestamp // period_ms != first_timestamp // period_ms
             or len(run) == MAX_RUN_SEGMENTS
             or segment.end_offset - run[0].base_offset > MAX_RELATIVE_OFFSET  # possible after compaction
         ):

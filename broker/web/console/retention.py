@@ -47,7 +47,8 @@ class RetentionPolicy(NamedTuple):
     """None unless the topic is compacted."""
     delete_retention_ms: int = 0
     merge_span_ms: int = 0
-    """In a cluster, the range of timestamps whose remote segments may be merged into one."""
+    """In a cluster or with strict retention, the range of timestamps whose segments may be merged into one."""
+    is_strict: bool = False
 
     @property
     def limits(self) -> RetentionLimits:
@@ -158,7 +159,8 @@ def _add_times(facts: Forecast, newest_ms: int, policy: RetentionPolicy, now_ms:
     if limits.retention_ms is not None:
         earliest.append(limits.expiry_ms(newest_ms))
         expected["time"] = limits.expiry_ms(expected_newest_ms)
-        if policy.min_compaction_lag_ms is None:  # compaction can merge the segment with newer ones again and again
+        # Otherwise compaction can merge the segment with newer ones again and again.
+        if policy.min_compaction_lag_ms is None or policy.is_strict:
             latest.append(limits.expiry_ms(latest_newest_ms + policy.merge_span_ms))
     if facts.bytes_until_deletion is not None:
         due_ms = newest_ms if facts.is_pending else now_ms

@@ -108,6 +108,7 @@ class _ControlledBroker(Broker):
             if partition.is_leader and config.is_compact and config.min_compaction_lag_ms:
                 partition.log.roll()  # a new record would otherwise protect the old ones in its segment
             await self._storage.delivery_scheduler.catch_up(partition)
+        await self._maintenance.strict_retention.run_due()
 
     async def compact(self, topic: str) -> None:
         """Compact the partitions of a topic that this broker leads, including their active segments."""

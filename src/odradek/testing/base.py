@@ -358,7 +358,8 @@ class EmbeddedKafka(ABC):
         """Move the wall clock of all brokers forward. It keeps running, and stays ahead across restarts.
 
         Before the call returns, due scheduled records are delivered, timed-out transactions are aborted, and expired
-        offsets and producers are removed. Connections, group sessions and the clocks of clients are not affected.
+        offsets and producers are removed. So are the expired records of topics with strict retention. Connections,
+        group sessions and the clocks of clients are not affected.
 
         Args:
             duration: A timedelta, or a number of seconds.

@@ -163,6 +163,7 @@ FIELD_CASES = (
     numeric_field("delete_retention_ms", "delete.retention.ms", "log.cleaner.delete.retention.ms", DAY_MS, -1),
     numeric_field("min_insync_replicas", "min.insync.replicas", "min.insync.replicas", 1, 0),
     boolean_field("unclean_leader_election_enable", "unclean.leader.election.enable", "unclean.leader.election.enable"),
+    boolean_field("retention_strict", "retention.strict", "odradek.log.retention.strict"),
     boolean_field("remote_storage_enable", "remote.storage.enable"),
     boolean_field("remote_log_copy_disable", "remote.log.copy.disable"),
     boolean_field("remote_log_delete_on_disable", "remote.log.delete.on.disable"),

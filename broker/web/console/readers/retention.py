@@ -8,6 +8,7 @@ from functools import partial
 from itertools import chain, islice
 from typing import Literal, NamedTuple
 
+from odradek.broker.background.strict_retention import MAX_SLEEP_MS
 from odradek.broker.monitoring.components import MonitoredComponents
 from odradek.broker.runtime.executors import Pool
 from odradek.broker.runtime.slicing import sliced
@@ -58,6 +59,8 @@ class RetentionDetail(NamedTuple):
     """None if no offset was requested, or the log does not contain it."""
     local_copy: Forecast | None
     """With tiered storage, when the record leaves the broker's disk, provided that it has been uploaded by then."""
+    obstacle: str | None = None
+    """Why strict retention cannot be met."""
 
 
 async def read_retention(
@@ -104,7 +107,8 @@ async def read_retention(
     is_tiered = config.remote_storage_enable and not config.is_cache
     if is_tiered and not config.remote_log_copy_disable and offset is not None and offset >= local[0].base_offset:
         at = find_segment(local, offset)
-        [local_copy] = await predict(local, range(at, at + 1), _build_policy(components, with_local_retention(config)))
+        local_policy = policy._replace(**get_retention_limits(with_local_retention(config))._asdict())
+        [local_copy] = await predict(local, range(at, at + 1), local_policy)
     return RetentionDetail(
         storage="cluster" if config.is_cache else "tiered" if is_tiered else "local",
         policy=policy,
@@ -118,6 +122,7 @@ async def read_retention(
         segments=tuple(forecasts),
         record=None if position is None else forecasts[position - shown.start],
         local_copy=local_copy,
+        obstacle=None if partition.strict_retention is None else partition.strict_retention.get_obstacle(partition),
     )
 
 
@@ -154,7 +159,7 @@ class _SegmentList:
             tail.pop()
         if self._log.config.is_cache:  # the next offload turns these records into remote segments
             interval_ms = self._components.get_static_config("odradek.cluster.offload.interval.ms")
-            offload_ms = self._components.clock.now_ms() + interval_ms
+            offload_ms = self._components.clock.now_ms() + min(interval_ms, self._log.config.strict_segment_ms)
             tail = [_cut(row, remote_end_offset)._replace(roll_timestamp_ms=offload_ms) for row in tail]
         return self.remote + tail
 
@@ -178,7 +183,9 @@ class _SegmentList:
                     local[at] = local[at]._replace(largest_timestamp_ms=timestamp_ms)
         if self._first_ms < 0:  # use an upper bound
             self._first_ms = local[-1].largest_timestamp_ms or self._components.clock.now_ms()
-        roll_ms = self._first_ms + log.config.max_segment_ms - self._sources[-1].jitter_ms
+        roll_ms = self._first_ms + min(
+            log.config.max_segment_ms - self._sources[-1].jitter_ms, log.config.strict_segment_ms
+        )
         local[-1] = local[-1]._replace(roll_timestamp_ms=roll_ms)
 
     def estimate_write_rate(self, now_ms: int) -> float:
@@ -216,15 +223,20 @@ def _build_policy(components: MonitoredComponents, config: LogConfig) -> Retenti
         merge_span_ms = max_merge_span_ms(config)
     elif config.remote_storage_enable:  # one run uploads the rolled segment, and the next deletes it
         check_delay_ms += 2 * get("remote.log.manager.task.interval.ms")
+    if config.has_strict_retention:
+        check_delay_ms = MAX_SLEEP_MS
+        if config.is_compact and limits.retention_ms is not None:
+            merge_span_ms = config.strict_segment_ms
     return RetentionPolicy(
         retention_ms=limits.retention_ms,
         retention_bytes=limits.retention_bytes,
-        segment_ms=config.max_segment_ms,
-        segment_bytes=config.segment_bytes,
+        segment_ms=min(config.max_segment_ms, config.strict_segment_ms),
+        segment_bytes=config.max_segment_bytes,
         check_delay_ms=check_delay_ms,
         min_compaction_lag_ms=config.min_compaction_lag_ms if config.is_compact else None,
         delete_retention_ms=config.delete_retention_ms,
         merge_span_ms=merge_span_ms,
+        is_strict=config.has_strict_retention,
     )
 
 
