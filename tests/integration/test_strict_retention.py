@@ -74,7 +74,7 @@ def test_time_limit(embedded: EmbeddedKafka, unique: str, retention_ms: int, con
     written = []
     for step in range(20):
         written.append(write(embedded, unique))
-        if step == 8 and config:
+        if step == 8 and ("local.retention.ms" in config or isinstance(embedded, EmbeddedCluster)):
             reopen(embedded, unique)
         if step == 9 and "cleanup.policy" in config:
             embedded.run_compaction(unique)

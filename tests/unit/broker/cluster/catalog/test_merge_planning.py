@@ -52,3 +52,12 @@ def test_gaps_and_imported_segments_are_not_merged() -> None:
     assert len(plan_merges(segments, LogConfig(), (), ())) == 1
     assert not plan_merges(segments[:8] + segments[9:], LogConfig(), (), ())
     assert not plan_merges([*segments[:8], segments[8]._replace(pack_key=None), *segments[9:]], LogConfig(), (), ())
+
+
+def test_repeated_merges_stay_within_a_twentieth_of_strict_retention() -> None:
+    config = LogConfig(retention_strict=True, retention_ms=800_000)
+    remote, _ = simulate(config, 200, lambda: 100, step_ms=1000)
+    merges = plan_merges(remote, config, {segment.segment_id for segment in remote}, ())
+    assert 16 <= max(merge.inputs[-1].end_offset - merge.inputs[0].base_offset for merge in merges) <= 40
+    remote, _ = simulate(LogConfig(retention_strict=True, retention_bytes=20 * MIB), 20, lambda: 400_000)
+    assert 400_000 < max(segment.size for segment in remote) <= MIB

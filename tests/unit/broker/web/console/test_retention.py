@@ -6,6 +6,7 @@ import random
 from dataclasses import replace
 from itertools import pairwise
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -232,3 +233,14 @@ async def test_page_handles_extreme_input(tmp_path: Path) -> None:
     for query in ("offset=-1", "offset=" + "9" * 20, "partition=1"):
         with pytest.raises(HttpError):
             await simulation.render(query)
+
+
+@pytest.mark.parametrize("policy", ["delete", "compact,delete"])
+async def test_strict_retention_bounds_the_worst_case_and_shows_its_obstacle(tmp_path: Path, policy: str) -> None:
+    settings = {"retention_ms": 100 * SECOND, "cleanup_policy": frozenset(policy.split(","))}
+    simulation = Simulation(tmp_path, retention_strict=True, **settings)
+    simulation.write()
+    latest_ms = (await simulation.predict(0)).latest_ms
+    assert simulation.run_until_deleted(0, is_writing=True) <= latest_ms <= NOW_MS + 112 * SECOND
+    simulation.partition.strict_retention = SimpleNamespace(get_obstacle=lambda _: "the reason")
+    assert "the reason" in await simulation.render(f"offset={simulation.log.log_end_offset - 1}")
