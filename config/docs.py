@@ -55,7 +55,8 @@ These keys affect the broker's behaviour. Kafka's other keys are accepted but [h
 See [Configure the broker](../how-to/configure.md) for how to set them.
 
 Names and defaults follow Apache Kafka 4.4, except that an unconfigured broker listens on `127.0.0.1:9092` and stores
-data in `./data`. The `odradek.*` and `delivery.*` keys are specific to Odradek. A broker key marked *dynamic* can be
+data in `./data`. The `odradek.*`, `delivery.*` and `retention.strict` keys are specific to Odradek.
+A broker key marked *dynamic* can be
 changed without a restart.
 """
 

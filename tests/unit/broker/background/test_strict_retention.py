@@ -96,7 +96,7 @@ async def test_producers_wait_for_deletions_which_free_a_low_volume(
         harness.write(1_000_000)
     await asyncio.wait_for(harness.partition.durability.wait_for_append_capacity(), 60)
     assert harness.log.segment_count == 2
-    assert any(Path(harness.log.path).glob("*.deleted")) != is_low
+    assert any(entry.name.endswith(".deleted") for entry in harness.log.fs.list_dir(harness.log.path)) != is_low
 
 
 async def test_out_of_order_record_expires_with_the_newest_one_before_it(harness: Harness) -> None:
