@@ -143,13 +143,17 @@ class StrictRetention:
             decision = self._decide(partition)
             self._schedule(tp, decision.due_ms)
             self._report(partition, decision.obstacle)
-            if decision.start_offset > partition.log.log_start_offset:
+            if not partition.log.config.is_cache:
+                if partition.log.increment_log_start_offset(decision.start_offset):
+                    partition.wake_waiters()
+                    self._queue_deletion(partition)
+            elif decision.start_offset > partition.log.log_start_offset:
                 offsets[partition] = decision.start_offset
-                if len(offsets) == MAX_PARTITIONS_PER_COMMIT or not partition.log.config.is_cache:
-                    await self._advance_log_starts(offsets)
+                if len(offsets) == MAX_PARTITIONS_PER_COMMIT:
+                    await self._commit_log_starts(offsets)
                     offsets = {}
         if offsets:
-            await self._advance_log_starts(offsets)
+            await self._commit_log_starts(offsets)
         self._next_due_ms = min(self._due_ms.values(), default=LONG_MAX)
 
     def _decide(self, partition: Partition) -> StrictDecision:
@@ -178,16 +182,19 @@ class StrictRetention:
             self._logged.add((tp, obstacle))
             logger.warning("strict retention cannot be met partition=%s reason=%s", tp, obstacle.value)
 
-    async def _advance_log_starts(self, offsets: dict[Partition, int]) -> None:
+    async def _commit_log_starts(self, offsets: dict[Partition, int]) -> None:
         advanced = set(await self._partitions.hosting.advance_log_starts(offsets, COMMIT_TIMEOUT_S))
         for partition in offsets:
             if partition in advanced:
-                if not self._expired and not self._is_closed:
-                    self._tasks.spawn("deletion", self._delete_expired())
-                self._expired[partition] = None
+                self._queue_deletion(partition)
             elif partition.strict_retention is not None:
                 self._report(partition, Obstacle.DATABASE if partition.is_leader else None)
                 self.reschedule(partition)
+
+    def _queue_deletion(self, partition: Partition) -> None:
+        if not self._expired and not self._is_closed:
+            self._tasks.spawn("deletion", self._delete_expired())
+        self._expired[partition] = None
 
     async def _delete_expired(self) -> None:
         try:

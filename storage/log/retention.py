@@ -275,9 +275,10 @@ def apply_decision(state: LogState, decision: RetentionDecision) -> SegmentDelet
     for segment, reason in zip(deletable_segments, decision.reasons, strict=True):
         state.stats.record_segment_deletion(reason.value, segment.size)
     deletion = detach_segments(state, deletable_segments)
+    is_frequent = state.config.retention_strict and SegmentDeletionReason.SIZE in decision.reasons
     logger.log(
         # The broker reports the frequent deletions of the disk budget per topic.
-        logging.DEBUG if SegmentDeletionReason.DISK_BUDGET in decision.reasons else logging.INFO,
+        logging.DEBUG if is_frequent or SegmentDeletionReason.DISK_BUDGET in decision.reasons else logging.INFO,
         "segments expired partition=%s count=%d reasons=%s log_start_offset=%d%s",
         state.tp,
         count,

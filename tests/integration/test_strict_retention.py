@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 from confluent_kafka import Consumer, Producer, TopicPartition
 from confluent_kafka.admin import AdminClient, AlterConfigOpType, ConfigEntry, ConfigResource
+from kafka import KafkaAdminClient
 
 from odradek.testing import EmbeddedBroker, EmbeddedCluster, EmbeddedKafka, Record
 from tests.support.clients.raw_client import eventually
@@ -17,6 +18,7 @@ TIMEOUT_S = 60
 HOUR_MS = 3_600_000
 DAY_MS = 24 * HOUR_MS
 MIB = 1 << 20
+TIERED = {"remote.storage.enable": True}
 CONFIG = {"odradek.log.retention.strict": True, "log.initial.task.delay.ms": DAY_MS, "log.segment.delete.delay.ms": 0}
 
 
@@ -53,9 +55,6 @@ def measure_local_log(embedded: EmbeddedBroker, topic: str) -> int:
         return sum(path.stat().st_size for path in Path(embedded.data_dir, f"{topic}-0").glob("*.log*"))
     except FileNotFoundError:
         return measure_local_log(embedded, topic)
-
-
-TIERED = {"remote.storage.enable": True}
 
 
 @pytest.mark.parametrize(
@@ -131,3 +130,20 @@ def test_deadlines_survive_a_crash(embedded: EmbeddedKafka, unique: str):
         embedded.start()
     embedded.advance_clock(1201)
     assert len(embedded.read(unique)) == 1
+
+
+def test_deadlines_survive_a_move_between_directories(tmp_path: Path):
+    directories = [tmp_path / "a", tmp_path / "b"]
+    config = {**CONFIG, "log.dirs": ",".join(map(str, directories)), "log.retention.ms": HOUR_MS, "node.id": 1}
+    with EmbeddedBroker(config, topics=["t"], in_process=True) as broker:
+        for _ in range(2):
+            write(broker, "t")
+            broker.advance_clock(1201)
+        [destination] = [each for each in directories if not (each / "t-0").exists()]
+        with closing(KafkaAdminClient(bootstrap_servers=broker.bootstrap_servers)) as admin:
+            admin.alter_replica_log_dirs({("t", 0, 1): str(destination)})
+        eventually((destination / "t-0").exists)
+        write(broker, "t")
+        for expected in (2, 1, 0):
+            broker.advance_clock(1201)
+            assert len(broker.read("t")) == expected
