@@ -16,6 +16,7 @@ from odradek.config.builders import (
     build_broker_config,
     build_cleaner_config,
     build_cluster_config,
+    build_disk_budget_config,
     build_group_coordinator_config,
     build_http_security_config,
     build_log_manager_config,
@@ -56,8 +57,7 @@ See [Configure the broker](../how-to/configure.md) for how to set them.
 
 Names and defaults follow Apache Kafka 4.4, except that an unconfigured broker listens on `127.0.0.1:9092` and stores
 data in `./data`. The `odradek.*`, `delivery.*` and `retention.strict` keys are specific to Odradek.
-A broker key marked *dynamic* can be
-changed without a restart.
+A broker key marked *dynamic* can be changed without a restart.
 """
 
 _NO_EFFECT_INTRODUCTION = """\
@@ -111,6 +111,7 @@ def find_implemented_keys() -> set[tuple[str, str]]:
     for build in (
         build_broker_config,
         build_log_manager_config,
+        build_disk_budget_config,
         build_cleaner_config,
         build_cluster_config,
         build_metrics_config,

@@ -48,7 +48,12 @@ def boolean_field(field: str, topic_key: str | None, *broker_keys: str, default:
     return FieldCase(field, topic_key, tuple((key, 1) for key in broker_keys), default, texts, ("yes", "", "1"))
 
 
+DISK_BUDGET = (
+    FieldCase("dir_max_bytes", None, (("odradek.log.dir.max.bytes", 1),), -1, ("1000000000",) * 4, ("0", "1000")),
+    FieldCase("dir_max_percent", None, (("odradek.log.dir.max.percent", 1),), -1, ("80",) * 4, ("0", "101")),
+)
 FIELD_CASES = (
+    *DISK_BUDGET,
     numeric_field("segment_bytes", "segment.bytes", "log.segment.bytes", 1_073_741_824, 1_048_575, INT_MAX + 1),
     numeric_field(
         "segment_ms", "segment.ms", (("log.roll.ms", 1), ("log.roll.hours", HOUR_MS)), 7 * DAY_MS, 0, LONG_MAX + 1
@@ -200,7 +205,7 @@ FIELD_CASES = (
 )
 WITH_TOPIC_KEY = [source for source in FIELD_CASES if source.topic_key is not None]
 INHERITED = [source for source in WITH_TOPIC_KEY if source.broker_keys]
-BROKER_ONLY = [source for source in FIELD_CASES if source.topic_key is None]
+BROKER_ONLY = [source for source in FIELD_CASES if source.topic_key is None and source not in DISK_BUDGET]
 
 
 def by_field(source: FieldCase) -> str:
@@ -315,6 +320,16 @@ def test_only_primary_synonym_is_dynamic(source: FieldCase) -> None:
         for name in others:
             with pytest.raises(InvalidConfig, match="Cannot update these configs dynamically"):
                 validate_broker_configs({name: "5"}, resolver(), is_default=is_default)
+
+
+@pytest.mark.parametrize("source", DISK_BUDGET, ids=by_field)
+def test_disk_budget_is_dynamic(source: FieldCase) -> None:
+    [(name, _)] = source.broker_keys
+    stored = validate_broker_configs({name: source.samples[0]}, resolver(), is_default=True)
+    assert resolve_field(source, resolver(default=stored)) == int(source.samples[0])
+    for text in source.invalid_values:
+        with pytest.raises(InvalidConfig, match=name):
+            validate_broker_configs({name: text}, resolver(), is_default=True)
 
 
 @pytest.mark.parametrize("source", BROKER_ONLY, ids=by_field)

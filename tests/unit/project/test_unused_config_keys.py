@@ -25,6 +25,7 @@ CONFIG_CLASSES = (
     "LogConfig",
     "CleanerConfig",
     "LogManagerConfig",
+    "DiskBudgetConfig",
     "AlterLogDirsConfig",
     "NetworkConfig",
     "ConnectionLimits",
@@ -38,6 +39,8 @@ CONFIG_CLASSES = (
 # Fields that are read only through methods of their config class.
 READ_VIA_METHODS = {f"compression_{codec}_level" for codec in ("gzip", "lz4", "zstd")} | {
     "delivery_mode",
+    "dir_max_bytes",
+    "dir_max_percent",
     "max_decompressed_batch_bytes",
     "max_request_bytes",
     "mirror_promotion_epoch",
