@@ -23,6 +23,10 @@ services:
       KAFKA_ODRADEK_SCHEMA_REGISTRY_LISTENER: 0.0.0.0:8081
       # Anyone who can reach the console may read records and delete topics, as on the Kafka port.
       KAFKA_ODRADEK_HTTP_DATA_ACCESS: open
+      # "true" deletes records soon after their retention ends, without waiting for a full segment.
+      KAFKA_ODRADEK_LOG_RETENTION_STRICT: "false"
+      # A disk budget, such as "10000000000", deletes the oldest records early instead of filling the disk.
+      KAFKA_ODRADEK_LOG_DIR_MAX_BYTES: "-1"
     volumes:
       - data:/var/lib/kafka/data
     # Shorter interval than the image's health check, so that dependent services start sooner.

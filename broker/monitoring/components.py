@@ -13,15 +13,12 @@ from odradek.broker.api.fetch.sessions import FetchSessionCache
 from odradek.broker.api.telemetry.store import ClientMetricsStore
 from odradek.broker.background.cleaner.log_cleaner import LogCleaner
 from odradek.broker.background.dir_monitor import LogDirMonitor
+from odradek.broker.background.disk_budget import DiskBudgetManager, EarlyDeletion
 from odradek.broker.background.durability import DurabilityManager, FsyncMetrics
 from odradek.broker.background.moves.manager import AlterLogDirsManager
 from odradek.broker.background.recovery import LogRecoveryManager
 from odradek.broker.background.retention import RetentionManager
-from odradek.broker.coordinator.group.coordinator import GroupCoordinator
-from odradek.broker.coordinator.runtime.base import Coordinator
-from odradek.broker.coordinator.share.coordinator import ShareCoordinator
-from odradek.broker.coordinator.transaction.coordinator import TransactionCoordinator
-from odradek.broker.metadata.image import MetadataImage
+from odradek.broker.monitoring.coordinators import Coordinators
 from odradek.broker.monitoring.health_history import HealthHistory
 from odradek.broker.monitoring.lag.history import LagHistory
 from odradek.broker.monitoring.lag.monitor import LagMonitor
@@ -32,7 +29,6 @@ from odradek.broker.monitoring.sampler import TrafficSampler
 from odradek.broker.network.socket_server import SocketServer
 from odradek.broker.partition.delivery import DeliveryScheduler
 from odradek.broker.partition.manager import PartitionManager
-from odradek.broker.partition.transactions import TransactionVerifier
 from odradek.broker.quota.clients import ClientQuotas
 from odradek.broker.quota.connections import ConnectionRateQuotas
 from odradek.broker.runtime.executors import Executors
@@ -55,6 +51,7 @@ if TYPE_CHECKING:
     from odradek.broker.mirror.manager import MirrorManager
     from odradek.broker.mirror.mirror import Mirror
     from odradek.broker.monitoring.cluster import ClusterMonitor
+    from odradek.broker.monitoring.early_deletions import EarlyDeletionReporter, TopicLoss
     from odradek.broker.monitoring.remote import RemoteProblem, RemoteTierMonitor
     from odradek.broker.remote.timestamps import RemoteTimestampSearch
     from odradek.broker.schemas.interfaces import SchemaServices
@@ -65,20 +62,6 @@ MAX_CONSOLE_DISK_READERS = 3
 """Per log directory. This leaves most threads of its READ pool to clients."""
 LARGE_BROKER_SIZE = 2_000
 """In partitions plus committed offsets."""
-
-
-class Coordinators(Protocol):
-    """The running coordinators and the metadata they have applied."""
-
-    groups: GroupCoordinator
-    transactions: TransactionCoordinator
-    share_state: ShareCoordinator
-    all: tuple[Coordinator[Any], ...]
-    verifier: TransactionVerifier
-
-    @property
-    def image(self) -> MetadataImage:
-        """The committed metadata image."""
 
 
 class ListenerSecurity(NamedTuple):
@@ -134,6 +117,7 @@ class MonitoredComponents:
     recovery: LogRecoveryManager
     durability: DurabilityManager
     retention: RetentionManager
+    disk_budget: DiskBudgetManager
     cleaner: LogCleaner
     log_dir_moves: AlterLogDirsManager
     log_manager: LogManager
@@ -178,6 +162,7 @@ class MonitoredComponents:
         self.recent_logs = RecentLogHandler()
         self.console_tasks = TaskOwner("console")  # work that outlives the request that started it
         self.health_history = HealthHistory()
+        self.early_deletions: EarlyDeletionReporter | None = None  # created on first use
         self.request_errors = RequestErrorLog(self.clock.now_ms)
         self.console_readers = asyncio.Semaphore(MAX_CONSOLE_READERS)
         self.console_disk_readers: dict[str, asyncio.Semaphore] = defaultdict(
@@ -190,6 +175,18 @@ class MonitoredComponents:
         self.lag_monitor = LagMonitor(
             self.partitions, self.executors, self.clock, self.remote_timestamps, peers=self.peer_offsets
         )
+
+    def report_early_deletion(self, deletion: EarlyDeletion) -> None:
+        """Log `deletion`, and add it to the metrics and the console."""
+        if self.early_deletions is None:
+            from odradek.broker.monitoring.early_deletions import EarlyDeletionReporter
+
+            self.early_deletions = EarlyDeletionReporter(self.clock, self.get_coordinators)
+        self.early_deletions.record(deletion)
+
+    def list_early_deletions(self) -> list[tuple[str, TopicLoss]]:
+        """Return the topics that have lost records to the disk budget since startup."""
+        return [] if self.early_deletions is None else self.early_deletions.list_losses()
 
     def list_allowed_hosts(self) -> list[str]:
         """Return the host names by which HTTP clients may address this broker, besides localhost."""

@@ -30,7 +30,7 @@ def describe_storage_problems(components: MonitoredComponents) -> list[str]:
     problems = [
         str(log_dir.disk.unavailable_error()) if log_dir.is_online else f"Log directory {log_dir.path} is offline."
         for log_dir in components.log_manager.dirs
-        if not log_dir.is_online or log_dir.disk.is_overdue or log_dir.disk.is_full
+        if not log_dir.is_online or log_dir.disk.is_overdue or log_dir.disk.is_out_of_space
     ]
     damaged = [tp for tp in find_damaged_partitions(components) if not components.log_manager.is_recovery_postponed(tp)]
     if damaged:

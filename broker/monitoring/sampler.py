@@ -19,6 +19,8 @@ from odradek.broker.runtime.slicing import sliced
 SAMPLE_INTERVAL_MS = 5_000
 MAX_SAMPLES = 120
 """Ten minutes of history."""
+WRITE_WINDOW_NS = 300 * 10**9
+"""The write rates of the disk forecast cover between one and two such periods."""
 STALL_THRESHOLD_SECONDS = 0.25
 """An event loop delay longer than this counts as a stall, because every client notices it."""
 
@@ -50,6 +52,11 @@ _ZERO_COUNTERS: _TopicCounters = (0, 0, 0)
 _ZERO_RATES = TopicRates()
 
 
+class _WriteMark(NamedTuple):
+    time_ns: int
+    bytes_in: int
+
+
 class _CumulativeCounts(NamedTuple):
     requests: int = 0
     errors: int = 0
@@ -77,16 +84,29 @@ class TrafficSampler:
         self._topic_counters: dict[str, _TopicCounters] = {}  # only topics that have had traffic
         self._totals = _CumulativeCounts()
         self._topic_rates: dict[str, TopicRates] = {}  # only topics with traffic in the last interval
+        self._write_marks: dict[str, tuple[_WriteMark, _WriteMark]] = {}  # only topics with recent writes
 
     def topic_rates(self, topic: str) -> TopicRates | None:
         """Return a topic's rates over the last interval, or None before the first sample."""
         return self._topic_rates.get(topic, _ZERO_RATES) if self.history else None
 
+    def get_write_rate(self, topic: str) -> float:
+        """Return the bytes per second that `topic` has received recently or, without sampling, since startup."""
+        start, stats = self._get_write_marks(topic)[0], self._traffic.topics.get(topic)
+        elapsed_seconds = max((self._monotonic_ns() - start.time_ns) / 1e9, 1)
+        return 0 if stats is None else max(stats.bytes_in - start.bytes_in, 0) / elapsed_seconds
+
+    def _get_write_marks(self, topic: str) -> tuple[_WriteMark, _WriteMark]:
+        """Return the start of the period that a topic's write rate covers, and the next start."""
+        _, bytes_in, _ = self._topic_counters.get(topic, _ZERO_COUNTERS)
+        last_sample = _WriteMark(self._last_sample_ns, bytes_in)
+        return self._write_marks.get(topic, (last_sample, last_sample))
+
     async def take_sample(self) -> None:
         """Compute the rates since the previous sample and append them to the history."""
         now_ns = self._monotonic_ns()
         elapsed_seconds = max((now_ns - self._last_sample_ns) / 1e9, 1e-3)
-        self._last_sample_ns = now_ns
+        write_marks: dict[str, tuple[_WriteMark, _WriteMark]] = {}
         counters_by_topic: dict[str, _TopicCounters] = {}
         rates_by_topic: dict[str, TopicRates] = {}
         async for name, stats in sliced(tuple(self._traffic.topics.items())):
@@ -95,6 +115,12 @@ class TrafficSampler:
                 continue
             counters_by_topic[name] = counters
             previous_counters = self._topic_counters.get(name, _ZERO_COUNTERS)
+            if counters != previous_counters or name in self._write_marks:
+                start, next_start = self._get_write_marks(name)
+                if now_ns - next_start.time_ns >= WRITE_WINDOW_NS:
+                    start, next_start = next_start, _WriteMark(now_ns, stats.bytes_in)
+                if start.bytes_in < stats.bytes_in:
+                    write_marks[name] = start, next_start
             if counters != previous_counters:
                 # The counters of a recreated topic restart at zero, so the difference can be negative.
                 rates_by_topic[name] = TopicRates(
@@ -104,6 +130,7 @@ class TrafficSampler:
                     )
                 )
         self._topic_counters, self._topic_rates = counters_by_topic, rates_by_topic
+        self._last_sample_ns, self._write_marks = now_ns, write_marks
         previous_totals, self._totals = self._totals, self._read_totals()
         requests, errors, failures, stalls = (
             current - previous for current, previous in zip(self._totals, previous_totals, strict=True)

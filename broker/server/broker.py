@@ -336,6 +336,7 @@ class Broker:
             partitions=storage.partitions,
             delivery_scheduler=storage.delivery_scheduler,
             retention=self._maintenance.retention,
+            disk_budget=self._maintenance.disk_budget,
             cleaner=self._maintenance.cleaner,
             log_dir_moves=self._maintenance.log_dir_moves,
             socket_server=network.socket_server,
@@ -359,6 +360,7 @@ class Broker:
             restart_count=self._restart_count,
             remote_timestamps=None if self._remote_reader is None else self._remote_reader.timestamps,
         )
+        self._maintenance.disk_budget.on_early_deletion = components.report_early_deletion
         self._monitoring = MonitoringServer(components, runtime.scheduler, self._gc_guard, gate)
         if self._registry is not None:
             self._registry.create_server(components, gate)
@@ -478,6 +480,7 @@ class Broker:
         await self._mode.stop_background()
         await self._maintenance.close()
         await self._runtime.scheduler.close()
+        await self._monitoring.flush_early_deletions()
         await self._storage.background_io.close()
 
     async def _start_mirrors(self) -> None:
@@ -494,6 +497,7 @@ class Broker:
             coordinators=self._coordinators,
             peers=self._peers,
             schemas=self.schemas,
+            read_forecasts=self._monitoring.read_forecasts,
         )
         create_dispatcher = partial(
             RequestDispatcher,

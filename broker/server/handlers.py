@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 from odradek.broker.api.admin.cluster import ClusterAdminApi
 from odradek.broker.api.admin.configs import AlterConfigsApi, DescribeConfigsApi
 from odradek.broker.api.admin.disabled import DisabledApis
-from odradek.broker.api.admin.log_dirs import DescribeLogDirsApi
+from odradek.broker.api.admin.log_dirs import DescribeLogDirsApi, ReadForecasts
 from odradek.broker.api.admin.partitions import ElectLeadersApi, ReassignmentsApi
 from odradek.broker.api.admin.quotas import ClientQuotasApi
 from odradek.broker.api.admin.security import AclsApi, SaslApi, ScramCredentialsApi
@@ -62,6 +62,7 @@ def build_routes(
     coordinators: CoordinatorComponents,
     peers: Peers,
     schemas: SchemaServices | None,
+    read_forecasts: ReadForecasts,
 ) -> tuple[dict[ApiKey, Route], FetchApi, ShareFetchRoutes]:
     """Create all API handlers.
 
@@ -133,7 +134,7 @@ def build_routes(
         AclsApi(controller, image, partial(random_uuid, runtime.rng.random_bytes)),
         ClientQuotasApi(controller, image),
         telemetry,
-        DescribeLogDirsApi(storage.logs, executors),
+        DescribeLogDirsApi(storage.logs, executors, read_forecasts),
         InitProducerIdApi(coordinators.producer_ids, transactions),
         TransactionsApi(transactions, groups, image, coordinators.peer_listener),
         TransactionAdminApi(transactions),

@@ -21,6 +21,7 @@ from odradek.broker.web.health import NOT_FOUND_HINT, metrics_and_health_routes
 from odradek.broker.web.server import HttpGate, HttpServer, ServeConnection
 
 CONSOLE_PEERS_MODULE = "odradek.broker.web.console.peers"
+FORECAST_MODULE = "odradek.broker.web.console.readers.forecast"
 
 
 class MonitoringServer:
@@ -116,6 +117,18 @@ class MonitoringServer:
     async def stop_lag_monitor(self) -> None:
         """Stop the consumer lag monitor. It reads partition logs, so call this before the logs are closed."""
         await self._components.lag_monitor.close()
+
+    async def flush_early_deletions(self) -> None:
+        """Log the remaining early deletions. Call this after the disk budget stops, and before the coordinators do."""
+        if self._components.early_deletions is not None:
+            await self._components.early_deletions.close()
+
+    async def read_forecasts(self) -> dict[str, str]:
+        """Return the forecast of each log directory as JSON, by path. This also works with HTTP disabled."""
+        async with self._components.console_readers:
+            reader = await self._components.executors.run(Pool.MONITORING, partial(import_module, FORECAST_MODULE))
+            forecasts: dict[str, str] = await reader.encode_forecasts(self._components)
+            return forecasts
 
     async def read_for_peer(self, call: bytes, principal: str, host: str) -> bytes:
         """Run a console reader for the user of another broker's console. See `console.peers.serve_read`."""

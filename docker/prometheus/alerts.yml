@@ -88,7 +88,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.dir }} on {{ $labels.instance }} is full"
-          description: "The log directory rejects produce requests until space is freed."
+          description: "The log directory rejects produce requests until space is freed or its disk budget is raised."
           runbook: docs/how-to/alerts.md#odradekdiskfull
       - alert: OdradekDiskAlmostFull
         expr: odradek_log_dir_usable_bytes{job="odradek"} / odradek_log_dir_total_bytes{job="odradek"} < 0.05
@@ -99,15 +99,32 @@ groups:
           description: "Less than 5% of the disk is free. A full disk rejects produce requests."
           runbook: docs/how-to/alerts.md#odradekdiskalmostfull
       - alert: OdradekDiskFillsSoon
+        # While a disk budget limits the logs, only the growth of other files counts.
         expr: |
           predict_linear(odradek_log_dir_usable_bytes{job="odradek"}[1h], 4 * 3600) < 0
           and odradek_log_dir_usable_bytes{job="odradek"} / odradek_log_dir_total_bytes{job="odradek"} < 0.5
+          unless (
+            predict_linear(odradek_log_dir_usable_bytes{job="odradek"}[1h], 4 * 3600)
+              + deriv(odradek_log_dir_size_bytes{job="odradek"}[1h]) * 4 * 3600 > 0
+            and on (instance)
+              increase(odradek_log_retention_deleted_bytes_total{job="odradek", reason="disk_budget"}[6h]) > 0)
         for: 15m
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.dir }} on {{ $labels.instance }} may be full within 4 hours"
           description: "At the last hour's growth rate, the disk will fill within 4 hours."
           runbook: docs/how-to/alerts.md#odradekdiskfillssoon
+      - alert: OdradekEarlyDeletion
+        # A topic's series appears with its first loss, which increase() misses.
+        expr: |
+          increase(odradek_log_early_deleted_bytes_total{job="odradek", topic!=""}[1h]) > 0
+          or (odradek_log_early_deleted_bytes_total{job="odradek", topic!=""}
+            unless last_over_time(odradek_log_early_deleted_bytes_total{job="odradek"}[1h] offset 1h))
+        labels: {severity: warning}
+        annotations:
+          summary: "The disk budget on {{ $labels.instance }} deleted {{ $value | humanize1024 }}B of {{ $labels.topic }} early"
+          description: "The console and the broker log show the effective retention, and the groups that missed records."
+          runbook: docs/how-to/alerts.md#odradekearlydeletion
       - alert: OdradekSlowSync
         expr: |
           histogram_quantile(0.99, sum by (instance, dir, le) (

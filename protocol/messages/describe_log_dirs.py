@@ -31,6 +31,8 @@ class DescribeLogDirsRequest:
     FLEXIBLE_SINCE: ClassVar[int] = 2
 
     topics: list[DescribableLogDirTopic] | None = field(array(DescribableLogDirTopic), nullable=True)
+    include_forecast: bool = field(BOOL, since=2, tag=10_000)
+    """An extension of Odradek, which Kafka skips."""
 
 
 @message
@@ -61,6 +63,8 @@ class DescribeLogDirsResult:
     total_bytes: int = field(INT64, since=4, default=-1)
     usable_bytes: int = field(INT64, since=4, default=-1)
     is_cordoned: bool = field(BOOL, since=5)
+    forecast: str = field(STRING, since=2, tag=10_000)
+    """An extension of Odradek, sent only on request: a JSON object that says when the directory will be full."""
 
 
 @message

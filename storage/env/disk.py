@@ -102,13 +102,18 @@ class Disk:
         return self.is_stalled or (self._abandoned_call is not None and self._abandoned_call.is_alive())
 
     @property
+    def is_out_of_space(self) -> bool:
+        """Whether producers are rejected because the disk is full or its budget is exhausted."""
+        return self.is_full or (self.budget is not None and self.budget.is_exhausted)
+
+    @property
     def is_blocked(self) -> bool:
         """Whether accepted appends cannot be written for now, so that their producers should stop waiting."""
         return self.is_stalled or (self.queue is not None and bool(self.queue.postponed_paths))
 
     def unavailable_error(self) -> StorageFailure:
         """Return the transient error for an operation that is rejected because the disk is full or not responding."""
-        is_full = self.is_full and not self.is_stalled
+        is_full = self.is_out_of_space and not self.is_stalled
         failure = StorageFailure(f"Log directory {self.path} is {'full' if is_full else 'not responding'}.", self.path)
         failure.__cause__ = DiskFull(errno.ENOSPC, "full") if is_full else DiskBusy(errno.EBUSY, "not responding")
         return failure

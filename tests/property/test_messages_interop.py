@@ -31,6 +31,8 @@ WITHOUT_OWN_TAGS: Atoms = {
     "leader_epochs": st.builds(list),
     "client_principal": st.just(""),  # our field in AddPartitionsToTxn and InitializeShareGroupState
     "unavailable_reason": st.just(""),  # our field in DescribeTopicPartitions
+    "include_forecast": st.just(False),  # our fields in DescribeLogDirs
+    "forecast": st.just(""),
     "expected_topic_id": st.just(bytes(16)),
 }
 

@@ -71,6 +71,9 @@ If the partition is already being moved, passing its current directory cancels t
 move's destination.
 """
 
+ReadForecasts = Callable[[], Awaitable[Mapping[str, str]]]
+"""Returns the values of `DescribeLogDirsResult.forecast` by path."""
+
 UNKNOWN_LAG = -1
 
 
@@ -150,7 +153,10 @@ class _ReplicaLog(NamedTuple):
 class DescribeLogDirsApi:
     """Handles DescribeLogDirs."""
 
-    def __init__(self, log_manager: LogManager, executors: Executors) -> None:
+    def __init__(
+        self, log_manager: LogManager, executors: Executors, read_forecasts: ReadForecasts | None = None
+    ) -> None:
+        self._read_forecasts = read_forecasts
         self._log_manager = log_manager
         self._executors = executors
 
@@ -161,6 +167,7 @@ class DescribeLogDirsApi:
         if not context.is_authorized(CLUSTER_DESCRIBE):
             return DescribeLogDirsResponse(error_code=ErrorCode.CLUSTER_AUTHORIZATION_FAILED)
         requested = None if request.topics is None else self._filter_existing(request.topics)
+        forecasts = await self._read_forecasts() if request.include_forecast and self._read_forecasts else {}
         disk_spaces = await asyncio.gather(*map(self._get_disk_space, self._log_manager.dirs), return_exceptions=True)
         # Build `results` last. Otherwise a directory that failed in between would be reported as healthy but empty.
         logs_by_dir = await self._group_logs_by_dir(requested)
@@ -170,6 +177,7 @@ class DescribeLogDirsApi:
         ]
         for result in results:
             if result.error_code == ErrorCode.NONE:
+                result.forecast = forecasts.get(result.log_dir, "")
                 result.topics = await self._describe_topics(logs_by_dir[result.log_dir])
         return DescribeLogDirsResponse(results=results)
 

@@ -287,6 +287,12 @@ class ShareCoordinatorShard:
         entry = self._entries.get(key)
         return entry is not None and entry.state.start_offset != UNINITIALIZED
 
+    def list_start_offsets(self) -> Iterator[tuple[SharePartitionKey, int]]:
+        """Yield the share-partitions that have a start offset. The shard may change between two items."""
+        for key, entry in self._entries.copy().items():
+            if entry.state.start_offset != UNINITIALIZED:
+                yield key, entry.state.start_offset
+
     def first_needed_offset(self) -> int:
         """Return the offset before which all records are redundant."""
         return min((entry.snapshot_offset for entry in self._entries.values()), default=self.end_offset)

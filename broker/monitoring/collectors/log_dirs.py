@@ -13,7 +13,7 @@ from typing import NamedTuple
 from odradek.broker.background.moves.move import LogDirMove
 from odradek.broker.monitoring.components import MonitoredComponents
 from odradek.broker.monitoring.damage import find_damaged_partitions
-from odradek.broker.monitoring.metrics.table import PARTITION_LABELS, MetricSet, Rows, label_items
+from odradek.broker.monitoring.metrics.table import ALL_TOPICS_NOTE, PARTITION_LABELS, MetricSet, Rows, label_items
 from odradek.broker.runtime.scheduler import ITEMS_PER_YIELD
 from odradek.storage.dirs.log_dir import LogDir
 from odradek.storage.log.retention import SegmentDeletionReason
@@ -52,8 +52,8 @@ jmx_dirs.gauge(
 dirs = METRICS.table(("dir",), _list_dirs)
 dirs.gauge(
     "odradek_log_dir_full",
-    "1 if the log directory rejects produce requests for lack of disk space, otherwise 0",
-    lambda log_dir: int(log_dir.disk.is_full),
+    "1 if the log directory rejects produce requests because its disk is full or its budget is exhausted, otherwise 0",
+    lambda log_dir: int(log_dir.disk.is_out_of_space),
 )
 
 
@@ -207,6 +207,19 @@ deletions.counter(
     "odradek_log_retention_deleted_bytes",
     "Record batch bytes deleted by retention, by reason",
     lambda deleted: deleted.size_bytes,
+)
+
+
+def _list_early_deletions(broker: MonitoredComponents) -> Rows[int]:
+    yield (), 0 if broker.early_deletions is None else broker.early_deletions.total_bytes
+    for topic, loss in broker.list_early_deletions():
+        yield (topic,), loss.size_bytes
+
+
+early_deletions = METRICS.table(("topic",), _list_early_deletions)
+early_deletions.counter(
+    "odradek_log_early_deleted_bytes",
+    "Record batch bytes that the disk budget deleted before their retention ended" + ALL_TOPICS_NOTE,
 )
 
 # --- flushes and the page cache ---

@@ -30,6 +30,7 @@ ALERTED_TOPIC_METRICS = frozenset(
         "odradek_delivery_next_timestamp_seconds",
         "odradek_delivery_pending_records",
         "odradek_log_damaged",
+        "odradek_log_early_deleted_bytes",
     )
 )
 """The metrics of topics and partitions that docker/prometheus/alerts.yml queries."""

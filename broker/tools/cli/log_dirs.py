@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Sequence
 from typing import Any
 
@@ -24,7 +25,12 @@ def run(arguments: Sequence[str]) -> int:
         "Describe broker log directories and their partitions in JSON format. Sizes exclude the remote tier.",
     )
     add_connection_options(parser)
-    parser.add_argument("--describe", action="store_true", help="describe the log directories (required)")
+    parser.add_argument("--describe", action="store_true", help="describe the log directories")
+    parser.add_argument(
+        "--forecast",
+        action="store_true",
+        help="instead, print when each directory will be full, and the growing topics",
+    )
     parser.add_argument(
         "--topic-list", default="", metavar="TOPIC,...", help="comma-separated topics to query (default: all)"
     )
@@ -32,10 +38,14 @@ def run(arguments: Sequence[str]) -> int:
         "--broker-list", default="", metavar="ID,...", help="comma-separated broker IDs to query (default: all)"
     )
     options = parser.parse_args(arguments)
-    check_required(parser, options, "describe")
+    if not options.forecast:
+        check_required(parser, options, "describe")
     topics = set(filter(None, options.topic_list.split(",")))
     with open_client(options) as client:
         broker_ids = _select_brokers(client, options.broker_list)
+        if options.forecast:
+            _print_forecasts(client, broker_ids, as_json=options.json)
+            return 0
         # --json suppresses the status lines.
         if not options.json:
             print("Querying brokers for log directories information")
@@ -46,6 +56,23 @@ def run(arguments: Sequence[str]) -> int:
         print(f"Received log directory information from brokers {format_broker_ids(broker_ids)}")
     print_json({"brokers": broker_entries, "version": 1})
     return 0
+
+
+def _print_forecasts(client: ClusterClient, broker_ids: Sequence[int], *, as_json: bool) -> None:
+    rows: list[dict[str, Any]] = []
+    for broker_id in broker_ids:
+        request = DescribeLogDirsRequest(topics=[], include_forecast=True)
+        response = client.request_with_retries(request, broker=broker_id)
+        raise_for_error(response.error_code)
+        for result in response.results:
+            reason = "The directory is unavailable." if result.error_code else "The broker provides no forecast."
+            forecast = json.loads(result.forecast) if result.forecast else {"summary": reason}
+            rows.append({"broker": broker_id, "logDir": result.log_dir, **forecast})
+    if as_json:
+        print_json({"logDirs": rows})
+    else:
+        for row in rows:
+            print(f"{row['logDir']} on broker {row['broker']}:", *row["summary"].splitlines(), sep="\n  ")
 
 
 def _select_brokers(client: ClusterClient, text: str) -> list[int]:

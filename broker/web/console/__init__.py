@@ -22,6 +22,7 @@ class PagePath(StrEnum):
     RECORD = "/topics/*/record"
     GROUPS = "/groups"
     GROUP = "/groups/*"
+    DISKS = "/disks"
     MIRRORS = "/mirrors"
     SCHEMAS = "/schemas"
     SCHEMA = "/schema"

@@ -260,6 +260,8 @@ class LogDirRow(NamedTuple):
     size_bytes: int | None
     total_bytes: int | None
     usable_bytes: int | None
+    budget_bytes: int | None = None
+    is_full: bool = False
 
 
 class LogDirMoveRow(NamedTuple):

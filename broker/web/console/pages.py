@@ -24,6 +24,7 @@ from odradek.broker.web.console.actions.topics import add_partitions, create_top
 from odradek.broker.web.console.client import ConsoleClient, Throttles
 from odradek.broker.web.console.cluster_health import gather_issues, gather_request_errors
 from odradek.broker.web.console.context import PageContext, PageHandler, PageRenderers
+from odradek.broker.web.console.disks import show_disks
 from odradek.broker.web.console.mirrors import show_mirrors
 from odradek.broker.web.console.model import Overview, Visibility
 from odradek.broker.web.console.pagination import decode_path_segment
@@ -75,6 +76,7 @@ class ConsolePages:
             PagePath.GROUP: resources.show_group,
             PagePath.RECORDS: records.read_list,
             PagePath.RECORD: records.read_record,
+            PagePath.DISKS: show_disks,
             PagePath.MIRRORS: show_mirrors,
             PagePath.SCHEMAS: show_subjects,
             PagePath.SCHEMA: show_schema,

@@ -18,6 +18,12 @@ config:
   num.partitions: 3
   # The termination grace period of the pods is 10 seconds longer.
   odradek.shutdown.timeout.ms: 20000
+  # true deletes records soon after their retention ends, without waiting for a full segment.
+  odradek.log.retention.strict: false
+  # A disk budget deletes the oldest records early instead of filling the volume. -1 is no budget. Try 90 percent, but
+  # use bytes for a volume that shares the node's disk, such as an emptyDir.
+  odradek.log.dir.max.percent: -1
+  odradek.log.dir.max.bytes: -1
 
 # An upgrade fails if it would remove tls, sasl or a config that protects records, such as log.retention.hours.
 # To remove one on purpose, list its name here.

@@ -59,6 +59,7 @@ def test_compose_pins_images_and_mounts_existing_sources(path: str) -> None:
 def test_compose_config_matches_image(tmp_path: Path, path: str) -> None:
     service = read(DOCKER / path)["services"]["broker"]
     resolver = load_image_config(tmp_path, environment=service["environment"]).resolver
+    assert not resolver.get("odradek.log.retention.strict") and resolver.get("odradek.log.dir.max.bytes") == -1
     network, broker = build_network_config(resolver), build_broker_config(resolver)
     assert [(listener.advertised_host, listener.advertised_port) for listener in network.listeners] == [
         ("localhost", 9092),

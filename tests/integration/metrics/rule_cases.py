@@ -78,6 +78,9 @@ MIRROR_ERRORS = series("odradek_mirror_sync_errors", 'mirror="m"')
 DRAINING = series("odradek_mirror_partitions", 'mirror="m", state="DRAINING"')
 STOPPING = series("odradek_mirror_partitions", 'mirror="m", state="STOPPING"')
 DAY_S = 86_400
+EARLY_DELETED = series("odradek_log_early_deleted_bytes_total", 'topic="t"')
+BUDGET_DELETED = series("odradek_log_retention_deleted_bytes_total", 'reason="disk_budget"')
+LOG_SIZE = series("odradek_log_dir_size_bytes", DIRECTORY)
 USABLE = series("odradek_log_dir_usable_bytes", DIRECTORY)
 
 
@@ -152,6 +155,9 @@ HEALTHY: Mapping[str, str] = {
     series("odradek_log_dir_total_bytes", DIRECTORY): constant(1e12),
     series("odradek_log_dir_stalled", DIRECTORY): constant(0),
     series("odradek_log_dir_full", DIRECTORY): constant(0),
+    series("odradek_log_early_deleted_bytes_total"): constant(0),
+    BUDGET_DELETED: constant(0),
+    LOG_SIZE: growing(2e9),
     USABLE: f"4e11-1e8x{DURATION_MINUTES}",
     **buckets(SYNC, DIRECTORY, growing(60), growing(60)),
     series("odradek_log_writeback_wait_seconds_total"): growing(0.6),
@@ -225,6 +231,13 @@ CASES = (
     # Nearly full but constant, so the predictive alert does not fire.
     Case("OdradekDiskAlmostFull", 5, {USABLE: constant(4e10)}),
     Case("OdradekDiskFillsSoon", 16, {USABLE: f"4e11-2e9x{DURATION_MINUTES}"}),
+    Case("OdradekDiskFillsSoon", 16, {USABLE: f"4e11-4e9x{DURATION_MINUTES}", BUDGET_DELETED: growing(1)}),
+    # The logs grow between two deletions of the disk budget, which is no reason for the predictive alert.
+    Case(
+        "OdradekEarlyDeletion",
+        20,
+        {EARLY_DELETED: "_x20 5x10", USABLE: f"4e11-2e9x{DURATION_MINUTES}", BUDGET_DELETED: growing(1)},
+    ),
     Case("OdradekSlowSync", 20, buckets(SYNC, DIRECTORY, growing_from(10, 60), growing_from(10, 120))),
     Case("OdradekProducersWaitForDisk", 21, {series("odradek_log_writeback_wait_seconds_total"): growing_from(10, 30)}),
     Case(

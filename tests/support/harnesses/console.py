@@ -102,7 +102,7 @@ class _FakeCoordinators:
         self._host = harness.host
         self.groups = harness.groups
         self.transactions = harness.transactions
-        self.share_state = SimpleNamespace(count_partitions=Counter, failed_partitions=list)
+        self.share_state = SimpleNamespace(count_partitions=Counter, failed_partitions=list, shards=list)
         self.all = (self.share_state, self.groups, self.transactions)
 
     @property
@@ -159,6 +159,7 @@ class StatusHarness:
             fetch_sessions=unused,
             recovery=self.recovery,
             durability=self.host.disk,
+            disk_budget=unused,
             cleaner=self.cleaner,
             log_dir_moves=cast(
                 Any, SimpleNamespace(active_moves=lambda: self.moves, monotonic_ns=lambda: 0, completed_count=2)

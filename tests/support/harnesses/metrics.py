@@ -18,6 +18,7 @@ from odradek.broker.coordinator.schema.state import RegistryState
 from odradek.broker.monitoring.collectors import cluster
 from odradek.broker.monitoring.collectors.registry import broker_sources
 from odradek.broker.monitoring.components import MonitoredComponents
+from odradek.broker.monitoring.early_deletions import TopicLoss
 from odradek.broker.monitoring.lag.snapshot import LagSnapshot
 from odradek.broker.monitoring.metrics.loop_monitor import EventLoopMonitor
 from odradek.broker.partition.partition import Partition
@@ -121,6 +122,7 @@ class MetricsHarness:
             fetch_sessions=_FakeFetchSessions(),
             recovery=recovery,
             durability=host.disk,
+            disk_budget=cast(Any, None),
             cleaner=self.cleaner,
             log_dir_moves=cast(Any, _FakeLogDirMoves()),
             log_manager=host.logs,
@@ -141,6 +143,8 @@ class MetricsHarness:
             registry=fake_schema_registry(),
         )
         components.lag_monitor.latest = _lag_snapshot()
+        losses = [("t", TopicLoss(size_bytes=7))]
+        components.early_deletions = cast(Any, SimpleNamespace(total_bytes=7, list_losses=losses.copy))
         components.loop_monitor = EventLoopMonitor(lambda: 0, lambda: 0)
         components.audit.console_actions["create_topic", True] = 1
         self.sources = (

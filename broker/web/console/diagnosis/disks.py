@@ -14,6 +14,14 @@ MIN_WINDOW_MS = 30_000
 MIN_GROWTH = 0.03
 """Growth counts from this fraction of the used space or, for a forecast, of the free space."""
 MAIN_SHARE = 2 / 3
+OWN_LOGS = "This broker's logs"
+"""The beginning of a cause that blames the logs."""
+BUDGET_EXHAUSTED = Explanation(
+    "The disk budget cannot free space. It keeps compacted topics, topics with unlimited retention, open transactions, "
+    "pending scheduled records, segments that await upload, and records younger than odradek.log.dir.min.retention.ms.",
+    next_step="Raise odradek.log.dir.max.bytes or odradek.log.dir.max.percent, or find the large topics and delete "
+    "what is no longer needed. The broker resumes by itself.",
+)
 
 
 def explain_disk_usage(samples: Sequence[HealthSample], path: str, *, needs_growth: bool = False) -> Explanation:
@@ -47,7 +55,7 @@ def explain_disk_usage(samples: Sequence[HealthSample], path: str, *, needs_grow
     if baseline or not needs_growth:
         if log_bytes.get(path, 0) >= MAIN_SHARE * used_bytes:
             return Explanation(
-                f"This broker's logs {claim}.",
+                f"{OWN_LOGS} {claim}.",
                 evidence,
                 "Enlarge the disk. With an object store, check that uploads succeed. Without one, sort the topics by "
                 "size, and lower the retention only of those whose old records are no longer needed.",

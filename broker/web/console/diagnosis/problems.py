@@ -101,6 +101,12 @@ class Problem(Enum):
         unknown("The broker has yet to measure its own share of the used space."),
         "Run du -x on the file system to see what uses the space, or enlarge the disk.",
     )
+    EARLY_DELETION = ProblemType(
+        _WARNING,
+        "EarlyDeletion",
+        "The topics' retention needs more space than the disk budget allows.",
+        "If the effective retention is too short, raise the budget, and enlarge the disk if necessary.",
+    )
     PARTITIONS_OFFLINE = ProblemType(
         _ERROR,
         "PartitionsOffline",
@@ -529,6 +535,7 @@ class Finding(NamedTuple):
         transactional_id: Shown, like `command`, only to users who may describe it.
         command: A shell command that carries out the next step.
         record: The partition and offset of a record of `topic` that is worth inspecting.
+        label: The label of the series in which a trend was found.
     """
 
     problem: Problem
@@ -541,6 +548,7 @@ class Finding(NamedTuple):
     transactional_id: str | None = None
     command: str = ""
     record: tuple[int, int] | None = None
+    label: str = ""
 
     def to_issue(self, user: HttpUser, visibility: Visibility) -> HealthIssue | None:
         """Return the issue that `user`, who has `visibility`, sees, or None if the user may not know of it."""

@@ -96,7 +96,7 @@ RULES = (
         "free_ratio",
         _fills_soon,
         14,
-        "At the rate of the last hour, log directory {label} will be full within 4 hours",
+        "At the rate of the last hour, log directory {label} may be full within 4 hours",
         explain=partial(explain_disk_usage, needs_growth=True),
     ),
     Rule(_P.SLOW_DISK, "slow_syncs", _is_p99_slow, 9, "Syncs in log directory {label} take over a second"),
@@ -191,7 +191,8 @@ def check_trends(samples: Sequence[HealthSample]) -> Iterator[Finding]:
             if all(rule.condition(Window(samples[:end], rule.series, label)) for end in range(len(samples), start, -1)):
                 topic = label if rule.visibility is Visibility.RESOURCES else None
                 message = rule.message.format(label=label, value=value)
-                yield Finding(rule.problem, message, rule.visibility, topic, explanation=rule.explain(samples, label))
+                explanation = rule.explain(samples, label)
+                yield Finding(rule.problem, message, rule.visibility, topic, explanation=explanation, label=label)
 
 
 def _find_index(samples: Sequence[HealthSample], time_ms: int) -> int | None:

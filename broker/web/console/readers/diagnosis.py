@@ -12,10 +12,12 @@ from dataclasses import dataclass, field
 from weakref import WeakKeyDictionary
 
 from odradek._platform import get_fd_limit, memory_limit_bytes, read_process_usage
-from odradek.broker.monitoring.components import Coordinators, MonitoredComponents
+from odradek.broker.monitoring.components import MonitoredComponents
+from odradek.broker.monitoring.coordinators import Coordinators
 from odradek.broker.monitoring.health_sampling import sample_health
 from odradek.broker.runtime.executors import Pool
 from odradek.broker.runtime.slicing import sliced
+from odradek.broker.web.console.diagnosis.disks import OWN_LOGS
 from odradek.broker.web.console.diagnosis.groups import (
     check_consumption,
     check_not_ready,
@@ -24,12 +26,14 @@ from odradek.broker.web.console.diagnosis.groups import (
 )
 from odradek.broker.web.console.diagnosis.problems import Finding, Problem, get_visibility
 from odradek.broker.web.console.diagnosis.transactions import check_hanging, check_long_running
-from odradek.broker.web.console.diagnosis.trends import check_trends
+from odradek.broker.web.console.diagnosis.trends import DISK_HORIZON_MS, check_trends
 from odradek.broker.web.console.formatting import (
     format_bytes,
     format_duration,
+    format_milliseconds,
     format_partitions,
     format_time_until,
+    pluralize,
 )
 from odradek.broker.web.console.model import HealthIssue, Visibility
 from odradek.broker.web.console.readers.diagnosis_snapshots import (
@@ -37,6 +41,7 @@ from odradek.broker.web.console.readers.diagnosis_snapshots import (
     read_active_transactions,
     read_open_transactions,
 )
+from odradek.broker.web.console.readers.forecast import read_forecasts
 from odradek.broker.web.console.readers.health import check_broker
 from odradek.broker.web.console.readers.next_records import NextRecords
 from odradek.broker.web.server import HttpUser
@@ -48,6 +53,7 @@ MAX_STALE_NS = 90_000_000_000
 MAX_PEER_ISSUES = 2_000
 MAX_MEMORY_USAGE = 0.9
 MAX_DESCRIPTOR_USAGE = 0.8
+EARLY_DELETION_WARNING_MS = 3_600_000
 UPLOAD_BACKLOG_MS = 30 * 60_000
 BLOCKED_DELIVERY_MS = 30 * 86_400_000
 
@@ -105,12 +111,40 @@ async def _find_problems(components: MonitoredComponents) -> list[Finding]:
         return []
     current = await sample_health(components)
     return [
-        *check_trends([*components.health_history.samples, current]),
+        *await _apply_forecasts(components, list(check_trends([*components.health_history.samples, current]))),
+        *await _check_early_deletions(components),
         *await components.executors.run(Pool.MONITORING, _check_process),
         *await _check_partitions(components),
         *await _check_mirrors(components),
         *await _check_coordinators(components, coordinators),
     ]
+
+
+async def _apply_forecasts(components: MonitoredComponents, trends: list[Finding]) -> list[Finding]:
+    """Add the forecast to each warning of a filling disk, or drop the warning if the budget will stop the growth."""
+    growing = {each.label: each for each in trends if each.problem is Problem.DISK_FILLS_SOON}
+    for path, forecast in (await read_forecasts(components)).items() if growing else ():
+        if (finding := growing.pop(path, None)) is None:
+            continue
+        cause, evidence, _ = finding.explanation
+        fills_soon = forecast.full_in_ms is not None and forecast.full_in_ms < DISK_HORIZON_MS
+        if fills_soon or forecast.at_budget_in_ms is None or not cause.startswith(OWN_LOGS):
+            evidence += f" Forecast for the logs alone: {forecast.describe()}"
+            growing[path] = finding._replace(explanation=finding.explanation._replace(evidence=evidence))
+    return [*growing.values(), *(each for each in trends if each.problem is not Problem.DISK_FILLS_SOON)]
+
+
+async def _check_early_deletions(components: MonitoredComponents) -> list[Finding]:
+    findings = []
+    async for topic, loss in sliced(components.list_early_deletions()):
+        if components.clock.now_ms() - loss.time_ms < EARLY_DELETION_WARNING_MS:
+            message = (
+                f"The disk budget has deleted {format_bytes(loss.size_bytes)} of {topic} early, which leaves an "
+                f"effective retention of {format_milliseconds(loss.effective_retention_ms)}"
+            )
+            detail = f"{pluralize(count, 'group')} had not read it all." if (count := len(loss.unread_counts)) else ""
+            findings.append(Finding(Problem.EARLY_DELETION, message, topic=topic, detail=detail))
+    return findings
 
 
 def _check_process() -> list[Finding]:

@@ -13,7 +13,8 @@ from odradek.broker.coordinator.group.limits import AnyGroup
 from odradek.broker.coordinator.group.shard import GroupCoordinatorShard
 from odradek.broker.coordinator.group.streams.group import StreamsGroup
 from odradek.broker.coordinator.transaction.state import TransactionMetadata
-from odradek.broker.monitoring.components import Coordinators, MonitoredComponents
+from odradek.broker.monitoring.components import MonitoredComponents
+from odradek.broker.monitoring.coordinators import Coordinators
 from odradek.broker.monitoring.lag.history import ACTIVE_MS, EndOffsets
 from odradek.broker.monitoring.lag.snapshot import LagSnapshot
 from odradek.broker.runtime.slicing import TimeSlice, sliced

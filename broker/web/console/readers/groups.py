@@ -20,7 +20,8 @@ from odradek.broker.coordinator.group.streams.assignor import ASSIGNOR_NAME
 from odradek.broker.coordinator.group.streams.group import StreamsGroup
 from odradek.broker.coordinator.group.streams.tasks import TaskRole
 from odradek.broker.metadata.image import NO_LEADER, MetadataImage
-from odradek.broker.monitoring.components import Coordinators, MonitoredComponents
+from odradek.broker.monitoring.components import MonitoredComponents
+from odradek.broker.monitoring.coordinators import Coordinators
 from odradek.broker.monitoring.lag.history import EndOffsets, LagSample
 from odradek.broker.monitoring.lag.timestamps import PartitionTimestamps, RecordTimestampCache
 from odradek.broker.runtime.executors import Pool

@@ -9,10 +9,11 @@ from typing import Any
 
 from odradek import _compiled
 from odradek._version import VERSION
-from odradek.broker.monitoring.components import Coordinators, MonitoredComponents
+from odradek.broker.monitoring.components import MonitoredComponents
+from odradek.broker.monitoring.coordinators import Coordinators
 from odradek.broker.monitoring.damage import find_damaged_partitions
 from odradek.broker.monitoring.sampler import STALL_THRESHOLD_SECONDS
-from odradek.broker.web.console.diagnosis.disks import explain_disk_usage
+from odradek.broker.web.console.diagnosis.disks import BUDGET_EXHAUSTED, explain_disk_usage
 from odradek.broker.web.console.diagnosis.problems import Explanation, Finding, Problem, get_visibility
 from odradek.broker.web.console.formatting import format_partitions, format_time_until, pluralize
 from odradek.broker.web.console.model import (
@@ -30,6 +31,8 @@ from odradek.storage.env.fs import DiskSpace
 SAMPLES_PER_MINUTE = 12
 """The number of traffic samples that cover the last minute."""
 LOW_DISK_SPACE_RATIO = 0.1
+LOW_BUDGETED_SPACE_RATIO = 0.05
+"""A healthy directory uses up to 95 % of its disk budget, which may be the whole volume."""
 DAY_MS = 86_400_000
 CERTIFICATE_WARNING_MS = 14 * DAY_MS
 FENCING_WARNING_SECONDS = 16 * 60
@@ -118,11 +121,14 @@ def _check_log_dirs(components: MonitoredComponents) -> Iterator[Finding]:
             problem = Problem.DISK_STALLED if log_dir.disk.is_stalled else Problem.DISK_FULL
             message = f"{log_dir.disk.unavailable_error()} Produce requests are rejected."
             yield Finding(problem, message, Visibility.CLUSTER, explanation=explanation)
+        elif log_dir.disk.is_out_of_space:
+            message = f"The disk budget of log directory {log_dir.path} is exhausted. Produce requests are rejected."
+            yield Finding(Problem.DISK_FULL, message, Visibility.CLUSTER, explanation=BUDGET_EXHAUSTED)
         elif log_dir.disk.is_overdue:
             message = f"Log directory {log_dir.path} is slow or not responding"
             explanation = Explanation(evidence="An I/O call has exceeded odradek.log.dir.stall.timeout.ms.")
             yield Finding(Problem.DISK_STALLED, message, Visibility.CLUSTER, explanation=explanation)
-        elif free_ratio < LOW_DISK_SPACE_RATIO:
+        elif free_ratio < (LOW_DISK_SPACE_RATIO if log_dir.disk.budget is None else LOW_BUDGETED_SPACE_RATIO):
             message = f"Log directory {log_dir.path} has {free_ratio:.0%} free space"
             yield Finding(Problem.LOW_DISK, message, Visibility.CLUSTER, explanation=explanation)
 

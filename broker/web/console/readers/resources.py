@@ -232,6 +232,8 @@ def _read_log_dirs(
             size_bytes=log_bytes_by_dir[log_dir.path] if log_bytes_by_dir is not None and log_dir.is_online else None,
             total_bytes=space.total_bytes if (space := disk_space_by_dir.get(log_dir)) is not None else None,
             usable_bytes=space.usable_bytes if space is not None else None,
+            budget_bytes=None if log_dir.disk.budget is None else log_dir.disk.budget.max_bytes,
+            is_full=log_dir.disk.is_out_of_space,
         )
         for log_dir in log_manager.dirs
     )

@@ -126,7 +126,7 @@ immutable:
   {{- if $section.enabled }}{{ $protected = append $protected $key }}{{ end }}
 {{- end }}
 {{- range $key, $_ := include "odradek.userConfig" . | fromJson }}
-  {{- if regexMatch `^(log|offsets)\.retention\.(ms|minutes|hours)$|^log\.cleanup\.policy$|^authorizer\.|ssl\.client\.auth$` $key }}
+  {{- if regexMatch `^(log|offsets)\.retention\.(ms|minutes|hours)$|^log\.cleanup\.policy$|\.dir\.min\.retention\.ms$|^authorizer\.|ssl\.client\.auth$` $key }}
     {{- $protected = append $protected $key }}
   {{- end }}
 {{- end }}

@@ -11,6 +11,7 @@ from typing import Any
 
 import pytest
 
+from odradek.broker.background.disk_budget import EarlyDeletion
 from odradek.broker.coordinator.group.consumer.group import ConsumerGroup
 from odradek.broker.coordinator.group.consumer.member import ConsumerGroupMember
 from odradek.broker.monitoring.health_sampling import sample_health
@@ -27,6 +28,7 @@ from odradek.broker.security.acl import (
 from odradek.broker.web.server import HttpError, HttpRequest, HttpUser
 from odradek.config.views import LogConfig
 from odradek.protocol.records.builder import build_batch
+from odradek.storage.env.fs import DiskSpace
 from odradek.storage.errors import StorageFailure
 from odradek.storage.types import TopicPartition
 from tests.support.clients.http_client import decode_page
@@ -126,6 +128,21 @@ async def test_user_who_may_describe_everything_sees_everything(
     assert f"Logged in as {principal}" in page
     (denial,) = json.loads(await get(harness, user, "/status.json"))["security"]["denials"]
     assert (denial["resource_name"], denial["time_ms"]) == ("secret", NOW_MS)
+
+
+async def test_early_deletions_and_forecast_omit_hidden_names(harness: StatusHarness, security: FakeSecurity) -> None:
+    add_secret_resources(harness, security)
+    harness.spaces.update(dict.fromkeys(harness.host.logs.dirs, DiskSpace(1000, 900)))
+    for topic in ("own", "secret"):
+        harness.context.report_early_deletion(EarlyDeletion(TopicPartition(topic, 0), 0, 7, 100, NOW_MS))
+    await harness.context.early_deletions.close()
+    for acls in (OWN_RESOURCES, (*OWN_RESOURCES, CLUSTER)):
+        user = security.create_user(*acls)
+        text = await get(harness, user, "/disks") + await get(harness, user, "/status.json")
+        assert "/groups/own" in text and "early_deletion" in text and "secret" not in text
+        assert (harness.host.logs.dirs[0].path in text) == (CLUSTER in acls)
+    text = await get(harness, HttpUser(), "/disks")
+    assert text.count("/topics/secret") == text.count("/groups/secret") == 2
 
 
 async def test_broker_details_need_describe_on_the_cluster(
