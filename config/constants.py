@@ -25,5 +25,5 @@ MIN_DISK_BUDGET_BYTES = 32 * 1024 * 1024
 
 
 def get_min_disk_budget_bytes(max_message_bytes: int) -> int:
-    """Return the smallest disk budget, in which the tenth that is kept free holds the largest batch."""
-    return max(MIN_DISK_BUDGET_BYTES, 10 * max_message_bytes)
+    """Return the smallest disk budget, of which a step (a twentieth) holds the largest batch."""
+    return max(MIN_DISK_BUDGET_BYTES, 20 * max_message_bytes)

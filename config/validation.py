@@ -141,7 +141,7 @@ def check_consistency(resolver: ConfigResolver) -> None:
     _check_topic_defaults(resolver)
     max_bytes, min_bytes = get("odradek.log.dir.max.bytes"), get_min_disk_budget_bytes(get("message.max.bytes"))
     if 0 <= max_bytes < min_bytes:
-        reason = f"must be at least {min_bytes} (32 MiB, and ten times message.max.bytes), or -1 for no limit"
+        reason = f"must be at least {min_bytes} (32 MiB, and 20 times message.max.bytes), or -1 for no limit"
         raise invalid_value("odradek.log.dir.max.bytes", max_bytes, reason)
     if get("odradek.log.dir.max.percent") == 0:
         raise invalid_value("odradek.log.dir.max.percent", 0, "must be at least 1, or -1 for no limit")

@@ -282,6 +282,7 @@ class DiskBudgetConfig(NamedTuple):
     max_bytes: int = key("odradek.log.dir.max.bytes")
     max_percent: int = key("odradek.log.dir.max.percent")
     min_retention_ms: int = key("odradek.log.dir.min.retention.ms")
+    max_batch_bytes: int = key("message.max.bytes")
     min_budget_bytes: int = key("message.max.bytes", get_min_disk_budget_bytes)
 
 

@@ -71,8 +71,9 @@ class DirUsage(NamedTuple):
 
     @property
     def spare_bytes(self) -> int:
-        """The space that producers may still use. A quarter of a step is left for commits and metadata."""
-        return self.max_bytes - self.max_bytes // BUDGET_STEPS // 4 - self.compaction_bytes - self.used_bytes
+        """The space left for producers, without that for their last batch and a quarter of a step for commits."""
+        reserved_bytes = self.config.max_batch_bytes + self.max_bytes // BUDGET_STEPS // 4
+        return self.max_bytes - reserved_bytes - self.compaction_bytes - self.used_bytes
 
 
 class EarlyDeletion(NamedTuple):

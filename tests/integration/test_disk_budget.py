@@ -139,7 +139,7 @@ def test_rejects_producers_while_nothing_can_be_deleted(broker: BrokerProcess, c
     client.create_topic("unlimited", retention_ms="-1")
     client.create_topic("other")
     assert fill(client, "unlimited").error_code == KAFKA_STORAGE_ERROR
-    assert 30 * MIB < measure_allocated_bytes(broker.data_directory) <= BUDGET_BYTES
+    assert 0.9 * BUDGET_BYTES < measure_allocated_bytes(broker.data_directory) <= BUDGET_BYTES
     broker.restart()
     with broker.connect() as restarted:
         assert restarted.produce("other", build_batch()).error_code == KAFKA_STORAGE_ERROR
