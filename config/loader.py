@@ -170,11 +170,22 @@ def _find_anonymous_super_user_listeners(resolver: ConfigResolver, network: Netw
     ]
 
 
+def describe_unknown_keys(names: Iterable[str]) -> list[str]:
+    """Return a warning for each of `names` that is neither a broker config nor the setting of a plugin."""
+    return [
+        f"Odradek ignores the unknown broker config {name}{_suggest_key(name)}"
+        for name in names
+        if find_broker_key(name) is None and not name.startswith(_PLUGIN_PREFIXES)
+    ]
+
+
 def _suggest_key(name: str) -> str:
     """Return a hint about the key that was probably intended, or an empty string."""
     if (config_key := TOPIC_KEYS.get(name)) is not None:
         suffix = f"; the broker equivalent is {config_key.synonyms[0].name}" if config_key.synonyms else ""
         return f": it is a topic config{suffix}"
+    if f"odradek.{name}" in BROKER_KEYS:
+        return f": did you mean odradek.{name}?"
     from difflib import get_close_matches  # imported lazily: needed only for unknown keys
 
     matches = get_close_matches(name, BROKER_KEYS, n=1, cutoff=0.85)

@@ -80,3 +80,19 @@ def test_alter_targets_named_broker_or_controller(name, target):
     client.request_results.return_value = [Mock(error_code=0)]
     alter(client, [ConfigEntity(BROKERS, name)], {"a": "1"}, [])
     assert client.request_results.call_args.kwargs["broker"] == target
+
+
+@pytest.mark.parametrize(
+    ("key", "suggestion"),
+    [
+        ("retention.strict", "odradek.log.retention.strict"),
+        ("log.dir.max.bytes", "odradek.log.dir.max.bytes"),
+        ("odradek.log.dir.max.bytes", None),
+        ("listener.name.internal.ssl.keystore.location", None),
+    ],
+)
+def test_unknown_broker_config_causes_a_warning(capsys, key, suggestion):
+    client = Mock(**{"request_results.return_value": [Mock(error_code=0)]})
+    alter(client, [ConfigEntity(BROKERS, "1")], {key: "1"}, [])
+    warning = capsys.readouterr().err
+    assert suggestion in warning if suggestion else not warning
