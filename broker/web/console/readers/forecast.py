@@ -93,7 +93,7 @@ def _describe_log(
         lag_bytes = bytes_per_ms * config.min_compaction_lag_ms
         retention_bytes = min(retention_bytes, clean_bytes / (1 - config.min_cleanable_dirty_ratio) + lag_bytes)
     segment_bytes = min(config.max_segment_bytes, bytes_per_ms * min(config.max_segment_ms, config.strict_segment_ms))
-    check_ms = 0 if config.has_strict_retention else components.get_static_config("log.retention.check.interval.ms")
+    delay_ms = components.get_static_config("log.retention.check.interval.ms") + config.file_delete_delay_ms
     oldest_age_ms, newest_age_ms = (
         max(now_ms - each.largest_timestamp, 0) if each.is_largest_timestamp_known and each.largest_timestamp > 0 else 0
         for each in (segments[0], segments[-1])
@@ -105,7 +105,7 @@ def _describe_log(
         retention_ms=math.inf if limits.retention_ms is None else limits.retention_ms,
         retention_bytes=retention_bytes,
         segment_bytes=segment_bytes,
-        delay_ms=check_ms + config.file_delete_delay_ms,
+        delay_ms=0 if config.has_strict_retention else delay_ms,  # strict retention does not wait if space is low
         oldest_age_ms=oldest_age_ms,
         newest_age_ms=newest_age_ms,
         protected_ms=protected_ms,

@@ -60,6 +60,8 @@ def test_forecast(
         ({"retention_ms": 60_000, "segment_ms": 60_000}, False),
         ({"retention_ms": 60_000, "retention_strict": True}, False),
         ({"retention_bytes": 10**6, "retention_strict": True}, False),
+        ({"retention_ms": 60_000, "retention_strict": True, "file_delete_delay_ms": 10**7}, False),
+        ({"retention_ms": 60_000, "segment_ms": 60_000, "file_delete_delay_ms": 10**7}, True),
         ({"segment_ms": 60_000, "local_retention_ms": 1}, True),
         ({"segment_ms": 60_000, "local_retention_ms": 1, "remote_storage_enable": True}, False),
         ({"segment_ms": 60_000, "cleanup_policy": frozenset({"compact"})}, False),
