@@ -97,7 +97,7 @@ class ErrorCode(IntEnum):
     TRANSACTIONAL_ID_AUTHORIZATION_FAILED = 53, False, "No permission for the transactional id."
     SECURITY_DISABLED = 54, False, "Security features are disabled."
     OPERATION_NOT_ATTEMPTED = 55, False, "The operation was skipped because another one of the same request failed."
-    KAFKA_STORAGE_ERROR = 56, True, "The log directory of the partition failed."
+    KAFKA_STORAGE_ERROR = 56, True, "The partition's log directory is full, is stalled or has failed."
     LOG_DIR_NOT_FOUND = 57, False, "The broker has no such log directory."
     SASL_AUTHENTICATION_FAILED = 58, False, "SASL authentication failed."
     UNKNOWN_PRODUCER_ID = 59, False, "The broker keeps no state for this producer id."

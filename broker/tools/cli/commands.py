@@ -53,7 +53,7 @@ HELP_SECTIONS: tuple[tuple[str, tuple[Command, ...]], ...] = (
             Command("get-offsets", "print partition offsets", "kafka-get-offsets.sh"),
             Command("delete-records", "delete records before an offset", "kafka-delete-records.sh"),
             Command("reassign-partitions", "move partitions between log directories", "kafka-reassign-partitions.sh"),
-            Command("log-dirs", "describe log directory usage", "kafka-log-dirs.sh"),
+            Command("log-dirs", "describe and forecast disk usage", "kafka-log-dirs.sh"),
             Command("api-versions", "list supported API versions", "kafka-broker-api-versions.sh"),
             Command("features", "describe, upgrade and downgrade feature levels", "kafka-features.sh"),
             Command("cluster", "describe, import or export a cluster", "kafka-cluster.sh"),

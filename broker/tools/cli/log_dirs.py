@@ -22,14 +22,15 @@ def run(arguments: Sequence[str]) -> int:
     """Print the log directories of the selected brokers."""
     parser = CommandParser(
         "log-dirs",
-        "Describe broker log directories and their partitions in JSON format. Sizes exclude the remote tier.",
+        "Describe broker log directories and their partitions in JSON format, or forecast when they will be full. "
+        "Sizes exclude the remote tier.",
     )
     add_connection_options(parser)
     parser.add_argument("--describe", action="store_true", help="describe the log directories")
     parser.add_argument(
         "--forecast",
         action="store_true",
-        help="instead, print when each directory will be full, and the growing topics",
+        help="print when each directory will be full and which topics grow (ignores --topic-list)",
     )
     parser.add_argument(
         "--topic-list", default="", metavar="TOPIC,...", help="comma-separated topics to query (default: all)"

@@ -70,7 +70,8 @@ class DiskForecast(NamedTuple):
         text = "Not full within a year" if self.full_in_ms is None else f"Full {_format_wait(self.full_in_ms)}"
         text += " at the current rate, allowing for retention." if self.full_in_ms != 0 else "."
         if self.at_budget_in_ms is not None and self.full_in_ms != 0:
-            text += f" At its disk budget {_format_wait(self.at_budget_in_ms)}."
+            event = "The next deletion by the disk budget is due" if self.full_in_ms is None else "At its disk budget"
+            text += f" {event} {_format_wait(self.at_budget_in_ms)}."
         for topic, rate, growth_bytes in self.topics if names_topics else ():
             growth = f" and will grow by {format_bytes(growth_bytes)}" if growth_bytes else ""
             text += f"\nTopic {topic} receives {format_rate(rate, 'B')}{growth}."

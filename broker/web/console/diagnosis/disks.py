@@ -58,7 +58,8 @@ def explain_disk_usage(samples: Sequence[HealthSample], path: str, *, needs_grow
                 f"{OWN_LOGS} {claim}.",
                 evidence,
                 "Enlarge the disk. With an object store, check that uploads succeed. Without one, sort the topics by "
-                "size, and lower the retention only of those whose old records are no longer needed.",
+                "size, and lower the retention only of those whose old records are no longer needed. If a topic "
+                "exceeds its retention, set retention.strict=true. The Disks page previews a disk budget.",
             )
         if sum(log_bytes.values()) <= (1 - MAIN_SHARE) * used_bytes:  # other directories may share the file system
             return Explanation(

@@ -164,7 +164,7 @@ class Problem(Enum):
         "GroupLosesRecords",
         "The records were deleted before the group committed them.",
         "The group resumes according to auto.offset.reset. Unless they were deleted on purpose, increase the topic's "
-        "retention.",
+        "retention, or the disk budget if the topic has early deletions.",
     )
     GROUP_NOT_READY = ProblemType(
         _WARNING,
