@@ -15,6 +15,7 @@ import logging
 import os.path
 from collections.abc import Callable
 from functools import partial
+from itertools import chain, repeat
 from typing import NamedTuple
 
 from odradek.broker.background.checkpoints import CheckpointScheduler
@@ -26,6 +27,7 @@ from odradek.broker.runtime.executors import Executors, Pool
 from odradek.broker.runtime.scheduler import Scheduler
 from odradek.broker.runtime.slicing import iter_snapshot, sliced
 from odradek.broker.runtime.stalls import unless_stalled
+from odradek.config.constants import MIN_DISK_BUDGET_BYTES
 from odradek.config.errors import invalid_value
 from odradek.config.views import DiskBudgetConfig
 from odradek.storage.dirs.log_dir import LogDir
@@ -72,7 +74,8 @@ class DirUsage(NamedTuple):
     @property
     def spare_bytes(self) -> int:
         """The space left for producers, without that for their last batch and a quarter of a step for commits."""
-        reserved_bytes = self.config.max_batch_bytes + self.max_bytes // BUDGET_STEPS // 4
+        step_bytes = self.max_bytes // BUDGET_STEPS
+        reserved_bytes = min(self.config.max_batch_bytes, step_bytes) + step_bytes // 4
         return self.max_bytes - reserved_bytes - self.compaction_bytes - self.used_bytes
 
 
@@ -123,6 +126,7 @@ class DiskBudgetManager:
         self._request_cleaning = request_cleaning
         self._check_requests = {log_dir: asyncio.Event() for log_dir in logs.dirs}
         self._warnings = {log_dir: LogRateLimiter(WARNING_INTERVAL_S) for log_dir in logs.dirs}
+        self._largest_spaces: dict[LogDir, DiskSpace] = {}
         self.on_early_deletion: Callable[[EarlyDeletion], None] = lambda deletion: None
         self.request_offload: Callable[[], None] = lambda: None
 
@@ -130,13 +134,14 @@ class DiskBudgetManager:
         """Start one job per directory, which is idle until a check is requested. Raises like `validate_percent`."""
         if self._static_config.max_percent > 0:
             await asyncio.gather(*map(self._dir_monitor.check, self._logs.dirs))
-            self.validate_percent(self._static_config.max_percent)
+            # A dynamic message.max.bytes must not prevent startup, because only a running broker can change it.
+            self.validate_percent(self._static_config.max_percent, self._static_config.min_budget_bytes)
         for log_dir in self._logs.dirs:
             scheduler.schedule_periodic("disk-budget", 0, partial(self._check_when_requested, log_dir))
 
-    def validate_percent(self, percent: int) -> None:
+    def validate_percent(self, percent: int, min_bytes: int | None = None) -> None:
         """Raise InvalidConfig if odradek.log.dir.max.percent would leave a directory less than the minimum budget."""
-        min_bytes = self._config.min_budget_bytes
+        min_bytes = min_bytes or self._config.min_budget_bytes
         for log_dir, space in self._dir_monitor.disk_space.items():
             if 0 < space.total_bytes * percent < 100 * min_bytes:
                 min_percent = -(-100 * min_bytes // space.total_bytes)
@@ -174,6 +179,9 @@ class DiskBudgetManager:
 
         run = partial(self._executors.run, Pool.METADATA, read_sizes, disk=log_dir.disk)
         space, deleted_bytes, used_bytes = await unless_stalled(run, log_dir.disk)
+        # A volume in a shared pool, as with ZFS or APFS, appears to shrink when other programs fill the pool.
+        space = max(space, self._largest_spaces.get(log_dir, space), key=self._dir_monitor.get_capacity_bytes)
+        self._largest_spaces[log_dir] = space
         config, max_bytes = self._config, self._resolve_budget(space, max_bytes)
         partitions, compaction_bytes = [], 0
         async for partition in sliced(iter_snapshot(self._partitions)):
@@ -188,7 +196,7 @@ class DiskBudgetManager:
         config = self._config
         limits = [config.max_bytes, space.total_bytes * config.max_percent // 100] if max_bytes is None else [max_bytes]
         limits.append(self._dir_monitor.get_capacity_bytes(space))  # some file systems report no size
-        return max(min([limit for limit in limits if limit > 0], default=1 << 60), config.min_budget_bytes)
+        return max(min([limit for limit in limits if limit > 0], default=1 << 60), MIN_DISK_BUDGET_BYTES)
 
     async def plan(self, usage: DirUsage) -> dict[Partition, list[ReclaimableSegment]]:
         """Select the segments that remove the excess: first local copies of remote data, then the oldest records.
@@ -202,8 +210,9 @@ class DiskBudgetManager:
         wanted_bytes, min_age_ms = usage.excess_bytes - usage.deleted_bytes, usage.config.min_retention_ms
         candidates = []
         async for partition in sliced(usage.partitions if wanted_bytes > 0 else ()):
-            segments = reclaim.list_reclaimable(partition.log, wanted_bytes=wanted_bytes, min_age_ms=min_age_ms)
-            candidates.append([(segment, partition) for segment in segments])
+            segments = reclaim.iter_reclaimable(partition.log, min_age_ms=min_age_ms)
+            if first := next(segments, None):  # `merge` would read the first index of all logs without a pause
+                candidates.append(zip(chain([first], segments), repeat(partition)))
         plan: dict[Partition, list[ReclaimableSegment]] = {}
         async for segment, partition in sliced(heapq.merge(*candidates, key=_get_deletion_order)):
             plan.setdefault(partition, []).append(segment)
@@ -321,7 +330,7 @@ class DiskBudgetManager:
         return any(await asyncio.gather(*(work() for _ in range(MAX_CONCURRENT_DELETIONS))))
 
     def _detach(self, last: ReclaimableSegment, config: DiskBudgetConfig, log: PartitionLog) -> SegmentDeletion | None:
-        if config != self._config:  # the operator may have raised the budget
+        if config != self._config or log.disk.budget is None:  # the operator may have raised or removed the budget
             return None
         start_offset = log.log_start_offset
         deletion = reclaim.detach_reclaimable(log, end_offset=last.end_offset, min_age_ms=config.min_retention_ms)

@@ -11,7 +11,7 @@ from typing import NamedTuple
 from odradek.config.constants import LONG_MAX
 from odradek.config.views import LogConfig
 from odradek.storage.env.fs import FileSystem
-from odradek.storage.errors import StorageFailure
+from odradek.storage.errors import CorruptRecord, IndexTooSmall, StorageFailure
 from odradek.storage.log.partition_log import PartitionLog
 from odradek.storage.log.retention import (
     MAX_SEGMENTS_PER_DECISION,
@@ -24,7 +24,7 @@ from odradek.storage.log.state import LogState
 from odradek.storage.log.tiering import is_locally_deletable
 from odradek.storage.segment.names import INDEX_SUFFIX, SCHEMAS_TOPIC, TIME_INDEX_SUFFIX
 from odradek.storage.segment.retention_limits import get_retention_limits
-from odradek.storage.segment.segment import LogSegment
+from odradek.storage.segment.segment import LogSegment, check_index_size
 
 LOG_OVERHEAD_BYTES = 3 * 4096
 """One block each for the partition directory, the topic ID and the leader epochs."""
@@ -54,49 +54,40 @@ def allows_early_deletion(topic: str, config: LogConfig) -> bool:
     return not (is_internal or is_unlimited or "compact" in config.cleanup_policy or config.has_remote_tier)
 
 
-def list_reclaimable(log: PartitionLog, *, wanted_bytes: int, min_age_ms: int) -> list[ReclaimableSegment]:
-    """Return the oldest segments that are not protected, without changing the log. May block on index pages.
+def iter_reclaimable(log: PartitionLog, *, min_age_ms: int) -> Iterator[ReclaimableSegment]:
+    """Yield the oldest segments that are not protected. May block on index pages. The log may change between two items.
 
     Args:
-        wanted_bytes: The list ends once the segments use this much space.
         min_age_ms: Younger records are protected, unless the remote tier has them.
 
     Raises:
         StorageFailure: A file operation failed.
-        CorruptRecord: A segment is corrupt.
     """
-
-    def collect() -> list[ReclaimableSegment]:
-        segments, size_bytes = [], 0
-        for segment in _iter_reclaimable(log._state, min_age_ms):
-            segments.append(segment)
-            if (size_bytes := size_bytes + segment.size_bytes) >= wanted_bytes:
-                break
-        return segments
-
-    return log._state.with_storage_errors("list the segments of", collect)
+    segments = _iter_reclaimable(log._state, min_age_ms)
+    with suppress(CorruptRecord, IndexTooSmall):  # this segment cannot be deleted, so other logs must free the space
+        while segment := log._state.with_storage_errors("list the segments of", lambda: next(segments, None)):
+            yield segment
 
 
 def detach_reclaimable(log: PartitionLog, *, end_offset: int, min_age_ms: int) -> SegmentDeletion | None:
     """Like `PartitionLog.delete_old_segments`, for the segments below `end_offset` that are still not protected."""
-    state = log._state
-
-    def detach() -> SegmentDeletion | None:
-        segments = takewhile(lambda segment: segment.end_offset <= end_offset, _iter_reclaimable(state, min_age_ms))
-        reasons = tuple(SegmentDeletionReason.DISK_BUDGET for _ in islice(segments, MAX_SEGMENTS_PER_DECISION))
-        return apply_decision(state, RetentionDecision(reasons, len(reasons) == len(state.segments), None))
-
-    return None if state.is_closed else state.with_storage_errors("delete segments of", detach)
+    segments = takewhile(lambda segment: segment.end_offset <= end_offset, iter_reclaimable(log, min_age_ms=min_age_ms))
+    reasons = tuple(SegmentDeletionReason.DISK_BUDGET for _ in islice(segments, MAX_SEGMENTS_PER_DECISION))
+    decision = RetentionDecision(reasons, len(reasons) == log.segment_count, None)
+    return log._state.with_storage_errors("delete segments of", lambda: apply_decision(log._state, decision))
 
 
 def _iter_reclaimable(state: LogState, min_age_ms: int) -> Iterator[ReclaimableSegment]:
     is_only_copy, now_ms, newest_ms = not state.config.has_remote_tier, state.clock.now_ms(), 0
-    if state.is_closed or (is_only_copy and not allows_early_deletion(state.tp.topic, state.config)):
+    if is_only_copy and not allows_early_deletion(state.tp.topic, state.config):
         return
-    for segment in state.segments:
+    segment: LogSegment | None = state.segments.first()
+    while segment is not None and not state.is_closed:
         successor, end_offset = state.segments.next_segment(segment), state.segment_end_offset(segment)
         if (successor is None and not segment.size) or _is_needed(state, segment.base_offset, end_offset):
             return
+        if successor is None:
+            check_index_size(state.config)  # the log must roll first
         timestamp_ms = segment.retention_timestamp()
         if timestamp_ms > now_ms:  # a producer's wrong clock must not make other topics lose their records instead
             timestamp_ms = now_ms if successor is None else successor.created_ms
@@ -104,6 +95,7 @@ def _iter_reclaimable(state: LogState, min_age_ms: int) -> Iterator[ReclaimableS
         if is_only_copy and min_age_ms and now_ms - newest_ms < min_age_ms:
             return
         yield ReclaimableSegment(end_offset, _estimate_segment_bytes(state, segment), newest_ms, is_only_copy)
+        segment = state.segments.next_segment(segment)  # `successor` may have been deleted meanwhile
 
 
 def _is_needed(state: LogState, base_offset: int, end_offset: int) -> bool:

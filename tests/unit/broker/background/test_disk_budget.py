@@ -1,0 +1,143 @@
+"""The disk budget with unusual topics and volumes, and with changes during a check."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from dataclasses import replace
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any, cast
+
+import pytest
+
+from odradek.broker.background.checkpoints import CheckpointScheduler
+from odradek.broker.background.disk_budget import DiskBudgetManager
+from odradek.broker.background.retention import RetentionManager
+from odradek.broker.partition.durability import wait_for_disk_budget
+from odradek.broker.partition.partition import Partition
+from odradek.broker.runtime.executors import Executors
+from odradek.broker.runtime.scheduler import Scheduler
+from odradek.config.views import DiskBudgetConfig, LogConfig, LogManagerConfig
+from odradek.protocol.records.builder import build_batch
+from odradek.storage.dirs.log_dir import LogDir
+from odradek.storage.env.fs import DiskSpace
+from odradek.storage.log import reclaim
+from tests.support.harnesses.partition_host import PartitionHost
+
+MIB = 1 << 20
+CONFIG = DiskBudgetConfig(max_percent=100)
+TIMEOUT_S = 60
+
+
+class Harness:
+    def __init__(self, directory: Path) -> None:
+        self.executors, self.scheduler = Executors(), Scheduler()
+        self.host = host = PartitionHost(directory, executors=self.executors)
+        self.log_dir, self.space = host.logs.dirs[0], DiskSpace(32 * MIB, 32 * MIB)
+        config = LogManagerConfig()
+        checkpoints = CheckpointScheduler(
+            host.logs, host.manager, host.disk.flusher, self.executors, host.clock, config
+        )
+        self.retention = RetentionManager(host.manager, self.executors, host.clock, config, checkpoints)
+        monitor = SimpleNamespace(
+            check=lambda _: asyncio.sleep(0),
+            disk_space={self.log_dir: self.space},
+            get_capacity_bytes=lambda space: space.total_bytes,
+        )
+        self.budget = DiskBudgetManager(
+            fs=host.fs,
+            logs=host.logs,
+            partitions=host.manager,
+            executors=self.executors,
+            dir_monitor=cast(Any, monitor),
+            checkpoints=checkpoints,
+            retention=self.retention,
+            config=CONFIG,
+            request_cleaning=lambda: None,
+        )
+
+    def create(self, topic: str, size_mb: int, segment_bytes: int = MIB) -> Partition:
+        partition = self.host.create(topic, config=LogConfig(segment_bytes=segment_bytes))
+        partition.log.disk = self.log_dir.disk  # as with a DiskFileSystem
+        for _ in range(size_mb):
+            self.host.clock.wall_ms += 1
+            partition.append(build_batch([(b"k", bytes(1_000_000))], timestamp=self.host.clock.wall_ms))
+        return partition
+
+    async def start(self, config: DiskBudgetConfig = CONFIG) -> None:
+        """Enable the budget, and wait like a producer."""
+        self.budget.reconfigure(config)
+        await self.budget.start(self.scheduler)
+        await asyncio.wait_for(wait_for_disk_budget(self.log_dir.disk), TIMEOUT_S)
+
+
+@pytest.fixture
+async def harness(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Harness]:
+    harness = Harness(tmp_path)
+    monkeypatch.setattr(LogDir, "disk_space", lambda self: harness.space)
+    yield harness
+    await harness.scheduler.close()
+    harness.executors.close()
+    harness.host.logs.close(clean=False)
+
+
+async def test_topic_that_cannot_roll_does_not_exhaust_the_budget(harness: Harness) -> None:
+    oldest, other = harness.create("oldest", 8, segment_bytes=100 * MIB), harness.create("other", 26)
+    harness.host.configure("oldest", replace(oldest.log.config, segment_index_bytes=4))
+    await harness.start()
+    assert other.log.log_start_offset > 0 and not harness.log_dir.disk.is_out_of_space
+
+
+async def test_large_dynamic_message_size_prevents_neither_startup_nor_deletion(harness: Harness) -> None:
+    partition = harness.create("t", 34)
+    await harness.start(CONFIG._replace(max_batch_bytes=100 * MIB, min_budget_bytes=2_000 * MIB))
+    assert partition.log.log_start_offset > 0 and not harness.log_dir.disk.is_out_of_space
+
+
+async def test_budget_grows_with_its_volume_but_does_not_shrink_with_a_shared_pool(harness: Harness) -> None:
+    for size_mib, expected_mib in [(100, 100), (40, 100), (200, 200)]:
+        harness.space = DiskSpace(size_mib * MIB, 0)
+        assert (await harness.budget.measure(harness.log_dir)).max_bytes == expected_mib * MIB
+
+
+async def test_running_check_deletes_nothing_after_the_budget_is_removed(
+    harness: Harness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    partition, measure, is_done = harness.create("t", 34), harness.budget.measure, asyncio.Event()
+    delete = harness.retention.delete_old_segments
+
+    async def disable_and_measure(log_dir: LogDir) -> Any:
+        harness.budget.reconfigure(DiskBudgetConfig())
+        return await measure(log_dir)
+
+    async def delete_and_notify(partition: Partition, detach: Any = None) -> int:
+        count = await delete(partition, detach)
+        if detach is not None:
+            is_done.set()
+        return count
+
+    monkeypatch.setattr(harness.budget, "measure", disable_and_measure)
+    monkeypatch.setattr(harness.retention, "delete_old_segments", delete_and_notify)
+    await harness.start()
+    await asyncio.wait_for(is_done.wait(), TIMEOUT_S)
+    assert partition.log.log_start_offset == 0
+
+
+async def test_plan_reads_only_one_more_segment_of_each_log_than_it_selects(
+    harness: Harness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    partitions = [harness.create(f"t{number}", 6) for number in range(6)]
+    read, create = [], reclaim.ReclaimableSegment
+    monkeypatch.setattr(reclaim, "ReclaimableSegment", lambda *fields: read.append(fields) or create(*fields))
+    plan = await harness.budget.plan(await harness.budget.measure(harness.log_dir))
+    assert 0 < len(read) <= sum(map(len, plan.values())) + len(partitions)
+
+
+async def test_listing_skips_segments_that_were_deleted_meanwhile(harness: Harness) -> None:
+    partition = harness.create("t", 5)
+    segments = reclaim.iter_reclaimable(partition.log, min_age_ms=0)
+    assert next(segments).end_offset == 1
+    partition.delete_records(3)
+    await harness.retention.delete_old_segments(partition)
+    assert [segment.end_offset for segment in segments] == [4, 5]
