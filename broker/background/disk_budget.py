@@ -45,6 +45,8 @@ from odradek.storage.types import TopicPartition
 
 MIN_ROLL_BYTES = 64 * 1024
 MAX_CONCURRENT_DELETIONS = 4
+CONSUMER_GRACE_MS = 2_000
+"""A log is emptied only this long after an append, so that consumers that keep up can fetch its last records."""
 RETRY_INTERVAL_S = 1.0
 WARNING_INTERVAL_S = 60
 
@@ -316,7 +318,9 @@ class DiskBudgetManager:
         return any([await self._retention.delete_old_segments(each) async for each in sliced(usage.partitions)])
 
     async def _delete_planned(self, usage: DirUsage) -> bool:
-        plan = iter((await self.plan(usage)).items())
+        planned = await self.plan(usage)
+        await _wait_for_consumers(planned)
+        plan = iter(planned.items())
 
         async def work() -> int:
             count = 0
@@ -341,9 +345,19 @@ class DiskBudgetManager:
         return deletion
 
 
+async def _wait_for_consumers(plan: dict[Partition, list[ReclaimableSegment]]) -> None:
+    """Apply CONSUMER_GRACE_MS to the logs that lose all their sealed segments."""
+    wait_ms = 0
+    async for partition, segments in sliced(plan.items()):
+        log, last = partition.log, segments[-1]
+        if last.is_only_copy and last.end_offset >= log.active_segment.base_offset:
+            wait_ms = max(wait_ms, CONSUMER_GRACE_MS - reclaim.get_age_ms(log, last))
+    await asyncio.sleep(wait_ms / 1000)
+
+
 def _get_deletion_order(candidate: tuple[ReclaimableSegment, Partition]) -> tuple[bool, int]:
     segment, _ = candidate
-    return segment.is_only_copy, segment.timestamp_ms
+    return segment.is_only_copy, segment.arrival_ms
 
 
 def _estimate_compaction_bytes(log: PartitionLog, max_bytes: int) -> int:

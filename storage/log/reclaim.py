@@ -44,6 +44,8 @@ class ReclaimableSegment(NamedTuple):
     """The time of the newest record in this segment or an earlier one."""
     is_only_copy: bool
     """False if the records stay readable in the remote tier."""
+    arrival_ms: int
+    """Like `timestamp_ms`, but back-dated records count from their append, if its time is known."""
 
 
 def allows_early_deletion(topic: str, config: LogConfig) -> bool:
@@ -94,8 +96,14 @@ def _iter_reclaimable(state: LogState, min_age_ms: int) -> Iterator[ReclaimableS
         newest_ms = max(newest_ms, timestamp_ms)
         if is_only_copy and min_age_ms and now_ms - newest_ms < min_age_ms:
             return
-        yield ReclaimableSegment(end_offset, _estimate_segment_bytes(state, segment), newest_ms, is_only_copy)
+        size_bytes, arrival_ms = _estimate_segment_bytes(state, segment), max(newest_ms, segment.appended_ms)
+        yield ReclaimableSegment(end_offset, size_bytes, newest_ms, is_only_copy, arrival_ms)
         segment = state.segments.next_segment(segment)  # `successor` may have been deleted meanwhile
+
+
+def get_age_ms(log: PartitionLog, segment: ReclaimableSegment) -> int:
+    """Return the time since the arrival of a segment's newest record."""
+    return max(log._state.clock.now_ms() - segment.arrival_ms, 0)
 
 
 def _is_needed(state: LogState, base_offset: int, end_offset: int) -> bool:

@@ -171,6 +171,25 @@ def test_compacts_a_log_that_cannot_reach_its_dirty_ratio(client: RawClient) -> 
     assert len({record.key for record in batches.parse_records(client.fetch_all("compacted"))}) == 16 * RECORDS_PER_MIB
 
 
+def test_back_dated_records_count_from_their_arrival(client: RawClient) -> None:
+    client.create_topic("live")
+    client.create_topic("replayed")
+    write(client, "live", 28)
+    write(client, "replayed", 8, age_ms=HOUR_MS)
+    assert client.start_offset("replayed") == 0 < client.start_offset("live")
+
+
+def test_consumers_get_time_to_fetch_before_a_log_is_emptied(client: RawClient) -> None:
+    client.create_topic("unlimited", retention_ms="-1")
+    client.create_topic("displaced")
+    write(client, "unlimited", 28)
+    started_s = time.monotonic()
+    client.append("displaced", build_batch())
+    fill(client, "unlimited")
+    eventually(lambda: client.start_offset("displaced") == 1)
+    assert time.monotonic() - started_s > 1.9  # a lower bound, which a slow machine cannot break
+
+
 def test_is_dynamic_and_has_a_minimum(broker_factory: BrokerFactory) -> None:
     with broker_factory().connect() as client:
         client.create_topic("idle", segment_bytes=str(2 * MIB))
