@@ -13,7 +13,8 @@ import asyncio
 import heapq
 import logging
 import os.path
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from functools import partial
 from itertools import chain, repeat
 from typing import NamedTuple
@@ -27,6 +28,7 @@ from odradek.broker.runtime.executors import Executors, Pool
 from odradek.broker.runtime.scheduler import Scheduler
 from odradek.broker.runtime.slicing import iter_snapshot, sliced
 from odradek.broker.runtime.stalls import unless_stalled
+from odradek.broker.runtime.timeouts import timeout
 from odradek.config.constants import MIN_DISK_BUDGET_BYTES
 from odradek.config.errors import invalid_value
 from odradek.config.views import DiskBudgetConfig
@@ -47,6 +49,8 @@ MIN_ROLL_BYTES = 64 * 1024
 MAX_CONCURRENT_DELETIONS = 4
 CONSUMER_GRACE_MS = 2_000
 """A log is emptied only this long after an append, so that consumers that keep up can fetch its last records."""
+MAX_CLEANING_WAIT_S = 20
+"""Less than the default request.timeout.ms, because producers may be waiting."""
 RETRY_INTERVAL_S = 1.0
 WARNING_INTERVAL_S = 60
 
@@ -102,6 +106,7 @@ class DiskBudgetManager:
     Attributes:
         on_early_deletion: Called after records have become unreadable.
         request_offload: Called by each check, because a member of a cluster can evict only offloaded segments.
+        clean_now: Returns when the log cleaner, if it is enabled, has no more work.
     """
 
     def __init__(
@@ -131,6 +136,7 @@ class DiskBudgetManager:
         self._largest_spaces: dict[LogDir, DiskSpace] = {}
         self.on_early_deletion: Callable[[EarlyDeletion], None] = lambda deletion: None
         self.request_offload: Callable[[], None] = lambda: None
+        self.clean_now: Callable[[], Awaitable[None]] = lambda: asyncio.sleep(0)
 
     async def start(self, scheduler: Scheduler) -> None:
         """Start one job per directory, which is idle until a check is requested. Raises like `validate_percent`."""
@@ -262,7 +268,14 @@ class DiskBudgetManager:
     async def _check(self, log_dir: LogDir, budget: DiskBudget) -> bool:
         """Roll segments and free space. Return False if producers have no space and nothing could be freed."""
         usage = await self._update(log_dir, budget)
+        uncompacted_bytes = sum(each.log.active_segment.size for each in usage.partitions if each.log.config.is_compact)
         await self._roll_segments(usage)
+        if usage.excess_bytes > 0 and uncompacted_bytes > 4 * budget.step_bytes and not log_dir.disk.is_full:
+            # Such large segments are from before the budget. Their obsolete records should not displace other topics.
+            with suppress(TimeoutError):
+                async with timeout(MAX_CLEANING_WAIT_S):
+                    await self.clean_now()
+            usage = await self._update(log_dir, budget)
         self.request_offload()
         has_freed = False
         for delete in (self._has_deleted_files, self._delete_expired, self._delete_planned):

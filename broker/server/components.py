@@ -348,6 +348,8 @@ class MaintenanceComponents:
 
     async def start(self, scheduler: Scheduler) -> None:
         """Start the services and their periodic jobs."""
+        if self._is_cleaner_enabled:
+            self.disk_budget.clean_now = self.cleaner.clean_now
         await self.disk_budget.start(scheduler)
         if not self._is_cache:
             self.checkpoints.start(scheduler)

@@ -190,6 +190,18 @@ def test_consumers_get_time_to_fetch_before_a_log_is_emptied(client: RawClient) 
     assert time.monotonic() - started_s > 1.9  # a lower bound, which a slow machine cannot break
 
 
+def test_compacts_large_segments_before_a_new_budget_deletes_records(broker_factory: BrokerFactory) -> None:
+    with broker_factory().connect() as client:
+        client.create_topic("events")
+        client.create_topic("changelog", cleanup_policy="compact")
+        write(client, "events", 4, age_ms=HOUR_MS)
+        for _ in range(32):
+            write(client, "changelog", 1)
+        assert set_broker_config(client, "max.bytes", BUDGET_BYTES).error_code == 0
+        write(client, "events", 1)
+        assert client.start_offset("events") == 0
+
+
 def test_is_dynamic_and_has_a_minimum(broker_factory: BrokerFactory) -> None:
     with broker_factory().connect() as client:
         client.create_topic("idle", segment_bytes=str(2 * MIB))

@@ -95,6 +95,7 @@ class LogCleaner:
         self._tasks = TaskOwner("cleaner")
         self._last_scan_ms = -1
         self._scan_requested = asyncio.Event()
+        self._is_idle = asyncio.Event()
         self.write_checkpoints = create_checkpoint_job(logs, partitions, executors, CLEANER_CHECKPOINT)
         self.stats = CleanerStats(clock.monotonic_ns())
         self.failure_tracker = CleanerFailureTracker(rng)
@@ -150,6 +151,12 @@ class LogCleaner:
     def request_scan(self) -> None:
         """Look for cleanable logs without waiting for log.cleaner.backoff.ms."""
         self._scan_requested.set()
+
+    async def clean_now(self) -> None:
+        """Request a scan, and wait until no log needs cleaning. The cleaner must be enabled."""
+        self._is_idle.clear()
+        self.request_scan()
+        await self._is_idle.wait()
 
     def abort(self, tp: TopicPartition, reason: str) -> None:
         """Abort the partition's pass, if any, without waiting for it to finish."""
@@ -221,6 +228,8 @@ class LogCleaner:
                     await self._scan_requested.wait()
             self._scan_requested.clear()
             await self.try_scan()
+            if not self._passes and not self._scan_requested.is_set():
+                self._is_idle.set()
 
     async def try_scan(self) -> None:
         """Run a scan, logging unexpected exceptions instead of raising them."""
