@@ -67,7 +67,7 @@ class StrictRetention:
         self._deleting: set[Partition] = set()
         self._expired: dict[Partition, None] = {}  # deleted one at a time, because thousands can expire together
         self._obstacles: dict[TopicPartition, Obstacle] = {}
-        self._logged: set[tuple[TopicPartition, Obstacle]] = set()
+        self._logged: set[tuple[str, Obstacle]] = set()  # by topic, because its partitions tend to be alike
         self._is_closed = False
         self.is_clock_trusted: Callable[[], bool] = lambda: True
         self.run_due = CoalescingJob(self._run_due)
@@ -91,7 +91,7 @@ class StrictRetention:
             partition.strict_retention = None
             self._due_ms.pop(tp, None)
             self._obstacles.pop(tp, None)
-            self._logged -= {(tp, obstacle) for obstacle in Obstacle}
+            self._logged -= {(tp.topic, obstacle) for obstacle in Obstacle}
 
     def get_obstacle(self, partition: Partition) -> str | None:
         """See `StrictRetentionService`."""
@@ -178,8 +178,8 @@ class StrictRetention:
             self._obstacles.pop(tp, None)
             return
         self._obstacles[tp] = obstacle
-        if (tp, obstacle) not in self._logged:
-            self._logged.add((tp, obstacle))
+        if (tp.topic, obstacle) not in self._logged:
+            self._logged.add((tp.topic, obstacle))
             logger.warning("strict retention cannot be met partition=%s reason=%s", tp, obstacle.value)
 
     async def _commit_log_starts(self, offsets: dict[Partition, int]) -> None:

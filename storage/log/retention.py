@@ -53,6 +53,9 @@ MAX_ACTIVE_BYTES_ON_LOW_DISK = 8 * 1024 * 1024
 FUTURE_TIMESTAMP_TOLERANCE_MS = 3_600_000
 """Retention warns about timestamps further in the future than this. By default, appends reject them."""
 
+MIN_LOGGED_SEGMENT_MS = 3_600_000
+"""If strict retention deletes segments more often than this, it logs them only at the DEBUG level."""
+
 logger = logging.getLogger(__name__)
 
 
@@ -275,7 +278,9 @@ def apply_decision(state: LogState, decision: RetentionDecision) -> SegmentDelet
     for segment, reason in zip(deletable_segments, decision.reasons, strict=True):
         state.stats.record_segment_deletion(reason.value, segment.size)
     deletion = detach_segments(state, deletable_segments)
-    is_frequent = state.config.retention_strict and SegmentDeletionReason.SIZE in decision.reasons
+    is_frequent = state.config.retention_strict and (
+        SegmentDeletionReason.SIZE in decision.reasons or state.config.strict_segment_ms < MIN_LOGGED_SEGMENT_MS
+    )
     logger.log(
         # The broker reports the frequent deletions of the disk budget per topic.
         logging.DEBUG if is_frequent or SegmentDeletionReason.DISK_BUDGET in decision.reasons else logging.INFO,

@@ -189,3 +189,20 @@ async def test_nothing_expires_by_an_untrusted_clock_or_after_disabling(harness:
     harness.host.configure("t", replace(harness.log.config, retention_strict=False))
     await harness.advance(RETENTION_MS)
     assert (harness.log.log_start_offset, harness.obstacle) == (0, None)
+
+
+async def test_obstacle_is_logged_once_per_topic(harness: Harness, caplog: pytest.LogCaptureFixture) -> None:
+    harness.host.create("t", 3, config=LogConfig(retention_strict=True))
+    harness.strict.is_clock_trusted = lambda: False
+    await harness.strict.run_due()
+    assert caplog.text.count(Obstacle.DATABASE.value) == 1
+
+
+@pytest.mark.parametrize(("retention_ms", "is_logged"), [(3_600_000, False), (86_400_000, True)])
+async def test_only_infrequent_deletions_are_logged(
+    harness: Harness, caplog: pytest.LogCaptureFixture, retention_ms: int, is_logged: bool
+) -> None:
+    caplog.set_level("INFO")
+    harness.create(retention_ms=retention_ms)
+    assert harness.log.delete_old_segments(harness.write() + 2 * retention_ms)
+    assert ("segments expired" in caplog.text) == is_logged
