@@ -116,9 +116,12 @@ class EarlyDeletionReporter:
         now_ms = self._clock.now_ms()
         async for name, of_topic in sliced(deletions.items()):
             self.total_bytes += sum(each.size_bytes for each in of_topic)
-            if (topic := coordinators.image.topics_by_name.get(name)) is not None:
-                self._losses[topic.topic_id].add(of_topic, unread_counts[name], now_ms)
             is_first = name not in self._unlogged
+            if (topic := coordinators.image.topics_by_name.get(name)) is not None:
+                loss = self._losses[topic.topic_id]
+                group_count = len(loss.unread_counts)
+                loss.add(of_topic, unread_counts[name], now_ms)
+                is_first |= len(loss.unread_counts) > group_count  # a crash must not hide a group's first loss
             self._unlogged.setdefault(name, TopicLoss()).add(of_topic, unread_counts[name], now_ms)
             if is_first:
                 self._log(name)

@@ -49,3 +49,16 @@ async def test_first_deletion_is_logged_alone_and_later_ones_as_a_sum(
     harness.host.delete("t")
     assert reporter.list_losses() == []
     await reporter.close()
+
+
+async def test_first_loss_of_a_group_is_logged_immediately(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    harness = StatusHarness(tmp_path / "a")
+    tp = harness.host.create("t").tp
+    harness.groups.add(ConsumerGroup("stuck"), {"t": {0: 1}})
+    reporter = early_deletions.EarlyDeletionReporter(harness.host.clock, lambda: harness.coordinators)
+    for offset in range(3):
+        reporter.record(EarlyDeletion(tp, offset, offset + 1, 1, NOW_MS))
+        while reporter.total_bytes <= offset:  # noqa: ASYNC110
+            await asyncio.sleep(0.001)
+    assert caplog.text.count("unread_by=['stuck']") == 1
+    await reporter.close()
