@@ -270,6 +270,8 @@ soak: setup dev
 		export SEED=$$seed; FULL=1 $(PYTEST) $(PARALLEL) -m "randomised and not jvm" $(T) || exit; \
 		$(if $(filter tests,$(T)),$(BIN)/python -m tests.simulation --seed $$seed --count 100 --jobs 2 --require-rare-paths || exit;) \
 		$(if $(filter tests,$(T)),$(BIN)/python -m tests.simulation --seed $$seed --count 10 --jobs 2 --workload schema-registry || exit;) \
+		$(if $(filter tests,$(T)),$(BIN)/python -m tests.simulation --seed $$seed --count 10 --jobs 2 --workload disk-budget || exit;) \
+		$(if $(filter tests,$(T)),$(BIN)/python -m tests.simulation --seed $$seed --count 10 --jobs 2 --workload strict-retention || exit;) \
 		$(if $(filter tests,$(T)),$(BIN)/python -m tests.simulation --seed $$seed --count 30 --jobs 2 $(addprefix --workload=mirror-,planned forced truncation) || exit;) \
 	done
 

@@ -16,7 +16,7 @@ from tests.simulation.runtime.kernel import Violation
 from tests.simulation.runtime.network import Socket
 from tests.simulation.simulation import CLIENTS_HOST, Simulation
 from tests.support.checkers.history.model import Partition
-from tests.support.clients import wire
+from tests.support.clients import admin, wire
 from tests.support.clients.wire import Struct
 
 T = TypeVar("T")
@@ -240,3 +240,24 @@ class Client:
             check_error(row.error_code, retriable, what, expected=[ErrorCode.TOPIC_ALREADY_EXISTS])
 
         await self.retry(attempt)
+
+    async def set_configs(self, configs: dict[str, object], *, topic: str = "") -> bool:
+        """Change the configs of a topic, or else of all brokers. Retries.
+
+        Returns:
+            Whether an attempt has failed. Such an attempt may still take effect after a later change.
+        """
+        rows = [{"name": key, "config_operation": admin.SET, "value": str(value)} for key, value in configs.items()]
+        resource = {"resource_type": admin.TOPIC if topic else admin.BROKER, "resource_name": topic, "configs": rows}
+        sent_count = 0
+
+        async def attempt() -> None:
+            nonlocal sent_count
+            connection = await self.any_broker()
+            sent_count += 1
+            [row] = (await connection.request("incremental_alter_configs", 1, resources=[resource])).responses
+            what = f"IncrementalAlterConfigs of {configs} ({row.error_message})"
+            check_error(row.error_code, {*LEADER_ERRORS, ErrorCode.NOT_CONTROLLER}, what)
+
+        await self.retry(attempt)
+        return sent_count > 1

@@ -121,13 +121,18 @@ def shrink_constants(rng: random.Random, kept: Collection[str] = ()) -> dict[str
     # A power failure copies each file, and the metadata log's preallocated indexes would have 10 MiB each.
     loader.LogConfig = partial(LogConfig, segment_index_bytes=64 * KIB)
     values = {path: value for path, value in _draw(rng, CONSTANTS).items() if path not in kept}
+    set_constants(values)
+    return values
+
+
+def set_constants(values: Mapping[str, object]) -> None:
+    """Change constants, which are named as in CONSTANTS, for the rest of this process."""
     for path, value in values.items():
         module_name, _, name = f"odradek.{path}".rpartition(".")
         original = getattr(importlib.import_module(module_name), name)
         for key, module in sys.modules.items():  # including those that have imported the name
             if key.startswith("odradek.") and vars(module).get(name) is original:
                 setattr(module, name, value)
-    return values
 
 
 def _draw(rng: random.Random, table: Mapping[str, Sequence[object]]) -> dict[str, object]:

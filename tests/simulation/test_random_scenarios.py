@@ -90,6 +90,14 @@ def test_mirrors(cluster_size: int, workloads: str) -> None:
     run_simulator(f"--cluster-size={cluster_size}", "--seed=1", f"--count={len(selected)}", "--duration=25", *selected)
 
 
+@pytest.mark.external
+@pytest.mark.parametrize("cluster_size", sized([0], full=[0, 2]))
+@pytest.mark.parametrize("workload", ["disk-budget", "strict-retention"])
+def test_retention_settings(cluster_size: int, workload: str) -> None:
+    find_program("initdb")
+    run_simulator(f"--cluster-size={cluster_size}", f"--workload={workload}", "--seed=2", "--duration=40")
+
+
 @pytest.mark.sampled(one_in=2)
 @pytest.mark.external
 @pytest.mark.parametrize("cluster_size", [0, 3])

@@ -13,32 +13,36 @@ from tests.simulation.workloads.ledger import EARLIEST, Ledger
 from tests.simulation.workloads.records import fetch
 from tests.support.formats.batches import Record
 
-TOPIC = "retained"
 EXPIRY_TIMEOUT_S = 200
 
 
 class RetentionWorkload(Workload):
     name = "retention"
+    topic = "retained"
 
     def draw_properties(self) -> dict[str, object]:
         return {"log.retention.check.interval.ms": int(self.rng.choice((1_000, 7_000)) * self.scenario.time_scale)}
 
     async def set_up(self) -> None:
-        choose = self.rng.choice
-        self._client = Client(self.simulation, "retention reader")
-        self._ledger = Ledger(self.simulation, (TOPIC, 0))
-        self._retention_ms, self._retention_bytes = choose((-1, -1, 10_000, 30_000)), choose((-1, -1, 8_000))
+        self._client = Client(self.simulation, f"{self.name} reader")
+        self._ledger = Ledger(self.simulation, (self.topic, 0))
         self._requested_start_offset = self._acknowledged_start_offset = 0
+        configs = self._draw_configs()
+        self._retention_ms, self._retention_bytes = configs["retention.ms"], configs["retention.bytes"]
+        await self._client.create_topic(self.topic, 1, configs)
+
+    def _draw_configs(self) -> dict[str, object]:
+        choose = self.rng.choice
         configs = {
-            "retention.ms": self._retention_ms,
-            "retention.bytes": self._retention_bytes,
+            "retention.ms": choose((-1, -1, 10_000, 30_000)),
+            "retention.bytes": choose((-1, -1, 8_000)),
             "internal.segment.bytes": choose((1_500, 5_000)),
             "preallocate": choose(("false", "false", "true")),
         }
         if self.rng.random() < 0.75:
             local_limit = choose(({"local.retention.ms": 2_000}, {"local.retention.bytes": 1}))
             configs |= {"remote.storage.enable": "true", **local_limit}
-        await self._client.create_topic(TOPIC, 1, configs)
+        return configs
 
     async def run(self) -> None:
         await asyncio.gather(self._produce(), self._consume(), self._delete())
@@ -53,7 +57,7 @@ class RetentionWorkload(Workload):
             await self.think(0.6)
 
     async def _delete(self) -> None:
-        client, mean_s = Client(self.simulation, "retention admin"), self.rng.choice((3, 10, 40, 1_000))
+        client, mean_s = Client(self.simulation, f"{self.name} admin"), self.rng.choice((3, 10, 40, 1_000))
         max_lag = self.rng.choice((3, 1_000))  # Kafka Streams deletes records as soon as it has processed them
         await self.think(mean_s)
         while not self.scenario.is_ending:
