@@ -54,6 +54,8 @@ LOW_SPACE_BYTES = 4 << 30
 """With less than this above the reserve, logs in cluster mode evict their checkpointed segments."""
 SMALL_DISK_DIVISOR = 50
 """The default free space reserve and the emergency space each take at most 2% of a file system."""
+EMERGENCY_BUDGET_DIVISOR = 100
+"""The emergency space takes at most 1% of a disk budget, which fits into the part that producers cannot use."""
 
 
 class LogDirReporter:
@@ -232,6 +234,9 @@ class LogDirMonitor:
         space, disk = log_dir.disk_space(), log_dir.disk
         limit_bytes = space.total_bytes // SMALL_DISK_DIVISOR
         min_free_bytes = self._get_min_free_bytes(space)
+        if (budget := disk.budget) is not None and budget.max_bytes:
+            limit_bytes = min(limit_bytes, budget.max_bytes // EMERGENCY_BUDGET_DIVISOR)
+            disk.tracker.track(disk.trim_emergency_space, limit_bytes)
         disk.emergency_bytes = min(MAX_EMERGENCY_BYTES, limit_bytes)
         if space.usable_bytes >= 2 * disk.emergency_bytes:
             disk.tracker.track(disk.allocate_emergency_space)

@@ -79,9 +79,9 @@ class DirUsage(NamedTuple):
 
     @property
     def spare_bytes(self) -> int:
-        """The space left for producers, without that for their last batch and a quarter of a step for commits."""
+        """The space left for producers. It excludes their last batch, and a margin for commits and emergency space."""
         step_bytes = self.max_bytes // BUDGET_STEPS
-        reserved_bytes = min(self.config.max_batch_bytes, step_bytes) + step_bytes // 4
+        reserved_bytes = min(self.config.max_batch_bytes, step_bytes) + step_bytes // 2
         return self.max_bytes - reserved_bytes - self.compaction_bytes - self.used_bytes
 
 

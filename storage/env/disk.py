@@ -27,11 +27,12 @@ EMERGENCY_STEP_BYTES: Final = 128 * 1024
 STALL_POLL_INTERVAL_S: Final = 0.025
 MIN_CALL_TIMEOUT_S: Final = 0.5
 BUDGET_STEPS: Final = 20
+_BLOCK_BYTES: Final = 4096
 _METADATA_LOG: Final = "/__cluster_metadata-0"
 
 
 class DiskBudget:
-    """Counts the bytes written to a log directory that has a disk budget. Use it only on the event loop thread.
+    """Counts the bytes written to a log directory that has a disk budget. Only the event loop thread changes it.
 
     Args:
         request_check: Called when a step has been written or the budget is used up. See `DiskBudgetManager`.
@@ -215,7 +216,11 @@ class Disk:
                 if not self._release_emergency_space(self.emergency_bytes // (4 if is_essential else 2)):
                     raise DiskFull(error.errno, error.strerror, error.filename) from error
 
-    def _release_emergency_space(self, min_bytes: int) -> bool:
+    def trim_emergency_space(self, max_bytes: int) -> None:
+        """Release the emergency space above `max_bytes`. Blocks on disk I/O."""
+        self._release_emergency_space(max_bytes + -max_bytes % _BLOCK_BYTES, step_bytes=MAX_EMERGENCY_BYTES)
+
+    def _release_emergency_space(self, min_bytes: int, step_bytes: int | None = None) -> bool:
         posix = self.posix
         if posix is None:
             return False
@@ -223,7 +228,7 @@ class Disk:
             size = posix.allocated_bytes(self.lock_path)
             if size > min_bytes:
                 posix.truncate(self.lock_path, size)  # blocks beyond the end of a file cannot be freed in part
-                posix.truncate(self.lock_path, max(size - EMERGENCY_STEP_BYTES, min_bytes))
+                posix.truncate(self.lock_path, max(size - (step_bytes or EMERGENCY_STEP_BYTES), min_bytes))
                 return posix.allocated_bytes(self.lock_path) < size
         return False
 

@@ -140,6 +140,8 @@ def test_rejects_producers_while_nothing_can_be_deleted(broker: BrokerProcess, c
     client.create_topic("other")
     assert fill(client, "unlimited").error_code == KAFKA_STORAGE_ERROR
     assert 0.9 * BUDGET_BYTES < measure_allocated_bytes(broker.data_directory) <= BUDGET_BYTES
+    spare_bytes = BUDGET_BYTES - measure_allocated_bytes(broker.data_directory)
+    eventually(lambda: (broker.data_directory / ".lock").stat().st_blocks * 512 < spare_bytes)  # emergency space
     broker.restart()
     with broker.connect() as restarted:
         assert restarted.produce("other", build_batch()).error_code == KAFKA_STORAGE_ERROR

@@ -69,8 +69,8 @@ class Setting:
 
 
 def measure_files(path: str) -> int:
-    """Return the size of a directory tree without sparse indexes and the emergency space, which no budget includes."""
-    entries = [entry for entry in os.scandir(path) if not re.search(r"\.(index|timeindex|lock)", entry.name)]
+    """Return the size of a directory tree without sparse indexes."""
+    entries = [entry for entry in os.scandir(path) if not re.search(r"\.(index|timeindex)", entry.name)]
     return sum(measure_files(entry.path) if entry.is_dir() else entry.stat().st_size for entry in entries)
 
 
