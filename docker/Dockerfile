@@ -6,13 +6,14 @@ ARG BASE=debian:trixie-20251117-slim
 
 # Python, for both of the following stages. The CA certificates verify JWKS endpoints and object stores.
 # Large unused modules are emptied. Deleting them would fail the installation of Debian's other Python packages.
+# The bytecode omits column numbers to save space. Tracebacks still have line numbers.
 FROM ${BASE} AS runtime
 RUN apt-get update -qq \
     && DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends \
         ca-certificates python3-minimal libpython3-stdlib >/dev/null \
     && find /usr/lib/python3.*/pydoc_data /usr/lib/python3.*/test /usr/lib/python3.*/turtle.py -type f \
         -exec truncate --size 0 {} + \
-    && python3 -m compileall -q --invalidation-mode unchecked-hash /usr/lib/python3.* \
+    && python3 -X no_debug_ranges -m compileall -q --invalidation-mode unchecked-hash /usr/lib/python3.* \
     && rm -rf /var/lib/apt/lists/* /var/cache/apt/*.bin /var/cache/apt/archives/*.deb /var/cache/debconf/*-old \
         /var/log/apt /var/log/dpkg.log
 
@@ -41,17 +42,19 @@ COPY src src
 # Precompile the bytecode, because the runtime user cannot write it. Use hashes, because layers do not preserve mtimes.
 # Remove the libraries' own tests, and zstandard's CFFI backend, which only PyPy uses. Also remove the gRPC runtime,
 # which grpcio-tools requires although its protoc does not use it, and Cryptodome's public key algorithms: the JKS
-# reader uses only its ciphers and hashes, and only three of pyasn1_modules.
+# reader uses only its ciphers and hashes, and only three of pyasn1_modules. Of CFFI, cryptography needs only the
+# extension module, and Cryptodome uses ctypes instead.
 RUN ODRADEK_PURE=$PURE /opt/build/bin/pip wheel --no-cache-dir --quiet --no-index --no-deps --no-build-isolation . \
     && /opt/build/bin/pip --python /opt/odradek/bin/python install --no-cache-dir --quiet --no-compile --no-index \
         odradek-*.whl \
     && cd /opt/odradek/lib/python3*/site-packages \
     && rm -r Cryptodome/SelfTest asyncpg/_testbase avro/test jsonschema/benchmarks jsonschema/tests referencing/tests \
         tornado/test zstandard/*_cffi.* grpc grpcio-*.dist-info Cryptodome/PublicKey Cryptodome/Signature \
+        Cryptodome/Math cffi pycparser pycparser-*.dist-info \
     && find pyasn1_modules -name 'rfc*' ! -name rfc2251.py ! -name rfc2459.py ! -name rfc5208.py -delete \
     && find /opt/odradek \( -name '*.pyi' -o -name '*.pyx' -o -name '*.px[di]' -o -name '*.[ch]' \) -delete \
     && find /opt/odradek -name '*.so' -exec strip --strip-unneeded {} + \
-    && /opt/odradek/bin/python -m compileall -q --invalidation-mode unchecked-hash /opt/odradek/lib
+    && /opt/odradek/bin/python -X no_debug_ranges -m compileall -q --invalidation-mode unchecked-hash /opt/odradek/lib
 # Only ODRADEK_PURE=1 would use the bytecode of the compiled modules.
 RUN [ "$PURE" = 1 ] || /opt/odradek/bin/python -I -c 'import importlib.util as util, odradek._compiled as compiled; \
     print(*(util.cache_from_source(compiled.source_path(module)) for module in compiled.MODULES))' | xargs rm

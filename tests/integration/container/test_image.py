@@ -37,7 +37,7 @@ pytestmark = [
 ]
 
 MIB = 1 << 20
-MAX_BYTES_ABOVE_BASE = {"compiled": 124, "pure": 116}[container_image.FORM] * MIB  # compiling adds 7.7 MiB
+MAX_BYTES_ABOVE_BASE = {"compiled": 124, "pure": 116}[container_image.FORM] * MIB
 """Cluster mode accounts for about 3 MiB, of which 2 MiB are asyncpg.
 
 Schemas account for 14 MiB: 7.8 MiB for protoc, 4.7 MiB for the other libraries and 1.5 MiB for the project's code.
