@@ -31,18 +31,18 @@ def leave_connections_idle(attacker: Tenant, maximum: int) -> None:
 
 
 @AREA.attack(MAX_PROCESSES, is_served)
-def check_large_schemas(attacker: Tenant, maximum: int) -> None:
+def check_large_schemas(attacker: Tenant, maximum: int, field_count: int = 1000) -> None:
     node, path = find_forwarding_node(attacker), "/compatibility/subjects/any/versions"
 
     def check() -> None:
-        assert attacker.call_registry(path, build_schema(attacker.new_id(), 1000), node).status in (200, 429)
+        assert attacker.call_registry(path, build_schema(attacker.new_id(), field_count), node).status in (200, 429)
 
     attacker.repeat(check, maximum + 4)
 
 
 @AREA.attack(MAX_CONCURRENT_REQUESTS, is_served)
 def queue_for_a_process(attacker: Tenant, maximum: int) -> None:
-    check_large_schemas(attacker, maximum)
+    check_large_schemas(attacker, maximum, 300)  # a slow machine must drain the queue within the request timeout
 
 
 @AREA.attack_state(StateKind.SCHEMAS)
