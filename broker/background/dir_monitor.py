@@ -199,8 +199,11 @@ class LogDirMonitor:
 
     def get_capacity_bytes(self, space: DiskSpace) -> int:
         """Return how much a directory can store on an otherwise empty volume before it counts as full."""
-        emergency_bytes = min(MAX_EMERGENCY_BYTES, space.total_bytes // SMALL_DISK_DIVISOR)
+        emergency_bytes = self._get_max_emergency_bytes(space)
         return space.total_bytes - space.reserved_bytes - self._get_min_free_bytes(space) - emergency_bytes
+
+    def _get_max_emergency_bytes(self, space: DiskSpace) -> int:
+        return min(MAX_EMERGENCY_BYTES, space.total_bytes // SMALL_DISK_DIVISOR)
 
     def _get_min_free_bytes(self, space: DiskSpace) -> int:
         default_bytes = min(DEFAULT_MIN_FREE_BYTES, space.total_bytes // SMALL_DISK_DIVISOR)
@@ -232,12 +235,12 @@ class LogDirMonitor:
         """Update whether the disk is full, and restore its emergency space. Blocks on disk I/O."""
         log_dir.disk.tracker.track(log_dir.ensure_present)
         space, disk = log_dir.disk_space(), log_dir.disk
-        limit_bytes = space.total_bytes // SMALL_DISK_DIVISOR
+        limit_bytes = self._get_max_emergency_bytes(space)
         min_free_bytes = self._get_min_free_bytes(space)
         if (budget := disk.budget) is not None and budget.max_bytes:
             limit_bytes = min(limit_bytes, budget.max_bytes // EMERGENCY_BUDGET_DIVISOR)
             disk.tracker.track(disk.trim_emergency_space, limit_bytes)
-        disk.emergency_bytes = min(MAX_EMERGENCY_BYTES, limit_bytes)
+        disk.emergency_bytes = limit_bytes
         if space.usable_bytes >= 2 * disk.emergency_bytes:
             disk.tracker.track(disk.allocate_emergency_space)
         disk.spare_bytes = space.usable_bytes - min_free_bytes

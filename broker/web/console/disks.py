@@ -40,7 +40,7 @@ class LossRow(NamedTuple):
 
 
 class BudgetPreview(NamedTuple):
-    """What a budget would delete now, and whether producers could continue afterwards."""
+    """The early deletions that a proposed disk budget would cause. It is sufficient if the protected data fits."""
 
     max_bytes: int
     is_sufficient: bool
