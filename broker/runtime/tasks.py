@@ -8,11 +8,11 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Coroutine, Generator
+from collections.abc import Callable, Coroutine
 from functools import partial
-from types import coroutine
 from typing import Any, Final
 
+from odradek.broker.runtime.continuation import Continuation
 from odradek.broker.runtime.errors import BrokerStopping, exc_info_if_unexpected
 
 logger: Final = logging.getLogger(__name__)
@@ -136,7 +136,7 @@ def start_inline(coro: Coroutine[Any, Any, Any]) -> tuple[bool, Any]:
         awaited = InlineScope().run(partial(coro.send, None))
     except StopIteration as stop:
         return True, stop.value
-    return False, _resume_as_coroutine(coro, awaited)
+    return False, Continuation(coro, awaited)
 
 
 async def ensure_task() -> None:
@@ -145,23 +145,3 @@ async def ensure_task() -> None:
         for scope in tuple(_inline_scopes):
             scope.needs_task = True
         await asyncio.sleep(0)
-
-
-async def _resume_as_coroutine(coro: Coroutine[Any, Any, Any], awaited: Any) -> Any:
-    """Wrap the `_resume` generator in a native coroutine, which asyncio can run as a task."""
-    return await _resume(coro, awaited)
-
-
-@coroutine
-def _resume(coro: Coroutine[Any, Any, Any], awaited: Any) -> Generator[Any, Any, Any]:
-    """Yield the future that `coro` is already awaiting, then delegate to `coro`."""
-    while True:
-        try:
-            try:
-                value = yield awaited
-            except BaseException as failure:
-                awaited = coro.throw(failure)
-            else:
-                awaited = coro.send(value)
-        except StopIteration as stop:
-            return stop.value

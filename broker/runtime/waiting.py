@@ -10,7 +10,6 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine, Iterable
-from functools import partial
 from typing import Any, TypeAlias, TypeVar, overload
 
 from odradek.broker.runtime.slicing import sliced
@@ -69,7 +68,6 @@ async def gather_inline(calls: Iterable[Coroutine[Any, Any, T]], max_suspended: 
             is_done, result = start_inline(call)
             if not is_done:
                 suspended.append((len(results), asyncio.ensure_future(result)))
-                suspended[-1][1].add_done_callback(partial(_close_if_cancelled, call))
             results.append(result)
             while suspended and (len(suspended) == max_suspended or suspended[0][1].done()):
                 index, future = suspended.popleft()
@@ -80,12 +78,6 @@ async def gather_inline(calls: Iterable[Coroutine[Any, Any, T]], max_suspended: 
         for _, future in suspended:
             future.cancel()
     return results
-
-
-def _close_if_cancelled(call: Coroutine[Any, Any, Any], task: asyncio.Future[Any]) -> None:
-    """Unwind a coroutine whose task was cancelled before its first step, and which has therefore not noticed."""
-    if task.cancelled():
-        call.close()
 
 
 async def _await_then(result: Any, on_result: Callable[[Any], Any]) -> Any:

@@ -71,6 +71,21 @@ async def test_cancellation_runs_coroutine_cleanup() -> None:
     assert gate.cancelled()
 
 
+@pytest.mark.parametrize("delay_s", [0, 3600], ids=["yielded", "waiting"])
+async def test_cancellation_before_the_first_step_reaches_an_inline_coroutine(delay_s: int) -> None:
+    async def work() -> str:
+        try:
+            await asyncio.sleep(delay_s)
+        except asyncio.CancelledError:
+            await asyncio.sleep(0)
+            return "cleaned up"
+        return "not cancelled"
+
+    task = asyncio.ensure_future(start_inline(work())[1])
+    task.cancel()
+    assert await task == "cleaned up"
+
+
 async def test_failed_task_is_logged_and_reported(caplog: pytest.LogCaptureFixture) -> None:
     failures: list[BaseException] = []
     owner = TaskOwner("unit", failures.append)
