@@ -323,6 +323,11 @@ class HelperClient:
                     raise
                 backoff.sleep()
                 continue
+            if result.error_code == ErrorCode.OFFSET_OUT_OF_RANGE:
+                start_offset = self._find_remaining([partition], {}, isolation_level)[partition].start
+                if start_offset > position:  # retention has deleted records since the lookup
+                    position = start_offset
+                    continue
             if not is_retriable(result.error_code):
                 raise_for_error(result.error_code)
             for record in (consumed.record for consumed in result.records if consumed.record.offset < offsets.stop):
