@@ -20,6 +20,7 @@ from itertools import chain, repeat
 from typing import NamedTuple
 
 from odradek.broker.background.checkpoints import CheckpointScheduler
+from odradek.broker.background.cleaner.log_cleaner import LogCleaner
 from odradek.broker.background.dir_monitor import LogDirMonitor
 from odradek.broker.background.retention import RetentionManager
 from odradek.broker.partition.manager import PartitionManager
@@ -40,7 +41,7 @@ from odradek.storage.env.log_rate_limiter import LogRateLimiter
 from odradek.storage.errors import StorageError, StorageFailure
 from odradek.storage.log import reclaim
 from odradek.storage.log.partition_log import PartitionLog
-from odradek.storage.log.reclaim import ReclaimableSegment
+from odradek.storage.log.reclaim import OversizedSegment, ReclaimableSegment
 from odradek.storage.log.retention import SegmentDeletion
 from odradek.storage.segment.names import CLUSTER_METADATA_TOPIC, REMOTE_INDEX_CACHE_DIR
 from odradek.storage.types import TopicPartition
@@ -51,8 +52,13 @@ CONSUMER_GRACE_MS = 2_000
 """A log is emptied only this long after an append, so that consumers that keep up can fetch its last records."""
 MAX_CLEANING_WAIT_S = 20
 """Less than the default request.timeout.ms, because producers may be waiting."""
+MAX_SPLIT_WAIT_S = 120
+MIN_REWRITE_STEPS = 4
+"""Large segments that total more than this are from before the budget. The cleaner rewrites them before a deletion."""
 RETRY_INTERVAL_S = 1.0
 WARNING_INTERVAL_S = 60
+
+Splits = dict[Partition, list[OversizedSegment]]
 
 logger = logging.getLogger(__name__)
 
@@ -71,6 +77,7 @@ class DirUsage(NamedTuple):
     """The budget or, if that is less or there is none, the capacity of the volume."""
     config: DiskBudgetConfig
     """The settings from which `max_bytes` was derived."""
+    volume_free_bytes: int
 
     @property
     def excess_bytes(self) -> int:
@@ -101,12 +108,10 @@ class DiskBudgetManager:
 
     Args:
         config: The static config, which applies until `reconfigure`.
-        request_cleaning: Makes the log cleaner look for work.
 
     Attributes:
         on_early_deletion: Called after records have become unreadable.
         request_offload: Called by each check, because a member of a cluster can evict only offloaded segments.
-        clean_now: Returns when the log cleaner, if it is enabled, has no more work.
     """
 
     def __init__(
@@ -120,7 +125,7 @@ class DiskBudgetManager:
         checkpoints: CheckpointScheduler,
         retention: RetentionManager,
         config: DiskBudgetConfig,
-        request_cleaning: Callable[[], None],
+        cleaner: LogCleaner,
     ) -> None:
         self._fs = fs
         self._logs = logs
@@ -130,13 +135,12 @@ class DiskBudgetManager:
         self._checkpoints = checkpoints
         self._retention = retention
         self._config = self._static_config = config
-        self._request_cleaning = request_cleaning
+        self._cleaner = cleaner
         self._check_requests = {log_dir: asyncio.Event() for log_dir in logs.dirs}
         self._warnings = {log_dir: LogRateLimiter(WARNING_INTERVAL_S) for log_dir in logs.dirs}
         self._largest_spaces: dict[LogDir, DiskSpace] = {}
         self.on_early_deletion: Callable[[EarlyDeletion], None] = lambda deletion: None
         self.request_offload: Callable[[], None] = lambda: None
-        self.clean_now: Callable[[], Awaitable[None]] = lambda: asyncio.sleep(0)
 
     async def start(self, scheduler: Scheduler) -> None:
         """Start one job per directory, which is idle until a check is requested. Raises like `validate_percent`."""
@@ -187,6 +191,7 @@ class DiskBudgetManager:
 
         run = partial(self._executors.run, Pool.METADATA, read_sizes, disk=log_dir.disk)
         space, deleted_bytes, used_bytes = await unless_stalled(run, log_dir.disk)
+        free_bytes = min(space.usable_bytes, log_dir.disk.spare_bytes)
         # A volume in a shared pool, as with ZFS or APFS, appears to shrink when other programs fill the pool.
         space = max(space, self._largest_spaces.get(log_dir, space), key=self._dir_monitor.get_capacity_bytes)
         self._largest_spaces[log_dir] = space
@@ -198,7 +203,8 @@ class DiskBudgetManager:
                 partitions.append(partition)
                 used_bytes += reclaim.estimate_disk_bytes(log)
                 compaction_bytes = max(compaction_bytes, _estimate_compaction_bytes(log, max_bytes))
-        return DirUsage(partitions, used_bytes + deleted_bytes, deleted_bytes, compaction_bytes, max_bytes, config)
+        used_bytes += deleted_bytes
+        return DirUsage(partitions, used_bytes, deleted_bytes, compaction_bytes, max_bytes, config, free_bytes)
 
     def _resolve_budget(self, space: DiskSpace, max_bytes: int | None) -> int:
         config = self._config
@@ -206,8 +212,22 @@ class DiskBudgetManager:
         limits.append(self._dir_monitor.get_capacity_bytes(space))  # some file systems report no size
         return max(min([limit for limit in limits if limit > 0], default=1 << 60), MIN_DISK_BUDGET_BYTES)
 
-    async def plan(self, usage: DirUsage) -> dict[Partition, list[ReclaimableSegment]]:
+    async def plan_splits(self, usage: DirUsage) -> Splits:
+        """Select the segments to split before records are deleted. Raises like `plan`."""
+        splits, total_bytes, step_bytes = {}, 0, usage.max_bytes // BUDGET_STEPS
+        async for partition in sliced(usage.partitions if usage.excess_bytes > usage.deleted_bytes else ()):
+            segments = reclaim.find_oversized(partition.log, usage.max_bytes)
+            total_bytes += sum(segment.size_bytes for segment in segments)
+            # The volume must have space for the copy and for the producers.
+            if segments := [each for each in segments if each.size_bytes + step_bytes < usage.volume_free_bytes]:
+                splits[partition] = segments
+        return splits if total_bytes > MIN_REWRITE_STEPS * step_bytes else {}
+
+    async def plan(self, usage: DirUsage, splits: Splits | None = None) -> dict[Partition, list[ReclaimableSegment]]:
         """Select the segments that remove the excess: first local copies of remote data, then the oldest records.
+
+        Args:
+            splits: For a preview, the result of `plan_splits`. The segments that it would create are estimated.
 
         Returns:
             The segments of each log, oldest first. They free too little if the other data is protected.
@@ -218,7 +238,10 @@ class DiskBudgetManager:
         wanted_bytes, min_age_ms = usage.excess_bytes - usage.deleted_bytes, usage.config.min_retention_ms
         candidates = []
         async for partition in sliced(usage.partitions if wanted_bytes > 0 else ()):
-            segments = reclaim.iter_reclaimable(partition.log, min_age_ms=min_age_ms)
+            if splits and partition in splits:
+                segments = reclaim.estimate_reclaimable(partition.log, splits[partition], min_age_ms=min_age_ms)
+            else:
+                segments = reclaim.iter_reclaimable(partition.log, min_age_ms=min_age_ms)
             if first := next(segments, None):  # `merge` would read the first index of all logs without a pause
                 candidates.append(zip(chain([first], segments), repeat(partition)))
         plan: dict[Partition, list[ReclaimableSegment]] = {}
@@ -270,21 +293,31 @@ class DiskBudgetManager:
         usage = await self._update(log_dir, budget)
         uncompacted_bytes = sum(each.log.active_segment.size for each in usage.partitions if each.log.config.is_compact)
         await self._roll_segments(usage)
-        if usage.excess_bytes > 0 and uncompacted_bytes > 4 * budget.step_bytes and not log_dir.disk.is_full:
-            # Such large segments are from before the budget. Their obsolete records should not displace other topics.
+        needs_compaction = uncompacted_bytes > MIN_REWRITE_STEPS * budget.step_bytes
+        if usage.excess_bytes > 0 and needs_compaction and not log_dir.disk.is_full:
+            # Obsolete records should not displace other topics.
             with suppress(TimeoutError):
                 async with timeout(MAX_CLEANING_WAIT_S):
-                    await self.clean_now()
+                    await self._cleaner.clean_now()
             usage = await self._update(log_dir, budget)
         self.request_offload()
         has_freed = False
-        for delete in (self._has_deleted_files, self._delete_expired, self._delete_planned):
+
+        async def free(delete: Callable[[DirUsage], Awaitable[bool]]) -> None:
+            nonlocal usage, has_freed
             if usage.excess_bytes > 0 and await delete(usage):
                 await self._checkpoints.purge_now(log_dir)
                 usage, has_freed = await self._update(log_dir, budget), True
+
+        await free(self._has_deleted_files)
+        await free(self._delete_expired)
+        if splits := await self.plan_splits(usage):
+            await self._split(log_dir, budget, usage, splits)
+            usage = await self._update(log_dir, budget)
+        await free(self._delete_planned)
         if has_freed or usage.spare_bytes > 0:
             return True
-        self._request_cleaning()
+        self._cleaner.request_scan()
         if self._warnings[log_dir].allow(asyncio.get_running_loop().time()):
             logger.warning(
                 "disk budget is filled with protected data, rejecting produce requests dir=%s used_bytes=%d "
@@ -322,7 +355,21 @@ class DiskBudgetManager:
             except StorageError as failure:  # the log is corrupt, or its config prevents a roll
                 logger.error("cannot roll for the disk budget partition=%s reason=%s", log.tp, failure)
             if log.config.is_compact:
-                self._request_cleaning()
+                self._cleaner.request_scan()
+
+    async def _split(self, log_dir: LogDir, budget: DiskBudget, usage: DirUsage, splits: Splits) -> None:
+        """Split segments until the producers have written a step, which they may do even above the budget."""
+        spare_bytes = max(usage.spare_bytes, 0 if budget.is_exhausted else budget.step_bytes)
+        budget.update(max_bytes=usage.max_bytes, max_written_bytes=budget.written_bytes + spare_bytes)
+        with suppress(TimeoutError):
+            for partition, segments in splits.items():
+                for segment in segments:
+                    if (spare_bytes and budget.is_used_up) or usage.config != self._config:
+                        return
+                    part_bytes = segment.size_bytes // reclaim.SEGMENTS_PER_SPLIT
+                    async with timeout(MAX_SPLIT_WAIT_S):
+                        await self._cleaner.split(partition.log, segment.offsets.start, part_bytes)
+                    await self._checkpoints.purge_now(log_dir)
 
     async def _has_deleted_files(self, usage: DirUsage) -> bool:
         return usage.deleted_bytes > 0

@@ -326,7 +326,7 @@ class MaintenanceComponents:
             checkpoints=self.checkpoints,
             retention=self.retention,
             config=build_disk_budget_config(runtime.static_resolver),
-            request_cleaning=self.cleaner.request_scan,
+            cleaner=self.cleaner,
         )
         self.log_dir_moves = AlterLogDirsManager(
             logs=logs,
@@ -348,9 +348,6 @@ class MaintenanceComponents:
 
     async def start(self, scheduler: Scheduler) -> None:
         """Start the services and their periodic jobs."""
-        if self._is_cleaner_enabled:
-            self.disk_budget.clean_now = self.cleaner.clean_now
-        await self.disk_budget.start(scheduler)
         if not self._is_cache:
             self.checkpoints.start(scheduler)
         self.checkpoints.start_cleanup(scheduler)
@@ -360,6 +357,7 @@ class MaintenanceComponents:
         await self.log_dir_moves.start()
         if self._is_cleaner_enabled:
             self.cleaner.start()
+        await self.disk_budget.start(scheduler)  # last, because its first check may need the cleaner
 
     def stop_work_on(self, tp: TopicPartition) -> bool:
         """Abort the cleaning of a log, and return whether no thread or process changes its files any more."""

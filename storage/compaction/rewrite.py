@@ -37,6 +37,7 @@ from odradek.storage.compaction.offset_map import SLOT_BYTES, OffsetMap
 from odradek.storage.compaction.output import CleanedSegmentBuilder, remove_cleaned
 from odradek.storage.compaction.plan import SegmentSizes, group_segments
 from odradek.storage.compaction.source import SourceSegmentReader
+from odradek.storage.compaction.split import split_segment
 from odradek.storage.compaction.task import (
     CleanedGroup,
     CleaningProgress,
@@ -88,7 +89,7 @@ def clean_segments(
     # Stale `.cleaned` files would break the recovery of `.swap` files after a crash; see odradek.storage.log.swap.
     remove_cleaned(fs, task.directory)
     try:
-        return _Cleaner(task, fs, clock, report).run()
+        return split_segment(task, fs, report) if task.is_split else _Cleaner(task, fs, clock, report).run()
     except (RecordsError, CorruptIndex) as error:
         raise UncleanableLog(str(error)) from error
 

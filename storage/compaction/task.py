@@ -60,6 +60,7 @@ class CleaningTask(NamedTuple):
     load_factor: float
     io_buffer_bytes: int
     period_ms: int | None = None  # see LogConfig.strict_segment_ms
+    is_split: bool = False  # see odradek.storage.compaction.split
 
 
 class CleanedSegment(NamedTuple):
@@ -91,15 +92,15 @@ class CleaningProgress(NamedTuple):
 class CleaningStats(NamedTuple):
     """Statistics of one pass, which first builds the offset map (`map_*`) and then copies the retained records."""
 
-    map_bytes_read: int
-    map_entries: int
-    map_slots: int  # slots that would fit in the dedupe buffer; a small pass allocates fewer
-    copy_bytes_read: int
-    bytes_written: int
-    records_read: int
-    records_written: int
-    keyless_records: int  # records dropped because they have no key
-    map_build_ns: int
+    map_bytes_read: int = 0
+    map_entries: int = 0
+    map_slots: int = 0  # slots that would fit in the dedupe buffer; a small pass allocates fewer
+    copy_bytes_read: int = 0
+    bytes_written: int = 0
+    records_read: int = 0
+    records_written: int = 0
+    keyless_records: int = 0  # records dropped because they have no key
+    map_build_ns: int = 0
 
 
 class CleaningResult(NamedTuple):

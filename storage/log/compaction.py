@@ -86,6 +86,31 @@ class LogCompaction:
             cleaner_config=cleaner_config,
         )
 
+    def create_split_task(
+        self, base_offset: int, segment_bytes: int, cleaner_config: CleanerConfig
+    ) -> tuple[CleaningTask, DirtyRange] | None:
+        """Capture the inputs of a pass that splits one segment into segments of about `segment_bytes`.
+
+        Returns:
+            The task and its range, or None if the segment is deleted, active, damaged or has an open transaction.
+
+        Raises:
+            CheckPending: The transaction index is being verified.
+        """
+        state = self._state
+        segment = None if state.is_closed else state.segments.floor(base_offset)
+        if segment is None or segment.base_offset != base_offset or segment is state.segments.active:
+            return None
+        if (state.stats.had_transactions or segment.txn_index.size) and not ensure_trusted(state, [segment]):
+            raise CheckPending(state.path)
+        dirty_range = DirtyRange(base_offset, state.segment_end_offset(segment), 0, segment.size)
+        task = self.create_task(dirty_range, now_ms=state.clock.now_ms(), cleaner_config=cleaner_config)
+        if task is None or segment.damage or task.first_uncleanable_offset > state.cleanable_end_offset():
+            return None
+        indexes = tuple(index for index in task.txn_indexes if index.base_offset == base_offset)
+        task = task._replace(is_split=True, sources=task.sources[-1:], txn_indexes=indexes, segment_bytes=segment_bytes)
+        return task, dirty_range
+
     def plan_swap(self, group: CleanedGroup, truncation_count: int) -> SegmentSwap | None:
         """Plan the replacement of a group of source segments with their cleaned versions. Does not change the log.
 

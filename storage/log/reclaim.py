@@ -32,6 +32,8 @@ SEGMENT_OVERHEAD_BYTES = 3 * 4096
 """The partly used blocks of a segment's files."""
 LOG_BYTES_PER_INDEX_BYTE = 200
 SNAPSHOT_BYTES_PER_PRODUCER = 46
+MIN_SPLIT_BYTES = 1024 * 1024
+SEGMENTS_PER_SPLIT = 16
 
 
 class ReclaimableSegment(NamedTuple):
@@ -46,6 +48,25 @@ class ReclaimableSegment(NamedTuple):
     """False if the records stay readable in the remote tier."""
     arrival_ms: int
     """Like `timestamp_ms`, but back-dated records count from their append, if its time is known."""
+
+
+class OversizedSegment(NamedTuple):
+    """A segment from before the budget whose deletion would remove recent records together with old ones."""
+
+    offsets: range
+    size_bytes: int
+    first_timestamp_ms: int
+    last_timestamp_ms: int
+
+    def estimate_parts(self) -> Iterator[ReclaimableSegment]:
+        """Yield the segments that a split would create if the records had arrived at a constant rate."""
+        count, span_ms = SEGMENTS_PER_SPLIT, self.last_timestamp_ms - self.first_timestamp_ms
+        for number in range(1, count + 1):
+            time_ms = self.first_timestamp_ms + span_ms * number // count
+            end_offset = self.offsets.start + len(self.offsets) * number // count
+            yield ReclaimableSegment(
+                end_offset, self.size_bytes // count, time_ms, is_only_copy=True, arrival_ms=time_ms
+            )
 
 
 def allows_early_deletion(topic: str, config: LogConfig) -> bool:
@@ -99,6 +120,42 @@ def _iter_reclaimable(state: LogState, min_age_ms: int) -> Iterator[ReclaimableS
         size_bytes, arrival_ms = _estimate_segment_bytes(state, segment), max(newest_ms, segment.appended_ms)
         yield ReclaimableSegment(end_offset, size_bytes, newest_ms, is_only_copy, arrival_ms)
         segment = state.segments.next_segment(segment)  # `successor` may have been deleted meanwhile
+
+
+def find_oversized(log: PartitionLog, max_bytes: int) -> list[OversizedSegment]:
+    """Return the segments that exceed a quarter of their log or of the budget, and span more than half of their age.
+
+    May block on index pages, and raises StorageFailure if a file operation fails.
+    """
+    state, oversized = log._state, []
+    min_bytes = max(min(log.size_bytes, max_bytes) // 4, MIN_SPLIT_BYTES)
+
+    def find() -> None:
+        for segment in state.segments.ascending():
+            if segment.size > min_bytes and not segment.appended_ms:
+                offsets = range(segment.base_offset, state.segment_end_offset(segment))
+                last_ms, first_ms = segment.retention_timestamp(), segment.first_timestamp()
+                if first_ms >= 0 and last_ms - first_ms > state.clock.now_ms() - last_ms:
+                    oversized.append(OversizedSegment(offsets, segment.size, first_ms, last_ms))
+
+    if log.size_bytes > min_bytes and not state.is_closed and allows_early_deletion(state.tp.topic, state.config):
+        with suppress(CorruptRecord):
+            state.with_storage_errors("list the segments of", find)
+    return oversized
+
+
+def estimate_reclaimable(
+    log: PartitionLog, splits: list[OversizedSegment], *, min_age_ms: int
+) -> Iterator[ReclaimableSegment]:
+    """Like `iter_reclaimable`, but assume that the given segments have been split."""
+    parts = {each.offsets.start: each.estimate_parts() for each in splits}
+    base_offset = log._state.segments.first().base_offset
+    for segment in iter_reclaimable(log, min_age_ms=0):
+        for part in parts.get(base_offset, [segment]):
+            if min_age_ms and log._state.clock.now_ms() - part.timestamp_ms < min_age_ms:
+                return
+            yield part
+        base_offset = segment.end_offset
 
 
 def get_age_ms(log: PartitionLog, segment: ReclaimableSegment) -> int:

@@ -21,7 +21,14 @@ from odradek.storage.log.partition_log import PartitionLog
 from odradek.storage.log.swap import remove_temp_files
 from tests.support.harnesses.clocks import ManualClock
 from tests.support.runner.sweeps import SEED, sampled
-from tests.support.sim.compaction import clean, plan_cleaning, run_cleaning, stored_batches, stored_records
+from tests.support.sim.compaction import (
+    SMALL_CLEANER_CONFIG,
+    clean,
+    plan_cleaning,
+    run_cleaning,
+    stored_batches,
+    stored_records,
+)
 from tests.support.sim.crash_fs import CrashFS, SimulatedCrash
 from tests.support.sim.logs import NOW, TP, append_marker, read_all
 from tests.support.sim.rng import SeededRng
@@ -152,6 +159,33 @@ def test_crash_during_cleaning_leaves_old_or_new_segments(tmp_path):
             after = str(tmp_path / "after")
             fs.write_crash_image(after, seed)
             check(after, expected, final, f"crash_at={crash_at} SEED={seed}")
+
+
+def test_crash_during_a_split_keeps_every_batch(tmp_path):
+    def split(log: PartitionLog, fs) -> None:
+        task, _ = log.compaction.create_split_task(4, 1, SMALL_CLEANER_CONFIG)  # data, an abort marker, and more data
+        assert log.compaction.install(run_cleaning(task, fs, ManualClock()))
+
+    root, after = str(tmp_path / "root"), str(tmp_path / "after")
+    os.makedirs(os.path.join(root, "t-0"))
+    fill(root)
+    start, fs = CrashFS(root), CrashFS(root)
+    log = open_log(fs, root, clean=True)
+    before, data, expected, segment_count = fs.calls, read_all(log), latest_values(log), log.segment_count
+    split(log, fs)
+    assert (log.segment_count, read_all(log), latest_values(log)) == (segment_count + 2, data, expected)
+    crash_points = range(before, fs.calls)
+    log.close_without_flush()
+    for crash_at in crash_points:
+        start.write_crash_image(root, 1)
+        fs = CrashFS(root, crash_at=crash_at)
+        with pytest.raises(SimulatedCrash):
+            split(open_log(fs, root, clean=True), fs)
+        for seed in range(SEED, SEED + SEEDS_PER_CALL):
+            fs.write_crash_image(after, seed)
+            log = check_content(after, expected, f"crash_at={crash_at} SEED={seed}")
+            assert read_all(log) == data
+            log.close_without_flush()
 
 
 @pytest.mark.parametrize("steps", [1, 3, 4])

@@ -204,6 +204,40 @@ def test_compacts_large_segments_before_a_new_budget_deletes_records(broker_fact
         assert client.start_offset("events") == 0
 
 
+@pytest.mark.parametrize("is_dynamic", [True, False], ids=["dynamic", "after a restart"])
+def test_splits_large_segments_so_that_each_topic_keeps_its_newest_records(
+    broker_factory: BrokerFactory, is_dynamic: bool
+) -> None:
+    broker, topics = broker_factory(), ("first", "second")
+    with broker.connect() as client:
+        for topic in topics:
+            client.create_topic(topic)
+            for age_hours in reversed(range(20)):
+                write(client, topic, 1, age_ms=age_hours * HOUR_MS)
+        producer = Producer({"bootstrap.servers": broker.bootstrap, "transactional.id": "id"})
+        producer.init_transactions(30)
+        producer.begin_transaction()
+        producer.produce("first", b"aborted")
+        assert producer.flush(30) == 0
+        producer.abort_transaction(30)
+        eventually(lambda: client.end_offset("first") == 20 * RECORDS_PER_MIB + 2)
+        originals = {topic: client.fetch_all(topic) for topic in topics}
+        if is_dynamic:
+            assert set_broker_config(client, "max.bytes", BUDGET_BYTES).error_code == 0
+    if not is_dynamic:
+        broker.properties.update(BUDGET)
+        broker.restart()
+    eventually(lambda: measure_allocated_bytes(broker.data_directory) <= BUDGET_BYTES, timeout_s=60)
+    broker.kill()
+    broker.start()
+    with broker.connect() as client:
+        for topic in topics:
+            kept = client.fetch_all(topic, offset=client.start_offset(topic))
+            assert originals[topic].endswith(kept) and 12 * MIB < len(kept) < 16 * MIB
+        (aborted,) = client.fetch("first", 20 * RECORDS_PER_MIB, isolation_level=1).aborted_transactions
+        assert aborted.first_offset == 20 * RECORDS_PER_MIB
+
+
 def test_is_dynamic_and_has_a_minimum(broker_factory: BrokerFactory) -> None:
     with broker_factory().connect() as client:
         client.create_topic("idle", segment_bytes=str(2 * MIB))

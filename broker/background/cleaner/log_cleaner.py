@@ -39,7 +39,7 @@ from odradek.broker.runtime.tasks import TaskOwner
 from odradek.broker.runtime.timeouts import timeout
 from odradek.config.views import CleanerConfig
 from odradek.storage.compaction.plan import DirtyRange, is_cleanable
-from odradek.storage.compaction.task import CleanedGroup, CleaningProgress, CleaningResult
+from odradek.storage.compaction.task import CleanedGroup, CleaningProgress, CleaningResult, CleaningTask
 from odradek.storage.dirs.manager import LogManager
 from odradek.storage.env.clock import Clock, Rng
 from odradek.storage.errors import CheckPending, StorageError, StorageFailure
@@ -103,6 +103,7 @@ class LogCleaner:
         self._pause_counts: Counter[TopicPartition] = Counter()
         self._idle_children: list[CleanerWorker] = []  # stopped when there is nothing to clean
         self._waiting_since_ns: dict[TopicPartition, int] = {}  # cleanable logs without a pass, as of the last scan
+        self._is_enabled = False
         self._is_closing = False
         self.has_last_scan_failed = False
 
@@ -153,10 +154,24 @@ class LogCleaner:
         self._scan_requested.set()
 
     async def clean_now(self) -> None:
-        """Request a scan, and wait until no log needs cleaning. The cleaner must be enabled."""
-        self._is_idle.clear()
-        self.request_scan()
-        await self._is_idle.wait()
+        """Request a scan, and wait until no log needs cleaning. Does nothing if the cleaner is disabled."""
+        if self._is_enabled:
+            self._is_idle.clear()
+            self.request_scan()
+            await self._is_idle.wait()
+
+    async def split(self, log: PartitionLog, base_offset: int, segment_bytes: int) -> None:
+        """Split a sealed segment into segments of about `segment_bytes`, unless its log cannot be cleaned now."""
+        while self._is_enabled and not self._is_closing and not self._should_skip(log):
+            try:
+                planned = log.compaction.create_split_task(base_offset, segment_bytes, self._config())
+            except CheckPending:
+                await asyncio.sleep(MIN_BACKOFF_MS / 1000)
+                continue
+            if planned is not None:
+                logger.info("splitting a segment for the disk budget partition=%s base_offset=%d", log.tp, base_offset)
+                await self._spawn_pass(log, *planned).done.wait()
+            return
 
     def abort(self, tp: TopicPartition, reason: str) -> None:
         """Abort the partition's pass, if any, without waiting for it to finish."""
@@ -207,6 +222,7 @@ class LogCleaner:
 
     def start(self) -> None:
         """Start scanning after one backoff interval, so that cleaning does not slow down startup."""
+        self._is_enabled = True
         self._tasks.spawn("scan", self._run())
 
     async def close(self) -> None:
@@ -339,14 +355,17 @@ class LogCleaner:
 
     def _start_pass(self, log: PartitionLog, dirty_range: DirtyRange, config: CleanerConfig) -> None:
         task = log.compaction.create_task(dirty_range, now_ms=self._clock.now_ms(), cleaner_config=config)
-        if task is None:
-            return
+        if task is not None:
+            self._spawn_pass(log, task, dirty_range)
+
+    def _spawn_pass(self, log: PartitionLog, task: CleaningTask, dirty_range: DirtyRange) -> CleaningPass:
         if (budget := log.disk.budget) is not None:  # it leaves room for one group of this size
             task = task._replace(segment_bytes=min(task.segment_bytes, budget.step_bytes))
         cleaning_pass = CleaningPass(log, task, dirty_range, self._clock.monotonic_ns())
         self._passes[log.tp] = cleaning_pass
         cleaning_pass.report_started()
         self._tasks.spawn(f"clean {log.tp}", self._run_pass(cleaning_pass))
+        return cleaning_pass
 
     def _update_rate_limits(self) -> None:
         """Divide log.cleaner.io.max.bytes.per.second among the running passes."""
@@ -480,7 +499,7 @@ class LogCleaner:
         await retry_transient(lambda: None if log.is_closed else swap.commit())
         if log.is_closed:
             return False
-        if (budget := log.disk.budget) is not None:
+        if (budget := log.disk.budget) is not None and not cleaning_pass.task.is_split:  # a split's source is purged
             budget.charge(sum(segment.log_bytes for segment in group.segments))
         await run_in_executor(swap.sync)
         return True
@@ -491,8 +510,9 @@ class LogCleaner:
         A crash before this point only causes a redundant pass.
         """
         assert result.end_offset > cleaning_pass.task.first_dirty_offset, result
-        self._logs.set_cleaner_checkpoint(cleaning_pass.tp, result.end_offset)
-        await self.write_checkpoints()
+        if not cleaning_pass.task.is_split:
+            self._logs.set_cleaner_checkpoint(cleaning_pass.tp, result.end_offset)
+            await self.write_checkpoints()
         self.failure_tracker.record_success(cleaning_pass.tp)
         stats = result.stats
         self.stats.record_pass(

@@ -191,7 +191,7 @@ class CleaningPass:
         """The reason why the log should no longer be cleaned, or an empty string."""
         if self.log.is_closed:
             return "the log is closed"
-        return "" if self.log.config.is_compact else "cleanup.policy no longer includes compact"
+        return "" if self.log.config.is_compact or self.task.is_split else "cleanup.policy no longer includes compact"
 
     @property
     def has_log_changed(self) -> bool:

@@ -8,10 +8,12 @@ from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
+from unittest.mock import create_autospec
 
 import pytest
 
 from odradek.broker.background.checkpoints import CheckpointScheduler
+from odradek.broker.background.cleaner.log_cleaner import LogCleaner
 from odradek.broker.background.disk_budget import DiskBudgetManager
 from odradek.broker.background.retention import RetentionManager
 from odradek.broker.partition.durability import wait_for_disk_budget
@@ -54,7 +56,7 @@ class Harness:
             checkpoints=checkpoints,
             retention=self.retention,
             config=CONFIG,
-            request_cleaning=lambda: None,
+            cleaner=create_autospec(LogCleaner, instance=True),
         )
 
     def create(self, topic: str, size_mb: int, segment_bytes: int = MIB) -> Partition:
@@ -132,6 +134,17 @@ async def test_plan_reads_only_one_more_segment_of_each_log_than_it_selects(
     monkeypatch.setattr(reclaim, "ReclaimableSegment", lambda *fields: read.append(fields) or create(*fields))
     plan = await harness.budget.plan(await harness.budget.measure(harness.log_dir))
     assert 0 < len(read) <= sum(map(len, plan.values())) + len(partitions)
+
+
+@pytest.mark.parametrize(("free_mib", "end_offsets"), [(64, [40 * 5 // 16]), (8, [40])], ids=["split", "full volume"])
+async def test_preview_assumes_a_split_only_if_the_copy_fits(
+    harness: Harness, free_mib: int, end_offsets: list[int]
+) -> None:
+    harness.create("t", 40, segment_bytes=100 * MIB)  # the excess is a little more than four sixteenths
+    harness.space = DiskSpace(total_bytes=200 * MIB, usable_bytes=free_mib * MIB)
+    usage = await harness.budget.measure(harness.log_dir, 32 * MIB)
+    plan = await harness.budget.plan(usage, await harness.budget.plan_splits(usage))
+    assert [segments[-1].end_offset for segments in plan.values()] == end_offsets
 
 
 async def test_listing_skips_segments_that_were_deleted_meanwhile(harness: Harness) -> None:
