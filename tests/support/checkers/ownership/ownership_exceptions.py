@@ -90,7 +90,7 @@ EXCLUSIVE_ACCESS = {
     # A future log, between `FutureLog.begin_step` and `end_step`.
     "_run_step": _ONE_LOG,
     # Plans that open their own files, or write a segment that is not in a log yet.
-    "SegmentCheck.run_step": (*_SEGMENT_FILES, f"{_STORAGE}log.txn_rescan."),
+    "SegmentCheck.run_step": (*_SEGMENT_FILES, f"{_STORAGE}log.txn_rescan.", f"{_STORAGE}segment.txn_check."),
     "FileUpload.close": _SEGMENT_FILES,
     "FileUpload.open": _SEGMENT_FILES,
     "BatchUpload.read": _SEGMENT_FILES,
