@@ -35,6 +35,7 @@ from odradek.config.errors import invalid_value
 from odradek.config.views import DiskBudgetConfig
 from odradek.storage.dirs.log_dir import LogDir
 from odradek.storage.dirs.manager import LogManager
+from odradek.storage.env.clock import Clock
 from odradek.storage.env.disk import BUDGET_STEPS, STALL_POLL_INTERVAL_S, DiskBudget
 from odradek.storage.env.fs import DiskSpace, FileSystem
 from odradek.storage.env.log_rate_limiter import LogRateLimiter
@@ -118,6 +119,7 @@ class DiskBudgetManager:
         self,
         *,
         fs: FileSystem,
+        clock: Clock,
         logs: LogManager,
         partitions: PartitionManager,
         executors: Executors,
@@ -128,6 +130,8 @@ class DiskBudgetManager:
         cleaner: LogCleaner,
     ) -> None:
         self._fs = fs
+        self._clock = clock
+        self._configured_ms = 0
         self._logs = logs
         self._partitions = partitions
         self._executors = executors
@@ -144,6 +148,7 @@ class DiskBudgetManager:
 
     async def start(self, scheduler: Scheduler) -> None:
         """Start one job per directory, which is idle until a check is requested. Raises like `validate_percent`."""
+        self._configured_ms = self._clock.now_ms()  # a loaded segment counts as created when it was loaded
         if self._static_config.max_percent > 0:
             await asyncio.gather(*map(self._dir_monitor.check, self._logs.dirs))
             # A dynamic message.max.bytes must not prevent startup, because only a running broker can change it.
@@ -162,7 +167,8 @@ class DiskBudgetManager:
 
     def reconfigure(self, config: DiskBudgetConfig) -> None:
         """Enable, change or disable the budgets. Producers wait for the first check of a new budget."""
-        self._config = config
+        if config != self._config:
+            self._config, self._configured_ms = config, self._clock.now_ms()
         for log_dir, request in self._check_requests.items():
             if config.max_bytes < 0 and config.max_percent < 0:
                 log_dir.disk.budget = None
@@ -212,11 +218,13 @@ class DiskBudgetManager:
         limits.append(self._dir_monitor.get_capacity_bytes(space))  # some file systems report no size
         return max(min([limit for limit in limits if limit > 0], default=1 << 60), MIN_DISK_BUDGET_BYTES)
 
-    async def plan_splits(self, usage: DirUsage) -> Splits:
-        """Select the segments to split before records are deleted. Raises like `plan`."""
+    async def plan_splits(self, usage: DirUsage, budget_set_ms: int) -> Splits:
+        """Select the segments from before the budget that are split before records are deleted. Raises like `plan`."""
+        if usage.excess_bytes <= usage.deleted_bytes or not self._cleaner.is_enabled:
+            return {}
         splits, total_bytes, step_bytes = {}, 0, usage.max_bytes // BUDGET_STEPS
-        async for partition in sliced(usage.partitions if usage.excess_bytes > usage.deleted_bytes else ()):
-            segments = reclaim.find_oversized(partition.log, usage.max_bytes)
+        async for partition in sliced(usage.partitions):
+            segments = reclaim.find_oversized(partition.log, usage.max_bytes, budget_set_ms)
             total_bytes += sum(segment.size_bytes for segment in segments)
             # The volume must have space for the copy and for the producers.
             if segments := [each for each in segments if each.size_bytes + step_bytes < usage.volume_free_bytes]:
@@ -291,6 +299,7 @@ class DiskBudgetManager:
     async def _check(self, log_dir: LogDir, budget: DiskBudget) -> bool:
         """Roll segments and free space. Return False if producers have no space and nothing could be freed."""
         usage = await self._update(log_dir, budget)
+        config = usage.config
         uncompacted_bytes = sum(each.log.active_segment.size for each in usage.partitions if each.log.config.is_compact)
         await self._roll_segments(usage)
         needs_compaction = uncompacted_bytes > MIN_REWRITE_STEPS * budget.step_bytes
@@ -311,9 +320,11 @@ class DiskBudgetManager:
 
         await free(self._has_deleted_files)
         await free(self._delete_expired)
-        if splits := await self.plan_splits(usage):
+        if splits := await self.plan_splits(usage, self._configured_ms):
             await self._split(log_dir, budget, usage, splits)
             usage = await self._update(log_dir, budget)
+        if usage.config != config or self._cleaner.is_closing:  # the next check repeats the rolls and splits
+            return True
         await free(self._delete_planned)
         if has_freed or usage.spare_bytes > 0:
             return True
@@ -358,18 +369,21 @@ class DiskBudgetManager:
                 self._cleaner.request_scan()
 
     async def _split(self, log_dir: LogDir, budget: DiskBudget, usage: DirUsage, splits: Splits) -> None:
-        """Split segments until the producers have written a step, which they may do even above the budget."""
-        spare_bytes = max(usage.spare_bytes, 0 if budget.is_exhausted else budget.step_bytes)
-        budget.update(max_bytes=usage.max_bytes, max_written_bytes=budget.written_bytes + spare_bytes)
-        with suppress(TimeoutError):
-            for partition, segments in splits.items():
-                for segment in segments:
-                    if (spare_bytes and budget.is_used_up) or usage.config != self._config:
-                        return
-                    part_bytes = segment.size_bytes // reclaim.SEGMENTS_PER_SPLIT
-                    async with timeout(MAX_SPLIT_WAIT_S):
-                        await self._cleaner.split(partition.log, segment.offsets.start, part_bytes)
-                    await self._checkpoints.purge_now(log_dir)
+        """Split segments. Producers may exceed the budget meanwhile, and end the splits if the volume runs low."""
+        pending = [(partition.log, segment) for partition, segments in splits.items() for segment in segments]
+        free_bytes = usage.volume_free_bytes - max(segment.size_bytes for _, segment in pending)
+        if not budget.is_exhausted:
+            budget.update(max_bytes=usage.max_bytes, max_written_bytes=budget.written_bytes + free_bytes // 2)
+        for log, segment in pending:
+            if (budget.is_used_up and not budget.is_exhausted) or usage.config != self._config:
+                return
+            try:
+                async with timeout(MAX_SPLIT_WAIT_S):
+                    await self._cleaner.split(log, segment.offsets.start, segment.part_bytes)
+            except TimeoutError:
+                self._cleaner.abort(log.tp, "the split took too long")
+                return
+            await self._checkpoints.purge_now(log_dir)
 
     async def _has_deleted_files(self, usage: DirUsage) -> bool:
         return usage.deleted_bytes > 0

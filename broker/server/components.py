@@ -319,6 +319,7 @@ class MaintenanceComponents:
         )
         self.disk_budget = DiskBudgetManager(
             fs=storage.fs,
+            clock=clock,
             logs=logs,
             partitions=partitions,
             executors=executors,

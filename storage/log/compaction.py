@@ -92,20 +92,22 @@ class LogCompaction:
         """Capture the inputs of a pass that splits one segment into segments of about `segment_bytes`.
 
         Returns:
-            The task and its range, or None if the segment is deleted, active, damaged or has an open transaction.
+            The task and its range, or None if the segment is deleted, active or damaged.
 
         Raises:
-            CheckPending: The transaction index is being verified.
+            CheckPending: The segment is still being written, or its transaction index is being verified.
         """
         state = self._state
         segment = None if state.is_closed else state.segments.floor(base_offset)
         if segment is None or segment.base_offset != base_offset or segment is state.segments.active:
             return None
-        if (state.stats.had_transactions or segment.txn_index.size) and not ensure_trusted(state, [segment]):
+        has_transactions = state.stats.had_transactions or segment.txn_index.size
+        is_incomplete = segment.has_pending_writes or state.segment_end_offset(segment) > state.offsets.high_watermark
+        if is_incomplete or (has_transactions and not ensure_trusted(state, [segment])):
             raise CheckPending(state.path)
         dirty_range = DirtyRange(base_offset, state.segment_end_offset(segment), 0, segment.size)
         task = self.create_task(dirty_range, now_ms=state.clock.now_ms(), cleaner_config=cleaner_config)
-        if task is None or segment.damage or task.first_uncleanable_offset > state.cleanable_end_offset():
+        if task is None or segment.damage:
             return None
         indexes = tuple(index for index in task.txn_indexes if index.base_offset == base_offset)
         task = task._replace(is_split=True, sources=task.sources[-1:], txn_indexes=indexes, segment_bytes=segment_bytes)

@@ -58,15 +58,18 @@ class OversizedSegment(NamedTuple):
     first_timestamp_ms: int
     last_timestamp_ms: int
 
+    @property
+    def part_bytes(self) -> int:
+        """The size of the segments that replace this one."""
+        return self.size_bytes // SEGMENTS_PER_SPLIT
+
     def estimate_parts(self) -> Iterator[ReclaimableSegment]:
         """Yield the segments that a split would create if the records had arrived at a constant rate."""
         count, span_ms = SEGMENTS_PER_SPLIT, self.last_timestamp_ms - self.first_timestamp_ms
         for number in range(1, count + 1):
             time_ms = self.first_timestamp_ms + span_ms * number // count
             end_offset = self.offsets.start + len(self.offsets) * number // count
-            yield ReclaimableSegment(
-                end_offset, self.size_bytes // count, time_ms, is_only_copy=True, arrival_ms=time_ms
-            )
+            yield ReclaimableSegment(end_offset, self.part_bytes, time_ms, is_only_copy=True, arrival_ms=time_ms)
 
 
 def allows_early_deletion(topic: str, config: LogConfig) -> bool:
@@ -122,17 +125,20 @@ def _iter_reclaimable(state: LogState, min_age_ms: int) -> Iterator[ReclaimableS
         segment = state.segments.next_segment(segment)  # `successor` may have been deleted meanwhile
 
 
-def find_oversized(log: PartitionLog, max_bytes: int) -> list[OversizedSegment]:
+def find_oversized(log: PartitionLog, max_bytes: int, budget_set_ms: int) -> list[OversizedSegment]:
     """Return the segments that exceed a quarter of their log or of the budget, and span more than half of their age.
 
     May block on index pages, and raises StorageFailure if a file operation fails.
+
+    Args:
+        budget_set_ms: Later segments are ignored, because the budget has chosen their size.
     """
     state, oversized = log._state, []
     min_bytes = max(min(log.size_bytes, max_bytes) // 4, MIN_SPLIT_BYTES)
 
     def find() -> None:
         for segment in state.segments.ascending():
-            if segment.size > min_bytes and not segment.appended_ms:
+            if segment.size > min_bytes and segment.created_ms <= budget_set_ms:
                 offsets = range(segment.base_offset, state.segment_end_offset(segment))
                 last_ms, first_ms = segment.retention_timestamp(), segment.first_timestamp()
                 if first_ms >= 0 and last_ms - first_ms > state.clock.now_ms() - last_ms:

@@ -20,7 +20,7 @@ from tests.support.clients.raw_client import eventually
 TOPIC = "load"
 GIB = 1024 * MIB
 CASES = ((12, 1), (200, 1), (200, 8))
-"""(partitions, limit in GiB). The cost depends on the limit per partition, which determines the size of the segments."""
+"""(partitions, limit in GiB). The cost depends on the limit per partition, which determines the segment size."""
 ROUND_S_PER_GIB = 1.0
 """A round must include several checks of the budget."""
 IDLE_PARTITIONS, IDLE_ROUND_S = 5_000, 5.0

@@ -204,11 +204,15 @@ def test_compacts_large_segments_before_a_new_budget_deletes_records(broker_fact
         assert client.start_offset("events") == 0
 
 
-@pytest.mark.parametrize("is_dynamic", [True, False], ids=["dynamic", "after a restart"])
+@pytest.mark.parametrize("change", ["enabled", "lowered", "changed during a split", "restarted during a split"])
 def test_splits_large_segments_so_that_each_topic_keeps_its_newest_records(
-    broker_factory: BrokerFactory, is_dynamic: bool
+    broker_factory: BrokerFactory, change: str
 ) -> None:
-    broker, topics = broker_factory(), ("first", "second")
+    initial = {"odradek.log.dir.max.bytes": str(2000 * MIB if change == "lowered" else -1)}
+    broker, topics = (
+        broker_factory(initial | {"log.cleaner.io.max.bytes.per.second": str(20 * MIB)}),
+        ("first", "second"),
+    )
     with broker.connect() as client:
         for topic in topics:
             client.create_topic(topic)
@@ -216,21 +220,22 @@ def test_splits_large_segments_so_that_each_topic_keeps_its_newest_records(
                 write(client, topic, 1, age_ms=age_hours * HOUR_MS)
         producer = Producer({"bootstrap.servers": broker.bootstrap, "transactional.id": "id"})
         producer.init_transactions(30)
-        producer.begin_transaction()
-        producer.produce("first", b"aborted")
-        assert producer.flush(30) == 0
-        producer.abort_transaction(30)
-        eventually(lambda: client.end_offset("first") == 20 * RECORDS_PER_MIB + 2)
+        for topic in topics:  # the first transaction is aborted, and the second stays open
+            producer.begin_transaction()
+            producer.produce(topic, b"uncommitted")
+            assert producer.flush(30) == 0
+            if topic == "first":
+                producer.abort_transaction(30)
         originals = {topic: client.fetch_all(topic) for topic in topics}
-        if is_dynamic:
-            assert set_broker_config(client, "max.bytes", BUDGET_BYTES).error_code == 0
-    if not is_dynamic:
-        broker.properties.update(BUDGET)
+        assert set_broker_config(client, "max.bytes", BUDGET_BYTES).error_code == 0
+        eventually(lambda: "splitting a segment" in broker.log_text())
+        if change == "changed during a split":
+            assert set_broker_config(client, "max.bytes", BUDGET_BYTES + 1).error_code == 0
+    if change == "restarted during a split":
         broker.restart()
     eventually(lambda: measure_allocated_bytes(broker.data_directory) <= BUDGET_BYTES, timeout_s=60)
-    broker.kill()
-    broker.start()
     with broker.connect() as client:
+        eventually(lambda: sum(get_retained_mib(client, topic) for topic in topics) < 30)
         for topic in topics:
             kept = client.fetch_all(topic, offset=client.start_offset(topic))
             assert originals[topic].endswith(kept) and 12 * MIB < len(kept) < 16 * MIB

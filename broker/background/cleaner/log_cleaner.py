@@ -103,8 +103,8 @@ class LogCleaner:
         self._pause_counts: Counter[TopicPartition] = Counter()
         self._idle_children: list[CleanerWorker] = []  # stopped when there is nothing to clean
         self._waiting_since_ns: dict[TopicPartition, int] = {}  # cleanable logs without a pass, as of the last scan
-        self._is_enabled = False
-        self._is_closing = False
+        self.is_enabled = False
+        self.is_closing = False
         self.has_last_scan_failed = False
 
     # --- status and control ---
@@ -155,14 +155,14 @@ class LogCleaner:
 
     async def clean_now(self) -> None:
         """Request a scan, and wait until no log needs cleaning. Does nothing if the cleaner is disabled."""
-        if self._is_enabled:
+        if self.is_enabled:
             self._is_idle.clear()
             self.request_scan()
             await self._is_idle.wait()
 
     async def split(self, log: PartitionLog, base_offset: int, segment_bytes: int) -> None:
         """Split a sealed segment into segments of about `segment_bytes`, unless its log cannot be cleaned now."""
-        while self._is_enabled and not self._is_closing and not self._should_skip(log):
+        while self.is_enabled and not self.is_closing and not self._should_skip(log):
             try:
                 planned = log.compaction.create_split_task(base_offset, segment_bytes, self._config())
             except CheckPending:
@@ -210,7 +210,7 @@ class LogCleaner:
             self._abort_obsolete_passes()
             self.failure_tracker.prune(self._logs.logs.values())
             self._scan_requested.set()
-        if delta.deleted_topics and not self._is_closing:
+        if delta.deleted_topics and not self.is_closing:
             self._tasks.spawn("checkpoint", self.write_checkpoints())
 
     def _abort_obsolete_passes(self) -> None:
@@ -222,12 +222,12 @@ class LogCleaner:
 
     def start(self) -> None:
         """Start scanning after one backoff interval, so that cleaning does not slow down startup."""
-        self._is_enabled = True
+        self.is_enabled = True
         self._tasks.spawn("scan", self._run())
 
     async def close(self) -> None:
         """Abort all passes, wait for them to finish and stop the child processes."""
-        self._is_closing = True
+        self.is_closing = True
         for cleaning_pass in tuple(self._passes.values()):
             cleaning_pass.abort("the broker is shutting down")
         for cleaning_pass in tuple(self._passes.values()):
@@ -238,7 +238,7 @@ class LogCleaner:
         await self._stop_idle_children()
 
     async def _run(self) -> None:
-        while not self._is_closing:
+        while not self.is_closing:
             with suppress(TimeoutError):
                 async with timeout(self.next_scan_delay_ms / 1000):
                     await self._scan_requested.wait()
@@ -279,7 +279,7 @@ class LogCleaner:
         waiting_since_ns: dict[TopicPartition, int] = {}
         for log, dirty_range in candidates:
             running_count = sum(not running.log.disk.is_stalled for running in self._passes.values())
-            if running_count >= config.threads or self._is_closing:
+            if running_count >= config.threads or self.is_closing:
                 waiting_since_ns[log.tp] = self._waiting_since_ns.get(log.tp, now_ns)
             elif not log.is_closed and log.tp not in self._passes and log.tp not in self._pause_counts:
                 self._start_pass(log, dirty_range, config)
@@ -294,7 +294,7 @@ class LogCleaner:
         Returns:
             False if the log is busy or the pass did not complete, so that the call must be repeated.
         """
-        if self._should_skip(log) or log.compaction.outdated_offsets or self._is_closing:
+        if self._should_skip(log) or log.compaction.outdated_offsets or self.is_closing:
             return False
         try:  # ignore the checkpoint, because tombstones in clean segments may have expired
             dirty_range = log.compaction.compute_dirty_range(log.log_start_offset, self._clock.now_ms())
@@ -395,7 +395,7 @@ class LogCleaner:
             cleaning_pass.done.set()
             self._update_rate_limits()
             self._scan_requested.set()
-        if has_succeeded and partition is not None and not self._is_closing:
+        if has_succeeded and partition is not None and not self.is_closing:
             await self._after_pass(partition)
 
     async def _clean(self, cleaning_pass: CleaningPass) -> bool:

@@ -90,7 +90,7 @@ async def _preview(page: PageContext, log_dir: LogDir, max_bytes: int) -> Budget
     manager, now_ms = page.components.disk_budget, page.components.clock.now_ms()
     usage = await manager.measure(log_dir, max_bytes)
     rows: dict[str, LossRow] = {}
-    splits = await manager.plan_splits(usage)
+    splits = await manager.plan_splits(usage, now_ms)
     plan = sorted((await manager.plan(usage, splits)).items(), key=lambda item: item[1][-1].timestamp_ms)
     async for partition, segments in sliced(plan):
         row, last = rows.get(partition.tp.topic, LossRow(partition.tp.topic)), segments[-1]

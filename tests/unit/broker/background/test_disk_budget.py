@@ -49,6 +49,7 @@ class Harness:
         )
         self.budget = DiskBudgetManager(
             fs=host.fs,
+            clock=host.clock,
             logs=host.logs,
             partitions=host.manager,
             executors=self.executors,
@@ -56,7 +57,7 @@ class Harness:
             checkpoints=checkpoints,
             retention=self.retention,
             config=CONFIG,
-            cleaner=create_autospec(LogCleaner, instance=True),
+            cleaner=create_autospec(LogCleaner, instance=True, is_enabled=True, is_closing=False),
         )
 
     def create(self, topic: str, size_mb: int, segment_bytes: int = MIB) -> Partition:
@@ -143,7 +144,7 @@ async def test_preview_assumes_a_split_only_if_the_copy_fits(
     harness.create("t", 40, segment_bytes=100 * MIB)  # the excess is a little more than four sixteenths
     harness.space = DiskSpace(total_bytes=200 * MIB, usable_bytes=free_mib * MIB)
     usage = await harness.budget.measure(harness.log_dir, 32 * MIB)
-    plan = await harness.budget.plan(usage, await harness.budget.plan_splits(usage))
+    plan = await harness.budget.plan(usage, await harness.budget.plan_splits(usage, harness.host.clock.wall_ms))
     assert [segments[-1].end_offset for segments in plan.values()] == end_offsets
 
 
