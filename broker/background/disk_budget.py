@@ -223,11 +223,11 @@ class DiskBudgetManager:
         if usage.excess_bytes <= usage.deleted_bytes or not self._cleaner.is_enabled:
             return {}
         splits, total_bytes, step_bytes = {}, 0, usage.max_bytes // BUDGET_STEPS
+        max_copy_bytes = usage.volume_free_bytes - step_bytes // 2  # the rest is for the producers
         async for partition in sliced(usage.partitions):
             segments = reclaim.find_oversized(partition.log, usage.max_bytes, budget_set_ms)
             total_bytes += sum(segment.size_bytes for segment in segments)
-            # The volume must have space for the copy and for the producers.
-            if segments := [each for each in segments if each.size_bytes + step_bytes < usage.volume_free_bytes]:
+            if segments := [each for each in segments if each.size_bytes < max_copy_bytes]:
                 splits[partition] = segments
         return splits if total_bytes > MIN_REWRITE_STEPS * step_bytes else {}
 
