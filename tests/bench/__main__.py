@@ -46,7 +46,7 @@ SUITES = {
     "isolation": Suite("isolation.suite", "the effect of hostile loads on another client", is_scalable=False),
     "disks": Suite("disks", "the cost of disk isolation", "loadgen rdkafka-produce", rounds=7),
     "retention": Suite(
-        "retention", "the disk budget and strict retention (5 minutes, 10 GiB)", "loadgen rdkafka-produce", rounds=5
+        "retention", "the disk budget and strict retention (30 minutes, 35 GiB)", "loadgen rdkafka-produce", rounds=5
     ),
     "kafka": Suite("kafka.suite", "against Apache Kafka (1 hour)", "jvm loadgen rdkafka-produce matplotlib", rounds=5),
     "security": Suite("security", "the cost of TLS and ACLs (10 minutes)", "jvm loadgen rdkafka-produce", rounds=11),
