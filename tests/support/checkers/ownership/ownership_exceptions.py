@@ -32,6 +32,7 @@ HANDED_OVER = {
     "SegmentSwap",
     "TimestampSearch",
     "TlsSession",
+    "TxnIndexChecker",  # part of a SegmentCheck, whose compiled steps have no frames for EXCLUSIVE_ACCESS
     "_Entry",
     "_IndexCollector",
     "_Pack",
@@ -90,7 +91,7 @@ EXCLUSIVE_ACCESS = {
     # A future log, between `FutureLog.begin_step` and `end_step`.
     "_run_step": _ONE_LOG,
     # Plans that open their own files, or write a segment that is not in a log yet.
-    "SegmentCheck.run_step": (*_SEGMENT_FILES, f"{_STORAGE}log.txn_rescan.", f"{_STORAGE}segment.txn_check."),
+    "SegmentCheck.run_step": (*_SEGMENT_FILES, f"{_STORAGE}log.txn_rescan."),
     "FileUpload.close": _SEGMENT_FILES,
     "FileUpload.open": _SEGMENT_FILES,
     "BatchUpload.read": _SEGMENT_FILES,
