@@ -3,7 +3,8 @@
 Properties files use Java syntax and are read as UTF-8, falling back to Latin-1. The last entry for a key wins.
 
 Environment variables are mapped as in the official Kafka image: the KAFKA_ prefix is removed, the name is lowercased,
-and "___", "__" and "_" become "-", "_" and ".". The image's JVM and tool variables are ignored.
+and "___", "__" and "_" become "-", "_" and ".". The image's JVM and tool variables are ignored. Bitnami's prefix,
+KAFKA_CFG_, is accepted too.
 
 Command-line overrides are split at the first equals sign.
 
@@ -46,6 +47,8 @@ _NON_CONFIG_VARIABLES = frozenset(
     }
 )
 _NON_CONFIG_PREFIXES = ("KAFKA_JMX_", "KAFKA_LOG4J_", "KAFKA_TOOLS_")
+_BITNAMI_PREFIX = "KAFKA_CFG_"
+_BITNAMI_CLIENT_AUTH = re.compile(r"KAFKA_TLS_(?:(\w+)_)?CLIENT_AUTH")
 
 
 def read_properties(path: str, *, trim: bool = True) -> ConfigLayer:
@@ -88,10 +91,16 @@ def parse_environment(environ: Mapping[str, str]) -> ConfigLayer:
 
     Returns:
         Values by config key, each with its variable name as the origin.
+
+    Raises:
+        InvalidConfig: Two variables give one key different values.
     """
-    values = {}
+    defaults = {}
     if paths := _JAAS_FILE_OPTION.findall(environ.get("KAFKA_OPTS", "")):
-        values["odradek.sasl.jaas.file"] = SourcedValue(paths[-1], "environment KAFKA_OPTS")
+        defaults["odradek.sasl.jaas.file"] = SourcedValue(paths[-1], "environment KAFKA_OPTS")
+    if any(variable.startswith(_BITNAMI_PREFIX) for variable in environ):
+        defaults["ssl.client.auth"] = SourcedValue("required", "Bitnami's default for KAFKA_TLS_CLIENT_AUTH")
+    values: dict[str, SourcedValue] = {}
     for variable in sorted(environ):
         if (
             not variable.startswith("KAFKA_")
@@ -99,9 +108,18 @@ def parse_environment(environ: Mapping[str, str]) -> ConfigLayer:
             or variable.startswith(_NON_CONFIG_PREFIXES)
         ):
             continue
-        name = variable.removeprefix("KAFKA_").lower().replace("_", ".").replace("...", "-").replace("..", "_")
-        values[name] = SourcedValue(environ[variable], f"environment {variable}")
-    return values
+        name, value = _to_config_key(variable), SourcedValue(environ[variable], f"environment {variable}")
+        if values.setdefault(name, value).text != value.text:
+            raise InvalidConfig(f"{name} has two different values; remove one ({values[name].origin}, {variable})")
+    return defaults | values
+
+
+def _to_config_key(variable: str) -> str:
+    if match := _BITNAMI_CLIENT_AUTH.fullmatch(variable):
+        return f"listener.name.{match[1].lower()}.ssl.client.auth" if match[1] else "ssl.client.auth"
+    if variable.startswith(_BITNAMI_PREFIX):  # these two listener names keep their underscore
+        variable = re.sub("SASL_(SSL|PLAINTEXT)", r"SASL__\1", variable.replace(_BITNAMI_PREFIX, "KAFKA_", 1))
+    return variable.removeprefix("KAFKA_").lower().replace("_", ".").replace("...", "-").replace("..", "_")
 
 
 def parse_overrides(overrides: Iterable[str]) -> ConfigLayer:

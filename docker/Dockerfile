@@ -82,7 +82,8 @@ LABEL org.opencontainers.image.title="odradek" \
 # /var/lib/kafka/remote is the mount point for a file:// object store; a named volume inherits its owner.
 RUN useradd --uid 1000 --create-home --shell /bin/bash appuser \
     && install -d -o appuser -g root -m 775 \
-        /etc/kafka/secrets /var/lib/kafka/data /var/lib/kafka/remote /mnt/shared/config /opt/kafka /etc/confluent/docker
+        /etc/kafka/secrets /var/lib/kafka/data /var/lib/kafka/remote /mnt/shared/config /opt/kafka /etc/confluent/docker \
+        /bitnami/kafka /bitnami/kafka/data
 COPY --from=build /opt/odradek /opt/odradek
 COPY --from=build --chown=1000:0 /opt/kafka /opt/kafka
 COPY --from=build --chown=1000:0 /etc/kafka/docker /etc/kafka/docker

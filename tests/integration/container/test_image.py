@@ -290,6 +290,20 @@ def test_environment_overrides_properties_file(
         assert client.metadata([]).brokers[0].rack == "of-the-file"
 
 
+def test_bitnami_variables_and_volume_are_used(
+    make_container: ContainerFactory, config: ContainerConfig, tmp_path: Path
+) -> None:
+    volume, cluster_id = make_owned_dir(tmp_path / "volume"), config.variables.pop("CLUSTER_ID")
+    variables = {name.replace("KAFKA_", "KAFKA_CFG_"): value for name, value in config.variables.items()}
+    container = make_container()
+    container.start(environment=variables | {"KAFKA_KRAFT_CLUSTER_ID": cluster_id}, volumes={volume: "/bitnami"})
+    container.wait_ready()
+    with RawClient(("127.0.0.1", config.port)) as client:
+        client.create_topic("t")
+        assert client.metadata([]).cluster_id == cluster_id
+    assert (volume / "kafka/data/t-0").is_dir()
+
+
 @pytest.mark.parametrize("run", ["/etc/kafka/docker/run", "/etc/confluent/docker/run"])
 def test_injected_script_can_start_broker(
     make_container: ContainerFactory, config: ContainerConfig, tmp_path: Path, run: str

@@ -151,6 +151,8 @@ CLIENT_AUTH = "listener.name.sasl_ssl.ssl.client.auth=required"
     [
         ("authoriser.class.name", AUTHORIZER),
         ("authorizer.class", AUTHORIZER),
+        ("any.vendor.prefix.authorizer.class.name", AUTHORIZER),
+        ("any.vendor.prefix.ssl.client.auth", CLIENT_AUTH),
         ("Authorizer.Class.Name", AUTHORIZER),
         ("\ufeffauthorizer.class.name", AUTHORIZER),
         ("KAFKA_AUTHORIZER_CLASS_NAME", AUTHORIZER),
@@ -182,3 +184,34 @@ def test_ignored_key_that_would_enable_a_protection_stops_startup(name: str, int
 )
 def test_other_ignored_key_causes_a_warning(setting: str) -> None:
     assert len(load_config(None, {}, [*TLS_LISTENER, setting]).warnings) == 1
+
+
+@pytest.mark.parametrize(
+    ("variables", "key", "value"),
+    [
+        ({}, "listeners", ("SASL_SSL://127.0.0.1:9092",)),
+        ({}, "ssl.client.auth", "required"),
+        ({"KAFKA_TLS_CLIENT_AUTH": "none"}, "ssl.client.auth", "none"),
+        ({"KAFKA_CFG_LISTENER_NAME_SASL_SSL_SSL_CLIENT_AUTH": "requested"}, "ssl.client.auth", "requested"),
+    ],
+)
+def test_bitnami_variables_are_applied(variables: dict[str, str], key: str, value: object) -> None:
+    loaded = load_config(None, {"KAFKA_CFG_LISTENERS": "SASL_SSL://127.0.0.1:9092", **variables}, [])
+    assert (loaded.resolver.get_for_listener(key, "SASL_SSL"), loaded.warnings) == (value, ())
+
+
+@pytest.mark.parametrize(
+    ("protocol", "variable", "value"),
+    [
+        ("PLAINTEXT", "KAFKA_CFG_LISTENERS", "SASL_PLAINTEXT://:9092"),  # conflicts with KAFKA_LISTENERS
+        ("PLAINTEXT", "KAFKA_SERVER_LISTENERS", "SASL_PLAINTEXT://:9092"),
+        ("PLAINTEXT", "KAFKA_CONF_LISTENER_SECURITY_PROTOCOL_MAP", "PLAINTEXT:SSL"),
+        ("SASL_PLAINTEXT", "KAFKA_CLIENT_PASSWORDS", "secret"),
+        ("SSL", "KAFKA_CERTIFICATE_PASSWORD", "secret"),
+        ("SSL", "KAFKA_TLS_CLIENT_AUTH_FILE", "/run/client-auth"),
+    ],
+)
+def test_unapplied_security_variable_stops_startup(protocol: str, variable: str, value: str) -> None:
+    with pytest.raises(InvalidConfig, match=variable) as raised:
+        load_config(None, {"KAFKA_LISTENERS": f"{protocol}://127.0.0.1:9092", variable: value}, [])
+    assert value not in str(raised.value)

@@ -93,6 +93,8 @@ def test_missing_file_raises_invalid_config(tmp_path):
     [
         ("KAFKA_LOG_DIRS", "log.dirs"),
         ("KAFKA_NODE_ID", "node.id"),
+        ("KAFKA_TLS_CLIENT_AUTH", "ssl.client.auth"),
+        ("KAFKA_TLS_SASL_SSL_CLIENT_AUTH", "listener.name.sasl_ssl.ssl.client.auth"),
         ("KAFKA_SOME__KEY", "some_key"),
         ("KAFKA_SOME___KEY", "some-key"),
         (
