@@ -18,6 +18,7 @@ from __future__ import annotations
 import re
 import socket
 from collections.abc import Callable
+from ipaddress import IPv6Address, ip_address
 from typing import NamedTuple
 
 from odradek.config.errors import invalid_value
@@ -42,6 +43,15 @@ class ListenerEndpoint(NamedTuple):
     name: str
     host: str
     port: int
+
+
+def is_loopback(host: str) -> bool:
+    """Return whether a host is `localhost` or a loopback IP address."""
+    try:
+        address = ip_address(host)
+    except ValueError:
+        return host == LOOPBACK_NAME
+    return (address.ipv4_mapped or address).is_loopback if isinstance(address, IPv6Address) else address.is_loopback
 
 
 def format_local_address(host: str, port: int) -> str:

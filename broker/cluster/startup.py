@@ -6,7 +6,6 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from functools import partial
-from ipaddress import ip_address
 from typing import Final, TypeVar
 
 import asyncpg
@@ -22,6 +21,7 @@ from odradek.broker.remote.backend import StoreRejected
 from odradek.broker.remote.store import ObjectStore
 from odradek.config.constants import MIRROR_TOPIC_CONFIGS
 from odradek.config.keys import TOPIC_KEYS
+from odradek.config.listeners import is_loopback
 from odradek.config.resolver import ConfigResolver
 from odradek.storage.env.log_rate_limiter import LogRateLimiter
 from odradek.storage.errors import RemoteStorageError
@@ -173,12 +173,12 @@ def find_endpoint_conflicts(image: MetadataImage, node_id: int, endpoints: Itera
     """Yield a warning for each advertised address that would lead clients to the wrong broker."""
     others = [(b.broker_id, e) for b in image.unfenced_brokers() if b.broker_id != node_id for e in b.endpoints]
     for own in endpoints:
-        is_loopback = _is_loopback(own.host)
+        is_own_loopback = is_loopback(own.host)
         for other_id, other in others:
-            is_other_loopback = _is_loopback(other.host)
-            if own.port == other.port and (own.host == other.host or (is_loopback and is_other_loopback)):
+            is_other_loopback = is_loopback(other.host)
+            if own.port == other.port and (own.host == other.host or (is_own_loopback and is_other_loopback)):
                 reason = "another broker advertises the same address"
-            elif own.name == other.name and is_loopback and not is_other_loopback:
+            elif own.name == other.name and is_own_loopback and not is_other_loopback:
                 reason = "the address is loopback, but another broker's is not"
             else:
                 continue
@@ -187,13 +187,6 @@ def find_endpoint_conflicts(image: MetadataImage, node_id: int, endpoints: Itera
                 f"{own.port} other.node.id={other_id} reason={reason}"
             )
             break
-
-
-def _is_loopback(host: str) -> bool:
-    try:
-        return ip_address(host).is_loopback
-    except ValueError:
-        return host == "localhost"
 
 
 async def _retry(service: str, attempt: Callable[[], Awaitable[T]]) -> T:

@@ -18,6 +18,7 @@ from odradek.broker.network.connection_slots import (
     ConnectionSlots,
     get_connection_tenant,
 )
+from odradek.broker.network.loopback import CHECK_INTERVAL_MS, LoopbackMonitor
 from odradek.broker.network.memory import Holders, RequestMemory, ResponseMemory
 from odradek.broker.network.prefetch import PageCacheLoader
 from odradek.broker.network.route import RequestContext
@@ -28,6 +29,7 @@ from odradek.broker.runtime.limits import ResourceLimits
 from odradek.broker.runtime.resource_limit import ResourceLimit
 from odradek.broker.runtime.round_robin import RoundRobinQueue
 from odradek.broker.runtime.scheduler import Scheduler
+from odradek.broker.runtime.slicing import sliced
 from odradek.broker.runtime.tasks import TaskOwner
 from odradek.config.constants import ANONYMOUS_PRINCIPAL
 from odradek.config.listeners import WILDCARD_HOSTS
@@ -105,6 +107,7 @@ class SocketServer:
         }
         self._rate_quotas = rate_quotas
         self._scheduler = scheduler
+        self.loopback = LoopbackMonitor(config.listeners, scheduler.now_ms)
         self._loop = asyncio.get_running_loop()
         self.tasks = TaskOwner("connections")
         self._page_loader = page_loader
@@ -232,6 +235,13 @@ class SocketServer:
             self._scheduler.schedule_periodic(
                 "idle-connections", min(60_000, max(100, max_idle_ms // 4)), self._close_idle
             )
+        if self.loopback.listener_names:
+            self._scheduler.schedule_periodic("loopback-clients", CHECK_INTERVAL_MS, self._check_loopback_clients)
+
+    async def _check_loopback_clients(self) -> None:
+        async for connection in sliced(list(self)):
+            self.loopback.observe(connection.context)
+        self.loopback.check()
 
     def _accept(self, listening_socket: socket.socket, listener: ListenerConfig) -> None:
         deadline_ms, rejected_count = self._scheduler.now_ms() + MAX_ACCEPT_TIME_AT_LIMIT_MS, self._rejected_count
@@ -516,6 +526,7 @@ class SocketServer:
 
     def _on_connection_closed(self, connection: Connection) -> None:
         del self._connections[connection.id]
+        self.loopback.observe(connection.context)
         if (on_close := self._close_callbacks.pop(connection.id, None)) is not None:
             self._loop.call_soon(on_close, connection.id)
         self._slots.remove(connection)

@@ -21,7 +21,8 @@ from odradek.broker.runtime.resource_limit import ResourceLimit
 from odradek.broker.security.acl import CLUSTER_DESCRIBE, CLUSTER_RESOURCE_NAME, WILDCARD
 from odradek.broker.security.credentials import OAUTHBEARER, AuthenticationError, CredentialVerifier, Identity
 from odradek.broker.web.health import METRICS_PATH, PROBE_PATHS
-from odradek.broker.web.server import HttpError, HttpPeer, HttpUser, is_loopback
+from odradek.broker.web.server import HttpError, HttpPeer, HttpUser
+from odradek.config.listeners import is_loopback
 from odradek.config.views import HTTP_LISTENER_NAME, HttpSecurityConfig
 
 if TYPE_CHECKING:

@@ -10,8 +10,9 @@ from dataclasses import replace
 from ipaddress import ip_address
 from urllib.parse import urlsplit
 
-from odradek.broker.web.server import HttpError, HttpRequest, is_loopback
+from odradek.broker.web.server import HttpError, HttpRequest
 from odradek.config.constants import ANONYMOUS_PRINCIPAL
+from odradek.config.listeners import is_loopback
 
 FORBIDDEN = "403 Forbidden"
 NO_DATA_ACCESS_REASON = (
@@ -70,7 +71,7 @@ def _parse_host_name(url: str) -> str:
 
 
 def _is_localhost(host: str) -> bool:
-    return host == "localhost" or host.endswith(".localhost") or is_loopback(host)
+    return host.endswith(".localhost") or is_loopback(host)
 
 
 def _is_allowed_host(host: str, allowed_hosts: Collection[str]) -> bool:

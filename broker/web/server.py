@@ -17,7 +17,6 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mappin
 from contextlib import asynccontextmanager, contextmanager, suppress
 from dataclasses import dataclass
 from functools import cached_property
-from ipaddress import IPv6Address, ip_address
 from types import MappingProxyType
 from typing import NamedTuple, Protocol
 
@@ -40,7 +39,7 @@ from odradek.broker.security.acl import (
 )
 from odradek.broker.security.authorizer import StandardAuthorizer
 from odradek.config.constants import ANONYMOUS_PRINCIPAL
-from odradek.config.listeners import WILDCARD_HOSTS
+from odradek.config.listeners import WILDCARD_HOSTS, is_loopback
 from odradek.config.views import HTTP_LISTENER_NAME
 
 logger = logging.getLogger(__name__)
@@ -208,15 +207,6 @@ def text_response(body: str, status: str = "200 OK") -> HttpResponse:
         A UTF-8 response whose body ends with a newline.
     """
     return HttpResponse(status, TEXT_CONTENT_TYPE, f"{body}\n".encode())
-
-
-def is_loopback(host: str) -> bool:
-    """Return whether a string is a loopback IP address."""
-    try:
-        address = ip_address(host)
-    except ValueError:
-        return False
-    return (address.ipv4_mapped or address).is_loopback if isinstance(address, IPv6Address) else address.is_loopback
 
 
 class HttpConnection:

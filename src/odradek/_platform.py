@@ -496,6 +496,16 @@ def _iter_cgroup_limit_files(memberships: str) -> Iterator[str]:
                 yield os.path.join("/sys/fs/cgroup/memory", *parts[:depth], "memory.limit_in_bytes")
 
 
+def list_gateways(read: Callable[[str], str] = _read_text) -> list[str]:
+    """Return the IPv4 default gateways on Linux. In a container, connections from the host come from one of them."""
+    try:
+        routes = [line.split()[1:3] for line in read("/proc/net/route").splitlines()]
+    except OSError:
+        return []
+    gateways = (struct.pack("=I", int(gateway, 16)) for destination, gateway in routes if destination == "00000000")
+    return [".".join(map(str, gateway)) for gateway in gateways]
+
+
 # --- background processes ---
 
 _PR_SET_PDEATHSIG = 1

@@ -153,7 +153,12 @@ class StatusHarness:
             get_static_config=lambda key: math.inf if "stall" in key else 1_000,  # stalls are measured in real time
             stats=self.stats,
             lifecycle=cast(Any, self.phase),
-            socket_server=cast(Any, SimpleNamespace(connection_count=3, bound_listeners=lambda: (listener,))),
+            socket_server=cast(
+                Any,
+                SimpleNamespace(
+                    connection_count=3, bound_listeners=lambda: (listener,), loopback=SimpleNamespace(problems={})
+                ),
+            ),
             partitions=self.host.manager,
             delivery_scheduler=self.host.delivery_scheduler,
             fetch_sessions=unused,

@@ -12,6 +12,7 @@ from __future__ import annotations
 from enum import Enum
 from typing import NamedTuple
 
+from odradek.broker.network import loopback
 from odradek.broker.security.acl import GROUP_DESCRIBE, TOPIC_DESCRIBE, TRANSACTIONAL_ID_DESCRIBE
 from odradek.broker.web.console.model import HealthIssue, HealthLevel, Visibility
 from odradek.broker.web.server import HttpUser
@@ -297,6 +298,12 @@ class Problem(Enum):
     )
 
     # Requests and the process
+    LOOPBACK_ADVERTISED = ProblemType(
+        _WARNING,
+        "",
+        "The listener advertises a loopback address, which leads a client to its own machine or container.",
+        loopback.REMEDY,
+    )
     REQUESTS_FAIL = ProblemType(
         _WARNING,
         "RequestsFail",

@@ -79,6 +79,8 @@ def check_broker(components: MonitoredComponents) -> Iterator[Finding]:
     """Run the checks that only read the current state in `components`, and are cheap enough for every page."""
     if components.lifecycle.current_phase == "running" and (reason := components.describe_unavailability()):
         yield Finding(Problem.NOT_SERVING, "The broker is not serving clients", detail=reason)
+    for message in components.socket_server.loopback.problems.values():
+        yield Finding(Problem.LOOPBACK_ADVERTISED, message, Visibility.EVERYTHING)
     yield from _check_log_dirs(components)
     yield from _check_certificates(components)
     yield from _check_remote_tier(components)
