@@ -34,7 +34,7 @@ from odradek.broker.metadata.controller.base import (
     estimate_record_count,
 )
 from odradek.broker.metadata.controller.brokers import BrokerRegistration, new_broker_image
-from odradek.broker.metadata.controller.directories import DirectoryAssignments
+from odradek.broker.metadata.controller.directories import DirectoryAssignments, plan_cordon_directories
 from odradek.broker.metadata.controller.result import ControllerResult
 from odradek.broker.metadata.controller.topics import TopicControlContext
 from odradek.broker.metadata.errors import (
@@ -136,6 +136,7 @@ class SharedController(Controller):
         )
         self._database = database
         self._health = health
+        self._log_dirs: tuple[bytes, ...] = ()
         self._running: dict[str, asyncio.Task[None]] = {}
         self._operations: dict[_Operation, None] = {}  # an ordered set; the first one may be running
         # A caller of catch_up needs a read that starts after its call. All such callers share the next one.
@@ -183,7 +184,7 @@ class SharedController(Controller):
         """Bootstrap the log if it is empty, register this broker as unfenced and publish the first image.
 
         Args:
-            registration: This broker's registration. Its log directories are not recorded.
+            registration: This broker's registration. Its log directories are recorded only while all are cordoned.
 
         Returns:
             The first published image.
@@ -192,11 +193,15 @@ class SharedController(Controller):
             InvalidConfig: The log is empty, and odradek.release.version or odradek.add.scram is invalid.
         """
         resolver = self._topic_policy.resolver(self.image)
+        self._log_dirs = registration.log_dirs
+        cordoned = self._list_cordoned_dirs(self.image) or None
+        self.subscribe(self._check_cordon)
 
         def plan(image: MetadataImage) -> ControllerResult[None]:
             records = [] if METADATA_VERSION in image.features else build_bootstrap_records(resolver)
             broker = new_broker_image(registration, image.end_offset + len(records))
-            return ControllerResult([*records, broker_record(broker._replace(fenced=False, log_dirs=()))], None)
+            broker = broker._replace(fenced=False, log_dirs=(), cordoned_log_dirs=cordoned)
+            return ControllerResult([*records, broker_record(broker)], None)
 
         await self.execute_without_timeout(plan, size=MAX_INLINE_OPERATION_SIZE + 1)  # it may hash passwords
         async with self._publish_lock:
@@ -283,6 +288,24 @@ class SharedController(Controller):
 
     async def assign_directories(self, directories: DirectoryAssignments) -> None:
         """Record nothing, because local logs are only a cache."""
+
+    def _list_cordoned_dirs(self, image: MetadataImage) -> tuple[bytes, ...]:
+        return () if self._topic_policy.accepts_replicas(image) else self._log_dirs
+
+    def _plan_cordon(self, image: MetadataImage) -> ControllerResult[None]:
+        broker, cordoned = image.brokers.get(self._node_id), self._list_cordoned_dirs(image)
+        if broker is None or bool(broker.cordoned_log_dirs) == bool(cordoned):
+            return ControllerResult([], None)
+        return plan_cordon_directories(image, self._node_id, cordoned)
+
+    def _check_cordon(self, delta: MetadataDelta, image: MetadataImage) -> None:
+        """Report a change of cordoned.log.dirs to the other brokers, which do not know this broker's directories."""
+        if self._plan_cordon(image).records:
+            self._ensure_task("cordon", self._report_cordon)
+
+    async def _report_cordon(self) -> None:
+        while self._plan_cordon(self.image).records:
+            await self.execute_without_timeout(self._plan_cordon)
 
     # --- writing ---
 

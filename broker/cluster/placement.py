@@ -2,7 +2,7 @@
 
 Each new partition is led by the active broker that leads the fewest partitions of its topic, and then the fewest in
 total. The other replicas take over if it fails, so they are in other racks if possible, and differ between the
-partitions of one leader. Any replication factor is accepted, and capped at the number of registered brokers.
+partitions of one leader. Any replication factor is accepted, and capped at the number of uncordoned brokers.
 
 Compare Kafka's StripedReplicaPlacer.
 """
@@ -13,8 +13,8 @@ from collections import Counter
 from collections.abc import Container, Sequence
 from functools import cached_property
 
-from odradek.broker.metadata.controller.partitions import ReplicaPlacer, ReplicaPolicy
-from odradek.broker.metadata.errors import ControllerUnavailable
+from odradek.broker.metadata.controller.partitions import NO_USABLE_BROKERS, ReplicaPlacer, ReplicaPolicy
+from odradek.broker.metadata.errors import ControllerUnavailable, InvalidReplicationFactor
 from odradek.broker.metadata.image import BrokerImage, MetadataImage, PartitionImage
 
 
@@ -27,14 +27,14 @@ class SharedReplicaPolicy(ReplicaPolicy):
     """A new coordinator loads all of the active segment, which is never compacted."""
 
     def new_placer(self, image: MetadataImage, cordoned_brokers: Container[int]) -> ReplicaPlacer:
-        """Return a placer that ignores cordoned directories, because local logs are only a cache."""
-        return _BalancingPlacer(image).place
+        """Return a placer that balances the leaders of the brokers that are not cordoned."""
+        return _BalancingPlacer(image, cordoned_brokers).place
 
 
 class _BalancingPlacer:
-    def __init__(self, image: MetadataImage) -> None:
+    def __init__(self, image: MetadataImage, cordoned_brokers: Container[int]) -> None:
         self._image = image
-        self._brokers = [broker for _, broker in sorted(image.brokers.items())]
+        self._brokers = [broker for node_id, broker in sorted(image.brokers.items()) if node_id not in cordoned_brokers]
 
     @cached_property
     def _totals(self) -> Counter[int]:
@@ -44,6 +44,8 @@ class _BalancingPlacer:
     def place(self, count: int, replication_factor: int, existing: Sequence[PartitionImage]) -> list[list[int]]:
         active = [broker for broker in self._brokers if broker.is_active]
         if not active:
+            if any(broker.is_active for broker in self._image.brokers.values()):
+                raise InvalidReplicationFactor(NO_USABLE_BROKERS)
             raise ControllerUnavailable("All brokers are fenced or shutting down.")
         counts, totals = Counter(partition.leader for partition in existing), self._totals
         assignments = []

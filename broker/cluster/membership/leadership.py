@@ -24,6 +24,7 @@ from odradek.broker.cluster.host import ClusterHosting
 from odradek.broker.cluster.membership.health import ClusterHealth
 from odradek.broker.cluster.membership.manager import MembershipManager
 from odradek.broker.metadata.controller.brokers import FENCE
+from odradek.broker.metadata.controller.directories import find_cordoned_members
 from odradek.broker.metadata.controller.result import MAX_RECORDS_PER_OPERATION, ControllerResult
 from odradek.broker.metadata.errors import CommitTimeout, ControllerUnavailable, EligibleLeadersNotAvailable
 from odradek.broker.metadata.image import (
@@ -100,15 +101,18 @@ def plan_departure(image: MetadataImage, node_id: int) -> list[object]:
 def plan_balance(image: MetadataImage, max_moves: int = MAX_MOVES_PER_STEP) -> list[object]:
     """Elect preferred leaders, and reassign the few partitions that even out each topic and then the total.
 
+    A cordoned broker receives no partitions, and keeps those of which it is the preferred leader.
+
     Returns:
         At most `max_moves` records. Plan again until there are none.
     """
     active = active_brokers(image)
-    if not active:
+    eligible = sorted(set(active) - find_cordoned_members(image))
+    if not eligible:
         return []
     # Topic name -> broker -> the partitions that it is going to lead.
     targets: dict[str, dict[int, list[int]]] = {}
-    totals = Counter(dict.fromkeys(active, 0))
+    totals = Counter(dict.fromkeys(eligible, 0))
     for name, topic in image.topics_by_name.items():
         by_broker = targets.setdefault(name, {})
         for index, partition in enumerate(topic.partitions):
@@ -132,13 +136,13 @@ def plan_balance(image: MetadataImage, max_moves: int = MAX_MOVES_PER_STEP) -> l
 
     for name, by_broker in targets.items():
         while len(reassigned) < max_moves and any(len(indexes) > 1 for indexes in by_broker.values()):
-            _, _, destination = min(loads := [(count(name, broker), totals[broker], broker) for broker in active])
+            _, _, destination = min(loads := [(count(name, broker), totals[broker], broker) for broker in eligible])
             _, _, source = max(loads)
             if count(name, source) - count(name, destination) < 2:
                 break
             move(name, source, destination)
     while len(reassigned) < max_moves:
-        source, destination = max(active, key=totals.__getitem__), min(active, key=totals.__getitem__)
+        source, destination = max(eligible, key=totals.__getitem__), min(eligible, key=totals.__getitem__)
         if totals[source] - totals[destination] < 2:
             break
         move(next(name for name in targets if count(name, source) > count(name, destination)), source, destination)
@@ -151,7 +155,7 @@ def plan_balance(image: MetadataImage, max_moves: int = MAX_MOVES_PER_STEP) -> l
             for index in indexes:
                 is_reassigned = (name, index) in reassigned
                 if is_reassigned or topic.partitions[index].leader != target:
-                    change = _change_partition(topic, index, target, totals, is_preferred=is_reassigned)
+                    change = _change_partition(topic, index, target, active, is_preferred=is_reassigned)
                     changes.append((not is_reassigned, change))
     return [change for _, change in sorted(changes, key=lambda entry: entry[0])[:max_moves]]
 
@@ -198,16 +202,17 @@ def _is_settled(partition: PartitionImage, active: Collection[int]) -> bool:
 def _plan_elections(image: MetadataImage, active: Collection[int]) -> Iterator[PartitionChangeRecord]:
     """Choose each missing leader among the active replicas, or else all active brokers, by the lowest load.
 
+    A cordoned broker is chosen only if no other broker is active.
     The changes of in-sync replicas alone come last, because those partitions are available meanwhile.
     """
-    topics, everyone = image.topics_by_name.values(), sorted(active)
+    topics, eligible = image.topics_by_name.values(), sorted(set(active) - find_cordoned_members(image) or active)
     totals = Counter(partition.leader for topic in topics for partition in topic.partitions)
     for topic in topics:
         leaderless = [index for index, partition in enumerate(topic.partitions) if partition.leader not in active]
         counts = Counter(partition.leader for partition in topic.partitions) if leaderless else Counter()
         for index in leaderless:
             if not _is_settled(partition := topic.partitions[index], active):
-                candidates = [replica for replica in partition.replicas if replica in active] or everyone
+                candidates = [replica for replica in partition.replicas if replica in eligible] or eligible
                 leader = min(candidates, key=lambda broker: (counts[broker], totals[broker]), default=NO_LEADER)
                 counts[leader] += 1
                 totals[leader] += 1
@@ -281,6 +286,7 @@ class LeadershipManager:
         self._move_log = LogRateLimiter(MOVE_LOG_INTERVAL_S)
         self._is_balancing_enabled = is_balancing_enabled
         self._active: dict[int, int] = {}  # broker id -> broker epoch
+        self._cordoned: frozenset[int] = frozenset()
         self._needs_failover = asyncio.Event()
         self._needs_balance = asyncio.Event()
         self.failover_change_count = 0
@@ -296,6 +302,10 @@ class LeadershipManager:
 
     def on_metadata_update(self, delta: MetadataDelta, image: MetadataImage) -> None:
         """Wake up the loops if the active brokers have changed, or if a partition does not match them."""
+        cordoned = find_cordoned_members(image)
+        if self._cordoned - cordoned:  # an uncordoned broker gets its share, like one that has joined
+            self._needs_balance.set()
+        self._cordoned = cordoned
         active = {broker_id: image.brokers[broker_id].epoch for broker_id in active_brokers(image)}
         if active != self._active:
             self._active = active

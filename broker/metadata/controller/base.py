@@ -314,6 +314,7 @@ class Controller(ABC):
         Returns:
             An error or None per target, in request order.
         """
+        await self.refresh()  # another broker may just have been cordoned
         cordoned_brokers = self._topic_policy.cordoned_brokers(self.image)
         return await self.execute_move(
             lambda image: plan_reassignments(

@@ -18,12 +18,14 @@ from typing import NamedTuple
 from odradek.broker.metadata.controller.result import ControllerResult
 from odradek.broker.metadata.features import supports_cordoned_dirs
 from odradek.broker.metadata.image import (
+    BROKER_RESOURCE,
     NO_LEADER,
     MetadataImage,
     PartitionDelta,
     PartitionImage,
     iter_partition_deltas,
 )
+from odradek.config.validation import ALL_LOG_DIRS
 from odradek.protocol.stored.cluster import BrokerRegistrationChangeRecord, PartitionChangeRecord
 from odradek.storage.types import TopicPartition
 
@@ -114,6 +116,20 @@ def plan_cordon_directories(
         broker_id=broker_id, broker_epoch=broker.epoch, cordoned_log_dirs=list(cordoned)
     )
     return ControllerResult([change], None)
+
+
+def find_cordoned_members(image: MetadataImage) -> frozenset[int]:
+    """Return the brokers of a cluster whose log directories are all cordoned.
+
+    A member reports its cordoned directories only if it has no others. A dynamic `*` needs no report, so it applies
+    immediately and with every `metadata.version`.
+    """
+    return frozenset(
+        broker_id
+        for broker_id, broker in image.brokers.items()
+        if broker.cordoned_log_dirs
+        or image.configs.get((BROKER_RESOURCE, str(broker_id)), {}).get("cordoned.log.dirs") == ALL_LOG_DIRS
+    )
 
 
 class _Replica(NamedTuple):

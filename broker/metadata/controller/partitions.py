@@ -47,7 +47,7 @@ def place_replicas(
     uncordoned = [broker.broker_id for _, broker in sorted(brokers.items()) if broker.broker_id not in cordoned_brokers]
     unfenced = [broker_id for broker_id in uncordoned if not brokers[broker_id].fenced]
     if not unfenced:
-        raise InvalidReplicationFactor("All brokers are currently fenced, or have all their log directories cordoned.")
+        raise InvalidReplicationFactor(NO_USABLE_BROKERS)
     if replication_factor > len(uncordoned):
         raise InvalidReplicationFactor(
             f"The target replication factor of {replication_factor} cannot be reached because only {len(uncordoned)} "
@@ -61,6 +61,8 @@ def place_replicas(
         for partition_index in range(partition_count)
     ]
 
+
+NO_USABLE_BROKERS = "All brokers are currently fenced, or have all their log directories cordoned."
 
 ReplicaPlacer = Callable[[int, int, Sequence[PartitionImage]], list[list[int]]]
 """Like `place_replicas`, given the partition count, the replication factor and the topic's existing partitions."""

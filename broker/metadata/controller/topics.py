@@ -12,6 +12,7 @@ from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from typing import NamedTuple
 
 from odradek.broker.metadata.controller.configs import topic_config_records, validate_new_topic_configs
+from odradek.broker.metadata.controller.directories import find_cordoned_members
 from odradek.broker.metadata.controller.partitions import (
     LOCAL_REPLICAS,
     ReplicaPlacer,
@@ -136,9 +137,10 @@ class TopicControlContext(NamedTuple):
     share_config: ShareCoordinatorConfig = ShareCoordinatorConfig()
 
     def cordoned_brokers(self, image: MetadataImage) -> frozenset[int]:
-        """Return the brokers that cannot receive new replicas. In a cluster, log directories are only caches."""
-        is_usable = self.replicas.is_storage_shared or self.accepts_replicas(image)
-        return frozenset() if is_usable else frozenset({self.broker_config.node_id})
+        """Return the brokers that cannot receive new replicas."""
+        if self.replicas.is_storage_shared:
+            return find_cordoned_members(image)
+        return frozenset() if self.accepts_replicas(image) else frozenset({self.broker_config.node_id})
 
 
 def internal_topic(name: str, policy: TopicControlContext) -> NewTopic | None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
+from dataclasses import replace
 from functools import partial
 
 import pytest
@@ -149,3 +150,20 @@ def test_balancing_evens_out_every_topic_and_the_total(
         assert len(set(after.replicas)) == len(after.directories) == len(before.replicas)
         assert after.leader in after.isr
     assert plan_failover(image, live(*survivors)) == []
+
+
+def cordon(image: MetadataImage, node_id: int) -> MetadataImage:
+    broker = image.brokers[node_id]._replace(cordoned_log_dirs=(b"d" * 16,))
+    return replace(image, brokers={**image.brokers, node_id: broker})
+
+
+def test_balancing_neither_fills_nor_drains_a_cordoned_broker() -> None:
+    image = converge(cordon(build_image(3, a=[[1, 3]] * 8 + [[3, 1]]), 3), plan_balance)
+    assert count_leaders(partitions(image)) == {1: 4, 2: 4, 3: 1}
+    assert all(set(partition.isr) == set(partition.replicas) for partition in partitions(image))
+
+
+def test_failover_uses_a_cordoned_broker_only_if_there_is_no_other() -> None:
+    image = cordon(build_image(3, a=[[1, 3], [1], [1]]), 3)
+    assert count_leaders(partitions(fail_over(image, 2, 3))) == {2: 3}
+    assert count_leaders(partitions(fail_over(image, 3))) == {3: 3}
