@@ -587,18 +587,10 @@ def filter_valid_configs(stored: Mapping[str, str], *, is_default: bool) -> dict
     return result
 
 
-def check_stored_security_configs(stored: Mapping[str, str]) -> None:
-    """Check the entries of a stored dynamic broker config layer that `filter_valid_configs` must not just drop.
-
-    Args:
-        stored: Values from the metadata log.
-
-    Raises:
-        InvalidConfig: A security setting is invalid or not supported.
-    """
-    for name, text in stored.items():
-        if find_broker_key(name) in SECURITY_KEYS:
-            _normalize_broker_value(name, text)
+def check_stored_security_config(name: str, text: str) -> None:
+    """Raise InvalidConfig for an unusable dynamic security setting, which `filter_valid_configs` must not just drop."""
+    if find_broker_key(name) in SECURITY_KEYS:
+        _normalize_broker_value(name, text)
 
 
 def check_sasl_keys_are_static(names: Iterable[str], resolver: ConfigResolver) -> None:

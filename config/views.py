@@ -470,6 +470,7 @@ class BrokerConfig(NamedTuple):
     metadata_log_max_snapshot_interval_ms: int = key("metadata.log.max.snapshot.interval.ms")
     metadata_delete_delay_ms: int = key("internal.metadata.delete.delay.millis")
     authorizer_class_name: str = key("authorizer.class.name")
+    ignored_dynamic_configs: tuple[str, ...] = key("odradek.ignore.dynamic.configs")
     allow_unsupported: tuple[str, ...] = key("odradek.allow.unsupported")
     is_tiering_enabled: bool = False
     """Whether a single node has both remote.log.storage.system.enable and odradek.object.store.url set."""

@@ -8,7 +8,9 @@ Source: DynamicBrokerConfig, DynamicConfigPublisher.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+import logging
+import re
+from collections.abc import Callable, Collection, Mapping
 from functools import lru_cache
 from typing import Generic, TypeVar
 
@@ -18,9 +20,35 @@ from odradek.config.resolver import ConfigResolver, ConfigSource
 from odradek.config.validation import filter_valid_configs
 from odradek.config.views import LogConfig, apply_topic_overrides, build_log_config
 
+logger = logging.getLogger(__name__)
+
 V = TypeVar("V")
 
 _EMPTY: Mapping[str, str] = {}
+IGNORED_KEYS = "odradek.ignore.dynamic.configs"
+
+
+def describe_removal(resource_name: str, keys: Collection[str]) -> str:
+    """Return how to delete dynamic configs that prevent startup. An empty `resource_name` means cluster-wide values."""
+    names, entity = ",".join(sorted(keys)), f"--entity-name {resource_name}" if resource_name else "--entity-default"
+    return (
+        f"the cluster metadata has a dynamic value for {names}; to remove it, start this broker with "
+        f"{IGNORED_KEYS}={names} (or use another broker of its cluster) and run "
+        f"`odradek configs --alter --entity-type brokers {entity} --delete-config {names}`"
+    )
+
+
+def explain_tls_error(message: str, resolver: ConfigResolver) -> str:
+    """Extend an error that starts with "listener NAME:" with how to delete that listener's dynamic TLS configs."""
+    if (listener := re.match(r"listener (\S+):", message)) is None:
+        return message
+    prefixes = ("ssl.", f"listener.name.{listener[1].lower()}.ssl.")
+    parts = [message]
+    layers = {ConfigSource.DYNAMIC_BROKER: str(resolver.get("node.id")), ConfigSource.DYNAMIC_DEFAULT_BROKER: ""}
+    for source, resource_name in layers.items():
+        if keys := [key for key in resolver.keys_in_layer(source) if key.startswith(prefixes)]:
+            parts.append(describe_removal(resource_name, keys))
+    return "; ".join(parts)
 
 
 class DynamicBrokerConfig:
@@ -52,14 +80,19 @@ class DynamicBrokerConfig:
             self._layers = broker_layer, default_layer
             self._resolver = self._static.with_layers(
                 {
-                    ConfigSource.DYNAMIC_BROKER: filter_valid_configs(broker_layer, is_default=False),
-                    ConfigSource.DYNAMIC_DEFAULT_BROKER: filter_valid_configs(default_layer, is_default=True),
+                    ConfigSource.DYNAMIC_BROKER: self._filter(broker_layer, is_default=False),
+                    ConfigSource.DYNAMIC_DEFAULT_BROKER: self._filter(default_layer, is_default=True),
                 }
             )
             default_log_config = build_log_config(self._resolver, {}, self._memory_bytes)
             if default_log_config != self._default_log_config:
                 self._default_log_config = default_log_config
         return self._resolver
+
+    def _filter(self, stored: Mapping[str, str], *, is_default: bool) -> dict[str, str]:
+        if ignored := stored.keys() & self._static.get(IGNORED_KEYS):
+            logger.warning("ignoring dynamic broker configs %s=%s", IGNORED_KEYS, ",".join(sorted(ignored)))
+        return filter_valid_configs({key: stored[key] for key in stored if key not in ignored}, is_default=is_default)
 
     def log_config(self, topic: str, image: MetadataImage) -> LogConfig:
         """Resolve a topic's log config.

@@ -13,6 +13,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 
 from odradek.broker.metadata.builder import ZK_MIGRATION_KEY
+from odradek.broker.metadata.dynamic_config import IGNORED_KEYS, describe_removal
 from odradek.broker.metadata.errors import UnsupportedCluster
 from odradek.broker.metadata.image import BROKER_RESOURCE, MetadataImage
 from odradek.broker.metadata.topic_names import REMOTE_LOG_METADATA
@@ -20,7 +21,7 @@ from odradek.config.errors import InvalidConfig
 from odradek.config.keys.extensions import UNSUPPORTED_FEATURES
 from odradek.config.keys.security import STANDARD_AUTHORIZER
 from odradek.config.resolver import ConfigResolver
-from odradek.config.validation import check_sasl_keys_are_static, check_stored_security_configs
+from odradek.config.validation import check_sasl_keys_are_static, check_stored_security_config
 from odradek.config.views import BrokerConfig
 from odradek.protocol.stored.cluster import ZkMigrationStateRecord
 from odradek.storage.env.fs import FileSystem
@@ -46,12 +47,12 @@ def check_can_serve(image: MetadataImage, config: BrokerConfig) -> None:
             f"set authorizer.class.name={STANDARD_AUTHORIZER}"
         )
     for resource_name in ("", str(config.node_id)):
-        try:
-            check_stored_security_configs(image.configs.get((BROKER_RESOURCE, resource_name), {}))
-        except InvalidConfig as error:
-            raise UnsupportedCluster(
-                f"a dynamic broker config cannot be honoured; delete it with Apache Kafka first: {error}"
-            ) from None
+        for key, text in image.configs.get((BROKER_RESOURCE, resource_name), {}).items():
+            try:
+                if key not in config.ignored_dynamic_configs:
+                    check_stored_security_config(key, text)
+            except InvalidConfig as error:
+                raise UnsupportedCluster(f"{error}; {describe_removal(resource_name, [key])}") from None
 
 
 def check_can_serve_alone(fs: FileSystem, image: MetadataImage, config: BrokerConfig) -> None:
@@ -75,10 +76,12 @@ def check_no_dynamic_sasl_configs(image: MetadataImage, resolver: ConfigResolver
         UnsupportedCluster: There is a SASL listener, and a SASL key has a dynamic value.
     """
     for resource_name in ("", str(resolver.get("node.id"))):
+        keys = image.configs.get((BROKER_RESOURCE, resource_name), {}).keys() - resolver.get(IGNORED_KEYS)
         try:
-            check_sasl_keys_are_static(image.configs.get((BROKER_RESOURCE, resource_name), {}), resolver)
+            check_sasl_keys_are_static(sorted(keys), resolver)
         except InvalidConfig as error:
-            raise UnsupportedCluster(f"{error}; start without SASL listeners to delete the dynamic values") from None
+            advice = describe_removal(resource_name, [key for key in keys if key in str(error)])
+            raise UnsupportedCluster(f"{error}; {advice}") from None
 
 
 def _find_unsupported(fs: FileSystem, image: MetadataImage, config: BrokerConfig) -> Iterator[tuple[str, str]]:

@@ -21,6 +21,7 @@ from odradek.broker.api.dispatcher import RequestDispatcher
 from odradek.broker.api.fetch.handler import FetchApi
 from odradek.broker.api.share_fetch.routes import ShareFetchRoutes
 from odradek.broker.metadata.controller.brokers import BrokerRegistration, build_registration
+from odradek.broker.metadata.dynamic_config import explain_tls_error
 from odradek.broker.metadata.image import MetadataDelta, MetadataImage
 from odradek.broker.metadata.initial_topics import create_initial_topics
 from odradek.broker.metadata.publishers import MetadataChangeLogger
@@ -34,6 +35,7 @@ from odradek.broker.runtime.gc_tuning import GcGuard
 from odradek.broker.runtime.lifecycle import Lifecycle, LifecycleStep, log_ready, noop
 from odradek.broker.runtime.limits import FETCHED_PARTITION_BYTES
 from odradek.broker.runtime.timeouts import timeout
+from odradek.broker.security.keystores import InvalidSslConfig
 from odradek.broker.security.scram import SCRAM_MECHANISMS
 from odradek.broker.server.components import (
     NetworkComponents,
@@ -49,6 +51,7 @@ from odradek.broker.server.single_node import SingleNodeMode
 from odradek.broker.web.monitoring import MonitoringServer
 from odradek.broker.web.server import HttpGate
 from odradek.config.builders import build_http_security_config, build_metrics_config
+from odradek.config.errors import InvalidConfig
 from odradek.config.extras import require_configured_extras
 from odradek.config.listeners import format_local_address
 from odradek.config.resolver import ConfigResolver
@@ -427,10 +430,13 @@ class Broker:
         image = self._controller.image
         check_no_dynamic_sasl_configs(image, self._runtime.static_resolver)
         self._config_publisher.apply(image)
-        if self._network.tls_listeners is not None:  # dynamic configs may replace the static stores
-            await self._network.tls_listeners.load()
-        # Before the broker registers, so that it takes no partitions if its inter-broker credentials are unusable.
-        self._peers = await self._mode.create_peer_client(self._network)
+        try:
+            if self._network.tls_listeners is not None:  # dynamic configs may replace the static stores
+                await self._network.tls_listeners.load()
+            # Before the broker registers, so that it takes no partitions if its inter-broker credentials are unusable.
+            self._peers = await self._mode.create_peer_client(self._network)
+        except (InvalidConfig, InvalidSslConfig) as error:
+            raise type(error)(explain_tls_error(str(error), self._runtime.dynamic_config.resolver(image))) from error
 
     def _subscribe(self, subscribe_mode: Callable[[], None]) -> None:
         controller = self._controller

@@ -123,7 +123,11 @@ def build_routes(
         TopicsApi(controller, lambda overrides: describe_topic(runtime.dynamic_config.resolver(image()), overrides)),
         DescribeConfigsApi(image, runtime.dynamic_config.resolver, config.node_id, controller.refresh),
         AlterConfigsApi(
-            controller, config.node_id, network.tls_listeners, mode.maintenance.disk_budget.validate_percent
+            controller,
+            config.node_id,
+            network.tls_listeners,
+            mode.maintenance.disk_budget.validate_percent,
+            [listener.name for listener in network.socket_server.controller_listeners],
         ),
         ReassignmentsApi(controller, image),
         ElectLeadersApi(controller),

@@ -260,6 +260,14 @@ KEYS: tuple[ConfigKey, ...] = (
         "cluster metadata uses one of them.",
     ),
     broker_key(
+        "odradek.ignore.dynamic.configs",
+        LIST,
+        (),
+        None,
+        LOW,
+        "Broker keys whose dynamic values this broker ignores. Use it to start a broker and delete an unusable value.",
+    ),
+    broker_key(
         "odradek.ssl.reload.interval.ms",
         INT,
         10_000,

@@ -276,13 +276,14 @@ def test_stored_dynamic_sasl_setting_stops_startup_until_it_is_deleted(broker_fa
         resource = {"resource_type": 4, "resource_name": "1", "configs": [config]}
         assert client.request("incremental_alter_configs", 1, resources=[resource]).responses[0].error_code == 0
     secured = broker.properties = broker.properties | sasl_properties({"alice": "secret"})
-    with pytest.raises(BrokerStartupError, match=key):
+    with pytest.raises(BrokerStartupError, match=f"--entity-name 1 --delete-config {key}"):
         broker.restart()
 
-    broker.properties = secured | {"listener.security.protocol.map": "PLAINTEXT:PLAINTEXT,CONTROLLER:PLAINTEXT"}
+    broker.properties = secured | {"odradek.ignore.dynamic.configs": key}
     broker.start()
-    entity = ["--entity-type", "brokers", "--entity-name", "1"]
-    assert main(["configs", "--bootstrap-server", broker.bootstrap, "--alter", *entity, "--delete-config", key]) == 0
+    with connect((broker.host, broker.port), "alice", "secret") as client:
+        config |= {"config_operation": 1, "value": None}
+        assert client.request("incremental_alter_configs", 1, resources=[resource]).responses[0].error_code == 0
     broker.properties = secured
     broker.restart()
     connect((broker.host, broker.port), "alice", "secret").close()

@@ -166,7 +166,8 @@ async def test_stored_acls_need_an_authorizer(tmp_path: Path) -> None:
 async def test_stored_security_config_is_not_ignored(tmp_path: Path, name: str, value: str) -> None:
     record = cluster.ConfigRecord(resource_type=4, resource_name="1", name=name, value=value)
     write_crashed_node(tmp_path, records(record))
-    await check_rejected(tmp_path, name.rpartition("plaintext.")[2])
+    await check_rejected(tmp_path, f"odradek.ignore.dynamic.configs={name}")
+    await start_and_stop(tmp_path, f"odradek.ignore.dynamic.configs={name}")
 
 
 async def test_zookeeper_directory_without_partitions_is_rejected(tmp_path: Path) -> None:

@@ -256,6 +256,22 @@ def test_stalled_handshakes_are_closed_and_audited(start) -> None:
     assert not broker.logged_errors()
 
 
+def test_a_missing_dynamic_keystore_can_be_ignored_and_deleted(start, tmp_path) -> None:
+    broker, key = start({}), "listener.name.required.ssl.keystore.location"
+    original, path = broker.served_certificate(), CA.issue_server().write_keystore(tmp_path / "new.pem")
+    assert broker.alter(keystore_location=str(path)) == 0
+    broker.stop()
+    path.unlink()
+    with pytest.raises(BrokerStartupError, match=f"odradek.ignore.dynamic.configs={key}"):
+        broker.start()
+    broker.properties["odradek.ignore.dynamic.configs"] = key
+    broker.start()
+    assert broker.alter(keystore_location=None) == 0
+    del broker.properties["odradek.ignore.dynamic.configs"]
+    broker.restart()
+    assert broker.served_certificate() == original
+
+
 def test_dynamic_configs_rotate_the_stores_of_one_listener(start, tmp_path) -> None:
     broker = start({"odradek.ssl.reload.interval.ms": "0"})
     original, second, third = broker.served_certificate(), CA.issue_server(), CA.issue_server()

@@ -303,7 +303,9 @@ class AlterConfigsApi:
         node_id: int,
         tls_listeners: TlsListeners | None = None,
         validate_disk_percent: Callable[[int], None] = lambda percent: None,
+        controller_listener_names: Collection[str] = (),
     ) -> None:
+        self._controller_listener_names = controller_listener_names
         self._validate_disk_percent = validate_disk_percent
         self._tls_listeners = tls_listeners
         self._controller = controller
@@ -365,6 +367,8 @@ class AlterConfigsApi:
         validate_only: bool,
     ) -> list[AlterConfigResult]:
         """Apply the authorized changes and return all results in request order."""
+        if context.listener.name in self._controller_listener_names:
+            resource_changes = [change._replace(allows_any_broker=True) for change in resource_changes]
         if context.authorizer is None:
             return await self._apply(resource_changes, context.principal, validate_only=validate_only)
         counts = Counter(change.resource for change in resource_changes)

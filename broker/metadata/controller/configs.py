@@ -39,6 +39,7 @@ from odradek.config.keys import GROUP_KEYS, TOPIC_KEYS, find_broker_key
 from odradek.config.resolver import ConfigResolver, ConfigSource
 from odradek.config.validation import (
     InvalidClientMetricsConfig,
+    check_sasl_keys_are_static,
     check_scheduled_topics,
     filter_valid_configs,
     is_scheduled,
@@ -109,6 +110,8 @@ class ResourceChange(NamedTuple):
     changes: tuple[ConfigChange, ...]
     replaces_all: bool = False
     """Delete the keys that are not listed, as the legacy AlterConfigs API does."""
+    allows_any_broker: bool = False
+    """True on a controller listener. Other listeners alter only their own broker and the stopped ones."""
 
 
 class AlterConfigResult(NamedTuple):
@@ -158,7 +161,7 @@ def _check_keeps_fixed_configs(resource_change: ResourceChange) -> None:
 
 
 def preview_changes(resource_change: ResourceChange, current: Mapping[str, str]) -> dict[str, str]:
-    """Return a broker's dynamic configs after a change that has passed validation."""
+    """Return a broker's dynamic configs after a change, without validating them."""
     return _apply_changes(resource_change, current, find_broker_key, _NOT_A_LIST_TEMPLATE)
 
 
@@ -201,9 +204,11 @@ def _plan_resource_change(
         if name not in image.topics_by_name:
             raise UnknownTopicOrPartition(f"The topic '{name}' does not exist.")
     elif resource_type == BROKER_RESOURCE:
-        _check_broker_resource_name(name, node_id)
-        updated = _alter_broker_configs(resource_change, current, resolver)
-        delivery_validator.update_broker(name, updated)
+        if name and _check_broker_id(image, resource_change, node_id) != node_id:
+            updated = _alter_other_broker_configs(image, resource_change, current, resolver)
+        else:
+            updated = _alter_broker_configs(resource_change, current, resolver)
+            delivery_validator.update_broker(name, updated)
     elif resource_type == GROUP_RESOURCE:
         if not name:
             raise InvalidRequest("Default group resources are not allowed.")
@@ -247,15 +252,16 @@ def check_well_formed(resource_change: ResourceChange, occurrence_count: int) ->
             raise InvalidRequest(f"Unknown operations type {change.operation}")
 
 
-def _check_broker_resource_name(name: str, node_id: int) -> None:
-    if not name:
-        return
+def _check_broker_id(image: MetadataImage, resource_change: ResourceChange, node_id: int) -> int:
+    _, name = resource_change.resource
     try:
         broker_id = int(name)
     except ValueError:
         raise InvalidRequest(f"Node id must be an integer, but it is: {name}") from None
-    if broker_id != node_id:
+    is_stopped = broker_id in image.brokers and image.brokers[broker_id].fenced
+    if broker_id < 0 or not (broker_id == node_id or is_stopped or resource_change.allows_any_broker):
         raise InvalidRequest(f"Unexpected broker id, expected {node_id}, but received {name}")
+    return broker_id
 
 
 def _alter_topic_configs(
@@ -317,6 +323,23 @@ def _alter_broker_configs(
         return preserved | validate_broker_configs(values, resolver, is_default=is_default)
     except InvalidConfig as error:
         # Kafka returns INVALID_REQUEST for broker configs but INVALID_CONFIG for topic configs.
+        raise InvalidRequest(str(error)) from error
+
+
+def _alter_other_broker_configs(
+    image: MetadataImage, resource_change: ResourceChange, current: Mapping[str, str], resolver: ConfigResolver
+) -> dict[str, str]:
+    """Validate the new values without that broker's static config, which is unknown. A deletion always succeeds."""
+    values = preview_changes(resource_change, current)
+    changed = {key: text for key, text in values.items() if current.get(key) != text}
+    if not changed:
+        return values
+    defaults = filter_valid_configs(image.configs.get((BROKER_RESOURCE, ""), {}), is_default=True)
+    try:
+        check_sasl_keys_are_static(changed, resolver)  # the brokers of a cluster use the same security protocols
+        # The new values also stand in for the current ones, which skips the limits on how a value may change.
+        return values | validate_broker_configs(changed, ConfigResolver({}, changed, defaults), is_default=False)
+    except InvalidConfig as error:
         raise InvalidRequest(str(error)) from error
 
 

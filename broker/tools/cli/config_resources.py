@@ -93,8 +93,9 @@ def alter(
             raise CommandError(f"Invalid broker logger(s): {','.join(unknown_loggers)}")
     changes = [*configs_to_set.items(), *((name, None) for name in keys_to_delete)]
     request = build_alter_configs(RESOURCE_KINDS[entity.type].resource_type, entity.name, changes)
-    if (broker := _target_broker(entity)) is None:
-        broker = client.find_controller()
+    broker = _target_broker(entity)
+    if broker is None or (entity.type == BROKERS and broker not in client.fetch_metadata([]).brokers):
+        broker = client.find_controller()  # it also accepts the changes for a stopped broker
     result = single_result(client.request_results(request, "responses", broker=broker))
     raise_for_error(result.error_code, result.error_message)
     if entity.type == BROKERS:  # as in Kafka, the broker accepts unknown keys

@@ -12,11 +12,15 @@ import pytest
 
 from odradek.broker.metadata.features import ELR_VERSION, default_levels
 from odradek.protocol.errors import ErrorCode
+from odradek.testing.certificates import CertificateAuthority
 from tests.support.brokers.cluster import TIMEOUT_S, Cluster, ClusterFactory
+from tests.support.brokers.process import BrokerStartupError
 from tests.support.clients import cli, tool_host
-from tests.support.clients.admin import BROKER, SET, describe_configs, incremental_alter_configs, set_configs
+from tests.support.clients.admin import BROKER, DELETE, SET, describe_configs, incremental_alter_configs, set_configs
 from tests.support.clients.raw_client import RawClient, eventually, produce_values
+from tests.support.clients.tls import store_properties
 from tests.support.formats import batches
+from tests.support.runner.ports import free_port
 
 Clients = dict[int, RawClient]
 RACKS = {1: "a", 2: "a", 3: "b"}
@@ -55,6 +59,11 @@ def create_assigned(client: RawClient, name: str, *replicas: Sequence[int]) -> N
 def wait_for_leaders(cluster: Cluster, topic: str, leaders: list[int]) -> None:
     for node_id in RACKS:
         eventually(lambda: cluster.leaders(topic, via=node_id) == leaders, timeout_s=TIMEOUT_S)  # noqa: B023
+
+
+def set_broker_config(client: RawClient, node_id: int, key: str, value: str | None) -> int:
+    change = (key, DELETE if value is None else SET, value)
+    return incremental_alter_configs(client, str(node_id), [change], resource_type=BROKER).error_code
 
 
 def test_every_broker_describes_the_cluster(clients: Clients) -> None:
@@ -210,3 +219,74 @@ def test_kafka_tools_reassign_partitions_and_elect_leaders(cluster: Cluster, cli
     run("leader-election", "--election-type", "preferred", "--topic", "tools", "--partition", 1)
     wait_for_leaders(cluster, "tools", [3, 2])
     assert "LeaderId" in run("metadata-quorum", "describe", "--status")
+
+
+@pytest.mark.parametrize(("release", "is_static"), [("4.4", True), ("4.2", False)])
+def test_a_cordoned_broker_gets_no_new_partitions(
+    cluster_factory: ClusterFactory, release: str, is_static: bool
+) -> None:
+    key = "cordoned.log.dirs"
+    properties = {"odradek.release.version": release, "odradek.cluster.session.timeout.ms": "60000"}
+    cluster = cluster_factory(properties | {"offsets.topic.num.partitions": "2"}, size=1, start=False)
+    cluster.add({key: "*"}, start=False)  # before 4.3, only the dynamic value has an effect
+    cluster.start()
+    with cluster.connect(1) as first, cluster.connect(2) as second:
+
+        def validate_topic(*replicas: int) -> int:
+            assignments = [{"partition_index": 0, "broker_ids": list(replicas)}] if replicas else []
+            topic = {"name": "new", "num_partitions": -1, "replication_factor": -1, "assignments": assignments}
+            return (
+                first.request("create_topics", 7, topics=[topic], timeout_ms=30_000, validate_only=True)
+                .topics[0]
+                .error_code
+            )
+
+        if not is_static:
+            assert set_broker_config(second, 2, key, "*") == 0
+        cluster.create_topic("t", 2, replication_factor=2)
+        growth = {"name": "t", "count": 4, "assignments": None}
+        assert second.request("create_partitions", 3, topics=[growth], timeout_ms=30_000).results[0].error_code == 0
+        topics = second.metadata(["t", "automatic", "__consumer_offsets"], create=True).topics
+        assert [{tuple(p.replica_nodes) for p in topic.partitions} for topic in topics] == [{(1,)}] * 3
+        assert validate_topic(1, 2) == ErrorCode.INVALID_REPLICA_ASSIGNMENT
+        moves = [{"name": "t", "partitions": [{"partition_index": 0, "replicas": [2]}]}]
+        response = first.request("alter_partition_reassignments", 0, topics=moves, timeout_ms=30_000)
+        assert response.responses[0].partitions[0].error_code == ErrorCode.INVALID_REPLICA_ASSIGNMENT
+
+        assert set_broker_config(first, 1, key, cluster[1].properties["log.dirs"] if is_static else "*") == 0
+        eventually(lambda: validate_topic() == ErrorCode.INVALID_REPLICATION_FACTOR, timeout_s=TIMEOUT_S)
+        assert set_broker_config(first, 1, key, None) == set_broker_config(second, 2, key, "") == 0
+        cluster.wait_until_balanced()
+
+
+@pytest.mark.parametrize("tool", ["odradek", pytest.param("kafka", marks=pytest.mark.jvm)])
+def test_a_dynamic_config_of_a_stopped_broker_can_be_deleted(
+    cluster_factory: ClusterFactory, tmp_path: Path, tool: str
+) -> None:
+    authority, key = CertificateAuthority(), "listener.name.ssl.ssl.keystore.location"
+    cluster = cluster_factory({"odradek.cluster.session.timeout.ms": "60000"}, size=2, start=False)
+    controller = f"127.0.0.1:{free_port()}"
+    cluster[1].properties["listeners"] += f",CONTROLLER://{controller}"
+    cluster[1].properties["controller.listener.names"] = "CONTROLLER"
+    cluster[2].properties["listeners"] += f",SSL://127.0.0.1:{free_port()}"
+    cluster[2].properties |= store_properties(tmp_path, authority) | {"odradek.ssl.reload.interval.ms": "0"}
+    cluster.start()
+    path = authority.issue_server().write_keystore(tmp_path / "new.pem")
+
+    def alter(*change: str) -> None:
+        arguments = ("--alter", "--entity-type", "brokers", "--entity-name", "2", *change)
+        if tool == "kafka":
+            tool_host.run("kafka-configs", "--bootstrap-controller", controller, *arguments)
+        else:
+            cli.run("configs", *arguments, bootstrap=cluster[1].bootstrap)
+
+    with cluster.connect(1) as client:
+        assert set_broker_config(client, 2, key, str(path)) == ErrorCode.INVALID_REQUEST
+    alter("--add-config", f"{key}={path}")
+    assert cluster[2].stop() == 0
+    path.unlink()
+    with pytest.raises(BrokerStartupError, match=f"dynamic.*--entity-name 2 --delete-config {key}"):
+        cluster.start(2)
+    eventually(lambda: cluster.live_ids(via=1) == {1}, timeout_s=TIMEOUT_S)
+    alter("--delete-config", key)
+    cluster.start(2)

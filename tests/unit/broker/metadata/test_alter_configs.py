@@ -366,3 +366,19 @@ async def test_long_values_are_validated_in_an_executor(
         await controller.alter_configs([change(T, config)], validate_only=True)
     await controller.close()
     assert run_in_executor.await_count == executor_calls
+
+
+@pytest.mark.parametrize(
+    ("key", "value", "is_accepted"),
+    [
+        ("cordoned.log.dirs", "/only/on/that/broker", True),
+        ("num.io.threads", "100", True),
+        ("num.io.threads", "many", False),
+        ("log.retention.ms", "0", False),
+        ("node.id", "3", False),
+    ],
+)
+def test_another_brokers_values_are_validated_without_the_local_config(key: str, value: str, is_accepted: bool) -> None:
+    other = (BROKER_RESOURCE, "2")
+    image, [error] = apply_changes(image_with(), [change(other, (key, value))._replace(allows_any_broker=True)])
+    assert (error is None) == (image.configs.get(other) == {key: value}) == is_accepted

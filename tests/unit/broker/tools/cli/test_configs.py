@@ -78,6 +78,7 @@ def test_invalid_arguments_are_rejected_before_connecting(arguments, reason):
 def test_alter_targets_named_broker_or_controller(name, target):
     client = Mock(find_controller=lambda: 1)
     client.request_results.return_value = [Mock(error_code=0)]
+    client.fetch_metadata.return_value.brokers = dict.fromkeys(range(3))
     alter(client, [ConfigEntity(BROKERS, name)], {"a": "1"}, [])
     assert client.request_results.call_args.kwargs["broker"] == target
 
@@ -93,6 +94,7 @@ def test_alter_targets_named_broker_or_controller(name, target):
 )
 def test_unknown_broker_config_causes_a_warning(capsys, key, suggestion):
     client = Mock(**{"request_results.return_value": [Mock(error_code=0)]})
+    client.fetch_metadata.return_value.brokers = dict.fromkeys(range(3))
     alter(client, [ConfigEntity(BROKERS, "1")], {key: "1"}, [])
     warning = capsys.readouterr().err
     assert suggestion in warning if suggestion else not warning
