@@ -36,7 +36,7 @@ def alter_mirror(
     """Create, change or delete a mirror. A promotion continues after this function returns.
 
     Args:
-        topics: A regular expression for the topics to pause, resume or promote. None selects the whole mirror.
+        topics: A regular expression for the topics that the operation applies to. None selects the whole mirror.
         configs: For CREATE and ALTER: `mirror.*` settings and the source's client properties. None deletes a setting.
 
     Raises:

@@ -89,15 +89,8 @@ class MirrorCoordinator:
                 findings.errors.insert(0, str(error) or type(error).__name__)
             findings = mirror.findings[activity] = Findings(*map(limit_messages, (findings.errors, findings.notes)))
             if findings.errors and self._error_log.allow(loop_time_s(), (activity, unexpected is None)):
-                level, name = logging.ERROR if unexpected else logging.WARNING, mirror.definition.name
-                logger.log(
-                    level,
-                    "mirror %s failed mirror=%s reason=%s",
-                    activity,
-                    name,
-                    findings.errors[0],
-                    exc_info=unexpected,
-                )
+                log = partial(logger.error, exc_info=unexpected) if unexpected else logger.warning
+                log("mirror %s failed mirror=%s reason=%s", activity, mirror.definition.name, findings.errors[0])
             is_promoting = mirror.definition.state is MirrorState.DRAINING or mirror.list_topics(
                 MirrorState.DRAINING, MirrorState.STOPPING
             )
@@ -133,7 +126,7 @@ class MirrorCoordinator:
     async def _drain(
         self,
         definition: MirrorDefinition,
-        topics: Sequence[MirrorTopic],
+        draining: Sequence[MirrorTopic],
         metadata: Mapping[str, MetadataResponseTopic],
         quiet_period: _QuietPeriod | None,
         started_s: float,
@@ -143,13 +136,16 @@ class MirrorCoordinator:
 
         An idle topic is not promoted ahead of the others, because an application that still runs may write to it.
         """
+        # 1. Compare only durable offsets. Otherwise a power failure could lose records after copying has ended.
+        statuses = await self._run_partition_step(MirrorStep.FLUSH, draining, findings)
+        deleted = {tp.topic async for tp in sliced(statuses) if statuses[tp].state == MirrorState.SOURCE_DELETED}
+        topics = [topic for topic in draining if topic.name in metadata or topic.name not in deleted or topic.failures]
         for topic in topics:
             if topic.failures:
-                return f"the failed partitions of {topic.name} to be resumed"
-            if topic.name not in metadata or len(metadata[topic.name].partitions) != len(topic.start_offsets):
+                return f"the failed partitions of {topic.name} to be resumed or copied again"
+            is_described = topic.name in metadata and topic.name not in deleted
+            if not is_described or len(metadata[topic.name].partitions) != len(topic.start_offsets):
                 return f"the source to describe topic {topic.name}"
-        # 1. Compare only durable offsets. Otherwise a power failure could lose records after copying has ended.
-        statuses = await self._run_partition_step(MirrorStep.FLUSH, topics, findings)
         changed_groups = await self._run_group_step(MirrorStep.SYNC_GROUPS, topics, statuses, findings)
         sealed_groups = await self._run_group_step(MirrorStep.SEAL_GROUPS, topics, statuses, findings)
         # 2. Read the source's offsets last, so that they include what was written during the other steps.
@@ -171,7 +167,7 @@ class MirrorCoordinator:
             quiet_period = _QuietPeriod(end_offsets, loop_time_s())
         elif started_s - quiet_period.since_s >= self._mirror.config.quiet_period_ms / 1000:
             controller = self._context.controller
-            plan = partial(plan_drained, mirror=definition, topics=topics)
+            plan = partial(plan_drained, mirror=definition, topics=draining)
             await controller.execute(plan, size=len(controller.image.configs))
             return None
         self._quiet_period = quiet_period
@@ -226,17 +222,15 @@ class MirrorCoordinator:
     ) -> list[str] | None:
         """Return some of the groups that a step has changed, or None if it has not succeeded for all groups."""
 
-        def find_end_offset(topic: MirrorTopic, tp: TopicPartition) -> int:
-            if tp not in statuses:
-                return -1
+        def find_end_offset(tp: TopicPartition) -> int:
             # After a divergence, even an unconfirmed one, the source's group offsets refer to other records.
-            may_have_diverged = tp.partition in topic.failures or statuses[tp].error
-            return -1 if may_have_diverged and step == MirrorStep.SYNC_GROUPS else statuses[tp].end_offset
+            is_unusable = tp not in statuses or (statuses[tp].error and step == MirrorStep.SYNC_GROUPS)
+            return -1 if is_unusable else statuses[tp].end_offset
 
         if not topics:
             return []
         requested = [
-            MirrorStepTopic(topic_id=t.topic_id, end_offsets=[find_end_offset(t, tp) for tp in _list_partitions(t)])
+            MirrorStepTopic(topic_id=t.topic_id, end_offsets=[find_end_offset(tp) for tp in _list_partitions(t)])
             async for t in sliced(topics)
         ]
         request = RunMirrorStepRequest(name=self._mirror.definition.name, step=step, topics=requested)

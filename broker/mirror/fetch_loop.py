@@ -11,8 +11,15 @@ from odradek.broker.mirror.fetch_limits import FetchLimits
 from odradek.broker.mirror.fetch_session import FetchSessionHandler
 from odradek.broker.mirror.leader_endpoint import FetchRoute, LeaderEndpoint
 from odradek.broker.mirror.log import MirrorLogs
-from odradek.broker.mirror.model import FailureKind
-from odradek.broker.mirror.partition import Divergence, MirrorPartition, Phase, is_same_batch, lost_marker
+from odradek.broker.mirror.model import FailureKind, Gap
+from odradek.broker.mirror.partition import (
+    MISSED_TOMBSTONES,
+    Divergence,
+    MirrorPartition,
+    Phase,
+    is_same_batch,
+    lost_marker,
+)
 from odradek.broker.mirror.source import SourceCluster
 from odradek.broker.runtime.slicing import TimeSlice, sliced
 from odradek.broker.runtime.tasks import TaskOwner
@@ -24,6 +31,7 @@ from odradek.protocol.records.batch import BatchHeader, iter_batches
 from odradek.protocol.records.errors import CorruptBatch, RecordsError
 from odradek.storage.env.clock import Clock
 from odradek.storage.errors import CorruptRecord, InvalidRecord
+from odradek.storage.producers.state import ProducerStateEntry
 
 MAX_WAIT_MS: Final = 250
 LINGER_S: Final = 0.05
@@ -63,7 +71,7 @@ class FetchOwner(Protocol):
 
 
 class _Interrupted(Exception):
-    """The response no longer applies to a partition, or cannot be appended now."""
+    """The response no longer applies to a partition, or cannot be appended now. May have a Gap to store first."""
 
 
 class _Run:
@@ -190,6 +198,8 @@ class FetchLoop:
             message = f"The source's records from offset {partition.next_offset} are invalid: {error}"
             error = Divergence(FailureKind.INVALID_DATA, message)
         if self._session.is_current(partition):
+            if isinstance(error, _Interrupted) and error.args:
+                partition.incident = error.args[0]
             self._owner.release(partition, None if isinstance(error, _Interrupted) else error)
 
     def _revalidate(self, partition: MirrorPartition) -> None:
@@ -209,13 +219,13 @@ class FetchLoop:
             partition.phase = Phase.PROBING_END if partition.phase is Phase.VERIFYING else Phase.VERIFYING
             raise ClientError(f"Waiting for the source's high watermark to reach offset {partition.end_offset}.")
         partition.record_source_end(max(data.high_watermark, partition.next_offset))
+        partition.source_start_offset = data.log_start_offset
         if records:
             await self._copy(leader, partition, records)
         elif partition.end_offset < fetch_offset == data.high_watermark:  # a lower start offset may be within a batch
             await self._skip_to(partition, fetch_offset)
         if partition.phase is Phase.COPYING:
             partition.check_last_stable_offset(data)
-            partition.source_start_offset = data.log_start_offset
             partition.get_response_time_s = self._get_response_time_s
             if partition.end_offset > end_offset or partition.end_offset >= data.high_watermark:
                 partition.on_success()
@@ -237,18 +247,22 @@ class FetchLoop:
             partition.verify(header)
             if header.base_offset < partition.end_offset:
                 records = records[header.size_bytes :]
+        if partition.may_miss_tombstones(self._owner.clock.now_ms()):
+            headers = [each for _, each in iter_batches(records)]
+            if headers and sum(each.record_count for each in headers) < headers[-1].next_offset - partition.end_offset:
+                raise _Interrupted(Gap(warning=MISSED_TOMBSTONES))
         first_offset, has_checked_markers = partition.end_offset, False
         for run in _split(records, partition.next_offset, partition.source_end_offset):
             if run.first.base_offset < partition.end_offset:
                 raise partition.truncated(f"its batch at offset {run.first.base_offset} overlaps the copy")
             if run.is_unconfirmed:
                 await self._confirm_offset(leader, partition, run.last)
-            if partition.end_offset < min(partition.start_offset, run.first.base_offset):
-                await self._abort_transactions(partition, min(partition.start_offset, run.first.base_offset))
-            if not has_checked_markers and _is_compacted(run.first, partition.end_offset):
-                await self._check_markers(leader, partition, first_offset)
+            if not has_checked_markers and _find_gap_end(run.first) > partition.end_offset:
                 has_checked_markers = True
-                partition.check_tombstones(first_offset, self._owner.clock.now_ms())
+                entries = partition.local.log.transactions.list_open()
+                earlier = [entry for entry in entries if entry.current_txn_first_offset < first_offset]
+                if lost := [entry for entry in earlier if await self._may_lack_marker(leader, partition, entry)]:
+                    await self._end_transactions(partition, lost, run.first, records)
             await self._append(partition, run.data)
             partition.last_batch = run.last
 
@@ -258,12 +272,34 @@ class FetchLoop:
             size_bytes = self._owner.append(partition, data)
             data = data[size_bytes:]
 
-    async def _abort_transactions(self, partition: MirrorPartition, gap_end_offset: int) -> None:
-        if markers := partition.build_abort_markers(gap_end_offset):
-            await self._append(partition, memoryview(markers))
+    async def _end_transactions(
+        self, partition: MirrorPartition, entries: list[ProducerStateEntry], following: BatchHeader, records: memoryview
+    ) -> None:
+        """Keep a producer's next marker from committing records whose own marker may have been in a gap."""
+        gap_end, end_offset = _find_gap_end(following), partition.end_offset
+        if len(entries) > gap_end - end_offset and end_offset < partition.start_offset:
+            # The abort markers do not fit. Once the local records are deleted, any later marker may end a transaction.
+            await self._owner.logs.advance_log_starts({partition.local: end_offset})
+            if partition.local.log.log_start_offset == end_offset:
+                continuing = {header.producer_id for _, header in iter_batches(records)}
+                entries = [entry for entry in entries if entry.producer_id not in continuing]
+        await self._abort(partition, entries, gap_end, following.partition_leader_epoch)
+        if partition.end_offset > following.base_offset:  # an empty marker has been replaced
+            raise _Interrupted
+
+    async def _abort(
+        self, partition: MirrorPartition, entries: list[ProducerStateEntry], gap_end: int, epoch: int
+    ) -> None:
+        if len(entries) > gap_end - partition.end_offset:
+            if partition.end_offset < partition.start_offset:
+                raise ClientError("Waiting for the source to end transactions whose records it has deleted.")
+            raise lost_marker(entries[0].current_txn_first_offset)
+        markers = partition.local.log.transactions.build_abort_markers(entries, epoch)
+        await self._append(partition, memoryview(b"".join(markers)))
 
     async def _skip_to(self, partition: MirrorPartition, offset: int) -> None:
-        await self._abort_transactions(partition, offset)
+        log = partition.local.log
+        await self._abort(partition, log.transactions.list_open(), offset, log.latest_epoch)
         await self._wait_until_writable(partition)
         self._owner.logs.skip_to(partition.local, offset)
 
@@ -305,18 +341,27 @@ class FetchLoop:
             if other.base_offset <= header.last_offset and not is_same_batch(header, other):
                 raise CorruptBatch(f"the batch at offset {header.base_offset} overlaps or precedes an earlier one")
 
-    async def _check_markers(self, leader: LeaderEndpoint, partition: MirrorPartition, below_offset: int) -> None:
-        """Raise Divergence unless the source still has a batch, and hence the marker, of each doubtful transaction."""
-        for entry in partition.list_doubtful_transactions(below_offset, self._owner.clock.now_ms()):
-            offset = max(entry.last_offset, entry.current_txn_first_offset)
-            data = await leader.fetch_batch(partition, offset)
-            if data.error_code != ErrorCode.OFFSET_OUT_OF_RANGE:
-                raise_for_error(data.error_code)
-                if (header := _find_first_header(_get_records(data))) is None:
-                    raise ClientError(f"The source returns no records at offset {offset}.")
-                if header.base_offset <= offset:
-                    continue
-            raise lost_marker(entry.current_txn_first_offset)
+    async def _may_lack_marker(
+        self, leader: LeaderEndpoint, partition: MirrorPartition, entry: ProducerStateEntry
+    ) -> bool:
+        """Return whether the source has removed all copied batches of a transaction, which may then be aborted.
+
+        Compaction keeps a marker for delete.retention.ms after it has removed the last batch of its transaction.
+        """
+        offset = max(entry.current_txn_first_offset, partition.source_start_offset, partition.start_offset)
+        last_offset = max(entry.current_txn_first_offset, entry.last_offset)
+        is_recent = (
+            0 <= self._owner.clock.now_ms() - entry.last_timestamp < partition.local.log.config.delete_retention_ms
+        )
+        while offset <= last_offset and not is_recent:
+            data = await leader.fetch_batch(partition, offset, CONFIRMATION_BYTES)
+            headers = [header for _, header in iter_batches(_get_records(data)) if header.last_offset >= offset]
+            if not headers:
+                raise ClientError(f"The source returns no records at offset {offset}.")
+            if any(each.producer_id == entry.producer_id and each.base_offset <= last_offset for each in headers):
+                return False
+            offset = headers[-1].next_offset
+        return offset > last_offset
 
     async def _handle_out_of_range(self, leader: LeaderEndpoint, results: dict[MirrorPartition, PartitionData]) -> None:
         """Determine at which end of the source's log each fetch has failed."""
@@ -328,8 +373,10 @@ class FetchLoop:
                 if partition.tp not in starts or partition.tp not in ends:
                     raise ResponseError(ErrorCode.OFFSET_NOT_AVAILABLE)
                 partition.source_end_offset = end_offset = ends[partition.tp]
-                partition.check_source_start(starts[partition.tp])
-                if partition.fetch_offset < partition.source_start_offset:  # only the batch to verify is deleted
+                partition.source_start_offset = start_offset = starts[partition.tp]
+                if partition.next_offset < start_offset <= end_offset:
+                    raise _Interrupted(Gap(start_offset))
+                if partition.fetch_offset < start_offset <= end_offset:  # only the batch to verify is deleted
                     raise _Interrupted
                 diverging, last_epoch = data.diverging_epoch, partition.build_fetch().last_fetched_epoch
                 if diverging.end_offset >= partition.end_offset and last_epoch >= 0:
@@ -369,9 +416,8 @@ class FetchLoop:
                 if leader.fetch_version > LAST_FETCH_VERSION_OF_KAFKA_3 or not partition.local.log.config.is_compact:
                     partition.error = f"The source returns no records for offsets {offset} to {end_offset - 1}."
                     continue
-                if (first_offset := partition.local.log.transactions.first_undecided_offset) is not None:
-                    raise lost_marker(first_offset)
-                partition.check_tombstones(partition.end_offset, self._owner.clock.now_ms())
+                if partition.may_miss_tombstones(self._owner.clock.now_ms()):
+                    raise _Interrupted(Gap(warning=MISSED_TOMBSTONES))
                 await self._skip_to(partition, end_offset)
                 partition.phase = Phase.COPYING
                 self._session.put(partition)
@@ -388,9 +434,9 @@ def _find_first_header(records: memoryview) -> BatchHeader | None:
     return next((header for _, header in iter_batches(records)), None)
 
 
-def _is_compacted(header: BatchHeader, previous_end_offset: int) -> bool:
-    """Return whether a batch follows a gap, or has lost records to compaction."""
-    return header.base_offset > previous_end_offset or header.record_count <= header.last_offset_delta
+def _find_gap_end(header: BatchHeader) -> int:
+    """Return the end of any gap before a batch. A marker that compaction has emptied is part of the gap."""
+    return header.base_offset if header.record_count or not header.is_control else header.next_offset
 
 
 def _split(records: memoryview, next_offset: int, high_watermark: int) -> Iterator[_Run]:
@@ -408,7 +454,7 @@ def _split(records: memoryview, next_offset: int, high_watermark: int) -> Iterat
             raise CorruptBatch(f"a batch has offset {header.base_offset}, but follows offset {next_offset - 1}")
         next_offset = header.next_offset
         if headers:
-            is_first_gap = not has_gap and _is_compacted(header, headers[-1].next_offset)
+            is_first_gap = not has_gap and _find_gap_end(header) > headers[-1].next_offset
             if is_first_gap or len(headers) == MAX_APPEND_BATCHES or position - start >= MAX_APPEND_BYTES:
                 yield _Run(records[start:position], headers)
                 start, headers, has_gap = position, [], has_gap or is_first_gap

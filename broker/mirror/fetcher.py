@@ -1,4 +1,4 @@
-"""Assigns the mirrored partitions that this broker leads to fetch loops, and stores failures and reservations."""
+"""Assigns the mirrored partitions that this broker leads to fetch loops, and stores incidents and reservations."""
 
 from __future__ import annotations
 
@@ -6,20 +6,20 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
-from typing import TYPE_CHECKING
+from functools import partial
+from itertools import groupby
 
 from odradek.broker.client.errors import ClientError
-from odradek.broker.metadata.controller.base import Controller
+from odradek.broker.mirror.context import MirrorContext
 from odradek.broker.mirror.fetch_limits import FetchLimits
 from odradek.broker.mirror.fetch_loop import FetchLoop
 from odradek.broker.mirror.leader_endpoint import FetchRoute
 from odradek.broker.mirror.leaders import SourceLeaders
-from odradek.broker.mirror.log import MirrorLogs, ReservationNeeded
-from odradek.broker.mirror.model import MirrorState, MirrorTopic
+from odradek.broker.mirror.log import ReservationNeeded
+from odradek.broker.mirror.model import Gap, MirrorState, MirrorTopic
 from odradek.broker.mirror.partition import Divergence, MirrorPartition
-from odradek.broker.mirror.records import PROMOTED_STATES, plan_failures, plan_reservation
+from odradek.broker.mirror.records import PROMOTED_STATES, plan_incidents, plan_reservation
 from odradek.broker.mirror.source import SourceCluster
-from odradek.broker.partition.manager import PartitionManager
 from odradek.broker.partition.partition import Partition
 from odradek.broker.runtime.backoff import Backoff
 from odradek.broker.runtime.errors import BrokerStopping, exc_info_if_unexpected
@@ -29,11 +29,7 @@ from odradek.broker.runtime.timeouts import loop_time_s, timeout
 from odradek.config.mirror import MirrorConfig
 from odradek.protocol.errors import KafkaError
 from odradek.protocol.messages.describe_mirrors import MirrorPartitionStatus
-from odradek.storage.env.clock import Clock
 from odradek.storage.env.log_rate_limiter import LogRateLimiter
-
-if TYPE_CHECKING:
-    from odradek.broker.remote.reader import RemoteLogReader
 
 logger = logging.getLogger(__name__)
 
@@ -52,29 +48,18 @@ class MirrorFetcher:
     """
 
     def __init__(
-        self,
-        *,
-        name: str,
-        source: SourceCluster,
-        config: MirrorConfig,
-        controller: Controller,
-        partitions: PartitionManager,
-        logs: MirrorLogs,
-        remote_reader: RemoteLogReader | None,
-        tasks: TaskOwner,
-        clock: Clock,
-        node_id: int,
+        self, context: MirrorContext, name: str, source: SourceCluster, config: MirrorConfig, tasks: TaskOwner
     ) -> None:
         self._name = name
         self.source = source
         self.limits = FetchLimits(config.max_bytes_per_second)
-        self._controller = controller
-        self._hosted = partitions
-        self.logs = logs
-        self._remote_reader = remote_reader
+        self._controller = context.controller
+        self._hosted = context.partitions
+        self.logs = context.logs
+        self._remote_reader = context.remote_reader
         self.tasks = tasks.create_child()
-        self.clock = clock
-        self._node_id = node_id
+        self.clock = context.clock
+        self._node_id = context.node_id
         self.copied_bytes = 0
         self._topics: Mapping[str, MirrorTopic] = {}
         self._partitions: dict[tuple[str, int], MirrorPartition] = {}
@@ -82,12 +67,11 @@ class MirrorFetcher:
         self._assignments: dict[MirrorPartition, FetchLoop] = {}
         self._reservations: dict[MirrorPartition, ReservationNeeded] = {}
         self._next_refresh_s = 0.0
-        self._retry_timer: asyncio.TimerHandle | None = None
         self._log_limiter = LogRateLimiter(LOG_INTERVAL_S)
         # Separate tasks, because the source, the controller and a disk can each be silent.
         self._needs_assignment = self._start_job("mirror-assign", self._assign_partitions)
         self._needs_reservation = self._start_job("mirror-reserve", self._store_reservations)
-        self._has_failures = self._start_job("mirror-failures", self._store_failures)
+        self._has_incidents = self._start_job("mirror-incidents", self._store_incidents)
         self._start_job("mirror-log-starts", self._follow_log_starts)
 
     def update(self, topics: Mapping[str, MirrorTopic]) -> None:
@@ -109,6 +93,7 @@ class MirrorFetcher:
             partition=partition.tp.partition,
             state=topic.state.value,
             end_offset=partition.log.high_watermark,
+            warning=topic.warning,
         )
         known = self._partitions.get(partition.tp)
         if known is not None and known.topic.topic_id == topic.topic_id:
@@ -120,6 +105,9 @@ class MirrorFetcher:
                 status.error = known.error
             if topic.state is MirrorState.DRAINING and not (known.is_verified and known.local is partition):
                 status.error = known.error or "The copy has not been compared with the source yet."
+            if topic.state.is_copying and known.is_source_deleted:
+                status.state, status.error = MirrorState.SOURCE_DELETED.value, ""
+                status.lag_records = status.lag_ms = 0
         if (failure := topic.failures.get(status.partition)) is not None:
             status.error = failure.message
             if topic.state not in PROMOTED_STATES:
@@ -142,8 +130,6 @@ class MirrorFetcher:
         """Stop copying and close the fetch connections."""
         self._topics = {}
         await self.tasks.close()
-        if self._retry_timer is not None:
-            self._retry_timer.cancel()
 
     # --- FetchOwner
 
@@ -156,7 +142,7 @@ class MirrorFetcher:
             and topic.topic_id == local.topic_id
             and topic.topic_id in self._controller.image.topics_by_id
             and partition.tp.partition not in topic.failures
-            and partition.failure is None
+            and partition.incident is None
             and self._hosted.find(partition.tp) is local
             and local.is_leader
         )
@@ -177,9 +163,10 @@ class MirrorFetcher:
             self._needs_reservation.set()
         elif error is not None:
             partition.on_error(error)
+            asyncio.get_running_loop().call_at(partition.retry_at_s + MIN_JOB_INTERVAL_S, self._needs_assignment.set)
             self._log_error(error)
-            if partition.failure is not None:
-                self._has_failures.set()
+        if partition.incident is not None:
+            self._has_incidents.set()
 
     # --- jobs
 
@@ -216,7 +203,7 @@ class MirrorFetcher:
         async for topic in sliced(iter_snapshot(self._topics.values()), time_slice):
             if topic.state is MirrorState.STOPPED or (image := topic.find_image(self._controller.image)) is None:
                 continue
-            async for index, assignment in sliced(enumerate(image.partitions), time_slice):
+            async for index, assignment in sliced(enumerate(image.partitions[: len(topic.start_offsets)]), time_slice):
                 key = topic.name, index
                 if assignment.leader == self._node_id and (partition := self._track(topic, key)) is not None:
                     tracked[key] = partition
@@ -234,7 +221,8 @@ class MirrorFetcher:
         if partition is None:
             return MirrorPartition(topic, local)
         if partition.topic is not topic or partition.local is not local:
-            start_offset, partition.topic = partition.start_offset, topic
+            start_offset = partition.start_offset
+            partition.set_topic(topic)
             if partition.local is not local or partition.start_offset != start_offset:
                 self.release(partition)
                 partition.local = local
@@ -243,20 +231,12 @@ class MirrorFetcher:
     async def _assign_partitions(self) -> None:
         await self._track_local_partitions()
         now_s, due = loop_time_s(), []
-        retry_at_s = now_s + MAX_JOB_INTERVAL_S
         if is_refresh := now_s >= self._next_refresh_s:
             self._next_refresh_s = now_s + METADATA_MAX_AGE_S
         async for partition in sliced(self._partitions.values()):
-            if (is_refresh or partition not in self._assignments) and self.may_copy(partition):
-                if partition.retry_at_s <= now_s and partition not in self._reservations:
-                    due.append(partition)
-                elif partition.retry_at_s > now_s:
-                    retry_at_s = min(retry_at_s, partition.retry_at_s)
-        if self._retry_timer is not None:
-            self._retry_timer.cancel()
-        self._retry_timer = asyncio.get_running_loop().call_at(
-            retry_at_s + MIN_JOB_INTERVAL_S, self._needs_assignment.set
-        )
+            is_due = (is_refresh or partition not in self._assignments) and partition.retry_at_s <= now_s
+            if is_due and partition not in self._reservations and self.may_copy(partition):
+                due.append(partition)
         if due:
             leaders = SourceLeaders(self.source)
             try:
@@ -275,7 +255,13 @@ class MirrorFetcher:
         if not self.may_copy(partition):
             return
         try:
-            route, epoch = leaders.find(partition)
+            leader = leaders.find(partition)
+            partition.is_source_deleted = leader is None
+            if leader is None:
+                self.release(partition)
+                partition.retry_at_s = loop_time_s() // 1 + 1  # all deleted topics share one lookup per second
+                return
+            route, epoch = leader
             if (loop := self._assignments.get(partition)) is not None:
                 if (loop.route, partition.source_epoch) == (route, epoch):
                     return
@@ -311,15 +297,20 @@ class MirrorFetcher:
             del self._reservations[partition]
         self._needs_assignment.set()
 
-    async def _store_failures(self) -> None:
-        if not (failed := {p: p.failure for p in self._partitions.values() if p.failure is not None}):
-            return
-        failures = {(p.topic.topic_id, p.tp.partition): failure for p, failure in failed.items()}
-        topics = {p.topic.name: p.topic for p in failed}
-        await self._controller.execute(lambda image: plan_failures(image, failures, topics), size=len(failures))
-        async for partition, failure in sliced(failed.items()):
-            logger.error("mirror diverged mirror=%s partition=%s kind=%s reason=%s", self._name, partition.tp, *failure)
-            partition.failure, partition.error = None, ""  # it is found again if the topic has changed meanwhile
+    async def _store_incidents(self) -> None:
+        pending = [partition for partition in self._partitions.values() if partition.incident is not None]
+        for topic, group in groupby(pending, lambda partition: partition.topic):
+            incidents = {partition: partition.incident for partition in group if partition.incident is not None}
+            by_index = {partition.tp.partition: incident for partition, incident in incidents.items()}
+            await self._controller.execute(partial(plan_incidents, topic=topic, incidents=by_index), size=len(by_index))
+            async for partition, incident in sliced(incidents.items()):
+                partition.incident, partition.error, tp = None, "", partition.tp
+                if isinstance(incident, Gap):
+                    reason = incident.warning or f"offsets {partition.end_offset}-{incident.end_offset - 1} are deleted"
+                    logger.warning("mirror skips gap mirror=%s partition=%s reason=%s", self._name, tp, reason)
+                else:
+                    logger.error("mirror diverged mirror=%s partition=%s kind=%s reason=%s", self._name, tp, *incident)
+            self._needs_assignment.set()
 
     async def _follow_log_starts(self) -> None:
         offsets = {}

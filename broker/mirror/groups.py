@@ -23,7 +23,8 @@ from odradek.broker.coordinator.group.records import CommittedOffset, OffsetKey,
 from odradek.broker.coordinator.group.shard import GroupCoordinatorShard
 from odradek.broker.coordinator.runtime.interfaces import CoordinatorRecord, CoordinatorResult
 from odradek.broker.metadata.controller.base import Controller
-from odradek.broker.mirror.model import MirrorState, MirrorTopic, find_mirror_topic
+from odradek.broker.mirror.model import Gap, MirrorState, MirrorTopic, find_mirror_topic
+from odradek.broker.mirror.records import plan_incidents
 from odradek.broker.mirror.source import SourceCluster, for_each_broker, split, to_printable
 from odradek.broker.mirror.source_groups import (
     Position,
@@ -163,6 +164,14 @@ class _Step:
         topic = self.topics[tp.topic]
         is_planned = topic.state is MirrorState.DRAINING or topic.final_lags
         return max(self.end_offsets[tp], copy.offset if is_planned and copy is not None else 0)
+
+    async def check_gap(self, group_id: str, tp: TopicPartition, offset: int) -> None:
+        """Store a warning if a group's offset, which was read from the source after `load`, is below a gap."""
+        topic = self.topics[tp.topic]
+        if not topic.warning and topic.start_offsets[tp.partition] <= offset < topic.get_gap_end(tp.partition):
+            gap = Gap(warning=f"The source deleted records before they were copied or read by group {group_id!r:.200}.")
+            self.topics[tp.topic] = topic._replace(warning=gap.warning)
+            await self._controller.execute(partial(plan_incidents, topic=topic, incidents={tp.partition: gap}), size=1)
 
     def finish(self) -> RunMirrorStepResponse:
         current = self._groups.shards()
@@ -318,6 +327,8 @@ class _OffsetCopier:
             copies = step.copies.get(group_id, {})
             async for tp in sliced({**copies, **positions}, step.time_slice):
                 position = positions.get(tp)
+                if position is not None and group_id not in unstable:
+                    await step.check_gap(group_id, tp, position.offset)
                 if position is not None and position.offset > (max_offset := step.find_max_offset(tp, copies.get(tp))):
                     position = position._replace(offset=max_offset)
                 if position != _to_position(copies.get(tp)):

@@ -1,7 +1,6 @@
 """The requests that a fetch loop sends to its source leader. Named after Kafka's LeaderEndPoint."""
 
 from collections.abc import Awaitable, Callable, Iterable
-from itertools import groupby
 from typing import Any, NamedTuple
 
 from odradek.broker.client.async_connection import AsyncConnection
@@ -12,6 +11,7 @@ from odradek.broker.client.errors import (
     raise_for_error,
     single_result,
 )
+from odradek.broker.client.requests import build_list_offsets, parse_list_offsets
 from odradek.broker.mirror.partition import MirrorPartition
 from odradek.broker.runtime.timeouts import timeout
 from odradek.protocol.api_keys import ApiKey
@@ -23,7 +23,6 @@ from odradek.protocol.messages.fetch import (
     PartitionData,
     ReplicaState,
 )
-from odradek.protocol.messages.list_offsets import ListOffsetsPartition, ListOffsetsRequest, ListOffsetsTopic
 
 REQUEST_TIMEOUT_S = 30.0
 MIN_FETCH_VERSION = 12
@@ -74,22 +73,13 @@ class LeaderEndpoint:
 
     async def list_offsets(self, partitions: Iterable[MirrorPartition], timestamp: int) -> dict[tuple[str, int], int]:
         """Look up offsets in the replica that is being fetched. Omits the partitions that have an error."""
-        request = ListOffsetsRequest(replica_id=self._replica_id)
-        for name, group in groupby(sorted(partitions, key=lambda p: p.tp), lambda p: p.tp.topic):
-            elements = [
-                ListOffsetsPartition(
-                    partition_index=p.tp.partition, current_leader_epoch=p.source_epoch, timestamp=timestamp
-                )
-                for p in group
-            ]
-            request.topics.append(ListOffsetsTopic(name=name, partitions=elements))
-        version = self._connection.latest_usable_version(ApiKey.LIST_OFFSETS)
-        return {
-            (topic.name, result.partition_index): result.offset
-            for topic in (await self._request(request, version)).topics
-            for result in topic.partitions
-            if not result.error_code and result.offset >= 0
-        }
+        epochs: dict[tuple[str, int], int] = {partition.tp: partition.source_epoch for partition in partitions}
+        request = build_list_offsets(list(epochs), timestamp, timeout_ms=0, replica_id=self._replica_id)
+        for topic in request.topics:
+            for element in topic.partitions:
+                element.current_leader_epoch = epochs[topic.name, element.partition_index]
+        response = await self._request(request, self._connection.latest_usable_version(ApiKey.LIST_OFFSETS))
+        return {tp: offset for tp, code, offset in parse_list_offsets(response) if not code and offset >= 0}
 
     async def _request(
         self, message: Any, version: int, reserve: Callable[[int], Awaitable[None]] | None = None

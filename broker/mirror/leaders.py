@@ -54,11 +54,11 @@ class SourceLeaders:
             for name, configs in (await self._source.describe_topic_configs(scheduled)).items():
                 self._scheduled[name] = any((c.name, c.value) == ("delivery.mode", "scheduled") for c in configs)
 
-    def find(self, partition: MirrorPartition) -> tuple[FetchRoute, int]:
-        """Return where to fetch a partition, and its leader epoch there.
+    def find(self, partition: MirrorPartition) -> tuple[FetchRoute, int] | None:
+        """Return where to fetch a partition and its leader epoch there, or None if the topic has been deleted.
 
         Raises:
-            Divergence: The topic has been deleted or recreated, or has lost the partition.
+            Divergence: The topic has been recreated, or has lost the partition.
             ClientError: The partition is unavailable.
         """
         name = partition.topic.name
@@ -66,12 +66,10 @@ class SourceLeaders:
             raise ResponseError(ErrorCode.LEADER_NOT_AVAILABLE)
         if self._may_be_stale(partition) and not self._has_majority:
             raise ClientError("The source's metadata may be stale, and most of its brokers are unreachable.")
+        if topic.error_code == ErrorCode.UNKNOWN_TOPIC_OR_PARTITION:
+            return None
         if self._is_gone(name, topic):
-            kind = FailureKind.TOPIC_DELETED if topic.error_code else FailureKind.TOPIC_RECREATED
-            event = "deleted" if topic.error_code else "deleted and created again"
-            raise Divergence(
-                kind, f"The source topic was {event}. The local log ends at offset {partition.end_offset}."
-            )
+            raise Divergence(FailureKind.TOPIC_RECREATED, "The source topic was deleted and created again.")
         raise_for_error(topic.error_code)
         if (leader := self._leaders.get(partition.tp)) is None:
             raise partition.truncated("its topic no longer has this partition")

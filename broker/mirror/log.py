@@ -312,6 +312,7 @@ class MirrorLogs:
 
 
 def _abort_transactions(partition: Partition) -> None:
-    if markers := partition.log.transactions.build_abort_markers(partition.leader_epoch):
+    transactions = partition.log.transactions
+    if markers := transactions.build_abort_markers(transactions.list_open(), partition.leader_epoch):
         partition.append_copied(b"".join(markers))
         logger.info("aborted mirrored transactions partition=%s count=%d", partition.tp, len(markers))

@@ -21,17 +21,9 @@ from odradek.broker.metadata.image import (
 from odradek.broker.mirror.context import Findings, MirrorContext, limit_messages
 from odradek.broker.mirror.coordinator import MirrorCoordinator
 from odradek.broker.mirror.mirror import Mirror
-from odradek.broker.mirror.model import (
-    FailureKind,
-    MirrorDefinition,
-    MirrorState,
-    MirrorTopic,
-    find_mirror,
-    find_mirror_topic,
-)
+from odradek.broker.mirror.model import MirrorDefinition, MirrorState, MirrorTopic, find_mirror, find_mirror_topic
 from odradek.broker.mirror.preflight import run_preflight
 from odradek.broker.mirror.records import (
-    PartitionId,
     get_mirror,
     iter_topics,
     plan_definition,
@@ -40,6 +32,7 @@ from odradek.broker.mirror.records import (
     plan_transition,
 )
 from odradek.broker.mirror.source import to_printable
+from odradek.broker.mirror.topics import TopicSynchronizer
 from odradek.broker.runtime.slicing import sliced
 from odradek.broker.runtime.tasks import TaskOwner
 from odradek.broker.runtime.timeouts import timeout
@@ -54,10 +47,8 @@ from odradek.protocol.messages.alter_mirror import (
     MirrorOperation,
 )
 from odradek.protocol.messages.describe_mirrors import DescribeMirrorsResponse, MirrorDescription, MirrorPartitionStatus
-from odradek.protocol.messages.list_offsets import EARLIEST, LATEST
 from odradek.protocol.messages.run_mirror_step import MirrorStep, RunMirrorStepRequest, RunMirrorStepResponse
 from odradek.storage.segment.names import is_valid_topic_name
-from odradek.storage.types import TopicPartition
 
 logger = logging.getLogger(__name__)
 
@@ -67,7 +58,6 @@ _SETTING_PREFIX = "mirror."
 _TARGET_STATES: Mapping[int, MirrorState] = {
     MirrorOperation.PAUSE: MirrorState.PAUSED,
     MirrorOperation.RESUME: MirrorState.MIRRORING,
-    MirrorOperation.SKIP_MISSING: MirrorState.MIRRORING,
     MirrorOperation.PROMOTE: MirrorState.DRAINING,
     MirrorOperation.FORCE_PROMOTE: MirrorState.STOPPING,
 }
@@ -175,8 +165,13 @@ class MirrorManager:
                 if request.operation in (MirrorOperation.CREATE, MirrorOperation.ALTER):
                     async with self._preflight_lock:
                         response.topics = await self._define(request, principal, findings)
+                elif request.operation == MirrorOperation.RECOPY:
+                    response.topics = await self._recopy(request, findings)
                 else:
                     response.topics = await self._change_state(request)
+                    async for name in sliced(response.topics):
+                        if (topic := find_mirror_topic(self._context.controller.image, name)) and topic.warning:
+                            findings.notes.append(f"Topic {name}: {topic.warning}")
             if not request.validate_only:
                 operation = MirrorOperation(request.operation).name
                 logger.info("mirror changed mirror=%s operation=%s principal=%r", request.name, operation, principal)
@@ -230,28 +225,21 @@ class MirrorManager:
             raise InvalidRequest("The operation is unknown, or does not apply to single topics.")
         else:
             is_selected = None if request.topics is None else compile_regex(request.topics, "topics").fullmatch
-            skips = request.operation == MirrorOperation.SKIP_MISSING and request.name in self.mirrors
-            source_ranges = await _find_source_ranges(self.mirrors[request.name]) if skips else {}
-            plan = partial(
-                plan_transition, name=request.name, state=state, is_selected=is_selected, source_ranges=source_ranges
-            )
+            plan = partial(plan_transition, name=request.name, state=state, is_selected=is_selected)
         return await controller.execute(plan, validate_only=request.validate_only, size=size)
 
-
-async def _find_source_ranges(mirror: Mirror) -> dict[PartitionId, range]:
-    """Return the source's start and end offset of each partition that has failed because records are missing."""
-    failed = {name: topic for name, topic in mirror.topics.items() if topic.failures}
-    if not failed:
-        return {}
-    described = (await mirror.source.metadata(list(failed))).topics
-    same = [t for t in described if t.name in failed and t.topic_id == failed[t.name].source_topic_id]
-    bounds = await gather_inline(mirror.source.list_offsets(same, timestamp) for timestamp in (EARLIEST, LATEST))
-    return {
-        (topic.topic_id, index): range(*(offsets.get(TopicPartition(name, index), 0) for offsets in bounds))
-        async for name, topic in sliced(failed.items())
-        for index, failure in topic.failures.items()
-        if failure.kind is FailureKind.RECORDS_DELETED
-    }
+    async def _recopy(self, request: AlterMirrorRequest, findings: Findings) -> list[str]:
+        mirror, is_selected = self.mirrors.get(request.name), compile_regex(request.topics or "", "topics").fullmatch
+        topics = mirror.list_topics(MirrorState.MIRRORING, MirrorState.PAUSED, MirrorState.DRAINING) if mirror else []
+        replaced = {topic.name async for topic in sliced(topics) if is_selected(topic.name)}
+        if mirror is None or not replaced:
+            raise InvalidRequest("The mirror does not exist, or none of its unpromoted topics matches.")
+        create = partial(TopicSynchronizer, self._context, mirror.definition, mirror.config, mirror.source)
+        for validate_only in (True, request.validate_only):  # an error in one topic should leave all of them unchanged
+            await create(validate_only=validate_only, replaced=replaced).run(findings)
+            if findings.errors:
+                raise InvalidRequest("Some topics cannot be copied again, so their records are kept.")
+        return sorted(replaced)
 
 
 async def _describe_mirror(mirror: Mirror) -> MirrorDescription:
@@ -285,7 +273,9 @@ def _describe_topic(
             status = reported.get((topic.name, index), status)
         # A leader reports a partition, and rejects writes to it, until its own metadata has the promotion.
         is_leader_behind = topic.state is MirrorState.STOPPED and (topic.name, index) in reported
-        status.state = (MirrorState.STOPPING if is_leader_behind else topic.state).value
+        status.warning, status.gap_end_offset = topic.warning, topic.get_gap_end(index)
+        if status.state != MirrorState.SOURCE_DELETED or not topic.state.is_copying:
+            status.state = (MirrorState.STOPPING if is_leader_behind else topic.state).value
         if topic.state is not MirrorState.STOPPING and (failure := topic.failures.get(index)):
             status.state, status.error = MirrorState.FAILED.value, failure.message
         yield status

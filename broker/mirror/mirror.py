@@ -40,18 +40,7 @@ class Mirror:
         self.source = context.create_source(definition.configs, definition.source_cluster_id)
         self.topics: dict[str, MirrorTopic] = {}
         self.findings: dict[str, Findings] = {}
-        self.fetcher = MirrorFetcher(
-            name=definition.name,
-            source=self.source,
-            config=self.config,
-            controller=context.controller,
-            partitions=context.partitions,
-            logs=context.logs,
-            remote_reader=context.remote_reader,
-            tasks=tasks,
-            clock=context.clock,
-            node_id=context.node_id,
-        )
+        self.fetcher = MirrorFetcher(context, definition.name, self.source, self.config, tasks)
 
     @property
     def errors(self) -> list[str]:

@@ -19,7 +19,7 @@ _NUMBERS_PER_VALUE = 1_000  # a config value has at most 32,767 bytes
 
 
 class MirrorState(StrEnum):
-    """The state of a mirror, of a mirror topic or of a partition. All but DRAINING are from KIP-1279."""
+    """The state of a mirror, of a mirror topic or of a partition. Most names are from KIP-1279."""
 
     MIRRORING = "MIRRORING"
     PAUSED = "PAUSED"
@@ -31,6 +31,8 @@ class MirrorState(StrEnum):
     """Promoted."""
     FAILED = "FAILED"
     """Only of a partition: it has diverged from the source, and waits for an operator."""
+    SOURCE_DELETED = "SOURCE_DELETED"
+    """Only of a partition, and never stored: the source no longer has the topic. The copy is kept."""
 
     @cached_property
     def is_copying(self) -> bool:
@@ -42,9 +44,8 @@ class FailureKind(StrEnum):
     """How a partition has diverged from the source."""
 
     TRUNCATED = "truncated"
-    TOPIC_DELETED = "topic_deleted"
     TOPIC_RECREATED = "topic_recreated"
-    RECORDS_DELETED = "records_deleted"
+    MARKER_LOST = "marker_lost"
     INVALID_DATA = "invalid_data"
 
 
@@ -53,6 +54,13 @@ class PartitionFailure(NamedTuple):
 
     kind: FailureKind
     message: str
+
+
+class Gap(NamedTuple):
+    """Records that the source removed before they were copied. See `gap_ends` and `warning` of MirrorTopic."""
+
+    end_offset: int = 0
+    warning: str = ""
 
 
 class MirrorDefinition(NamedTuple):
@@ -84,7 +92,8 @@ class MirrorTopic(NamedTuple):
         failures: The partitions that wait for an operator.
         final_lags: By partition, once drained or STOPPED: the last known number of uncopied offsets, or -1.
         created_ms: When the copy began, in epoch milliseconds.
-        accepted_gap_ends: By partition, if any. The operator has accepted missing tombstones below these offsets.
+        gap_ends: By partition, if any: the latest log start offset of the source that has overtaken the copy, or 0.
+        warning: Why a gap may affect applications. It stays until the topic is copied again.
     """
 
     name: str
@@ -96,11 +105,16 @@ class MirrorTopic(NamedTuple):
     failures: Mapping[int, PartitionFailure] = {}
     final_lags: tuple[int, ...] = ()
     created_ms: int = 0
-    accepted_gap_ends: tuple[int, ...] = ()
+    gap_ends: tuple[int, ...] = ()
+    warning: str = ""
 
     def find_image(self, image: MetadataImage) -> TopicImage | None:
         """Return the destination topic, or None if it has been deleted."""
         return image.topics_by_id.get(self.topic_id)
+
+    def get_gap_end(self, index: int) -> int:
+        """Return a partition's element of `gap_ends`."""
+        return self.gap_ends[index] if index < len(self.gap_ends) else 0
 
     def encode(self) -> dict[str, str]:
         """Return the stored form."""
@@ -110,7 +124,8 @@ class MirrorTopic(NamedTuple):
             "topic.id": self.topic_id.hex(),
             "source.topic.id": self.source_topic_id.hex(),
             "created.ms": str(self.created_ms),
-            **_encode_numbers("accepted.gap.ends", self.accepted_gap_ends),
+            "warning": self.warning,
+            **_encode_numbers("gap.ends", self.gap_ends),
             **_encode_numbers("start.offsets", self.start_offsets),
             **_encode_numbers("final.lags", self.final_lags),
             **{f"{_FAILURE_PREFIX}{index}": " ".join(failure) for index, failure in self.failures.items()},
@@ -137,8 +152,8 @@ def find_mirror_topic(image: MetadataImage, name: str) -> MirrorTopic | None:
 def _decode_topic(name: str, values: Mapping[str, str]) -> MirrorTopic:
     failures = {}
     for key, text in values.items():
-        if key.startswith(_FAILURE_PREFIX):
-            kind, _, message = text.partition(" ")
+        kind, _, message = text.partition(" ")
+        if key.startswith(_FAILURE_PREFIX) and kind in list(FailureKind):  # earlier releases stopped for more reasons
             failures[int(key.removeprefix(_FAILURE_PREFIX))] = PartitionFailure(FailureKind(kind), message)
     return MirrorTopic(
         name=name,
@@ -150,7 +165,8 @@ def _decode_topic(name: str, values: Mapping[str, str]) -> MirrorTopic:
         failures=failures,
         final_lags=_decode_numbers("final.lags", values),
         created_ms=int(values.get("created.ms", 0)),
-        accepted_gap_ends=_decode_numbers("accepted.gap.ends", values),
+        gap_ends=_decode_numbers("gap.ends", values),
+        warning=values.get("warning", ""),
     )
 
 

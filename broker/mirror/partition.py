@@ -12,7 +12,7 @@ from math import inf
 from typing import TYPE_CHECKING, Final
 
 from odradek.broker.mirror.log import MAX_OFFSET
-from odradek.broker.mirror.model import FailureKind, MirrorTopic, PartitionFailure
+from odradek.broker.mirror.model import FailureKind, Gap, MirrorTopic, PartitionFailure
 from odradek.broker.partition.errors import HighWatermarkBehind
 from odradek.broker.partition.partition import Partition
 from odradek.broker.runtime.backoff import Backoff
@@ -20,17 +20,16 @@ from odradek.broker.runtime.timeouts import loop_time_s
 from odradek.protocol.messages.fetch import FetchPartition, PartitionData
 from odradek.protocol.records.batch import DELETE_HORIZON_BIT, HEADER_SIZE, BatchHeader, parse_header
 from odradek.storage.errors import OffsetInRemoteTier, RemoteStorageError
-from odradek.storage.producers.state import ProducerStateEntry
 from odradek.storage.segment.region import FileRegion
 
 if TYPE_CHECKING:
     from odradek.broker.remote.reader import RemoteLogReader
 
 MAX_FETCH_BYTES: Final = 4 * 1024 * 1024
-MIN_OBSERVATIONS: Final = 3
 CONFIRMATION_S: Final = 1.0
-"""A divergence is final once it has been observed MIN_OBSERVATIONS times, over at least this period."""
+"""A divergence is final once it has been observed again after this period, with no success in between."""
 MAX_LAG_SAMPLES: Final = 32
+MISSED_TOMBSTONES: Final = "The copy fell more than delete.retention.ms behind, so deleted keys may remain in it."
 
 
 class Divergence(Exception):
@@ -54,44 +53,43 @@ class MirrorPartition:
     """A partition of a mirror topic that this broker leads.
 
     Attributes:
+        start_offset: The offset below which records need not be copied.
         source_epoch: The leader epoch at the source.
         absent_epoch: A copied leader epoch that the source leader has no batch of, or -1.
         source_start_offset: The source's last known log start offset, or -1.
         source_end_offset: The source's last known high watermark, or -1.
         get_response_time_s: While the partition is in a fetch session, returns when that last confirmed its offsets.
         final_end_offset: The local log end offset before a promotion's abort markers, or MAX_OFFSET while copying.
-        failure: A confirmed divergence that is not in the metadata yet.
+        incident: A confirmed divergence or a gap. Nothing is copied until it is stored in the metadata.
+        is_source_deleted: Whether the latest attempt found that the source no longer has the topic.
         error: Why the latest attempt failed.
         retry_at_s: The event loop time before which the partition is not fetched again.
     """
 
     def __init__(self, topic: MirrorTopic, local: Partition) -> None:
         self.tp = local.tp
-        self.topic = topic
+        self.set_topic(topic)
         self.local = local
         self.phase = Phase.VERIFYING
         self.source_epoch = self.absent_epoch = self.source_start_offset = self.source_end_offset = -1
         self.get_response_time_s: Callable[[], float] | None = None
         self.final_end_offset = MAX_OFFSET
-        self.failure: PartitionFailure | None = None
+        self.incident: PartitionFailure | Gap | None = None
+        self.is_source_deleted = False
         self.error = ""
         self.retry_at_s = 0.0
         self.last_batch: BatchHeader | None = None
         self._backoff = Backoff(0.1, 1.0)
         self._suspected_kind: FailureKind | None = None
         self._suspected_since_s = 0.0
-        self._observation_count = 0
         self._tracked_since_s = loop_time_s()
         self._reached_s = self._empty_s = -inf  # when the copy was last known to be complete, and to have no records
-        self._has_single_source_epoch = True  # as far as is known, all records were copied in one source epoch
         self._lag_samples: list[tuple[int, float]] = []  # the high watermarks that are not reached, and their times
-        self._recent_offset, self._recent_since_s = self.end_offset, loop_time_s()
 
-    @property
-    def start_offset(self) -> int:
-        """The offset below which records need not be copied."""
-        offsets = self.topic.start_offsets
-        return offsets[self.tp.partition] if self.tp.partition < len(offsets) else 0
+    def set_topic(self, topic: MirrorTopic) -> None:
+        """Apply the topic's latest entry."""
+        self.topic = topic
+        self.start_offset = max(topic.start_offsets[self.tp.partition], topic.get_gap_end(self.tp.partition))
 
     @property
     def end_offset(self) -> int:
@@ -116,13 +114,10 @@ class MirrorPartition:
     def prepare(self, source_epoch: int, remote_reader: RemoteLogReader | None) -> None:
         """Prepare for the first fetch after an interruption. Raises if the local log cannot be read yet."""
         if source_epoch != self.source_epoch:
-            self._has_single_source_epoch = self.source_epoch < 0
             self.source_epoch, self.source_start_offset, self._suspected_kind = source_epoch, -1, None
-            self._recent_offset = self.end_offset  # another replica may have removed the copied batches long ago
             self.absent_epoch = -1
         if self.end_offset <= max(self.start_offset, self.source_start_offset):
             self.phase, self.last_batch, self._empty_s = Phase.COPYING, None, loop_time_s()
-            self._has_single_source_epoch = True
             return
         if self.last_batch is None or self.last_batch.next_offset != self.end_offset:
             self.last_batch = _read_last_header(self.local, remote_reader)
@@ -150,16 +145,15 @@ class MirrorPartition:
         self._backoff.reset()
 
     def on_error(self, error: Exception) -> None:
-        """Delay the next attempt, and set `failure` if the error confirms a divergence."""
+        """Delay the next attempt, and set `incident` if the error confirms a divergence."""
         now_s = loop_time_s()
-        self.error = str(error) or type(error).__name__
+        self.error, self.is_source_deleted = str(error) or type(error).__name__, False
         self.retry_at_s = now_s + self._backoff.next_delay_s()
         if isinstance(error, Divergence):
             if error.failure.kind is not self._suspected_kind:
-                self._suspected_kind, self._suspected_since_s, self._observation_count = error.failure.kind, now_s, 0
-            self._observation_count += 1
-            if self._observation_count >= MIN_OBSERVATIONS and now_s - self._suspected_since_s >= CONFIRMATION_S:
-                self.failure, self._suspected_kind = error.failure, None
+                self._suspected_kind, self._suspected_since_s = error.failure.kind, now_s
+            elif now_s - self._suspected_since_s >= CONFIRMATION_S:
+                self.incident, self._suspected_kind = error.failure, None
 
     # --- lag
 
@@ -209,82 +203,34 @@ class MirrorPartition:
         message = f"The source was truncated: {evidence}. The local log ends at offset {self.end_offset}."
         return Divergence(FailureKind.TRUNCATED, message)
 
-    def check_source_start(self, offset: int) -> None:
-        """Record the source's log start offset, and raise Divergence if it has passed the copy."""
-        self.source_start_offset = offset
-        if offset > self.next_offset:
-            message = f"The source deleted offsets {self.next_offset} to {offset - 1} before they were copied."
-            raise Divergence(FailureKind.RECORDS_DELETED, message)
-
     def check_last_stable_offset(self, data: PartitionData) -> None:
         """Raise Divergence if everything is copied, but a transaction that has ended at the source is still open."""
-        first_offset = self.local.log.transactions.first_undecided_offset
-        if first_offset is not None and (
-            max(first_offset, data.log_start_offset) < data.last_stable_offset <= data.high_watermark <= self.end_offset
-        ):
-            raise lost_marker(first_offset)
+        transactions = self.local.log.transactions
+        if transactions.first_undecided_offset is not None and data.high_watermark <= self.end_offset:
+            for entry in transactions.list_open():
+                last_offset = max(entry.last_offset, entry.current_txn_first_offset, data.log_start_offset)
+                if last_offset < data.last_stable_offset <= data.high_watermark:
+                    raise lost_marker(entry.current_txn_first_offset)
 
-    def list_doubtful_transactions(self, below_offset: int, now_ms: int) -> list[ProducerStateEntry]:
-        """Return the open transactions whose marker may have been in a gap that compaction has left at the source.
-
-        A marker outlives the last batch of its transaction by delete.retention.ms. It therefore still exists if that
-        batch was written, or copied from the same leader, more recently.
-
-        Args:
-            below_offset: The first offset of the current response.
-            now_ms: The time in epoch milliseconds.
-        """
-        retention_ms = self.local.log.config.delete_retention_ms
-        if (loop_time_s() - self._recent_since_s) * 1000 >= retention_ms:
-            self._recent_offset, self._recent_since_s = below_offset, loop_time_s()
-        return [
-            entry
-            for entry in self.local.log.transactions.list_open()
-            if entry.last_offset < self._recent_offset and not 0 <= now_ms - entry.last_timestamp < retention_ms
-        ]
-
-    def check_tombstones(self, below_offset: int, now_ms: int) -> None:
-        """Raise Divergence if records that compaction has removed may include the tombstone of a copied record.
+    def may_miss_tombstones(self, now_ms: int) -> bool:
+        """Return whether the source may have removed the tombstone of a copied record, and no warning says so yet.
 
         A tombstone outlives its own write and the records that it deletes by delete.retention.ms. It therefore still
         exists if the copy was complete or empty more recently. Only the wall-clock evidence survives a restart.
-        The arguments are those of `list_doubtful_transactions`.
         """
-        config, topic, index = self.local.log.config, self.topic, self.tp.partition
-        is_accepted = index < len(topic.accepted_gap_ends) and self.end_offset < topic.accepted_gap_ends[index]
-        if is_accepted or not config.is_compact or below_offset <= max(self.start_offset, self.source_start_offset):
-            return
-        ages_ms = [(loop_time_s() - self._reached_s) * 1000]
-        if self._has_single_source_epoch:  # another replica may have removed the copied records long ago
-            ages_ms += [(loop_time_s() - self._empty_s) * 1000, float(abs(now_ms - topic.created_ms))]
-        if self.last_batch is not None:
-            ages_ms.append(float(abs(now_ms - self.last_batch.max_timestamp)))
-        if min(ages_ms) > config.delete_retention_ms:
-            raise Divergence(
-                FailureKind.RECORDS_DELETED,
-                f"The source has compacted records from offset {self.end_offset} on, and the copy may be more than "
-                "delete.retention.ms behind. Tombstones may be missing, so skipping can leave deleted keys here.",
-            )
-
-    def build_abort_markers(self, gap_end_offset: int) -> bytes:
-        """Return markers that abort the open transactions within offsets that the operator has chosen to skip.
-
-        Their real markers may be among the skipped offsets, so the producer's next marker must not decide them.
-        """
-        log = self.local.log
-        entries = log.transactions.list_open()
-        if len(entries) > gap_end_offset - self.end_offset:
-            raise lost_marker(entries[0].current_txn_first_offset)
-        return b"".join(log.transactions.build_abort_markers(log.latest_epoch))
+        config = self.local.log.config
+        if not config.is_compact or self.end_offset <= max(self.start_offset, self.source_start_offset):
+            return False
+        timestamps = [self.topic.created_ms, self.last_batch.max_timestamp if self.last_batch else 0]
+        lag_ms = (loop_time_s() - max(self._reached_s, self._empty_s)) * 1000
+        lag_ms = min(lag_ms, float(min(abs(now_ms - timestamp) for timestamp in timestamps)))
+        return lag_ms > config.delete_retention_ms and self.topic.warning != MISSED_TOMBSTONES
 
 
 def lost_marker(first_offset: int) -> Divergence:
-    """Return the error for a local transaction whose outcome the source no longer has."""
-    return Divergence(
-        FailureKind.RECORDS_DELETED,
-        f"The outcome of the transaction at offset {first_offset} is unknown, because the source removed records "
-        "before they were copied. Delete the local topic to copy it again, or force its promotion.",
-    )
+    """Return the error for a local transaction that the source has no marker for, and that cannot be aborted."""
+    message = f"The source no longer has the marker of the transaction at offset {first_offset}."
+    return Divergence(FailureKind.MARKER_LOST, message)
 
 
 def is_same_batch(first: BatchHeader, second: BatchHeader) -> bool:

@@ -6,7 +6,6 @@ so a delayed broker cannot undo the decision of an operator or of a newer coordi
 
 from __future__ import annotations
 
-from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 
 from odradek.broker.metadata.controller.producer_ids import plan_allocate_block
@@ -23,6 +22,7 @@ from odradek.broker.metadata.image import (
 )
 from odradek.broker.metadata.snapshot import config_records, partition_record
 from odradek.broker.mirror.model import (
+    Gap,
     MirrorDefinition,
     MirrorState,
     MirrorTopic,
@@ -106,18 +106,13 @@ def plan_definition(
 
 
 def plan_transition(
-    image: MetadataImage,
-    name: str,
-    state: MirrorState,
-    is_selected: Callable[[str], object] | None,
-    source_ranges: Mapping[PartitionId, range],
+    image: MetadataImage, name: str, state: MirrorState, is_selected: Callable[[str], object] | None
 ) -> ControllerResult[list[str]]:
     """Pause, resume or promote a mirror or some of its topics. Repeating a transition has no effect.
 
     Args:
         state: The new state. MIRRORING also clears the failures.
         is_selected: Selects topics by name. None selects the mirror itself and all of its topics.
-        source_ranges: The source's offsets of each partition whose missing records are skipped.
 
     Returns:
         The records and the selected topics. Only a promotion selects topics that are already promoted.
@@ -139,10 +134,11 @@ def plan_transition(
         is_cancellation |= topic.state is MirrorState.DRAINING and not is_promotion
         if topic.state not in PROMOTED_STATES:
             if topic.failures and state is MirrorState.DRAINING:
-                raise InvalidRequest(f"Topic {topic.name} has failed partitions. Resume it, or force the promotion.")
-            changed = _skip_missing(topic, source_ranges) if source_ranges and topic.failures else topic
+                raise InvalidRequest(
+                    f"Topic {topic.name} has failed partitions. Copy it again, or force the promotion."
+                )
             failures = {} if state is MirrorState.MIRRORING else topic.failures
-            records += store_topic(image, changed._replace(state=state, failures=failures))
+            records += store_topic(image, topic._replace(state=state, failures=failures))
         if is_promotion or topic.state not in PROMOTED_STATES:
             selected.append(topic.name)
     if is_selected is None:
@@ -156,15 +152,6 @@ def plan_transition(
         if mirror.state is MirrorState.DRAINING:
             records += _store_state(image, mirror, MirrorState.MIRRORING)
     return ControllerResult(records, sorted(selected))
-
-
-def _skip_missing(topic: MirrorTopic, source_ranges: Mapping[PartitionId, range]) -> MirrorTopic:
-    starts, ends = list(topic.start_offsets), list(topic.accepted_gap_ends)
-    ends += [0] * (len(starts) - len(ends))
-    for index in topic.failures:
-        if (offsets := source_ranges.get((topic.topic_id, index))) is not None:
-            starts[index], ends[index] = max(starts[index], offsets.start), offsets.stop
-    return topic._replace(start_offsets=tuple(starts), accepted_gap_ends=tuple(ends))
 
 
 def plan_lost_topics(image: MetadataImage, name: str) -> ControllerResult[None]:
@@ -241,21 +228,22 @@ def plan_deleted_topics(image: MetadataImage, topics: Iterable[MirrorTopic]) -> 
 # --- the fetchers' changes ---
 
 
-def plan_failures(
-    image: MetadataImage, failures: Mapping[PartitionId, PartitionFailure], topics_as_seen: Mapping[str, MirrorTopic]
+def plan_incidents(
+    image: MetadataImage, topic: MirrorTopic, incidents: Mapping[int, PartitionFailure | Gap]
 ) -> ControllerResult[None]:
-    """Stop partitions that have diverged, unless they have been promoted or have a new start offset."""
-    by_topic = defaultdict[bytes, dict[int, PartitionFailure]](dict)
-    for (topic_id, index), failure in failures.items():
-        by_topic[topic_id][index] = failure._replace(message=failure.message[:MAX_FAILURE_LENGTH])
-    records: list[object] = []
-    for topic_id, added in by_topic.items():
-        name = local.name if (local := image.topics_by_id.get(topic_id)) else ""
-        topic, seen = find_mirror_topic(image, name), topics_as_seen.get(name)
-        if topic is not None and seen is not None and topic.topic_id == topic_id and topic.state not in PROMOTED_STATES:
-            valid = {i: failure for i, failure in added.items() if topic.start_offsets[i] == seen.start_offsets[i]}
-            records += store_topic(image, topic._replace(failures={**valid, **topic.failures}))
-    return ControllerResult(records, None)
+    """Store failures and gaps by partition, unless the topic has been promoted or copied again."""
+    current = find_mirror_topic(image, topic.name)
+    if current is None or current.topic_id != topic.topic_id or current.state in PROMOTED_STATES:
+        return ControllerResult([], None)
+    failures, warning = dict(current.failures), current.warning
+    gap_ends = [current.get_gap_end(index) for index in range(len(current.start_offsets))]
+    for index, incident in incidents.items():
+        if isinstance(incident, Gap):
+            gap_ends[index], warning = max(gap_ends[index], incident.end_offset), incident.warning or warning
+        else:
+            failures.setdefault(index, incident._replace(message=incident.message[:MAX_FAILURE_LENGTH]))
+    changed = current._replace(failures=failures, gap_ends=tuple(gap_ends), warning=warning)
+    return ControllerResult(store_topic(image, changed), None)
 
 
 def plan_reservation(

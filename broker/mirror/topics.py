@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from typing import NamedTuple, TypeVar
@@ -16,13 +16,8 @@ from odradek.broker.metadata.image import TOPIC_RESOURCE, MetadataImage
 from odradek.broker.metadata.snapshot import config_records
 from odradek.broker.metadata.topic_names import TOPIC_PROTECTIONS, protected_topics
 from odradek.broker.mirror.context import Findings, MirrorContext
-from odradek.broker.mirror.model import (
-    MirrorDefinition,
-    MirrorTopic,
-    find_mirror,
-    find_mirror_topic,
-)
-from odradek.broker.mirror.records import replace_configs, store_topic
+from odradek.broker.mirror.model import MirrorDefinition, MirrorTopic, find_mirror, find_mirror_topic
+from odradek.broker.mirror.records import PROMOTED_STATES, replace_configs, store_topic
 from odradek.broker.mirror.source import SourceCluster
 from odradek.broker.runtime.slicing import sliced
 from odradek.broker.security.acl import AclOperation
@@ -35,6 +30,7 @@ from odradek.config.validation import is_scheduled, normalize_topic_configs, val
 from odradek.protocol.messages.describe_configs import DescribeConfigsResourceResult
 from odradek.protocol.messages.list_offsets import EARLIEST, LATEST
 from odradek.protocol.messages.metadata import MetadataResponseTopic
+from odradek.protocol.stored.cluster import RemoveTopicRecord
 from odradek.protocol.uuids import ZERO_UUID, random_uuid
 from odradek.storage.types import TopicPartition
 
@@ -98,6 +94,7 @@ class TopicSynchronizer:
     Args:
         mirror: The definition. Nothing is changed if it is no longer current.
         validate_only: Only report what would fail. The mirror need not exist.
+        replaced: If any, the pass only replaces these mirror topics with empty ones, provided that the source has them.
 
     Attributes:
         topics: The source's metadata of the topics that are mirrored or should be.
@@ -112,19 +109,21 @@ class TopicSynchronizer:
         source: SourceCluster,
         *,
         validate_only: bool = False,
+        replaced: Collection[str] = (),
     ) -> None:
         self._context = context
         self._mirror = mirror
         self._config = config
         self._source = source
         self._validate_only = validate_only
+        self._replaced = replaced
         self.topics: dict[str, MetadataResponseTopic] = {}
         self.errors: dict[str, str] = {}
         self._notes: list[str] = []
 
     async def run(self, findings: Findings) -> None:
         """Apply the differences. Raises ClientError, or MetadataError if the controller is unavailable."""
-        response = await self._source.metadata(None, with_operations=True)
+        response = await self._source.metadata(sorted(self._replaced) or None, with_operations=True)
         selected = [topic async for metadata in sliced(response.topics) if (topic := self._select(metadata))]
         for group in split_by_partitions(selected, lambda topic: len(topic.metadata.partitions)):
             described = await self._source.describe_topic_configs([topic.name for topic in group])
@@ -140,7 +139,9 @@ class TopicSynchronizer:
     def _select(self, metadata: MetadataResponseTopic) -> _SourceTopic | None:
         name = metadata.name or ""
         entry = find_mirror_topic(self._context.controller.image, name)
-        if entry is not None and entry.mirror == self._mirror.name:
+        if name in self._replaced:
+            entry = None
+        elif entry is not None and entry.mirror == self._mirror.name:
             if not entry.state.is_copying or entry.source_topic_id != metadata.topic_id:  # the fetcher reports that
                 return None
         elif self._mirror.state.is_copying and not metadata.is_internal and self._config.includes_topic(name):
@@ -203,7 +204,7 @@ class TopicSynchronizer:
         )
 
     def _is_name_free(self, name: str) -> bool:
-        if name in self._context.controller.image.topics_by_name:
+        if name in self._context.controller.image.topics_by_name and name not in self._replaced:
             self.errors[name] = "A topic with this name already exists here. Delete it, or exclude it from the mirror."
         return name not in self.errors
 
@@ -259,16 +260,24 @@ class TopicSynchronizer:
     def _plan_creations(
         self, topics: Sequence[_SourceTopic], image: MetadataImage, policy: TopicControlContext, budget: MetadataBudget
     ) -> ControllerResult[dict[str, str]]:
-        """Create each topic together with its entry, so that it is never writable."""
-        requests = [NewTopic(t.name, len(t.metadata.partitions), configs=tuple(t.configs.items())) for t in topics]
+        """Create each topic together with its entry, so that it is never writable, and a replaced one never missing."""
+        entries = filter(None, (find_mirror_topic(image, t.name) for t in topics if t.name in self._replaced))
+        old = {entry.name: entry for entry in entries if entry.find_image(image) and entry.state not in PROMOTED_STATES}
+        others = replace(image, topics_by_name={name: t for name, t in image.topics_by_name.items() if name not in old})
+        requests = []
+        for topic in topics:
+            configs = [item for item in self._merge_configs(image, topic).items() if item[0] != MIRROR_NAME_CONFIG]
+            requests.append(NewTopic(topic.name, len(topic.metadata.partitions), configs=tuple(configs)))
         new_topic_id = partial(random_uuid, self._context.rng.random_bytes)
-        records, results = plan_create_topics(image, requests, policy, new_topic_id, budget=budget)
+        records, results = plan_create_topics(others, requests, policy, new_topic_id, budget=budget)
         for topic, result in zip(topics, results, strict=True):
             if result.topic is not None:
+                if topic.name in old:
+                    records.insert(0, RemoveTopicRecord(topic_id=old[topic.name].topic_id))
                 entry = MirrorTopic(
                     name=topic.name,
                     mirror=self._mirror.name,
-                    state=self._mirror.state,
+                    state=old.get(topic.name, self._mirror).state,
                     topic_id=result.topic.topic_id,
                     source_topic_id=topic.metadata.topic_id,
                     start_offsets=topic.start_offsets[: len(result.topic.partitions)],  # a protected topic has one

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from odradek.protocol.messages.describe_mirrors import MirrorPartitionStatus
 
-UNPROMOTED_STATES = ("MIRRORING", "PAUSED", "DRAINING", "STOPPING", "FAILED")
+UNPROMOTED_STATES = ("MIRRORING", "PAUSED", "DRAINING", "STOPPING", "FAILED", "SOURCE_DELETED")
 """The values of `MirrorState`, except STOPPED."""
 
 
@@ -20,6 +20,7 @@ class MirrorProgress:
         lag_records: The sum of the known lags of unpromoted partitions, or None if none is known.
         max_lag_seconds: The largest known lag of the partitions that are being copied, or None if none is known.
         retrying_count: The partitions that should be copied, but whose latest fetch failed or whose lag is unknown.
+        incomplete_topics: The names of the topics that have a warning.
     """
 
     def __init__(self) -> None:
@@ -27,10 +28,13 @@ class MirrorProgress:
         self.lag_records: int | None = None
         self.max_lag_seconds: float | None = None
         self.retrying_count = 0
+        self.incomplete_topics: set[str] = set()
 
     def add(self, status: MirrorPartitionStatus) -> None:
         """Count a partition."""
         self.state_counts[status.state] += 1
+        if status.warning:
+            self.incomplete_topics.add(status.topic)
         if status.state in UNPROMOTED_STATES and status.lag_records >= 0:
             self.lag_records = (self.lag_records or 0) + status.lag_records
         if status.state in ("MIRRORING", "DRAINING"):

@@ -490,6 +490,13 @@ groups:
           summary: "{{ $value }} partitions of mirror {{ $labels.mirror }} on {{ $labels.instance }} have failed ({{ $labels.reason }})"
           description: "They have diverged from the source, and are not copied until an operator chooses how to continue."
           runbook: docs/how-to/alerts.md#odradekmirrorfailed
+      - alert: OdradekMirrorIncomplete
+        expr: odradek_mirror_incomplete_topics{job="odradek"} > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} topics of mirror {{ $labels.mirror }} on {{ $labels.instance }} have missed records"
+          description: "The source removed tombstones or unread records before they were copied. Copying continues."
+          runbook: docs/how-to/alerts.md#odradekmirrorincomplete
       - alert: OdradekMirrorFetchFailing
         expr: odradek_mirror_retrying_partitions{job="odradek"} > 0
         for: 5m

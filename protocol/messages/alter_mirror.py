@@ -17,11 +17,11 @@ class MirrorOperation(IntEnum):
     PAUSE = 2
     RESUME = 3
     """Also cancels a planned promotion that is still draining, and retries failed partitions."""
-    SKIP_MISSING = 4
-    """Like RESUME. Partitions that failed because the source has deleted records continue after those records."""
     PROMOTE = 5
     FORCE_PROMOTE = 6
     DELETE = 7
+    RECOPY = 8
+    """Discards the local records of the selected topics, and copies them again. The source must have the topics."""
 
 
 @message

@@ -21,6 +21,8 @@ class MirrorPartitionStatus:
             unreachable.
         has_open_transaction: Whether the copy lacks the marker of a transaction. Set only by MirrorStep.FLUSH.
         error: Why the partition has failed, or why its latest fetch did.
+        warning: Why records that were never copied may affect the topic's applications. Copying continues.
+        gap_end_offset: The end of the latest range that the source deleted before it was copied, or 0.
     """
 
     topic: str = field(STRING)
@@ -32,6 +34,8 @@ class MirrorPartitionStatus:
     lag_ms: int = field(INT64, default=-1)
     has_open_transaction: bool = field(BOOL)
     error: str = field(STRING)
+    warning: str = field(STRING, tag=0)
+    gap_end_offset: int = field(INT64, tag=1)
 
 
 @message

@@ -95,8 +95,8 @@ class LogTransactions:
         """Return the producers whose transaction has no marker yet. The entries must not be modified."""
         return self._state.producers.list_open()
 
-    def build_abort_markers(self, leader_epoch: int) -> list[bytearray]:
-        """Return a marker for each open transaction, with offsets from the log end offset on."""
+    def build_abort_markers(self, entries: list[ProducerStateEntry], leader_epoch: int) -> list[bytearray]:
+        """Return a marker for each given entry of `list_open`, with offsets from the log end offset on."""
         return [
             build_marker(
                 is_abort=True,
@@ -107,7 +107,7 @@ class LogTransactions:
                 base_offset=offset,
                 leader_epoch=leader_epoch,
             )
-            for offset, entry in enumerate(self.list_open(), self._state.offsets.log_end_offset)
+            for offset, entry in enumerate(entries, self._state.offsets.log_end_offset)
         ]
 
     # --- reading ---

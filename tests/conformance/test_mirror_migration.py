@@ -65,7 +65,7 @@ SPARSE = "sparse"
 """Its only replica is compacted before the mirror exists, and never again."""
 STREAMS = "sums"
 NO_PURGE = f"repartition.purge.interval.ms={2**62}"
-"""Otherwise Streams may delete records before they are copied, which stops the partition."""
+"""Otherwise Streams may delete records while the two logs are being compared."""
 NUMBERS_PER_STAGE = sized(200, full=2000)
 
 wait_until = partial(eventually, timeout_s=TIMEOUT_S, interval_s=0.2)

@@ -17,11 +17,13 @@ from tests.support.brokers.mirrors import MirrorAdmin
 from tests.support.brokers.process import BrokerProcess, is_reference_run
 from tests.support.brokers.scripted_broker import NO_RESPONSE, RawResponse
 from tests.support.clients.raw_client import RawClient, eventually
-from tests.support.clients.transactional_producer import stable_offset
+from tests.support.clients.transactional_producer import committed_records, stable_offset
+from tests.support.formats import batches
 
 pytestmark = pytest.mark.skipif(is_reference_run(), reason="Apache Kafka has no mirrors")
 
-COMPACTED = {"cleanup.policy": "compact", "delete.retention.ms": "0"}
+COMPACTED = {"cleanup.policy": "compact", "delete.retention.ms": "0", "min.compaction.lag.ms": str(2**60)}
+"""The destination never compacts, so that it cannot hide a wrong copy."""
 KEEPS_TOMBSTONES = COMPACTED | {"delete.retention.ms": "3600000"}
 END = 4
 
@@ -80,6 +82,16 @@ def elect_replica_without_last_epoch(topic: FakeTopic, *, is_compacted: bool) ->
         compact_last_batch(topic)
 
 
+def empty_the_marker(topic: FakeTopic) -> None:
+    del topic.log[END - 1]
+    topic.log[END] = batches.from_values(
+        base_offset=END, partition_leader_epoch=1, attributes=0x30, producer_id=7, producer_epoch=0, last_offset_delta=0
+    )
+    topic.end += 1
+    topic.append_transactional("committed")
+    topic.commit()
+
+
 def append_after_gap(topic: FakeTopic) -> None:
     topic.end += 1
     topic.append("next")
@@ -101,19 +113,22 @@ DIVERGENCES = {  # the change, and part of the reason
     "regrown-in-new-epoch": (partial(regrow, epoch=2), "ends at offset 2"),
     "regrown-in-same-epoch": (partial(regrow, epoch=1), "batch at offset 3"),
     "regrown-in-old-epoch": (partial(regrow, epoch=0), "truncated"),
-    "deleted": (change(unknown_to=(0, 1, 2)), "deleted"),
     "recreated": (change(topic_id=b"x" * 16), "created again"),
-    "expired": (change(start=9, end=9), "4 to 8"),
     "epoch-lost": (partial(elect_replica_without_last_epoch, is_compacted=False), "batch at offset 3"),
-    "tombstone-in-gap": (append_after_gap, "Tombstones"),
-    "tombstone-in-batch": (append_compacted_batch, "Tombstones"),
     "corrupt": (lambda topic: topic.append("bad", crc=1), "invalid"),
     "old-format": (lambda topic: topic.append("old", magic=1), "invalid"),
-    "txn-marker-compacted": (partial(commit_after_gap, is_removed=True), "transaction at offset 3"),
-    "txn-compacted-at-new-leader": (elect_compacted_replica, "transaction at offset 3"),
     "txn-ended-without-marker": (change(last_stable_offset=None), "transaction at offset 3"),
 }
-HARMLESS_CHANGES = {
+MISSED_TOMBSTONES = {
+    "tombstone-in-gap": append_after_gap,
+    "tombstone-in-batch": append_compacted_batch,
+    "txn-marker-compacted": partial(commit_after_gap, is_removed=True),
+    "txn-marker-emptied": empty_the_marker,
+}
+SURVIVED_CHANGES = MISSED_TOMBSTONES | {
+    "expired": change(start=9, end=9),
+    "briefly-missing": change(unknown_to=(0, 1, 2)),
+    "txn-compacted-at-new-leader": elect_compacted_replica,
     "lagging-leader": change(leader=1, epoch=2, high_watermark=1),
     "stale-metadata": change(unknown_to=(0, 1), leader=2, epoch=2),
     "unauthorized": change(error_code=ErrorCode.TOPIC_AUTHORIZATION_FAILED),
@@ -139,7 +154,7 @@ def broker(tmp_path: Path) -> Iterator[BrokerProcess]:
 @pytest.mark.parametrize("restarts", [False, True])
 def test_only_diverged_partitions_fail(broker: BrokerProcess, restarts: bool) -> None:
     """All cases share a mirror, because a divergence takes a second to confirm."""
-    changes = {name: apply for name, (apply, _) in DIVERGENCES.items()} | HARMLESS_CHANGES
+    changes = {name: apply for name, (apply, _) in DIVERGENCES.items()} | SURVIVED_CHANGES
     topics = {name: create_open_transaction() if name.startswith("txn") else create_topic() for name in changes}
     for name in ("txn-compacted-at-new-leader", "txn-spans-gap", "tombstone-retained"):
         topics[name].configs = KEEPS_TOMBSTONES
@@ -162,11 +177,17 @@ def test_only_diverged_partitions_fail(broker: BrokerProcess, restarts: bool) ->
             for name, (_, reason) in DIVERGENCES.items():
                 assert reason in mirror.wait_for(name, state="FAILED").error, name
                 assert client.fetch_all(name) == originals[name], name
-        for name in HARMLESS_CHANGES:
+        mirror.wait_for("briefly-missing", state="SOURCE_DELETED", error="")
+        topics["briefly-missing"].unknown_to = ()
+        for name in SURVIVED_CHANGES:
             change(high_watermark=None, error_code=0)(topics[name])
             topics[name].append("later")
-        for name in HARMLESS_CHANGES:
-            mirror.wait_until_copied(name, topics[name].end)
+        for name in SURVIVED_CHANGES:
+            assert bool(mirror.wait_until_copied(name, topics[name].end).warning) == (name in MISSED_TOMBSTONES), name
+            if name.startswith("txn"):
+                with broker.connect() as client:
+                    values = [record.value for record in committed_records(client, name)][END - 1 :]
+                assert values == [b"undecided"] * (name == "txn-spans-gap") + [b"committed", b"later"], name
         assert broker.log_text().count("mirror diverged") == len(DIVERGENCES)
 
 
@@ -176,27 +197,41 @@ def test_skipping_missing_records_aborts_open_transactions(broker: BrokerProcess
         mirror.wait_until_copied("skipped", END)
         topic = FakeTopic(topic_id=source.topics["skipped"].topic_id, configs=COMPACTED, start=9, end=9)
         source.topics["skipped"] = topic
-        assert mirror.wait_for("skipped", state="FAILED").lag_records == 5
-        mirror.alter(MirrorOperation.SKIP_MISSING)
         mirror.wait_until_copied("skipped", 9)
         topic.append("plain")
         mirror.wait_until_copied("skipped", 10)
         assert stable_offset(client, "skipped") == 10
 
 
-def test_skipping_accepts_only_the_current_loss_of_tombstones(broker: BrokerProcess, client: RawClient) -> None:
-    topic = create_topic(configs=COMPACTED)
-    del topic.log[0]  # an empty copy needs no tombstones
-    append_after_gap(topic)
-    append_after_gap(topic)
-    with FakeSource({"keyed": topic}) as source:
+def test_a_gap_may_be_smaller_than_the_number_of_open_transactions(broker: BrokerProcess, client: RawClient) -> None:
+    topic = FakeTopic()
+    for producer_id in (7, 8):
+        topic.append_transactional("deleted", producer_id)
+    with FakeSource({"t": topic}) as source:
         mirror = start_mirror(broker, source)
-        assert mirror.wait_for("keyed", state="FAILED").end_offset == END
-        mirror.alter(MirrorOperation.SKIP_MISSING)
-        mirror.wait_until_copied("keyed", topic.end)
+        mirror.wait_until_copied("t", 2)
+        purged = FakeTopic(topic_id=topic.topic_id, start=3, end=3)  # offset 2 had the marker of producer 8
+        purged.append_transactional("committed")
+        purged.commit()
+        source.topics["t"] = purged
+        mirror.wait_until_copied("t", 5)
+        assert client.start_offset("t") >= 2 and stable_offset(client, "t") == 5
+        assert client.fetch_all("t", offset=3) == b"".join(purged.log.values())
+
+
+def test_restarts_during_the_first_copy_of_old_records_cause_no_warning(broker: BrokerProcess) -> None:
+    topic = FakeTopic(configs=KEEPS_TOMBSTONES)
+    for _ in range(100):
         topic.end += 1
-        assert "Tombstones" in mirror.wait_for("keyed", state="FAILED").error
-        assert client.fetch_all("keyed") == b"".join(topic.log.values())
+        topic.append("old", timestamp=1)
+    with FakeSource({"t": topic}) as source:
+        source.throttle_time_ms = 200
+        mirror = start_mirror(broker, source)
+        mirror.wait_for("t", lambda status: status.end_offset > 0)
+        broker.restart()
+        mirror.wait_for("t", lambda status: status.lag_records > 0)
+        topic.leader, topic.epoch, source.throttle_time_ms = 1, 2, 0
+        assert not mirror.wait_until_copied("t", topic.end).warning
 
 
 def test_a_trailing_gap_is_skipped_only_if_compaction_explains_it(broker: BrokerProcess) -> None:

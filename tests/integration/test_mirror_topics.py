@@ -181,8 +181,10 @@ def test_registry_serves_mirrored_schemas_but_rejects_changes(broker_factory):
     for broker in brokers:
         broker.start()
     assert call(f"{source_url}/subjects/a/versions", {"schema": '"int"'})["id"] == 1
-    MirrorAdmin(brokers[1].bootstrap, "m").create(brokers[0].bootstrap, "_schemas").wait_for("_schemas")
+    mirror = MirrorAdmin(brokers[1].bootstrap, "m").create(brokers[0].bootstrap, "_schemas")
+    mirror.wait_for("_schemas")
     eventually(lambda: call(f"{url}/subjects") == ["a"])
+    mirror.alter(MirrorOperation.RECOPY, topics="_schemas")
     call(f"{source_url}/subjects/b/versions", {"schema": '"long"'})
     eventually(lambda: call(f"{url}/subjects") == ["a", "b"])
     assert call(f"{url}/subjects/c/versions", {"schema": '"string"'}) == 422

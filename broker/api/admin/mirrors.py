@@ -93,3 +93,5 @@ async def _hide_details(mirror: MirrorDescription) -> None:
     async for status in sliced(mirror.partitions):
         if status.error:
             status.error = HIDDEN_ERROR
+        if status.warning:
+            status.warning = HIDDEN_ERROR

@@ -52,6 +52,11 @@ totals.gauge(
     "Partitions that should be copied, but whose latest fetch failed or whose source has not responded yet",
     lambda progress: progress.retrying_count,
 )
+totals.gauge(
+    "odradek_mirror_incomplete_topics",
+    "Topics with a partition on this broker that may have missed tombstones, or records that a group had not read",
+    lambda progress: len(progress.incomplete_topics),
+)
 
 
 def _count_states(broker: MonitoredComponents) -> Rows[int]:

@@ -25,10 +25,8 @@ MAX_CAUGHT_UP_LAG_MS = 5_000
 _CHOICES = """
 A failed partition keeps its records. Choose how to continue:
   Retry:                    odradek mirrors --mirror {name} --topics TOPIC --resume
-  Skip deleted records:     odradek mirrors --mirror {name} --topics TOPIC --resume --skip-missing
   Keep the copy as it is:   odradek mirrors --mirror {name} --topics TOPIC --promote --force
-  Discard and copy again:   odradek topics --delete --topic TOPIC (at the destination)
-Skipping also deletes the local records below the source's log start offset."""
+  Discard and copy again:   odradek mirrors --mirror {name} --topics TOPIC --recopy"""
 
 
 def escape(text: str) -> str:
@@ -55,6 +53,8 @@ def to_json(mirror: MirrorDescription) -> dict[str, Any]:
                 "lagRecords": _if_known(status.lag_records),
                 "lagMs": _if_known(status.lag_ms),
                 "error": status.error or None,
+                "warning": status.warning or None,
+                "gapEndOffset": status.gap_end_offset or None,
             }
             for status in _sort(mirror.partitions)
         ],
@@ -69,8 +69,21 @@ def format_mirror(mirror: MirrorDescription, *, is_verbose: bool) -> Iterator[st
             yield escape(f"  {entry.name}={'[hidden]' if entry.value is None else entry.value}")
     yield from (_format_partitions if is_verbose else _format_topics)(_sort(mirror.partitions))
     yield from _format_problems(mirror)
+    for topic, statuses in groupby(_sort(s for s in mirror.partitions if s.gap_end_offset), attrgetter("topic")):
+        first, *others = statuses
+        where = f"{topic}-{first.partition} below offset {first.gap_end_offset}"
+        more = f", and {len(others)} more of its partitions" if others else ""
+        yield f"Gap: {where}{more}: the source deleted records before they were copied."
+    yield from format_warnings(mirror)
+    if any(status.warning and status.state != MirrorState.STOPPED for status in mirror.partitions):
+        yield f"To copy a topic again: odradek mirrors --mirror {mirror.name} --topics TOPIC --recopy"
     if any(status.state == MirrorState.FAILED for status in mirror.partitions):
         yield _CHOICES.format(name=mirror.name)
+
+
+def format_warnings(mirror: MirrorDescription) -> list[str]:
+    """Return a line for each topic that has missed records which its applications may need."""
+    return sorted({f"Warning: {each.topic}: {escape(each.warning)}" for each in mirror.partitions if each.warning})
 
 
 def format_final_lags(mirror: MirrorDescription) -> Iterator[str]:
@@ -91,7 +104,7 @@ def wait_until_caught_up(client: ClusterClient, name: str, timeout_ms: int | Non
     def is_caught_up(status: MirrorPartitionStatus) -> bool:
         if status.state in (MirrorState.FAILED, MirrorState.PAUSED):
             raise CommandError(f"The mirror cannot catch up. {_explain_state(status)}")
-        if status.state == MirrorState.STOPPED:
+        if status.state in (MirrorState.STOPPED, MirrorState.SOURCE_DELETED):
             return True
         if status.lag_records < 0 or status.error:
             return False

@@ -14,6 +14,7 @@ from odradek.broker.tools.cli.mirror_status import (
     escape,
     format_final_lags,
     format_mirror,
+    format_warnings,
     to_json,
     wait_for_topics,
     wait_until_caught_up,
@@ -38,11 +39,12 @@ _ACTIONS = {
     "describe": "show the state and lag of each topic",
     "pause": "stop copying until --resume",
     "resume": "continue copying, retry failed partitions and cancel a promotion that is still waiting",
+    "recopy": "discard the local records of --topics, and copy them again",
     "promote": "wait until the source is quiet and fully copied, then make the topics writable",
     "delete": "delete a mirror whose topics have all been promoted or deleted",
 }
 _CONFIG_ACTIONS = ("create", "alter")
-_TOPIC_ACTIONS = ("pause", "resume", "promote")
+_TOPIC_ACTIONS = ("pause", "resume", "recopy", "promote")
 _ALLOWED_ACTIONS: dict[str, tuple[str, ...]] = {
     **dict.fromkeys(
         ("source-config", "exclude-topics", "groups", "acls", "from-offset", "from-datetime", "throttle", "config"),
@@ -53,7 +55,6 @@ _ALLOWED_ACTIONS: dict[str, tuple[str, ...]] = {
     "dry-run": (*_CONFIG_ACTIONS, *_TOPIC_ACTIONS, "delete"),
     "verbose": ("describe",),
     "wait": ("describe",),
-    "skip-missing": ("resume",),
     "force": ("promote",),
     "timeout": ("describe", "promote"),
 }
@@ -70,6 +71,8 @@ def run(arguments: Sequence[str]) -> int:
         check_required(parser, options, "mirror")
     if action == "create":
         check_required(parser, options, "source-config", "topics")
+    if action == "recopy":
+        check_required(parser, options, "topics")
     if action == "describe" and options.timeout is not None:
         check_required(parser, options, "wait")
     with open_client(options) as client:
@@ -96,7 +99,7 @@ def _create_parser() -> CommandParser:
     add(
         "--topics",
         metavar="REGEX",
-        help="the topics to copy, such as 'a|b' or '.*'; also limits --pause, --resume and --promote",
+        help="the topics to copy, such as 'a|b' or '.*'; also limits --pause, --resume, --recopy and --promote",
     )
     add("--exclude-topics", metavar="REGEX", help="topics not to copy")
     add("--groups", metavar="REGEX", help="the groups whose offsets are copied (default: all; '' for none)")
@@ -109,7 +112,6 @@ def _create_parser() -> CommandParser:
     add("--dry-run", action="store_true", help="only check the change and list its topics")
     add("--verbose", action="store_true", help="with --describe: show the settings and each partition")
     add("--wait", action="store_true", help="with --describe: wait until the mirror has caught up")
-    add("--skip-missing", action="store_true", help="with --resume: skip the records that the source has deleted")
     add("--force", action="store_true", help="with --promote: do not wait for the source; uncopied records are lost")
     add("--timeout", type=int, metavar="MS", help="how long --promote and --wait wait (default: no limit)")
     return parser
@@ -131,7 +133,8 @@ def _change(client: ClusterClient, action: str, options: Namespace) -> None:
     response = _send_change(client, action, options)
     topics = sorted(response.topics)
     result = {"mirror": options.mirror, "dryRun": options.dry_run, "topics": topics, "warnings": response.warnings}
-    verb = f"Would {action}" if options.dry_run else f"{action.capitalize().removesuffix('e')}ed"
+    outcome = "Recopying" if action == "recopy" else f"{action.capitalize().removesuffix('e')}ed"
+    verb = f"Would {action}" if options.dry_run else outcome
     count = f"{len(topics)} topic{'' if len(topics) == 1 else 's'}"
     lines = [f"{verb} mirror {options.mirror}{'' if action in ('alter', 'delete') else f' ({count})'}."]
     if options.dry_run:
@@ -142,6 +145,7 @@ def _change(client: ClusterClient, action: str, options: Namespace) -> None:
         selected = None if options.topics is None else topics
         mirror = wait_until_promoted(client, options.mirror, selected, options.timeout, is_forced=options.force)
         result["partitions"] = to_json(mirror)["partitions"]
+        lines += format_warnings(mirror)  # the wait may have added some
         if options.force:
             lines += format_final_lags(mirror)
     if options.json:
@@ -151,11 +155,7 @@ def _change(client: ClusterClient, action: str, options: Namespace) -> None:
 
 
 def _send_change(client: ClusterClient, action: str, options: Namespace) -> AlterMirrorResponse:
-    operation = MirrorOperation[action.upper()]
-    if options.force:
-        operation = MirrorOperation.FORCE_PROMOTE
-    elif options.skip_missing:
-        operation = MirrorOperation.SKIP_MISSING
+    operation = MirrorOperation.FORCE_PROMOTE if options.force else MirrorOperation[action.upper()]
     topics, configs = (None, _build_configs(options)) if action in _CONFIG_ACTIONS else (options.topics, None)
     try:
         response = alter_mirror(

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 MAX_MESSAGES = 10
 """The number of errors, and of notes, that are shown for a mirror."""
 SORT_KEYS: Mapping[str, SortKey] = {
-    "state": lambda row: (row.state != "FAILED", not row.error, row.state, row.topic, row.partition),
+    "state": lambda row: (row.state != "FAILED", not row.warning, not row.error, row.state, row.topic, row.partition),
     "name": lambda row: (row.topic, row.partition),
     "records": lambda row: (-(row.lag_records or 0), row.topic, row.partition),
     "seconds": lambda row: (-(row.lag_seconds or 0), row.topic, row.partition),
@@ -39,6 +39,8 @@ class MirrorPartitionRow(NamedTuple):
     lag_records: int | None
     lag_seconds: float | None
     error: str
+    warning: str
+    gap_end_offset: int | None
 
 
 class MirrorRow(NamedTuple):
@@ -118,4 +120,6 @@ def _build_partition_row(mirror: str, status: MirrorPartitionStatus) -> MirrorPa
         lag_records=None if status.lag_records < 0 else status.lag_records,
         lag_seconds=None if status.lag_ms < 0 else status.lag_ms / 1000,
         error=status.error,
+        warning=status.warning,
+        gap_end_offset=status.gap_end_offset or None,
     )

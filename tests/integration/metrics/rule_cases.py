@@ -72,6 +72,7 @@ COMMITS = "odradek_cluster_wal_commit_seconds"
 STATE_BUDGET = 'limit="odradek.state.memory.bytes"'
 OFFSET_BYTES = series("odradek_state_bytes", 'kind="offsets"')
 MIRROR_FAILED = series("odradek_mirror_failed_partitions", 'mirror="m", reason="truncated"')
+MIRROR_INCOMPLETE = series("odradek_mirror_incomplete_topics", 'mirror="m"')
 MIRROR_RETRYING = series("odradek_mirror_retrying_partitions", 'mirror="m"')
 MIRROR_LAG = series("odradek_mirror_max_lag_seconds", 'mirror="m"')
 MIRROR_ERRORS = series("odradek_mirror_sync_errors", 'mirror="m"')
@@ -123,6 +124,7 @@ HEALTHY: Mapping[str, str] = {
     series("odradek_remote_damaged_segments"): constant(0),
     series("odradek_remote_copy_failing_partitions"): constant(0),
     series("odradek_remote_copy_lag_seconds"): constant(20),
+    MIRROR_INCOMPLETE: constant(0),
     MIRROR_FAILED: constant(0),
     series("odradek_mirror_partitions", 'mirror="m", state="PAUSED"'): constant(4),
     # A restart of the source and a short promotion must not trigger an alert.
@@ -352,6 +354,7 @@ CASES = (
         {series("odradek_cluster_offline_partitions", 'reason="loading"'): step_change(10, 0, 2)},
     ),
     Case("OdradekMirrorFailed", 10, {MIRROR_FAILED: step_change(10, 0, 1)}),
+    Case("OdradekMirrorIncomplete", 10, {MIRROR_INCOMPLETE: step_change(10, 0, 1)}),
     Case("OdradekMirrorFetchFailing", 15, {MIRROR_RETRYING: step_change(10, 0, 4)}),
     Case("OdradekMirrorLags", 12, {MIRROR_LAG: growing(60)}),
     Case("OdradekMirrorSyncFailing", 20, {MIRROR_ERRORS: step_change(10, 0, 1)}),

@@ -40,10 +40,10 @@ async def _request(client: Client, message: Any) -> Any:
 async def alter_mirror(client: Client, operation: MirrorOperation, configs: Mapping[str, object] | None = None) -> None:
     """Only the creation must succeed. Any other operation may meet a state to which it does not apply.
 
-    SKIP_MISSING also fails without the source. The caller must check the outcome.
+    The caller must check the outcome.
     """
     entries = [MirrorConfigEntry(name=key, value=str(value)) for key, value in (configs or {}).items()]
-    expected = () if operation is MirrorOperation.CREATE else (ErrorCode.INVALID_REQUEST, ErrorCode.INVALID_CONFIG)
+    expected = () if operation is MirrorOperation.CREATE else (ErrorCode.INVALID_REQUEST,)
 
     async def attempt() -> None:
         response = await _request(client, AlterMirrorRequest(name=MIRROR, operation=operation, configs=entries))

@@ -39,7 +39,6 @@ class SourceLoad:
         uncommitted: The values of the transactions whose commit has not been requested.
         commits: By their unique metadata.
         deleted_offset: The highest offset of a DeleteRecords request for TRIMMED.
-        has_overtaken_copy: Whether such a request has ever exceeded `copied_offsets`.
         copied_offsets: The highest end offsets that the caller has seen at the destination.
     """
 
@@ -58,7 +57,6 @@ class SourceLoad:
         self.uncommitted: set[bytes] = set()
         self.commits: dict[str, tuple[str, Partition, int]] = {}
         self.deleted_offset = 0
-        self.has_overtaken_copy = False
         self.copied_offsets: Counter[Partition] = Counter()
 
     def create_client(self, name: str) -> Client:
@@ -118,14 +116,13 @@ class SourceLoad:
 
     async def _transact(self, version: int) -> None:
         rng, client, owner = self._rng, self.create_client(f"transactions {version}"), TransactionalId(f"app-{version}")
-        other = TRIMMED if version == 2 else COMPACTED  # a gap of one offset can abort only one transaction
         while not self.stopping.is_set():
             producer = TransactionalProducer(client, owner, version=version, timeout_ms=10_000)
             await producer.init()
             with suppress(Rejected):
                 while not self.stopping.is_set():
                     values = []
-                    for partition in (TRANSACTIONAL, rng.choice((TRANSACTIONAL, COMPACTED, other))):
+                    for partition in (TRANSACTIONAL, rng.choice((TRANSACTIONAL, COMPACTED, TRIMMED))):
                         values += await self._write(producer, partition)
                         await self._think(0.8)
                     if rng.random() < 0.5:
@@ -156,11 +153,10 @@ class SourceLoad:
             await self._rng.choice((self._delete_records, self._delete_records, self._add_partition))()
 
     async def _delete_records(self) -> None:
-        """Mostly delete only records that have been copied."""
+        """Often also delete records that have not been copied."""
         end_offset = (await self.read_history(TRIMMED))[-1].next_offset
-        limit = end_offset if self._rng.random() < 0.25 else min(end_offset, self.copied_offsets[TRIMMED])
+        limit = end_offset if self._rng.random() < 0.6 else min(end_offset, self.copied_offsets[TRIMMED])
         self.deleted_offset = max(self.deleted_offset, limit - self._rng.choice((0, 1, 5)))
-        self.has_overtaken_copy |= self.deleted_offset > self.copied_offsets[TRIMMED]
         self._site.timeline.record(self._admin.name, f"DeleteRecords before {self.deleted_offset}")
         await Ledger(self._site, TRIMMED).delete_records(self._admin, self.deleted_offset)
 

@@ -116,7 +116,7 @@ class MirrorWorkload(Workload):
 
 
 class PromotionWorkload(MirrorWorkload):
-    """The source loses no acknowledged record, so only DeleteRecords can make a partition fail."""
+    """The source loses no acknowledged record, so no partition may fail."""
 
     operation: MirrorOperation
 
@@ -198,24 +198,20 @@ class PromotionWorkload(MirrorWorkload):
         await self.stop_load()
 
     async def _supervise(self) -> set[str]:
-        """Resume what is paused or has failed for a valid reason, and return the states of the partitions."""
+        """Resume what is paused, and return the states of the partitions."""
         statuses = await requests.describe_mirror(self.operator)
         self._partitions = sorted({*self._partitions, *statuses})
         for partition, status in statuses.items():
-            is_valid = partition == TRIMMED and self._may_have_missed_records and "deleted" in status.error
-            if status.state == "FAILED" and not is_valid:
+            if status.gap_end_offset > (self.load.deleted_offset if partition == TRIMMED else 0):
+                raise Violation(f"false gap: {status}")
+            if status.gap_end_offset:
+                self.count("mirror: deleted records skipped")
+            if status.state in ("FAILED", "SOURCE_DELETED") or (status.warning and not status.gap_end_offset):
                 raise Violation(f"false failure: {status}")
         states = {status.state for status in statuses.values()}
-        if "FAILED" in states:
-            self.count("mirror: deleted records skipped")
-            await requests.alter_mirror(self.operator, MirrorOperation.SKIP_MISSING)
-        elif "PAUSED" in states:
+        if "PAUSED" in states:
             await requests.alter_mirror(self.operator, MirrorOperation.RESUME)
         return states
-
-    @property
-    def _may_have_missed_records(self) -> bool:
-        return self.load.has_overtaken_copy or not self._is_durable
 
     @property
     def _is_durable(self) -> bool:

@@ -26,7 +26,8 @@ def run_mirror(directory: Path) -> Iterator[BrokerProcess]:
             for line in 'lag_records{mirror="%s"} 0', 'retrying_partitions{mirror="%s"} 0':
                 _wait_for_metric(copy, line % MIRROR)
             client.delete_topic("audit.log")
-        _wait_for_metric(copy, 'reason="topic_deleted"} 1')
+            client.create_topic("audit.log")
+        _wait_for_metric(copy, 'reason="topic_recreated"} 1')
         yield copy
 
 

@@ -41,13 +41,13 @@ class FakeTopic:
         )
         self.end += 1
 
-    def append_transactional(self, value: str) -> None:
+    def append_transactional(self, value: str, producer_id: int = 7) -> None:
         if self.last_stable_offset is None:
             self.last_stable_offset = self.end
-        self.append(value, attributes=0x10, producer_id=7, producer_epoch=0, base_sequence=self.end)
+        self.append(value, attributes=0x10, producer_id=producer_id, producer_epoch=0, base_sequence=self.end)
 
-    def commit(self) -> None:
-        producer = {"producer_id": 7, "producer_epoch": 0, "coordinator_epoch": 0}
+    def commit(self, producer_id: int = 7) -> None:
+        producer = {"producer_id": producer_id, "producer_epoch": 0, "coordinator_epoch": 0}
         marker = build_marker(is_abort=False, timestamp=0, base_offset=self.end, leader_epoch=self.epoch, **producer)
         self.log[self.end], self.end, self.last_stable_offset = bytes(marker), self.end + 1, None
 

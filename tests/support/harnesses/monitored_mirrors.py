@@ -22,6 +22,7 @@ def fake_mirror_manager() -> Any:
         MirrorPartitionStatus(topic="a.b", partition=index, state=state, lag_records=lag, lag_ms=lag_ms, error=error)
         for index, (state, lag, lag_ms, error) in enumerate(rows)
     ]
+    statuses[2].warning = "<b>missed tombstones</b>"
     failures = dict.fromkeys((4, 5), PartitionFailure(FailureKind.TRUNCATED, ""))  # another broker leads partition 5
     mirror = SimpleNamespace(
         topics={"a.b": MirrorTopic("a.b", "m", MirrorState.MIRRORING, b"", b"", (), failures)},

@@ -272,6 +272,12 @@ class Problem(Enum):
         "Copying has met an error that a retry cannot fix. The local records are kept, and nothing more is copied.",
         "Choose how to continue. The Mirrors page lists the commands.",
     )
+    MIRROR_INCOMPLETE = ProblemType(
+        _WARNING,
+        "MirrorIncomplete",
+        "The source removed records before they were copied, and applications may need them. Copying continues.",
+        "Copy the topic again before you promote it. The Mirrors page shows the command.",
+    )
     MIRROR_FETCH_FAILING = ProblemType(
         _ERROR,
         "MirrorFetchFailing",

@@ -190,12 +190,18 @@ async def _check_partitions(components: MonitoredComponents) -> list[Finding]:
 
 
 async def _check_mirrors(components: MonitoredComponents) -> list[Finding]:
-    """Find the mirror topics with failed partitions that this broker leads."""
+    """Find the mirror topics with a warning or a failure in the partitions that this broker leads."""
+    warnings: dict[str, str] = {}
     reasons: defaultdict[str, dict[int, str]] = defaultdict(dict)
     async for status in sliced(each for _, mirror in components.list_mirrors() for each in mirror.iter_statuses()):
         if status.state == "FAILED":
             reasons[status.topic][status.partition] = status.error
-    findings = []
+        elif status.warning:
+            warnings[status.topic] = status.warning
+    findings = [
+        Finding(Problem.MIRROR_INCOMPLETE, f"The copy of {topic} has missed records", topic=topic, detail=warning)
+        async for topic, warning in sliced(warnings.items())
+    ]
     async for topic, found in sliced(reasons.items()):
         message = f"Mirroring of {format_partitions(topic, found)} has failed"
         findings.append(Finding(Problem.MIRROR_FAILED, message, topic=topic, detail=found[min(found)]))

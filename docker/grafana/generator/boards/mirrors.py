@@ -43,8 +43,14 @@ _HEALTH = (
         thresholds=((60, YELLOW),),
         width=6,
     ),
-    _by("state", "Partitions by state", "Excludes promoted partitions.", series("odradek_mirror_partitions"), width=12),
-    _by("reason", "Failed partitions by reason", "The console's Mirrors page names the partitions.", FAILED, width=12),
+    _by("state", "Partitions by state", "Excludes promoted partitions.", series("odradek_mirror_partitions")),
+    _by("reason", "Failed partitions by reason", "The console's Mirrors page names the partitions.", FAILED),
+    _by(
+        "instance",
+        "Incomplete topics",
+        "Topics that have missed tombstones or unread records.",
+        series("odradek_mirror_incomplete_topics"),
+    ),
 )
 
 _PROGRESS = (

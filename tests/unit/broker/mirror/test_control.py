@@ -80,7 +80,7 @@ def controller(monkeypatch):
         partitions=[MirrorPartitionStatus(topic="t", partition=0, end_offset=7, lag_records=0)]
     )
     monkeypatch.setattr(mirror.Mirror, "run_step_everywhere", AsyncMock(return_value=response))
-    monkeypatch.setattr(mirror, "MirrorFetcher", lambda **_: Mock(close=AsyncMock()))
+    monkeypatch.setattr(mirror, "MirrorFetcher", lambda *_: Mock(close=AsyncMock()))
     monkeypatch.setattr(coordinator, "TopicSynchronizer", lambda *_: controller.synchronizer)
     monkeypatch.setattr(coordinator, "PROMOTION_INTERVAL_S", 0.001)
     return controller

@@ -1,7 +1,7 @@
 """Fetch sessions, response memory, and changes that occur while a fetch loop waits."""
 
 import asyncio
-from contextlib import closing, nullcontext, suppress
+from contextlib import closing, suppress
 from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
@@ -9,6 +9,7 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
+from odradek.broker.mirror.context import MirrorContext
 from odradek.broker.mirror.fetch_limits import MAX_BUFFERED_BYTES, FetchLimits
 from odradek.broker.mirror.fetch_session import FetchSessionHandler
 from odradek.broker.mirror.fetcher import MirrorFetcher
@@ -38,18 +39,14 @@ def create_partition(host: PartitionHost, name: str, source_topic_id: bytes = by
 def create_fetcher(host: PartitionHost, fake: FakeSource, node_id: int) -> MirrorFetcher:
     configs = {"bootstrap.servers": fake.brokers[0].address, "mirror.topics.include": ".*"}
     source = SourceCluster(configs, cluster_id=None, client_id="", run_in_executor=asyncio.to_thread, allowed_urls=())
-    return MirrorFetcher(
-        name="m",
-        source=source,
-        config=parse_mirror_config(configs),
+    context = MirrorContext(**dict.fromkeys(MirrorContext._fields))._replace(
         controller=SimpleNamespace(image=replace(host.image(), next_producer_id=100)),
         partitions=host.manager,
         logs=MirrorLogs(host.manager),
-        remote_reader=None,
-        tasks=TaskOwner("test"),
         clock=host.clock,
         node_id=node_id,
     )
+    return MirrorFetcher(context, "m", source, parse_mirror_config(configs), TaskOwner("test"))
 
 
 async def test_a_session_sends_only_changes(tmp_path: Path) -> None:
@@ -187,9 +184,6 @@ async def test_a_gap_in_an_old_topic_needs_evidence_that_no_tombstone_expired(tm
         if evidence == "was complete":
             partition.record_source_end(1)
         partition.record_source_end(9)
-        with nullcontext() if evidence else pytest.raises(Divergence):
-            partition.check_tombstones(1, now_ms)
-        partition.prepare(0, None)
-        partition.prepare(1, None)  # the new leader may have compacted further
-        with pytest.raises(Divergence) if evidence in (None, "was empty") else nullcontext():
-            partition.check_tombstones(1, now_ms)
+        for source_epoch in range(2):
+            partition.prepare(source_epoch, None)
+            assert partition.may_miss_tombstones(now_ms) == (evidence is None)

@@ -19,7 +19,15 @@ def test_totals_ignore_unknown_lags_and_only_copying_partitions_can_be_late(expo
 
 def test_led_partitions_are_counted_by_state_and_reason(exported: MetricsHarness) -> None:
     counts = {state: exported.value("odradek_mirror_partitions", mirror="m", state=state) for state in MirrorState}
-    assert counts == {"MIRRORING": 2, "PAUSED": 1, "DRAINING": 1, "STOPPING": 0, "STOPPED": None, "FAILED": 1}
+    assert counts == {
+        "MIRRORING": 2,
+        "PAUSED": 1,
+        "DRAINING": 1,
+        "STOPPING": 0,
+        "STOPPED": None,
+        "FAILED": 1,
+        "SOURCE_DELETED": 0,
+    }
     assert exported.value("odradek_mirror_failed_partitions", mirror="m", reason="truncated") == 1
     assert exported.value("odradek_mirror_failed_partitions", mirror="m", reason="invalid_data") == 0
 

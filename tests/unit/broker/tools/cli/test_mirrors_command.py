@@ -66,7 +66,7 @@ def describe(*partitions, **fields):
         ("--alter --config mirror.a=1 --delete-config mirror.b", "ALTER", None, {"mirror.a": "1", "mirror.b": None}),
         ("--pause --topics o.*", "PAUSE", "o.*", {}),
         ("--resume", "RESUME", None, {}),
-        ("--resume --skip-missing", "SKIP_MISSING", None, {}),
+        ("--recopy --topics=orders", "RECOPY", "orders", {}),
         ("--promote --dry-run", "PROMOTE", None, {}),
         ("--promote --force --topics o.* --dry-run", "FORCE_PROMOTE", "o.*", {}),
         ("--delete", "DELETE", None, {}),
@@ -110,7 +110,7 @@ def test_describe_sums_partitions_and_always_shows_failures(broker):
     summary = run(broker, "--describe", describe(failed, status(topic="new", lag=-1, lag_ms=-1), status(lag=3))).out
     rows = [line.split() for line in summary.splitlines()[2:4]]
     assert rows == [["new", "1", "MIRRORING", "-", "-"], ["orders", "2", "FAILED,MIRRORING", "7", "2.5"]]
-    assert "orders-1: truncated" in summary and "--skip-missing" in summary
+    assert "orders-1: truncated" in summary and "--recopy" in summary
     assert "orders 1 FAILED 100 104 4 2.5" in " ".join(run(broker, "--describe --verbose").out.split())
 
 

@@ -54,6 +54,7 @@ async def test_page_is_paginated_and_escaped(harness: StatusHarness, monkeypatch
     harness.context.get_mirrors = fake_mirror_manager
     html = await get(harness, "/mirrors")
     assert 'href="/mirrors"' in html and "<b>" not in html and 3 < html.count("&lt;b&gt;") < 99
+    assert "mirror-warnings" in html
     first, second = [
         json.loads(await get(harness, "/mirrors", query=query, accept="application/json")) for query in ("", "page=2")
     ]
@@ -71,8 +72,8 @@ async def test_page_is_paginated_and_escaped(harness: StatusHarness, monkeypatch
 async def test_failure_is_reported_immediately_and_other_problems_if_they_last(harness: StatusHarness) -> None:
     manager = fake_mirror_manager()
     harness.context.get_mirrors, mirror = lambda: manager, manager.mirrors["m"]
-    assert await diagnose_after(harness, 0) == {"mirror_failed"}
-    kinds = ("failed", "fetch_failing", "behind", "sync_failing", "promotion_stuck")
+    assert await diagnose_after(harness, 0) == {"mirror_failed", "mirror_incomplete"}
+    kinds = ("failed", "incomplete", "fetch_failing", "behind", "sync_failing", "promotion_stuck")
     assert await diagnose_after(harness, 4) == {f"mirror_{kind}" for kind in kinds}
     assert await diagnose(harness.context, FakeSecurity(lambda: 0).create_user()) == []
     mirror.statuses[:], mirror.errors = [status for status in mirror.statuses if status.state == "PAUSED"], []
