@@ -5,12 +5,13 @@
 ARG BASE=debian:trixie-20251117-slim
 
 # Python, for both of the following stages. The CA certificates verify JWKS endpoints and object stores.
+# Health checks that were written for other images use nc, and the tools that BusyBox provides.
 # Large unused modules are emptied. Deleting them would fail the installation of Debian's other Python packages.
 # The bytecode omits column numbers to save space. Tracebacks still have line numbers.
 FROM ${BASE} AS runtime
 RUN apt-get update -qq \
     && DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends \
-        ca-certificates python3-minimal libpython3-stdlib >/dev/null \
+        busybox ca-certificates netcat-openbsd python3-minimal libpython3-stdlib >/dev/null \
     && find /usr/lib/python3.*/pydoc_data /usr/lib/python3.*/test /usr/lib/python3.*/turtle.py -type f \
         -exec truncate --size 0 {} + \
     && python3 -X no_debug_ranges -m compileall -q --invalidation-mode unchecked-hash /usr/lib/python3.* \
@@ -43,7 +44,7 @@ COPY src src
 # Remove the libraries' own tests, and zstandard's CFFI backend, which only PyPy uses. Also remove the gRPC runtime,
 # which grpcio-tools requires although its protoc does not use it, and Cryptodome's public key algorithms: the JKS
 # reader uses only its ciphers and hashes, and only three of pyasn1_modules. Of CFFI, cryptography needs only the
-# extension module, and Cryptodome uses ctypes instead.
+# extension module, and Cryptodome uses ctypes instead. Only an uninstaller would read the RECORD files.
 RUN ODRADEK_PURE=$PURE /opt/build/bin/pip wheel --no-cache-dir --quiet --no-index --no-deps --no-build-isolation . \
     && /opt/build/bin/pip --python /opt/odradek/bin/python install --no-cache-dir --quiet --no-compile --no-index \
         odradek-*.whl \
@@ -51,6 +52,7 @@ RUN ODRADEK_PURE=$PURE /opt/build/bin/pip wheel --no-cache-dir --quiet --no-inde
     && rm -r Cryptodome/SelfTest asyncpg/_testbase avro/test jsonschema/benchmarks jsonschema/tests referencing/tests \
         tornado/test zstandard/*_cffi.* grpc grpcio-*.dist-info Cryptodome/PublicKey Cryptodome/Signature \
         Cryptodome/Math cffi pycparser pycparser-*.dist-info \
+    && rm ./*.dist-info/RECORD \
     && find pyasn1_modules -name 'rfc*' ! -name rfc2251.py ! -name rfc2459.py ! -name rfc5208.py -delete \
     && find /opt/odradek \( -name '*.pyi' -o -name '*.pyx' -o -name '*.px[di]' -o -name '*.[ch]' \) -delete \
     && find /opt/odradek -name '*.so' -exec strip --strip-unneeded {} + \
@@ -67,6 +69,7 @@ RUN /opt/odradek/bin/python -m odradek.broker.tools.cli.scripts /opt/kafka/bin \
     && install -m 755 /dev/null /etc/confluent/docker/bash-config \
     && install -m 755 /dev/null /etc/confluent/docker/configure \
     && install -m 755 /dev/null /etc/confluent/docker/ensure
+COPY docker/cub /opt/kafka/bin/cub
 COPY docker/entrypoint /etc/kafka/docker/run
 COPY docker/healthcheck /etc/kafka/docker/healthcheck
 COPY docker/defaults.properties /etc/kafka/docker/defaults.properties
@@ -82,12 +85,23 @@ LABEL org.opencontainers.image.title="odradek" \
 # /var/lib/kafka/remote is the mount point for a file:// object store; a named volume inherits its owner.
 RUN useradd --uid 1000 --create-home --shell /bin/bash appuser \
     && install -d -o appuser -g root -m 775 \
-        /etc/kafka/secrets /var/lib/kafka/data /var/lib/kafka/remote /mnt/shared/config /opt/kafka /etc/confluent/docker \
-        /bitnami/kafka /bitnami/kafka/data
+        /etc/kafka /etc/kafka/secrets /var/lib/kafka /var/lib/kafka/data /var/lib/kafka/remote /var/log/kafka \
+        /mnt/shared/config /opt/kafka /etc/confluent/docker \
+        /bitnami/kafka /bitnami/kafka/data /opt/bitnami/kafka/config /opt/bitnami/scripts/kafka
 COPY --from=build /opt/odradek /opt/odradek
 COPY --from=build --chown=1000:0 /opt/kafka /opt/kafka
 COPY --from=build --chown=1000:0 /etc/kafka/docker /etc/kafka/docker
 COPY --from=build --chown=1000:0 /etc/confluent /etc/confluent
+# The paths of Apache's, Confluent's and Bitnami's images. Commands for Confluent's also expect /bin/sh to be Bash.
+RUN ln -s /opt/kafka/bin/* /opt/odradek/bin/odradek /usr/bin/ \
+    && ln -s cub /usr/bin/ub \
+    && ln -sf bash /usr/bin/sh \
+    && for tool in netstat ps wget; do ln -s busybox /usr/bin/$tool; done \
+    && ln -s /usr/bin/env /__cacert_entrypoint.sh \
+    && ln -s /opt/kafka/bin /opt/bitnami/kafka/bin \
+    && for directory in "" /opt/bitnami/scripts/kafka; do \
+        ln -s /usr/bin/env $directory/entrypoint.sh && ln -s /etc/kafka/docker/run $directory/run.sh; done \
+    && ln -s /usr/bin/true /opt/bitnami/scripts/kafka/setup.sh
 ENV PATH=/opt/odradek/bin:/opt/kafka/bin:/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin \
     LANG=C.UTF-8
 USER appuser

@@ -18,11 +18,7 @@ from functools import partial
 
 from odradek.broker.api.admin.authorization import authorize
 from odradek.broker.api.errors import to_error_code
-from odradek.broker.api.metadata import (
-    AUTHORIZED_OPERATIONS_OMITTED,
-    CONTROLLER_ENDPOINT_TYPE,
-    build_endpoint_type_error,
-)
+from odradek.broker.api.metadata import AUTHORIZED_OPERATIONS_OMITTED, build_endpoint_type_error
 from odradek.broker.api.routes import build_handler_table
 from odradek.broker.api.versions import ApiVersionsApi
 from odradek.broker.metadata.errors import MetadataError
@@ -31,6 +27,7 @@ from odradek.broker.network.route import RequestContext, Route
 from odradek.broker.security.acl import CLUSTER_ACTION, CLUSTER_ALTER
 from odradek.protocol.api_keys import ApiKey
 from odradek.protocol.messages.describe_cluster import (
+    CONTROLLER_ENDPOINT_TYPE,
     DescribeClusterBroker,
     DescribeClusterRequest,
     DescribeClusterResponse,

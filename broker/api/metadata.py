@@ -46,6 +46,8 @@ from odradek.protocol.codec.lazy import ConstantArray, lazy_map
 from odradek.protocol.codec.serde import encode_incrementally
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.messages.describe_cluster import (
+    BROKER_ENDPOINT_TYPE,
+    CONTROLLER_ENDPOINT_TYPE,
     DescribeClusterBroker,
     DescribeClusterRequest,
     DescribeClusterResponse,
@@ -90,8 +92,6 @@ One response is cached per combination of API version, listener and request flag
 host are part of the combination.
 """
 
-BROKER_ENDPOINT_TYPE = 1
-CONTROLLER_ENDPOINT_TYPE = 2
 _ENDPOINT_TYPE_NAMES = {BROKER_ENDPOINT_TYPE: "BROKER", CONTROLLER_ENDPOINT_TYPE: "CONTROLLER"}
 FIRST_VERSION_WITH_ENDPOINT_TYPES = 1
 

@@ -65,12 +65,18 @@ def parse_client_config(properties: Mapping[str, str], defaults: ClientConfig | 
 
 
 def parse_bootstrap_servers(text: str) -> list[tuple[str, int]]:
-    """Parse `host:port,host:port`. IPv6 addresses need brackets, and the port defaults to 9092."""
+    """Parse `host:port,host:port`. IPv6 addresses need brackets, and the port defaults to 9092.
+
+    As in Kafka's clients, a prefix such as `PLAINTEXT://` is ignored, and `:9092` means localhost.
+    """
     addresses = []
     for part in filter(None, (part.strip() for part in text.split(","))):
-        host, colon, port = part.rpartition(":")
+        address = part.rpartition("://")[2]
+        host, colon, port = address.rpartition(":")
         if not colon or port.endswith("]"):
-            host, port = part, str(DEFAULT_PORT)
+            host, port = address, str(DEFAULT_PORT)
+        elif not host:
+            host = "localhost"
         host = host.removeprefix("[").removesuffix("]")
         if not host or not port.isdecimal() or not 0 < int(port) < 1 << 16:
             raise ClientError(f"Invalid bootstrap server {part[:80]!r}: expected host:port")

@@ -52,6 +52,7 @@ def format_startup_error(failure: BaseException) -> str:
     cause: BaseException | None = failure
     while cause is not None:
         if isinstance(cause, PermissionError):
-            return f"{text}; this process runs as user {os.geteuid()}, group {os.getegid()}"
+            remedy = ": give that user access, or run as the owner (`user:` in Compose)" if cause.filename else ""
+            return f"{text}; this process runs as user {os.geteuid()}, group {os.getegid()}{remedy}"
         cause = cause.__cause__
     return text

@@ -10,6 +10,9 @@ from odradek.protocol.api_keys import ApiKey
 from odradek.protocol.codec.primitives import BOOL, INT8, INT16, INT32, STRING, array
 from odradek.protocol.codec.schema import field, message
 
+BROKER_ENDPOINT_TYPE = 1
+CONTROLLER_ENDPOINT_TYPE = 2
+
 
 @message
 class DescribeClusterRequest:

@@ -326,6 +326,16 @@ def test_features_output_matches_java_tool(pair: BrokerPair, tool_host: ToolHost
     assert cli.run("features", *arguments.split(), bootstrap=pair.ours.bootstrap) == java
 
 
+def test_quorum_status_matches_java_tool(pair: BrokerPair, tool_host: ToolHost) -> None:
+    """Both tools also accept a listener's URL as the address."""
+    for broker in pair.brokers:
+        bootstrap = f"PLAINTEXT://{broker.bootstrap}"
+        ours = cli.run("metadata-quorum", "describe", "--status", bootstrap=bootstrap).splitlines()
+        java = KafkaTools(tool_host, bootstrap).run("kafka-metadata-quorum", "describe", "--status").splitlines()
+        assert ours[:3] == java[:3]
+        assert {line.split()[0] for line in ours} <= {line.split()[0] for line in java}
+
+
 def test_api_versions_output_matches_java_tool(pair: BrokerPair, tool_host: ToolHost) -> None:
     for broker in pair.brokers:
         ours = cli.run("api-versions", bootstrap=broker.bootstrap).splitlines()

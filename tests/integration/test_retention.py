@@ -103,8 +103,10 @@ def test_retention_with_old_and_missing_timestamps(broker: BrokerProcess, client
     message = eventually(lambda: consumer.poll(0.1), what="the new record")
     assert (message.error(), message.offset()) == (None, new_offset)
     consumer.close()
-    [log] = partition_dir(broker, past).glob("*.log")
-    assert int(log.stem) > 0
+    eventually(
+        lambda: [int(log.stem) for log in partition_dir(broker, past).glob("*.log")] == [new_offset],
+        what="the files of the deleted segments to be removed",
+    )
 
 
 def test_delete_records(broker: BrokerProcess, client: RawClient, make_name) -> None:

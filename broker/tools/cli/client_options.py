@@ -18,7 +18,7 @@ from contextlib import contextmanager
 
 from odradek.broker.client.client import ClusterClient
 from odradek.broker.client.config import ClientConfig, parse_client_config
-from odradek.broker.client.errors import ClientError
+from odradek.broker.client.errors import BrokerConnectionError, ClientError
 from odradek.broker.tools.cli.errors import CommandError
 from odradek.broker.tools.cli.options import CommandParser
 from odradek.config.errors import InvalidConfig
@@ -26,6 +26,8 @@ from odradek.config.providers import resolve_variables
 from odradek.config.sources import SourcedValue, read_properties
 
 DEFAULT_BOOTSTRAP_SERVER = "127.0.0.1:9092"
+WAIT_VARIABLE = "ODRADEK_WAIT_FOR_BROKER"
+"""If this environment variable is 1, commands retry their first connection instead of failing immediately."""
 SECURITY_PREFIXES = ("security.", "ssl.", "sasl.")
 CLIENT_SECURITY_KEYS = ("security.protocol", "sasl.mechanism", "sasl.oauthbearer.header.urlencode")
 """The security properties of Kafka's clients that are not also broker configs."""
@@ -84,9 +86,27 @@ def open_client(
 
             config = with_security(config, properties)
         with ClusterClient(options.bootstrap_server, config) as client:
+            if os.environ.get(WAIT_VARIABLE) == "1":
+                _wait_for_broker(client)
             yield client
     except ClientError as error:
         raise CommandError(error.message) from error
+
+
+def _wait_for_broker(client: ClusterClient) -> None:
+    """Connect to a bootstrap server, retrying for `default.api.timeout.ms`."""
+    backoff, last_message = client.new_backoff(), ""
+    while True:
+        try:
+            client.connection()
+            return
+        except BrokerConnectionError as error:
+            if not backoff.can_retry():
+                raise
+            if error.message != last_message:
+                print(f"odradek: warning: {error.message}; retrying", file=sys.stderr)
+            last_message = error.message
+        backoff.sleep()
 
 
 def load_client_properties(path: str | None, overrides: Mapping[str, str] | None = None) -> dict[str, str]:

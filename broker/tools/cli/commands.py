@@ -56,6 +56,7 @@ HELP_SECTIONS: tuple[tuple[str, tuple[Command, ...]], ...] = (
             Command("log-dirs", "describe and forecast disk usage", "kafka-log-dirs.sh"),
             Command("api-versions", "list supported API versions", "kafka-broker-api-versions.sh"),
             Command("features", "describe, upgrade and downgrade feature levels", "kafka-features.sh"),
+            Command("metadata-quorum", "print the state of the metadata log", "kafka-metadata-quorum.sh"),
             Command("cluster", "describe, import or export a cluster", "kafka-cluster.sh"),
         ),
     ),

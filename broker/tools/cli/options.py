@@ -51,6 +51,8 @@ class CommandParser(argparse.ArgumentParser):
 
     def error(self, message: str) -> NoReturn:
         """Raise CommandError instead of printing the usage and exiting."""
+        if "--zookeeper" in message:
+            message = "--zookeeper is not supported, as in Kafka 4; use --bootstrap-server with the broker's address"
         raise CommandError(f"{message} (see `{self.prog} --help`)", status=self._usage_error_status)
 
 

@@ -1,7 +1,8 @@
 """Generates kafka-*.sh wrapper scripts that call the equivalent `odradek` commands.
 
 Run this module with `python -m` and the target directory as its argument. Each script gets two names, for example
-`kafka-topics.sh` as in Apache Kafka and `kafka-topics` as in vendor packages.
+`kafka-topics.sh` as in Apache Kafka and `kafka-topics` as in vendor packages. Like Kafka's scripts, they wait for a
+broker that is still starting, which init containers rely on.
 """
 
 from __future__ import annotations
@@ -10,6 +11,7 @@ import sys
 from collections.abc import Iterable
 from pathlib import Path
 
+from odradek.broker.tools.cli.client_options import WAIT_VARIABLE
 from odradek.broker.tools.cli.commands import COMMANDS, Command
 
 EXECUTABLE_MODE = 0o755
@@ -22,7 +24,7 @@ def write_scripts(directory: Path, commands: Iterable[Command], program: Path) -
         if not command.script:
             continue
         script = directory / command.script
-        script.write_text(f'#!/bin/sh\nexec {program} {command.name} "$@"\n', encoding="utf-8")
+        script.write_text(f'#!/bin/sh\n{WAIT_VARIABLE}=1 exec {program} {command.name} "$@"\n', encoding="utf-8")
         script.chmod(EXECUTABLE_MODE)
         script.with_suffix("").symlink_to(script.name)
 

@@ -238,6 +238,55 @@ def test_kafka_scripts_are_installed_and_work(make_container: ContainerFactory, 
     assert len(container.run("kafka-storage", "random-uuid").strip()) == 22
 
 
+def test_health_checks_of_other_images_pass_only_while_the_broker_runs(
+    make_container: ContainerFactory, config: ContainerConfig
+) -> None:
+    options = "--command-config /tmp/client.properties"
+    checks = [
+        f"nc -z localhost {config.port}",
+        f"echo > /dev/tcp/127.0.0.1/{config.port}",
+        f"netstat -ltn | grep -q ':{config.port} '",
+        f"wget -q -O /dev/null http://127.0.0.1:{config.http_port}/readyz",
+        f"/usr/bin/kafka-topics --bootstrap-server :{config.port} --list {options}",
+        f"/opt/bitnami/kafka/bin/kafka-broker-api-versions.sh --bootstrap-server {config.bootstrap} {options}",
+        f"kafka-metadata-quorum.sh --bootstrap-controller :{config.controller_port} {options} describe --status",
+        f"cub kafka-ready -b {config.bootstrap} 1 0",
+        f"ub kafka-ready 1 0 -b {config.bootstrap} -c /tmp/client.properties",
+        f"cub sr-ready localhost {config.http_port} 0",
+    ]
+    container = make_container()
+    container.run("sh", "-c", "echo default.api.timeout.ms=0 > /tmp/client.properties")
+
+    def find_passing(*commands: str) -> list[str]:
+        script = 'for check; do if sh -c "$check" >&2; then echo "$check"; fi; done'
+        return container.run("sh", "-lc", script, "sh", *commands).splitlines()
+
+    assert find_passing(*checks) == []
+    container.start("/entrypoint.sh", "/run.sh", environment=config.variables)
+    container.wait_ready()
+    assert find_passing(*checks, f"cub kafka-ready -b {config.bootstrap} 2 0") == checks
+
+
+def test_init_container_waits_for_the_broker(make_container: ContainerFactory, config: ContainerConfig) -> None:
+    init = make_container()
+    init.start("kafka-topics.sh", "--bootstrap-server", config.bootstrap, "--create", "--topic", "t")
+    eventually(lambda: config.bootstrap in init.log_text(), timeout_s=30, what="the first attempt to fail")
+    make_container().start(environment=config.variables)
+    assert init.wait(timeout_s=90) == 0, init.log_text()
+    with RawClient(("127.0.0.1", config.port)) as client:
+        client.wait_for_topic("t", 1)
+
+
+def test_bitnami_init_scripts_stop_startup(
+    make_container: ContainerFactory, config: ContainerConfig, tmp_path: Path
+) -> None:
+    scripts, container = make_owned_dir(tmp_path / "scripts"), make_container()
+    (scripts / "acls.sh").touch()
+    container.start(environment=config.variables, volumes={scripts: "/docker-entrypoint-initdb.d"})
+    assert container.wait() != 0
+    assert "/docker-entrypoint-initdb.d/acls.sh" in container.log_text()
+
+
 def test_segments_are_copied_to_the_remote_volume_and_to_s3(
     make_container: ContainerFactory, s3_location: S3Location, tmp_path: Path
 ) -> None:
@@ -333,4 +382,4 @@ def test_unwritable_volume_error_names_path_and_user(
     assert container.wait() != 0
     line = next(line for line in container.log_text().splitlines() if line.startswith("odradek:"))
     assert "cannot use log directory /var/lib/kafka/data: Permission denied" in line
-    assert "runs as user 1000" in line
+    assert "runs as user 1000" in line and "`user:`" in line

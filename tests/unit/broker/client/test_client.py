@@ -326,7 +326,8 @@ def test_unknown_broker_error_lists_available_brokers():
 
 def test_parse_bootstrap_servers():
     assert parse_bootstrap_servers(" a:1, b ,[::1]:3,[::1]") == [("a", 1), ("b", 9092), ("::1", 3), ("::1", 9092)]
-    for text in ("", ",", "a:b", "a:0", "a:65536", ":9092"):
+    assert parse_bootstrap_servers("PLAINTEXT://a:1,:2") == [("a", 1), ("localhost", 2)]
+    for text in ("", ",", "a:b", "a:0", "a:65536", ":", "SSL://"):
         with pytest.raises(ClientError, match="bootstrap server"):
             parse_bootstrap_servers(text)
 
