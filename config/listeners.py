@@ -3,8 +3,8 @@
 A listener has the form NAME://host:port. Names are case-insensitive and must be unique. Ports must be unique, except
 for port 0 and a port shared by one IPv4 and one IPv6 address.
 
-Wildcard hosts (0.0.0.0, :: or empty) are rejected in advertised.listeners. A wildcard listener with no advertised
-address uses the local host name, provided that it resolves.
+In advertised.listeners, 0.0.0.0 and :: are rejected, and an empty host means the local host name.
+A wildcard listener with no advertised address uses the local host name, provided that it resolves.
 
 Listeners in controller.listener.names belong to the in-process controller and are not advertised to clients or brokers.
 They default to PLAINTEXT if no protocol map is set. A listener with an unsupported security protocol is rejected; it
@@ -177,19 +177,19 @@ def _resolve_advertised_address(
     """Return the advertised host and port. Port 0 is returned as is; the server replaces it after binding."""
     configured = advertised.get(endpoint.name)
     if configured is not None:
-        if configured.host in WILDCARD_HOSTS:
+        if configured.host and configured.host in WILDCARD_HOSTS:
             raise invalid_value(
                 "advertised.listeners",
                 f"{configured.name}://{configured.host}:{configured.port}",
                 "clients cannot connect to a wildcard address; specify a host name or an address they can reach",
             )
-        return configured.host, configured.port
+        endpoint = configured
     if endpoint.host not in WILDCARD_HOSTS:
         return endpoint.host, endpoint.port
     host_name = get_host_name()
     if host_name is None:
         raise invalid_value(
-            "listeners",
+            "listeners" if configured is None else "advertised.listeners",
             f"{endpoint.name}://{endpoint.host}:{endpoint.port}",
             "this machine's host name does not resolve; set advertised.listeners to an address clients can reach",
         )

@@ -36,6 +36,7 @@ _DEFAULT_SUPERSEDED_BY = {"log.dirs": "log.dir", "advertised.listeners": "listen
 _PLUGIN_PREFIXES = ("config.providers.", "rlmm.config.", "rsm.config.")
 """Prefixes of plugin configs, which are not reported as unknown keys."""
 
+_CLUSTER_HINT = "several brokers form a cluster only with odradek.cluster.postgres.url"
 _PLAUSIBLE_KEY = re.compile(r"[a-z0-9_-]+|.*\..*", re.DOTALL)
 """Any other unknown key is probably part of a multi-line secret, such as a PEM key, so it is never displayed."""
 
@@ -113,6 +114,8 @@ def validate_static_config(
             _check_value(name, config_key, value)
         elif name in REMOVED_KEYS:
             warnings.append(f"{name} was removed and is ignored; {REMOVED_KEYS[name]} replaces it ({value.origin})")
+        elif name == "zookeeper.connect":
+            warnings.append(f"{name} is ignored, because ZooKeeper is not used; {_CLUSTER_HINT} ({value.origin})")
         elif not _PLAUSIBLE_KEY.fullmatch(name):
             warnings.append(f"Ignoring a line without a key; the previous one may lack a backslash ({value.origin})")
             del resolved[name]
@@ -252,7 +255,7 @@ def _check_roles(resolver: ConfigResolver) -> None:
         )
     voters, node_id = resolver.get("controller.quorum.voters"), resolver.get("node.id")
     if any(not re.match(f"0*{node_id}@", voter) for voter in voters):
-        reason = f"only single-node clusters are supported, so node.id {node_id} must be the only voter"
+        reason = f"node.id {node_id} must be the only voter; {_CLUSTER_HINT}"
         raise invalid_value("controller.quorum.voters", ",".join(voters), reason)
 
 

@@ -47,7 +47,14 @@ def test_wildcard_is_rejected_if_host_name_does_not_resolve():
         make_network_config(host_name=None, listeners="PLAINTEXT://0.0.0.0:9092")
 
 
-@pytest.mark.parametrize("host", ["0.0.0.0", "", "[::]"])
+def test_empty_advertised_host_means_the_host_name():
+    [listener] = make_network_config(
+        listeners="PLAINTEXT://10.0.0.1:1", advertised_listeners="PLAINTEXT://:2"
+    ).listeners
+    assert (listener.advertised_host, listener.advertised_port) == ("host.example", 2)
+
+
+@pytest.mark.parametrize("host", ["0.0.0.0", "[::]"])
 def test_wildcard_is_never_advertised(host):
     message = validation_error(listeners="PLAINTEXT://0.0.0.0:9092", advertised_listeners=f"PLAINTEXT://{host}:9092")
     assert "advertised.listeners" in message and "wildcard" in message

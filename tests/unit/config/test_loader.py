@@ -226,7 +226,7 @@ def test_advertised_listeners_alone_binds_all_interfaces():
 
 @pytest.mark.parametrize("voters", ["1@kafka-1:9093,2@kafka-2:9093", "11@controller:9093"])
 def test_other_quorum_voters_are_rejected(voters):
-    with pytest.raises(InvalidConfig, match="single-node"):
+    with pytest.raises(InvalidConfig, match="only voter"):
         load_config(None, {"KAFKA_CONTROLLER_QUORUM_VOTERS": voters}, [])
     assert load_config(None, {"KAFKA_CONTROLLER_QUORUM_VOTERS": "1@kafka-1:9093"}, []).warnings == ()
 
