@@ -20,6 +20,7 @@ PREVIOUS_KAFKA_VERSION := 4.3.1
 PREVIOUS_CLASSPATH := build/jvm-classpath-previous.txt
 REGISTRY_CLASSPATH := build/jvm-classpath-registry.txt
 FLINK_CLASSPATH := build/jvm-classpath-flink.txt
+ZOOKEEPER_CLASSPATH := build/jvm-classpath-zookeeper.txt
 JVM_CLASSES := build/jvm-classes.jsa
 SEAWEEDFS_VERSION := 4.18
 SEAWEEDFS_STAMP := build/seaweedfs/.installed-$(SEAWEEDFS_VERSION)
@@ -291,7 +292,8 @@ coverage: dev
 $(CLASSPATH): tests/support/jvm/pom.xml
 $(REGISTRY_CLASSPATH): tests/support/jvm/registry/pom.xml
 $(FLINK_CLASSPATH): tests/support/jvm/flink/pom.xml
-$(CLASSPATH) $(REGISTRY_CLASSPATH) $(FLINK_CLASSPATH):
+$(ZOOKEEPER_CLASSPATH): tests/support/jvm/zookeeper/pom.xml
+$(CLASSPATH) $(REGISTRY_CLASSPATH) $(FLINK_CLASSPATH) $(ZOOKEEPER_CLASSPATH):
 	@mkdir -p $(@D)
 	@mvn --batch-mode --quiet --file $< dependency:build-classpath -Dmdep.outputFile=$(CURDIR)/$@
 
@@ -312,7 +314,7 @@ compare-kafka: $(if $(KAFKA),build/kafka-$(KAFKA)-classpath.txt,$(CLASSPATH)) de
 $(JVM_CLASSES): $(CLASSPATH) $(DEV_STAMP)
 	@$(BIN)/python -m tests.support.services.java_archive >/dev/null 2>&1 || true
 
-jvm: $(CLASSPATH) $(PREVIOUS_CLASSPATH) $(REGISTRY_CLASSPATH) $(FLINK_CLASSPATH) $(JVM_CLASSES)
+jvm: $(CLASSPATH) $(PREVIOUS_CLASSPATH) $(REGISTRY_CLASSPATH) $(FLINK_CLASSPATH) $(ZOOKEEPER_CLASSPATH) $(JVM_CLASSES)
 
 $(SEAWEEDFS_STAMP): CONDA_PACKAGES = seaweedfs=$(SEAWEEDFS_VERSION)
 $(HELM_STAMP): CONDA_PACKAGES = kubernetes-helm=$(HELM_VERSION)

@@ -15,8 +15,11 @@ from odradek.config.validation import VALUE_MAX_BYTES
 
 ALLOWED_URLS_KEY = "odradek.mirror.allowed.urls"
 MAX_KEYS = 200
-MAX_TOTAL_BYTES = 256 * 1024
+MAX_TOTAL_BYTES = 1024 * 1024
+"""Several times the size of the public certificate authorities as PEM text."""
 
+_TRUSTSTORE_KEY = "ssl.truststore.certificates"
+_TRUSTSTORE_PART = f"{_TRUSTSTORE_KEY}.part."
 _KEY_NAME = re.compile(r"[a-z][\w.-]{0,248}", re.ASCII)
 _VISIBLE_CLIENT_KEYS = (
     "bootstrap.servers",
@@ -149,6 +152,22 @@ def parse_mirror_config(configs: Mapping[str, str]) -> MirrorConfig:
     return config
 
 
+def split_truststore(configs: Mapping[str, str | None]) -> dict[str, str | None]:
+    """Continue a long truststore in further settings, because requests and metadata records limit each value."""
+    text, result = configs.get(_TRUSTSTORE_KEY) or "", dict(configs)
+    for index, start in enumerate(range(0, len(text), VALUE_MAX_BYTES)):
+        result[f"{_TRUSTSTORE_PART}{index:03}" if index else _TRUSTSTORE_KEY] = text[start : start + VALUE_MAX_BYTES]
+    return result
+
+
+def join_truststore(configs: Mapping[str, str]) -> dict[str, str]:
+    """Reverse `split_truststore`."""
+    result = dict(configs)
+    for name in sorted(name for name in configs if name.startswith(_TRUSTSTORE_PART)):
+        result[_TRUSTSTORE_KEY] = result.get(_TRUSTSTORE_KEY, "") + result.pop(name)
+    return result
+
+
 def check_no_file_references(names: Iterable[str]) -> None:
     """Raise InvalidConfig for a property or JAAS option that would let a mirror's creator read the broker's files."""
     for name in names:
@@ -162,7 +181,8 @@ def check_no_file_references(names: Iterable[str]) -> None:
 def redact_mirror_configs(configs: Mapping[str, str]) -> dict[str, str | None]:
     """Replace each value with None, unless its key is known not to hold a secret."""
     return {
-        name: value if name in MIRROR_KEYS or name in _VISIBLE_CLIENT_KEYS else None for name, value in configs.items()
+        name: value if name in MIRROR_KEYS or name in _VISIBLE_CLIENT_KEYS else None
+        for name, value in join_truststore(configs).items()
     }
 
 

@@ -212,6 +212,17 @@ class DiskBudgetManager:
         used_bytes += deleted_bytes
         return DirUsage(partitions, used_bytes, deleted_bytes, compaction_bytes, max_bytes, config, free_bytes)
 
+    async def measure_free_bytes(self) -> int:
+        """Return how much the online directories can take before they are full or delete records early."""
+        total_bytes = 0
+        for log_dir in self._logs.dirs:
+            with suppress(StorageFailure):
+                if log_dir.is_online:
+                    usage = await self.measure(log_dir)
+                    limit_bytes = usage.max_bytes if log_dir.disk.budget is None else -usage.excess_bytes
+                    total_bytes += max(0, min(usage.volume_free_bytes, limit_bytes))
+        return total_bytes
+
     def _resolve_budget(self, space: DiskSpace, max_bytes: int | None) -> int:
         config = self._config
         limits = [config.max_bytes, space.total_bytes * config.max_percent // 100] if max_bytes is None else [max_bytes]

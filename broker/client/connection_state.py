@@ -108,7 +108,7 @@ class ConnectionState:
         correlation_id = self._last_correlation_id = self._last_correlation_id % MAX_CORRELATION_ID + 1
         try:
             frame = encode_request(message, version, correlation_id, self._config.client_id, bytes(SIZE_PREFIX_BYTES))
-        except struct.error as error:
+        except (struct.error, ValueError) as error:
             raise ClientError(f"value out of range in {message.API_KEY.name}: {error}") from error
         pack_size_into(frame, 0, len(frame) - SIZE_PREFIX_BYTES)
         return frame, InFlightRequest(message.API_KEY, version, correlation_id)

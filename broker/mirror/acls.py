@@ -12,7 +12,7 @@ from __future__ import annotations
 import hashlib
 import json
 from bisect import bisect_left
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from functools import partial
 from typing import NamedTuple
 
@@ -55,13 +55,8 @@ async def sync_acls(
     topics = {name async for name in sliced(list(topic_names)) if _is_copying(controller.image, mirror_name, name)}
     if not topics:
         return
-    acls = await _describe_acls(source)
-    names: dict[int, list[str]] = {ResourceType.TOPIC: sorted(topics)}
-    if config.groups_include != ALL_GROUPS:
-        names[ResourceType.GROUP] = await _list_group_names(source, config, acls)
-    image = controller.image
     try:
-        wanted = await _expand(acls, names, image)
+        wanted, image = await read_acls(source, config, topics, controller.image), controller.image
         missing, changes = dict(wanted), []
         async for acl_id, acl in sliced(image.access.acls.items()):
             missing.pop(acl, None)
@@ -98,7 +93,8 @@ async def _describe_acls(source: SourceCluster) -> list[Acl]:
     )
     response = await source.request(None, request)
     if response.error_code:
-        raise ClientError(f"Cannot read the source's ACLs: {format_error_code(response.error_code)}")
+        reason = format_error_code(response.error_code)
+        raise ClientError(f"Reading the source's ACLs needs an authorizer there, and Describe on its cluster: {reason}")
     acls, time_slice = [], TimeSlice()
     async for resource in sliced(response.resources, time_slice):
         if resource.resource_type in (ResourceType.TOPIC, ResourceType.GROUP):
@@ -110,10 +106,10 @@ async def _describe_acls(source: SourceCluster) -> list[Acl]:
 
 async def _list_group_names(source: SourceCluster, config: MirrorConfig, acls: list[Acl]) -> list[str]:
     """Return the included groups that exist or have a literal ACL, in order."""
-    listing = await list_groups(source, config)
-    if listing.errors:
-        raise ClientError(listing.errors[0])
-    names = set(listing.groups)
+    groups, errors = await list_groups(source, config)
+    if errors:
+        raise ClientError(errors[0])
+    names = set(groups)
     async for acl in sliced(acls):
         is_literal_group = acl.resource_type == ResourceType.GROUP and acl.pattern_type == PatternType.LITERAL
         if is_literal_group and config.includes_group(acl.resource_name):
@@ -121,8 +117,14 @@ async def _list_group_names(source: SourceCluster, config: MirrorConfig, acls: l
     return sorted(names - {WILDCARD, ""})  # valid group ids that a literal ACL cannot refer to
 
 
-async def _expand(acls: list[Acl], names: Mapping[int, list[str]], image: MetadataImage) -> dict[Acl, None]:
-    """Return the copies, given sorted resource names by type. A type that is not in `names` is copied unchanged."""
+async def read_acls(
+    source: SourceCluster, config: MirrorConfig, topics: Iterable[str], image: MetadataImage
+) -> dict[Acl, None]:
+    """Return the copies that should exist. Raises ClientError, or MetadataError if one is invalid here."""
+    acls = await _describe_acls(source)
+    names: dict[int, list[str]] = {ResourceType.TOPIC: sorted(topics)}  # ACLs of other types are copied unchanged
+    if config.groups_include != ALL_GROUPS:
+        names[ResourceType.GROUP] = await _list_group_names(source, config, acls)
     copies: dict[Acl, None] = {}
     size, time_slice = 0, TimeSlice()
     async for acl in sliced(acls, time_slice):

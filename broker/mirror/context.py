@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -27,6 +27,7 @@ class MirrorContext(NamedTuple):
     Attributes:
         get_resolver: Returns the config that topics currently inherit.
         create_source: Takes the configs of a mirror, and the source's cluster id unless it is still unknown.
+        measure_free_space: Returns the `free_bytes` and `has_disk_budget` of AlterMirrorResponse.
     """
 
     node_id: int
@@ -39,6 +40,7 @@ class MirrorContext(NamedTuple):
     rng: Rng
     get_resolver: Callable[[], ConfigResolver]
     create_source: Callable[[Mapping[str, str], str | None], SourceCluster]
+    measure_free_space: Callable[[], Awaitable[tuple[int, bool]]]
     remote_reader: RemoteLogReader | None = None
 
 

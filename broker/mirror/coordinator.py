@@ -27,7 +27,8 @@ from odradek.broker.runtime.timeouts import loop_time_s, timeout
 from odradek.config.validation import is_scheduled
 from odradek.protocol.errors import KafkaError
 from odradek.protocol.messages.describe_mirrors import MirrorPartitionStatus
-from odradek.protocol.messages.list_offsets import LATEST
+from odradek.protocol.messages.fetch import DEBUGGING_REPLICA_ID
+from odradek.protocol.messages.list_offsets import CONSUMER_REPLICA_ID, LATEST
 from odradek.protocol.messages.metadata import MetadataResponseTopic
 from odradek.protocol.messages.run_mirror_step import MirrorStep, MirrorStepTopic, RunMirrorStepRequest
 from odradek.storage.env.log_rate_limiter import LogRateLimiter
@@ -110,7 +111,8 @@ class MirrorCoordinator:
         await synchronizer.run(findings)
         if mirroring := mirror.list_topics(MirrorState.MIRRORING):
             statuses = await self._run_partition_step(MirrorStep.DESCRIBE_PARTITIONS, (), findings)
-            await self._run_group_step(MirrorStep.SYNC_GROUPS, mirroring, statuses, findings)
+            if await self._run_group_step(MirrorStep.SYNC_GROUPS, mirroring, statuses, findings) is not None:
+                mirror.groups_synced_s = started_s
         if mirror.config.copies_acls:
             await sync_acls(mirror.source, mirror.config, list(mirror.topics), context.controller, definition.name)
         draining, is_whole = mirror.list_topics(MirrorState.DRAINING), definition.state is MirrorState.DRAINING
@@ -177,9 +179,9 @@ class MirrorCoordinator:
         """Return the source's end offsets, which include pending scheduled records."""
         image, source = self._context.controller.image, self._mirror.source
         end_offsets: dict[TopicPartition, int] = {}
-        for scheduled in (False, True):
+        for scheduled, replica_id in ((False, CONSUMER_REPLICA_ID), (True, DEBUGGING_REPLICA_ID)):
             selected = [topic for topic in topics if is_scheduled(image.topic_config(topic.name or "")) == scheduled]
-            end_offsets |= await source.list_offsets(selected, LATEST, includes_pending=scheduled)
+            end_offsets |= await source.list_offsets(selected, LATEST, replica_id=replica_id)
         return end_offsets
 
     # --- without the source ---

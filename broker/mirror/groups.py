@@ -12,7 +12,7 @@ import asyncio
 from collections.abc import Mapping, Sequence
 from functools import partial
 from itertools import groupby
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 from weakref import WeakKeyDictionary
 
 from odradek.broker.client.errors import ClientError, format_error_code
@@ -23,14 +23,17 @@ from odradek.broker.coordinator.group.records import CommittedOffset, OffsetKey,
 from odradek.broker.coordinator.group.shard import GroupCoordinatorShard
 from odradek.broker.coordinator.runtime.interfaces import CoordinatorRecord, CoordinatorResult
 from odradek.broker.metadata.controller.base import Controller
+from odradek.broker.mirror.log import MirrorLogs
 from odradek.broker.mirror.model import Gap, MirrorState, MirrorTopic, find_mirror_topic
 from odradek.broker.mirror.records import plan_incidents
-from odradek.broker.mirror.source import SourceCluster, for_each_broker, split, to_printable
+from odradek.broker.mirror.source import SourceCluster, split, to_printable
 from odradek.broker.mirror.source_groups import (
+    GROUPS_PER_REQUEST,
     Position,
     SourceGroup,
     fetch_offsets,
     find_groups,
+    for_each_batch,
     list_groups,
 )
 from odradek.broker.partition.errors import PartitionError
@@ -42,10 +45,6 @@ from odradek.protocol.errors import ErrorCode
 from odradek.protocol.messages.run_mirror_step import RunMirrorStepResponse
 from odradek.storage.types import TopicPartition
 
-if TYPE_CHECKING:
-    from odradek.broker.mirror.log import MirrorLogs
-
-GROUPS_PER_REQUEST = 100
 OFFSETS_PER_WRITE = 500
 MAX_REPORTED = 20
 """Limits the changed groups, the errors and the notes of a response."""
@@ -276,8 +275,6 @@ class _OffsetCopier:
     async def copy(self, config: MirrorConfig) -> None:
         step = self._step
         self._groups, errors = await list_groups(self._source, config)
-        for message in errors:
-            step.fail_all(message)
         # A listing misses a group whose coordinator is moving, so only its coordinator can confirm a deletion.
         unlisted = [
             each async for each in sliced(step.copies) if each not in self._groups and config.includes_group(each)
@@ -287,33 +284,20 @@ class _OffsetCopier:
             for group_id in batch:
                 if group_id not in self._groups:
                     step.fail_group(group_id, "Its coordinator at the source is unavailable, or access is denied.")
-        by_coordinator: dict[int, list[str]] = {}
-        async for group_id, group in sliced(self._groups.items()):
-            if step.shard_for(group_id) not in step.shards:
-                continue
+        groups = {key: each async for key, each in sliced(self._groups.items()) if step.shard_for(key) in step.shards}
+        async for group_id, group in sliced(groups.items()):
             if group.is_share_group:
                 step.note(group_id, "is a share group, so its progress is not copied")
-            else:
-                by_coordinator.setdefault(group.coordinator_id, []).append(group_id)
+        for message in errors + await for_each_batch(groups, self._copy_batch):
+            step.fail_all(message)
 
-        async def copy_from(node_id: int) -> None:
-            try:
-                for batch in split(by_coordinator[node_id], GROUPS_PER_REQUEST):
-                    if changes := await self._find_changes(node_id, batch):
-                        await step.write(await self._verify_topics(node_id, changes))
-            except (ClientError, CoordinatorError) as error:
-                step.fail_all(f"Cannot copy group offsets from source broker {node_id}: {_describe(error)}")
-
-        await for_each_broker(list(by_coordinator), copy_from)
-
-    async def _find_changes(self, node_id: int, group_ids: Sequence[str]) -> list[_Change]:
+    async def _copy_batch(self, node_id: int, group_ids: Sequence[str]) -> None:
         step = self._step
-        fetch = partial(fetch_offsets, self._source, node_id, partitions=step.end_offsets)
+        fetch = partial(fetch_offsets, self._source, node_id, wanted=step.end_offsets)
         results = await fetch(group_ids, require_stable=True)
         # A busy transactional application may never be stable. It delays promotion, but a standby needs its offsets.
-        if unstable := [each for each in results if results[each].error_code == ErrorCode.UNSTABLE_OFFSET_COMMIT]:
+        if unstable := [each for each, (code, _) in results.items() if code == ErrorCode.UNSTABLE_OFFSET_COMMIT]:
             results |= await fetch(unstable, require_stable=False)
-            step.incomplete.update(map(step.shard_for, unstable))
             if any(topic.state is MirrorState.DRAINING for topic in step.topics.values()):
                 for group_id in unstable:
                     step.fail_group(group_id, "It has offsets in an open transaction at the source.")
@@ -333,7 +317,8 @@ class _OffsetCopier:
                     position = position._replace(offset=max_offset)
                 if position != _to_position(copies.get(tp)):
                     changes.append(_Change(group_id, tp, position))
-        return changes
+        if changes:
+            await step.write(await self._verify_topics(node_id, changes))
 
     async def _verify_topics(self, node_id: int, changes: list[_Change]) -> list[_Change]:
         """Drop the changes of topics that were deleted, recreated or hidden by an ACL, all of which removes offsets."""

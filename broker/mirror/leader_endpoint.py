@@ -4,13 +4,7 @@ from collections.abc import Awaitable, Callable, Iterable
 from typing import Any, NamedTuple
 
 from odradek.broker.client.async_connection import AsyncConnection
-from odradek.broker.client.errors import (
-    BrokerConnectionError,
-    ClientError,
-    UnsupportedApiError,
-    raise_for_error,
-    single_result,
-)
+from odradek.broker.client.errors import BrokerConnectionError, ClientError, raise_for_error, single_result
 from odradek.broker.client.requests import build_list_offsets, parse_list_offsets
 from odradek.broker.mirror.partition import MirrorPartition
 from odradek.broker.runtime.timeouts import timeout
@@ -25,8 +19,6 @@ from odradek.protocol.messages.fetch import (
 )
 
 REQUEST_TIMEOUT_S = 30.0
-MIN_FETCH_VERSION = 12
-"""The first version with diverging epochs."""
 
 
 class FetchRoute(NamedTuple):
@@ -49,8 +41,6 @@ class LeaderEndpoint:
         self._route = route
         self._replica_id = DEBUGGING_REPLICA_ID if route.includes_pending else -1
         self.fetch_version = connection.latest_usable_version(ApiKey.FETCH)
-        if self.fetch_version < MIN_FETCH_VERSION:
-            raise UnsupportedApiError(f"Source broker {route.leader_id} does not support Fetch v{MIN_FETCH_VERSION}.")
 
     async def fetch(
         self, request: FetchRequest, reserve: Callable[[int], Awaitable[None]] | None = None

@@ -8,7 +8,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from contextlib import closing
 from functools import partial
 
-from odradek.broker.client.errors import ClientError
+from odradek.broker.client.errors import BrokerConnectionError, ClientError
 from odradek.broker.coordinator.runtime.regex import compile_regex
 from odradek.broker.metadata.errors import InvalidConfiguration, InvalidRequest
 from odradek.broker.metadata.image import (
@@ -22,7 +22,7 @@ from odradek.broker.mirror.context import Findings, MirrorContext, limit_message
 from odradek.broker.mirror.coordinator import MirrorCoordinator
 from odradek.broker.mirror.mirror import Mirror
 from odradek.broker.mirror.model import MirrorDefinition, MirrorState, MirrorTopic, find_mirror, find_mirror_topic
-from odradek.broker.mirror.preflight import run_preflight
+from odradek.broker.mirror.preflight import Preflight
 from odradek.broker.mirror.records import (
     get_mirror,
     iter_topics,
@@ -55,6 +55,7 @@ logger = logging.getLogger(__name__)
 ALTER_TIMEOUT_S = 25.0
 """Below the default request timeout of clients."""
 _SETTING_PREFIX = "mirror."
+_SCOPE_KEYS = ("mirror.topics.include", "mirror.topics.exclude", "mirror.groups.include", "mirror.acls.enable")
 _TARGET_STATES: Mapping[int, MirrorState] = {
     MirrorOperation.PAUSE: MirrorState.PAUSED,
     MirrorOperation.RESUME: MirrorState.MIRRORING,
@@ -158,20 +159,24 @@ class MirrorManager:
 
     async def alter(self, request: AlterMirrorRequest, principal: str) -> AlterMirrorResponse:
         """Execute an operator's request, which the caller has authorised."""
-        response, findings = AlterMirrorResponse(), Findings()
+        response = AlterMirrorResponse()
         try:
             async with timeout(ALTER_TIMEOUT_S):
                 await self._context.controller.refresh()
                 if request.operation in (MirrorOperation.CREATE, MirrorOperation.ALTER):
-                    async with self._preflight_lock:
-                        response.topics = await self._define(request, principal, findings)
+                    await self._define(request, principal, response)
                 elif request.operation == MirrorOperation.RECOPY:
-                    response.topics = await self._recopy(request, findings)
+                    response.topics = await self._recopy(request, Findings(response.errors, response.warnings))
                 else:
                     response.topics = await self._change_state(request)
                     async for name in sliced(response.topics):
                         if (topic := find_mirror_topic(self._context.controller.image, name)) and topic.warning:
-                            findings.notes.append(f"Topic {name}: {topic.warning}")
+                            response.warnings.append(f"Topic {name}: {topic.warning}")
+                if request.operation == MirrorOperation.PROMOTE and request.validate_only:
+                    mirror = get_mirror(self._context.controller.image, request.name)
+                    if mirror.state is not MirrorState.STOPPED:
+                        mirror = mirror._replace(state=MirrorState.DRAINING)
+                        await self._check(mirror, response, None if request.topics is None else response.topics)
             if not request.validate_only:
                 operation = MirrorOperation(request.operation).name
                 logger.info("mirror changed mirror=%s operation=%s principal=%r", request.name, operation, principal)
@@ -179,14 +184,16 @@ class MirrorManager:
             response.error_code, response.error_message = error.error_code, to_printable(str(error))
         except (InvalidConfig, ClientError) as error:
             response.error_code, response.error_message = ErrorCode.INVALID_CONFIG, to_printable(str(error))
+            if isinstance(error, BrokerConnectionError):
+                response.errors.append("The brokers must reach the source. Check its address and security.protocol.")
         except TimeoutError:
             response.error_code = ErrorCode.REQUEST_TIMED_OUT
             response.error_message = "The source or the controller did not respond in time."
-        response.errors, response.warnings = limit_messages(findings.errors), limit_messages(findings.notes)
+        response.errors, response.warnings = limit_messages(response.errors), limit_messages(response.warnings)
         return response
 
-    async def _define(self, request: AlterMirrorRequest, principal: str, findings: Findings) -> list[str]:
-        context, controller = self._context, self._context.controller
+    async def _define(self, request: AlterMirrorRequest, principal: str, response: AlterMirrorResponse) -> None:
+        controller = self._context.controller
         if not is_valid_topic_name(request.name):
             raise InvalidRequest("A mirror name has 1 to 249 ASCII letters, digits, '.', '_' and '-'.")
         previous = get_mirror(controller.image, request.name) if request.operation == MirrorOperation.ALTER else None
@@ -196,7 +203,7 @@ class MirrorManager:
         keeps_source = all(key.startswith(_SETTING_PREFIX) for key in changes)
         kept = {key: value for key, value in mirror.configs.items() if keeps_source or key.startswith(_SETTING_PREFIX)}
         mirror = mirror._replace(configs={k: value for k, value in {**kept, **changes}.items() if value is not None})
-        config = parse_mirror_config(mirror.configs)
+        parse_mirror_config(mirror.configs)
 
         async def store(*, validate_only: bool) -> None:
             await controller.execute_growth(
@@ -207,13 +214,22 @@ class MirrorManager:
             )
 
         await store(validate_only=True)
-        with closing(context.create_source(mirror.configs, mirror.source_cluster_id or None)) as source:
-            topics = await run_preflight(context, mirror, config, source, findings)
-            mirror = mirror._replace(source_cluster_id=source.cluster_id or "")
-        if findings.errors:
-            raise InvalidConfiguration("The preflight check failed.")
+        # If the scope is unchanged, problems are only warnings, so that credentials can always be rotated.
+        is_strict = previous is None or any(previous.configs.get(key) != mirror.configs.get(key) for key in _SCOPE_KEYS)
+        mirror = mirror._replace(source_cluster_id=await self._check(mirror, response, None, is_strict=is_strict))
         await store(validate_only=request.validate_only)
-        return topics
+
+    async def _check(
+        self, mirror: MirrorDefinition, response: AlterMirrorResponse, names: list[str] | None, is_strict: bool = True
+    ) -> str:
+        """Run the preflight check, and return the source's cluster id."""
+        async with self._preflight_lock:
+            with closing(self._context.create_source(mirror.configs, mirror.source_cluster_id or None)) as source:
+                await Preflight(self._context, parse_mirror_config(mirror.configs), source, response).run(mirror, names)
+        if response.errors and is_strict:
+            raise InvalidConfiguration("The preflight check failed.")
+        response.errors, response.warnings = [], response.errors + response.warnings
+        return source.cluster_id or ""
 
     async def _change_state(self, request: AlterMirrorRequest) -> list[str]:
         controller, size = self._context.controller, len(self._context.controller.image.configs)
@@ -258,6 +274,7 @@ async def _describe_mirror(mirror: Mirror) -> MirrorDescription:
         partitions=partitions,
         errors=limit_messages(response.errors),
         notes=limit_messages(response.notes),
+        group_lag_ms=response.group_lag_ms,
     )
 
 

@@ -12,11 +12,11 @@ from odradek.broker.mirror.model import MirrorDefinition, MirrorState, MirrorTop
 from odradek.broker.partition.partition import Partition
 from odradek.broker.runtime.slicing import sliced
 from odradek.broker.runtime.tasks import TaskOwner
-from odradek.broker.runtime.timeouts import timeout
+from odradek.broker.runtime.timeouts import loop_time_s, timeout
 from odradek.broker.runtime.waiting import gather_inline
 from odradek.config.mirror import parse_mirror_config
 from odradek.protocol.errors import KafkaError
-from odradek.protocol.messages.describe_mirrors import MirrorPartitionStatus
+from odradek.protocol.messages.describe_mirrors import UNKNOWN_LAG_MS, MirrorPartitionStatus
 from odradek.protocol.messages.run_mirror_step import MirrorStep, RunMirrorStepRequest, RunMirrorStepResponse
 from odradek.storage.types import TopicPartition
 
@@ -31,6 +31,7 @@ class Mirror:
     Attributes:
         topics: The entries by topic name. The manager updates them in place.
         findings: The latest result of each of the coordinator's loops. Empty on other brokers.
+        groups_synced_s: The event loop's time when this broker began its latest complete copy of the group offsets.
     """
 
     def __init__(self, context: MirrorContext, definition: MirrorDefinition, tasks: TaskOwner) -> None:
@@ -40,6 +41,7 @@ class Mirror:
         self.source = context.create_source(definition.configs, definition.source_cluster_id)
         self.topics: dict[str, MirrorTopic] = {}
         self.findings: dict[str, Findings] = {}
+        self.groups_synced_s = float("-inf")
         self.fetcher = MirrorFetcher(context, definition.name, self.source, self.config, tasks)
 
     @property
@@ -92,6 +94,7 @@ class Mirror:
             combined.changed_groups += response.changed_groups
             combined.errors += response.errors
             combined.notes += response.notes
+            combined.group_lag_ms = min(combined.group_lag_ms, response.group_lag_ms)
         return combined
 
     async def run_step(self, request: RunMirrorStepRequest) -> RunMirrorStepResponse:
@@ -110,7 +113,8 @@ class Mirror:
         if step == MirrorStep.DESCRIBE:
             notes = [note for findings in self.findings.values() for note in findings.notes]
             partitions = [status async for status in sliced(self.iter_statuses())]
-            return RunMirrorStepResponse(partitions=partitions, errors=self.errors, notes=notes)
+            lag_ms = int(min(1000 * (loop_time_s() - self.groups_synced_s), UNKNOWN_LAG_MS))
+            return RunMirrorStepResponse(partitions=partitions, errors=self.errors, notes=notes, group_lag_ms=lag_ms)
         if step == MirrorStep.DESCRIBE_PARTITIONS:
             is_verified = self.fetcher.is_verified
             partitions = [s async for s in sliced(self.iter_statuses()) if is_verified(s.topic, s.partition)]

@@ -30,10 +30,9 @@ from odradek.broker.runtime.waiting import gather_inline
 from odradek.broker.security import jaas
 from odradek.broker.security.errors import describe_error
 from odradek.config.errors import InvalidConfig
-from odradek.config.mirror import ALLOWED_URLS_KEY, check_no_file_references
+from odradek.config.mirror import ALLOWED_URLS_KEY, check_no_file_references, join_truststore
+from odradek.protocol.api_keys import ApiKey
 from odradek.protocol.messages.describe_configs import DescribeConfigsResourceResult
-from odradek.protocol.messages.fetch import DEBUGGING_REPLICA_ID
-from odradek.protocol.messages.list_offsets import CONSUMER_REPLICA_ID
 from odradek.protocol.messages.metadata import (
     MetadataRequest,
     MetadataRequestTopic,
@@ -51,6 +50,8 @@ MAX_REQUEST_TIMEOUT_S = 120.0
 MAX_RESPONSE_BYTES = 128 * 1024 * 1024
 MAX_RESPONSE_ELEMENTS = 2_000_000
 """Enough for the metadata of 200,000 partitions with three replicas."""
+MIN_VERSIONS = {ApiKey.METADATA: 10, ApiKey.FETCH: 12}
+"""The first versions with topic ids and with diverging epochs."""
 MAX_BROKERS = 1_000
 MAX_CONCURRENT_BROKERS = 8
 MAX_LARGE_RESPONSES = 2
@@ -86,7 +87,7 @@ class SourceCluster:
         allowed_urls: Collection[str],
     ) -> None:
         self.cluster_id = cluster_id
-        self._properties = {name: value.strip() for name, value in configs.items()}
+        self._properties = {name: value.strip() for name, value in join_truststore(configs).items()}
         self._client_id = client_id
         self._run_in_executor = run_in_executor
         self._allowed_urls = allowed_urls
@@ -156,18 +157,14 @@ class SourceCluster:
         return response
 
     async def list_offsets(
-        self,
-        topics: Iterable[MetadataResponseTopic],
-        timestamp: int,
-        *,
-        includes_pending: bool = False,
+        self, topics: Iterable[MetadataResponseTopic], timestamp: int, **options: int
     ) -> dict[TopicPartition, int]:
         """Look up one offset of each partition at its leader.
 
         Args:
             topics: From `metadata`.
             timestamp: Epoch milliseconds, or a special value such as LATEST.
-            includes_pending: Includes scheduled records that are not due. Only for topics with scheduled delivery.
+            options: The `isolation_level` and `replica_id` of `build_list_offsets`.
 
         Returns:
             The offsets, with -1 if no record is as late as `timestamp`. Partitions whose lookup failed are omitted.
@@ -183,12 +180,8 @@ class SourceCluster:
         async def ask(leader_id: int) -> None:
             with suppress(ClientError):
                 for partitions in split(by_leader[leader_id], PARTITIONS_PER_REQUEST):
-                    request = build_list_offsets(
-                        partitions,
-                        timestamp,
-                        timeout_ms=int(self._config.request_timeout_s * 1000),
-                        replica_id=DEBUGGING_REPLICA_ID if includes_pending else CONSUMER_REPLICA_ID,
-                    )
+                    timeout_ms = int(self._config.request_timeout_s * 1000)
+                    request = build_list_offsets(partitions, timestamp, timeout_ms=timeout_ms, **options)
                     wanted = set(partitions)
                     async for name, code, offset in sliced(parse_list_offsets(await self.request(leader_id, request))):
                         if not code and (tp := TopicPartition(*name)) in wanted:
@@ -271,6 +264,8 @@ class SourceCluster:
         )
         try:
             request = MetadataRequest(topics=[], allow_auto_topic_creation=False)
+            if any(connection.latest_usable_version(key) < version for key, version in MIN_VERSIONS.items()):
+                raise ClientError("The source is older than Kafka 2.8. Upgrade it, or copy with MirrorMaker 2.")
             self._check_metadata(await connection.request(request, connection.latest_usable_version(request.API_KEY)))
         except BaseException:
             connection.close()

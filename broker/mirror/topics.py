@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
@@ -16,17 +17,19 @@ from odradek.broker.metadata.image import TOPIC_RESOURCE, MetadataImage
 from odradek.broker.metadata.snapshot import config_records
 from odradek.broker.metadata.topic_names import TOPIC_PROTECTIONS, protected_topics
 from odradek.broker.mirror.context import Findings, MirrorContext
-from odradek.broker.mirror.model import MirrorDefinition, MirrorTopic, find_mirror, find_mirror_topic
+from odradek.broker.mirror.model import MirrorDefinition, MirrorState, MirrorTopic, find_mirror, find_mirror_topic
 from odradek.broker.mirror.records import PROMOTED_STATES, replace_configs, store_topic
 from odradek.broker.mirror.source import SourceCluster
 from odradek.broker.runtime.slicing import sliced
 from odradek.broker.security.acl import AclOperation
 from odradek.config.constants import MIRROR_NAME_CONFIG
+from odradek.config.definition import format_value
 from odradek.config.errors import InvalidConfig
 from odradek.config.keys import TOPIC_KEYS
+from odradek.config.legacy import find_closest_topic_value, upgrade_topic_configs
 from odradek.config.mirror import MirrorConfig
 from odradek.config.resolver import ConfigSource
-from odradek.config.validation import is_scheduled, normalize_topic_configs, validate_topic_configs
+from odradek.config.validation import is_scheduled, validate_topic_configs
 from odradek.protocol.messages.describe_configs import DescribeConfigsResourceResult
 from odradek.protocol.messages.list_offsets import EARLIEST, LATEST
 from odradek.protocol.messages.metadata import MetadataResponseTopic
@@ -49,18 +52,9 @@ LOCAL_CONFIG_PREFIXES = (
     "remote.",
     "unclean.leader.election.",
 )
-"""Topic configs that describe a cluster's storage instead of the topic's data. They are never copied."""
-INHERITED_CONFIGS = (
-    "cleanup.policy",
-    "delete.retention.ms",
-    "max.compaction.lag.ms",
-    "max.message.bytes",
-    "message.timestamp.type",
-    "min.compaction.lag.ms",
-    "retention.bytes",
-    "retention.ms",
-)
-"""These become overrides if the broker defaults differ. Otherwise a shorter default retention would delete records."""
+"""Topic configs that describe a cluster's storage instead of the topic's data. They are not copied."""
+TIERING_CONFIGS = ("remote.storage.enable", "local.retention.bytes", "local.retention.ms")
+"""The exceptions: a tiered topic stays tiered if this cluster has an object store."""
 
 
 def split_by_partitions(topics: Iterable[T], count_partitions: Callable[[T], int]) -> Iterator[list[T]]:
@@ -93,7 +87,7 @@ class TopicSynchronizer:
 
     Args:
         mirror: The definition. Nothing is changed if it is no longer current.
-        validate_only: Only report what would fail. The mirror need not exist.
+        validate_only: Only report what would fail, and the configs that would differ. The mirror need not exist.
         replaced: If any, the pass only replaces these mirror topics with empty ones, provided that the source has them.
 
     Attributes:
@@ -119,11 +113,14 @@ class TopicSynchronizer:
         self._replaced = replaced
         self.topics: dict[str, MetadataResponseTopic] = {}
         self.errors: dict[str, str] = {}
-        self._notes: list[str] = []
+        self._differences = defaultdict[str, list[str]](list)  # the topics, by the description of a difference
+        resolver = context.get_resolver()
+        self._defaults = {key: format_value(resolver.topic_value(key, {})) for key in TOPIC_KEYS}
+        self._has_object_store = resolver.is_clustered or resolver.get("remote.log.storage.system.enable")
 
-    async def run(self, findings: Findings) -> None:
-        """Apply the differences. Raises ClientError, or MetadataError if the controller is unavailable."""
-        response = await self._source.metadata(sorted(self._replaced) or None, with_operations=True)
+    async def run(self, findings: Findings, names: Sequence[str] | None = None) -> None:
+        """Synchronise some topics, or all. Raises ClientError, or MetadataError if the controller is unavailable."""
+        response = await self._source.metadata(sorted(self._replaced) or names, with_operations=True)
         selected = [topic async for metadata in sliced(response.topics) if (topic := self._select(metadata))]
         for group in split_by_partitions(selected, lambda topic: len(topic.metadata.partitions)):
             described = await self._source.describe_topic_configs([topic.name for topic in group])
@@ -134,7 +131,8 @@ class TopicSynchronizer:
                 new_topics = await self._add_start_offsets(new_topics)
             await self._execute(self._plan_creations, new_topics)
         findings.errors += (f"Topic {name}: {error}" for name, error in self.errors.items())
-        findings.notes += self._notes
+        for difference, (first, *others) in self._differences.items():
+            findings.notes.append(f"Topic {first}{f' and {len(others)} more' if others else ''}: {difference}.")
 
     def _select(self, metadata: MetadataResponseTopic) -> _SourceTopic | None:
         name = metadata.name or ""
@@ -142,7 +140,8 @@ class TopicSynchronizer:
         if name in self._replaced:
             entry = None
         elif entry is not None and entry.mirror == self._mirror.name:
-            if not entry.state.is_copying or entry.source_topic_id != metadata.topic_id:  # the fetcher reports that
+            is_followed = entry.state.is_copying or (self._validate_only and entry.state is MirrorState.PAUSED)
+            if not is_followed or entry.source_topic_id != metadata.topic_id:  # the fetcher reports that
                 return None
         elif self._mirror.state.is_copying and not metadata.is_internal and self._config.includes_topic(name):
             entry = None
@@ -157,9 +156,11 @@ class TopicSynchronizer:
         self, topic: _SourceTopic, entries: Sequence[DescribeConfigsResourceResult] | None
     ) -> _SourceTopic | None:
         """Return the topic with its configs, or record why it cannot be mirrored."""
-        configs = dict(self._select_configs(topic.name, entries or ()))
+        values = upgrade_topic_configs({entry.name: entry.value for entry in entries or () if entry.value is not None})
+        sources = {entry.name: entry.config_source for entry in entries or ()}
+        topic = topic._replace(configs=dict(self._select_configs(values, sources)))
         needed = {"Read": AclOperation.READ, "DescribeConfigs": AclOperation.DESCRIBE_CONFIGS}
-        if is_scheduled(configs):
+        if is_scheduled(values):
             needed["AlterConfigs (to read pending scheduled records)"] = AclOperation.ALTER_CONFIGS
         granted = topic.metadata.topic_authorized_operations  # negative if the source does not report them
         if missing := [label for label, operation in needed.items() if granted >= 0 and not granted >> operation & 1]:
@@ -167,11 +168,11 @@ class TopicSynchronizer:
         elif entries is None or topic.metadata.error_code or not topic.metadata.partitions:
             self.errors[topic.name] = "The source did not describe the topic."
         elif topic.metadata.topic_id == ZERO_UUID:
-            self.errors[topic.name] = (
-                "The source has no topic ids. It needs inter.broker.protocol.version 2.8 or later."
-            )
+            self.errors[topic.name] = "The source has no topic ids. Raise its inter.broker.protocol.version to 2.8."
         else:
-            return topic._replace(configs=configs)
+            for difference in self._compare_configs(topic, values, sources) if self._validate_only else ():
+                self._differences[difference].append(topic.name)
+            return topic
         return None
 
     def _is_copied(self, key: str) -> bool:
@@ -179,18 +180,27 @@ class TopicSynchronizer:
             return True
         return not key.startswith(LOCAL_CONFIG_PREFIXES) and self._config.includes_topic_property(key)
 
-    def _select_configs(self, name: str, entries: Iterable[DescribeConfigsResourceResult]) -> Iterator[tuple[str, str]]:
-        resolver = self._context.get_resolver()
-        for entry in entries:
-            key, is_override = entry.name, entry.config_source == ConfigSource.DYNAMIC_TOPIC
-            if (is_override or key in INHERITED_CONFIGS) and self._is_copied(key):
-                try:
-                    value = normalize_topic_configs({key: entry.value})[key]
-                except InvalidConfig as error:
-                    self._notes.append(f"Topic {name}: an unsupported setting is not copied. {error}")
-                    continue
-                if is_override or TOPIC_KEYS[key].parse(value) != resolver.topic_value(key, {}):
-                    yield key, value
+    def _select_configs(self, values: Mapping[str, str], sources: Mapping[str, int]) -> Iterator[tuple[str, str]]:
+        """Yield the source's overrides, and each other effective value that the topic would not inherit here."""
+        is_tiered = self._has_object_store and values.get("remote.storage.enable") == "true"
+        for key, text in values.items():
+            if is_tiered and key in TIERING_CONFIGS:
+                is_wanted = self._config.includes_topic_property(key)
+            else:
+                is_inherited = sources.get(key) != ConfigSource.DYNAMIC_TOPIC and text == self._defaults.get(key)
+                is_wanted = not is_inherited and self._is_copied(key)
+            if is_wanted and (value := find_closest_topic_value(key, text)) is not None:
+                yield key, value
+
+    def _compare_configs(self, topic: _SourceTopic, values: dict[str, str], sources: dict[str, int]) -> Iterator[str]:
+        """Describe each remaining difference. A source that lacks a key behaves like the key's default."""
+        local = self._defaults | self._merge_configs(self._context.controller.image, topic)
+        for key, text in ({key: each.default_text for key, each in TOPIC_KEYS.items()} | values).items():
+            is_unused = key.startswith("mirror.") or (key not in local and sources.get(key) == ConfigSource.DEFAULT)
+            if text != local.get(key) and not is_unused:
+                yield f"{key} is {text} at the source, but {local.get(key, 'unsupported') or 'empty'} here"
+        if values.get("remote.storage.enable") == "true":
+            yield "the records in the source's remote tier are copied too, and need space beyond the estimate"
 
     def _merge_configs(self, image: MetadataImage, topic: _SourceTopic) -> dict[str, str]:
         local = {key: value for key, value in image.topic_config(topic.name).items() if not self._is_copied(key)}

@@ -73,6 +73,12 @@ class MirrorComponents:
             self.manager = self._create_manager(self._coordinators)
         return self.manager
 
+    async def _measure_free_space(self) -> tuple[int, bool]:
+        if self._runtime.static_resolver.is_clustered:  # the disks are only a cache of the object store
+            return -1, False
+        has_budget = any(log_dir.disk.budget is not None for log_dir in self._mode.storage.logs.dirs)
+        return await self._mode.maintenance.disk_budget.measure_free_bytes(), has_budget
+
     def _create_manager(self, coordinators: CoordinatorComponents) -> MirrorManager:
         from odradek.broker.mirror.context import MirrorContext
         from odradek.broker.mirror.groups import GroupSynchronizer
@@ -104,6 +110,7 @@ class MirrorComponents:
                 rng=runtime.rng,
                 get_resolver=lambda: runtime.dynamic_config.resolver(controller.image),
                 create_source=create_source,
+                measure_free_space=self._measure_free_space,
                 remote_reader=self._mode.remote_reader,
             )
         )

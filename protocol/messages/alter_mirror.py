@@ -4,7 +4,7 @@ from enum import IntEnum
 from typing import ClassVar
 
 from odradek.protocol.api_keys import ApiKey
-from odradek.protocol.codec.primitives import BOOL, INT8, INT16, INT32, STRING, array
+from odradek.protocol.codec.primitives import BOOL, INT8, INT16, INT32, INT64, STRING, array
 from odradek.protocol.codec.schema import field, message
 
 
@@ -53,6 +53,11 @@ class AlterMirrorResponse:
     """The AlterMirror response, with the affected topics and the findings of the preflight check.
 
     A promotion continues in the background until its topics are STOPPED.
+
+    Attributes:
+        needed_bytes: The size of the records on the source's disks that remain to be copied, or -1 if it is unknown.
+        free_bytes: The disk space that is left for them. It is -1 in a cluster, which has an object store instead.
+        has_disk_budget: Whether the destination deletes records early when that space is used up.
     """
 
     API_KEY: ClassVar[ApiKey] = ApiKey.ALTER_MIRROR
@@ -66,3 +71,6 @@ class AlterMirrorResponse:
     topics: list[str] = field(array(STRING))
     errors: list[str] = field(array(STRING))
     warnings: list[str] = field(array(STRING))
+    needed_bytes: int = field(INT64, tag=0, default=-1)
+    free_bytes: int = field(INT64, tag=1, default=-1)
+    has_disk_budget: bool = field(BOOL, tag=2)

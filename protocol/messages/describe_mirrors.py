@@ -7,6 +7,8 @@ from odradek.protocol.codec.primitives import BOOL, INT16, INT32, INT64, STRING,
 from odradek.protocol.codec.schema import field, message
 from odradek.protocol.messages.alter_mirror import MirrorConfigEntry
 
+UNKNOWN_LAG_MS = 2**63 - 1
+
 
 @message
 class MirrorPartitionStatus:
@@ -46,6 +48,7 @@ class MirrorDescription:
         state: A `MirrorState`.
         errors: Why topics, configs, group offsets or ACLs are not being synchronised.
         notes: What a promotion is waiting for, and which groups are left unchanged.
+        group_lag_ms: The time since the latest complete copy of the group offsets began, or UNKNOWN_LAG_MS.
     """
 
     name: str = field(STRING)
@@ -55,6 +58,7 @@ class MirrorDescription:
     partitions: list[MirrorPartitionStatus] = field(array(MirrorPartitionStatus))
     errors: list[str] = field(array(STRING))
     notes: list[str] = field(array(STRING))
+    group_lag_ms: int = field(INT64, tag=0)
 
 
 @message

@@ -6,7 +6,7 @@ from typing import ClassVar
 from odradek.protocol.api_keys import ApiKey
 from odradek.protocol.codec.primitives import INT8, INT16, INT32, INT64, STRING, UUID, array
 from odradek.protocol.codec.schema import field, message
-from odradek.protocol.messages.describe_mirrors import MirrorPartitionStatus
+from odradek.protocol.messages.describe_mirrors import UNKNOWN_LAG_MS, MirrorPartitionStatus
 
 
 class MirrorStep(IntEnum):
@@ -55,7 +55,7 @@ class RunMirrorStepResponse:
         partitions: The partitions for which the step is complete.
         group_shards: The partitions of `__consumer_offsets` for which a group step is complete.
         changed_groups: Some of the groups whose offsets the step has changed. Empty only if there are none.
-        errors: See MirrorDescription, also for `notes`.
+        errors: See MirrorDescription, also for `notes` and `group_lag_ms`.
     """
 
     API_KEY: ClassVar[ApiKey] = ApiKey.RUN_MIRROR_STEP
@@ -69,3 +69,4 @@ class RunMirrorStepResponse:
     changed_groups: list[str] = field(array(STRING))
     errors: list[str] = field(array(STRING))
     notes: list[str] = field(array(STRING))
+    group_lag_ms: int = field(INT64, tag=0, default=UNKNOWN_LAG_MS)

@@ -17,6 +17,9 @@ from odradek.broker.client.mirrors import AlterMirrorError
 from odradek.protocol.messages.alter_mirror import MirrorOperation
 from odradek.testing import BrokerFailed, EmbeddedBroker, Record
 from tests.support.brokers.mirrors import MirrorAdmin
+from tests.support.brokers.tiered import tiered_properties
+from tests.support.clients import cli
+from tests.support.clients.feeder import Feeder
 from tests.support.clients.raw_client import eventually
 from tests.support.harnesses.clocks import now_ms
 
@@ -216,7 +219,7 @@ def test_a_definition_is_not_overwritten_or_pointed_at_another_cluster(source, d
         mirror.create(source.bootstrap_servers, "other")
     with pytest.raises(AlterMirrorError) as failure:
         mirror.alter(MirrorOperation.ALTER, configs={"bootstrap.servers": destination.bootstrap_servers})
-    assert mirror.describe().source_cluster_id in failure.value.response.errors[0]
+    assert mirror.describe().source_cluster_id in failure.value.message
 
 
 @pytest.mark.parametrize("operation", [MirrorOperation.PAUSE, MirrorOperation.RESUME])
@@ -250,3 +253,90 @@ def test_topics_beyond_the_state_budget_do_not_stop_the_others(source, topic):
         eventually(lambda: any("memory budget" in error for error in mirror.describe().errors))
         source.commit(topic, 1)
         eventually(lambda: destination.get_committed(topic) == [1])
+
+
+def rehearse_creation(source: Side, destination: Side, topic: str, settings: dict[str, str] | None = None):
+    configs = {"bootstrap.servers": source.bootstrap_servers, "mirror.topics.include": topic, **(settings or {})}
+    mirror = MirrorAdmin(destination.bootstrap_servers, topic)
+    return mirror.alter(MirrorOperation.CREATE, configs=configs, validate_only=True)
+
+
+@pytest.mark.parametrize("has_object_store", [False, True])
+def test_every_effective_config_is_kept_or_reported(tmp_path, has_object_store):
+    defaults = {
+        "log.message.timestamp.after.max.ms": 2**63 - 1,
+        "log.segment.bytes": 2**21,
+        "log.retention.bytes": 2**23,
+        "log.local.retention.bytes": 2**22,
+        "log.roll.hours": 2,
+        "compression.type": "zstd",
+        "log.flush.interval.messages": 9,
+    }
+    local = {"log.cleaner.min.cleanable.ratio": 0.9, **(tiered_properties(tmp_path / "b") if has_object_store else {})}
+    settings = {"mirror.topic.properties.exclude": "segment.ms"}
+    with Side(defaults | tiered_properties(tmp_path / "a")) as source, Side(local) as destination:
+        source.create_topic("t", config={"remote.storage.enable": True})
+        reports = [rehearse_creation(source, destination, "t", settings)]
+        mirror = MirrorAdmin(destination.bootstrap_servers, "m").create(source.bootstrap_servers, "t", settings)
+        mirror.wait_until_copied("t", 0)
+        mirror.alter(MirrorOperation.PAUSE)
+        reports += [mirror.alter(MirrorOperation.PROMOTE, topics=each, validate_only=True) for each in (None, "t")]
+        mirror.alter(MirrorOperation.PROMOTE)
+        mirror.wait_for("t", state="STOPPED")
+        destination.produce("t", Record("tomorrow", timestamp_ms=now_ms() + 86_400_000))
+        original, promoted = source.get_configs("t"), destination.get_configs("t")
+    different = {key for key in original if original[key] != promoted[key]}
+    tiering = set() if has_object_store else {"remote.storage.enable", "local.retention.bytes"}
+    assert different == {"flush.messages", "segment.ms", *tiering}
+    for report in reports:
+        assert original.keys() & " ".join(report.warnings).split() == different
+
+
+def test_the_dry_run_compares_the_remaining_bytes_with_the_disk_budget(source, topic):
+    source.produce(topic, "x" * 500_000)
+    with Side({"odradek.log.dir.max.bytes": 2**26}) as destination:
+        report = rehearse_creation(source, destination, topic)
+        assert 500_000 < report.needed_bytes < 501_000
+        assert report.has_disk_budget and 2**25 < report.free_bytes < 2**26
+        mirror = MirrorAdmin(destination.bootstrap_servers, topic).create(source.bootstrap_servers, topic)
+        mirror.wait_until_copied(topic, 2)
+        assert mirror.alter(MirrorOperation.PROMOTE, validate_only=True).needed_bytes == 0
+
+
+@pytest.mark.parametrize(
+    ("api", "subject"),
+    [("OffsetFetch", "group offsets"), ("ListGroups", "groups"), ("ListOffsets", "leader"), (None, "transaction")],
+)
+def test_the_dry_run_reports_what_would_delay_the_promotion(source, topic, mirror, api, subject):
+    def is_reported() -> bool:
+        return subject in " ".join(mirror.alter(MirrorOperation.PROMOTE, validate_only=True).warnings).replace(
+            topic, ""
+        )
+
+    source.commit(topic, 1)
+    assert not is_reported()
+    undo = source.faults.disconnect(api).remove if api else source.begin_transaction(topic, "open").abort_transaction
+    assert is_reported()
+    assert mirror.describe().state == "MIRRORING"
+    undo()
+
+
+def test_the_dry_run_fails_if_group_offsets_or_acls_can_never_be_copied(source, topic):
+    request = ConsumerGroupTopicPartitions(topic, [TopicPartition(topic, 0, 1, "metadata")])
+    source.client.alter_consumer_group_offsets([request])[topic].result()
+    with Side({"offset.metadata.max.bytes": 4}) as destination, pytest.raises(AlterMirrorError) as failure:
+        rehearse_creation(source, destination, topic, {"mirror.acls.enable": "true"})
+    errors = " ".join(failure.value.response.errors)
+    assert "offset.metadata.max.bytes" in errors and "SECURITY_DISABLED" in errors
+
+
+def test_wait_includes_group_offsets_and_ends_while_they_change(source, destination, topic, mirror):
+    def advance(_: int) -> None:
+        source.commit(topic, source.produce(topic, "next")[0].offset + 1)
+
+    mirror.alter(MirrorOperation.ALTER, configs={"mirror.sync.interval.ms": "2000"})
+    with Feeder(advance):
+        eventually(lambda: source.get_committed(topic) > [10])
+        committed = source.get_committed(topic)
+        cli.run("mirrors", "--describe", "--wait", "--mirror", topic, bootstrap=destination.bootstrap_servers)
+        assert destination.get_committed(topic) >= committed

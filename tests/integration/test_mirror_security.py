@@ -1,10 +1,15 @@
 """Mirroring from a secured source: every kind of login, hidden credentials, ACLs and group offsets."""
 
+from pathlib import Path
+
+import certifi
 import pytest
 
+from odradek.broker.client.security import inline_key_stores
 from odradek.broker.metadata.image import MIRROR_RESOURCE
 from odradek.config.keys.security import STANDARD_AUTHORIZER
 from odradek.testing.security import write_properties
+from tests.support.brokers.mirrors import MirrorAdmin
 from tests.support.brokers.process import BrokerProcess, is_reference_run
 from tests.support.brokers.secure_broker import MUTUAL_TLS, PASSWORDS, SecureBroker
 from tests.support.clients import cli
@@ -119,3 +124,17 @@ def test_applications_find_their_acls_and_offsets_after_promotion(source, destin
         assert not RawStreamsMember(client, "streams", "member").join(topology(subtopology("0", "orders"))).error_code
         for group in ("consumer", "streams"):
             assert fetch_committed(client, group, "orders") == (2, -1, group)
+
+
+@pytest.mark.parametrize("is_cluster", [False, pytest.param(True, marks=pytest.mark.external)])
+def test_a_truststore_can_have_all_public_authorities(source, request, tmp_path, is_cluster):
+    destination = (
+        request.getfixturevalue("cluster_factory")({}, size=1) if is_cluster else request.getfixturevalue("destination")
+    )
+    name, login, bundle = f"bundle-{is_cluster}", source.login("PLAIN", "alice"), tmp_path / "bundle.pem"
+    authority = inline_key_stores(login.java_properties())["ssl.truststore.certificates"]
+    bundle.write_bytes(Path(certifi.where()).read_bytes() * 2 + authority.encode())
+    settings = {"ssl.truststore.type": "PEM", "ssl.truststore.location": str(bundle), "ssl.truststore.password": ""}
+    cli.run(*prepare_mirror(source, name, login, settings), bootstrap=destination.bootstrap)
+    (destination[1] if is_cluster else destination).restart()
+    MirrorAdmin(destination.bootstrap, name).wait_until_copied(name, 3)

@@ -16,6 +16,7 @@ from odradek.broker.mirror.model import MirrorState
 from odradek.broker.tools.cli.errors import CommandError
 from odradek.broker.tools.cli.output import Column, format_table
 from odradek.broker.tools.cli.progress import ProgressBar
+from odradek.protocol.messages.alter_mirror import AlterMirrorResponse
 from odradek.protocol.messages.describe_mirrors import MirrorDescription, MirrorPartitionStatus
 
 POLL_INTERVAL_S = 0.25
@@ -86,6 +87,28 @@ def format_warnings(mirror: MirrorDescription) -> list[str]:
     return sorted({f"Warning: {each.topic}: {escape(each.warning)}" for each in mirror.partitions if each.warning})
 
 
+def format_disk_space(response: AlterMirrorResponse) -> Iterator[str]:
+    """Yield the space that a preflight check has estimated, if any."""
+    needed = "unknown" if response.needed_bytes < 0 else f"{response.needed_bytes / 2**20:,.1f} MiB"
+    if response.free_bytes >= 0:
+        yield f"Disk space needed: {needed}. Free: {response.free_bytes / 2**20:,.1f} MiB."
+    elif response.needed_bytes >= 0:
+        yield f"Space needed in the object store: up to {needed}. The disks of a cluster are only a cache."
+
+
+def list_disk_warnings(response: AlterMirrorResponse) -> list[str]:
+    """Return the warnings that follow from the disk space in a preflight check."""
+    warnings = []
+    if 0 <= response.free_bytes < response.needed_bytes:
+        warnings.append("The topics need more disk space than is free.")
+    if response.has_disk_budget:
+        warnings.append(
+            "The destination has a disk budget (odradek.log.dir.max.bytes or odradek.log.dir.max.percent). "
+            "When the free space is used up, it deletes the oldest records before their retention ends."
+        )
+    return warnings
+
+
 def format_final_lags(mirror: MirrorDescription) -> Iterator[str]:
     """Yield the report of a forced promotion."""
     lagging = [status for status in _sort(mirror.partitions) if status.lag_records]
@@ -97,9 +120,13 @@ def format_final_lags(mirror: MirrorDescription) -> Iterator[str]:
 
 
 def wait_until_caught_up(client: ClusterClient, name: str, timeout_ms: int | None) -> MirrorDescription:
-    """Wait until each partition has reached the first source end offset that it reported, and has little lag."""
+    """Wait until the records and group offsets that the source has now are copied, and each partition has little lag.
+
+    Group offsets are capped at the end of the copy, so their synchronisation must begin after the records have arrived.
+    """
     targets: dict[tuple[str, int], int] = {}
-    creation_deadline_s = client.config.now_s() + CREATION_TIMEOUT_S
+    started_s = polled_s = client.config.now_s()  # each description is newer than `polled_s`
+    creation_deadline_s, caught_up_s = started_s + CREATION_TIMEOUT_S, math.inf
 
     def is_caught_up(status: MirrorPartitionStatus) -> bool:
         if status.state in (MirrorState.FAILED, MirrorState.PAUSED):
@@ -109,15 +136,25 @@ def wait_until_caught_up(client: ClusterClient, name: str, timeout_ms: int | Non
         if status.lag_records < 0 or status.error:
             return False
         target = targets.setdefault((status.topic, status.partition), status.source_end_offset)
-        return (status.lag_records == 0 or status.end_offset >= target) and 0 <= status.lag_ms <= MAX_CAUGHT_UP_LAG_MS
+        max_lag_ms = min(1000 * (polled_s - started_s), MAX_CAUGHT_UP_LAG_MS)
+        return (status.lag_records == 0 or status.end_offset >= target) and 0 <= status.lag_ms <= max_lag_ms
 
     def is_done(mirror: MirrorDescription) -> bool:
+        nonlocal polled_s, caught_up_s
         if not mirror.partitions:
             if client.config.now_s() >= creation_deadline_s:
                 raise CommandError("The mirror has no topics to wait for. See --describe.")
             mirror.notes.append("The mirror has no topics yet, or you may not describe them.")
         behind = [status for status in mirror.partitions if not is_caught_up(status)]
-        return bool(mirror.partitions) and not behind and not mirror.errors  # an error may be about a missing topic
+        groups_synced_s, polled_s = polled_s - mirror.group_lag_ms / 1000, client.config.now_s()
+        if behind or not mirror.partitions or mirror.errors:  # an error may be about a missing topic
+            caught_up_s = math.inf
+            return False
+        caught_up_s = min(caught_up_s, polled_s)
+        if groups_synced_s < caught_up_s and any(status.state == MirrorState.MIRRORING for status in mirror.partitions):
+            mirror.notes.append("Waiting for the next synchronisation of group offsets.")
+            return False
+        return True
 
     return _wait(client, name, is_done, timeout_ms=timeout_ms, advice="Copying continues.")
 

@@ -7,14 +7,16 @@ from argparse import Namespace
 from collections.abc import Sequence
 
 from odradek.broker.client.client import ClusterClient
-from odradek.broker.client.mirrors import AlterMirrorError, alter_mirror, describe_mirrors
+from odradek.broker.client.mirrors import AlterMirrorError, alter_mirror, describe_mirror, describe_mirrors
 from odradek.broker.tools.cli.client_options import add_connection_options, load_client_properties, open_client
 from odradek.broker.tools.cli.errors import CommandError
 from odradek.broker.tools.cli.mirror_status import (
     escape,
+    format_disk_space,
     format_final_lags,
     format_mirror,
     format_warnings,
+    list_disk_warnings,
     to_json,
     wait_for_topics,
     wait_until_caught_up,
@@ -109,9 +111,9 @@ def _create_parser() -> CommandParser:
     add("--throttle", type=int, metavar="BYTES", help="bytes per second that each broker copies (default: 0, no limit)")
     add("--config", action="append", default=[], metavar="KEY=VALUE", help="a mirror.* setting; may be repeated")
     add("--delete-config", action="append", default=[], metavar="KEY", help="with --alter: reset a mirror.* setting")
-    add("--dry-run", action="store_true", help="only check the change and list its topics")
+    add("--dry-run", action="store_true", help="only show the topics, config differences, disk space and obstacles")
     add("--verbose", action="store_true", help="with --describe: show the settings and each partition")
-    add("--wait", action="store_true", help="with --describe: wait until the mirror has caught up")
+    add("--wait", action="store_true", help="with --describe: wait until records and group offsets have caught up")
     add("--force", action="store_true", help="with --promote: do not wait for the source; uncopied records are lost")
     add("--timeout", type=int, metavar="MS", help="how long --promote and --wait wait (default: no limit)")
     return parser
@@ -139,6 +141,10 @@ def _change(client: ClusterClient, action: str, options: Namespace) -> None:
     lines = [f"{verb} mirror {options.mirror}{'' if action in ('alter', 'delete') else f' ({count})'}."]
     if options.dry_run:
         lines += [f"  {topic}" for topic in topics]
+        if action == "promote":  # the lag, and the obstacles that only the running mirror knows
+            mirror = describe_mirror(client, options.mirror)
+            result["status"] = to_json(mirror)
+            lines += format_mirror(mirror, is_verbose=False)
     elif action in _CONFIG_ACTIONS and not wait_for_topics(client, options.mirror, topics):
         print("odradek: warning: some topics do not exist yet, or you may not describe them", file=sys.stderr)
     elif action == "promote":
@@ -148,6 +154,9 @@ def _change(client: ClusterClient, action: str, options: Namespace) -> None:
         lines += format_warnings(mirror)  # the wait may have added some
         if options.force:
             lines += format_final_lags(mirror)
+    lines += format_disk_space(response) if options.dry_run else ()
+    sizes = {"neededBytes": response.needed_bytes, "freeBytes": response.free_bytes}
+    result |= {name: size for name, size in sizes.items() if size >= 0}
     if options.json:
         print_json(result)
     else:
@@ -164,6 +173,7 @@ def _send_change(client: ClusterClient, action: str, options: Namespace) -> Alte
     except AlterMirrorError as error:
         _print_findings(error.response)
         raise
+    response.warnings += list_disk_warnings(response)
     _print_findings(response)
     return response
 

@@ -55,6 +55,7 @@ class BrokerProcess:
     start_timeout_s = 30.0
     stop_timeout_s = 30.0
     log_name = "broker.log"
+    ready_line = READY_LINE
     # Whether to start from the fork server where possible. Only pytest sets this: benchmarks measure a real startup.
     should_fork = False
 
@@ -187,7 +188,7 @@ class BrokerProcess:
         """Wait until the most recently launched process logs that it has started."""
         assert self.process is not None
         deadline = time.monotonic() + (timeout_s or self.start_timeout_s)
-        while READY_LINE not in self.log_text():
+        while self.ready_line not in self.log_text():
             if self.process.poll() is not None:
                 code, self.process = self.process.returncode, None
                 raise BrokerStartupError(

@@ -15,6 +15,7 @@ CLASSPATH_FILE = Path(__file__).resolve().parents[3] / "build" / "jvm-classpath.
 PREVIOUS_CLASSPATH_FILE = CLASSPATH_FILE.with_name("jvm-classpath-previous.txt")
 REGISTRY_CLASSPATH_FILE = CLASSPATH_FILE.with_name("jvm-classpath-registry.txt")
 FLINK_CLASSPATH_FILE = CLASSPATH_FILE.with_name("jvm-classpath-flink.txt")
+ZOOKEEPER_CLASSPATH_FILE = CLASSPATH_FILE.with_name("jvm-classpath-zookeeper.txt")
 # Class data sharing (CDS) archive of Kafka's classes, created by `make jvm`. See java_archive.py.
 ARCHIVE_FILE = CLASSPATH_FILE.with_name("jvm-classes.jsa")
 TIMEOUT_S = 120.0

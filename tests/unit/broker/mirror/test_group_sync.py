@@ -206,7 +206,7 @@ async def test_a_fault_at_the_source_keeps_the_copy_and_delays_promotion(mirror,
 async def test_a_standby_follows_a_group_that_always_has_an_open_transaction(mirror):
     mirror.source.offsets, mirror.source.stability_error = {"g": 9}, ErrorCode.UNSTABLE_OFFSET_COMMIT
     response = await mirror.sync()
-    assert (response.errors, len(response.group_shards), await mirror.offset()) == ([], 3, 9)
+    assert (response.errors, len(response.group_shards), await mirror.offset()) == ([], 4, 9)
 
 
 async def test_loading_shards_are_incomplete_and_share_one_error(mirror, monkeypatch):

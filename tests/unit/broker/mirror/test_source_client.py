@@ -34,7 +34,7 @@ URL_KEY = "sasl.oauthbearer.token.endpoint.url"
         {"config.providers": "file"},
         {"ssl.keystore.key": "secret" * 6000},
         {"MII+secret": ""},
-        {f"key{number}": "secret" * 5000 for number in range(10)},
+        {f"key{number}": "secret" * 5000 for number in range(40)},
     ],
 )
 def test_invalid_settings_are_rejected_without_showing_secrets(configs):
@@ -173,3 +173,13 @@ async def test_all_connections_share_a_limit_on_large_responses(broker, monkeypa
     ):
         await asyncio.gather(*(each.request(ListGroupsRequest(), 0) for each in (first, second)))
     assert counts == [1, 1]
+
+
+@pytest.mark.parametrize(("metadata", "fetch"), [(9, 12), (12, 11)])
+async def test_a_source_that_is_too_old_is_refused(metadata, fetch):
+    with (
+        ScriptedBroker({}, versions={ApiKey.METADATA: (0, metadata), ApiKey.FETCH: (0, fetch)}) as broker,
+        connect(broker) as source,
+        pytest.raises(ClientError, match=r"Kafka 2\.8"),
+    ):
+        await source.metadata([])

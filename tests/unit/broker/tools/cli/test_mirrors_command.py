@@ -168,3 +168,21 @@ def test_wait_fails_if_no_topic_appears(broker, monkeypatch):
     monkeypatch.setattr(mirror_status, "CREATION_TIMEOUT_S", 0)
     result = run(broker, "--describe --wait", describe(), describe(), describe(status()))
     assert result.code == 1 and "no topics" in result.err
+
+
+def test_wait_needs_group_offsets_that_are_newer_than_the_records(broker):
+    script = [describe(status(lag=50)), *[describe(status(), group_lag_ms=3_600_000)] * 3, describe(status(end=200))]
+    assert json.loads(run(broker, "--describe --wait --json", *script).out)["partitions"][0]["endOffset"] == 200
+
+
+@pytest.mark.parametrize("option", ["--alter --groups", "--pause --topics", "--describe --mirror"])
+def test_a_value_that_is_too_long_is_a_short_error(broker, option):
+    result = run(broker, f"{option} {'x' * 40_000}")
+    assert result.code == 1 and "long" in result.err and len(result.err) < 200
+
+
+@pytest.mark.parametrize(("free_bytes", "warning_count"), [(9, 1), (10, 0), (-1, 0)])
+def test_a_lack_of_disk_space_is_a_warning(broker, free_bytes, warning_count):
+    broker.handlers[ApiKey.ALTER_MIRROR] = lambda _: AlterMirrorResponse(needed_bytes=10, free_bytes=free_bytes)
+    result = run(broker, "--create --source-config source --topics .* --dry-run")
+    assert "MiB" in result.out and len(result.err.splitlines()) == warning_count
