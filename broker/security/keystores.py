@@ -9,6 +9,7 @@ import base64
 import os
 import re
 import stat
+import warnings
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field
@@ -24,6 +25,9 @@ MAX_STORE_BYTES = 16 * 1024 * 1024
 
 _JKS_MAGIC_NUMBERS = (b"\xfe\xed\xfe\xed", b"\xce\xce\xce\xce")  # JKS and JCEKS
 _PEM_BLOCK = re.compile(r"-+BEGIN\s([A-Z0-9\s]+)-+([^-].*?)-+END\s[A-Z0-9\s]+-{1,5}", re.DOTALL)
+
+# Some public root certificates, as in the JVM's cacerts, have the serial number 0. The user cannot change that.
+warnings.filterwarnings("ignore", "Parsed a serial number", module=__name__)
 
 
 class InvalidSslConfig(Exception):
