@@ -6,15 +6,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from odradek.broker.client.client import ClusterClient
-from odradek.broker.client.errors import (
-    ClientError,
-    ConnectionClosedError,
-    ResponseError,
-    raise_for_error,
-    single_result,
-)
-from odradek.config.mirror import split_truststore
-from odradek.config.validation import VALUE_MAX_BYTES
+from odradek.broker.client.errors import ConnectionClosedError, ResponseError, raise_for_error, single_result
 from odradek.protocol.messages.alter_mirror import (
     AlterMirrorRequest,
     AlterMirrorResponse,
@@ -49,12 +41,8 @@ def alter_mirror(
 
     Raises:
         AlterMirrorError: The broker rejected the change.
-        ClientError: A value is too long.
     """
-    entries = [MirrorConfigEntry(name=key, value=value) for key, value in split_truststore(configs or {}).items()]
-    for entry in entries:
-        if len((entry.value or "").encode()) > VALUE_MAX_BYTES:
-            raise ClientError(f"The value of {entry.name:.249} is longer than {VALUE_MAX_BYTES} bytes")
+    entries = [MirrorConfigEntry(name=key, value=value) for key, value in (configs or {}).items()]
     request = AlterMirrorRequest(
         name=name, operation=int(operation), topics=topics, configs=entries, validate_only=validate_only
     )

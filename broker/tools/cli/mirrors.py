@@ -32,6 +32,8 @@ from odradek.broker.tools.cli.options import (
 )
 from odradek.broker.tools.cli.output import print_json, print_lines
 from odradek.broker.tools.cli.reset_offsets import parse_datetime_ms
+from odradek.config.mirror import split_truststore
+from odradek.config.validation import VALUE_MAX_BYTES
 from odradek.protocol.messages.alter_mirror import AlterMirrorResponse, MirrorOperation
 
 _ACTIONS = {
@@ -199,6 +201,10 @@ def _build_configs(options: Namespace) -> dict[str, str | None]:
         configs = {**inline_key_stores(load_client_properties(options.source_config)), **configs}
     if not configs:
         raise CommandError("--alter needs at least one setting to change")
+    configs = split_truststore(configs)
+    for key, text in configs.items():
+        if len((text or "").encode()) > VALUE_MAX_BYTES:
+            raise CommandError(f"The value of {key:.249} is longer than {VALUE_MAX_BYTES} bytes")
     return configs
 
 

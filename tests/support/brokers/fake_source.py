@@ -11,7 +11,7 @@ from typing import Any
 from odradek.protocol.api_keys import VERSIONS, ApiKey
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.messages import describe_configs, fetch, list_offsets, metadata
-from odradek.protocol.messages.describe_cluster import DescribeClusterResponse
+from odradek.protocol.messages.describe_log_dirs import DescribeLogDirsResponse
 from odradek.protocol.records.control import build_marker
 from tests.support.brokers.scripted_broker import ScriptedBroker
 from tests.support.formats import batches
@@ -96,7 +96,7 @@ class FakeSource(ExitStack):
                 ApiKey.FETCH: self._fetch,
                 ApiKey.LIST_OFFSETS: self._list_offsets,
                 ApiKey.DESCRIBE_CONFIGS: self._describe_configs,
-                ApiKey.DESCRIBE_CLUSTER: lambda _: DescribeClusterResponse(),
+                ApiKey.DESCRIBE_LOG_DIRS: lambda _: DescribeLogDirsResponse(),
             }
 
     def _metadata(self, node_id: int, request: metadata.MetadataRequest) -> metadata.MetadataResponse:
