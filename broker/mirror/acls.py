@@ -12,9 +12,8 @@ from __future__ import annotations
 import hashlib
 import json
 from bisect import bisect_left
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Container, Iterable, Iterator, Sequence
 from functools import partial
-from typing import NamedTuple
 
 from odradek.broker.client.errors import ClientError, format_error_code
 from odradek.broker.metadata.access import acl_record
@@ -39,11 +38,6 @@ CHANGES_PER_OPERATION = 2_000
 ALL_GROUPS = ".*"
 
 
-class _Change(NamedTuple):
-    acl: Acl
-    is_removal: bool
-
-
 async def sync_acls(
     source: SourceCluster, config: MirrorConfig, topic_names: Iterable[str], controller: Controller, mirror_name: str
 ) -> None:
@@ -57,25 +51,19 @@ async def sync_acls(
         return
     try:
         wanted, image = await read_acls(source, config, topics, controller.image), controller.image
-        missing, changes = dict(wanted), []
+        missing, stale = dict(wanted), dict[Acl, None]()
         async for acl_id, acl in sliced(image.access.acls.items()):
             missing.pop(acl, None)
             is_followed = acl.resource_type == ResourceType.GROUP or acl.resource_name in topics
             if is_followed and acl not in wanted and acl_id == _derive_id(mirror_name, acl):
-                changes.append(_Change(acl, is_removal=True))
-        changes += [_Change(acl, is_removal=False) async for acl in sliced(missing)]
+                stale[acl] = None
         # A DENY is added first and removed last, so that no intermediate state allows more than the source did.
         deny, allow = AclPermissionType.DENY, AclPermissionType.ALLOW
-        ordered = [
-            change
-            for phase in ((False, deny), (False, allow), (True, allow), (True, deny))
-            async for change in sliced(changes)
-            if (change.is_removal, change.acl.permission_type) == phase
-        ]
-        for batch in split(ordered, CHANGES_PER_OPERATION):
-            if not await controller.execute(
-                partial(_plan, mirror_name, batch), size=len(batch) + len(image.access.acls)
-            ):
+        phases = (missing, deny), (missing, allow), (stale, allow), (stale, deny)
+        changed = [acl for acls, kind in phases async for acl in sliced(acls) if acl.permission_type == kind]
+        for batch in split(changed, CHANGES_PER_OPERATION):
+            plan = partial(_plan, mirror_name, batch, stale)
+            if not await controller.execute(plan, size=len(batch) + len(image.access.acls)):
                 return
     except MetadataError as error:
         raise ClientError(f"Cannot store the source's ACLs: {error}") from error
@@ -150,18 +138,18 @@ def _to_literals(acl: Acl, names: list[str]) -> Iterator[Acl]:
         yield acl._replace(resource_name=name, pattern_type=PatternType.LITERAL)
 
 
-def _plan(mirror_name: str, changes: Sequence[_Change], image: MetadataImage) -> ControllerResult[bool]:
+def _plan(mirror_name: str, acls: Sequence[Acl], stale: Container[Acl], image: MetadataImage) -> ControllerResult[bool]:
     """Return the records and True, or only False if a topic has been paused or promoted meanwhile."""
-    topics = dict.fromkeys(acl.resource_name for acl, _ in changes if acl.resource_type == ResourceType.TOPIC)
+    topics = dict.fromkeys(acl.resource_name for acl in acls if acl.resource_type == ResourceType.TOPIC)
     if not all(_is_copying(image, mirror_name, name) for name in topics):
         return ControllerResult([], False)
     existing = set(image.access.acls.values())
     records: list[object] = []
-    for acl, is_removal in changes:
+    for acl in acls:
         acl_id = _derive_id(mirror_name, acl)
-        if is_removal and acl_id in image.access.acls:
+        if acl in stale and acl_id in image.access.acls:
             records.append(RemoveAccessControlEntryRecord(id=acl_id))
-        elif not is_removal and acl not in existing:
+        elif acl not in stale and acl not in existing:
             records.append(acl_record(acl_id, acl))
     return ControllerResult(records, True)
 

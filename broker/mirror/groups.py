@@ -79,7 +79,7 @@ class GroupSynchronizer:
             try:
                 await step.load(end_offsets)
                 if step.shards and step.end_offsets:
-                    await _OffsetCopier(step, source).copy(config)
+                    await _copy_offsets(step, source, config)
             except (ClientError, CoordinatorError) as error:
                 step.fail_all(f"Cannot copy group offsets: {_describe(error)}")
         return step.finish()
@@ -264,71 +264,64 @@ class _Step:
         return [*result.records, *tombstones]
 
 
-class _OffsetCopier:
-    """The source's side of one `sync`: it reads the offsets and compares them with the copies."""
+async def _copy_offsets(step: _Step, source: SourceCluster, config: MirrorConfig) -> None:
+    """Read the source's offsets, and write those that differ from the copies."""
+    groups, errors = await list_groups(source, config)
+    # A listing misses a group whose coordinator is moving, so only its coordinator can confirm a deletion.
+    unlisted = [each async for each in sliced(step.copies) if each not in groups and config.includes_group(each)]
+    for batch in split([] if errors else unlisted, GROUPS_PER_REQUEST):
+        groups |= await find_groups(source, batch)
+        for group_id in batch:
+            if group_id not in groups:
+                step.fail_group(group_id, "Its coordinator at the source is unavailable, or access is denied.")
+    groups = {key: each async for key, each in sliced(groups.items()) if step.shard_for(key) in step.shards}
+    async for group_id, group in sliced(groups.items()):
+        if group.is_share_group:
+            step.note(group_id, "is a share group, so its progress is not copied")
+    for message in errors + await for_each_batch(groups, partial(_copy_batch, step, source, groups)):
+        step.fail_all(message)
 
-    def __init__(self, step: _Step, source: SourceCluster) -> None:
-        self._step = step
-        self._source = source
-        self._groups: dict[str, SourceGroup] = {}
 
-    async def copy(self, config: MirrorConfig) -> None:
-        step = self._step
-        self._groups, errors = await list_groups(self._source, config)
-        # A listing misses a group whose coordinator is moving, so only its coordinator can confirm a deletion.
-        unlisted = [
-            each async for each in sliced(step.copies) if each not in self._groups and config.includes_group(each)
-        ]
-        for batch in split([] if errors else unlisted, GROUPS_PER_REQUEST):
-            self._groups |= await find_groups(self._source, batch)
-            for group_id in batch:
-                if group_id not in self._groups:
-                    step.fail_group(group_id, "Its coordinator at the source is unavailable, or access is denied.")
-        groups = {key: each async for key, each in sliced(self._groups.items()) if step.shard_for(key) in step.shards}
-        async for group_id, group in sliced(groups.items()):
-            if group.is_share_group:
-                step.note(group_id, "is a share group, so its progress is not copied")
-        for message in errors + await for_each_batch(groups, self._copy_batch):
-            step.fail_all(message)
+async def _copy_batch(
+    step: _Step, source: SourceCluster, groups: Mapping[str, SourceGroup], node_id: int, group_ids: Sequence[str]
+) -> None:
+    fetch = partial(fetch_offsets, source, node_id, wanted=step.end_offsets)
+    results = await fetch(group_ids, require_stable=True)
+    # A busy transactional application may never be stable. It delays promotion, but a standby needs its offsets.
+    if unstable := [each for each, (code, _) in results.items() if code == ErrorCode.UNSTABLE_OFFSET_COMMIT]:
+        results |= await fetch(unstable, require_stable=False)
+        if any(topic.state is MirrorState.DRAINING for topic in step.topics.values()):
+            for group_id in unstable:
+                step.fail_group(group_id, "It has offsets in an open transaction at the source.")
+    changes = []
+    for group_id, (code, positions) in results.items():
+        if code:
+            step.fail_group(group_id, format_error_code(code))
+            continue
+        if positions and groups[group_id].has_members:
+            step.note(group_id, "still has members at the source")
+        copies = step.copies.get(group_id, {})
+        async for tp in sliced({**copies, **positions}, step.time_slice):
+            position = positions.get(tp)
+            if position is not None and group_id not in unstable:
+                await step.check_gap(group_id, tp, position.offset)
+            if position is not None and position.offset > (max_offset := step.find_max_offset(tp, copies.get(tp))):
+                position = position._replace(offset=max_offset)
+            if position != _to_position(copies.get(tp)):
+                changes.append(_Change(group_id, tp, position))
+    if changes:
+        await step.write(await _verify_topics(step, source, node_id, changes))
 
-    async def _copy_batch(self, node_id: int, group_ids: Sequence[str]) -> None:
-        step = self._step
-        fetch = partial(fetch_offsets, self._source, node_id, wanted=step.end_offsets)
-        results = await fetch(group_ids, require_stable=True)
-        # A busy transactional application may never be stable. It delays promotion, but a standby needs its offsets.
-        if unstable := [each for each, (code, _) in results.items() if code == ErrorCode.UNSTABLE_OFFSET_COMMIT]:
-            results |= await fetch(unstable, require_stable=False)
-            if any(topic.state is MirrorState.DRAINING for topic in step.topics.values()):
-                for group_id in unstable:
-                    step.fail_group(group_id, "It has offsets in an open transaction at the source.")
-        changes = []
-        for group_id, (code, positions) in results.items():
-            if code:
-                step.fail_group(group_id, format_error_code(code))
-                continue
-            if positions and self._groups[group_id].has_members:
-                step.note(group_id, "still has members at the source")
-            copies = step.copies.get(group_id, {})
-            async for tp in sliced({**copies, **positions}, step.time_slice):
-                position = positions.get(tp)
-                if position is not None and group_id not in unstable:
-                    await step.check_gap(group_id, tp, position.offset)
-                if position is not None and position.offset > (max_offset := step.find_max_offset(tp, copies.get(tp))):
-                    position = position._replace(offset=max_offset)
-                if position != _to_position(copies.get(tp)):
-                    changes.append(_Change(group_id, tp, position))
-        if changes:
-            await step.write(await self._verify_topics(node_id, changes))
 
-    async def _verify_topics(self, node_id: int, changes: list[_Change]) -> list[_Change]:
-        """Drop the changes of topics that were deleted, recreated or hidden by an ACL, all of which removes offsets."""
-        topics = {change.tp.topic: self._step.topics[change.tp.topic] async for change in sliced(changes)}
-        response = await self._source.metadata(list(topics), node_id=node_id)
-        ids = {each.name: each.topic_id async for each in sliced(response.topics) if not each.error_code}
-        missing = {name: None for name, topic in topics.items() if ids.get(name) != topic.source_topic_id}
-        for name in list(missing)[:MAX_REPORTED]:
-            self._step.fail_all(f"Cannot copy the group offsets of topic {name}: the source no longer reports it.")
-        return [change async for change in sliced(changes) if change.tp.topic not in missing]
+async def _verify_topics(step: _Step, source: SourceCluster, node_id: int, changes: list[_Change]) -> list[_Change]:
+    """Drop the changes of topics that were deleted, recreated or hidden by an ACL, all of which removes offsets."""
+    topics = {change.tp.topic: step.topics[change.tp.topic] async for change in sliced(changes)}
+    response = await source.metadata(list(topics), node_id=node_id)
+    ids = {each.name: each.topic_id async for each in sliced(response.topics) if not each.error_code}
+    missing = {name: None for name, topic in topics.items() if ids.get(name) != topic.source_topic_id}
+    for name in list(missing)[:MAX_REPORTED]:
+        step.fail_all(f"Cannot copy the group offsets of topic {name}: the source no longer reports it.")
+    return [change async for change in sliced(changes) if change.tp.topic not in missing]
 
 
 def _to_position(committed: CommittedOffset | None) -> Position | None:

@@ -225,7 +225,7 @@ class MirrorManager:
         """Run the preflight check, and return the source's cluster id."""
         async with self._preflight_lock:
             with closing(self._context.create_source(mirror.configs, mirror.source_cluster_id or None)) as source:
-                await Preflight(self._context, parse_mirror_config(mirror.configs), source, response).run(mirror, names)
+                await Preflight(self._context, source, response).run(mirror, names)
         if response.errors and is_strict:
             raise InvalidConfiguration("The preflight check failed.")
         response.errors, response.warnings = [], response.errors + response.warnings

@@ -17,7 +17,7 @@ from odradek.broker.runtime.slicing import sliced
 from odradek.broker.runtime.timeouts import timeout
 from odradek.broker.runtime.waiting import gather_inline
 from odradek.config.constants import LONG_MAX
-from odradek.config.mirror import MirrorConfig
+from odradek.config.mirror import MirrorConfig, parse_mirror_config
 from odradek.protocol.errors import KafkaError
 from odradek.protocol.messages.alter_mirror import AlterMirrorResponse
 from odradek.protocol.messages.describe_log_dirs import DescribeLogDirsRequest
@@ -32,11 +32,8 @@ CHECK_TIMEOUT_S = 15.0
 class Preflight:
     """One check, which fills in the topics, errors, warnings and disk space of a response."""
 
-    def __init__(
-        self, context: MirrorContext, config: MirrorConfig, source: SourceCluster, response: AlterMirrorResponse
-    ) -> None:
+    def __init__(self, context: MirrorContext, source: SourceCluster, response: AlterMirrorResponse) -> None:
         self._context = context
-        self._config = config
         self._source = source
         self._response = response
         self._sizes: dict[TopicPartition, int] = {}  # the bytes that each selected partition has yet to copy
@@ -44,12 +41,13 @@ class Preflight:
     async def run(self, mirror: MirrorDefinition, names: Sequence[str] | None = None) -> None:
         """Check some topics, or all. Temporary problems are warnings. Raises ClientError if the source is unusable."""
         context, source, response = self._context, self._source, self._response
+        config = parse_mirror_config(mirror.configs)
         # A broker of an older release would accept writes to the mirror topics.
         probe = RunMirrorStepRequest(step=MirrorStep.DESCRIBE_PARTITIONS)
         peer_ids = [b.broker_id for b in context.controller.image.unfenced_brokers() if b.broker_id != context.node_id]
         for peer in await gather_inline(ask_peer(context, node_id, probe) for node_id in peer_ids):
             response.errors += peer.errors
-        synchronizer = TopicSynchronizer(context, mirror, self._config, source, validate_only=True)
+        synchronizer = TopicSynchronizer(context, mirror, config, source, validate_only=True)
         await synchronizer.run(Findings(response.errors, response.warnings), names)
         topics = {name: topic for name, topic in synchronizer.topics.items() if name not in synchronizer.errors}
         response.topics = sorted({*response.topics, *topics})  # a promotion also has those that the source lacks
@@ -64,8 +62,8 @@ class Preflight:
             self._sizes.update((TopicPartition(name, each.partition_index), 0) for each in topic.partitions)
         checks = {
             "partitions": self._check_partitions(list(topics.values())),
-            "groups": self._check_groups(),
-            "ACLs": self._check_acls(),
+            "groups": self._check_groups(config),
+            "ACLs": self._check_acls(config),
             "disk space": self._measure_disk_space(),
         }
         await gather_inline(map(self._run_check, checks, checks.values()))
@@ -86,9 +84,9 @@ class Preflight:
         if busy := [tp async for tp, offset in sliced(stable.items()) if offset < ends[tp]]:
             self._response.warnings.append(f"A promotion must wait for open transactions, such as one in {busy[0]}.")
 
-    async def _check_groups(self) -> None:
+    async def _check_groups(self, config: MirrorConfig) -> None:
         errors, warnings = self._response.errors, self._response.warnings
-        groups, failures = await list_groups(self._source, self._config)
+        groups, failures = await list_groups(self._source, config)
         warnings += failures
         async for name, group in sliced(groups.items()):
             if group.is_share_group:
@@ -105,11 +103,11 @@ class Preflight:
 
         warnings += await for_each_batch(groups, check)
 
-    async def _check_acls(self) -> None:
-        if self._config.copies_acls:
+    async def _check_acls(self, config: MirrorConfig) -> None:
+        if config.copies_acls:
             if not self._context.get_resolver().get("authorizer.class.name"):
                 self._response.errors.append("ACLs cannot be copied, because this broker has no authorizer.")
-            await read_acls(self._source, self._config, self._response.topics, self._context.controller.image)
+            await read_acls(self._source, config, self._response.topics, self._context.controller.image)
 
     async def _measure_disk_space(self) -> None:
         async def ask(node_id: int) -> None:

@@ -92,7 +92,7 @@ class SourceCluster:
         self._run_in_executor = run_in_executor
         self._allowed_urls = allowed_urls
         self._secured_config: ClientConfig | None = None
-        self._login_lock = asyncio.Lock()
+        self._login_step: asyncio.Future[Any] | None = None
         self._large_responses = asyncio.Semaphore(MAX_LARGE_RESPONSES)
         self._addresses: dict[int, _Address] = {}
         self._pools: dict[int | None, ConnectionPool] = {}
@@ -274,19 +274,10 @@ class SourceCluster:
 
     async def _run_login_step(self, call: Callable[[], T], /) -> T:
         """Use at most one thread, even after a timeout. In the executor, a silent token endpoint delays shutdown."""
-
-        def release(done: asyncio.Future[T]) -> None:
-            self._login_lock.release()
-            if not done.cancelled():
-                done.exception()  # the caller may have timed out
-
-        await self._login_lock.acquire()
-        try:
-            step = run_in_daemon_thread("mirror-login", call)
-        except RuntimeError:  # the process cannot start another thread
-            self._login_lock.release()
-            raise
-        step.add_done_callback(release)
+        while self._login_step is not None and not self._login_step.done():
+            await asyncio.wait([self._login_step])
+        step = self._login_step = run_in_daemon_thread("mirror-login", call)
+        step.add_done_callback(lambda _: step.cancelled() or step.exception())  # the caller may have timed out
         await asyncio.wait([step])
         return step.result()
 
