@@ -21,9 +21,13 @@ from grpc_tools import protoc
 
 from odradek._platform import memory_file
 from odradek.broker.schemas.formats.model import InvalidSchema
+from odradek.broker.schemas.formats.protobuf_dialect import (
+    DESCRIPTOR_FILE,
+    UNCHECKED_FEATURES,
+    define_unchecked_features,
+)
 
 _STDERR = 2
-_MAX_ERRORS = 3
 _IRRELEVANT_LINE = re.compile(r": warning: |^WARNING|^W0000|^default_*\.importer")
 
 _CONFLUENT_FILES = {
@@ -62,7 +66,7 @@ def run_protoc(
         The files that it imports directly or indirectly, each after its own imports, and then the file itself.
 
     Raises:
-        InvalidSchema: protoc rejected the file.
+        InvalidSchema: protoc rejected the file. The message has one line per error.
     """
     return _compile(source, references, _load_built_in_files())
 
@@ -77,6 +81,7 @@ def _load_built_in_files() -> dict[str, FileDescriptorProto]:
     ):
         arguments += [f"--proto_path={prefix}={directory}", *map(str, directory.rglob("*.proto"))]
     files = {file.name: file for file in _run(*arguments)}
+    define_unchecked_features(files[DESCRIPTOR_FILE])
     for name, text in _CONFLUENT_FILES.items():
         files[name] = _compile(f'syntax = "proto3"; {text}', files)[-1]
         files[name].name = name
@@ -95,6 +100,8 @@ def _compile(
         libraries = ({name: source}, *libraries)
     # protoc aborts on a malformed option value in a file on its command line, but not in an import.
     importer = FileDescriptorProto(name=f"{name}.importer", dependency=[name])
+    if isinstance(source, str) and UNCHECKED_FEATURES in source:
+        importer.dependency.insert(0, DESCRIPTOR_FILE)
     libraries = ({importer.name: importer}, *libraries)
     with ExitStack() as stack:
         sets = (FileDescriptorSet(file=library.values()).SerializeToString() for library in libraries)
@@ -115,7 +122,7 @@ def _run(*arguments: str) -> list[FileDescriptorProto]:
         if status != 0:
             lines = Path(log).read_bytes().decode(errors="replace").splitlines()
             errors = [line for line in lines if not _IRRELEVANT_LINE.search(line)]
-            raise InvalidSchema(" ".join(errors[:_MAX_ERRORS]))
+            raise InvalidSchema("\n".join(errors))
         return list(FileDescriptorSet.FromString(Path(output).read_bytes()).file)
 
 

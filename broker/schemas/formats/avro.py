@@ -14,7 +14,15 @@ from avro.schema import NamedSchema, RecordSchema, Schema, make_avsc_object
 
 from odradek.broker.schemas.formats.avro_values import decode_value, encode_value, get_type_name, has_valid_default
 from odradek.broker.schemas.formats.model import InvalidSchema, InvalidValue, SchemaSource
-from odradek.broker.schemas.formats.text import dump_json, limit_reasons, load_json, parse_finite, report_as
+from odradek.broker.schemas.formats.text import (
+    COMMENT,
+    dump_json,
+    limit_reasons,
+    load_json,
+    parse_finite,
+    replace_code,
+    report_as,
+)
 
 # Java prints these attributes first, then custom properties, then the aliases of a type.
 _TYPE_ATTRIBUTES = ("type", "name", "namespace", "doc", "fields", "symbols", "items", "values", "size", "default")
@@ -32,10 +40,10 @@ class AvroSchema:
             types: dict[str, NamedSchema] = {}
             self._definitions: dict[str, Any] = {}
             for _, text in source.dependencies:
-                _parse(load_json(text), types, self._definitions)
+                _parse(load_json(_remove_comments(text)), types, self._definitions)
             self._imported = list(types)
-            self._text = source.text
-            self._schema = _parse(load_json(source.text), types, self._definitions)
+            self._text = _remove_comments(source.text)
+            self._schema = _parse(load_json(self._text), types, self._definitions)
 
     @cached_property
     def canonical_text(self) -> str:
@@ -83,6 +91,10 @@ class _FullNames(Names):
     def add_name(self, name_attr: str, space_attr: str | None, new_schema: NamedSchema) -> Any:
         self.names.pop(name_attr, None)  # several dependencies may contain the same type
         return super().add_name(name_attr, space_attr, new_schema)
+
+
+def _remove_comments(text: str) -> str:
+    return replace_code(COMMENT, lambda comment: " " + "\n" * comment.count("\n"), text)
 
 
 def _parse(document: Any, types: dict[str, NamedSchema], definitions: dict[str, Any]) -> Schema:

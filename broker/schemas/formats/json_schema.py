@@ -1,4 +1,4 @@
-"""JSON Schema, drafts 4 to 2020-12. References resolve only within the schema and its dependencies."""
+"""JSON Schema, drafts 4 to 2020-12. References resolve only within the schema, its dependencies and the metaschemas."""
 
 from graphlib import CycleError, TopologicalSorter
 from itertools import groupby
@@ -7,6 +7,7 @@ from urllib.parse import urljoin
 
 import jsonschema
 from jsonschema.exceptions import best_match
+from jsonschema.validators import SPECIFICATIONS
 from referencing import Registry, Resource
 from referencing.exceptions import Unresolvable
 from referencing.jsonschema import specification_with
@@ -38,7 +39,7 @@ class JsonSchema:
 
     def __init__(self, source: SchemaSource) -> None:
         with report_as(InvalidSchema):
-            document = load_json(source.text)
+            document = load_json(source.text, str)  # like Confluent, store a default of NaN as a string
             self.canonical_text = self.lookup_text = dump_json(document)
             self.normalized_text = dump_json(document, sort_keys=True)
             self._dependencies = dict(source.dependencies)
@@ -119,7 +120,8 @@ def _create_registry(root: Resource[Any], dependencies: dict[str, str], draft: A
     bases = dict.fromkeys(urljoin(base, "_") for base in (*named, *ids, *(urljoin(ids[-1], name) for name in named)))
     resolved = {urljoin(base, name): resource for base in bases for name, resource in named.items()}
     resolved |= {urljoin(ids[-1], name): resource for name, resource in named.items()}  # the root takes precedence
-    return Registry().with_resources((resolved | named).items())
+    metaschemas: Registry[Any] = SPECIFICATIONS
+    return metaschemas.with_resources((resolved | named).items())
 
 
 def _upgrade(schema: dict[str, Any], draft: Any) -> dict[str, Any]:
@@ -206,8 +208,11 @@ class _Linker:
 
     def _add_target(self, referrer: Any, reference: str, resolver: Any, draft: Any) -> Node:
         try:
-            target = resolver.lookup(reference)
             document = resolver.lookup(reference.partition("#")[0] + "#").contents
+            try:
+                target = resolver.lookup(reference)
+            except Unresolvable:  # Confluent also searches the older keyword
+                target = resolver.lookup(reference.replace("#/$defs/", "#/definitions/"))
         except Unresolvable:
             raise InvalidSchema(f"$ref {reference} is not defined in the schema or its references") from None
         draft = _get_draft(document, draft)

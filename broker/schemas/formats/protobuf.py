@@ -10,26 +10,24 @@ from itertools import pairwise
 from typing import Any, Self
 
 from google.protobuf import json_format
-from google.protobuf.descriptor import Descriptor
+from google.protobuf.descriptor import Descriptor, FileDescriptor
 from google.protobuf.descriptor_pb2 import FileDescriptorProto
 from google.protobuf.descriptor_pool import DescriptorPool
-from google.protobuf.message import Message
 from google.protobuf.message_factory import GetMessageClass
 
+from odradek.broker.schemas.formats import protobuf_dialect as dialect
 from odradek.broker.schemas.formats.model import InvalidSchema, InvalidValue, SchemaSource
 from odradek.broker.schemas.formats.protobuf_compatibility import iter_incompatibilities
 from odradek.broker.schemas.formats.protobuf_printer import ProtoPrinter, is_in_oneof, iter_messages
-from odradek.broker.schemas.formats.text import limit_reasons, report_as
+from odradek.broker.schemas.formats.text import limit_reasons, replace_code, report_as
 from odradek.protocol.records.varint import encode_varint, read_varint
 
 RunProtoc = Callable[[str | FileDescriptorProto, Mapping[str, FileDescriptorProto]], list[FileDescriptorProto]]
 """See `odradek.broker.schemas.protoc.run_protoc`."""
 
-_DESCRIPTOR_FILE = "google/protobuf/descriptor.proto"
-_META_FILE = "confluent/meta.proto"
+_MAX_ERRORS = 3
+_MAX_ADAPTATIONS = 20
 _BASE64 = re.compile(r"(?!//)[A-Za-z0-9+/\r\n]+={0,2}")
-
-_STRING_OR_COMMENT = r""""(?:[^"\\]|\\.)*+"?|'(?:[^'\\]|\\.)*+'?|//[^\n]*|/\*.*?(?:\*/|\Z)"""
 _MAP_ENTRY_MARKER = "OdradekMapEntryMarker"
 
 
@@ -40,17 +38,19 @@ class ProtobufSchema:
         self._run_protoc = run_protoc
         self._text = source.text
         references: dict[str, FileDescriptorProto] = {}
+        # A reference may have features without importing their definition.
+        option_files: list[FileDescriptorProto] = []
         for name, text in source.dependencies:
-            if name != _DESCRIPTOR_FILE:  # protoc and the printer rely on the built-in definition
+            if name != dialect.DESCRIPTOR_FILE:  # protoc and the printer rely on the built-in definition
                 with report_as(InvalidSchema, f"invalid Protobuf reference {name[:100]!r}"):
-                    references[name] = self._compile(text, references)[-1]
+                    *imports, references[name] = self._compile(text, references)
                     references[name].name = name
+                    option_files += (each for each in imports if each.name == dialect.DESCRIPTOR_FILE)
         with report_as(InvalidSchema, "invalid Protobuf schema"):
             *self._imports, self._file = self._compile(source.text, references)
-            self._pool = DescriptorPool()
-            for file in self._imports:
-                self._pool.Add(file)
-            self._descriptor = self._pool.AddSerializedFile(self._file.SerializeToString())
+            self._pool, self._file_class, self._has_markers = DescriptorPool(), FileDescriptorProto, False
+            for file in {each.name: each for each in (*option_files, *self._imports, self._file)}.values():
+                self._descriptor = self._add_to_pool(file)
             if not self._file.message_type and len(self._file.dependency) == len(self._file.public_dependency) == 1:
                 self._descriptor = self._descriptor.dependencies[0]  # records use the messages of the imported file
 
@@ -58,13 +58,13 @@ class ProtobufSchema:
     def canonical_text(self) -> str:
         """The schema as a .proto file without comments. Raises InvalidSchema if no such file has the same meaning."""
         with report_as(InvalidSchema, "cannot convert the schema to a .proto file"):
-            file = self._parse_options(self._file)
+            file = self._restore(self._file)
             text = ProtoPrinter(
                 file, self._imports, is_normalized=False, has_explicit_maps=self._needs_explicit_maps()
             ).print_file()
-            printed = self._parse_options(self._compile(text, {each.name: each for each in self._imports})[-1])
+            printed = self._restore(self._compile(text, {each.name: each for each in self._imports})[-1])
             if printed.SerializeToString(deterministic=True) != file.SerializeToString(deterministic=True):
-                raise InvalidSchema("it has an option that no import defines, or a declaration that cannot be printed")
+                raise InvalidSchema("it has a declaration that cannot be printed")
             return text
 
     @cached_property
@@ -74,14 +74,14 @@ class ProtobufSchema:
         Map entries are never explicit, because Java serializers omit them from the indexes when they normalize.
         """
         with report_as(InvalidSchema, "cannot normalize the schema"):
-            file = self._parse_options(self._file)
+            file = self._restore(self._file)
             return ProtoPrinter(file, self._imports, is_normalized=True, has_explicit_maps=False).print_file()
 
     @cached_property
     def lookup_text(self) -> str:
         """Like `canonical_text`, with the oneofs after the other fields, where other registries store them."""
         with report_as(InvalidSchema, "cannot convert the schema to a .proto file"):
-            file = self._parse_options(self._file)
+            file = self._restore(self._file)
             for message in iter_messages(file.message_type):
                 if all(field.type != field.TYPE_GROUP for field in message.field):  # a group's position is its index
                     message.field.sort(key=is_in_oneof)
@@ -92,34 +92,43 @@ class ProtobufSchema:
     @property
     def serialized_text(self) -> str:
         """The FileDescriptorProto in base64."""
-        return base64.b64encode(self._file.SerializeToString()).decode()
+        with report_as(InvalidSchema, "invalid Protobuf schema"):
+            file = self._restore(self._file)
+        file.name = self._file.name
+        dialect.apply_features(file)
+        return base64.b64encode(file.SerializeToString()).decode()
 
     def find_incompatibilities(self, writer: Self) -> list[str]:
         """Return the first reasons why this schema cannot read all data that was written with `writer`."""
         with report_as(InvalidSchema, "cannot compare the schemas"):
-            return limit_reasons(iter_incompatibilities(self._descriptor, writer._descriptor))
+            return limit_reasons(
+                map(dialect.remove_markers, iter_incompatibilities(self._descriptor, writer._descriptor))
+            )
 
     def decode(self, payload: bytes) -> Any:
         """Convert message indexes and a message to a JSON value, or raise InvalidValue."""
-        with report_as(InvalidValue, "invalid Protobuf record"):
+        with report_as(InvalidValue, "invalid Protobuf record", dialect.remove_markers):
             descriptor, position = self._read_message_indexes(payload)
             message = GetMessageClass(descriptor).FromString(payload[position:])
             if not message.IsInitialized():
                 raise InvalidValue(f"required fields are missing: {', '.join(message.FindInitializationErrors())}")
-            return json_format.MessageToDict(
+            value = json_format.MessageToDict(
                 message,
                 always_print_fields_with_no_presence=True,
                 preserving_proto_field_name=True,
                 descriptor_pool=self._pool,
             )
+            return dialect.rename_json(value, descriptor, adds_markers=False) if self._has_markers else value
 
     def encode(self, value: Any, message_name: str = "") -> bytes:
         """Reverse `decode`, or raise InvalidValue. `message_name` may omit the package."""
-        with report_as(InvalidValue, "invalid Protobuf value"):
-            descriptor, indexes = self._find_message(message_name)
+        with report_as(InvalidValue, "invalid Protobuf value", dialect.remove_markers):
+            descriptor, indexes = self._find_message(dialect.escape_name(message_name))
             # Only well-known types have other JSON forms, but json_format takes "" and [] for an empty message.
             if not isinstance(value, dict) and self._descriptor.package != "google.protobuf":
                 raise InvalidValue(f"{descriptor.full_name} needs a JSON object")
+            if self._has_markers:
+                value = dialect.rename_json(value, descriptor, adds_markers=True)
             message = json_format.ParseDict(value, GetMessageClass(descriptor)(), descriptor_pool=self._pool)
             header = [0] if indexes == [0] else [len(indexes), *indexes]
             return b"".join([*map(encode_varint, header), message.SerializeToString(deterministic=True)])
@@ -130,17 +139,16 @@ class ProtobufSchema:
         if _BASE64.fullmatch(text.strip()):
             with report_as(InvalidSchema, "it is neither a .proto file nor a descriptor in base64"):
                 file = FileDescriptorProto.FromString(base64.b64decode(text))
-            return self._run_protoc(file, references)
+            dialect.rename_declarations(file, dialect.escape_name)
+            if file.syntax != "editions":
+                return self._compile_dialect(file, references)
+            dialect.remove_edition(file)
+            option_file, _ = self._run_protoc(FileDescriptorProto(dependency=[dialect.DESCRIPTOR_FILE]), {})
+            return [option_file, *self._run_protoc(file, references)]
         # Confluent prints its options without a leading dot, even in a package such as io.confluent that hides them.
-        text = _replace_code(r"\((?=confluent\.(?:file|message|field|enum|enum_value)_meta\))", "(.", text)
+        text = replace_code(r"\((?=confluent\.(?:file|message|field|enum|enum_value)_meta\))", lambda _: "(.", text)
         marked = _mark_map_entries(text)
-        try:
-            files = self._run_protoc(marked, references)
-        except InvalidSchema as error:
-            if 'Option "(.confluent.' not in str(error) or _META_FILE in text:
-                raise
-            # Confluent's converter for Kafka Connect uses these options without an import.
-            files = self._run_protoc(f'{marked}\nimport "{_META_FILE}";', references)
+        files = self._compile_dialect(marked, references)
         if marked == text:
             return files
         for message in iter_messages(files[-1].message_type):
@@ -149,9 +157,39 @@ class ProtobufSchema:
                     raise InvalidSchema(f"the map entry {message.name} has a nested message")
                 message.ClearField("nested_type")
                 message.options.map_entry = True
+                message.DiscardUnknownFields()  # the key and the value repeat the features of the map
         if any(message.name == _MAP_ENTRY_MARKER for message in files[-1].message_type):
             raise InvalidSchema("map_entry is not a file option")
-        return self._run_protoc(files[-1], references)
+        return [*files[:-1], self._run_protoc(files[-1], references)[-1]]
+
+    def _compile_dialect(
+        self, source: str | FileDescriptorProto, references: Mapping[str, FileDescriptorProto]
+    ) -> list[FileDescriptorProto]:
+        for _ in range(_MAX_ADAPTATIONS):
+            try:
+                return self._run_protoc(source, references)
+            except InvalidSchema as error:
+                errors = str(error)
+            if isinstance(source, str) and (adapted := dialect.adapt_text(source, errors)) != source:
+                source = adapted
+            elif not dialect.open_enums(references.values(), errors):
+                break
+        raise InvalidSchema(dialect.remove_markers(" ".join(errors.splitlines()[:_MAX_ERRORS])))
+
+    def _add_to_pool(self, file: FileDescriptorProto) -> FileDescriptor:
+        file = self._file_class.FromString(file.SerializeToString())
+        dialect.apply_features(file)
+        for message in iter_messages(file.message_type):
+            names = [name for field in message.field for name in {field.name, field.json_name}]
+            if len(set(names)) < len(names):  # protoc allows this in proto2, but the library does not
+                for field in message.field:
+                    field.json_name = field.name
+        descriptor = self._pool.AddSerializedFile(data := file.SerializeToString())
+        if file.name == dialect.DESCRIPTOR_FILE:
+            self._file_class = GetMessageClass(descriptor.message_types_by_name["FileDescriptorProto"])
+        else:
+            self._has_markers |= dialect.MARKER_PREFIX.encode() in data
+        return descriptor
 
     def _needs_explicit_maps(self) -> bool:
         """Return whether `map<>` would change an index for Java clients, which count only the messages in the text."""
@@ -161,14 +199,15 @@ class ProtobufSchema:
             for first, second in pairwise(message.nested_type)
         )
 
-    def _parse_options(self, file: FileDescriptorProto) -> FileDescriptorProto:
-        """Return an unnamed copy in which custom options are extensions instead of unknown fields."""
-        file_class = FileDescriptorProto
-        if any(each.name == _DESCRIPTOR_FILE for each in self._imports):
-            file_class = GetMessageClass(self._pool.FindMessageTypeByName(FileDescriptorProto.DESCRIPTOR.full_name))
-        copy = file_class.FromString(file.SerializeToString())
+    def _restore(self, file: FileDescriptorProto) -> FileDescriptorProto:
+        """Return an unnamed copy with the original declarations, in which custom options are extensions."""
+        copy = self._file_class.FromString(file.SerializeToString())
         copy.ClearField("name")
-        _clear_empty_options(copy)
+        copy.DiscardUnknownFields()  # like Confluent, omit a descriptor's options that no import defines
+        dialect.restore_declarations(copy)
+        for declaration in dialect.iter_declarations(copy):
+            if hasattr(declaration, "options") and not declaration.options.ByteSize():
+                declaration.ClearField("options")
         return copy
 
     @cached_property
@@ -205,20 +244,6 @@ def _iter_indexed_messages(messages: Sequence[Descriptor], path: list[int]) -> I
             yield from _iter_indexed_messages(message.nested_types, [*path, index])
 
 
-def _replace_code(pattern: str, replacement: str, text: str) -> str:
-    """Replace a pattern outside of strings and comments."""
-    return re.sub(f"(?s)({pattern})|{_STRING_OR_COMMENT}", lambda match: replacement if match[1] else match[0], text)
-
-
 def _mark_map_entries(text: str) -> str:
     """Replace the option with which Confluent prints map entries, because protoc accepts it only in a descriptor."""
-    return _replace_code(r"\boption\s+map_entry\s*=\s*true\s*;", f"message {_MAP_ENTRY_MARKER} {{}}", text)
-
-
-def _clear_empty_options(declaration: Message) -> None:
-    for field, value in declaration.ListFields():
-        if field.name == "options" and not value.ByteSize():
-            declaration.ClearField("options")
-        elif field.message_type and field.is_repeated:
-            for child in value:
-                _clear_empty_options(child)
+    return replace_code(r"\boption\s+map_entry\s*=\s*true\s*;", lambda _: f"message {_MAP_ENTRY_MARKER} {{}}", text)

@@ -20,6 +20,8 @@ from google.protobuf.descriptor_pb2 import (
 from google.protobuf.descriptor_pool import DescriptorPool
 from google.protobuf.message import Message
 
+from odradek.broker.schemas.formats.protobuf_dialect import remove_markers
+
 T = TypeVar("T")
 
 _MAX_FIELD_NUMBER = 2**29 - 1
@@ -234,7 +236,7 @@ class ProtoPrinter:
                     text.write("}")
                 else:
                     text_format.PrintFieldValue(field, item, text, as_utf8=True)
-                assignments.append(f"{prefix}{name} = {text.getvalue()}")
+                assignments.append(remove_markers(f"{prefix}{name} = {text.getvalue()}"))
         return assignments
 
 

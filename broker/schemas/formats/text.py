@@ -1,8 +1,9 @@
-"""JSON text and bounded error messages."""
+"""Schema text, JSON and bounded error messages."""
 
 import json
 import math
-from collections.abc import Iterable, Iterator
+import re
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from typing import Any
 
@@ -10,6 +11,15 @@ from odradek.broker.schemas.formats.model import SchemaError
 
 MAX_REASONS = 20
 MAX_MESSAGE_LENGTH = 400
+
+COMMENT = r"//[^\n]*|/\*.*?\*/"
+_STRING = r""""(?:[^"\\]|\\.)*+"?|'(?:[^'\\]|\\.)*+'?"""
+
+
+def replace_code(pattern: str, replace: Callable[[str], str], text: str) -> str:
+    """Replace each match that does not start inside a string or a comment."""
+    tokens = rf"(?s)({pattern})|{_STRING}|{COMMENT}|/\*.*"
+    return re.sub(tokens, lambda match: replace(match[1]) if match[1] else match[0], text)
 
 
 def parse_finite(text: str) -> float:
@@ -19,10 +29,10 @@ def parse_finite(text: str) -> float:
     return number
 
 
-def load_json(text: str) -> Any:
-    """Parse JSON without Python's extensions NaN and Infinity, or raise ValueError."""
+def load_json(text: str, parse_constant: Callable[[str], Any] = parse_finite) -> Any:
+    """Parse JSON or raise ValueError. By default, Python's extensions NaN and Infinity are errors."""
     try:
-        return json.loads(text, parse_float=parse_finite, parse_constant=parse_finite)
+        return json.loads(text, parse_float=parse_finite, parse_constant=parse_constant)
     except ValueError as error:
         raise ValueError(f"invalid JSON: {error}") from None
 
@@ -46,7 +56,7 @@ def limit_reasons(reasons: Iterable[str]) -> list[str]:
 
 
 @contextmanager
-def report_as(error_type: type[SchemaError], context: str = "") -> Iterator[None]:
+def report_as(error_type: type[SchemaError], context: str = "", rewrite: Callable[[str], str] = str) -> Iterator[None]:
     """Convert exceptions to `error_type`. The libraries raise arbitrary exceptions for malformed input."""
     try:
         yield
@@ -54,4 +64,4 @@ def report_as(error_type: type[SchemaError], context: str = "") -> Iterator[None
         raise  # the schema process reports its own limits
     except Exception as error:
         message = "the nesting is too deep" if isinstance(error, RecursionError) else str(error) or type(error).__name__
-        raise error_type(shorten(f"{context}: {message}" if context else message)) from None
+        raise error_type(shorten(rewrite(f"{context}: {message}" if context else message))) from None

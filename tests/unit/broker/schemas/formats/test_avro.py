@@ -76,6 +76,20 @@ def test_canonical_text(schema, expected):
     assert parse(schema).canonical_text == parse(expected).canonical_text == text
 
 
+def test_comments_are_ignored():
+    plain = record(field("E"), doc='" // /* kept */')
+    text = f"/* The owner's \"licence\n */ // more\n{json.dumps(plain)} // end"
+    schema = AvroSchema(SchemaSource(AVRO, text, (("e", "/**/" + json.dumps(enum("A"))),)))
+    assert json.loads(schema.canonical_text) == plain
+    assert schema.lookup_text == parse(plain, enum("A")).lookup_text
+
+
+@pytest.mark.parametrize("attributes", [{"scale": 127}, {"scale": -127}, {"precision": 0}, {"scale": "2"}])
+def test_invalid_decimal_of_a_database_column_is_read_as_bytes(attributes):
+    schema = parse(record(field(["null", DECIMAL | attributes], default="x"), namespace="1db.my-schema.a$b"))
+    assert schema.canonical_text and schema.decode(b"\2\2a") == {"a": "a"}
+
+
 def test_normalization_sorts_properties_but_not_fields():
     assert parse(record(x=1, y=2)).normalized_text == parse(record(y=2, x=1)).normalized_text
     assert json.loads(parse(ANNOTATED).normalized_text) == ANNOTATED

@@ -91,6 +91,25 @@ def test_harmless_violations_of_the_metaschema_are_accepted(draft):
     assert parse(draft | {"items": item, "required": ["a", "a"]}).encode([1])
 
 
+@pytest.mark.parametrize(
+    "schema",
+    [
+        opened(a=ref("#id1")) | {"$id": "#id1"},
+        opened(b={"oneOf": [NULL, opened() | {"$id": "#id2"}]}, a=ref("#id2")) | {"$id": "#id1"},
+        opened(a=ref("#/definitions/Map(String,A$B)")) | {"definitions": {"Map(String,A$B)": opened()}},
+        DRAFT_2020 | opened(a=ref("#/$defs/A")) | {"definitions": {"A": opened()}},
+        opened(a=ref(DRAFT_4["$schema"])),
+        opened(a=ref(DRAFT_2020["$schema"])),
+        opened(a=opened(), b=NUMBER | {"default": float("inf")}),
+    ],
+)
+def test_generated_schemas_that_confluent_accepts(schema):
+    stored = parse(json.loads(parse(schema).canonical_text))
+    assert stored.encode({"a": {}})
+    with pytest.raises(InvalidValue, match=r"^/a"):
+        stored.encode({"a": 1})
+
+
 def test_multiples_are_decimal():
     price = parse(opened(a={"multipleOf": 0.01}))
     assert price.encode({"a": 19.99}) and price.encode({"a": "free"})

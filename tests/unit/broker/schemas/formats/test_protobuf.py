@@ -96,8 +96,12 @@ def list_messages(messages):
 
 def check_round_trip(text, *dependencies):
     schema = parse(text, *dependencies)
-    for form in (schema.canonical_text, schema.serialized_text):
-        assert parse(form, *dependencies).canonical_text == schema.canonical_text
+    assert parse(schema.canonical_text, *dependencies).canonical_text == schema.canonical_text
+    from_descriptor = parse(schema.serialized_text, *dependencies)
+    if to_descriptor(schema).edition:
+        assert from_descriptor.canonical_text.startswith(P2) and not from_descriptor.find_incompatibilities(schema)
+    else:
+        assert from_descriptor.canonical_text == schema.canonical_text
     normalized = parse(schema.normalized_text, *dependencies)
     assert normalized.normalized_text == normalized.canonical_text == schema.normalized_text
     assert normalized.find_incompatibilities(schema) == schema.find_incompatibilities(normalized) == []
@@ -160,6 +164,95 @@ def test_confluent_options_need_no_import():
     assert check_round_trip(P3 + body).lookup_text == parse(f'{P3} import "confluent/meta.proto"; {body}').lookup_text
 
 
+# Confluent's Java serializer and its converter for Kafka Connect generate these forms, and its registry accepts them.
+DIALECT = [
+    *(
+        (f"{P3} package {name}; message M {{ .{name}.M m = 1; }}", {"m": {}}, b"\x0a\0")
+        for name in ("pg-main.public.orders", "1db.2024_x.3", "10.5", "-a..b-")
+    ),
+    (
+        P3 + "message M { /* é */\tint32 line_1 = 1; optional int32 line1 = 2;\r\n\tint32 line__1 = 3; }",
+        {"line_1": 1, "line1": 2, "line__1": 3},
+        b"\x08\1\x10\2\x18\3",
+    ),
+    (P2 + "message M { optional int32 line1 = 1; optional int32 line_1 = 2; }", {"line1": 1}, b"\x08\1"),
+    (P3 + "message M { oneof u { bool u = 1; } }", {"u": True}, b"\x08\1"),
+    (
+        P3 + "message M { repeated B X = 1; map<bool, B> m = 2; enum A { X=0; Y=1; } enum B { Y=0; X=1; y=2; } }",
+        {"X": ["Y", "X", "y"], "m": {"true": "X"}},
+        b"\x0a\3\0\1\2\x12\4\x08\1\x10\1",
+    ),
+    (P3 + "message M { E e = 1; } enum E { A = 0; a = 1; E_A = 2; }", {"e": "E_A"}, b"\x08\2"),
+    (P3 + "message M { E e = 1; E f = 2; } enum E { A = 1; }", {"e": "A", "f": 0}, b"\x08\1"),
+    (P3 + "message M { E e = 1; } enum E { A = 1; B = 0; } enum F { C = 0; D = 0; G = 0; }", {"e": "A"}, b"\x08\1"),
+    (P3 + "message M { bool a = 1 [features.field_presence = EXPLICIT]; }", {"a": True}, b"\x08\1"),
+    (
+        """option features = { field_presence: IMPLICIT };
+        message M {
+          reserved "old";
+          optional bool features = 1 [features = {}];
+          optional .M m = 2 [json_name = "m", features = { message_encoding: DELIMITED }];
+          repeated .M.PEntry p = 3 [features = { utf8_validation: NONE }];
+          message PEntry {
+            option map_entry = true;
+            optional string key = 1 [features = { utf8_validation: NONE }];
+            optional int32 value = 2 [features = { utf8_validation: NONE }];
+          }
+        }""",
+        {"features": False, "m": {"features": True, "p": {}}, "p": {}},
+        b"\x13\x08\1\x14",
+    ),
+]
+
+
+@pytest.mark.parametrize(("text", "value", "data"), DIALECT, ids=range(len(DIALECT)))
+def test_confluent_dialect_is_accepted_with_its_original_names(text, value, data):
+    schema = parse(text)
+    stored, name = parse(schema.canonical_text), f"{to_descriptor(schema).package}.M"
+    assert stored.lookup_text == schema.lookup_text
+    assert parse(schema.normalized_text).normalized_text == schema.normalized_text
+    assert "edition" not in schema.canonical_text  # Java clients could not parse it
+    assert stored.find_incompatibilities(schema) == []
+    reasons = parse(P3).find_incompatibilities(stored)
+    assert reasons[-1].endswith(name.removeprefix("."))
+    assert "Odradek" not in f"{schema.canonical_text} {schema.normalized_text} {to_descriptor(schema)} {reasons}"
+    assert stored.encode(value, name) == b"\0" + data
+    assert stored.decode(b"\0" + data) == value
+    importer = check_round_trip(f'{P3} import "d"; message I {{ {name} i = 1; }}', ("d", schema.canonical_text))
+    assert importer.decode(bytes([0, 10, len(data)]) + data) == {"i": value}
+
+
+def test_adapting_names_keeps_numbers_and_strings():
+    defaults = [("double", "-1.5e-7"), ("float", "-inf"), ("double", "1e+9"), ("int32", "-0x1F"), ("string", '"1-a"')]
+    body = "".join(f"optional {kind} f{i} = {i} [default = {value}];" for i, (kind, value) in enumerate(defaults, 1))
+    adapted, valid = (check_round_trip(f"package {name}; message M {{ {body} }}") for name in ("a-b", "a_b"))
+    assert adapted.canonical_text == valid.canonical_text.replace("a_b", "a-b")
+    assert list_changes(adapted, valid) == "PACKAGE_CHANGED"
+
+
+def test_descriptor_of_an_edition_matches_the_text_that_java_prints():
+    edition = parse(EDITION + "message M { M m = 1 [features.message_encoding = DELIMITED]; reserved old; }")
+    printed = parse('message M { reserved "old"; optional .M m = 1 [features = { message_encoding: DELIMITED }]; }')
+    assert parse(edition.serialized_text).canonical_text == printed.canonical_text
+    assert to_descriptor(printed) == to_descriptor(edition)
+
+
+@pytest.mark.parametrize("header", [P3, "option features = { field_presence: IMPLICIT };"])
+def test_enum_of_an_edition_that_looks_like_proto2_can_be_imported(header):
+    text = f'{header} import "e"; message M {{ optional E e = 1; }}'
+    assert check_round_trip(text, ("e", P2 + "enum E { A = 0; B = 1; }")).decode(b"\0\x08\1") == {"e": "B"}
+
+
+def test_removed_option_needs_no_removal_error():
+    support = "feature_support = { edition_introduced: EDITION_PROTO2, edition_removed: EDITION_2024 }"
+    check_round_trip(f"message M {{ optional bool a = 1 [{support}]; }}")
+
+
+def test_undefined_option_of_a_descriptor_is_omitted():
+    file = FileDescriptorProto.FromString(b"\x42\x04\xc0\xb8\x02\x01")
+    assert parse(to_base64(file)).canonical_text == parse(P2).canonical_text
+
+
 def test_file_with_only_a_public_import_has_the_imported_messages():
     old, new = (
         check_round_trip(P3 + 'import public "d";', ("d", f"{P3} package p; message D {{ {kind} a = 1; }}"))
@@ -184,7 +277,11 @@ def test_file_with_only_a_public_import_has_the_imported_messages():
         pytest.param(P3 + f"message M {{ {'X' * 5000} m = 1; }}", id="long"),
         to_base64(FileDescriptorProto(message_type=[{"name": "A {} message B"}])),
         to_base64(FileDescriptorProto(public_dependency=[3])),
-        to_base64(FileDescriptorProto.FromString(b"\x42\x04\xc0\xb8\x02\x01")),  # an undefined file option
+        P3 + "package a$b;",
+        P3 + "package a-b; message M { .a-b.Missing m = 1; }",
+        P3 + "message M { bool a = 1; bool a = 2; }",
+        P3 + "message M {} message M {}",
+        P3 + "enum E { A = 0; A = 1; }",
         base64.b64encode(b"\x1a\x14confluent/meta.proto\x42\x04\x82\x44\x01\x0a").decode(),  # a truncated option
         P3 + r'import "confluent/meta.proto"; option (confluent.file_meta).doc = "\xff";',
     ],
@@ -193,7 +290,7 @@ def test_invalid_schema_is_rejected(text):
     with pytest.raises(InvalidSchema) as raised:
         _ = parse(text).canonical_text
     assert len(str(raised.value)) <= MAX_MESSAGE_LENGTH
-    assert "/proc/" not in str(raised.value)
+    assert "/proc/" not in str(raised.value) and "Odradek" not in str(raised.value)
 
 
 @pytest.mark.parametrize(
