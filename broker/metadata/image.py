@@ -24,7 +24,8 @@ CLIENT_METRICS_RESOURCE = 16
 GROUP_RESOURCE = 32
 MIRROR_RESOURCE = 100
 MIRROR_TOPIC_RESOURCE = 101
-"""The two mirror resources are specific to Odradek, and the config APIs must not expose them (ADR 37)."""
+SCHEMA_REGISTRY_RESOURCE = 102
+"""The resources from 100 are specific to Odradek, and the config APIs must not expose them (ADR 37)."""
 
 ConfigResource = tuple[int, str]
 """Resource type and name. `(BROKER_RESOURCE, "")` identifies the cluster-wide broker defaults."""

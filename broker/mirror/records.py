@@ -20,6 +20,7 @@ from odradek.broker.metadata.image import (
     MetadataImage,
     TopicImage,
 )
+from odradek.broker.metadata.schema_ids import skip_schema_ids
 from odradek.broker.metadata.snapshot import config_records, partition_record
 from odradek.broker.mirror.model import (
     Gap,
@@ -32,6 +33,7 @@ from odradek.broker.mirror.model import (
 )
 from odradek.config.constants import MIRROR_NAME_CONFIG, MIRROR_PROMOTION_EPOCH_CONFIG
 from odradek.protocol.uuids import ZERO_UUID
+from odradek.storage.segment.names import SCHEMAS_TOPIC
 
 MAX_MIRRORS = 16
 MAX_FAILURE_LENGTH = 500
@@ -139,6 +141,8 @@ def plan_transition(
                 )
             failures = {} if state is MirrorState.MIRRORING else topic.failures
             records += store_topic(image, topic._replace(state=state, failures=failures))
+            if state is MirrorState.STOPPING and topic.name == SCHEMAS_TOPIC:
+                records += skip_schema_ids(image)
         if is_promotion or topic.state not in PROMOTED_STATES:
             selected.append(topic.name)
     if is_selected is None:

@@ -7,6 +7,7 @@ from collections.abc import Callable
 from odradek.broker.api.forwarding import RequestForwarder
 from odradek.broker.coordinator.group.coordinator import GroupCoordinator
 from odradek.broker.coordinator.schema.store import SchemaStore
+from odradek.broker.metadata.schema_ids import count_skipped_ids
 from odradek.broker.monitoring.components import MonitoredComponents
 from odradek.broker.runtime.lifecycle import LifecycleStep
 from odradek.broker.runtime.state_budget import StateKind, StateSource
@@ -65,6 +66,7 @@ class RegistryComponents:
             memory_bytes=runtime.environment.memory_bytes,
             default_level=runtime.config.schema_compatibility_level,
             get_cluster_id=lambda: mode.controller.image.cluster_id,
+            count_skipped_ids=lambda: count_skipped_ids(mode.controller.image),
             clock=runtime.clock,
         )
         runtime.limits.state.sources.append(StateSource(StateKind.SCHEMAS, store.measure))

@@ -12,7 +12,7 @@ from pathlib import Path
 from urllib.request import urlopen
 
 import pytest
-from confluent_kafka.schema_registry import SchemaRegistryClient
+from confluent_kafka.schema_registry import Schema, SchemaRegistryClient
 from confluent_kafka.schema_registry.avro import AvroDeserializer, AvroSerializer
 from confluent_kafka.schema_registry.json_schema import JSONDeserializer, JSONSerializer
 from confluent_kafka.schema_registry.protobuf import ProtobufDeserializer, ProtobufSerializer
@@ -76,6 +76,17 @@ def test_records_are_exchanged_with_confluent_serializers(broker: EmbeddedBroker
     printed = [json.loads(line) for line in consume(broker, unique).out.splitlines()]
     assert printed == broker.read_values(unique)
     assert [value["name"] for value in printed] == ["Zoë"] * 3
+
+
+def test_generated_protobuf_names_are_kept(broker: EmbeddedBroker, unique: str):
+    text = 'syntax = "proto3";\npackage pg-main.orders;\n\nmessage V {\n  bool line1 = 1;\n  bool line_1 = 2;\n}\n'
+    subject, line = f"{unique}-value", '{"line1":false,"line_1":true}\n'
+    with SchemaRegistryClient({"url": broker.schema_registry_url}) as client:
+        client.register_schema(subject, Schema(text, "PROTOBUF"))
+        assert client.lookup_schema(subject, Schema(f"{text} ", "PROTOBUF")).schema.schema_str == text
+        assert not client.test_compatibility(subject, Schema(text.replace("bool", "float"), "PROTOBUF"))
+    assert produce(broker, unique, line, "--value-message=pg-main.orders.V").stderr == ""
+    assert consume(broker, unique).out == line
 
 
 def test_produce_encodes_keys_and_stops_at_an_invalid_line(broker: EmbeddedBroker, unique: str, user_file: str):

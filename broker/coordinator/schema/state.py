@@ -44,6 +44,8 @@ class RegistryState:
         max_id: The highest id that was ever assigned.
         missing_count: The records that are missing or malformed since `max_id` was last known to be right. Each may
             have assigned an id, because the gap that a repair leaves looks like one from compaction.
+        skipped_id_count: See `odradek.broker.metadata.schema_ids`.
+        applied_skip_count: The part of `skipped_id_count` that `max_id` includes.
         digests: By definition, a cache for `SchemaCoordinator`.
     """
 
@@ -54,14 +56,14 @@ class RegistryState:
         self.referrers: dict[RecordKey, dict[RecordKey, SchemaVersion]] = {}
         self.settings: dict[RecordKey, dict[str, Any]] = {}
         self.max_id = 0
-        self.missing_count = 0
+        self.missing_count = self.skipped_id_count = self.applied_skip_count = 0
         self.digests: dict[SchemaDefinition, tuple[bytes, ...]] = {}
         self.ids_by_definition: dict[SchemaDefinition, dict[RecordKey, int]] = {}
 
     @property
     def next_id(self) -> int:
         """The id for a new schema."""
-        return self.max_id + self.missing_count + 1
+        return self.max_id + self.missing_count + max(0, self.skipped_id_count - self.applied_skip_count) + 1
 
     def expand(self, key: RecordKey, value: RecordValue) -> Iterator[tuple[RecordKey, RecordValue]]:
         """Yield the changes for `apply` that a record stands for. Other registries write records for whole subjects."""

@@ -63,6 +63,8 @@ CLUSTER_HEADER_KEY = "odradek.cluster.id"
 """Distinguishes this registry's records from those of other writers."""
 MAX_ID_HEADER_KEY = "odradek.max.id"
 """The highest id before the record, in four bytes. It shows that earlier gaps in the log hide no higher id."""
+SKIPPED_IDS_HEADER_KEY = "odradek.skipped.ids"
+"""How many of this cluster's skipped ids that highest id includes, in four bytes. It is omitted if there are none."""
 QUIET_PERIOD_S = 30.0
 """The registry rejects writes for this long after another writer has appended a record."""
 
@@ -113,6 +115,7 @@ class SchemaStore:
         memory_bytes: int,
         default_level: str,
         get_cluster_id: Callable[[], str],
+        count_skipped_ids: Callable[[], int],
         clock: Clock,
     ) -> None:
         self._partitions = partitions
@@ -122,6 +125,7 @@ class SchemaStore:
         self._memory_bytes = memory_bytes
         self._default_level = default_level
         self._get_cluster_id = get_cluster_id
+        self._count_skipped_ids = count_skipped_ids
         self._clock = clock
         self.has_lease = self._log.has_lease
         self._lock = FairSemaphore(1)
@@ -255,6 +259,8 @@ class SchemaStore:
         for key, value in changes:
             headers = [(CLUSTER_HEADER_KEY, self._get_cluster_id().encode())]
             headers.append((MAX_ID_HEADER_KEY, min(MAX_ID, self._state.next_id - 1).to_bytes(4)))
+            if self._state.skipped_id_count:
+                headers.append((SKIPPED_IDS_HEADER_KEY, self._state.skipped_id_count.to_bytes(4)))
             value_bytes = encode_value(value)
             for key_bytes in self._get_entry(key).encoded_keys:
                 size_bytes = len(key_bytes) + len(value_bytes or b"") + _RECORD_OVERHEAD_BYTES
@@ -288,6 +294,7 @@ class SchemaStore:
         finally:
             if self._used_bytes != used_bytes:
                 self.budget.invalidate()
+        self._state.skipped_id_count = self._count_skipped_ids()
         if not self._is_loaded:
             self._is_loaded = True
             state = self._state
@@ -334,6 +341,8 @@ class SchemaStore:
         if (CLUSTER_HEADER_KEY, self._get_cluster_id().encode()) not in headers:
             age_s = max(0, self._clock.now_ms() - timestamp_ms) / 1000
             self._foreign_write_s = max(self._foreign_write_s, loop_time_s() - age_s)
+        else:
+            self._state.applied_skip_count = int.from_bytes((dict(headers).get(SKIPPED_IDS_HEADER_KEY) or b"")[:4])
         if max_id := dict(headers).get(MAX_ID_HEADER_KEY):
             self._state.apply(MAX_ID_KEY, int.from_bytes(max_id[:4]))
         try:

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
 from google.protobuf.descriptor import Descriptor, FieldDescriptor
-from google.protobuf.descriptor_pb2 import EDITION_2023, FileDescriptorProto
+from google.protobuf.descriptor_pb2 import EDITION_2023, DescriptorProto, FileDescriptorProto
 from google.protobuf.message import Message
 
 from odradek.broker.schemas.formats.model import InvalidSchema
@@ -44,7 +44,7 @@ def escape_name(name: str) -> str:
 
 def remove_markers(text: str) -> str:
     """Restore the original names in a text."""
-    return re.sub(_PADDING.format(r"\d+"), "", text).replace(_HYPHEN, "-")
+    return re.sub(_PADDING.format(r"\d+"), "", text).replace(_HYPHEN, "-") if MARKER_PREFIX in text else text
 
 
 def adapt_text(text: str, errors: str) -> str:
@@ -125,6 +125,9 @@ def define_unchecked_features(descriptor_file: FileDescriptorProto) -> None:
 def remove_edition(file: FileDescriptorProto) -> None:
     """Convert an edition to proto2 with unchecked features, because Confluent's Java clients cannot parse editions."""
     for declaration in iter_declarations(file):
+        if isinstance(declaration, DescriptorProto) and declaration.options.map_entry:
+            for member in declaration.field:
+                member.ClearField("options")  # they repeat the features of the map
         for field, value in declaration.ListFields():
             if field.name in ("syntax", "edition", "visibility", "option_dependency"):
                 declaration.ClearField(field.name)

@@ -9,6 +9,7 @@ import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from itertools import chain
 from typing import Final, NamedTuple
 
 import asyncpg
@@ -26,6 +27,7 @@ from odradek.broker.cluster.snapshots.generations import (
 from odradek.broker.cluster.writer import parse_object_key
 from odradek.broker.metadata.features import METADATA_VERSION
 from odradek.broker.metadata.image import NO_LEADER, MetadataImage
+from odradek.broker.metadata.schema_ids import SCHEMA_ID_GAP, skip_schema_ids
 from odradek.broker.metadata.snapshot import encode_snapshot, image_records
 from odradek.broker.remote.store import ObjectStore
 from odradek.broker.runtime.timeouts import loop_time_s, timeout
@@ -222,8 +224,9 @@ class DatabaseRestore:
             topics[topic_id] = topic._replace(partitions=tuple(moved))
         producer_id = max(image.next_producer_id, 0) + gap_count * PRODUCER_ID_GAP
         end_offset = image.end_offset + gap_count * METADATA_OFFSET_GAP
+        records = image_records(replace(image, topics_by_id=topics, brokers={}, next_producer_id=producer_id))
         data = encode_snapshot(
-            image_records(replace(image, topics_by_id=topics, brokers={}, next_producer_id=producer_id)),
+            chain(records, skip_schema_ids(image, gap_count * SCHEMA_ID_GAP)),
             metadata_version=image.features[METADATA_VERSION],
             epoch=EPOCH,
             last_timestamp_ms=image.last_timestamp_ms,

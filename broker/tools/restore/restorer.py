@@ -14,8 +14,9 @@ from itertools import cycle
 from odradek.broker.metadata.bootstrap import build_bootstrap_records
 from odradek.broker.metadata.controller.configs import topic_config_records
 from odradek.broker.metadata.controller.producer_ids import BLOCK_SIZE
-from odradek.broker.metadata.image import PartitionImage
+from odradek.broker.metadata.image import MetadataImage, PartitionImage
 from odradek.broker.metadata.loader import open_metadata_log
+from odradek.broker.metadata.schema_ids import SCHEMA_ID_GAP, skip_schema_ids
 from odradek.broker.metadata.snapshot import partition_record
 from odradek.broker.metadata.topic_names import REMOTE_LOG_METADATA, REMOTE_LOG_METADATA_CONFIGS
 from odradek.broker.remote.fence import adopt_claim
@@ -60,6 +61,7 @@ from odradek.storage.types import AppendOrigin, TopicPartition
 _EPOCH_MARGIN = 1_000
 _MS_PER_EPOCH = 60_000
 _PRODUCER_IDS_PER_MS = 1_000
+_SCHEMA_ID_ORIGIN_S = 1_735_689_600  # schema ids have 31 bits, so they restart at the number of seconds since 2025
 
 
 class ClusterRestore:
@@ -196,6 +198,8 @@ class ClusterRestore:
             max((log.max_producer_id for log in logs), default=0) + BLOCK_SIZE,
         )
         records.append(ProducerIdsRecord(broker_id=-1, broker_epoch=-1, next_producer_id=next_producer_id))
+        skipped_id_count = max(SCHEMA_ID_GAP, self._clock.now_ms() // 1000 - _SCHEMA_ID_ORIGIN_S)
+        records += skip_schema_ids(MetadataImage(cluster_id), skipped_id_count)
         write_metadata_log(fs, self._dirs.metadata_dir, cluster_id, self._config, records, self._bootstrap)
 
 

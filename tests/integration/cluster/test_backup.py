@@ -15,6 +15,7 @@ from tests.support.brokers.cluster import TIMEOUT_S, Cluster, ClusterFactory
 from tests.support.brokers.process import BrokerStartupError
 from tests.support.clients import offsets
 from tests.support.clients.raw_client import eventually
+from tests.support.clients.schema_ids import register_schema
 from tests.support.clients.transactional_producer import RawProducer
 from tests.support.formats import batches
 from tests.support.services.postgres import Postgres
@@ -124,6 +125,32 @@ def test_a_snapshot_brings_back_a_deleted_topic_and_the_restore_can_be_undone(cl
     cluster.start()
     assert read(cluster, "kept") == [b"before", b"after"]
     assert epochs[0] < epochs[1] < cluster.partitions("kept")[0].leader_epoch
+
+
+def test_restores_never_reuse_a_schema_id(cluster_factory: ClusterFactory) -> None:
+    cluster = cluster_factory(PROPERTIES, size=1)
+    without_topic = cluster.wait_for_snapshot()
+    cluster.kill()
+    url, ids = cluster[1].enable_schema_registry(), []
+
+    def register() -> None:
+        ids.append(register_schema(url, f"s{len(ids)}"))
+
+    def restore(snapshot: str) -> None:
+        cluster.kill(wipe=True)
+        replace_database(cluster)
+        run(cluster, "cluster restore", "--snapshot", snapshot)
+        cluster.start()
+        register()
+
+    cluster.start()
+    register()
+    restore(without_topic)
+    with_topic = cluster.wait_for_snapshot()
+    register()
+    restore(with_topic)
+    restore(with_topic)
+    assert ids == [1, 100_001, 100_002, 200_002, 300_002]
 
 
 def test_errors_lead_from_a_lost_database_to_an_intact_snapshot(cluster_factory: ClusterFactory) -> None:

@@ -46,6 +46,7 @@ from tests.support.brokers.tiered import (
 from tests.support.clients import cli
 from tests.support.clients.admin import delete_records, describe_configs
 from tests.support.clients.raw_client import RawClient, eventually
+from tests.support.clients.schema_ids import register_schema
 from tests.support.clients.stock.librdkafka import read_to_end
 from tests.support.clients.transactional_producer import stable_offset
 from tests.support.faults.corruption import flip_bits
@@ -656,3 +657,12 @@ def test_restore_and_verify_read_from_s3(lost: BrokerProcess, s3_location: S3Loc
     assert verify(lost, "--download").findings() == [SEGMENT_ERROR]
     with running(lost):
         assert consume(lost, "events") == committed_events("old")
+
+
+def test_restore_skips_the_ids_of_the_lost_schemas(lost: BrokerProcess) -> None:
+    url, ids = lost.enable_schema_registry(), []
+    restore(lost)
+    for name in ("a", "b"):
+        with running(lost):
+            ids.append(register_schema(url, name))
+    assert 100_000 < ids[0] == ids[1] - 1

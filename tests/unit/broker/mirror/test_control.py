@@ -16,6 +16,7 @@ from odradek.broker.metadata.image import (
     PartitionImage,
     TopicImage,
 )
+from odradek.broker.metadata.schema_ids import count_skipped_ids
 from odradek.broker.mirror import coordinator, manager, mirror
 from odradek.broker.mirror.context import limit_messages
 from odradek.broker.mirror.manager import MirrorManager
@@ -84,6 +85,13 @@ def controller(monkeypatch):
     monkeypatch.setattr(coordinator, "TopicSynchronizer", lambda *_: controller.synchronizer)
     monkeypatch.setattr(coordinator, "PROMOTION_INTERVAL_S", 0.001)
     return controller
+
+
+@pytest.mark.parametrize("is_forced", [False, True])
+async def test_only_a_forced_promotion_skips_schema_ids(controller, monkeypatch, is_forced):
+    monkeypatch.setattr("odradek.broker.mirror.records.SCHEMAS_TOPIC", "t")
+    await controller.promote(MirrorOperation.FORCE_PROMOTE if is_forced else MirrorOperation.PROMOTE)
+    assert count_skipped_ids(controller.image) == (100_000 if is_forced else 0)
 
 
 async def test_a_returning_coordinator_begins_a_new_quiet_period(controller):

@@ -20,6 +20,7 @@ async def test_change_does_not_wait_for_the_whole_queue_of_another_tenant(tmp_pa
         memory_bytes=0,
         default_level="NONE",
         get_cluster_id=str,
+        count_skipped_ids=int,
         clock=host.clock,
     )
 
