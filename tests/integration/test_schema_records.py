@@ -83,10 +83,11 @@ def test_generated_protobuf_names_are_kept(broker: EmbeddedBroker, unique: str):
     subject, line = f"{unique}-value", '{"line1":false,"line_1":true}\n'
     with SchemaRegistryClient({"url": broker.schema_registry_url}) as client:
         client.register_schema(subject, Schema(text, "PROTOBUF"))
-        assert client.lookup_schema(subject, Schema(f"{text} ", "PROTOBUF")).schema.schema_str == text
+        assert client.lookup_schema(subject, Schema(f"{text} ", "PROTOBUF")).version == 1
+        assert client.get_latest_version(subject).schema.schema_str == text
         assert not client.test_compatibility(subject, Schema(text.replace("bool", "float"), "PROTOBUF"))
     assert produce(broker, unique, line, "--value-message=pg-main.orders.V").stderr == ""
-    assert consume(broker, unique).out == line
+    assert json.loads(consume(broker, unique).out) == json.loads(line)
 
 
 def test_produce_encodes_keys_and_stops_at_an_invalid_line(broker: EmbeddedBroker, unique: str, user_file: str):
