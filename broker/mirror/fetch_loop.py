@@ -258,11 +258,12 @@ class FetchLoop:
             if run.is_unconfirmed:
                 await self._confirm_offset(leader, partition, run.last)
             if not has_checked_markers and _find_gap_end(run.first) > partition.end_offset:
-                has_checked_markers = True
-                entries = partition.local.log.transactions.list_open()
-                earlier = [entry for entry in entries if entry.current_txn_first_offset < first_offset]
-                if lost := [entry for entry in earlier if await self._may_lack_marker(leader, partition, entry)]:
-                    await self._end_transactions(partition, lost, run.first, records)
+                has_checked_markers, lost = True, []
+                for entry in partition.local.log.transactions.list_open():
+                    is_earlier = entry.current_txn_first_offset < first_offset
+                    if is_earlier and await self._may_lack_marker(leader, partition, entry):
+                        lost.append(entry)
+                await self._end_transactions(partition, lost, run.first, records)
             await self._append(partition, run.data)
             partition.last_batch = run.last
 
