@@ -276,7 +276,7 @@ class SourceCluster:
         """Use at most one thread, even after a timeout. In the executor, a silent token endpoint delays shutdown."""
         while self._login_step is not None and not self._login_step.done():
             await asyncio.wait([self._login_step])
-        step = self._login_step = run_in_daemon_thread("mirror-login", call)
+        self._login_step = step = run_in_daemon_thread("mirror-login", call)
         step.add_done_callback(lambda _: step.cancelled() or step.exception())  # the caller may have timed out
         await asyncio.wait([step])
         return step.result()
