@@ -23,7 +23,7 @@ from odradek.broker.network.route import RequestContext, Route
 from odradek.broker.network.socket_server import SocketServer
 from odradek.broker.runtime.fair_semaphore import FairSemaphore
 from odradek.broker.runtime.timeouts import timeout
-from odradek.broker.schemas.subjects import SCHEMA_ID_LOOKUP
+from odradek.broker.schemas.subjects import GUID_PATTERN, SCHEMA_ID_LOOKUP
 from odradek.broker.security.acl import CLUSTER_ACTION, CLUSTER_RESOURCE_NAME, PRINCIPAL_WITHOUT_ACLS
 from odradek.config.constants import ANONYMOUS_PRINCIPAL
 from odradek.protocol.api_keys import ApiKey
@@ -41,7 +41,8 @@ CONSOLE_READ_PREFIX = b"\xff\xff"
 """In place of an API key, marks the content of an Envelope as a call of a console reader (`console.peers`)."""
 SCHEMA_REGISTRY_PREFIX = b"\xff\xfe"
 """In place of an API key, marks a request to the schema registry (`registry.service`)."""
-_SCHEMA_LOOKUP_TARGET = SCHEMA_ID_LOOKUP.replace("?", r"\?").format(schema_id=r"\d{1,10}", subject=r"[\w.-]+")
+_SCHEMA_PATH = rf"schemas/(ids/\d{{1,10}}|guids/{GUID_PATTERN})"
+_SCHEMA_LOOKUP_TARGET = SCHEMA_ID_LOOKUP.replace("?", r"\?").format(path=_SCHEMA_PATH, subject=r"[\w.-]+")
 _SCHEMA_LOOKUP = re.compile(SCHEMA_REGISTRY_PREFIX + f"GET {_SCHEMA_LOOKUP_TARGET}\n".encode())
 """The request of `SchemaIdCache`, which never waits for a schema process."""
 _SERVICE_NAMES = {CONSOLE_READ_PREFIX: "console", SCHEMA_REGISTRY_PREFIX: "schema registry"}

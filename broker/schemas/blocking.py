@@ -8,7 +8,7 @@ from typing import Any, cast
 
 from odradek.broker.schemas import operations
 from odradek.broker.schemas.client import RegistryClient, RegistryRequestError
-from odradek.broker.schemas.formats.framing import HEADER_BYTES, add_header, read_schema_id
+from odradek.broker.schemas.formats.framing import Encoded, add_header
 from odradek.broker.schemas.formats.model import SchemaError, SchemaSource
 from odradek.broker.schemas.interfaces import (
     RestRequest,
@@ -19,6 +19,7 @@ from odradek.broker.schemas.interfaces import (
 )
 from odradek.broker.schemas.process import SchemaProcess
 from odradek.broker.schemas.transport import HttpTransport
+from odradek.protocol.records.schema_id import SchemaId
 
 MAX_CACHED_SCHEMAS = 64
 _SCHEMA_STATUSES = (403, 404, 422)
@@ -54,16 +55,16 @@ class SchemaCodec:
         source = self._get_source(schema_id)
         return add_header(schema_id, self._process.run(operations.encode, source, json_text, message_name))
 
-    def decode(self, items: Sequence[bytes | None]) -> list[bytes | SchemaError | None]:
+    def decode(self, items: Sequence[Encoded | None]) -> list[bytes | SchemaError | None]:
         """Return for each key or value its JSON text, the reason why it is undecodable, or None if it has no schema id.
 
         Raises:
             SchemaError: The registry or the schema process is unavailable, so the data may well be valid.
         """
-        payloads_by_id: dict[int, dict[int, bytes]] = {}
-        for index, data in enumerate(items):
-            if data and (schema_id := read_schema_id(data)) is not None:
-                payloads_by_id.setdefault(schema_id, {})[index] = data[HEADER_BYTES:]
+        payloads_by_id: dict[SchemaId, dict[int, bytes]] = {}
+        for index, item in enumerate(items):
+            if item is not None:
+                payloads_by_id.setdefault(item.schema_id, {})[index] = item.payload
         results: dict[int, bytes | SchemaError] = {}
         for schema_id, payloads in payloads_by_id.items():
             try:
@@ -77,7 +78,7 @@ class SchemaCodec:
             results.update(zip(payloads, decoded, strict=True))
         return [results.get(index) for index in range(len(items))]
 
-    def _load_source(self, schema_id: int) -> SchemaSource:
+    def _load_source(self, schema_id: SchemaId) -> SchemaSource:
         source = run_blocking(self.client.resolve_id(schema_id))
         self._process.run(operations.decode, source, [])  # a schema that exceeds a limit is not retried per record
         return source

@@ -20,6 +20,8 @@ from odradek.broker.schemas.formats.model import (
     SchemaSource,
 )
 from odradek.broker.schemas.interfaces import RestRequest, RestResponse, T
+from odradek.broker.schemas.subjects import get_schema_path
+from odradek.protocol.records.schema_id import SchemaId
 from odradek.protocol.stored.schema_registry import SchemaDefinition, SchemaVersion, parse_definition
 
 MAX_MESSAGE_CHARS = 4000
@@ -78,9 +80,9 @@ class RegistryClient:
         """Add a schema to a subject unless the subject has it already, and return the schema id."""
         return _parse_id(await self.call("POST", "subjects", subject, "versions", body=schema.to_json()))
 
-    async def resolve_id(self, schema_id: int) -> SchemaSource:
+    async def resolve_id(self, schema_id: SchemaId) -> SchemaSource:
         """Fetch a schema and its dependencies. See `resolve`."""
-        return await self.resolve(_parse_schema(await self.call("GET", "schemas", "ids", schema_id)))
+        return await self.resolve(_parse_schema(await self.call("GET", *get_schema_path(schema_id))))
 
     async def resolve(self, schema: SchemaDefinition) -> SchemaSource:
         """Fetch the direct and indirect references of a schema. The first reference with a name defines that name.

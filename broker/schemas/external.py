@@ -8,6 +8,8 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import re
+from collections import OrderedDict
 from collections.abc import Callable
 from functools import partial
 from typing import Any
@@ -19,8 +21,9 @@ from odradek.broker.runtime.timeouts import loop_time_s, timeout
 from odradek.broker.schemas.client import RegistryRequestError, expect, get_member, parse_response
 from odradek.broker.schemas.errors import RegistryErrorCode as Code
 from odradek.broker.schemas.errors import error_response
+from odradek.broker.schemas.formats.model import MAX_DEPENDENCIES
 from odradek.broker.schemas.interfaces import RestRequest, RestResponse
-from odradek.broker.schemas.subjects import acl_resource_name
+from odradek.broker.schemas.subjects import GUID_PATTERN, acl_resource_name
 from odradek.broker.security.acl import TOPIC_DESCRIBE
 from odradek.broker.security.authorizer import StandardAuthorizer
 from odradek.protocol.stored.schema_registry import encode_json, has_too_many_values
@@ -32,6 +35,7 @@ TIMEOUT_S = 5.0
 MAX_THREADS = 8
 MAX_RESPONSE_BYTES = 2 * 1024 * 1024
 MAX_SUBJECT_LENGTH = 1024
+MAX_KNOWN_REFERENCES = 20 * MAX_DEPENDENCIES
 _FORWARDED_FLAGS = ("deleted", "defaultToGlobal")
 
 
@@ -55,6 +59,8 @@ class ExternalRegistry:
         self._slots = asyncio.Semaphore(MAX_THREADS)  # the callers bound the waiting requests
         self._timeout_s = timeout_s
         self._failure_log = LogRateLimiter(30.0)
+        # By principal, subject and version, the subject whose ACLs also give access to this reference.
+        self._roots: OrderedDict[tuple[str, str, str], str] = OrderedDict()
 
     async def request(self, request: RestRequest, *, principal: str, host: str) -> RestResponse:
         """See `SchemaRegistry`."""
@@ -81,9 +87,19 @@ class ExternalRegistry:
                 subjects = sliced(expect(parse_response(await self._get(segments, flags)), list))
                 names = [subject async for subject in subjects if may_read(expect(subject, str))]
                 return _json_response(sorted(names))
+            case ["schemas", "guids", guid, *_] if re.fullmatch(GUID_PATTERN, guid):
+                response = await self._get([*segments[:3], "ids"], [])
+                for each in expect(parse_response(response), list) if response.status == 200 else ():
+                    if get_member(each, "context", str) == ".":
+                        by_id = ["schemas", "ids", str(get_member(each, "id", int)), *map(quote, segments[3:])]
+                        return await self._execute(f"{'/'.join(by_id)}?{query}", principal, host)
+                not_found = error_response(Code.SCHEMA_NOT_FOUND, f"Schema {guid} not found")
+                return not_found if response.status == 200 else response
             case ["schemas", "ids", schema_id] if schema_id.isdecimal():
-                if self._authorizer is None or await self._list_versions(may_read, schema_id, ["deleted"]):
+                if self._authorizer is None:
                     return await self._get(segments, [])
+                if versions := await self._list_versions(may_read, schema_id, ["deleted"]):
+                    return self._allow_references(await self._get(segments, []), principal, versions[0]["subject"])
                 return error_response(Code.SCHEMA_NOT_FOUND, f"Schema {schema_id} not found")
             case ["schemas", "ids", schema_id, "subjects" | "versions" as resource] if schema_id.isdecimal():
                 if versions := await self._list_versions(may_read, schema_id, flags):
@@ -91,11 +107,27 @@ class ExternalRegistry:
                     return _json_response(names if resource == "subjects" else versions)
                 return error_response(Code.SCHEMA_NOT_FOUND, f"Schema {schema_id} not found")
             case ["config", name] | ["subjects", name, "versions"] | ["subjects", name, "versions", _]:
-                if not may_read(name, is_audited=True):
+                is_version, root = len(segments) == 4, name
+                if is_version and not may_read(name):
+                    root = self._roots.get((principal, name, segments[3]), name)
+                if not may_read(root, is_audited=True):
                     return error_response(Code.ACCESS_DENIED, f"{principal} may not read the subject '{name}'.")
                 if all(version.isalnum() for version in segments[3:]):
-                    return await self._get(segments, flags)
+                    response = await self._get(segments, flags)
+                    return self._allow_references(response, principal, root) if is_version else response
         return error_response(404, "The broker does not read this resource from an external schema registry.")
+
+    def _allow_references(self, response: RestResponse, principal: str, root: str) -> RestResponse:
+        """Remember the references in a response. Searching for a version's referrers could take many requests."""
+        if self._authorizer is not None and response.status == 200 and b'"references"' in response.body:
+            for each in get_member(parse_response(response), "references", list, [])[:MAX_DEPENDENCIES]:
+                if _is_safe_subject(subject := get_member(each, "subject", str)):
+                    key = principal, subject, str(get_member(each, "version", int))
+                    self._roots[key] = root
+                    self._roots.move_to_end(key)
+            while len(self._roots) > MAX_KNOWN_REFERENCES:
+                self._roots.popitem(last=False)
+        return response
 
     async def _list_versions(
         self, may_read: Callable[[str], bool], schema_id: str, flags: list[str]
@@ -110,10 +142,7 @@ class ExternalRegistry:
         return [version async for version in sliced(versions) if may_read(get_member(version, "subject", str))]
 
     def _may_read(self, principal: str, host: str, subject: str, *, is_audited: bool = False) -> bool:
-        if len(subject) > MAX_SUBJECT_LENGTH:
-            return False
-        # The registry or its proxy could take a context prefix or a relative path for the name of another subject.
-        if subject.startswith(":") or subject != subject.strip() or {"", ".", ".."} & set(subject.split("/")):
+        if not _is_safe_subject(subject):
             return False
         return self._authorizer is None or self._authorizer.authorize(
             principal, host, TOPIC_DESCRIBE, acl_resource_name(subject), -1 if is_audited else None
@@ -147,6 +176,13 @@ class ExternalRegistry:
         if response.status not in (200, 404, 422):  # for example, 401 is about the broker's login, not the user's
             raise RegistryRequestError(f"the schema registry returned HTTP status {response.status} to the broker")
         return response
+
+
+def _is_safe_subject(subject: str) -> bool:
+    """The registry or its proxy could take a context prefix or a relative path for the name of another subject."""
+    if len(subject) > MAX_SUBJECT_LENGTH or subject.startswith(":") or subject != subject.strip():
+        return False
+    return {"", ".", ".."}.isdisjoint(subject.split("/"))
 
 
 def _json_response(document: object) -> RestResponse:

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Final
 
 from odradek.protocol.records import Buffer
 from odradek.protocol.records.errors import InlineLimitExceeded, InvalidBatch
+from odradek.protocol.records.schema_id import GUID_BYTES, SCHEMA_ID_HEADERS, SchemaId, parse_schema_header
 from odradek.protocol.records.varint import read_varint, read_varlong
 
 if TYPE_CHECKING:
@@ -31,7 +32,10 @@ _SCHEMA_PREFIX_SIZE: Final = 5
 
 
 class SchemaIds:
-    """Collects the schema ids of a batch's keys or values, which start with a zero byte and a non-negative int32.
+    """Collects the schema ids of a batch's keys or values.
+
+    A key or value starts with a zero byte and a non-negative int32, unless a header names its schema. Deserializers
+    prefer a header, but some use the first and others the last, so all are collected.
 
     Attributes:
         field: "key" or "value".
@@ -41,20 +45,46 @@ class SchemaIds:
 
     def __init__(self, field: str) -> None:
         self.field = field
-        self.first_indexes: dict[int, int] = {}
+        self.first_indexes: dict[SchemaId, int] = {}
         self._previous_id: i64 = NO_SCHEMA_ID - 1
+        self._header_name = SCHEMA_ID_HEADERS[field].encode()
+        self._previous_header: bytes | None = None
+        self._index: i64 = -1  # of the latest key or value that is not null
+        self._prefix_id: i64 = self._previous_id  # waits for `flush`, because a header may replace it
 
     def add(self, data: Buffer, position: i64, length: i64, index: i64) -> None:
         """Read the id of the key or value at `position`. Raises IndexError if the data ends too early."""
+        self.flush()
         schema_id: i64 = NO_SCHEMA_ID
         if length >= _SCHEMA_PREFIX_SIZE:
             if isinstance(data, bytes):
                 schema_id = _read_schema_id(data, position)
             else:
-                schema_id = _read_schema_id(bytes(data[position : position + _SCHEMA_PREFIX_SIZE]), 0)
-        if schema_id != self._previous_id and len(self.first_indexes) <= MAX_SCHEMA_IDS:
-            self._previous_id = schema_id
-            self.first_indexes.setdefault(schema_id, index)
+                schema_id = _read_schema_id(_slice(data, position, _SCHEMA_PREFIX_SIZE), 0)
+        self._prefix_id = schema_id
+        self._index = index
+
+    def add_header(self, data: Buffer, name_start: i64, name_length: i64, start: i64, length: i64, index: i64) -> None:
+        """Inspect a header of the record at `index`. `start` and `length` locate the header's value."""
+        if index != self._index or name_length != len(self._header_name):
+            return
+        if _slice(data, name_start, name_length) == self._header_name:
+            self._prefix_id = self._previous_id
+            value = _slice(data, start, min(int(length), GUID_BYTES)) if length > 0 else b""
+            if value != self._previous_header and len(self.first_indexes) <= MAX_SCHEMA_IDS:
+                self._previous_header = value
+                schema_id = parse_schema_header(value)[0]
+                self.first_indexes.setdefault(NO_SCHEMA_ID if schema_id is None else schema_id, int(index))
+
+    def flush(self) -> None:
+        """Collect the prefix of the latest key or value, once its record's headers have been added."""
+        if self._prefix_id != self._previous_id and len(self.first_indexes) <= MAX_SCHEMA_IDS:
+            self._previous_id = self._prefix_id
+            self.first_indexes.setdefault(int(self._prefix_id), int(self._index))
+
+
+def _slice(data: Buffer, start: int, length: int) -> bytes:
+    return data[start : start + length] if isinstance(data, bytes) else bytes(data[start : start + length])
 
 
 def _read_schema_id(data: bytes, position: i64) -> i64:
@@ -117,6 +147,7 @@ def _scan(
     first_null_key_index: i64 = -1
     item_count: i64 = 0
     max_inline_items: i64 = MAX_INLINE_ITEMS
+    collects_ids = key_ids is not None or value_ids is not None
     for index in range(count):
         length, position = read_varint(data, position)
         end = position + length
@@ -156,10 +187,15 @@ def _scan(
         if inline and count * (1 + header_count) > max_inline_items:
             raise InlineLimitExceeded
         for _header in range(header_count):  # mypyc would box `_`
-            length, position = read_varint(data, position)
-            if length < 0:
+            name_length, name_start = read_varint(data, position)
+            if name_length < 0:
                 raise InvalidBatch(f"record {index} has a header without a key")
-            length, position = read_varint(data, position + length)
+            length, position = read_varint(data, name_start + name_length)
+            if collects_ids:
+                if key_ids is not None:
+                    key_ids.add_header(data, name_start, name_length, position, length, index)
+                if value_ids is not None:
+                    value_ids.add_header(data, name_start, name_length, position, length, index)
             if length >= 0:
                 position += length
             elif length != -1:
@@ -173,6 +209,10 @@ def _scan(
         raise InvalidBatch("record runs past the end of the batch")
     if position < size:
         raise InvalidBatch(f"{size - position} bytes follow the last record")
+    if key_ids is not None:
+        key_ids.flush()
+    if value_ids is not None:
+        value_ids.flush()
     return min_timestamp_delta, max_timestamp_delta, first_null_key_index
 
 

@@ -4,7 +4,10 @@ Confluent Schema Registry defines the format, and Karapace also uses it.
 """
 
 import json
-from typing import Any, NamedTuple, TypeVar
+from base64 import b64decode, b64encode
+from hashlib import md5
+from typing import Any, NamedTuple, Self, TypeVar
+from uuid import UUID
 
 T = TypeVar("T")
 
@@ -13,6 +16,7 @@ DELETE_SUBJECT, CLEAR_SUBJECT = "DELETE_SUBJECT", "CLEAR_SUBJECT"
 DEFAULT_SCHEMA_TYPE = "AVRO"
 MAX_ID = MAX_VERSION = 2**31 - 1
 CONTRACT_MEMBERS = ("metadata", "ruleSet")
+RULE_LISTS = ("migrationRules", "domainRules", "encodingRules")
 CONTEXT_PREFIX = ":."
 MAX_RECORD_BYTES = 4 * 1024 * 1024
 """Records are parsed on the event loop, because a thread would hold the GIL for just as long."""
@@ -20,6 +24,8 @@ MAX_STRUCTURE_BYTES = 128 * 1024
 MAX_DEPTH = 32
 """Far below the recursion limit, so that a decoded value can always be encoded again."""
 
+_RULE_MEMBERS = ("name", "doc", "kind", "mode", "type", "tags", "params", "expr", "onSuccess", "onFailure", "disabled")
+_TYPE_NAMES = {str: "a string", int: "an integer", bool: "a boolean", list: "an array", dict: "an object"}
 _MAX_ID_KEY_BYTES = b'{"keytype":"NOOP","magic":0 }'
 """Other registries ignore this key. The space prevents compaction from replacing it with their own NOOP records."""
 
@@ -51,7 +57,7 @@ class SchemaReference(NamedTuple):
 class SchemaDefinition(NamedTuple):
     """A schema's type, text and references, which all versions with the same id share.
 
-    `contract` is a JSON object with the metadata and rules of a migrated schema, or empty.
+    `contract` is a JSON object with the CONTRACT_MEMBERS, or empty. Only a migrated subject has rules.
     """
 
     schema_type: str
@@ -59,12 +65,20 @@ class SchemaDefinition(NamedTuple):
     references: tuple[SchemaReference, ...] = ()
     contract: str = ""
 
+    def decode_contract(self) -> dict[str, Any]:
+        return json.loads(self.contract) if self.contract else {}
+
+    def with_contract(self, members: dict[str, Any]) -> Self:
+        """Return a copy whose contract has those of the CONTRACT_MEMBERS that are not empty in `members`."""
+        contract = {name: members[name] for name in CONTRACT_MEMBERS if members.get(name)}
+        return self._replace(contract=json.dumps(contract, sort_keys=True) if contract else "")
+
     def to_json(self) -> dict[str, Any]:
         """Return the members that records and responses share. Defaults are omitted."""
         return {
             **({} if self.schema_type == DEFAULT_SCHEMA_TYPE else {"schemaType": self.schema_type}),
             **({"references": [each._asdict() for each in self.references]} if self.references else {}),
-            **(json.loads(self.contract) if self.contract else {}),
+            **self.decode_contract(),
             "schema": self.text,
         }
 
@@ -77,6 +91,7 @@ class SchemaVersion(NamedTuple):
     id: int
     definition: SchemaDefinition
     is_deleted: bool = False
+    guid: str = ""
 
     @property
     def key(self) -> RecordKey:
@@ -134,14 +149,12 @@ def get_member(members: object, name: str, member_type: type[T], default: T | No
     value = members.get(name) if isinstance(members, dict) else None
     value = default if value is None else value
     if type(value) is not member_type:
-        expected = {str: "a string", int: "an integer", bool: "a boolean", list: "an array"}[member_type]
-        raise ValueError(f"'{name}' must be {expected}")
+        raise ValueError(f"'{name}' must be {_TYPE_NAMES[member_type]}")
     return value
 
 
 def parse_definition(members: dict[str, Any]) -> SchemaDefinition:
     """Reverse `SchemaDefinition.to_json`, or raise ValueError."""
-    contract = {name: members[name] for name in CONTRACT_MEMBERS if members.get(name)}
     return SchemaDefinition(
         get_member(members, "schemaType", str, "") or DEFAULT_SCHEMA_TYPE,
         get_member(members, "schema", str),
@@ -151,8 +164,36 @@ def parse_definition(members: dict[str, Any]) -> SchemaDefinition:
             )
             for each in get_member(members, "references", list, [])
         ),
-        json.dumps(contract) if contract else "",
-    )
+    ).with_contract(members)
+
+
+def compute_guid(members: dict[str, Any]) -> str:
+    """Return the GUID that Confluent derives from the JSON of a schema, which `parse_definition` must accept."""
+    parts = [_flatten(members["schema"])]
+    for each in members.get("references") or ():
+        parts += [_flatten_members(each, "name", "subject"), (each["version"] % 2**32).to_bytes(4)]
+    if isinstance(metadata := members.get("metadata"), dict):
+        parts += [b"\1", _flatten_members(metadata, "tags", "properties", "sensitive")]
+    if isinstance(rule_set := members.get("ruleSet"), dict):
+        rules = (rule for name in RULE_LISTS if isinstance(rule_set.get(name), list) for rule in rule_set[name])
+        parts += [b"\1", *(_flatten_members(rule, *_RULE_MEMBERS) for rule in rules)]
+        parts.append(_flatten_members(rule_set, "enableAt"))
+    return str(UUID(bytes=md5(b"".join(parts), usedforsecurity=False).digest()))
+
+
+def _flatten_members(value: object, *names: str) -> bytes:
+    return b"".join(_flatten(value.get(name)) for name in names) if isinstance(value, dict) else b""
+
+
+def _flatten(value: object) -> bytes:
+    """Return the bytes that a string, flag, sorted set or sorted map contributes to a GUID."""
+    if isinstance(value, dict):
+        return b"".join(_flatten(name) + _flatten(value[name]) for name in sorted(value))
+    if isinstance(value, list):
+        return b"".join(sorted(map(_flatten, value)))
+    if isinstance(value, str):
+        return value.encode(errors="replace")
+    return b"\1" if value is True else b""
 
 
 def encode_key(key: RecordKey) -> bytes:
@@ -164,7 +205,10 @@ def encode_key(key: RecordKey) -> bytes:
 
 def encode_value(value: RecordValue) -> bytes | None:
     if isinstance(value, SchemaVersion):
-        return encode_json(value.to_json() | {"deleted": value.is_deleted})
+        members = value.to_json() | {"deleted": value.is_deleted}
+        if value.guid and value.guid != compute_guid(members):
+            members["md5"] = b64encode(UUID(value.guid).bytes).decode()
+        return encode_json(members)
     return None if value is None else encode_json({"maxId": value} if isinstance(value, int) else value)
 
 
@@ -187,8 +231,10 @@ def decode_record(key_bytes: bytes, value_bytes: bytes | None) -> tuple[RecordKe
         return key, None
     value = decode_object(value_bytes)
     if key_type == SCHEMA:
-        is_deleted = get_member(value, "deleted", bool, False)
-        return key, SchemaVersion(subject, key.version, _get_number(value, "id"), parse_definition(value), is_deleted)
+        definition, is_deleted = parse_definition(value), get_member(value, "deleted", bool, False)
+        digest = b64decode(get_member(value, "md5", str, ""))
+        guid = str(UUID(bytes=digest)) if digest else compute_guid(value)
+        return key, SchemaVersion(subject, key.version, _get_number(value, "id"), definition, is_deleted, guid)
     return key, _get_number(value, "version") if key_type == DELETE_SUBJECT else value
 
 

@@ -313,7 +313,8 @@ def _check_header(header: BatchHeader, is_client: bool) -> None:
 def _check_schema_ids(ids: SchemaIds) -> SchemaIds:
     indexes = ids.first_indexes
     if NO_SCHEMA_ID in indexes:
-        raise InvalidSchemaId(indexes[NO_SCHEMA_ID], f"The {ids.field} does not start with a zero byte and a schema id")
+        reason = f"The {ids.field} does not start with a zero byte and a schema id, or its header is malformed"
+        raise InvalidSchemaId(indexes[NO_SCHEMA_ID], reason)
     if len(indexes) > MAX_SCHEMA_IDS:
         raise InvalidSchemaId(max(indexes.values()), f"The batch has more than {MAX_SCHEMA_IDS} {ids.field} schemas")
     return ids

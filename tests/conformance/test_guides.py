@@ -152,7 +152,7 @@ def test_schemas(terminal: Terminal):
     with terminal.serving("odradek serve --schema-registry"):
         assert terminal.run("python example.py") == "{'total': 10}\n"
         responses = terminal.follow(registry, "Change a schema", "Delete a subject", "Migrate")
-        assert '"is_compatible":false' in responses and '{"id":1042}' in responses and "error_code" not in responses
+        assert '"is_compatible":false' in responses and '{"id":1042,' in responses and "error_code" not in responses
         terminal.follow(records, "Produce records", "Check a schema")
         assert terminal.run(f"{consume} --max-messages 1") == expected
         terminal.follow("how-to/enforce-schemas")

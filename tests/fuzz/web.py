@@ -22,6 +22,7 @@ from odradek.broker.security.acl import TOPIC_WRITE, AclOperation
 from odradek.broker.web.console import FormPath
 from odradek.broker.web.console.records.query import RecordQuery
 from odradek.broker.web.registry.api import ROUTES as REGISTRY_ROUTES
+from odradek.protocol.stored.schema_registry import compute_guid
 from odradek.testing.certificates import CertificateAuthority
 from tests.fuzz.generator import mutate
 from tests.fuzz.live import HANG_TIMEOUT_S
@@ -58,7 +59,12 @@ _HEADERS = {
     "X-Forwarded-Host": ("",),
 }
 _JSON_VALUES = (*_VALUES, None, True, 0, -1, 2**31, 10**400, 0.5, [], [None], {}, {"a": []})
-_REGISTRY_SEGMENTS = {"{subject}": (NAME, f"{NAME}-key"), "{version}": ("1", "2", "latest"), "{id}": ("1", "2")}
+_REGISTRY_SEGMENTS = {
+    "{subject}": (NAME, f"{NAME}-key"),
+    "{version}": ("1", "2", "latest"),
+    "{id}": ("1", "2"),
+    "{guid}": (compute_guid({"schema": '"int"'}),),
+}
 _REGISTRY_FLAGS = ("deleted", "deletedOnly", "latestOnly", "permanent", "normalize", "verbose", "force", "fetchMaxId")
 _REGISTRY_PARAMETERS = {"format": "serialized", "offset": "1", "limit": "1", "subject": NAME, "subjectPrefix": "f"}
 _SCHEMAS = (("AVRO", '"int"'), ("AVRO", '"long"'), ("JSON", "{}"), ("PROTOBUF", 'syntax = "proto3"; message M {}'))
@@ -222,6 +228,7 @@ class _Sender:
         }.get(segments[0]) or {
             "schemaType": choose(schema_type),
             "schema": choose(text),
+            "metadata": choose(None, None, {"properties": choose({"a": choose("b")}), "tags": {"a": choose(["b"])}}),
             "references": choose([], [], [reference]),
             **{name: choose(None, None, None, 2) for name in ("id", "version")},
         }

@@ -12,7 +12,14 @@ from pathlib import Path
 from urllib.request import urlopen
 
 import pytest
-from confluent_kafka.schema_registry import Schema, SchemaRegistryClient
+from confluent_kafka.schema_registry import (
+    Metadata,
+    MetadataProperties,
+    Schema,
+    SchemaRegistryClient,
+    ServerConfig,
+    header_schema_id_serializer,
+)
 from confluent_kafka.schema_registry.avro import AvroDeserializer, AvroSerializer
 from confluent_kafka.schema_registry.json_schema import JSONDeserializer, JSONSerializer
 from confluent_kafka.schema_registry.protobuf import ProtobufDeserializer, ProtobufSerializer
@@ -88,6 +95,39 @@ def test_generated_protobuf_names_are_kept(broker: EmbeddedBroker, unique: str):
         assert not client.test_compatibility(subject, Schema(text.replace("bool", "float"), "PROTOBUF"))
     assert produce(broker, unique, line, "--value-message=pg-main.orders.V").stderr == ""
     assert json.loads(consume(broker, unique).out) == json.loads(line)
+
+
+@pytest.mark.parametrize("has_metadata", [False, True])
+@pytest.mark.parametrize("schema_type", ["AVRO", "JSON", "PROTOBUF"])
+def test_schema_guid_in_a_header(broker: EmbeddedBroker, unique: str, schema_type: str, has_metadata: bool):
+    value = {"name": "Josefine"}  # the deserializers reject fewer than six bytes, even with a header
+    serializer, deserializer, schema, original = {
+        "AVRO": (AvroSerializer, AvroDeserializer, {"schema_str": json.dumps(USER)}, value),
+        "JSON": (JSONSerializer, partial(JSONDeserializer, None), {"schema_str": JSON_USER}, value),
+        "PROTOBUF": (
+            ProtobufSerializer,
+            partial(ProtobufDeserializer, InstrumentationScope),
+            {"msg_type": InstrumentationScope},
+            InstrumentationScope(**value),
+        ),
+    }[schema_type]
+    broker.create_topic(unique, config={"confluent.value.schema.validation": "true"})
+    latest = {"use.latest.with.metadata": {"team": "a"}} if has_metadata else {"use.latest.version": True}
+    for config in ({}, {"auto.register.schemas": False}, {"auto.register.schemas": False} | latest):
+        with SchemaRegistryClient({"url": broker.schema_registry_url}) as client:
+            if has_metadata:
+                metadata = Metadata(None, MetadataProperties({"team": "a"}), None)
+                client.set_config(f"{unique}-value", ServerConfig(default_metadata=metadata))
+            context = SerializationContext(unique, "value", [])
+            config["schema.id.serializer"] = header_schema_id_serializer
+            data = serializer(schema_registry_client=client, conf=config, **schema)(original, context)
+            broker.produce(unique, Record(data, headers=context.headers))
+            for _ in range(2):
+                assert deserializer(schema_registry_client=client)(data, context) == original
+                client.clear_caches()
+    printed = [json.loads(line) for line in consume(broker, unique).out.splitlines()]
+    assert printed == broker.read_values(unique)
+    assert [each["name"] for each in printed] == [value["name"]] * 3
 
 
 def test_produce_encodes_keys_and_stops_at_an_invalid_line(broker: EmbeddedBroker, unique: str, user_file: str):

@@ -5,12 +5,16 @@ from __future__ import annotations
 import http.client
 import json
 import ssl
+from base64 import b64encode
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
+from hashlib import md5
 from pathlib import Path
 from typing import Any
+from unittest.mock import ANY
 from urllib.parse import quote, urlsplit
+from uuid import UUID
 
 import pytest
 
@@ -22,6 +26,7 @@ from tests.support.clients.raw_client import RawClient
 from tests.support.formats import batches
 
 SCHEMAS = Topic("_schemas", 1, config={"cleanup.policy": "compact"})
+ANY_GUID = {"guid": ANY}
 
 
 class Client:
@@ -206,6 +211,93 @@ def test_referenced_version_outlives_its_referrers(client: Client) -> None:
         assert client(f"DELETE /subjects/Outer{suffix}") == client(f"DELETE /subjects/Inner{suffix}") == [1]
 
 
+def to_guid(hashed: str) -> str:
+    return str(UUID(bytes=md5(hashed.encode()).digest()))
+
+
+def test_guid_is_the_digest_that_confluent_computes(client: Client) -> None:
+    client.register("Part", record("Part"))
+    metadata = {"sensitive": ["b"], "properties": {"b": "é", "a": 1}, "tags": {"f": ["Y", "X", "Y"]}}
+    added = client("POST /subjects/guid/versions", referrer("Whole", "Part") | {"metadata": metadata})
+    assert added["guid"] == to_guid(added["schema"] + "PartPart\0\0\0\1" + "\1fXYa1béb")
+    assert client(f"GET /schemas/guids/{added['guid']}") == client(f"GET /schemas/ids/{added['id']}")
+    assert client(f"GET /schemas/guids/{added['guid']}/ids") == [{"context": ".", "id": added["id"]}]
+    for query in ("", "?permanent=true"):
+        client(f"DELETE /subjects/guid{query}")
+    assert client(f"GET /schemas/guids/{added['guid']}") == "error 40403"
+
+
+def test_migrated_schemas_keep_their_guids() -> None:
+    text = record("R")["schema"]  # not formatted as this registry would
+    rule = {"type": "CEL", "name": "n", "kind": "CONDITION", "mode": "WRITE", "expr": "e", "disabled": True}
+    copied = {
+        to_guid(text + "\1"): {"metadata": {}},
+        to_guid(text + "\1nCONDITIONWRITECELe\1"): {"ruleSet": {"domainRules": [rule]}},
+        str(UUID(int=1)): {"md5": b64encode(UUID(int=1).bytes).decode()},
+    }
+    imported = {to_guid(text): {}, str(UUID(int=2)): {"guid": str(UUID(int=2))}}
+    with EmbeddedBroker(schema_registry=True, topics=[SCHEMAS]) as broker:
+        client = Client(broker)
+        for number, members in enumerate(copied.values(), 1):
+            broker.produce("_schemas", foreign_schema("s", number, number, record("R") | members))
+        client("PUT /mode/s?force=true", {"mode": "IMPORT"})
+        for number, members in enumerate(imported.values(), 4):
+            assert client.register("s", record("R") | members, id=number) == number
+        assert client("DELETE /subjects/s") == [1, 2, 3, 4, 5]  # rewrites each record
+        assert [client(f"GET /schemas/guids/{guid}/ids")[0]["id"] for guid in copied | imported] == [1, 2, 3, 4, 5]
+
+
+def with_properties(properties: dict[str, str]) -> dict[str, Any]:
+    return {"metadata": {"properties": properties}}
+
+
+def test_metadata_is_inherited_and_distinguishes_versions(client: Client) -> None:
+    first, second, third = record("M"), record("M", "a?"), record("M", "b?")
+    for body, version, properties in (
+        (first, 1, None),
+        (first | {"metadata": {"tags": {}}, "ruleSet": {"domainRules": []}}, 1, None),
+        (first | with_properties({"team": "a"}), 2, {"team": "a"}),
+        (first, 1, None),
+        (first | with_properties({"confluent:version": "1"}), 1, None),
+        (second, 3, {"team": "a"}),
+        (with_properties({"team": "b"}), 4, {"team": "b"}),
+        (first | {"version": -1}, 5, {"team": "b", "confluent:version": "5"}),
+        (first | {"version": 6}, 6, {"team": "b", "confluent:version": "6"}),
+        (third, 7, {"team": "b", "confluent:version": "7"}),
+        (third | {"metadata": {}}, 8, None),
+    ):
+        for _ in range(2):
+            added = client("POST /subjects/metadata/versions", body)
+            assert (added["version"], added.get("metadata", {}).get("properties")) == (version, properties)
+        if "schema" in body and "version" not in body:
+            assert client("POST /subjects/metadata", body)["id"] == added["id"]
+    assert client("GET /subjects/metadata/metadata?key=team&value=a")["version"] == 3
+    assert client("GET /subjects/metadata/metadata?key=x&key=team&value=y&value=a") == "error 40403"
+
+
+def test_configured_metadata_and_compatibility_groups(client: Client) -> None:
+    config = {
+        "compatibilityGroup": "major",
+        "defaultMetadata": {"properties": {"major": "1"}},
+        "overrideMetadata": {"properties": {"team": "a"}},
+    }
+    assert client("PUT /config/groups", config) == config
+    client.register("groups", record("G", "a"))
+    assert client.register("groups", record("G", "b")) == "error 409"
+    added = client("POST /subjects/groups/versions", record("G", "b") | with_properties({"major": "2", "team": "b"}))
+    assert added["metadata"] == {"properties": {"major": "2", "team": "a"}}
+    assert client.register("groups", record("G", "b") | with_properties({"major": "1"})) == "error 409"
+    client("PUT /config/groups", dict.fromkeys(config))
+    assert client("GET /config/groups") == client("GET /config")
+
+
+def test_resources_that_user_interfaces_probe(client: Client) -> None:
+    assert len(client("GET /v1/metadata/id")["scope"]["clusters"]["kafka-cluster"]) == 22
+    assert client("GET /v1/metadata/version")["version"]
+    for name in ("config", "mode"):
+        assert client(f"GET /{name}/:.:") == client(f"GET /contexts/:.:/{name}") == client(f"GET /{name}")
+
+
 def test_modes(client: Client) -> None:
     known = client.register("modes", record("Modes"))
     assert client.register("modes", record("Imported"), id=9000) == "error 42205"
@@ -233,6 +325,9 @@ def test_invalid_requests_get_json_errors(client: Client) -> None:
         (register, record("R") | {"schemaType": "XML"}, 42201),
         (register, record("R") | {"references": [1]}, 42201),
         (register, record("R") | {"ruleSet": {"domainRules": [{}]}}, 42205),
+        (register, record("R") | {"metadata": {"properties": {"a": []}}}, 42201),
+        ("PUT /config/invalid", {"defaultMetadata": 1}, 422),
+        ("GET /config/:.context:", None, 42205),
         (register, {"schema": "x" * 2**20}, 413),
         ("POST /subjects/:.context:s/versions", record("R"), 42205),
         ("POST /subjects/a%00/versions", record("R"), 42208),
@@ -271,7 +366,7 @@ def test_topic_of_another_registry_keeps_its_ids_and_its_deletions_survive_compa
         )
         assert client("GET /subjects") == ["kept"]
         assert client("GET /config") == {"compatibilityLevel": "FULL"}
-        assert client("GET /schemas/ids/5") == record("Kept") | rules
+        assert client("GET /schemas/ids/5") == record("Kept") | rules | ANY_GUID
         assert client.register("kept", {"schema": record("Kept")["schema"] + "\n"}) == 5
         assert client("DELETE /subjects/old?permanent=true") == [1]
         remaining = compact(broker)
@@ -290,7 +385,7 @@ def test_topic_of_another_registry_keeps_its_ids_and_its_deletions_survive_compa
         with ThreadPoolExecutor(8) as pool:
             for schema_id in range(44, 49):
                 broker.produce("_schemas", foreign_schema("other", schema_id, schema_id, record("Other")))
-                assert list(pool.map(client, [f"GET /schemas/ids/{schema_id}"] * 8)) == [record("Other")] * 8
+                assert list(pool.map(client, [f"GET /schemas/ids/{schema_id}"] * 8)) == [record("Other") | ANY_GUID] * 8
         assert client.register("refused", record("Refused")) == "error 50001"
         assert client.register("other", record("Other")) == 48
 
@@ -307,27 +402,54 @@ def test_subjects_use_the_acls_of_their_topics() -> None:
     with EmbeddedBroker(schema_registry=True, secure=True) as broker:
         admin, alice = Client(broker, broker.admin), Client(broker, broker.add_user("alice"))
         secret = admin.register("Secret", record("Secret"))
-        admin.register("Shared", referrer("Shared", "Secret"))
+        guid = admin(f"GET /schemas/ids/{secret}")["guid"]
+        admin.register("Shared", record("Shared"))
         broker.allow("alice", topic="orders")
         broker.allow("alice", "Read", topic="Shared")
         for route in ROUTES:
             template = f"{route.method} /{'/'.join(route.segments)}"
-            request = template.format(subject="Secret", version=1, id=secret)
+            request = template.format(subject="Secret", version=1, id=secret, guid=guid)
             assert Client(broker)(request) == "error 401"
             if "{subject}" in template or route.method in ("PUT", "DELETE"):
                 assert alice(request) == "error 40301", request
-            elif "{id}" in template:
+            elif "{id}" in template or "{guid}" in template:
                 assert alice(request) == "error 40403", request
             if route.method in ("PUT", "DELETE"):
-                assert alice(template.format(subject="Shared", version=1)) == "error 40301", request
+                for subject in ("Shared", ":.:") if route.segments[0] != "subjects" else ["Shared"]:
+                    assert alice(template.format(subject=subject, version=1)) == "error 40301", request
         assert alice.register("Shared", record("Shared")) == "error 40301"
-        for target in ("Secret", "Shared"):
-            assert alice.register("orders-value", referrer("Order", target)) == "error 40301"
-        assert alice("POST /compatibility/subjects/Shared/versions", record("Shared")) == "error 40301"
         assert alice.register("orders-value", record("Order")) == 3
         assert alice("GET /subjects") == [s["subject"] for s in alice("GET /schemas")] == ["Shared", "orders-value"]
         assert alice("PUT /mode/orders-key", {"mode": "IMPORT"}) == {"mode": "IMPORT"}
         assert alice.register("orders-key", record("Key"), id=2**31 - 1) == "error 40301"
+
+
+def test_references_of_a_readable_schema_are_readable() -> None:
+    with EmbeddedBroker(schema_registry=True, secure=True) as broker:
+        admin, alice = Client(broker, broker.admin), Client(broker, broker.add_user("alice"))
+        ids = [admin.register("City", record("City", *fields)) for fields in ([], ["secret?"])]
+        admin.register("Address", referrer("Address", "City"))
+        broker.allow("alice", topic="orders")
+        assert alice.register("orders-value", referrer("Order", "Address")) == "error 40301"
+        admin.register("orders-value", referrer("Order", "Address"))
+        for request in (
+            "GET /subjects/City/versions/1",
+            "GET /subjects/Address/versions/1/schema",
+            "GET /schemas/ids/1",
+        ):
+            assert alice(request) == admin(request)
+        assert alice("POST /subjects/City", record("City"))["id"] == ids[0]
+        assert alice("POST /subjects/City", record("City", "secret?")) == "error 40301"
+        assert alice(f"GET /schemas/ids/{ids[1]}") == "error 40403"
+        for version in (2, 3, -1):
+            assert alice(f"GET /subjects/City/versions/{version}") == "error 40301"
+            for path in ("/subjects/{}", "/subjects/{}/versions", "/compatibility/subjects/{}/versions?verbose=true"):
+                assert alice(f"POST {path.format('orders-value')}", referrer("Order", "City", version)) == "error 40301"
+        assert alice.register("orders-key", referrer("Key", "Address")) == 5
+        for query, is_readable in (("", True), ("?permanent=true", False)):
+            for subject in ("orders-key", "orders-value"):
+                admin(f"DELETE /subjects/{subject}{query}")
+            assert (alice("GET /subjects/City/versions/1") != "error 40301") == is_readable
 
 
 def test_id_of_a_record_that_repair_removed_is_not_assigned_again() -> None:
@@ -371,7 +493,7 @@ def test_schema_whose_id_another_registry_assigned_twice_gets_a_new_one() -> Non
         client = Client(broker)
         broker.produce("_schemas", *(foreign_schema(name, 1, 7, record(name)) for name in ("First", "Second")))
         assert client("DELETE /subjects/First") == [1]
-        assert client("GET /schemas/ids/7") == record("First")
+        assert client("GET /schemas/ids/7") == record("First") | ANY_GUID
         assert client("POST /subjects/Second", record("Second")) == "error 40403"
         assert [client.register("Second", record("Second")) for _ in range(2)] == [8, 8]
 

@@ -2,6 +2,7 @@
 
 import threading
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from uuid import UUID
 
 import pytest
 from confluent_kafka import KafkaError, Producer
@@ -38,10 +39,12 @@ def test_only_live_ids_of_the_topics_subject_are_accepted(start_broker) -> None:
     broker = start_broker(lambda: {LISTENER: f"127.0.0.1:{free_port()}"})
     producer = Producer({"bootstrap.servers": broker.bootstrap})
 
-    def send(schema_id: int) -> set[int]:
-        errors = []
+    def send(schema_id: int, guid: str = "") -> set[int]:
+        errors, headers = [], {"__value_schema_id": b"\1" + UUID(guid).bytes} if guid else {}
         for index in range(2):
-            producer.produce("t", schema_id.to_bytes(5), partition=index, callback=lambda e, _: errors.append(e))
+            producer.produce(
+                "t", schema_id.to_bytes(5), partition=index, headers=headers, callback=lambda e, _: errors.append(e)
+            )
         assert producer.flush(60) == 0
         return {0 if error is None else error.code() for error in errors}
 
@@ -52,6 +55,8 @@ def test_only_live_ids_of_the_topics_subject_are_accepted(start_broker) -> None:
         foreign_id = registry.register_schema("other-value", Schema('"string"'))
         deleted_id = registry.register_schema("t-value", Schema('"long"'))
         registry.delete_version("t-value", 2)
+        assert send(0, registry.get_latest_version("t-value").guid) == {0}
+        assert send(1, registry.get_latest_version("other-value").guid) == {KafkaError.INVALID_RECORD}
     assert send(foreign_id) == send(deleted_id) == send(2**31 - 1) == {KafkaError.INVALID_RECORD}
 
 

@@ -22,7 +22,8 @@ from odradek.broker.runtime.tasks import TaskOwner
 from odradek.broker.runtime.timeouts import timeout
 from odradek.broker.schemas.errors import RegistryErrorCode
 from odradek.broker.schemas.interfaces import RestRequest, SchemaRegistry
-from odradek.broker.schemas.subjects import SCHEMA_ID_LOOKUP
+from odradek.broker.schemas.subjects import SCHEMA_ID_LOOKUP, get_schema_path
+from odradek.protocol.records.schema_id import SchemaId
 from odradek.storage.env.log_rate_limiter import LogRateLimiter
 
 logger = logging.getLogger(__name__)
@@ -38,7 +39,7 @@ MAX_LOOKUPS: Final = 256
 MAX_LOOKUPS_IN_FLIGHT: Final = 8
 """Further lookups wait before their timeout starts, so that a flood of lookups is not mistaken for an outage."""
 
-_Key = tuple[str, int]
+_Key = tuple[str, SchemaId]
 """A subject and a schema id."""
 
 
@@ -61,7 +62,7 @@ class SchemaIdCache:
         self._silent_since_s = math.inf  # since this time, lookups have only been waiting or failing
         self._failure_log = LogRateLimiter(LOG_INTERVAL_S)
 
-    def is_cached(self, subject: str, schema_id: int, context: RequestContext) -> bool:
+    def is_cached(self, subject: str, schema_id: SchemaId, context: RequestContext) -> bool:
         """See `SchemaIdVerifier`."""
         key = subject, schema_id
         age_s = self._loop.time() - self._checked_s.get(key, -math.inf)
@@ -70,7 +71,7 @@ class SchemaIdCache:
         return age_s < MAX_AGE_S
 
     async def is_registered(
-        self, subject: str, schema_id: int, context: RequestContext, deadline_s: float
+        self, subject: str, schema_id: SchemaId, context: RequestContext, deadline_s: float
     ) -> bool | None:
         """See `SchemaIdVerifier`."""
         key = subject, schema_id
@@ -106,7 +107,7 @@ class SchemaIdCache:
             is_registered = subject in await self._fetch_subjects(subject, schema_id, principal, host)
         except Exception as error:  # the top level of a task
             if self._failure_log.allow(self._loop.time()):
-                logger.warning("schema id lookup failed subject=%s id=%d reason=%.200r", subject, schema_id, error)
+                logger.warning("schema id lookup failed subject=%s id=%s reason=%.200r", subject, schema_id, error)
             if key in self._checked_s and self._silent_since_s <= start_s:
                 self._checked_s[key] = start_s
             return None
@@ -123,8 +124,9 @@ class SchemaIdCache:
                 self._checked_s.popitem(last=False)
         return is_registered
 
-    async def _fetch_subjects(self, subject: str, schema_id: int, principal: str, host: str) -> list[str]:
-        request = RestRequest("GET", SCHEMA_ID_LOOKUP.format(schema_id=schema_id, subject=quote(subject)))
+    async def _fetch_subjects(self, subject: str, schema_id: SchemaId, principal: str, host: str) -> list[str]:
+        path = "/".join(get_schema_path(schema_id))
+        request = RestRequest("GET", SCHEMA_ID_LOOKUP.format(path=path, subject=quote(subject)))
         async with timeout(LOOKUP_TIMEOUT_S):
             response = await self._registry.request(request, principal=principal, host=host)
         match response.status, json.loads(response.body):

@@ -7,6 +7,7 @@ from typing import Final, Protocol
 from odradek.broker.network.route import RequestContext
 from odradek.broker.partition.errors import NotEnoughReplicas
 from odradek.protocol.records.scan import SchemaIds
+from odradek.protocol.records.schema_id import SchemaId
 from odradek.storage.errors import InvalidSchemaId
 
 MAX_WAIT_S: Final = 2.0
@@ -16,11 +17,11 @@ MAX_WAIT_S: Final = 2.0
 class SchemaIdVerifier(Protocol):
     """Looks up schema ids in a registry, on behalf of a producer."""
 
-    def is_cached(self, subject: str, schema_id: int, context: RequestContext) -> bool:
+    def is_cached(self, subject: str, schema_id: SchemaId, context: RequestContext) -> bool:
         """Return whether the id was recently found to be registered under the subject."""
 
     async def is_registered(
-        self, subject: str, schema_id: int, context: RequestContext, deadline_s: float
+        self, subject: str, schema_id: SchemaId, context: RequestContext, deadline_s: float
     ) -> bool | None:
         """Query the registry. Return None if the result is unknown at `deadline_s` on the event loop's clock."""
 

@@ -11,7 +11,8 @@ from contextlib import asynccontextmanager
 from hashlib import sha256
 from typing import Any, NamedTuple
 
-from odradek.broker.coordinator.schema.state import IMPORT, READWRITE, RegistryState
+from odradek.broker.coordinator.schema.metadata import METADATA_CONFIGS, VERSION_PROPERTY, Metadata, read_metadata
+from odradek.broker.coordinator.schema.state import IMPORT, LATEST, READWRITE, RegistryState
 from odradek.broker.coordinator.schema.store import Change, SchemaStore
 from odradek.broker.runtime.slicing import sliced
 from odradek.broker.schemas import operations
@@ -28,21 +29,31 @@ from odradek.protocol.stored.schema_registry import (
     RecordKey,
     SchemaDefinition,
     SchemaVersion,
+    compute_guid,
+    has_too_many_values,
 )
 
 MAX_VERSIONS_PER_SUBJECT = 10_000
+MAX_CONTRACT_STRUCTURE_BYTES = 16 * 1024
+"""Metadata is parsed on the event loop, and inheritance could accumulate it without bound."""
 
 
 class Candidate(NamedTuple):
-    """A schema that a client has sent for a subject. Only an import chooses the id and the version."""
+    """A schema that a client has sent for a subject. The caller has checked that it may read the references.
+
+    Attributes:
+        contract: The metadata and rules in the request. A missing member is inherited, but an empty one is not.
+        id: Only an import chooses the id and the GUID.
+        version: The expected number, or LATEST for a schema that must become the latest version.
+    """
 
     subject: str
     definition: SchemaDefinition
     tenant: str
-    authorize_dependency: Callable[[str], None]
-    """Raises RegistryError unless the client may read a subject. An error message can quote any dependency."""
+    contract: dict[str, Any]
     should_normalize: bool = False
     id: int | None = None
+    guid: str = ""
     version: int | None = None
 
 
@@ -52,7 +63,10 @@ class _Inputs(NamedTuple):
     definition: SchemaDefinition
     source: SchemaSource
     versions: list[SchemaVersion]
+    accepted_metadata: list[Metadata]
+    """A version with the same schema matches if it has one of these. The first one is preferred."""
     level: str
+    compatibility_group: str
     mode: str
     should_normalize: bool
 
@@ -83,13 +97,14 @@ class SchemaCoordinator:
             state = await self._store.read()
             inputs = await _read_inputs(state, candidate)
             definition, matches = await self._find_matches(state, inputs, candidate.tenant)
+            number = candidate.version
+            if number == LATEST:
+                number = max((each.version for each in inputs.versions if not each.is_deleted), default=None)
             for each in matches:
-                if (
-                    not each.is_deleted
-                    and candidate.id in (None, each.id)
-                    and candidate.version in (None, each.version)
-                ):
+                if not each.is_deleted and candidate.id in (None, each.id) and number in (None, each.version):
                     return each
+            metadata = read_metadata(definition)
+            matches = [each async for each in sliced(matches) if read_metadata(each.definition) == metadata]
             _check_is_writable(state, candidate.subject)
             if (inputs.mode == IMPORT) != (candidate.id is not None):
                 expected = "read-write mode, so an id is required" if candidate.id is None else "import mode"
@@ -116,7 +131,7 @@ class SchemaCoordinator:
     async def look_up(self, state: RegistryState, candidate: Candidate, *, deleted: bool) -> SchemaVersion:
         """Return the subject's latest version with this schema. `deleted` includes soft-deleted versions."""
         state.get_versions(candidate.subject, deleted=deleted)
-        inputs = await _read_inputs(state, candidate, deleted=True)
+        inputs = await _read_inputs(state, candidate, is_lookup=True)
         for each in (await self._find_matches(state, inputs, candidate.tenant))[1]:
             if deleted or not each.is_deleted:
                 return each
@@ -140,8 +155,18 @@ class SchemaCoordinator:
     ) -> tuple[SchemaDefinition, list[SchemaVersion]]:
         """Return the definition to store, and the subject's versions with the same schema, the best match first."""
         definition = inputs.definition
-        exact = [each for each in reversed(inputs.versions) if each.definition == definition and not each.is_deleted]
-        if exact and state.find_definition(exact[0].id) == definition:
+        versions = [
+            each
+            for metadata in inputs.accepted_metadata
+            async for each in sliced(reversed(inputs.versions))
+            if _has_metadata(each, metadata)
+        ]
+        exact = [
+            each
+            async for each in sliced(versions)
+            if each.definition._replace(contract=definition.contract) == definition and not each.is_deleted
+        ]
+        if exact and state.find_definition(exact[0].id) == exact[0].definition:
             return definition, exact  # also finds a migrated schema that these parsers reject
         texts = await self._processor.run(tenant, operations.canonicalize, inputs.source)
         arrange = (lambda references: tuple(sorted(set(references)))) if inputs.should_normalize else tuple
@@ -152,7 +177,7 @@ class SchemaCoordinator:
         # Java's Avro serializer sends no references, but includes their types in the schema.
         may_be_inlined = definition.schema_type == AVRO and not definition.references
         matches = []
-        async for each in sliced(reversed(inputs.versions)):
+        async for each in sliced(versions):
             if state.find_definition(each.id) != each.definition:  # another registry has assigned the id twice
                 continue
             if each.definition.schema_type == definition.schema_type and (
@@ -180,9 +205,14 @@ class SchemaCoordinator:
         """Return the incompatibilities with the latest version that has any."""
         direction, _, transitive = inputs.level.partition("_")
         versions = [each for each in reversed(inputs.versions) if not each.is_deleted and direction != "NONE"]
+        if name := inputs.compatibility_group:
+            group = read_metadata(inputs.definition).properties.get(name)
+            versions = [
+                each async for each in sliced(versions) if read_metadata(each.definition).properties.get(name) == group
+            ]
         reasons: list[str] = []
         for each in versions if transitive else versions[:1]:
-            new, old = inputs.source, state.resolve(each.definition, candidate.authorize_dependency)
+            new, old = inputs.source, state.resolve(each.definition)
             for checked, reader, writer, problem in (
                 ("BACKWARD", new, old, f"The new schema cannot read the data of version {each.version}"),
                 ("FORWARD", old, new, f"Version {each.version} cannot read the data of the new schema"),
@@ -264,25 +294,52 @@ _NOT_SOFT_DELETED = "{} must be soft-deleted before it is deleted permanently."
 _SOFT_DELETED = "{} is already soft-deleted. Add permanent=true to delete it permanently."
 
 
-async def _read_inputs(state: RegistryState, candidate: Candidate, *, deleted: bool = False) -> _Inputs:
+async def _read_inputs(state: RegistryState, candidate: Candidate, *, is_lookup: bool = False) -> _Inputs:
+    versions = state.list_versions(candidate.subject, deleted=True)
+    config, mode = state.get_config(candidate.subject), state.get_mode(candidate.subject)
+    latest = next((each.definition for each in reversed(versions) if not each.is_deleted), None)
+    definition = candidate.definition
+    if latest and candidate.contract and not definition.text and not is_lookup:  # only the metadata changes
+        definition = latest
     references = []
-    async for each in sliced(candidate.definition.references):
-        candidate.authorize_dependency(each.subject)
+    async for each in sliced(definition.references):
         try:
-            number = state.get_version(each.subject, each.version, deleted=deleted).version
+            number = state.get_version(each.subject, each.version, deleted=is_lookup).version
         except RegistryError as error:
             raise InvalidSchema(f"cannot resolve the reference '{each.name}': {error}") from None
         references.append(each._replace(version=number))
-    definition = candidate.definition._replace(references=tuple(references))
-    config = state.get_config(candidate.subject)
+    contract, sent = candidate.contract, read_metadata(candidate.contract)
+    accepted = [sent]
+    if is_lookup or mode != IMPORT:
+        contract = (latest.decode_contract() if latest else {}) | contract
+        default, override = (read_metadata(config, name) for name in METADATA_CONFIGS)
+        merged = stored = default.merge(read_metadata(contract)).merge(override)
+        if candidate.version or VERSION_PROPERTY in merged.properties:
+            stored = merged.with_version(versions[-1].version + 1 if versions else 1)
+        contract["metadata"] = stored.to_json()
+        if VERSION_PROPERTY not in sent.properties:  # an inherited number selects no version
+            merged.properties.pop(VERSION_PROPERTY, None)
+        must_merge = not is_lookup and any(default.merge(override))
+        accepted = [merged] if must_merge or merged == sent else [sent, merged]
+    definition = definition._replace(references=tuple(references)).with_contract(contract)
     return _Inputs(
         definition=definition,
-        source=state.resolve(definition, candidate.authorize_dependency),
-        versions=state.list_versions(candidate.subject, deleted=True),
+        source=state.resolve(definition),
+        versions=versions,
+        accepted_metadata=accepted,
         level=config["compatibilityLevel"],
-        mode=state.get_mode(candidate.subject),
+        compatibility_group=str(config.get("compatibilityGroup", "")),
+        mode=mode,
         should_normalize=candidate.should_normalize or config.get("normalize") is True,
     )
+
+
+def _has_metadata(version: SchemaVersion, wanted: Metadata) -> bool:
+    """Compare metadata, in which VERSION_PROPERTY may be left out on either side."""
+    stored, number = read_metadata(version.definition), str(version.version)
+    if wanted.properties.get(VERSION_PROPERTY) not in (None, stored.properties.get(VERSION_PROPERTY, number)):
+        return False
+    return stored == wanted or stored.with_version(0) == wanted.with_version(0)
 
 
 def _plan_version(
@@ -291,7 +348,7 @@ def _plan_version(
     """Choose the id and the number of a new version. `matches` are the subject's versions with the same schema."""
     versions = state.subjects.get(candidate.subject, {})
     next_number = max(versions, default=0) + 1
-    number = candidate.version or next_number
+    number = candidate.version if candidate.version and candidate.version != LATEST else next_number
     known_id = matches[0].id if matches else state.find_id(definition)
     schema_id = next(each for each in (candidate.id, known_id, state.next_id) if each is not None)
     stored = state.find_definition(schema_id)
@@ -306,7 +363,11 @@ def _plan_version(
     if len(versions) >= MAX_VERSIONS_PER_SUBJECT:
         message = f"A subject may have at most {MAX_VERSIONS_PER_SUBJECT} versions. Delete some permanently."
         raise RegistryError(Code.OPERATION_NOT_PERMITTED, message)
-    return SchemaVersion(candidate.subject, number, schema_id, stored or definition)
+    if has_too_many_values(definition.contract.encode(), MAX_CONTRACT_STRUCTURE_BYTES):
+        raise RegistryError(Code.SCHEMA_TOO_LARGE, "The metadata has too many tags and properties.")
+    guid = next((each.guid for each in state.versions_by_id.get(schema_id, {}).values()), candidate.guid)
+    guid = guid or compute_guid(definition.to_json())
+    return SchemaVersion(candidate.subject, number, schema_id, stored or definition, guid=guid)
 
 
 def _check_is_writable(state: RegistryState, subject: str | None) -> None:

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any, TypeVar
 
+from odradek.broker.runtime.slicing import TimeSlice, sliced
 from odradek.broker.schemas.errors import RegistryError, RegistryErrorCode
 from odradek.broker.schemas.formats.model import MAX_DEPENDENCIES, MAX_SOURCE_LENGTH, SchemaSource
 from odradek.config.constants import COMPATIBILITY_LEVELS
@@ -39,6 +40,7 @@ class RegistryState:
         subjects: The versions of each subject, by number.
         versions_by_id: The versions that have each schema id. The first one defines it. The others differ only if
             another registry has assigned the id twice.
+        versions_by_guid: The versions that have each GUID.
         referrers: For each version, the versions that reference it.
         settings: The stored configs and modes.
         max_id: The highest id that was ever assigned.
@@ -53,6 +55,7 @@ class RegistryState:
         self._default_level = default_level
         self.subjects: dict[str, dict[int, SchemaVersion]] = {}
         self.versions_by_id: dict[int, dict[RecordKey, SchemaVersion]] = {}
+        self.versions_by_guid: dict[str, dict[RecordKey, SchemaVersion]] = {}
         self.referrers: dict[RecordKey, dict[RecordKey, SchemaVersion]] = {}
         self.settings: dict[RecordKey, dict[str, Any]] = {}
         self.max_id = 0
@@ -99,6 +102,7 @@ class RegistryState:
         self.max_id = max(self.max_id, added.id)
         self.subjects.setdefault(added.subject, {})[added.version] = added
         self.versions_by_id.setdefault(added.id, {})[added.key] = added
+        self.versions_by_guid.setdefault(added.guid, {})[added.key] = added
         self.ids_by_definition.setdefault(added.definition, {})[added.key] = added.id
         for key in _referenced_keys(added):
             self.referrers.setdefault(key, {})[added.key] = added
@@ -106,6 +110,7 @@ class RegistryState:
     def _remove(self, removed: SchemaVersion) -> None:
         _remove_from_index(self.subjects, removed.subject, removed.version)
         _remove_from_index(self.versions_by_id, removed.id, removed.key)
+        _remove_from_index(self.versions_by_guid, removed.guid, removed.key)
         _remove_from_index(self.ids_by_definition, removed.definition, removed.key)
         self.digests.pop(removed.definition, None)
         for key in _referenced_keys(removed):
@@ -155,11 +160,20 @@ class RegistryState:
             mode = self.settings.get(RecordKey(MODE, subject), {}).get("mode", mode)
         return str(mode)
 
-    def resolve(self, definition: SchemaDefinition, on_subject: Callable[[str], object] = str) -> SchemaSource:
-        """Collect a schema's dependencies. If references share a name, the first one counts, as in Confluent's clients.
+    async def is_reachable(self, versions: Iterable[SchemaVersion], is_root: Callable[[str], bool]) -> bool:
+        """Return whether one of the versions belongs to a root subject, or is a direct or indirect reference of one."""
+        pending, visited, time_slice = [list(versions)], set(), TimeSlice()
+        while pending:
+            async for each in sliced(pending.pop(), time_slice):
+                if is_root(each.subject):
+                    return True
+                if each.key in self.referrers and each.key not in visited:
+                    visited.add(each.key)
+                    pending.append(list(self.referrers[each.key].values()))
+        return False
 
-        Args:
-            on_subject: Called with the subject of each dependency.
+    def resolve(self, definition: SchemaDefinition) -> SchemaSource:
+        """Collect a schema's dependencies. If references share a name, the first one counts, as in Confluent's clients.
 
         Raises:
             RegistryError: A referenced version is missing or has another type, or the result is too large.
@@ -172,7 +186,6 @@ class RegistryState:
                 if name in names:
                     continue
                 names.add(name)
-                on_subject(subject)
                 if len(names) > MAX_DEPENDENCIES:
                     message = f"The schema depends on more than {MAX_DEPENDENCIES} others."
                     raise RegistryError(RegistryErrorCode.SCHEMA_TOO_LARGE, message)

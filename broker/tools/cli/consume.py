@@ -32,7 +32,7 @@ from odradek.broker.client.consumer import (
 )
 from odradek.broker.client.errors import ClientError
 from odradek.broker.client.requests import READ_COMMITTED, READ_UNCOMMITTED
-from odradek.broker.schemas.formats.framing import read_schema_id
+from odradek.broker.schemas.formats.framing import find_schema
 from odradek.broker.tools.cli.client_options import (
     add_connection_options,
     load_client_properties,
@@ -252,7 +252,8 @@ class SchemaMessageFormatter:
     ) -> None:
         self._formatter = formatter
         self._fields = formatter.raw_fields if isinstance(formatter, DefaultMessageFormatter) else ["key", "value"]
-        items = [getattr(message.record, field) for message in messages for field in self._fields]
+        records = [message.record for message in messages]
+        items = [find_schema(field, getattr(each, field), each.headers) for each in records for field in self._fields]
         self._results = dict(zip(items, codec.decode(items), strict=True))
 
     def __call__(self, message: ConsumerRecord) -> bytes:
@@ -261,9 +262,11 @@ class SchemaMessageFormatter:
         decoded: dict[str, Any] = {}
         details: dict[str, object] = {}
         for field in self._fields:
-            data = getattr(record, field)
-            if isinstance(result := self._results[data], bytes):
-                decoded[field], details[f"{field}SchemaId"] = result, read_schema_id(data)
+            item = find_schema(field, getattr(record, field), record.headers)
+            if item is None:
+                continue
+            if isinstance(result := self._results[item], bytes):
+                decoded[field], details[f"{field}SchemaId"] = result, item.schema_id
             elif result is not None:
                 reason = details[f"{field}Error"] = format_reason(result)
                 location = f"{message.partition} at offset {record.offset}"

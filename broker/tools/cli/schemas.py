@@ -84,7 +84,7 @@ async def _list(client: RegistryClient, options: Namespace) -> _Result:
 
 
 async def _describe(client: RegistryClient, options: Namespace) -> _Result:
-    subject, version, schema_id, schema, _ = await client.get_version(
+    subject, version, schema_id, schema, *_ = await client.get_version(
         options.subject, options.schema_version or "latest"
     )
     versions, level = await client.list_versions(subject), await client.get_compatibility(subject)

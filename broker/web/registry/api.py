@@ -4,10 +4,14 @@ from __future__ import annotations
 
 import re
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable
+from contextlib import suppress
 from typing import Any, NamedTuple
-from urllib.parse import parse_qsl, unquote
+from urllib.parse import parse_qs, parse_qsl, unquote
+from uuid import UUID
 
+from odradek import __version__
 from odradek.broker.coordinator.schema.coordinator import Candidate, SchemaCoordinator
+from odradek.broker.coordinator.schema.metadata import METADATA_CONFIGS, parse_metadata, read_metadata
 from odradek.broker.coordinator.schema.state import (
     LATEST,
     MODES,
@@ -17,7 +21,7 @@ from odradek.broker.runtime.fair_semaphore import FairSemaphore
 from odradek.broker.runtime.slicing import TimeSlice, sliced
 from odradek.broker.schemas.errors import RegistryError
 from odradek.broker.schemas.errors import RegistryErrorCode as Code
-from odradek.broker.schemas.formats.model import MAX_DEPENDENCIES, PROTOBUF, SCHEMA_TYPES, InvalidSchema
+from odradek.broker.schemas.formats.model import AVRO, MAX_DEPENDENCIES, PROTOBUF, SCHEMA_TYPES, InvalidSchema
 from odradek.broker.schemas.interfaces import RestRequest
 from odradek.broker.schemas.subjects import acl_resource_name
 from odradek.broker.security.acl import (
@@ -36,8 +40,10 @@ from odradek.protocol.stored.schema_registry import (
     CONTEXT_PREFIX,
     MAX_VERSION,
     MODE,
+    RULE_LISTS,
     RecordKey,
     SchemaVersion,
+    compute_guid,
     decode_object,
     encode_json,
     get_member,
@@ -67,6 +73,8 @@ class Call(NamedTuple):
 
     arguments: dict[str, str]
     query: dict[str, str]
+    query_text: str
+    cluster_id: str
     body: bytes
     user: HttpUser
     state: RegistryState
@@ -94,15 +102,15 @@ Handler = Callable[[Call], Awaitable[object]]
 class _Route(NamedTuple):
     method: str
     segments: list[str]
-    permission: Permission
+    permission: Permission | None
     handler: Handler
 
 
 ROUTES: list[_Route] = []
 
 
-def _route(method: str, *paths: str, permission: Permission = TOPIC_DESCRIBE) -> Callable[[Handler], Handler]:
-    """Add a handler. `permission` is needed for the subject in the path, if there is one."""
+def _route(method: str, *paths: str, permission: Permission | None = TOPIC_DESCRIBE) -> Callable[[Handler], Handler]:
+    """Add a handler. `permission` is needed for the subject in the path, if any. With None, the handler checks."""
 
     def add(handler: Handler) -> Handler:
         ROUTES.extend(_Route(method, path.strip("/").split("/"), permission, handler) for path in paths)
@@ -118,21 +126,32 @@ class RoutedRequest:
         may_create_state: Whether the request can add to an empty registry.
     """
 
-    def __init__(self, request: RestRequest, user: HttpUser) -> None:
+    def __init__(self, request: RestRequest, user: HttpUser, cluster_id: str = "") -> None:
         path, _, self._query = request.target.partition("?")
-        self._body, self._user = request.body, user
+        self._body, self._user, self._cluster_id = request.body, user, cluster_id
         route, self._arguments = _find_route(request.method, path)
         self._handler = route.handler
         self.may_create_state = request.method == "PUT" or route.permission == TOPIC_WRITE
         if "subject" in self._arguments:
             subject = self._arguments["subject"] = _parse_subject(self._arguments["subject"])
-            _authorize(user, route.permission, acl_resource_name(subject))
+            if route.permission is not None:
+                _authorize(user, route.permission, acl_resource_name(subject))
         elif request.method in ("PUT", "DELETE"):
             _authorize(user, CLUSTER_ALTER_CONFIGS, CLUSTER_RESOURCE_NAME)
 
     async def execute(self, state: RegistryState, coordinator: SchemaCoordinator, lists: ListBuffers) -> bytes:
         """Return the body of the response. Raises like `SchemaCoordinator`."""
-        call = Call(self._arguments, dict(parse_qsl(self._query)), self._body, self._user, state, coordinator, lists)
+        call = Call(
+            arguments=self._arguments,
+            query=dict(parse_qsl(self._query)),
+            query_text=self._query,
+            cluster_id=self._cluster_id,
+            body=self._body,
+            user=self._user,
+            state=state,
+            coordinator=coordinator,
+            lists=lists,
+        )
         result = await self._handler(call)
         return result if isinstance(result, bytes) else encode_json(result)
 
@@ -142,6 +161,11 @@ def _find_route(method: str, path: str) -> tuple[_Route, dict[str, str]]:
         segments = [unquote(each, errors="strict") for each in path.strip("/").split("/")]
     except UnicodeDecodeError:
         raise RegistryError(Code.BAD_REQUEST, "The path is not valid UTF-8.") from None
+    match segments:
+        case ["contexts", "." | ":.:", _, *_]:
+            del segments[:2]
+        case ["config" | "mode", ":.:"]:
+            del segments[1]
     is_path_known = False
     for route in ROUTES:
         if route.segments[0] == segments[0] and len(route.segments) == len(segments):
@@ -161,6 +185,17 @@ def _authorize(user: HttpUser, permission: Permission, name: str) -> None:
     if not user.is_authorized(permission, name, is_audited=True):
         resource = f"{permission.resource_type.name.lower()} '{name}'"
         raise RegistryError(Code.ACCESS_DENIED, f"{user.principal} needs {permission.operation.name} on {resource}.")
+
+
+async def _authorize_version(call: Call, subject: str, number: int) -> int:
+    """Require access to a subject, or to a schema that depends on the version. Return the number that may be read."""
+    if not call.may_read(subject):
+        with suppress(RegistryError):
+            version = call.state.get_version(subject, number, deleted=True)
+            if await call.state.is_reachable([version], call.may_read):
+                return version.version
+    _authorize(call.user, TOPIC_DESCRIBE, acl_resource_name(subject))
+    return number
 
 
 def _unsupported(feature: str) -> RegistryError:
@@ -206,26 +241,42 @@ def _parse_body(call: Call) -> dict[str, Any]:
         raise RegistryError(code, f"The request body is not a JSON object: {error}") from None
 
 
-def _parse_candidate(call: Call) -> Candidate:
+def _is_empty(value: object) -> bool:
+    """Clients send unused features as null, as false, or as a rule set without rules."""
+    return not (any(map(value.get, RULE_LISTS)) if isinstance(value, dict) else value)
+
+
+async def _parse_candidate(call: Call) -> Candidate:
     body = _parse_body(call)
     try:
         if len(get_member(body, "references", list, [])) > MAX_DEPENDENCIES:
             raise ValueError(f"it has more than {MAX_DEPENDENCIES} references")
-        definition = parse_definition(body)
+        contract: dict[str, Any] = {} if body.get("ruleSet") is None else {"ruleSet": {}}
+        if body.get("metadata") is not None:
+            contract["metadata"] = body["metadata"] = parse_metadata(body).to_json()
+            body["schema"] = get_member(body, "schema", str, "")
+        definition = parse_definition(body).with_contract(contract)
         schema_id, version = get_member(body, "id", int, -1), get_member(body, "version", int, 0)
+        # Existing records have the GUID of the imported text, which this registry may format differently.
+        guid = str(UUID(get_member(body, "guid", str, "") or compute_guid(body))) if schema_id > 0 else ""
     except ValueError as error:
         raise InvalidSchema(str(error)) from None
-    if definition.contract or body.get("schemaTagsToAdd") or body.get("schemaTagsToRemove"):
-        raise _unsupported("data contracts (rules, metadata and tags)")
-    references = tuple(each._replace(subject=_parse_subject(each.subject)) for each in definition.references)
+    for name in ("ruleSet", "schemaTagsToAdd", "schemaTagsToRemove"):
+        if not _is_empty(body.get(name)):
+            raise _unsupported(f"rules or the editing of tags ('{name}')")
+    references = []
+    async for each in sliced(definition.references):
+        subject = _parse_subject(each.subject)
+        references.append(each._replace(subject=subject, version=await _authorize_version(call, subject, each.version)))
     return Candidate(
         subject=call.subject,
-        definition=definition._replace(references=references),
+        definition=definition._replace(references=tuple(references)),
         tenant=call.user.principal,
-        authorize_dependency=lambda subject: _authorize(call.user, TOPIC_DESCRIBE, acl_resource_name(subject)),
+        contract=contract,
         should_normalize=call.has_flag("normalize"),
         id=schema_id if schema_id > 0 else None,
-        version=version if version > 0 else None,
+        guid=guid,
+        version=version if version > 0 or version == LATEST else None,
     )
 
 
@@ -259,13 +310,17 @@ async def _encode_list(call: Call, items: Iterable[object] | AsyncIterator[objec
 async def _format(call: Call, version: SchemaVersion) -> SchemaVersion:
     """Apply the parameter `format`."""
     requested, definition = call.query.get("format", "").lower(), version.definition
-    if requested == "resolved" and definition.references:
+    if requested == "resolved" and definition.schema_type == AVRO and definition.references:
         raise _unsupported("format=resolved")
     if requested == "serialized" and definition.schema_type == PROTOBUF:
         return version._replace(
             definition=await call.coordinator.serialize(call.state, definition, call.user.principal)
         )
     return version
+
+
+async def _describe(call: Call, version: SchemaVersion) -> object:
+    return (await _format(call, version)).to_json() | {"guid": version.guid}
 
 
 async def _iterate_subjects(call: Call) -> AsyncIterator[str]:
@@ -282,6 +337,17 @@ async def _iterate_subjects(call: Call) -> AsyncIterator[str]:
 @_route("POST", "/")
 async def _get_root(call: Call) -> object:
     return {}
+
+
+@_route("GET", "/v1/metadata/id")
+async def _get_cluster_ids(call: Call) -> object:
+    clusters = {"kafka-cluster": call.cluster_id, "schema-registry-cluster": "schema-registry"}
+    return {"scope": {"path": [], "clusters": clusters}, "id": ""}
+
+
+@_route("GET", "/v1/metadata/version")
+async def _get_server_version(call: Call) -> object:
+    return {"version": __version__, "commitId": "unknown"}
 
 
 @_route("GET", "/contexts")
@@ -301,7 +367,7 @@ async def _list_types(call: Call) -> object:
 async def _list_schemas(call: Call) -> object:
     start, deleted = -1 if call.has_flag("latestOnly") else 0, call.has_flag("deleted")
     schemas = (
-        each.to_json()
+        each.to_json() | {"guid": each.guid}
         async for subject in _iterate_subjects(call)
         for each in call.state.list_versions(subject, deleted=deleted)[start:]
     )
@@ -309,15 +375,19 @@ async def _list_schemas(call: Call) -> object:
 
 
 async def _find_by_id(call: Call, *, first_only: bool = False) -> list[SchemaVersion]:
-    """Return the readable versions with the id in the path. If there are none, report the schema as missing."""
-    schema_id = _parse_integer(call.arguments["id"], Code.NOT_FOUND, "id")
+    """Return the readable versions with the id or GUID in the path. If there are none, report a missing schema."""
     _remove_context(call.query.get("subject", ""))  # the parameter only selects a context
-    versions: Collection[SchemaVersion] = call.state.versions_by_id.get(schema_id, {}).values()
+    if "guid" in call.arguments:
+        schema_id: int | str = call.arguments["guid"].lower()
+        versions: Collection[SchemaVersion] = call.state.versions_by_guid.get(str(schema_id), {}).values()
+    else:
+        schema_id = _parse_integer(call.arguments["id"], Code.NOT_FOUND, "id")
+        versions = call.state.versions_by_id.get(schema_id, {}).values()
     if versions and (subject := call.query.get("onlySubject")):  # other subjects may have many versions with this id
         versions = call.state.subjects.get(subject, {}).values()
     found = []
     async for each in sliced(list(versions)):
-        if each.id == schema_id and call.may_read(each.subject):
+        if schema_id in (each.id, each.guid) and await call.state.is_reachable([each], call.may_read):
             found.append(each)
             if first_only:
                 break
@@ -326,10 +396,16 @@ async def _find_by_id(call: Call, *, first_only: bool = False) -> list[SchemaVer
     return found
 
 
-@_route("GET", "/schemas/ids/{id}")
+@_route("GET", "/schemas/ids/{id}", "/schemas/guids/{guid}")
 async def _get_schema(call: Call) -> object:
     version = await _format(call, *await _find_by_id(call, first_only=True))
-    return version.definition.to_json() | ({"maxId": call.state.max_id} if call.has_flag("fetchMaxId") else {})
+    max_id = {"maxId": call.state.max_id} if call.has_flag("fetchMaxId") else {}
+    return version.definition.to_json() | {"guid": version.guid} | max_id
+
+
+@_route("GET", "/schemas/guids/{guid}/ids")
+async def _list_schema_ids(call: Call) -> object:
+    return [{"context": ".", "id": each.id} for each in await _find_by_id(call, first_only=True)]
 
 
 @_route("GET", "/schemas/ids/{id}/schema")
@@ -343,12 +419,12 @@ async def _list_uses(call: Call) -> list[SchemaVersion]:
     return [each for each in await _find_by_id(call) if deleted or not each.is_deleted]
 
 
-@_route("GET", "/schemas/ids/{id}/subjects")
+@_route("GET", "/schemas/ids/{id}/subjects", "/schemas/guids/{guid}/subjects")
 async def _list_schema_subjects(call: Call) -> object:
     return await _encode_list(call, dict.fromkeys(each.subject for each in await _list_uses(call)))
 
 
-@_route("GET", "/schemas/ids/{id}/versions")
+@_route("GET", "/schemas/ids/{id}/versions", "/schemas/guids/{guid}/versions")
 async def _list_schema_versions(call: Call) -> object:
     uses = await _list_uses(call)
     return await _encode_list(call, ({"subject": each.subject, "version": each.version} for each in uses))
@@ -366,10 +442,24 @@ async def _list_subjects(call: Call) -> object:
     return await _encode_list(call, (each async for each in _iterate_subjects(call) if is_listed(each)))
 
 
-@_route("POST", "/subjects/{subject}")
+@_route("POST", "/subjects/{subject}", permission=None)
 async def _look_up(call: Call) -> object:
-    found = await call.coordinator.look_up(call.state, _parse_candidate(call), deleted=call.has_flag("deleted"))
-    return (await _format(call, found)).to_json()
+    # A Protobuf serializer looks up each import in that import's own subject.
+    if not await call.state.is_reachable(call.state.subjects.get(call.subject, {}).values(), call.may_read):
+        _authorize(call.user, TOPIC_DESCRIBE, acl_resource_name(call.subject))
+    found = await call.coordinator.look_up(call.state, await _parse_candidate(call), deleted=call.has_flag("deleted"))
+    await _authorize_version(call, call.subject, found.version)
+    return await _describe(call, found)
+
+
+@_route("GET", "/subjects/{subject}/metadata")
+async def _get_latest_with_metadata(call: Call) -> object:
+    query = parse_qs(call.query_text, keep_blank_values=True)
+    wanted = dict(zip(query.get("key", ()), query.get("value", ()), strict=False))
+    async for each in sliced(reversed(call.state.get_versions(call.subject, deleted=call.has_flag("deleted")))):
+        if each.definition.contract and wanted.items() <= read_metadata(each.definition).properties.items():
+            return await _describe(call, each)
+    raise RegistryError(Code.SCHEMA_NOT_FOUND, "Schema not found")
 
 
 @_route("DELETE", "/subjects/{subject}", permission=TOPIC_DELETE)
@@ -389,24 +479,30 @@ async def _list_versions(call: Call) -> object:
 
 @_route("POST", "/subjects/{subject}/versions", permission=TOPIC_WRITE)
 async def _register(call: Call) -> object:
-    candidate = _parse_candidate(call)
+    candidate = await _parse_candidate(call)
     if candidate.id is not None:  # all subjects share the ids, and one high id would exhaust them
         _authorize(call.user, CLUSTER_ALTER_CONFIGS, CLUSTER_RESOURCE_NAME)
-    return {"id": (await call.coordinator.register(candidate)).id}
+    added = await call.coordinator.register(candidate)
+    if added.definition.contract:  # clients replace their schema with a returned one, to get what it has inherited
+        if added.definition.schema_type == PROTOBUF and candidate.definition.text:  # some can parse only descriptors
+            added = added._replace(definition=added.definition._replace(text=candidate.definition.text))
+        return await _describe(call, added)
+    return {"id": added.id, "version": added.version, "guid": added.guid}
 
 
-def _find_version(call: Call) -> SchemaVersion:
-    return call.state.get_version(call.subject, _parse_version(call), deleted=call.has_flag("deleted"))
+async def _find_version(call: Call) -> SchemaVersion:
+    number = await _authorize_version(call, call.subject, _parse_version(call))
+    return call.state.get_version(call.subject, number, deleted=call.has_flag("deleted"))
 
 
-@_route("GET", "/subjects/{subject}/versions/{version}")
+@_route("GET", "/subjects/{subject}/versions/{version}", permission=None)
 async def _get_version(call: Call) -> object:
-    return (await _format(call, _find_version(call))).to_json()
+    return await _describe(call, await _find_version(call))
 
 
-@_route("GET", "/subjects/{subject}/versions/{version}/schema")
+@_route("GET", "/subjects/{subject}/versions/{version}/schema", permission=None)
 async def _get_version_text(call: Call) -> object:
-    return (await _format(call, _find_version(call))).definition.text.encode(errors="backslashreplace")
+    return (await _format(call, await _find_version(call))).definition.text.encode(errors="backslashreplace")
 
 
 @_route("GET", "/subjects/{subject}/versions/{version}/referencedby")
@@ -433,7 +529,7 @@ async def _test_compatibility(call: Call) -> object:
         if number != LATEST and not versions:
             raise RegistryError(Code.VERSION_NOT_FOUND, f"Version {number} not found.")
     try:
-        reasons = await call.coordinator.find_incompatibilities(call.state, _parse_candidate(call), versions)
+        reasons = await call.coordinator.find_incompatibilities(call.state, await _parse_candidate(call), versions)
     except InvalidSchema as error:
         if not call.has_flag("verbose"):
             raise
@@ -462,9 +558,17 @@ async def _update_config(call: Call) -> object:
     body = _parse_body(call)
     level, normalize = body.pop("compatibility", None), body.pop("normalize", None)
     body.pop("compatibilityLevel", None)  # clients send back what they have read
-    if name := next((name for name, value in body.items() if value), None):
-        raise _unsupported(f"the config '{name}'")
     response: dict[str, object] = {"normalize": normalize} if isinstance(normalize, bool) else {}
+    try:
+        for name, value in body.items():  # None removes a stored value
+            if name in METADATA_CONFIGS:
+                response[name] = parse_metadata(body, name).to_json() or None
+            elif name == "compatibilityGroup":
+                response[name] = get_member(body, name, str, "") or None
+            elif not _is_empty(value):
+                raise _unsupported(f"the config '{name}'")
+    except ValueError as error:
+        raise RegistryError(Code.INVALID_REQUEST, f"Invalid config: {error}") from None
     stored = response.copy()
     if level is not None or not response:
         level = _parse_choice(level, COMPATIBILITY_LEVELS, Code.INVALID_COMPATIBILITY_LEVEL, "compatibility level")

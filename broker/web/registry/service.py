@@ -133,7 +133,7 @@ class RegistryService:
 
     async def _execute(self, request: RestRequest, principal: str, host: str, *, may_forward: bool) -> RestResponse:
         self._require_running()
-        routed = RoutedRequest(request, HttpUser(principal, host, self._authorizer))
+        routed = RoutedRequest(request, HttpUser(principal, host, self._authorizer), self._controller.image.cluster_id)
         leader = await self._find_leader(should_create=routed.may_create_state)
         if leader not in (None, self._config.node_id):
             if leader == NO_LEADER or not may_forward:

@@ -9,10 +9,12 @@ from contextlib import contextmanager
 from typing import Any
 
 from odradek.broker.schemas.blocking import SchemaCodec, run_blocking
+from odradek.broker.schemas.formats.framing import find_schema
 from odradek.broker.schemas.formats.model import SchemaError
 from odradek.broker.schemas.transport import HttpTransport
 from odradek.protocol.stored.schema_registry import SchemaDefinition, SchemaReference
 from odradek.testing._messages import BrokerFailed
+from odradek.testing.records import Record
 
 _lock = threading.Lock()
 """A codec is not thread-safe, and `aio` may run several helpers concurrently."""
@@ -58,13 +60,14 @@ class SchemaHelper:
         ]
 
     @_report_errors()
-    def decode(self, items: Sequence[bytes | None]) -> list[Any]:
+    def decode(self, records: Sequence[Record]) -> list[Any]:
         values: list[Any] = []
-        for data, result in zip(items, self._codec.decode(items), strict=True):
-            if data is None:
+        items = [find_schema("value", record.value, record.headers) for record in records]
+        for record, result in zip(records, self._codec.decode(items), strict=True):
+            if record.value is None:
                 values.append(None)
             elif isinstance(result, bytes):
                 values.append(json.loads(result))
             else:
-                raise BrokerFailed(f"cannot decode {data[:100]!r}: {result or 'it has no schema id'}")
+                raise BrokerFailed(f"cannot decode {record.value[:100]!r}: {result or 'it has no schema id'}")
         return values

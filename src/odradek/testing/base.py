@@ -441,7 +441,7 @@ class EmbeddedKafka(ABC):
 
     def decode(self, data: bytes | None) -> Any:
         """Reverse `encode`, or raise BrokerFailed."""
-        return self._get_schema_helper().decode([data])[0]
+        return self._get_schema_helper().decode([Record(data)])[0]
 
     def produce_values(self, topic: str, *values: object) -> list[Record]:
         """Encode values with the latest version of the subject TOPIC-value, and `produce` them."""
@@ -450,7 +450,7 @@ class EmbeddedKafka(ABC):
     def read_values(self, topic: str, *, at_least: int = 0, timeout_s: float = WAIT_TIMEOUT_S) -> list[Any]:
         """Return the decoded values of the records that `read` returns."""
         records = self.read(topic, at_least=at_least, timeout_s=timeout_s)
-        values: list[Any] = self._get_schema_helper().decode([record.value for record in records])
+        values: list[Any] = self._get_schema_helper().decode(records)
         return values
 
     # --- users and ACLs ---

@@ -12,6 +12,7 @@ from typing import Any
 from urllib.error import HTTPError
 from urllib.parse import quote, urlencode
 from urllib.request import Request, urlopen
+from uuid import UUID
 
 import fastavro
 import pytest
@@ -28,7 +29,7 @@ from tests.support.formats.batches import Record
 
 MARKUP = "</code><script>document.title='hacked'</script>"
 CUSTOMER = {"type": "record", "name": "Customer", "fields": [{"name": "name", "type": "string"}]}
-REFERENCE = {"name": "Customer", "subject": "orders.Customer", "version": 1}
+REFERENCE = {"name": "Customer", "subject": "shared.Customer", "version": 1}
 ODD_SUBJECT = f"{MARKUP}?&#" + "é" * 200
 
 
@@ -106,7 +107,7 @@ def built_in(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
         broker.start()
         site = Site([broker], is_secured=True)
         site.registry_url, site.ids = registry_url, {}
-        site.register("orders.Customer", CUSTOMER)
+        site.register("shared.Customer", CUSTOMER)
         site.register("orders-key", '"string"')
         for id_type in ("int", "long"):
             site.register("orders-value", order_schema(id_type=id_type), references=[REFERENCE])
@@ -150,6 +151,26 @@ def test_records_are_decoded_and_searched(site: Site) -> None:
     assert MARKUP in site.get("/topics/orders/record", partition=0, offset=8)
 
 
+def test_schema_in_a_header_is_used_like_a_prefix(site: Site) -> None:
+    urls = (f"{site.registry_url}/schemas/ids/{site.ids[name]}" for name in ("orders-value", "private-value"))
+    guids = [json.loads(site.send(url))["guid"] for url in urls]
+    value = serialize(0, order_schema(CUSTOMER), order(0))[5:]
+    key_header = (b"__key_schema_id", site.ids["orders-key"].to_bytes(5))
+    records = [
+        Record(value, b"\2k", headers=(key_header, (b"__value_schema_id", b"\1" + UUID(g).bytes))) for g in guids
+    ]
+    with site.connect() as client:
+        client.create_topic("orders.headers")
+        client.append("orders.headers", batches.build(records))
+    readable, private = (row["value"] for row in site.search("orders.headers", key="k")["rows"])
+    assert json.loads(readable["text"]) == order(0) and "not found" in private["error"]
+    assert [readable["schema_id"], private["schema_id"]] == guids
+    assert f"id={guids[0]}" in site.get("/topics/orders.headers/records", USER)
+    assert '"customer"' in site.get("/topics/orders.headers/record", USER, partition=0, offset=0)
+    assert REFERENCE["subject"] in site.get("/schema", USER, id=guids[0])
+    assert "deleted" not in site.get("/schema", USER, subject=REFERENCE["subject"], version=1)
+
+
 def test_undecodable_records_are_bytes_with_a_reason(site: Site) -> None:
     rows = site.search("orders.mixed", "admin")["rows"]
     assert [row["offset"] for row in rows if row["value"]["error"]] == [1, 2]
@@ -173,7 +194,7 @@ def test_schema_stays_private_after_another_user_has_used_it(site: Site) -> None
 
 def test_version_page(site: Site) -> None:
     page = site.get("/schema", USER, id=site.ids["orders-value"])
-    assert "BACKWARD" in page and "/schema?subject=orders.Customer&version=1" in page
+    assert "BACKWARD" in page and "/schema?subject=shared.Customer&version=1" in page
     assert re.findall(r'diff-(added|removed)">. *(.*)', page) == [
         ("removed", '"type": "int"'),
         ("added", '"type": "long"'),
@@ -239,7 +260,7 @@ def test_produce_search_and_follow_the_schema(built_in: Site, browser: Browser) 
         page.locator(".record-value").get_by_role("link", name="schema").click()
         expect(page.locator(".diff-added")).to_contain_text("long")
         page.locator("#references").get_by_role("link").click()
-        expect(page.locator("h1")).to_have_text("orders.Customer")
+        expect(page.locator("h1")).to_have_text("shared.Customer")
 
         page.set_viewport_size(PHONE)
         for path in ("/topics", "/schemas", "/schema?subject=orders-value", "/topics/orders.mixed/records"):

@@ -8,6 +8,7 @@ import re
 from typing import NamedTuple
 
 from odradek.broker.schemas.formats.framing import HEADER_BYTES, read_schema_id
+from odradek.protocol.records.schema_id import SchemaId
 
 MAX_PREVIEW_BYTES = 240
 MAX_TEXT_BYTES = 256 * 1024
@@ -35,7 +36,7 @@ class Preview(NamedTuple):
 
     text: str
     size_bytes: int
-    schema_id: int | None = None
+    schema_id: SchemaId | None = None
     is_payload: bool = False
     """Whether the text is the payload of a Connect envelope."""
     error: str = ""

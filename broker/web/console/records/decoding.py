@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterable
+from contextlib import suppress
 
 from odradek.broker.runtime.slicing import sliced
 from odradek.broker.runtime.timeouts import loop_time_s
 from odradek.broker.schemas.client import RegistryRequestError
-from odradek.broker.schemas.formats.framing import read_schema_id
+from odradek.broker.schemas.formats.framing import Encoded, find_schema
 from odradek.broker.schemas.formats.model import SchemaError, SchemaSource
 from odradek.broker.web.console.records.content import format_error, guess_schema_id
 from odradek.broker.web.console.records.matching import (
@@ -18,7 +19,11 @@ from odradek.broker.web.console.records.matching import (
     decode_and_match,
     decode_for_display,
 )
+from odradek.broker.web.console.records.query import MAX_HEADERS, MAX_HEADERS_SIZE_BYTES
 from odradek.broker.web.console.schema_access import SchemaAccess
+from odradek.protocol.records.errors import InvalidBatch
+from odradek.protocol.records.schema_id import SchemaId
+from odradek.protocol.records.view import Headers, RecordView
 
 MAX_ENCODED_BYTES = 1 << 20
 CALL_BYTES, CALL_ITEMS = 256 << 10, 1000
@@ -27,6 +32,16 @@ DECODE_TIME_S = 10.0
 """`RecordDecoder.decode` starts no further call after this time."""
 MAX_LOOKUPS = 200
 MAX_CACHED_CHARS = 2 << 20
+
+
+def find_schemas(record: RecordView) -> tuple[Encoded | None, Encoded | None]:
+    """Return the key and the value of a record, each if it has a schema. An id of 0 is taken for binary data."""
+    headers: Headers = ()
+    if len(section := record.encoded_headers()) <= MAX_HEADERS_SIZE_BYTES and b"_schema_id" in section:
+        with suppress(InvalidBatch):
+            headers = record.headers(max_count=MAX_HEADERS)
+    key, value = find_schema("key", record.key(), headers), find_schema("value", record.value(), headers)
+    return key if key and key.schema_id else None, value if value and value.schema_id else None
 
 
 class RecordDecoder:
@@ -38,9 +53,9 @@ class RecordDecoder:
 
     def __init__(self, access: SchemaAccess) -> None:
         self._access = access
-        self._sources: dict[int, SchemaSource] = {}
-        self._errors: dict[int, str] = {}
-        self._unknown_ids: set[int] = set()
+        self._sources: dict[SchemaId, SchemaSource] = {}
+        self._errors: dict[SchemaId, str] = {}
+        self._unknown_ids: set[SchemaId] = set()
         self._lookup_count = self._cached_chars = 0
         self.registry_error = ""
 
@@ -49,21 +64,22 @@ class RecordDecoder:
         """Whether a scan should continue in another request, before it reaches MAX_LOOKUPS."""
         return self._lookup_count >= MAX_LOOKUPS // 2
 
-    async def decode(self, items: Iterable[bytes | None], conditions: ContentFilter) -> dict[bytes | None, Decoded]:
+    async def decode(self, items: Iterable[Encoded | None], conditions: ContentFilter) -> dict[Encoded | None, Decoded]:
         """Return the result for each key or value that has a schema id. A failure is a result too."""
-        results: dict[bytes | None, Decoded] = {}
-        items_by_id: dict[int, list[bytes]] = defaultdict(list)
-        async for data in sliced(items):
-            if data and (schema_id := read_schema_id(data)) and data not in results:
-                results[data] = NOT_DECODED
-                if len(data) <= MAX_ENCODED_BYTES:
-                    items_by_id[schema_id].append(data)
+        results: dict[Encoded | None, Decoded] = {}
+        items_by_id: dict[SchemaId, list[Encoded]] = defaultdict(list)
+        async for item in sliced(items):
+            if item and item not in results:
+                results[item] = NOT_DECODED
+                if len(item.payload) <= MAX_ENCODED_BYTES:
+                    items_by_id[item.schema_id].append(item)
                 else:
-                    results[data] = Decoded(error=f"it is larger than {MAX_ENCODED_BYTES >> 20} MiB")
+                    reason = f"it is larger than {MAX_ENCODED_BYTES >> 20} MiB"
+                    results[item] = Decoded(error=reason, schema_id=item.schema_id)
         deadline_s = loop_time_s() + DECODE_TIME_S
-        # Low ids come first, because binary keys look like many high ids and can use up the lookups.
-        async for schema_id, remaining in sliced(sorted(items_by_id.items())):
-            while chunk := _pop_chunk(remaining):
+        # GUIDs and low ids come first, because binary keys look like many high ids and can use up the lookups.
+        async for schema_id in sliced(sorted(items_by_id, key=lambda each: 0 if isinstance(each, str) else each)):
+            while chunk := _pop_chunk(items_by_id[schema_id]):
                 try:
                     if loop_time_s() >= deadline_s:
                         raise SchemaError(self.registry_error or "decoding takes too long")
@@ -71,17 +87,18 @@ class RecordDecoder:
                     decoded = await self._access.run(decode_and_match, source, chunk, conditions)
                     results.update(zip(chunk, decoded, strict=True))
                 except SchemaError as error:
-                    failure = Decoded(error=format_error(error))
-                    async for data in sliced(chunk):
-                        if schema_id not in self._unknown_ids or guess_schema_id(data):  # it may be a binary number
-                            results[data] = failure
+                    failure = Decoded(error=format_error(error), schema_id=schema_id)
+                    async for item in sliced(chunk):
+                        may_be_number = item.message_indexes is None and not guess_schema_id(item.data)
+                        if schema_id not in self._unknown_ids or not may_be_number:
+                            results[item] = failure
         return results
 
-    async def decode_for_display(self, schema_id: int, data: bytes) -> bytes:
+    async def decode_for_display(self, item: Encoded) -> bytes:
         """Return the JSON of a key or value that `decode` has accepted, or raise SchemaError."""
-        return await self._access.run(decode_for_display, await self._resolve(schema_id), data)
+        return await self._access.run(decode_for_display, await self._resolve(item.schema_id), item)
 
-    async def _resolve(self, schema_id: int) -> SchemaSource:
+    async def _resolve(self, schema_id: SchemaId) -> SchemaSource:
         if source := self._sources.get(schema_id):
             return source
         if reason := self._errors.get(schema_id, self.registry_error):
@@ -106,10 +123,10 @@ class RecordDecoder:
         return source
 
 
-def _pop_chunk(items: list[bytes]) -> list[bytes]:
-    chunk: list[bytes] = []
+def _pop_chunk(items: list[Encoded]) -> list[Encoded]:
+    chunk: list[Encoded] = []
     size_bytes = 0
     while items and size_bytes < CALL_BYTES and len(chunk) < CALL_ITEMS:
         chunk.append(items.pop())
-        size_bytes += len(chunk[-1])
+        size_bytes += len(chunk[-1].payload)
     return chunk

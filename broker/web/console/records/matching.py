@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 from odradek.broker.schemas import operations
-from odradek.broker.schemas.formats.framing import HEADER_BYTES, read_schema_id
+from odradek.broker.schemas.formats.framing import Encoded
 from odradek.broker.schemas.formats.model import InvalidValue, SchemaSource
 from odradek.broker.web.console.records.content import (
     MAX_TEXT_BYTES,
@@ -18,6 +18,7 @@ from odradek.broker.web.console.records.content import (
     preview_content,
     remove_schema_id,
 )
+from odradek.protocol.records.schema_id import SchemaId
 
 _DECODER = json.JSONDecoder(parse_int=str, parse_float=str, parse_constant=str)
 """Numbers are compared as they are written."""
@@ -92,22 +93,24 @@ class Decoded(NamedTuple):
     has_text: bool = False
     has_field: bool = False
     error: str = ""
+    schema_id: SchemaId | None = None
+    """The schema with which decoding failed."""
 
 
 NOT_DECODED = Decoded()
 ASSUMED_MATCH = Decoded(has_key=True, has_text=True, has_field=True)
 
 
-def decode_and_match(source: SchemaSource, items: Sequence[bytes], conditions: ContentFilter) -> list[Decoded]:
+def decode_and_match(source: SchemaSource, items: Sequence[Encoded], conditions: ContentFilter) -> list[Decoded]:
     """Decode keys or values in a schema process. The JSON is not returned, because it can be far larger."""
     results = []
-    for data in items:
-        (text,) = operations.decode(source, [data[HEADER_BYTES:]])
+    for item in items:
+        (text,) = operations.decode(source, [item.payload])
         if isinstance(text, InvalidValue):
-            results.append(Decoded(error=format_error(text)))
+            results.append(Decoded(error=format_error(text), schema_id=item.schema_id))
             continue
         decoded = Decoded(
-            preview=preview_content(text)._replace(size_bytes=len(data), schema_id=read_schema_id(data)),
+            preview=preview_content(text)._replace(size_bytes=len(item.data), schema_id=item.schema_id),
             has_key=conditions.has_key(text, is_decoded=True),
             has_text=conditions.has_text(text, is_decoded=True),
             has_field=bool(conditions.field) and conditions.has_field(text),
@@ -116,9 +119,9 @@ def decode_and_match(source: SchemaSource, items: Sequence[bytes], conditions: C
     return results
 
 
-def decode_for_display(source: SchemaSource, data: bytes) -> bytes:
+def decode_for_display(source: SchemaSource, item: Encoded) -> bytes:
     """Decode a key or value in a schema process, up to one byte more than a page shows. Raises SchemaError."""
-    (text,) = operations.decode(source, [data[HEADER_BYTES:]])
+    (text,) = operations.decode(source, [item.payload])
     if isinstance(text, InvalidValue):
         raise text
     return text[: MAX_TEXT_BYTES + 1]

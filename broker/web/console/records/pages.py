@@ -10,6 +10,7 @@ from typing import NamedTuple
 
 from odradek.broker.runtime.lru import LruCache
 from odradek.broker.runtime.slicing import sliced
+from odradek.broker.schemas.formats.framing import Encoded
 from odradek.broker.schemas.formats.model import SchemaError
 from odradek.broker.security.acl import TOPIC_ALTER_CONFIGS, TOPIC_DESCRIBE, TOPIC_READ
 from odradek.broker.share.dead_letter_records import (
@@ -22,7 +23,7 @@ from odradek.broker.web.console.context import PageContext, PageRenderers
 from odradek.broker.web.console.pagination import parse_params
 from odradek.broker.web.console.records.client import TopicClient
 from odradek.broker.web.console.records.content import Content, Preview, format_content, format_error, preview, to_text
-from odradek.broker.web.console.records.decoding import RecordDecoder
+from odradek.broker.web.console.records.decoding import RecordDecoder, find_schemas
 from odradek.broker.web.console.records.query import (
     MAX_HEADERS,
     RecordFilter,
@@ -238,8 +239,11 @@ class RecordBrowser:
             data = record.key() if part == "key" else record.value()
             return HttpResponse("200 OK", "application/octet-stream", data or b"")
         formats = {name: params.get(name, "") for name in ("key_format", "value_format")}
-        key_preview, key = await _read_content(page, topic, record.key(), rows[0].key, formats["key_format"])
-        value_preview, value = await _read_content(page, topic, record.value(), rows[0].value, formats["value_format"])
+        key_item, value_item = find_schemas(record)
+        key_preview, key = await _read_content(page, topic, record.key(), key_item, rows[0].key, formats["key_format"])
+        value_preview, value = await _read_content(
+            page, topic, record.value(), value_item, rows[0].value, formats["value_format"]
+        )
         row = rows[0]._replace(key=key_preview, value=value_preview)
         detail = await page.run_in_executor(lambda: _describe_record(row, header, record, key=key, value=value))
         html = page.page("record.html", name=page.name, formats=formats, **detail._asdict()).html
@@ -308,13 +312,18 @@ def _explain_absence(state: ScanState, partition: int, offset: int) -> str:
 
 
 async def _read_content(
-    page: PageContext, topic: _Topic, data: bytes | None, summary: Preview | None, requested_format: str
+    page: PageContext,
+    topic: _Topic,
+    data: bytes | None,
+    item: Encoded | None,
+    summary: Preview | None,
+    requested_format: str,
 ) -> tuple[Preview | None, Content | None]:
     """Decode and format a key or value. Also return its preview, to which a failure is added."""
     decoded = b""
-    if topic.decoder and data and summary and summary.schema_id and not summary.error:
+    if topic.decoder and item and summary and summary.schema_id and not summary.error:
         try:
-            decoded = await topic.decoder.decode_for_display(summary.schema_id, data)
+            decoded = await topic.decoder.decode_for_display(item)
         except SchemaError as error:
             summary = summary._replace(error=format_error(error))
     return summary, await page.run_in_executor(lambda: format_content(data, requested_format, decoded))

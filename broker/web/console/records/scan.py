@@ -27,7 +27,7 @@ from typing import NamedTuple
 from odradek.broker.runtime.executors import RunInExecutor
 from odradek.broker.runtime.slicing import SLICE_NS, sliced
 from odradek.broker.runtime.threads import current_threads
-from odradek.broker.schemas.formats.framing import HEADER_BYTES, read_schema_id
+from odradek.broker.schemas.formats.framing import HEADER_BYTES, Encoded
 from odradek.broker.web.console.client import QuotaExceeded
 from odradek.broker.web.console.records.client import PartitionUnavailable, TopicClient
 from odradek.broker.web.console.records.content import (
@@ -37,7 +37,7 @@ from odradek.broker.web.console.records.content import (
     preview_content,
     to_text,
 )
-from odradek.broker.web.console.records.decoding import RecordDecoder
+from odradek.broker.web.console.records.decoding import RecordDecoder, find_schemas
 from odradek.broker.web.console.records.matching import ASSUMED_MATCH, NOT_DECODED, Decoded
 from odradek.broker.web.console.records.query import RecordFilter
 from odradek.protocol.errors import ErrorCode
@@ -401,7 +401,7 @@ class RecordScanner:
 
     async def _decode_and_add(self, partition: int, deferred: Sequence[_Candidates]) -> None:
         assert self._decoder is not None
-        items = (data for found in deferred for record in found.records for data in (record.key(), record.value()))
+        items = (item for found in deferred for record in found.records for item in find_schemas(record))
         self._decoder.registry_error = self._state.registry_error
         decoded = await self._decoder.decode(items, self._filter.content)
         self._state.registry_error = self._decoder.registry_error
@@ -432,7 +432,7 @@ class RecordScanner:
 
     # --- searching one batch
 
-    async def _add_matches(self, partition: int, found: _Candidates, decoded: Mapping[bytes | None, Decoded]) -> None:
+    async def _add_matches(self, partition: int, found: _Candidates, decoded: Mapping[Encoded | None, Decoded]) -> None:
         """Add the candidates that match to the page, and mark their part of the batch as read."""
         header, time_rank = found.batch.header, self._ranges[partition].time_rank
         if self._state.is_backward:
@@ -443,7 +443,7 @@ class RecordScanner:
             for record in found.records:
                 await self._maybe_yield()
                 if found.needs_decoding:
-                    key, value = decoded.get(record.key(), NOT_DECODED), decoded.get(record.value(), NOT_DECODED)
+                    key, value = (decoded.get(item, NOT_DECODED) for item in find_schemas(record))
                     if not self._filter.matches(record, key, value):
                         self._report_unsearched(record, key, value)
                         continue
@@ -499,8 +499,7 @@ class RecordScanner:
                 is_partial = True
                 break
             if self._decoder is not None and offset >= remaining.start and not header.is_control:
-                key = ASSUMED_MATCH if read_schema_id(record.key()) else NOT_DECODED
-                value = ASSUMED_MATCH if read_schema_id(record.value()) else NOT_DECODED
+                key, value = (ASSUMED_MATCH if item else NOT_DECODED for item in find_schemas(record))
             if offset >= remaining.start and self._filter.matches(record, key, value):
                 has_schema = key is ASSUMED_MATCH or value is ASSUMED_MATCH
                 needs_decoding |= has_schema
@@ -585,7 +584,7 @@ def _copy_record(record: RecordView) -> RecordView:
 def _build_preview(data: bytes | None, decoded: Decoded, *, hides_schema_id: bool) -> Preview | None:
     if data is None or decoded.preview:
         return decoded.preview
-    schema_id = read_schema_id(data) if decoded.error else guess_schema_id(data)
+    schema_id = decoded.schema_id or guess_schema_id(data)
     if schema_id is None:
         return preview_content(data)
     start = HEADER_BYTES if hides_schema_id and not decoded.error else 0

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from bisect import bisect_left
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
@@ -9,7 +10,7 @@ from contextlib import contextmanager
 from odradek.broker.runtime.slicing import sliced
 from odradek.broker.schemas.client import RegistryClient, RegistryRequestError, expect, get_member
 from odradek.broker.schemas.formats.model import SchemaError
-from odradek.broker.schemas.subjects import acl_resource_name
+from odradek.broker.schemas.subjects import GUID_PATTERN, acl_resource_name, get_schema_path
 from odradek.broker.security.acl import TOPIC_DESCRIBE
 from odradek.broker.web.console.client import UNAVAILABLE
 from odradek.broker.web.console.context import PageContext, PageRenderers
@@ -47,12 +48,16 @@ async def show_schema(page: PageContext) -> PageRenderers:
         return page.page("schemas.html")
     require_data_access(page.request)
     params, registry = parse_params(page.request.query), access.registry
-    versions, compatibility = [], ""
+    versions, compatibility, may_list = [], "", True
     with _convert_errors():
         shown = await _find_version(registry, params)
-        with _ignore_not_found():  # the subject is soft-deleted
+        try:
             versions = await registry.list_versions(shown.subject)
             compatibility = await registry.get_compatibility(shown.subject)
+        except RegistryRequestError as error:
+            may_list = error.status != 403  # a reference can be readable without the rest of its subject
+            if may_list and error.status != 404:  # a soft-deleted subject has no versions
+                raise
         listing = await access.run(format_schema, shown.definition)
     index = bisect_left(versions, shown.version)
     compared = versions[index - 1] if index else None
@@ -69,6 +74,7 @@ async def show_schema(page: PageContext) -> PageRenderers:
     return page.page(
         "schema.html",
         shown=shown,
+        is_deleted=may_list and shown.version not in versions,
         topic=_find_topic(page, shown.subject),
         versions=sorted({*versions[:1], *nearby, *versions[-1:]}),
         compatibility=compatibility,
@@ -80,11 +86,13 @@ async def show_schema(page: PageContext) -> PageRenderers:
 
 
 async def _find_version(registry: RegistryClient, params: Mapping[str, str]) -> SchemaVersion:
-    """With an id, `subject` only chooses among the subjects that have the schema."""
+    """With an id or a GUID, `subject` only chooses among the subjects that have the schema."""
     subject = params.get("subject", "")
     if params.get("id"):
-        schema_id = parse_number(params["id"], "schema id")
-        uses = expect(await registry.call("GET", "schemas", "ids", schema_id, "versions", query="deleted=true"), list)
+        schema_id = (
+            params["id"] if re.fullmatch(GUID_PATTERN, params["id"]) else parse_number(params["id"], "schema id")
+        )
+        uses = expect(await registry.call("GET", *get_schema_path(schema_id), "versions", query="deleted=true"), list)
         versions = {get_member(use, "subject", str): get_member(use, "version", int) async for use in sliced(uses)}
         if not versions:
             raise RegistryRequestError(f"schema {schema_id} not found", 404)
@@ -99,15 +107,6 @@ def _find_topic(page: PageContext, subject: str) -> str:
     name = acl_resource_name(subject)
     exists = name != subject and name in page.client.image.topics_by_name
     return name if exists and page.user.is_authorized(TOPIC_DESCRIBE, name) else ""
-
-
-@contextmanager
-def _ignore_not_found() -> Iterator[None]:
-    try:
-        yield
-    except RegistryRequestError as error:
-        if error.status != 404:
-            raise
 
 
 @contextmanager

@@ -11,12 +11,14 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from itertools import chain, repeat
 from types import SimpleNamespace
+from uuid import UUID
 
 import pytest
 
 from odradek.broker.schemas.blocking import SchemaCodec
 from odradek.broker.schemas.client import RegistryClient, RegistryRequestError
 from odradek.broker.schemas.external import MAX_THREADS, ExternalRegistry
+from odradek.broker.schemas.formats.framing import Encoded
 from odradek.broker.schemas.formats.model import InvalidSchema
 from odradek.broker.schemas.interfaces import RestRequest, RestResponse, SchemaLimitExceeded
 from odradek.broker.schemas.process import SchemaProcess
@@ -120,6 +122,9 @@ def test_responses_are_bounded(get_chunks: Callable[[], Iterable[bytes]], timeou
         ("GET /schemas/ids/1?subject=:.other:&format=resolved", "/schemas/ids/1"),
         ("GET /schemas/ids/1/versions", [{"subject": "open-value"}]),
         ("GET /schemas/ids/2", 40403),
+        (f"GET /schemas/guids/{UUID(int=1)}/subjects?onlySubject=open-value", ["open-value"]),
+        (f"GET /schemas/guids/{UUID(int=2)}", 40403),
+        ("GET /schemas/guids/..", 404),
         ("GET /schemas/ids/2/subjects", 40403),
         ("GET /schemas/ids/3/subjects", 40403),
         ("GET /schemas/ids/4/subjects", 503),
@@ -141,6 +146,8 @@ async def test_external_registry_applies_the_users_acls(line: str, expected: obj
         "/schemas/ids/2/versions": (200, [{"subject": "hidden-key"}]),
         "/schemas/ids/3/versions": (404, {"error_code": 40403}),
         "/schemas/ids/4/versions": (404, "from a proxy"),
+        f"/schemas/guids/{UUID(int=1)}/ids": (200, [{"context": ".", "id": 1}]),
+        f"/schemas/guids/{UUID(int=2)}/ids": (200, [{"context": ".other", "id": 1}, {"context": ".", "id": 2}]),
         "/schemas/ids/5/versions": (401, {}),
     }
 
@@ -163,7 +170,7 @@ def test_record_that_exceeds_a_limit_does_not_hide_the_others(monkeypatch: pytes
     error = SchemaLimitExceeded()
     monkeypatch.setattr(SchemaProcess, "run", run)
     codec = SchemaCodec(SimpleNamespace(send=lambda _: RestResponse(200, b'{"schema":""}')))
-    assert codec.decode([bytes(5) + payload for payload in (b"1", b"bomb", b"2")]) == [b"1", error, b"2"]
+    assert codec.decode([Encoded(0, bytes(5) + payload) for payload in (b"1", b"bomb", b"2")]) == [b"1", error, b"2"]
 
 
 async def test_silent_registry_holds_a_bounded_number_of_threads():

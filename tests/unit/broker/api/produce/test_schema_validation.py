@@ -3,6 +3,7 @@
 import asyncio
 import json
 import random
+from uuid import UUID
 
 import pytest
 
@@ -58,7 +59,8 @@ class Harness:
 
     async def request(self, request: RestRequest, *, principal: str, host: str) -> RestResponse:
         self.callers.append(principal)
-        schema_id = int(request.target.split("/")[3])
+        kind, text = request.target.split("/")[2:4]
+        schema_id = UUID(text).int if kind == "guids" else int(text)
         subjects = self.subjects.get(schema_id)
         if schema_id in self.silenced:
             await self.silenced[schema_id].wait()
@@ -93,6 +95,30 @@ async def test_batch_is_accepted_only_if_every_record_is_valid(hosted: Partition
         assert error.batch_index == index
         assert ("value" if bad[0] is None else "key") in error.batch_index_error_message
     assert (broker.log.log_end_offset, hosted.manager.topic_stats.invalid_records.wrong_schema_id) == (14 * 3, 14)
+
+
+@pytest.mark.parametrize(("field", "schema_id"), [("key", 2), ("value", 1)])
+async def test_headers_replace_the_prefix_and_must_all_be_valid(hosted: PartitionHost, field: str, schema_id: int):
+    def build(data: bytes | None, *values: bytes | None, name: str = f"__{field}_schema_id"):
+        return *((data, None) if field == "key" else (None, data)), [(name, value) for value in values]
+
+    broker, prefix = Harness(hosted, key_schema_validation=True), frame(schema_id)
+    guid, unknown = (b"\1" + UUID(int=each).bytes for each in (schema_id, 3))
+    # An Avro record that starts with null fields looks like it has a prefix.
+    good = [build(prefix), build(b"", guid + b"\0"), build(b"x", prefix), build(None, unknown)]
+    good.append(build(frame(3) + bytes(100_000), guid))
+    assert (await broker.produce(good))[0].error_code == 0
+    for bad in (
+        *(build(prefix, header) for header in (unknown, frame(3), frame(3 - schema_id), guid[:-1], b"", None)),
+        build(prefix, guid, unknown),
+        build(prefix, unknown, guid),
+        build(frame(3)),
+        build(b"x", guid, name="__value_schema_id" if field == "key" else "__key_schema_id"),
+        build(b"x", guid, name=f"__{field}_schema_ID"),
+    ):
+        for index in range(len(good) + 1):
+            [result] = await broker.produce([*good[:index], bad, *good[index:]])
+            assert (result.error_code, result.record_errors[0].batch_index) == (INVALID, index), bad
 
 
 async def test_invalid_id_cannot_hide_behind_many_valid_ones(hosted: PartitionHost) -> None:

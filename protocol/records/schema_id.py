@@ -1,0 +1,18 @@
+"""The record headers in which Confluent's serializers can name a schema, instead of prefixing the key or value."""
+
+from uuid import UUID
+
+SchemaId = int | str
+"""A schema's id, or its GUID in the standard form."""
+
+SCHEMA_ID_HEADERS = {"key": "__key_schema_id", "value": "__value_schema_id"}
+ID_BYTES, GUID_BYTES = 5, 17
+"""Each includes a magic byte: 0 before an id, and 1 before a GUID."""
+
+
+def parse_schema_header(value: bytes) -> tuple[SchemaId | None, bytes]:
+    """Return a header's schema, or None if it is malformed, and the Protobuf message indexes that follow it."""
+    if len(value) >= GUID_BYTES and value[0] == 1:
+        return str(UUID(bytes=value[1:GUID_BYTES])), value[GUID_BYTES:]
+    schema_id = int.from_bytes(value[:ID_BYTES])
+    return schema_id if len(value) >= ID_BYTES and schema_id < 2**31 else None, value[ID_BYTES:]
