@@ -275,7 +275,7 @@ class Problem(Enum):
     MIRROR_INCOMPLETE = ProblemType(
         _WARNING,
         "MirrorIncomplete",
-        "The source removed records before they were copied, and applications may need them. Copying continues.",
+        "The source removed records before they were copied. Copying continues.",
         "Copy the topic again before you promote it. The Mirrors page shows the command.",
     )
     MIRROR_FETCH_FAILING = ProblemType(
