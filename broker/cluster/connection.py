@@ -8,9 +8,10 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import re
 import ssl
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
-from contextlib import asynccontextmanager, contextmanager
+from contextlib import asynccontextmanager, contextmanager, suppress
 from typing import Any, Final, TypeVar
 
 import asyncpg
@@ -41,7 +42,20 @@ MIN_BACKOFF_S: Final = 0.02
 MAX_BACKOFF_S: Final = 0.5
 MIN_CHECK_INTERVAL_S: Final = 1.0
 WARNING_INTERVAL_S: Final = 60.0
+MIN_SERVER_VERSION: Final = 12
+POOLER_ADVICE: Final = "connect directly or through a pooler in session mode, not in transaction mode"
 
+_ADVICE: Final = {
+    asyncpg.InsufficientPrivilegeError: "grant that privilege, or make the user the owner of the schema odradek "
+    "and its contents (CREATE SCHEMA odradek AUTHORIZATION <user>)",
+    asyncpg.DuplicatePreparedStatementError: POOLER_ADVICE,
+    asyncpg.InvalidSQLStatementNameError: POOLER_ADVICE,
+    asyncpg.TooManyConnectionsError: "allow ten connections per broker",
+    asyncpg.ReadOnlySQLTransactionError: "check default_transaction_read_only and the server's free disk space",
+    asyncpg.TargetServerAttributeNotMatched: "only a read-only standby responds, so check that the URL has the primary",
+}
+_POOLER_REJECTION: Final = re.compile("authentication failed|no such (database|user)|unsupported startup parameter")
+"""PgBouncer uses one SQLSTATE for both rejected logins and outages."""
 _ERRORS: Final = {"OD001": WriterFenced, "OD002": DatabaseRegressed, "OD003": PreconditionFailed}
 _REJECTED_LOGIN_CLASSES: Final = ("22", "28", "3D", "42")  # SQLSTATE classes: option, login, database, access rule
 _BUG_CLASSES: Final = ("22", "23", "42", "P0")  # data exception, constraint violation, access rule, PL/pgSQL
@@ -50,6 +64,7 @@ _WRAPAROUND_ROUTINES: Final = frozenset({"GetNewTransactionId", "GetNewMultiXact
 _CONFIGURE_SESSION: Final = """
     SET default_transaction_isolation = 'read committed'; SET statement_timeout = 0; SET jit = off;
     SET lock_timeout = '5s'; SET idle_in_transaction_session_timeout = '60s'; SET client_min_messages = warning;
+    SELECT set_config('transaction_timeout', '0', false) WHERE current_setting('transaction_timeout', true) <> '0';
     SELECT set_config('synchronous_commit', 'on', false)
     WHERE current_setting('synchronous_commit') IN ('off', 'local', 'remote_write')
 """
@@ -75,6 +90,10 @@ async def transaction(session: asyncpg.Connection) -> AsyncIterator[None]:
     await session.execute("COMMIT")
 
 
+def _describe_error(error: Exception) -> str:
+    return f"{error}; {_ADVICE[type(error)]}" if type(error) in _ADVICE else str(error)
+
+
 def _describe_setting_error(error: ValueError | asyncpg.PostgresError) -> str | None:
     """Return the message for a failure to connect that wrong settings would explain, or None for an outage."""
     if isinstance(error, ssl.SSLCertVerificationError):
@@ -83,7 +102,7 @@ def _describe_setting_error(error: ValueError | asyncpg.PostgresError) -> str | 
         return f"odradek.cluster.postgres.url cannot be used: {error}"
     if isinstance(error, ValueError):  # its message may quote the password
         return f"odradek.cluster.postgres.url is invalid ({type(error).__name__})"
-    is_rejected = error.sqlstate.startswith(_REJECTED_LOGIN_CLASSES)
+    is_rejected = error.sqlstate.startswith(_REJECTED_LOGIN_CLASSES) or _POOLER_REJECTION.search(str(error))
     return f"PostgreSQL rejected the connection: {error}" if is_rejected else None
 
 
@@ -157,14 +176,14 @@ class DatabaseConnection:
                 if error_class := _ERRORS.get(error.sqlstate):
                     raise error_class(error.message) from None
                 if error.sqlstate.startswith(_BUG_CLASSES):
-                    raise ClusterError(f"PostgreSQL rejected a statement: {error}") from error
-                raise self._on_unavailable(str(error), error.sqlstate) from None
+                    raise ClusterError(f"PostgreSQL rejected a statement: {_describe_error(error)}") from error
+                raise self._on_unavailable(_describe_error(error), error.sqlstate) from None
             except _FAILURES as error:
                 if isinstance(error, TimeoutError) and self._connection is not None:
                     if scope.when() != _ENDED_BY_CHECK:  # a check has already found a primary that responds
                         self._connector.try_last(self._host_index)
                     self._connector.report_silence()
-                raise self._on_unavailable(str(error) or "no response") from None
+                raise self._on_unavailable(_describe_error(error) or "no response") from None
             except asyncio.CancelledError:
                 self.close()
                 raise
@@ -251,15 +270,19 @@ class DatabaseConnection:
             problem = _describe_setting_error(error)
             if problem is not None and not self._connector.has_connected:
                 raise ClusterError(problem) from None
-            raise self._on_unavailable(problem or str(error)) from None
+            raise self._on_unavailable(problem or _describe_error(error)) from None
         self.generation += 1
         return self._connection
 
     async def _configure(self, connection: asyncpg.Connection) -> None:
+        if (version := connection.get_server_version().major) < MIN_SERVER_VERSION:
+            self.close()
+            raise ClusterError(f"PostgreSQL {version} is too old; upgrade it to {MIN_SERVER_VERSION} or later")
         connection.add_log_listener(self._on_server_message)
         await connection.execute(_CONFIGURE_SESSION)
         if (notify := self._on_notification) is not None:
-            await connection.add_listener(NOTIFICATION_CHANNEL, lambda *_: notify())
+            with suppress(asyncpg.FeatureNotSupportedError):  # notifications only speed up polling
+                await connection.add_listener(NOTIFICATION_CHANNEL, lambda *_: notify())
 
     def _on_server_message(self, connection: asyncpg.Connection, message: asyncpg.PostgresLogMessage) -> None:
         if connection is not self._connection or message.severity_en != "WARNING":

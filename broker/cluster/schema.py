@@ -46,6 +46,23 @@ _IS_FIRST_VERSION: Final = (
 )
 """Earlier schemas also had the number 2. This function was the last addition."""
 _TABLE_EXISTS: Final = "SELECT 1 FROM pg_tables WHERE schemaname = 'odradek' AND tablename = $1"
+_TABLES_BY_PRIVILEGES: Final = {
+    "SELECT": "members migrations",
+    "SELECT UPDATE": "cluster",
+    "SELECT INSERT": "linked_objects",
+    "SELECT INSERT UPDATE": "writers",
+    "SELECT INSERT DELETE": "metadata_log metadata_snapshots repair_requests segments",
+    "SELECT INSERT UPDATE DELETE": "health_reports heartbeats objects partitions snapshots wal",
+}
+_MISSING_PRIVILEGES: Final = """
+    SELECT privilege || ' ON ' || string_agg('odradek.' || name, ', ')
+    FROM unnest($1::text[], $2::text[]) t (privileges, names),
+        regexp_split_to_table(privileges, ' ') privilege, regexp_split_to_table(names, ' ') name
+    WHERE NOT has_table_privilege(to_regclass('odradek.' || name), privilege) GROUP BY privilege
+    UNION ALL SELECT 'EXECUTE ON FUNCTION ' || string_agg(oid::regprocedure::text, ', ') FROM pg_proc
+    WHERE (pronamespace = 'odradek'::regnamespace OR proname = 'pg_notify' OR proname LIKE 'pg%advisory_xact_lock%')
+        AND NOT has_function_privilege(oid, 'EXECUTE') HAVING count(*) > 0
+"""
 
 
 class ClusterInfo(NamedTuple):
@@ -126,6 +143,14 @@ async def read_version(session: asyncpg.Connection) -> int:
     return int(version)
 
 
+async def check_privileges(connection: DatabaseConnection) -> None:
+    """Raise ClusterError, with the GRANT statements, if the role lacks a privilege that a running broker needs."""
+    if missing := await connection.fetch(_MISSING_PRIVILEGES, *zip(*_TABLES_BY_PRIVILEGES.items(), strict=True)):
+        [[role]] = await connection.fetch("SELECT quote_ident(current_user)")
+        grants = " ".join(f"GRANT {row[0]} TO {role};" for row in missing)
+        raise ClusterError(f"the PostgreSQL user lacks privileges; as an administrator, run: {grants}")
+
+
 async def list_tables(session: asyncpg.Connection) -> list[str]:
     """Return the unqualified names of the schema's tables."""
     query = f"SELECT tablename FROM {_OWN_TABLES} ORDER BY tablename"
@@ -144,7 +169,10 @@ async def migrate(
     await lock_schema(session)
     current = await read_version(session)
     for number in sorted(number for number in MIGRATIONS if current < number <= version):
-        await session.execute(_read_script(number))
+        script = _read_script(number)
+        if await session.fetchval("SELECT 1 FROM pg_namespace WHERE nspname = 'odradek'"):
+            script = script.replace("CREATE SCHEMA IF NOT EXISTS odradek;", "")  # it needs CREATE on the database
+        await session.execute(script)
         if number == FIRST_VERSION:
             query = "INSERT INTO odradek.cluster (cluster_id, schema_version, is_active) VALUES ($1, $2, $3)"
             await session.execute(query, cluster_id, number, is_active)

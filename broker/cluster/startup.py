@@ -5,13 +5,15 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Iterable, Iterator
+from contextlib import suppress
 from functools import partial
 from typing import Final, TypeVar
 
 import asyncpg
 
-from odradek.broker.cluster.connection import DatabaseConnection, transaction
+from odradek.broker.cluster.connection import POOLER_ADVICE, DatabaseConnection, transaction
 from odradek.broker.cluster.context import ClusterContext
+from odradek.broker.cluster.database import ClusterDatabase
 from odradek.broker.cluster.errors import ClusterError, DatabaseUnavailable
 from odradek.broker.cluster.schema import ClusterInfo, ensure_schema, upgrade_schema
 from odradek.broker.cluster.snapshots.generations import check_database_is_current
@@ -35,9 +37,36 @@ RETRY_INTERVAL_S: Final = 0.25
 WAIT_LOG_INTERVAL_S: Final = 30.0
 
 _SETTINGS_QUERY: Final = """
-    SELECT current_setting('fsync'), current_setting('full_page_writes'), current_setting('synchronous_standby_names'),
-        (SELECT count(*) FROM pg_stat_replication)
+    SELECT current_setting('fsync'), current_setting('full_page_writes'), current_setting('synchronous_standby_names')
 """
+_CONNECTION_LIMIT: Final = """
+    SELECT least(nullif(rolconnlimit, -1), nullif(datconnlimit, -1)) FROM pg_roles, pg_database
+    WHERE rolname = session_user AND NOT rolsuper AND datname = current_database()
+"""
+
+
+async def check_sessions(database: ClusterDatabase) -> None:
+    """Raise ClusterError unless each connection can have its own session, whose settings ensure durability."""
+    first, second = database.metadata_connection, database.catalog_connection
+    mark = f"'{database.writer.id}'"
+
+    async def is_marked(session: asyncpg.Connection) -> bool:
+        # `execute` prepares no statement, which some poolers would lose.
+        return bool(await session.execute(f"SELECT WHERE current_setting('odradek.mark', true) = {mark}") == "SELECT 1")
+
+    async def set_mark(session: asyncpg.Connection) -> bool:
+        await session.execute(f"SET odradek.mark = {mark}")
+        return await is_marked(session)
+
+    async def attempt() -> None:
+        limit = await first.run(lambda session: session.fetchval(_CONNECTION_LIMIT))
+        if limit is not None and limit < len(database.connections):
+            raise ClusterError(f"PostgreSQL allows {limit} connections; raise the CONNECTION LIMIT to ten per broker")
+        # A pooler either moves the first connection to another session, or lends its session to the second one.
+        if not await first.run(set_mark) or await second.run(is_marked):
+            raise ClusterError(f"connections to PostgreSQL do not keep their sessions; {POOLER_ADVICE}")
+
+    await _retry("PostgreSQL", attempt)
 
 
 async def open_cluster(connection: DatabaseConnection, new_cluster_id: str) -> ClusterInfo:
@@ -120,7 +149,10 @@ async def _has_been_used(store: ObjectStore) -> bool:
 async def log_unsafe_settings(connection: DatabaseConnection) -> None:
     """Warn about the PostgreSQL settings with which acknowledged records can be lost."""
     [row] = await connection.fetch(_SETTINGS_QUERY)
-    for level, message in describe_unsafe_settings(*row):
+    standby_count = 0
+    with suppress(ClusterError):  # a managed service may withhold this view
+        [[standby_count]] = await connection.fetch("SELECT count(*) FROM pg_stat_replication")
+    for level, message in describe_unsafe_settings(row[0], row[1], row[2], standby_count):
         logger.log(level, "%s", message)
 
 

@@ -13,7 +13,11 @@ class StoreRejected(RemoteStorageError):
 
 
 class StoreAccessDenied(StoreRejected):
-    """The credentials are missing, wrong or expired, or lack a permission."""
+    """The credentials are missing, wrong or expired, or lack a permission, or the server is not trusted."""
+
+
+class StoreUnsupported(StoreRejected):
+    """The server does not implement an operation or one of its headers."""
 
 
 class ObjectInfo(NamedTuple):
@@ -45,6 +49,9 @@ class Backend(Protocol):
 
     async def create(self, key: str, data: bytes) -> None:
         """Write a small object, unless it exists."""
+
+    async def probe(self, key: str, *, is_shared: bool) -> None:
+        """Try the operations that a server may lack or deny, on temporary objects whose keys start with `key`."""
 
     async def remove_abandoned_writes(self, min_age_s: float) -> None:
         """Delete the partial objects that have not been written for `min_age_s`, if possible."""

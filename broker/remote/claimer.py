@@ -7,8 +7,8 @@ import logging
 from collections.abc import Callable
 from typing import Final
 
-from odradek.broker.remote.backend import StoreAccessDenied, StoreRejected
-from odradek.broker.remote.store import ObjectStore
+from odradek.broker.remote.backend import StoreAccessDenied, StoreRejected, StoreUnsupported
+from odradek.broker.remote.store import PROBE_TIMEOUT_S, ObjectStore
 from odradek.broker.runtime.tasks import TaskOwner
 from odradek.storage.errors import RemoteStorageError
 
@@ -33,15 +33,17 @@ class StoreClaimer:
         """Wait briefly for the first attempt, and continue in the background if the store is unavailable.
 
         Raises:
-            StoreRejected: The store is misconfigured. Expired or revoked credentials do not count once there are remote
+            StoreRejected: The store is misconfigured. Denied or unsupported requests do not count once there are remote
                 segments: they are an outage, and must not keep an established broker from serving its local data.
         """
         first_attempt = self._tasks.spawn("attempt", self._try_claim(cluster_id))
         await asyncio.wait([first_attempt], timeout=STARTUP_WAIT_S)
+        if self._store.has_responded:  # a distant store needs longer for all requests of the probe
+            await asyncio.wait([first_attempt], timeout=PROBE_TIMEOUT_S)
         if not first_attempt.done():
             logger.warning("object store is not responding; starting without it url=%s", self._store.url)
         elif isinstance(error := first_attempt.result(), StoreRejected) and not (
-            isinstance(error, StoreAccessDenied) and self._store.has_remote_segments()
+            isinstance(error, (StoreAccessDenied, StoreUnsupported)) and self._store.has_remote_segments()
         ):
             raise error
         self._tasks.spawn("retry", self._retry(cluster_id, first_attempt))
@@ -53,6 +55,10 @@ class StoreClaimer:
     async def _try_claim(self, cluster_id: str) -> RemoteStorageError | None:
         try:
             await self._store.claim(cluster_id)
+            if self._store.has_remote_segments():
+                self._tasks.spawn("probe", self._store.probe())
+            else:
+                await self._store.probe(is_strict=True)
         except RemoteStorageError as error:
             return error
         return None

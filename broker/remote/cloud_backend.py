@@ -6,7 +6,7 @@ Credentials and endpoints come from the environment. For S3:
     AWS_REGION or AWS_DEFAULT_REGION     us-east-1 by default; the bucket's region is not discovered
     AWS_ENDPOINT_URL, AWS_ENDPOINT_URL_S3    may be http://
     AWS_CA_BUNDLE                        certificates to trust in addition to the system's
-    AWS_REQUEST_CHECKSUM_CALCULATION     when_required omits the checksum headers, which some servers reject
+    AWS_REQUEST_CHECKSUM_CALCULATION     when_required omits the checksum headers even if the server accepts them
     AWS_TIMEOUT                          the deadline of one attempt, such as 30s
 
 Profiles, SSO and everything else in ~/.aws are not read.
@@ -15,14 +15,16 @@ Profiles, SSO and everything else in ~/.aws are not read.
 from __future__ import annotations
 
 import atexit
+import logging
 import os
 import re
 import sys
 import threading
 import time
-from collections.abc import AsyncIterator, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
+from contextlib import asynccontextmanager, contextmanager, suppress
 from datetime import timedelta
+from functools import cache, partial
 from pathlib import Path  # noqa: TID251
 from typing import TYPE_CHECKING, Final
 
@@ -31,12 +33,15 @@ from obstore.exceptions import AlreadyExistsError, InvalidPathError
 from obstore.store import S3Store, from_url
 
 from odradek import _platform
-from odradek.broker.remote.backend import ObjectInfo, StoreAccessDenied, StoreRejected
+from odradek.broker.remote.backend import ObjectInfo, StoreAccessDenied, StoreRejected, StoreUnsupported
+from odradek.broker.runtime.threads import run_in_daemon_thread
 from odradek.config.errors import InvalidConfig
 from odradek.storage.errors import RemoteObjectMissing, RemoteStorageError
 
 if TYPE_CHECKING:
     from obstore.store import ClientConfig, ObjectStore, RetryConfig, S3Config
+
+logger: Final = logging.getLogger(__name__)
 
 PART_BYTES: Final = 5 << 20
 """The smallest part that S3 accepts. Its 10,000 parts hold 48 GiB."""
@@ -56,17 +61,31 @@ _ENDPOINT_VARIABLES: Final = ("AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_EN
 _HEADER_VARIABLES: Final = ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN", "AWS_REGION")
 _ENDPOINT: Final = re.compile(r"https?://([\w.-]+|\[[0-9a-fA-F:]+\])(:\d{1,5})?(/[\w./-]*)?", re.ASCII)
 
+_CREATE: Final = "PutObject with If-None-Match (a conditional write)"
+_MULTIPART: Final = "PutObject as a multipart upload"
+
 _STATUS: Final = re.compile(r"non-2xx status code: (\d{3})")
 _ERROR_CODE: Final = re.compile(r"(?:<Code>|\(code: )([A-Za-z.]{1,64})[<)]")
 _CREDENTIAL_REQUEST: Final = re.compile(
     r"(?P<instance>/latest/(api/token|meta-data))|//169\.254\.170\.|Action=AssumeRole"
 )
+_UNSUPPORTED_CODES: Final = ("NotImplemented", "InvalidArgument", "InvalidRequest", "Malformed", "Unsupported")
+_REGION_CODES: Final = ("AuthorizationHeaderMalformed", "IllegalLocationConstraint", "InvalidRegion")
+_CONNECTION_REJECTIONS: Final = {
+    "CaUsedAsEndEntity": "the server presents a CA certificate (CA:TRUE) as its own, which is never accepted; "
+    "give it a certificate with basicConstraints=CA:FALSE, which may be self-signed",
+    "NotValidForName": "the server's certificate has no subjectAltName for the endpoint's host; change one of them",
+    "UnknownIssuer|BadSignature": "the server's certificate is not trusted; for S3, add its issuer to AWS_CA_BUNDLE",
+    "InvalidContentType": "the server does not use TLS; use an http:// endpoint",
+    "HTTP request (was sent to|to an) HTTPS": "the server requires TLS; use an https:// endpoint",
+    "RequestTimeTooSkewed": "the clocks of this machine and the server differ too much; synchronize them",
+}
+"""Descriptions by a pattern that an error contains."""
 _TRANSPORT_FAILURES: Final = {
     "ConnectionRefused": "the connection was refused; check the endpoint and that the server is running",
     "TimedOut": "the request timed out",
     "dns error": "the host name cannot be resolved; check DNS and, for S3, AWS_ENDPOINT_URL and AWS_REGION",
-    "InvalidCertificate": "the server's certificate is not trusted; for S3, set AWS_CA_BUNDLE",
-    "InvalidContentType": "the server does not use TLS; use an http:// endpoint",
+    "InvalidCertificate": "the server's certificate has expired or is invalid; replace it, or correct the clock",
     "body error": "the response was cut short",
     "error sending request": "the connection failed",
 }
@@ -85,59 +104,111 @@ class CloudBackend:
         for prefix in ("GOOGLE", "AZURE"):  # `client_options` would replace all options from the environment
             os.environ.setdefault(f"{prefix}_POOL_IDLE_TIMEOUT", _POOL_IDLE_TIMEOUT)
         try:
-            self._store: ObjectStore = _connect_s3(url) if url.startswith("s3:") else from_url(url, retry_config=_RETRY)
+            self._store = _connect(url)
         except InvalidConfig:
             raise
         except Exception:  # the message may quote the value of a variable
             variables = {"s3": "AWS_*", "gs": "GOOGLE_*", "az": "AZURE_*"}[url[:2]]
             raise InvalidConfig(f"the {variables} environment variables are incomplete or invalid") from None
+        self._writer = _FallbackClient(self._store, partial(_connect, url, has_checksums=False))
+        self._deleter = _FallbackClient(self._store, partial(_connect, url, has_bulk_delete=False))
 
     async def create(self, key: str, data: bytes) -> None:
-        """Write a small object unless it exists. Servers without conditional writes ignore the condition."""
-        with _translate_errors(), suppress(AlreadyExistsError):
-            await obstore.put_async(self._store, key, data, mode="create")
+        """Write a small object unless it exists. Some servers ignore the condition."""
+        with suppress(_AlreadyExists):
+            await self._writer.run(_CREATE, lambda store: obstore.put_async(store, key, data, mode="create"))
+
+    async def probe(self, key: str, *, is_shared: bool) -> None:
+        """Try each operation once. This also finds the fallbacks that the server needs."""
+        data, multipart_key = b"probe", f"{key}-multipart"
+        await self._writer.run("PutObject", lambda store: obstore.put_async(store, key, data))
+        await self._writer.run(
+            _MULTIPART, lambda store: obstore.put_async(store, multipart_key, data, use_multipart=True)
+        )
+        await self.get_range(key, 1, 1)
+        if not await self._is_listed(key):
+            raise StoreUnsupported("a new object is missing from the listing; use a strongly consistent server")
+        if not is_shared:
+            with suppress(_AlreadyExists):
+                await self._writer.run(_CREATE, lambda store: obstore.put_async(store, key, data, mode="create"))
+                logger.warning("object store ignores conditional writes; never run two copies of this data directory")
+        await self.delete([key, multipart_key])
 
     async def remove_abandoned_writes(self, min_age_s: float) -> None:
         """Do nothing: obstore cannot list multipart uploads, so the bucket needs a lifecycle rule that aborts them."""
 
     def open_upload(self, key: str, *, is_parallel: bool) -> _Upload:
         """Begin an upload, which becomes a multipart upload once several writes exceed one part."""
-        return _Upload(self._store, key, PARTS_IN_FLIGHT if is_parallel else 1)
+        return _Upload(self._writer, key, PARTS_IN_FLIGHT if is_parallel else 1)
 
     async def get(self, key: str, max_bytes: int) -> bytes | None:
         """Return an object, or None if it is larger than `max_bytes`."""
-        with _translate_errors():
-            response = await obstore.get_async(self._store, key)
-            return None if response.meta["size"] > max_bytes else bytes(await response.bytes_async())
+        try:
+            with _translate_errors("GetObject"):
+                response = await obstore.get_async(self._store, key)
+                return None if response.meta["size"] > max_bytes else bytes(await response.bytes_async())
+        except _PermissionMissing:  # if a policy allows listing only a prefix, a missing object can look like this
+            if await self._is_listed(key):
+                raise
+            raise RemoteObjectMissing("HTTP 403") from None
 
     async def get_range(self, key: str, position: int, size: int) -> memoryview:
         """Return the part of a byte range that the object contains."""
-        with suppress(_RangeNotSatisfiable), _translate_errors():
+        with suppress(_RangeNotSatisfiable), _translate_errors("GetObject"):
             return memoryview(await obstore.get_range_async(self._store, key, start=position, length=size))
         return memoryview(b"")
 
     async def delete(self, keys: Sequence[str]) -> None:
-        """Delete objects, 1,000 per request on S3. The other stores stop at an object that is missing."""
-        with _translate_errors():
-            await obstore.delete_async(self._store, [*keys])
+        """Delete objects, 1,000 per request if possible. Some stores stop at an object that is missing."""
+        await self._deleter.run("DeleteObject", lambda store: obstore.delete_async(store, [*keys]))
 
     async def list(self, prefix: str) -> AsyncIterator[ObjectInfo]:
         """Yield the objects under a prefix."""
-        with _translate_errors():
+        with _translate_errors("ListBucket"):
             async for page in obstore.list(self._store, prefix or None, chunk_size=1000):
                 for entry in page:
                     yield ObjectInfo(entry["path"], entry["size"], int(entry["last_modified"].timestamp() * 1000))
+
+    async def _is_listed(self, key: str) -> bool:
+        with _translate_errors("ListBucket"):
+            listing = await obstore.list_with_delimiter_async(self._store, key.rpartition("/")[0] or None)
+        return any(entry["path"] == key for entry in listing["objects"])
+
+
+class _FallbackClient:
+    """Two clients, with and without an optional feature of S3. `store` is the one that the server last accepted."""
+
+    def __init__(self, store: ObjectStore, connect_fallback: Callable[[], ObjectStore]) -> None:
+        self.store = self._preferred = store
+        self._connect_fallback = cache(connect_fallback)
+
+    async def run(self, operation: str, request: Callable[[ObjectStore], Awaitable[object]]) -> None:
+        """Send a request, and repeat it with the other client if the server does not support it."""
+        store = self.store
+        with suppress(StoreUnsupported), _translate_errors(operation):
+            await request(store)
+            return
+        with _translate_errors(operation):
+            await request(store := await self.get_other(store))
+        self.store = store
+
+    async def get_other(self, store: ObjectStore) -> ObjectStore:
+        """Return the alternative to a client. Creating the fallback reads the trusted certificates."""
+        if store is not self._preferred:
+            return self._preferred
+        return await run_in_daemon_thread("store-client", self._connect_fallback)
 
 
 class _Upload:
     """Implements `ObjectUpload`."""
 
-    def __init__(self, store: ObjectStore, key: str, parts_in_flight: int) -> None:
-        self._store = store
+    def __init__(self, client: _FallbackClient, key: str, parts_in_flight: int) -> None:
+        self._client = client
+        self._store = store = client.store
         self._key = key
         self._is_empty = True
         self._only_chunk: bytes | None = None  # held back until it is known whether another one follows
-        with _translate_errors():
+        with _translate_errors(_MULTIPART):
             self._file = obstore.open_writer_async(store, key, buffer_size=PART_BYTES, max_concurrency=parts_in_flight)
 
     async def write(self, data: bytes) -> None:
@@ -146,22 +217,34 @@ class _Upload:
             self._only_chunk = data
             return
         held, self._only_chunk = self._only_chunk or b"", None
-        with _translate_errors():
+        async with self._streaming():
             for view in (memoryview(held), memoryview(data)):
                 for position in range(0, len(view), PART_BYTES):  # obstore waits for capacity only once per call
                     await self._file.write(view[position : position + PART_BYTES])
 
     async def commit(self) -> None:
-        with _translate_errors():
-            if self._only_chunk is not None:
-                await obstore.put_async(self._store, self._key, self._only_chunk, use_multipart=False)
-            else:
+        if (data := self._only_chunk) is not None:
+            await self._client.run(
+                "PutObject", lambda store: obstore.put_async(store, self._key, data, use_multipart=False)
+            )
+        else:
+            async with self._streaming():
                 await self._file.close()  # aborts the upload if it fails
 
     async def abort(self) -> None:
-        with _translate_errors():
+        with _translate_errors("AbortMultipartUpload"):
             if not await self._file.closed():
                 await self._file.__aexit__(RemoteStorageError, None, None)  # obstore has no other way to abort
+
+    @asynccontextmanager
+    async def _streaming(self) -> AsyncIterator[None]:
+        """Translate errors. A stream cannot be repeated, so only the caller's next attempt uses the other client."""
+        try:
+            with _translate_errors("PutObject"):
+                yield
+        except StoreUnsupported:
+            self._client.store = await self._client.get_other(self._store)
+            raise
 
 
 @atexit.register
@@ -177,7 +260,9 @@ def _wait_for_tokio_threads() -> None:
             return
 
 
-def _connect_s3(url: str) -> S3Store:
+def _connect(url: str, *, has_checksums: bool = True, has_bulk_delete: bool = True) -> ObjectStore:
+    if not url.startswith("s3:"):
+        return from_url(url, retry_config=_RETRY)
     environment = os.environ
     # obstore panics on values that are not valid in a URL or a header.
     for name in _ENDPOINT_VARIABLES:
@@ -196,8 +281,8 @@ def _connect_s3(url: str) -> S3Store:
             options["root_certificate"] = Path(bundle).read_bytes()
         except OSError as error:
             raise InvalidConfig(f"AWS_CA_BUNDLE cannot be read: {error.strerror}") from None
-    config: S3Config = {}
-    if environment.get("AWS_REQUEST_CHECKSUM_CALCULATION", "").lower() != "when_required":
+    config: S3Config = {} if has_bulk_delete else {"disable_bulk_delete": True}
+    if has_checksums and environment.get("AWS_REQUEST_CHECKSUM_CALCULATION", "").lower() != "when_required":
         # The signature needs the SHA-256 of the body anyway.
         config["checksum_algorithm"] = environment.get("AWS_CHECKSUM_ALGORITHM", "SHA256")
     return S3Store.from_url(url, config=config, client_options=options, retry_config=_RETRY)
@@ -207,18 +292,28 @@ class _RangeNotSatisfiable(RemoteStorageError):
     """The range starts beyond the end of the object."""
 
 
+class _AlreadyExists(RemoteStorageError):
+    """A conditional write has found an object."""
+
+
+class _PermissionMissing(StoreAccessDenied):
+    """A policy does not allow the request."""
+
+
 @contextmanager
-def _translate_errors() -> Iterator[None]:
+def _translate_errors(operation: str) -> Iterator[None]:
     try:
         yield
     except Exception as error:  # obstore raises its own types, built-in ones, and one for panics that is not exported
-        raise _classify_error(error) from None
+        raise _classify_error(error, operation) from None
 
 
-def _classify_error(error: Exception) -> RemoteStorageError:
+def _classify_error(error: Exception, operation: str) -> RemoteStorageError:
     """Return a one-line error. Never quote `error`: its URLs and response bodies may hold keys and signatures."""
     if isinstance(error, InvalidPathError):
         return StoreRejected("a key has a control character, `//` or a segment of dots; delete that foreign object")
+    if isinstance(error, AlreadyExistsError) and operation == _CREATE:
+        return _AlreadyExists("the object exists")
     text = str(error)
     status = int(match[1]) if (match := _STATUS.search(text)) else None
     code = match[1] if (match := _ERROR_CODE.search(text)) else ""
@@ -232,14 +327,20 @@ def _classify_error(error: Exception) -> RemoteStorageError:
                 f"the credential service is unavailable ({response if status else 'no response'})"
             )
         return StoreAccessDenied(f"no credentials are available; {advice}")
+    for pattern, reason in _CONNECTION_REJECTIONS.items():
+        if re.search(pattern, text):
+            return StoreAccessDenied(reason)
     if code in ("NoSuchBucket", "InvalidBucketName", "ContainerNotFound"):
         return StoreRejected(f"the bucket does not exist ({response}); create it or correct odradek.object.store.url")
-    if code == "AuthorizationHeaderMalformed" or "redirect without LOCATION" in text:
+    if code.startswith(_REGION_CODES) or "redirect without LOCATION" in text:
         return StoreRejected("the bucket is in another region; set AWS_REGION")
     if status in (401, 403) or code in ("AccessDenied", "ExpiredToken", "InvalidToken"):
-        return StoreAccessDenied(
-            f"access was denied ({response}); check the credentials and that they may read, write, list and delete"
-        )
+        error_type = _PermissionMissing if code == "AccessDenied" else StoreAccessDenied
+        return error_type(f"access was denied ({response}); check the credentials, and that they allow {operation}")
+    if status in (405, 501) or code.startswith(_UNSUPPORTED_CODES):
+        return StoreUnsupported(f"the server does not support {operation} ({response}); upgrade it or use another one")
+    if "non-partial response" in text:
+        return StoreUnsupported("the server or a proxy ignores the Range header; use an endpoint that supports it")
     if status == 404 and code != "NoSuchUpload":
         return RemoteObjectMissing(response)
     if status == 416:

@@ -51,6 +51,9 @@ class FileBackend:
         else:
             await self.run(partial(_StagedFile(self, _parse_key(key), may_replace=False).write_all, data))
 
+    async def probe(self, key: str, *, is_shared: bool) -> None:
+        """Do nothing: a directory that can be claimed supports every operation."""
+
     async def remove_abandoned_writes(self, min_age_s: float) -> None:
         """Delete the staging files that have not been written for `min_age_s`."""
         await self.run(partial(self._remove_staging_files, min_age_s))

@@ -12,14 +12,15 @@ from urllib.parse import unquote
 
 from odradek import _platform
 from odradek._extras import require_extras
-from odradek.broker.remote.backend import Backend, ObjectInfo, ObjectUpload, StoreRejected
+from odradek.broker.remote.backend import Backend, ObjectInfo, ObjectUpload, StoreRejected, StoreUnsupported
 from odradek.broker.remote.file_backend import FileBackend
 from odradek.broker.remote.stats import RemoteStats
 from odradek.broker.runtime.tasks import TaskOwner
 from odradek.broker.runtime.threads import current_threads
+from odradek.broker.runtime.timeouts import timeout
 from odradek.config.object_store import check_object_store_url
 from odradek.storage.errors import CorruptRemoteObject, RemoteObjectMissing, RemoteStorageError
-from odradek.storage.remote.layout import CLUSTER_KEY, decode_document, encode_owner
+from odradek.storage.remote.layout import CLUSTER_KEY, PROBES_PREFIX, decode_document, encode_owner
 from odradek.storage.remote.metadata import ObjectRange
 
 logger: Final = logging.getLogger(__name__)
@@ -35,6 +36,7 @@ TRIM_INTERVAL_BYTES: Final = 64 << 20
 """Transfer buffers of mixed sizes fragment the heap, so its free pages are released after this much traffic."""
 MIN_TRIM_RESIDENT_BYTES: Final = 128 << 20
 """A smaller process keeps its free pages, because releasing them delays requests and they are soon needed again."""
+PROBE_TIMEOUT_S: Final = 10.0
 ABORT_WAIT_S: Final = 2.0
 """How long a failed or cancelled `put` waits for its partial object to be discarded. The abort continues afterwards."""
 
@@ -69,6 +71,7 @@ class ObjectStore:
         check_object_store_url(url)
         self.url = url
         self.has_remote_segments = has_remote_segments
+        self.has_responded = False  # to a claim while there were no remote segments
         self._stats = stats or RemoteStats()
         self._backend = (create_backend or open_backend)(url)
         self._cluster_id: str | None = None
@@ -103,14 +106,31 @@ class ObjectStore:
         self._claim_error = self._stats.store_error = self._claim_error or f"{self.url} has not responded yet"
         try:
             async with self._claim_lock, self._request("use"):
-                if not self.has_remote_segments() and await self._read_owner() is None:
-                    await self._backend.create(CLUSTER_KEY, encode_owner(cluster_id))
+                if not self.has_remote_segments():
+                    await self._create_owner(cluster_id, is_shared=is_shared)
                 await self._check_owner()  # another cluster may have won the race
                 await self._backend.remove_abandoned_writes(ABANDONED_WRITE_AGE_S if is_shared else 0)
                 self._is_claimed, self._claim_error = True, None
         except RemoteStorageError as error:
             self._claim_error = self._stats.store_error = str(error)
             raise
+
+    async def probe(self, node_id: int | None = None, *, is_strict: bool = False) -> None:
+        """Try every operation that is needed, and log a failure. Check the prefix's owner first.
+
+        Args:
+            node_id: The caller's id in a cluster. Only a single broker, which passes None, needs conditional writes.
+            is_strict: Whether a denied or unsupported operation raises StoreRejected. An outage never raises.
+        """
+        try:
+            async with timeout(PROBE_TIMEOUT_S):
+                await self._backend.probe(f"{PROBES_PREFIX}startup-{node_id or 0}", is_shared=node_id is not None)
+        except StoreRejected as error:
+            if is_strict:
+                raise StoreRejected(f"cannot use {self.url}: {error}") from None
+            logger.error("object store rejects a required operation url=%s reason=%s", self.url, error)
+        except (RemoteStorageError, TimeoutError) as error:
+            logger.warning("object store check incomplete url=%s reason=%s", self.url, str(error) or "no response")
 
     def check_claimed(self) -> None:
         """Raise RemoteStorageError unless `claim` has succeeded."""
@@ -245,6 +265,19 @@ class ObjectStore:
         if self._untrimmed_bytes >= TRIM_INTERVAL_BYTES:
             self._untrimmed_bytes = 0
             current_threads.get().start("trim", lambda: _platform.release_free_memory(MIN_TRIM_RESIDENT_BYTES))
+
+    async def _create_owner(self, cluster_id: str, *, is_shared: bool) -> None:
+        owner, self.has_responded = await self._read_owner(), True
+        try:
+            if owner is None:
+                await self._backend.create(CLUSTER_KEY, encode_owner(cluster_id))
+        except StoreUnsupported:
+            if not is_shared:  # a single broker is fenced by conditional writes, but a cluster by its database
+                raise
+            if await self._read_owner() is None:
+                upload = self._backend.open_upload(CLUSTER_KEY, is_parallel=False)
+                await upload.write(encode_owner(cluster_id))
+                await upload.commit()
 
     async def _read_owner(self) -> str | None:
         try:

@@ -36,9 +36,10 @@ from odradek.broker.cluster.membership.watchdog import WATCHDOG_INTERVAL_MS, Wri
 from odradek.broker.cluster.peers.client import PeerClient
 from odradek.broker.cluster.peers.security import load_peer_security
 from odradek.broker.cluster.repair_requests import RepairRequestHandler
-from odradek.broker.cluster.schema import ClusterInfo
+from odradek.broker.cluster.schema import ClusterInfo, check_privileges
 from odradek.broker.cluster.snapshots.generations import watch_generation
 from odradek.broker.cluster.startup import (
+    check_sessions,
     claim_store,
     find_endpoint_conflicts,
     log_differing_topic_defaults,
@@ -335,6 +336,8 @@ class ClusterMode:
         self.context.tasks.spawn(
             "generation", watch_generation(self.context.store, self._cluster.generation, self._shutdown.fail)
         )
+        if self._cluster.is_store_claimed:  # otherwise startup has probed it
+            self.context.tasks.spawn("store probe", self.context.store.probe(self.context.writer.node_id))
         get = self._runtime.static_resolver.get
         self.store_maintenance.start(get("log.retention.check.interval.ms"), get("log.initial.task.delay.ms"))
 
@@ -389,10 +392,14 @@ class ClusterMode:
     async def _open_cluster(self) -> None:
         runtime, connection = self._runtime, self.context.database.metadata_connection
         new_cluster_id = runtime.config.cluster_id or format_uuid(random_uuid(runtime.rng.random_bytes))
+        if not self._is_rejoining:
+            await check_sessions(self.context.database)
         self._cluster = await open_cluster(connection, new_cluster_id)
+        await check_privileges(connection)
         await log_unsafe_settings(connection)
         if not self._cluster.is_store_claimed:  # otherwise the cache would get an id that a restore then replaces
             await claim_store(connection, self.context.store, self._cluster, is_dry_run=True)
+            await self.context.store.probe(runtime.config.node_id, is_strict=True)
 
     async def _lock_dirs(self) -> None:
         await self.storage.lock_dirs(self._cluster.cluster_id)

@@ -91,7 +91,7 @@ async def list_store(store: ObjectStore) -> Inventory:
             stored.modified_ms = max(stored.modified_ms, info.modified_ms)
         elif (topic := _parse_descriptor_key(info.key)) is not None:
             inventory.descriptors[topic] = info
-        elif info.key != layout.CLUSTER_KEY and not info.key.startswith(layout.CLAIMS_PREFIX):
+        elif info.key != layout.CLUSTER_KEY and not info.key.startswith((layout.CLAIMS_PREFIX, layout.PROBES_PREFIX)):
             inventory.other_keys.append(info.key)
     inventory.segments = [segments[stem] for stem in sorted(segments)]
     return inventory

@@ -29,6 +29,7 @@ from odradek.storage.segment.names import is_valid_topic_name
 CLUSTER_KEY: Final = "cluster.json"
 SNAPSHOTS_PREFIX: Final = "snapshots"
 CLAIMS_PREFIX: Final = "claims/"
+PROBES_PREFIX: Final = "probes/"
 TOPIC_DESCRIPTOR_NAME: Final = "topic.json"
 LOG_SUFFIX: Final = ".log"
 INDEXES_SUFFIX: Final = ".indexes"

@@ -23,6 +23,7 @@ from odradek.storage.remote.layout import (
     INDEXES_SUFFIX,
     LOG_SUFFIX,
     MANIFEST_SUFFIX,
+    PROBES_PREFIX,
     TOPIC_DESCRIPTOR_NAME,
     decode_topic_descriptor,
     parse_segment_key,
@@ -148,7 +149,7 @@ class OrphanSweep:
             self._described_prefixes.add(prefix)
         elif (parsed := parse_segment_key(key)) is None or not catalog.is_known(parsed.segment_id):
             self._used_prefixes.add(prefix)
-            self._unknown_count += key != CLUSTER_KEY and not key.startswith(CLAIMS_PREFIX)
+            self._unknown_count += key != CLUSTER_KEY and not key.startswith((CLAIMS_PREFIX, PROBES_PREFIX))
         elif catalog.is_orphan(parsed.segment_id):
             self._orphans.append((parsed.segment_id, key))
         else:

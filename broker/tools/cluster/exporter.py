@@ -219,6 +219,7 @@ class ClusterExport:
             offset = max(stored.log_start_offset, stored.offloaded_offset)
             return StoredPartition(offset, offset, encode_stored_state(StoredState(offset, 0, 0, [], [])), (), [])
         await context.store.claim(context.image().cluster_id, is_shared=True)
+        await context.store.probe(context.writer.node_id)
         with TemporaryFile() as file:
             repair = PartitionRepair(context, key, stored, file)
             await repair.plan(findings, transaction_log, self._progress)

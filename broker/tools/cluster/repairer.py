@@ -85,6 +85,7 @@ class ClusterRepairer:
             await check_store_is_current(self.context)
         if self.execute:  # even without damage, to complete an interrupted run
             await self.context.store.claim(cluster_id, is_shared=True)
+            await self.context.store.probe(self.context.writer.node_id)
             await register_writer(database)
             await fence_crashed_brokers(database)
             found = await self._restore_from_caches(verifier, found)

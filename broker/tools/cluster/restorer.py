@@ -51,6 +51,12 @@ KEYS_PER_INSERT: Final = 10_000
 
 _BEGIN: Final = "BEGIN; SET LOCAL lock_timeout = '10min'; SET LOCAL idle_in_transaction_session_timeout = '5min'"
 """A repeated restore waits until the server has rolled back an interrupted one."""
+_EMPTY_SCHEMA: Final = """
+    SELECT string_agg(format('DROP %s IF EXISTS %s CASCADE;', type, identity), '')
+    FROM pg_depend, pg_identify_object(classid, objid, 0)
+    WHERE refclassid = 'pg_namespace'::regclass AND refobjid = 'odradek'::regnamespace AND deptype = 'n'
+"""
+"""Returns statements that keep the schema itself, because the role may not be allowed to create it again."""
 _FOREIGN_KEYS: Final = """
     SELECT format('ALTER TABLE %s DROP CONSTRAINT %I', conrelid::regclass, conname) AS drop,
         format('ALTER TABLE %s ADD CONSTRAINT %I %s', conrelid::regclass, conname, pg_get_constraintdef(oid)) AS add
@@ -260,7 +266,7 @@ async def _check_empty(session: asyncpg.Connection) -> None:
             raise MigrationError(
                 f"the database already holds cluster {row['cluster_id']}; set {POSTGRES_URL_KEY} to an empty database"
             )
-        await session.execute("DROP SCHEMA odradek CASCADE")
+        await session.execute(await session.fetchval(_EMPTY_SCHEMA))
 
 
 async def _check_stopped(session: asyncpg.Connection, cluster_id: str) -> None:

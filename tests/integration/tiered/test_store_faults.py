@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from odradek.protocol.errors import ErrorCode
-from odradek.storage.remote.layout import CLAIMS_PREFIX, CLUSTER_KEY, parse_segment_key
+from odradek.storage.remote.layout import CLAIMS_PREFIX, CLUSTER_KEY, PROBES_PREFIX, parse_segment_key
 from tests.support.brokers.process import BrokerProcess
 from tests.support.brokers.tiered import (
     BATCH_BYTES,
@@ -94,7 +94,7 @@ def test_random_faults_lose_nothing_and_leave_no_orphan(
     fault_proxy.heal()
     eventually(lambda: not fault_proxy.active_requests, timeout_s=TIMEOUT_S)
     eventually(lambda: list_segment_objects(s3_location, "large") == [0, 0, 0, 15, 15, 15], timeout_s=TIMEOUT_S)
-    prefixes = ("large-", CLUSTER_KEY, CLAIMS_PREFIX)
+    prefixes = ("large-", CLUSTER_KEY, CLAIMS_PREFIX, PROBES_PREFIX)
     eventually(lambda: all(key.startswith(prefixes) for key in s3_location.list_keys()))
     broker.restart()
     with RawClient((broker.host, broker.port)) as client:

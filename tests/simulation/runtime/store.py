@@ -158,6 +158,9 @@ class StoreBackend:
         store = self._store
         await self.request(lambda: key in store.objects or store.write(key, data), is_write=True, is_idempotent=False)
 
+    async def probe(self, key: str, *, is_shared: bool) -> None:
+        pass
+
     async def remove_abandoned_writes(self, min_age_s: float) -> None:
         pass
 

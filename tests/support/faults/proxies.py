@@ -20,7 +20,13 @@ from tests.support.runner.ports import free_port
 
 _MAX_BODY_BYTES = 1 << 30
 _TIMEOUT_S = 120
-_SLOW_DOWN = b"<Error><Code>SlowDown</Code><Message>Injected fault</Message></Error>"
+
+Response = tuple[int, HTTPHeaders, bytes]
+
+
+def error_response(status: int, code: str) -> Response:
+    """Return an error of S3."""
+    return status, HTTPHeaders(), f"<Error><Code>{code}</Code><Message>Injected fault</Message></Error>".encode()
 
 
 class Fault(enum.Enum):
@@ -60,6 +66,8 @@ class HttpProxy(_Proxy):
         endpoint: The URL that clients connect to.
         latency_s: The delay added to every request.
         choose_fault: Returns the fault for a request, if any. The `fail_` methods and `heal` replace it.
+        reject: Returns the status and the S3 error code for a request that the imitated server would not accept.
+        rewrite: Replaces the status, the headers and the body of a response.
         requests: Every request received, in order.
         injected: The number of requests that each fault has affected.
     """
@@ -70,6 +78,8 @@ class HttpProxy(_Proxy):
         self.endpoint = f"http://127.0.0.1:{self._port}"
         self.latency_s = latency_s
         self.choose_fault: Callable[[Request], Fault | None] = lambda request: None
+        self.reject: Callable[[HTTPServerRequest], tuple[int, str] | None] = lambda request: None
+        self.rewrite: Callable[[HTTPServerRequest, Response], Response] = lambda request, response: response
         self.requests: list[Request] = []
         self.injected: Counter[Fault] = Counter()
         self._tasks: set[asyncio.Task[None]] = set()
@@ -135,9 +145,11 @@ class HttpProxy(_Proxy):
             if fault in (Fault.TIMEOUT, Fault.DISCONNECT):
                 raise ConnectionAbortedError
             if fault is Fault.UNAVAILABLE:
-                status, headers, body = 503, HTTPHeaders(), _SLOW_DOWN
+                status, headers, body = error_response(503, "SlowDown")
+            elif rejection := self.reject(request):
+                status, headers, body = error_response(*rejection)
             else:
-                status, headers, body = await self._forward(request)
+                status, headers, body = self.rewrite(request, await self._forward(request))
             if fault is Fault.DELAY_RESPONSE:
                 await healed.wait()
             if fault is Fault.LOSE_RESPONSE or (fault is Fault.TRUNCATE and not body):
@@ -154,7 +166,7 @@ class HttpProxy(_Proxy):
         except OSError:
             connection.close()
 
-    async def _forward(self, request: HTTPServerRequest) -> tuple[int, HTTPHeaders, bytes]:
+    async def _forward(self, request: HTTPServerRequest) -> Response:
         # The Host header is signed, so it is passed on unchanged. Tornado's default content type is that of a form.
         request.headers.setdefault("Content-Type", "application/octet-stream")
         response = await self._client.fetch(

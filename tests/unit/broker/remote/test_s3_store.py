@@ -13,7 +13,7 @@ from http.server import BaseHTTPRequestHandler, HTTPServer
 
 import pytest
 
-from odradek.broker.remote.backend import StoreAccessDenied, StoreRejected
+from odradek.broker.remote.backend import StoreAccessDenied, StoreRejected, StoreUnsupported
 from odradek.broker.remote.cloud_backend import PART_BYTES
 from odradek.broker.remote.stats import RemoteStats
 from odradek.broker.remote.store import ObjectStore
@@ -65,7 +65,10 @@ def canned_server() -> Iterator[HTTPServer]:
         (301, "PermanentRedirect", StoreRejected, "AWS_REGION"),
         (400, "AuthorizationHeaderMalformed", StoreRejected, "AWS_REGION"),
         (404, "", RemoteStorageError, "cluster.json is missing"),
-        (400, "InvalidArgument", RemoteStorageError, "400 InvalidArgument"),
+        (400, "InvalidArgument", StoreUnsupported, "400 InvalidArgument"),
+        (400, "RequestTimeout", RemoteStorageError, "400 RequestTimeout"),
+        (400, "InvalidRegionName", StoreRejected, "AWS_REGION"),
+        (403, "RequestTimeTooSkewed", StoreAccessDenied, "clocks"),
     ],
 )
 async def test_error_is_one_line_without_credentials(

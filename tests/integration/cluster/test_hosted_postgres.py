@@ -1,0 +1,167 @@
+"""PostgreSQL as managed services offer it: a restricted role, limits and poolers."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import shutil
+import socket
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
+from pathlib import Path
+
+import pytest
+
+from odradek.broker.cluster import connection as connection_module
+from odradek.broker.cluster.database import ClusterDatabase
+from odradek.broker.cluster.errors import ClusterError, DatabaseUnavailable
+from odradek.broker.cluster.schema import check_privileges, list_tables
+from odradek.broker.cluster.startup import check_sessions, open_cluster
+from odradek.broker.cluster.writer import Writer
+from odradek.testing.postgres import USER
+from tests.support.brokers.cluster import TIMEOUT_S
+from tests.support.brokers.process import BrokerFactory
+from tests.support.clients.raw_client import RawClient, eventually
+from tests.support.formats import batches
+from tests.support.runner.ports import free_port
+from tests.support.runner.prerequisites import skip_or_fail
+from tests.support.services.postgres import Postgres
+
+POSTGRES_URL = "odradek.cluster.postgres.url"
+
+
+class Tenant:
+    """A new database, and a user of the same name who may only connect to it."""
+
+    def __init__(self, postgres: Postgres) -> None:
+        self._postgres = postgres
+        self.name = postgres.create_database()
+        self.url = postgres.url(self.name).replace(USER, self.name)
+        self.administer("CREATE USER {0}; REVOKE ALL ON DATABASE {0} FROM PUBLIC; GRANT CONNECT ON DATABASE {0} TO {0}")
+
+    def administer(self, statement: str) -> list[list[str]]:
+        return self._postgres.query(statement.format(self.name), self.name)
+
+
+async def start(url: str) -> None:
+    with closing(ClusterDatabase(url, Writer(1, 1, lambda _: None))) as database:
+        await asyncio.wait_for(check_sessions(database), TIMEOUT_S)
+        await open_cluster(database.metadata_connection, "cluster")
+        await check_privileges(database.metadata_connection)
+
+
+def test_a_schema_is_enough_to_run_and_restore(
+    postgres: Postgres, broker_factory: BrokerFactory, tmp_path: Path
+) -> None:
+    old, new = Tenant(postgres), Tenant(postgres)
+    for tenant in (old, new):
+        tenant.administer("""
+            CREATE SCHEMA odradek; GRANT USAGE, CREATE ON SCHEMA odradek TO {0};
+            REVOKE ALL ON pg_stat_replication, pg_stat_activity FROM PUBLIC;
+            REVOKE ALL ON FUNCTION pg_control_system, pg_terminate_backend FROM PUBLIC
+        """)
+    properties = {"odradek.object.store.url": (tmp_path / "store").as_uri(), "node.id": "1"}
+    broker = broker_factory(properties | {POSTGRES_URL: old.url, "odradek.cluster.snapshot.interval.ms": "1000"})
+    with RawClient((broker.host, broker.port)) as client:
+        client.create_topic("t")
+        eventually(lambda: client.append("t", batches.from_values("record")) is not None, timeout_s=TIMEOUT_S)
+    eventually(lambda: old.administer("SELECT 1 FROM odradek.snapshots WHERE is_complete"), timeout_s=TIMEOUT_S)
+    assert broker.stop() == 0
+    asyncio.run(start(new.url))  # like a broker that was started before the restore
+    config = tmp_path / "restore.properties"
+    config.write_text("".join(f"{key}={value}\n" for key, value in (properties | {POSTGRES_URL: new.url}).items()))
+    subprocess.run([sys.executable, "-m", "odradek", "cluster", "restore", config], check=True)
+    query = "SELECT cluster_id FROM odradek.cluster"
+    assert new.administer(query) == old.administer(query)
+
+
+async def test_missing_schema_is_named(postgres: Postgres) -> None:
+    with pytest.raises(ClusterError, match="CREATE SCHEMA odradek"):
+        await start(Tenant(postgres).url)
+
+
+async def test_suggested_grants_restore_the_missing_privileges(postgres: Postgres) -> None:
+    tenant = Tenant(postgres)
+    await start(postgres.url(tenant.name))
+    tenant.administer("""
+        GRANT USAGE ON SCHEMA odradek TO {0}; GRANT SELECT ON odradek.cluster, odradek.migrations TO {0};
+        REVOKE ALL ON FUNCTION odradek.commit_wal, pg_advisory_xact_lock_shared(bigint) FROM PUBLIC;
+        CREATE TABLE odradek.unrelated ()
+    """)
+    with pytest.raises(ClusterError, match=r"DELETE ON [^;]*odradek\.wal") as raised:
+        await start(tenant.url)
+    assert "unrelated" not in str(raised.value)
+    tenant.administer("DROP TABLE odradek.unrelated")
+    tenant.administer(str(raised.value).partition("run: ")[2])
+    await start(tenant.url)
+    with closing(ClusterDatabase(tenant.url, Writer(1, 1, lambda _: None))) as database:
+        await database.register(1000)
+        for table in await database.catalog_connection.run(list_tables):
+            await database.catalog_connection.fetch(f"SELECT 1 FROM odradek.{table}")
+        await database.commit_wal(1, b"", b"", [])
+        await database.publish_health_report("{}")
+        await database.save_metadata_snapshot(0, b"")
+        await database.delete_repair_request(b"")
+        await database.mark_garbage()
+        assert await database.fence(1, None)
+
+
+@pytest.mark.parametrize("kind", ["ROLE", "DATABASE"])
+async def test_connection_limit_is_too_low(postgres: Postgres, kind: str) -> None:
+    tenant = Tenant(postgres)
+    tenant.administer(f"ALTER {kind} {tenant.name} CONNECTION LIMIT 3")
+    with pytest.raises(ClusterError, match="CONNECTION LIMIT"):
+        await start(tenant.url)
+
+
+async def test_old_server_is_rejected(postgres: Postgres, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(connection_module, "MIN_SERVER_VERSION", 99)
+    with pytest.raises(ClusterError, match="99 or later"):
+        await start(postgres.url())
+
+
+@pytest.mark.parametrize(("query", "advice"), [("", "disk space"), ("?target_session_attrs=read-write", "primary")])
+async def test_read_only_server_is_an_outage_with_advice(postgres: Postgres, query: str, advice: str) -> None:
+    tenant = Tenant(postgres)
+    tenant.administer("ALTER ROLE {0} SET default_transaction_read_only = on")
+    database = ClusterDatabase(tenant.url.partition("?")[0] + query, Writer(1, 1, lambda _: None))
+    with pytest.raises(DatabaseUnavailable, match=advice):
+        await database.wal_connection.fetch_once("CREATE TABLE t ()")
+
+
+@contextmanager
+def run_pgbouncer(postgres: Postgres, directory: Path, mode: str) -> Iterator[str]:
+    """Yield the URL of a new database behind PgBouncer."""
+    program = shutil.which("pgbouncer") or shutil.which("/usr/sbin/pgbouncer") or skip_or_fail("PgBouncer is missing")
+    port, config = free_port(), directory / "pgbouncer.ini"
+    (directory / "users").write_text(f'"{USER}" ""\n')
+    config.write_text(
+        f"[databases]\npooled = host=127.0.0.1 port={postgres.port} dbname={postgres.create_database()} user={USER}\n"
+        f"[pgbouncer]\nlisten_addr = 127.0.0.1\nlisten_port = {port}\nunix_socket_dir =\n"
+        f"auth_type = trust\nauth_file = {directory}/users\npool_mode = {mode}\n"
+    )
+    with subprocess.Popen([program, *(() if os.geteuid() else ("--user", "nobody")), config]) as process:
+        try:
+            eventually(lambda: socket.create_connection(("127.0.0.1", port)).close() is None, timeout_s=TIMEOUT_S)
+            yield f"postgresql://{USER}@127.0.0.1:{port}/pooled"
+        finally:
+            process.kill()
+
+
+async def test_session_pooler_works_and_reports_a_wrong_database(postgres: Postgres, tmp_path: Path) -> None:
+    with run_pgbouncer(postgres, tmp_path, "session") as url:
+        await start(url)
+        with pytest.raises(ClusterError, match="no such database"):
+            await start(f"{url}2")
+
+
+def test_transaction_pooler_stops_startup(postgres: Postgres, broker_factory: BrokerFactory, tmp_path: Path) -> None:
+    with run_pgbouncer(postgres, tmp_path, "transaction") as url:
+        properties = {POSTGRES_URL: url, "odradek.object.store.url": (tmp_path / "store").as_uri(), "node.id": "1"}
+        broker = broker_factory(properties, start=False)
+        for _ in range(2):  # the second process finds the prepared statements of the first one
+            broker.launch()
+            assert broker.wait(timeout_s=TIMEOUT_S) == 1
+            assert "session mode" in broker.log_text()
