@@ -91,7 +91,8 @@ async def transaction(session: asyncpg.Connection) -> AsyncIterator[None]:
 
 
 def _describe_error(error: Exception) -> str:
-    return f"{error}; {_ADVICE[type(error)]}" if type(error) in _ADVICE else str(error)
+    """Return an error's message. Our advice replaces the driver's hint, which is meant for programmers."""
+    return f"{error.args[0]}; {_ADVICE[type(error)]}" if type(error) in _ADVICE else str(error)
 
 
 def _describe_setting_error(error: ValueError | asyncpg.PostgresError) -> str | None:
@@ -103,7 +104,7 @@ def _describe_setting_error(error: ValueError | asyncpg.PostgresError) -> str | 
     if isinstance(error, ValueError):  # its message may quote the password
         return f"odradek.cluster.postgres.url is invalid ({type(error).__name__})"
     is_rejected = error.sqlstate.startswith(_REJECTED_LOGIN_CLASSES) or _POOLER_REJECTION.search(str(error))
-    return f"PostgreSQL rejected the connection: {error}" if is_rejected else None
+    return f"PostgreSQL rejected the connection: {_describe_error(error)}" if is_rejected else None
 
 
 class DatabaseConnection:
