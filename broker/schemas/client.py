@@ -11,7 +11,6 @@ from collections.abc import Awaitable, Callable
 from typing import Any
 from urllib.parse import quote
 
-from odradek.broker.schemas.formats.framing import MAX_SCHEMA_ID
 from odradek.broker.schemas.formats.model import (
     MAX_DEPENDENCIES,
     MAX_SOURCE_LENGTH,
@@ -22,7 +21,7 @@ from odradek.broker.schemas.formats.model import (
 from odradek.broker.schemas.interfaces import RestRequest, RestResponse, T
 from odradek.broker.schemas.subjects import get_schema_path
 from odradek.protocol.records.schema_id import SchemaId
-from odradek.protocol.stored.schema_registry import SchemaDefinition, SchemaVersion, parse_definition
+from odradek.protocol.stored.schema_registry import MAX_ID, SchemaDefinition, SchemaVersion, parse_definition
 
 MAX_MESSAGE_CHARS = 4000
 
@@ -140,7 +139,7 @@ def get_member(document: object, name: str, expected_type: type[T], default: T |
 
 
 def _parse_id(document: object) -> int:
-    if not 0 <= (schema_id := get_member(document, "id", int)) <= MAX_SCHEMA_ID:
+    if not 0 <= (schema_id := get_member(document, "id", int)) <= MAX_ID:
         raise RegistryRequestError("the schema registry returned an invalid schema id")
     return schema_id
 

@@ -34,8 +34,8 @@ _SCHEMA_PREFIX_SIZE: Final = 5
 class SchemaIds:
     """Collects the schema ids of a batch's keys or values.
 
-    A key or value starts with a zero byte and a non-negative int32, unless a header names its schema. Deserializers
-    prefer a header, but some use the first and others the last, so all are collected.
+    A key or value starts with a zero byte and a non-negative int32, unless a header names its schema. Only the last
+    header counts, because Java's serializers append theirs to those that Kafka Streams forwards from the input record.
 
     Attributes:
         field: "key" or "value".
@@ -48,7 +48,8 @@ class SchemaIds:
         self.first_indexes: dict[SchemaId, int] = {}
         self._previous_id: i64 = NO_SCHEMA_ID - 1
         self._header_name = SCHEMA_ID_HEADERS[field].encode()
-        self._previous_header: bytes | None = None
+        self._header: bytes | None = None
+        self._parsed_headers: set[bytes] = set()  # one for each id, because formatting a GUID is slow
         self._index: i64 = -1  # of the latest key or value that is not null
         self._prefix_id: i64 = self._previous_id  # waits for `flush`, because a header may replace it
 
@@ -62,6 +63,7 @@ class SchemaIds:
             else:
                 schema_id = _read_schema_id(_slice(data, position, _SCHEMA_PREFIX_SIZE), 0)
         self._prefix_id = schema_id
+        self._header = None
         self._index = index
 
     def add_header(self, data: Buffer, name_start: i64, name_length: i64, start: i64, length: i64, index: i64) -> None:
@@ -69,18 +71,21 @@ class SchemaIds:
         if index != self._index or name_length != len(self._header_name):
             return
         if _slice(data, name_start, name_length) == self._header_name:
-            self._prefix_id = self._previous_id
-            value = _slice(data, start, min(int(length), GUID_BYTES)) if length > 0 else b""
-            if value != self._previous_header and len(self.first_indexes) <= MAX_SCHEMA_IDS:
-                self._previous_header = value
-                schema_id = parse_schema_header(value)[0]
-                self.first_indexes.setdefault(NO_SCHEMA_ID if schema_id is None else schema_id, int(index))
+            self._header = _slice(data, start, min(int(length), GUID_BYTES)) if length >= 0 else None
 
     def flush(self) -> None:
-        """Collect the prefix of the latest key or value, once its record's headers have been added."""
-        if self._prefix_id != self._previous_id and len(self.first_indexes) <= MAX_SCHEMA_IDS:
-            self._previous_id = self._prefix_id
-            self.first_indexes.setdefault(int(self._prefix_id), int(self._index))
+        """Collect the id of the latest key or value, once its record's headers have been added."""
+        header = self._header
+        if header is None:
+            if self._prefix_id != self._previous_id and len(self.first_indexes) <= MAX_SCHEMA_IDS:
+                self._previous_id = self._prefix_id
+                self.first_indexes.setdefault(int(self._prefix_id), int(self._index))
+        elif header not in self._parsed_headers and len(self.first_indexes) <= MAX_SCHEMA_IDS:
+            parsed_id = parse_schema_header(header)[0]
+            schema_id: SchemaId = NO_SCHEMA_ID if parsed_id is None else parsed_id
+            if schema_id not in self.first_indexes:
+                self.first_indexes[schema_id] = int(self._index)
+                self._parsed_headers.add(header)
 
 
 def _slice(data: Buffer, start: int, length: int) -> bytes:

@@ -1,4 +1,4 @@
-"""The record headers in which Confluent's serializers can name a schema, instead of prefixing the key or value."""
+"""How Confluent's serializers name a schema: in a prefix of the key or value, or in a record header."""
 
 from uuid import UUID
 
@@ -14,5 +14,10 @@ def parse_schema_header(value: bytes) -> tuple[SchemaId | None, bytes]:
     """Return a header's schema, or None if it is malformed, and the Protobuf message indexes that follow it."""
     if len(value) >= GUID_BYTES and value[0] == 1:
         return str(UUID(bytes=value[1:GUID_BYTES])), value[GUID_BYTES:]
-    schema_id = int.from_bytes(value[:ID_BYTES])
-    return schema_id if len(value) >= ID_BYTES and schema_id < 2**31 else None, value[ID_BYTES:]
+    return read_schema_id(value), value[ID_BYTES:]
+
+
+def read_schema_id(data: bytes) -> int | None:
+    """Return the schema id at the start of a key, value or header, or None if it has none."""
+    schema_id = int.from_bytes(data[:ID_BYTES])
+    return schema_id if len(data) >= ID_BYTES and schema_id < 2**31 else None

@@ -7,8 +7,8 @@ import json
 import re
 from typing import NamedTuple
 
-from odradek.broker.schemas.formats.framing import HEADER_BYTES, read_schema_id
-from odradek.protocol.records.schema_id import SchemaId
+from odradek.broker.schemas.formats.framing import HEADER_BYTES
+from odradek.protocol.records.schema_id import SchemaId, read_schema_id
 
 MAX_PREVIEW_BYTES = 240
 MAX_TEXT_BYTES = 256 * 1024
@@ -109,7 +109,7 @@ def find_connect_payload(data: bytes) -> bytes:
 def guess_schema_id(data: bytes) -> int | None:
     """Return the schema id if it is plausible even though no registry has confirmed it.
 
-    Eight bytes are more likely a big-endian long, and registries do not assign ids as high as 2^24.
+    Eight bytes are more likely a big-endian long, and only a restore leads to ids as high as 2^24.
     """
     schema_id = read_schema_id(data)
     return schema_id if schema_id and schema_id < 2**24 and len(data) not in (HEADER_BYTES, 8) else None

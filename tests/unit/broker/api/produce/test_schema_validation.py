@@ -98,7 +98,7 @@ async def test_batch_is_accepted_only_if_every_record_is_valid(hosted: Partition
 
 
 @pytest.mark.parametrize(("field", "schema_id"), [("key", 2), ("value", 1)])
-async def test_headers_replace_the_prefix_and_must_all_be_valid(hosted: PartitionHost, field: str, schema_id: int):
+async def test_last_header_replaces_the_prefix(hosted: PartitionHost, field: str, schema_id: int):
     def build(data: bytes | None, *values: bytes | None, name: str = f"__{field}_schema_id"):
         return *((data, None) if field == "key" else (None, data)), [(name, value) for value in values]
 
@@ -106,12 +106,12 @@ async def test_headers_replace_the_prefix_and_must_all_be_valid(hosted: Partitio
     guid, unknown = (b"\1" + UUID(int=each).bytes for each in (schema_id, 3))
     # An Avro record that starts with null fields looks like it has a prefix.
     good = [build(prefix), build(b"", guid + b"\0"), build(b"x", prefix), build(None, unknown)]
-    good.append(build(frame(3) + bytes(100_000), guid))
+    good += [build(frame(3) + bytes(100_000), guid), build(b"x", unknown, guid), build(prefix, unknown, None)]
     assert (await broker.produce(good))[0].error_code == 0
     for bad in (
-        *(build(prefix, header) for header in (unknown, frame(3), frame(3 - schema_id), guid[:-1], b"", None)),
+        *(build(prefix, header) for header in (unknown, frame(3), frame(3 - schema_id), guid[:-1], b"")),
         build(prefix, guid, unknown),
-        build(prefix, unknown, guid),
+        build(b"x", guid, None),
         build(frame(3)),
         build(b"x", guid, name="__value_schema_id" if field == "key" else "__key_schema_id"),
         build(b"x", guid, name=f"__{field}_schema_ID"),
