@@ -61,6 +61,11 @@ def serialize_descriptor(source: SchemaSource) -> str:
     return cast("ProtobufSchema", _parse(source)).serialized_text
 
 
+def list_other_texts(source: SchemaSource, is_normalized: bool) -> list[str]:
+    """See `ProtobufSchema.list_other_texts`."""
+    return cast("ProtobufSchema", _parse(source)).list_other_texts(is_normalized)
+
+
 def find_incompatibilities(reader: SchemaSource, writer: SchemaSource) -> list[str]:
     """Return the reasons why `reader` cannot read all data that was written with `writer`."""
     if reader.schema_type != writer.schema_type:

@@ -227,6 +227,31 @@ def test_guid_is_the_digest_that_confluent_computes(client: Client) -> None:
     assert client(f"GET /schemas/guids/{added['guid']}") == "error 40403"
 
 
+def test_descriptor_finds_its_source_and_the_text_that_confluent_stored() -> None:
+    proto3, nested, field = 'syntax = "proto3";', "message N {}", "map<bool, bool> p = 1;"
+    entry = "repeated PEntry p = 1; message PEntry { option map_entry = true; bool key = 1; bool value = 2; }"
+    options = f"""{proto3} import "google/protobuf/descriptor.proto"; import "confluent/meta.proto";
+        extend google.protobuf.FileOptions {{ bool custom = 5000; }} option (confluent.file_meta).doc = "kept";"""
+    edition = 'edition = "2023"; message M { repeated int32 a = 1; E e = 2; } enum E { ZERO = 0; }'
+    cases = [
+        (f"{proto3} message M {{ {field} {nested} }}", f"{proto3} message M {{ {entry} {nested} }}", False),
+        (f"{proto3} message M {{ {nested} {field} }}", f"{proto3} message M {{ {field} {nested} }}", True),
+        (f"{options} option (custom) = true;", options, False),
+        (edition, edition, False),
+    ]
+    with EmbeddedBroker(schema_registry=True) as broker:
+        client = Client(broker)
+        client.register("other", {"schemaType": "PROTOBUF", "schema": f"{proto3} message M {{}}"})
+        for index, (source, stored, normalize) in enumerate(cases):
+            source_id = client.register(f"source{index}", {"schemaType": "PROTOBUF", "schema": source})
+            client.register(f"stored{index}", {"schemaType": "PROTOBUF", "schema": stored})
+            descriptor = client(f"GET /schemas/ids/{source_id}?format=serialized")
+            found = client(f"POST /subjects/stored{index}?normalize={normalize}", descriptor)
+            assert found == client(f"GET /subjects/stored{index}/versions/1")
+            assert client("POST /subjects/other", descriptor) == "error 40403"
+            assert client(f"POST /compatibility/subjects/stored{index}/versions", descriptor)["is_compatible"]
+
+
 def test_migrated_schemas_keep_their_guids() -> None:
     text = record("R")["schema"]  # not formatted as this registry would
     rule = {"type": "CEL", "name": "n", "kind": "CONDITION", "mode": "WRITE", "expr": "e", "disabled": True}

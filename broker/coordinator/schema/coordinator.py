@@ -7,7 +7,7 @@ everything that the check has read is unchanged, and is otherwise checked again.
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from hashlib import sha256
 from typing import Any, NamedTuple
 
@@ -18,7 +18,7 @@ from odradek.broker.runtime.slicing import sliced
 from odradek.broker.schemas import operations
 from odradek.broker.schemas.errors import RegistryError
 from odradek.broker.schemas.errors import RegistryErrorCode as Code
-from odradek.broker.schemas.formats.model import AVRO, InvalidSchema, SchemaSource
+from odradek.broker.schemas.formats.model import AVRO, PROTOBUF, InvalidSchema, SchemaSource
 from odradek.broker.schemas.interfaces import SchemaProcessor
 from odradek.protocol.stored.schema_registry import (
     CONFIG,
@@ -132,7 +132,14 @@ class SchemaCoordinator:
         """Return the subject's latest version with this schema. `deleted` includes soft-deleted versions."""
         state.get_versions(candidate.subject, deleted=deleted)
         inputs = await _read_inputs(state, candidate, is_lookup=True)
-        for each in (await self._find_matches(state, inputs, candidate.tenant))[1]:
+        tenant, source = candidate.tenant, inputs.source
+        _, matches = await self._find_matches(state, inputs, tenant)
+        if not matches and source.schema_type == PROTOBUF:
+            for text in await self._processor.run(tenant, operations.list_other_texts, source, inputs.should_normalize):
+                with suppress(InvalidSchema):
+                    other = inputs._replace(source=source._replace(text=text))
+                    matches += (await self._find_matches(state, other, tenant))[1]
+        for each in matches:
             if deleted or not each.is_deleted:
                 return each
         raise RegistryError(Code.SCHEMA_NOT_FOUND, "Schema not found")

@@ -5,6 +5,7 @@ from __future__ import annotations
 import base64
 import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from functools import cached_property
 from itertools import pairwise
 from typing import Any, Self
@@ -32,11 +33,16 @@ _MAP_ENTRY_MARKER = "OdradekMapEntryMarker"
 
 
 class ProtobufSchema:
-    """A `ParsedSchema` for a .proto file or a FileDescriptorProto in base64."""
+    """A `ParsedSchema` for a .proto file or a FileDescriptorProto in base64.
 
-    def __init__(self, source: SchemaSource, run_protoc: RunProtoc) -> None:
+    Args:
+        keeps_edition: Do not convert a descriptor of an edition to proto2.
+    """
+
+    def __init__(self, source: SchemaSource, run_protoc: RunProtoc, *, keeps_edition: bool = False) -> None:
         self._run_protoc = run_protoc
-        self._text = source.text
+        self._source = source
+        self._keeps_edition = keeps_edition
         references: dict[str, FileDescriptorProto] = {}
         # A reference may have features without importing their definition.
         option_files: list[FileDescriptorProto] = []
@@ -98,6 +104,20 @@ class ProtobufSchema:
         dialect.apply_features(file)
         return base64.b64encode(file.SerializeToString()).decode()
 
+    def list_other_texts(self, is_normalized: bool) -> list[str]:
+        """Return the texts that a descriptor may be stored as: its source, and what Confluent converts it to."""
+        if not _BASE64.fullmatch(self._source.text.strip()):
+            return []
+        file = self._restore(self._file)
+        dialect.remove_custom_options(file)
+        if is_normalized:
+            for message in iter_messages(file.message_type):
+                message.nested_type.sort(key=lambda nested: not nested.options.map_entry)
+        texts = [ProtoPrinter(file, self._imports, is_normalized=False, has_explicit_maps=True).print_file()]
+        with suppress(InvalidSchema):
+            texts.insert(0, ProtobufSchema(self._source, self._run_protoc, keeps_edition=True).canonical_text)
+        return texts
+
     def find_incompatibilities(self, writer: Self) -> list[str]:
         """Return the first reasons why this schema cannot read all data that was written with `writer`."""
         with report_as(InvalidSchema, "cannot compare the schemas"):
@@ -140,7 +160,7 @@ class ProtobufSchema:
             with report_as(InvalidSchema, "it is neither a .proto file nor a descriptor in base64"):
                 file = FileDescriptorProto.FromString(base64.b64decode(text))
             dialect.rename_declarations(file, dialect.escape_name)
-            if file.syntax != "editions":
+            if file.syntax != "editions" or self._keeps_edition:
                 return self._compile_dialect(file, references)
             dialect.remove_edition(file)
             option_file, _ = self._run_protoc(FileDescriptorProto(dependency=[dialect.DESCRIPTOR_FILE]), {})
@@ -193,7 +213,7 @@ class ProtobufSchema:
 
     def _needs_explicit_maps(self) -> bool:
         """Return whether `map<>` would change an index for Java clients, which count only the messages in the text."""
-        return _mark_map_entries(self._text) != self._text and any(
+        return _mark_map_entries(self._source.text) != self._source.text and any(
             first.options.map_entry and not second.options.map_entry
             for message in iter_messages(self._file.message_type)
             for first, second in pairwise(message.nested_type)

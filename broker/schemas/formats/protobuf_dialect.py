@@ -110,6 +110,14 @@ def restore_declarations(file: FileDescriptorProto) -> None:
             raise InvalidSchema(f'"{max(names, key=names.count)}" is defined twice')
 
 
+def remove_custom_options(file: FileDescriptorProto) -> None:
+    """Remove the options that Confluent loses when it receives a descriptor."""
+    for declaration in iter_declarations(file):
+        for field, _ in declaration.options.ListFields() if hasattr(declaration, "options") else ():
+            if field.is_extension and field.file.name != _META_FILE:
+                declaration.options.ClearExtension(field)
+
+
 def define_unchecked_features(descriptor_file: FileDescriptorProto) -> None:
     """Add the option to descriptor.proto, with the features of edition 2023 but without their restrictions."""
     unchecked = descriptor_file.message_type.add(name="UncheckedFeatureSet")

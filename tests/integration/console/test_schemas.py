@@ -242,6 +242,17 @@ def test_produce_form_encodes_json(built_in: Site, schema_type: str, schema: obj
     assert (first["value"]["text"], second["value"]) == ('{"name":"Ann"}', None)
 
 
+def test_generated_protobuf_names_work_in_a_topic_with_validation(built_in: Site) -> None:
+    site, value = built_in, '{"line1":"a","line_1":"b"}'
+    schema = 'syntax = "proto3"; package pg-main.public; message Value { string line1 = 1; string line_1 = 2; }'
+    schema_id = site.register("generated-value", schema, schemaType="PROTOBUF")
+    with site.connect() as client:
+        client.create_topic("generated", confluent_value_schema_validation="true")
+    site.produce("generated", value=value)
+    assert [row["value"]["text"] for row in site.search("generated", "admin")["rows"]] == [value]
+    assert "package pg-main.public;" in site.get("/schema", id=schema_id)
+
+
 def test_produce_search_and_follow_the_schema(built_in: Site, browser: Browser) -> None:
     with browser.new_context(base_url=built_in.url, extra_http_headers=built_in.login_headers("admin")) as context:
         page = context.new_page()
