@@ -180,6 +180,8 @@ class ProtobufSchema:
                 message.DiscardUnknownFields()  # the key and the value repeat the features of the map
         if any(message.name == _MAP_ENTRY_MARKER for message in files[-1].message_type):
             raise InvalidSchema("map_entry is not a file option")
+        for message in iter_messages(files[-1].message_type):
+            dialect.rename_map_entries(message)
         return [*files[:-1], self._run_protoc(files[-1], references)[-1]]
 
     def _compile_dialect(

@@ -97,6 +97,16 @@ def rename_declarations(
                 setattr(declaration, field.name, rename(value))
 
 
+def rename_map_entries(message: DescriptorProto) -> None:
+    """Use the names that protoc requires. For a DynamicMessage, Confluent names the entry of `tags` `tagsEntry`."""
+    entries = {(message.name, each.name): each for each in message.nested_type if each.options.map_entry}
+    for field in message.field:
+        scope, _, name = field.type_name.rpartition(".")
+        if entry := entries.get((scope.rpartition(".")[2], name)):
+            entry.name = "".join(word[:1].upper() + word[1:] for word in field.name.split("_")) + "Entry"
+            field.type_name = f"{scope}.{entry.name}"
+
+
 def restore_declarations(file: FileDescriptorProto) -> None:
     """Remove the markers and the added enum values. Raises InvalidSchema if the markers hid a real duplicate."""
     rename_declarations(file, remove_markers, (*_NAMES, "json_name"))

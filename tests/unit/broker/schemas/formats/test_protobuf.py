@@ -159,6 +159,13 @@ def test_explicit_map_entries_are_kept_only_where_they_affect_an_index():
     assert "PEntry" not in parse(kept).normalized_text  # a normalizing Java serializer does not count the entry
 
 
+@pytest.mark.parametrize(("field", "entry"), [("tags", "tagsEntry"), ("by_userID", "ByUseridEntry")])
+def test_map_entry_of_a_dynamic_message_is_accepted(field, entry):
+    members = "option map_entry = true; bool key = 1; M value = 2;"
+    schema = parse(f"{P3} message M {{ repeated {entry} {field} = 1; message {entry} {{ {members} }} }}")
+    assert schema.canonical_text == parse(f"{P3} message M {{ map<bool, M> {field} = 1; }}").canonical_text
+
+
 def test_confluent_options_need_no_import():
     body = 'message M { int32 a = 1 [(confluent.field_meta) = { params: [{key: "connect.type", value: "int8"}] }]; } //'
     assert check_round_trip(P3 + body).lookup_text == parse(f'{P3} import "confluent/meta.proto"; {body}').lookup_text
