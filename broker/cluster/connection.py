@@ -46,8 +46,8 @@ MIN_SERVER_VERSION: Final = 12
 POOLER_ADVICE: Final = "connect directly or through a pooler in session mode, not in transaction mode"
 
 _ADVICE: Final = {
-    asyncpg.InsufficientPrivilegeError: "grant that privilege, or make the user the owner of the schema odradek "
-    "and its contents (CREATE SCHEMA odradek AUTHORIZATION <user>)",
+    asyncpg.InsufficientPrivilegeError: "the user needs CONNECT on the database, and should own the schema odradek "
+    "and its contents (CREATE SCHEMA odradek AUTHORIZATION <user>); other users need USAGE on the schema",
     asyncpg.DuplicatePreparedStatementError: POOLER_ADVICE,
     asyncpg.InvalidSQLStatementNameError: POOLER_ADVICE,
     asyncpg.TooManyConnectionsError: "allow ten connections per broker",

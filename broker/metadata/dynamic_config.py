@@ -32,7 +32,7 @@ def describe_removal(resource_name: str, keys: Collection[str]) -> str:
     """Return how to delete dynamic configs that prevent startup. An empty `resource_name` means cluster-wide values."""
     names, entity = ",".join(sorted(keys)), f"--entity-name {resource_name}" if resource_name else "--entity-default"
     return (
-        f"the cluster metadata has a dynamic value for {names}; to remove it, start this broker with "
+        f"the cluster metadata has a dynamic value for {names}; to remove it, start this broker with --override "
         f"{IGNORED_KEYS}={names} (or use another broker of its cluster) and run "
         f"`odradek configs --alter --entity-type brokers {entity} --delete-config {names}`"
     )

@@ -49,7 +49,11 @@ CONFIG_RESOURCE_TYPES: Mapping[int, tuple[str, Mapping[str, ConfigKey]]] = {
     MIRROR_RESOURCE: ("mirror", {}),
     MIRROR_TOPIC_RESOURCE: ("mirror-topic", {}),
 }
-MIRROR_STATE_KEYS = ((MIRROR_RESOURCE, "mirror.state"), (MIRROR_TOPIC_RESOURCE, "state"))
+MIRROR_STATE_KEYS = (
+    (MIRROR_RESOURCE, "mirror.state"),
+    (MIRROR_TOPIC_RESOURCE, "state"),
+    (MIRROR_TOPIC_RESOURCE, "warning"),
+)
 """The only keys of mirrors whose values are logged."""
 
 K = TypeVar("K")

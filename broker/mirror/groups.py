@@ -168,7 +168,7 @@ class _Step:
         """Store a warning if a group's offset, which was read from the source after `load`, is below a gap."""
         topic = self.topics[tp.topic]
         if not topic.warning and topic.start_offsets[tp.partition] <= offset < topic.get_gap_end(tp.partition):
-            gap = Gap(warning=f"The source deleted records before they were copied or read by group {group_id!r:.200}.")
+            gap = Gap(warning=f"The source deleted records that group {group_id!r:.200} had not read. They are lost.")
             self.topics[tp.topic] = topic._replace(warning=gap.warning)
             await self._controller.execute(partial(plan_incidents, topic=topic, incidents={tp.partition: gap}), size=1)
 

@@ -166,7 +166,7 @@ class TopicSynchronizer:
         if missing := [label for label, operation in needed.items() if granted >= 0 and not granted >> operation & 1]:
             self.errors[topic.name] = f"The mirror's user needs these permissions at the source: {', '.join(missing)}."
         elif entries is None or topic.metadata.error_code or not topic.metadata.partitions:
-            self.errors[topic.name] = "The source did not describe the topic."
+            self.errors[topic.name] = "The topic is missing or unavailable at the source."
         elif topic.metadata.topic_id == ZERO_UUID:
             self.errors[topic.name] = "The source has no topic ids. Raise its inter.broker.protocol.version to 2.8."
         else:

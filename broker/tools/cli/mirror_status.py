@@ -77,7 +77,7 @@ def format_mirror(mirror: MirrorDescription, *, is_verbose: bool) -> Iterator[st
         yield f"Gap: {where}{more}: the source deleted records before they were copied."
     yield from format_warnings(mirror)
     if any(status.warning and status.state != MirrorState.STOPPED for status in mirror.partitions):
-        yield f"To copy a topic again: odradek mirrors --mirror {mirror.name} --topics TOPIC --recopy"
+        yield f"To discard a copy and start again: odradek mirrors --mirror {mirror.name} --topics TOPIC --recopy"
     if any(status.state == MirrorState.FAILED for status in mirror.partitions):
         yield _CHOICES.format(name=mirror.name)
 

@@ -143,6 +143,8 @@ def _change(client: ClusterClient, action: str, options: Namespace) -> None:
     lines = [f"{verb} mirror {options.mirror}{'' if action in ('alter', 'delete') else f' ({count})'}."]
     if options.dry_run:
         lines += [f"  {topic}" for topic in topics]
+        if action == "recopy":
+            lines.append("Their local records, and the offsets that were committed here, would be discarded.")
         if action == "promote":  # the lag, and the obstacles that only the running mirror knows
             mirror = describe_mirror(client, options.mirror)
             result["status"] = to_json(mirror)

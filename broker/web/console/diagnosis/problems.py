@@ -276,7 +276,8 @@ class Problem(Enum):
         _WARNING,
         "MirrorIncomplete",
         "The source removed records before they were copied. Copying continues.",
-        "Copy the topic again before you promote it. The Mirrors page shows the command.",
+        "If deleted keys may remain, copy the topic again before you promote it. The Mirrors page shows the command. "
+        "If a group has missed records, check its application, because a new copy cannot restore them.",
     )
     MIRROR_FETCH_FAILING = ProblemType(
         _ERROR,
