@@ -47,7 +47,8 @@ POOLER_ADVICE: Final = "connect directly or through a pooler in session mode, no
 
 _ADVICE: Final = {
     asyncpg.InsufficientPrivilegeError: "the user needs CONNECT on the database, and should own the schema odradek "
-    "and its contents (CREATE SCHEMA odradek AUTHORIZATION <user>); other users need USAGE on the schema",
+    "and its contents (CREATE SCHEMA odradek AUTHORIZATION <user>); "
+    "any other user first needs USAGE on the schema and SELECT on its tables",
     asyncpg.DuplicatePreparedStatementError: POOLER_ADVICE,
     asyncpg.InvalidSQLStatementNameError: POOLER_ADVICE,
     asyncpg.TooManyConnectionsError: "allow ten connections per broker",
