@@ -15,6 +15,7 @@ from odradek.protocol.messages import alter_share_group_offsets as alter_share
 from odradek.protocol.messages import (
     create_topics,
     delete_records,
+    describe_acls,
     describe_configs,
     fetch,
     list_offsets,
@@ -34,6 +35,7 @@ MAX_OFFSET_COMMIT_VERSION = 9
 READ_UNCOMMITTED, READ_COMMITTED = 0, 1
 ACKS_ALL, ACKS_NONE = -1, 0
 FETCH_MAX_BYTES = 50 << 20
+ACL_ANY = 1
 TOPIC_RESOURCE = 2
 BROKER_RESOURCE = 4
 GROUP_RESOURCE = 32
@@ -311,6 +313,21 @@ def build_create_topic(
         configs=[create_topics.CreatableTopicConfig(name=key, value=value) for key, value in configs],
     )
     return create_topics.CreateTopicsRequest(topics=[topic], timeout_ms=timeout_ms)
+
+
+def build_describe_acls(
+    resource_type: int = ACL_ANY, name: str | None = None, pattern_type: int = ACL_ANY, principal: str | None = None
+) -> describe_acls.DescribeAclsRequest:
+    """Return a request for the matching ACLs with any host, operation and permission type. None matches all."""
+    return describe_acls.DescribeAclsRequest(
+        resource_type_filter=resource_type,
+        resource_name_filter=name,
+        pattern_type_filter=pattern_type,
+        principal_filter=principal,
+        host_filter=None,
+        operation=ACL_ANY,
+        permission_type=ACL_ANY,
+    )
 
 
 def build_describe_configs(

@@ -16,8 +16,9 @@ from collections.abc import Container, Iterable, Iterator, Sequence
 from functools import partial
 
 from odradek.broker.client.errors import ClientError, format_error_code
+from odradek.broker.client.requests import build_describe_acls
 from odradek.broker.metadata.access import acl_record
-from odradek.broker.metadata.controller.acls import ANY, validate_acl
+from odradek.broker.metadata.controller.acls import validate_acl
 from odradek.broker.metadata.controller.base import Controller
 from odradek.broker.metadata.controller.result import ControllerResult
 from odradek.broker.metadata.errors import MetadataError
@@ -28,7 +29,6 @@ from odradek.broker.mirror.source_groups import list_groups
 from odradek.broker.runtime.slicing import TimeSlice, sliced
 from odradek.broker.security.acl import WILDCARD, Acl, AclPermissionType, PatternType, ResourceType
 from odradek.config.mirror import MirrorConfig
-from odradek.protocol.messages.describe_acls import DescribeAclsRequest
 from odradek.protocol.stored.cluster import RemoveAccessControlEntryRecord
 
 MAX_COPIED_BYTES = 16 * 1024 * 1024
@@ -70,16 +70,7 @@ async def sync_acls(
 
 
 async def _describe_acls(source: SourceCluster) -> list[Acl]:
-    request = DescribeAclsRequest(
-        resource_type_filter=ANY,
-        resource_name_filter=None,
-        pattern_type_filter=ANY,
-        principal_filter=None,
-        host_filter=None,
-        operation=ANY,
-        permission_type=ANY,
-    )
-    response = await source.request(None, request)
+    response = await source.request(None, build_describe_acls())
     if response.error_code:
         reason = format_error_code(response.error_code)
         raise ClientError(f"Reading the source's ACLs needs an authorizer there, and Describe on its cluster: {reason}")

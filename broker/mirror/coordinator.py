@@ -18,7 +18,7 @@ from odradek.broker.metadata.topic_names import CONSUMER_OFFSETS
 from odradek.broker.mirror.acls import sync_acls
 from odradek.broker.mirror.context import Findings, MirrorContext, limit_messages
 from odradek.broker.mirror.mirror import Mirror
-from odradek.broker.mirror.model import MirrorDefinition, MirrorState, MirrorTopic
+from odradek.broker.mirror.model import FailureKind, MirrorDefinition, MirrorState, MirrorTopic
 from odradek.broker.mirror.records import plan_deleted_topics, plan_drained, plan_sealed
 from odradek.broker.mirror.topics import TopicSynchronizer, split_by_partitions
 from odradek.broker.runtime.slicing import sliced
@@ -107,7 +107,10 @@ class MirrorCoordinator:
         quiet_period, self._quiet_period = self._quiet_period, None  # any obstacle or failure ends it
         if not definition.state.is_copying and not mirror.list_topics(MirrorState.MIRRORING, MirrorState.DRAINING):
             return
-        synchronizer = TopicSynchronizer(context, definition, mirror.config, mirror.source)
+        create_synchronizer = partial(TopicSynchronizer, context, definition, mirror.config, mirror.source)
+        if replaceable := await self._find_replaceable(findings):
+            await create_synchronizer(replaced=replaceable).run(findings)
+        synchronizer = create_synchronizer()
         await synchronizer.run(findings)
         if mirroring := mirror.list_topics(MirrorState.MIRRORING):
             statuses = await self._run_partition_step(MirrorStep.DESCRIBE_PARTITIONS, (), findings)
@@ -124,6 +127,16 @@ class MirrorCoordinator:
             obstacle = await self._drain(definition, draining, synchronizer.topics, quiet_period, started_s, findings)
         if obstacle is not None:
             findings.notes.insert(0, f"The promotion is waiting for {obstacle}.")
+
+    async def _find_replaceable(self, findings: Findings) -> list[MirrorTopic]:
+        """Return the diverged topics without records. All partitions must have stopped, so that they stay empty."""
+        stopped = [
+            topic
+            for topic in self._mirror.list_topics(MirrorState.MIRRORING, MirrorState.DRAINING)
+            if sum(kind is not FailureKind.INVALID_DATA for kind, _ in topic.failures.values()) == topic.partition_count
+        ]
+        statuses = await self._run_partition_step(MirrorStep.FLUSH, stopped, findings) if stopped else {}
+        return [t for t in stopped if all(tp in statuses and statuses[tp].is_empty for tp in _list_partitions(t))]
 
     async def _drain(
         self,
@@ -146,7 +159,7 @@ class MirrorCoordinator:
             if topic.failures:
                 return f"the failed partitions of {topic.name} to be resumed or copied again"
             is_described = topic.name in metadata and topic.name not in deleted
-            if not is_described or len(metadata[topic.name].partitions) != len(topic.start_offsets):
+            if not is_described or len(metadata[topic.name].partitions) != topic.partition_count:
                 return f"the source to describe topic {topic.name}"
         changed_groups = await self._run_group_step(MirrorStep.SYNC_GROUPS, topics, statuses, findings)
         sealed_groups = await self._run_group_step(MirrorStep.SEAL_GROUPS, topics, statuses, findings)
@@ -190,9 +203,9 @@ class MirrorCoordinator:
         controller, mirror = self._context.controller, self._mirror
         unpromoted = (topic for topic in mirror.topics.values() if topic.state is not MirrorState.STOPPED)
         deleted = [topic for topic in unpromoted if topic.find_image(controller.image) is None]
-        for topics in split_by_partitions(deleted, _count_partitions):
+        for topics in split_by_partitions(deleted):
             await controller.execute(partial(plan_deleted_topics, topics=topics), size=len(topics))
-        for topics in split_by_partitions(mirror.list_topics(MirrorState.STOPPING), _count_partitions):
+        for topics in split_by_partitions(mirror.list_topics(MirrorState.STOPPING)):
             statuses = await self._run_partition_step(MirrorStep.SEAL, topics, findings)
             sealed = []
             for topic in topics:
@@ -245,9 +258,5 @@ class MirrorCoordinator:
         return response.changed_groups if len(set(response.group_shards)) == len(offsets_topic.partitions) else None
 
 
-def _count_partitions(topic: MirrorTopic) -> int:
-    return len(topic.start_offsets)
-
-
 def _list_partitions(topic: MirrorTopic) -> list[TopicPartition]:
-    return [TopicPartition(topic.name, index) for index in range(len(topic.start_offsets))]
+    return [TopicPartition(topic.name, index) for index in range(topic.partition_count)]

@@ -47,6 +47,8 @@ MAX_APPEND_BYTES: Final = 1024 * 1024
 MAX_APPEND_BATCHES: Final = 64
 CONFIRMATION_BYTES: Final = 64 * 1024
 """Exceeds the usual index interval, within which the source finds a batch by its possibly damaged offset."""
+MAX_MARKER_RETENTION_MS: Final = 86_400_000
+"""The default of delete.retention.ms. A higher value may have been set after the source removed a marker."""
 LAST_FETCH_VERSION_OF_KAFKA_3: Final = 17
 _OFFSET_OUT_OF_RANGE: Final = int(ErrorCode.OFFSET_OUT_OF_RANGE)
 
@@ -127,11 +129,9 @@ class FetchLoop:
             try:
                 with closing(await self._owner.source.connect(self.route.leader_id)) as connection:
                     leader = LeaderEndpoint(connection, self.route)
-                    while True:
+                    while connection.is_usable:
                         await asyncio.sleep(await self._fetch(leader))
                         await self._has_partitions.wait()
-                        if not connection.is_usable:
-                            break
             except Exception as error:
                 failure = error
             # The leader may have restarted, so every partition must be verified again.
@@ -351,9 +351,8 @@ class FetchLoop:
         """
         offset = max(entry.current_txn_first_offset, partition.source_start_offset, partition.start_offset)
         last_offset = max(entry.current_txn_first_offset, entry.last_offset)
-        is_recent = (
-            0 <= self._owner.clock.now_ms() - entry.last_timestamp < partition.local.log.config.delete_retention_ms
-        )
+        retention_ms = min(partition.local.log.config.delete_retention_ms, MAX_MARKER_RETENTION_MS)
+        is_recent = 0 <= self._owner.clock.now_ms() - entry.last_timestamp < retention_ms
         while offset <= last_offset and not is_recent:
             data = await leader.fetch_batch(partition, offset, CONFIRMATION_BYTES)
             headers = [header for _, header in iter_batches(_get_records(data)) if header.last_offset >= offset]
@@ -376,7 +375,7 @@ class FetchLoop:
                 partition.source_end_offset = end_offset = ends[partition.tp]
                 partition.source_start_offset = start_offset = starts[partition.tp]
                 if partition.next_offset < start_offset <= end_offset:
-                    raise _Interrupted(Gap(start_offset))
+                    raise _Interrupted(Gap(start_offset, partition.local.log.log_start_offset))
                 if partition.fetch_offset < start_offset <= end_offset:  # only the batch to verify is deleted
                     raise _Interrupted
                 diverging, last_epoch = data.diverging_epoch, partition.build_fetch().last_fetched_epoch

@@ -203,7 +203,7 @@ class MirrorFetcher:
         async for topic in sliced(iter_snapshot(self._topics.values()), time_slice):
             if topic.state is MirrorState.STOPPED or (image := topic.find_image(self._controller.image)) is None:
                 continue
-            async for index, assignment in sliced(enumerate(image.partitions[: len(topic.start_offsets)]), time_slice):
+            async for index, assignment in sliced(enumerate(image.partitions[: topic.partition_count]), time_slice):
                 key = topic.name, index
                 if assignment.leader == self._node_id and (partition := self._track(topic, key)) is not None:
                     tracked[key] = partition

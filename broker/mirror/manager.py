@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import closing
 from functools import partial
 
@@ -157,8 +157,10 @@ class MirrorManager:
 
     # --- AlterMirror ---
 
-    async def alter(self, request: AlterMirrorRequest, principal: str) -> AlterMirrorResponse:
-        """Execute an operator's request, which the caller has authorised."""
+    async def alter(
+        self, request: AlterMirrorRequest, principal: str, may_delete: Callable[[str], bool]
+    ) -> AlterMirrorResponse:
+        """Execute an operator's request, which the caller has authorised except for the deletion of topics."""
         response = AlterMirrorResponse()
         try:
             async with timeout(ALTER_TIMEOUT_S):
@@ -166,7 +168,7 @@ class MirrorManager:
                 if request.operation in (MirrorOperation.CREATE, MirrorOperation.ALTER):
                     await self._define(request, principal, response)
                 elif request.operation == MirrorOperation.RECOPY:
-                    response.topics = await self._recopy(request, Findings(response.errors, response.warnings))
+                    response.topics = await self._recopy(request, may_delete, response.errors)
                 else:
                     response.topics = await self._change_state(request)
                     async for name in sliced(response.topics):
@@ -244,18 +246,21 @@ class MirrorManager:
             plan = partial(plan_transition, name=request.name, state=state, is_selected=is_selected)
         return await controller.execute(plan, validate_only=request.validate_only, size=size)
 
-    async def _recopy(self, request: AlterMirrorRequest, findings: Findings) -> list[str]:
+    async def _recopy(
+        self, request: AlterMirrorRequest, may_delete: Callable[[str], bool], errors: list[str]
+    ) -> list[str]:
         mirror, is_selected = self.mirrors.get(request.name), compile_regex(request.topics or "", "topics").fullmatch
         topics = mirror.list_topics(MirrorState.MIRRORING, MirrorState.PAUSED, MirrorState.DRAINING) if mirror else []
-        replaced = {topic.name async for topic in sliced(topics) if is_selected(topic.name)}
+        replaced = [topic async for topic in sliced(topics) if is_selected(topic.name)]
         if mirror is None or not replaced:
             raise InvalidRequest("The mirror does not exist, or none of its unpromoted topics matches.")
+        errors += [f"Topic {t.name}: You lack the Delete permission." for t in replaced if not may_delete(t.name)]
         create = partial(TopicSynchronizer, self._context, mirror.definition, mirror.config, mirror.source)
         for validate_only in (True, request.validate_only):  # an error in one topic should leave all of them unchanged
-            await create(validate_only=validate_only, replaced=replaced).run(findings)
-            if findings.errors:
+            await create(validate_only=validate_only, replaced=replaced).run(Findings(errors))
+            if errors:
                 raise InvalidRequest("Some topics cannot be copied again, so their records are kept.")
-        return sorted(replaced)
+        return sorted(topic.name for topic in replaced)
 
 
 async def _describe_mirror(mirror: Mirror) -> MirrorDescription:
@@ -282,7 +287,7 @@ def _describe_topic(
     topic: MirrorTopic, reported: Mapping[tuple[str, int], MirrorPartitionStatus]
 ) -> Iterator[MirrorPartitionStatus]:
     """Combine the leaders' reports with this broker's metadata, which has the states even if a leader is missing."""
-    for index in range(len(topic.start_offsets)):
+    for index in range(topic.partition_count):
         status = MirrorPartitionStatus(topic=topic.name, partition=index)
         if topic.state is MirrorState.STOPPED:
             status.lag_records = topic.final_lags[index]

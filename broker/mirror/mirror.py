@@ -75,7 +75,7 @@ class Mirror:
 
     def _iter_led_partitions(self, topics: Iterable[MirrorTopic]) -> Iterator[tuple[Partition, MirrorTopic]]:
         for topic in topics:
-            for index in range(len(topic.start_offsets)):
+            for index in range(topic.partition_count):
                 partition = self._context.partitions.find((topic.name, index))
                 if partition is not None and partition.is_leader and partition.topic_id == topic.topic_id:
                     yield partition, topic
@@ -132,11 +132,12 @@ class Mirror:
             for partition, end_offset in durable.items():
                 statuses[partition].end_offset = end_offset
                 statuses[partition].has_open_transaction = partition.log.last_stable_offset < end_offset
+                statuses[partition].is_empty = partition.log.log_start_offset == partition.log.log_end_offset
             return RunMirrorStepResponse(partitions=[statuses[partition] for partition in durable])
         end_offsets = {
             TopicPartition(topic.name, index): offset
             async for topic in sliced(topics)
-            for index, offset in enumerate(requested[topic.topic_id][: len(topic.start_offsets)])
+            for index, offset in enumerate(requested[topic.topic_id][: topic.partition_count])
             if offset >= 0
         }
         if step == MirrorStep.SEAL_GROUPS:

@@ -60,6 +60,7 @@ class Gap(NamedTuple):
     """Records that the source removed before they were copied. See `gap_ends` and `warning` of MirrorTopic."""
 
     end_offset: int = 0
+    previous_log_start_offset: int = 0
     warning: str = ""
 
 
@@ -107,6 +108,11 @@ class MirrorTopic(NamedTuple):
     created_ms: int = 0
     gap_ends: tuple[int, ...] = ()
     warning: str = ""
+
+    @property
+    def partition_count(self) -> int:
+        """The number of mirrored partitions."""
+        return len(self.start_offsets)
 
     def find_image(self, image: MetadataImage) -> TopicImage | None:
         """Return the destination topic, or None if it has been deleted."""

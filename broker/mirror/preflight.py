@@ -10,7 +10,7 @@ from odradek.broker.mirror.acls import read_acls
 from odradek.broker.mirror.context import Findings, MirrorContext
 from odradek.broker.mirror.mirror import ask_peer
 from odradek.broker.mirror.model import MirrorDefinition, MirrorState
-from odradek.broker.mirror.source import SourceCluster, for_each_broker
+from odradek.broker.mirror.source import SourceCluster, ask_each
 from odradek.broker.mirror.source_groups import fetch_offsets, for_each_batch, list_groups
 from odradek.broker.mirror.topics import TopicSynchronizer
 from odradek.broker.runtime.slicing import sliced
@@ -122,5 +122,5 @@ class Preflight:
                     self._sizes[tp] = max(self._sizes[tp], each.partition_size - (local.log.size_bytes if local else 0))
 
         self._response.free_bytes, self._response.has_disk_budget = await self._context.measure_free_space()
-        await for_each_broker(self._source.broker_ids, ask)
+        await ask_each(self._source.broker_ids, ask)
         self._response.needed_bytes = min(sum(self._sizes.values()), LONG_MAX)

@@ -42,9 +42,6 @@ RESERVED_PRODUCER_IDS = 1_000_000
 """Reservations include a margin, so that few elections and new producers at the source need a metadata change."""
 PROMOTED_STATES = (MirrorState.STOPPING, MirrorState.STOPPED)
 
-PartitionId = tuple[bytes, int]
-"""A destination topic id and a partition index."""
-
 
 def replace_configs(
     image: MetadataImage, resource: ConfigResource, values: Mapping[str, str], budget: MetadataBudget = UNLIMITED_BUDGET
@@ -200,7 +197,7 @@ def plan_drained(
         return ControllerResult([], None)
     records = _store_state(image, mirror, MirrorState.STOPPED) if mirror.state is MirrorState.DRAINING else []
     for topic in topics:
-        lags = (0,) * len(topic.start_offsets)
+        lags = (0,) * topic.partition_count
         records += store_topic(image, topic._replace(state=MirrorState.STOPPING, final_lags=lags))
     return ControllerResult(records, None)
 
@@ -239,19 +236,24 @@ def plan_incidents(
     current = find_mirror_topic(image, topic.name)
     if current is None or current.topic_id != topic.topic_id or current.state in PROMOTED_STATES:
         return ControllerResult([], None)
-    failures, warning = dict(current.failures), current.warning
-    gap_ends = [current.get_gap_end(index) for index in range(len(current.start_offsets))]
+    failures, starts, warning = dict(current.failures), list(current.start_offsets), current.warning
+    gap_ends = [current.get_gap_end(index) for index in range(current.partition_count)]
     for index, incident in incidents.items():
         if isinstance(incident, Gap):
+            # A group below this offset had lost records before the gap. After an earlier gap, it still needs a warning.
+            if incident.previous_log_start_offset > max(starts[index], gap_ends[index]):
+                starts[index] = incident.previous_log_start_offset
             gap_ends[index], warning = max(gap_ends[index], incident.end_offset), incident.warning or warning
         else:
             failures.setdefault(index, incident._replace(message=incident.message[:MAX_FAILURE_LENGTH]))
-    changed = current._replace(failures=failures, gap_ends=tuple(gap_ends), warning=warning)
+    changed = current._replace(
+        failures=failures, start_offsets=tuple(starts), gap_ends=tuple(gap_ends), warning=warning
+    )
     return ControllerResult(store_topic(image, changed), None)
 
 
 def plan_reservation(
-    image: MetadataImage, source_epochs: Mapping[PartitionId, int], producer_id: int, node_id: int
+    image: MetadataImage, source_epochs: Mapping[tuple[bytes, int], int], producer_id: int, node_id: int
 ) -> ControllerResult[None]:
     """Raise leader epochs above the source's, and the next producer id above `producer_id`, which may be -1."""
     records: list[object] = []

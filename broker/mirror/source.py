@@ -53,10 +53,9 @@ MAX_RESPONSE_ELEMENTS = 2_000_000
 MIN_VERSIONS = {ApiKey.METADATA: 10, ApiKey.FETCH: 12}
 """The first versions with topic ids and with diverging epochs."""
 MAX_BROKERS = 1_000
-MAX_CONCURRENT_BROKERS = 8
+MAX_CONCURRENT_REQUESTS = 8
+"""Also limits the connections to each source broker, not counting those from `connect`."""
 MAX_LARGE_RESPONSES = 2
-MAX_CONNECTIONS = 2
-"""Per source broker, not counting those from `connect`."""
 MAX_ERROR_LENGTH = 500
 MAX_CLUSTER_ID_LENGTH = 255
 MAX_CONFIGS_PER_TOPIC = 1_000
@@ -116,7 +115,7 @@ class SourceCluster:
         async with self._guard(node_id):
             if node_id is not None:
                 await self._find_address(node_id)
-            pool = self._pools.setdefault(node_id, ConnectionPool(MAX_CONNECTIONS))
+            pool = self._pools.setdefault(node_id, ConnectionPool(MAX_CONCURRENT_REQUESTS))
             if node_id is None and loop_time_s() >= self._next_rotation_s:
                 self._next_rotation_s = loop_time_s() + ROTATION_INTERVAL_S
                 pool.close_idle()
@@ -187,7 +186,7 @@ class SourceCluster:
                         if not code and (tp := TopicPartition(*name)) in wanted:
                             offsets[tp] = offset
 
-        await for_each_broker(list(by_leader), ask)
+        await ask_each(list(by_leader), ask)
         return offsets
 
     async def describe_topic_configs(self, names: Iterable[str]) -> dict[str, list[DescribeConfigsResourceResult]]:
@@ -309,15 +308,15 @@ class SourceCluster:
         return with_security(self._config, properties)
 
 
-async def for_each_broker(node_ids: Sequence[int], ask: Callable[[int], Awaitable[None]]) -> None:
-    """Call `ask` for several brokers at a time. The source must not decide how many responses are in memory."""
-    remaining = iter(node_ids)
+async def ask_each(items: Sequence[T], ask: Callable[[T], Awaitable[None]]) -> None:
+    """Call `ask` for several items at a time. The source must not decide how many responses are in memory."""
+    remaining = iter(items)
 
     async def work() -> None:
-        for node_id in remaining:
-            await ask(node_id)
+        for item in remaining:
+            await ask(item)
 
-    await gather_inline(work() for _ in node_ids[:MAX_CONCURRENT_BROKERS])
+    await gather_inline(work() for _ in items[:MAX_CONCURRENT_REQUESTS])
 
 
 def split(items: Sequence[T], size: int) -> list[Sequence[T]]:

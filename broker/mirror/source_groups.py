@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from odradek.broker.client.errors import ClientError, raise_for_error
 from odradek.broker.client.requests import MAX_OFFSET_FETCH_VERSION
-from odradek.broker.mirror.source import SourceCluster, for_each_broker, split
+from odradek.broker.mirror.source import SourceCluster, ask_each, split
 from odradek.broker.runtime.slicing import TimeSlice, sliced
 from odradek.config.mirror import MirrorConfig
 from odradek.protocol.errors import ErrorCode
@@ -66,7 +66,7 @@ async def list_groups(source: SourceCluster, config: MirrorConfig) -> tuple[dict
         except ClientError as error:
             errors.append(f"Cannot list the groups of source broker {node_id}: {error}")
 
-    await for_each_broker(source.broker_ids, ask)
+    await ask_each(source.broker_ids, ask)
     return groups, errors
 
 
@@ -87,7 +87,7 @@ async def for_each_batch(
         except ClientError as error:
             errors.append(f"Cannot read group offsets from source broker {node_id}: {error}")
 
-    await for_each_broker(list(by_coordinator), ask)
+    await ask_each(list(by_coordinator), ask)
     return errors
 
 
@@ -106,11 +106,16 @@ async def fetch_offsets(
     groups = [OffsetFetchRequestGroup(group_id=group_id, topics=None) for group_id in ids]
     request = OffsetFetchRequest(group_id=ids[0], groups=groups, require_stable=require_stable)
     response = await source.request(node_id, request, MAX_OFFSET_FETCH_VERSION)
-    batched = {group.group_id: group for group in response.groups[: len(ids)]}  # Kafka 2.8 has only v7 (KIP-709)
+    fetched = {group.group_id: group for group in response.groups[: len(ids)]}  # Kafka 2.8 has only v7 (KIP-709)
+
+    async def ask(group_id: str) -> None:
+        request = OffsetFetchRequest(group_id=group_id, topics=None, require_stable=require_stable)
+        fetched[group_id] = await source.request(node_id, request, 7)
+
+    await ask_each([group_id for group_id in ids if group_id not in fetched], ask)
     results, time_slice = {}, TimeSlice()
     for group_id in ids:
-        request = OffsetFetchRequest(group_id=group_id, topics=None, require_stable=require_stable)
-        group = batched.get(group_id) or await source.request(node_id, request, 7)
+        group = fetched[group_id]
         code, positions = 0 if group.error_code == ErrorCode.GROUP_ID_NOT_FOUND else group.error_code, {}
         async for topic in sliced(group.topics, time_slice):
             async for each in sliced(topic.partitions, time_slice):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from typing import NamedTuple, TypeVar
@@ -37,7 +37,9 @@ from odradek.protocol.stored.cluster import RemoveTopicRecord
 from odradek.protocol.uuids import ZERO_UUID, random_uuid
 from odradek.storage.types import TopicPartition
 
-T = TypeVar("T")
+T = TypeVar("T", MirrorTopic, "_SourceTopic")
+_Plan = ControllerResult[dict[str, str]]
+_Planner = Callable[[Sequence["_SourceTopic"], MetadataImage, TopicControlContext, MetadataBudget], _Plan]
 
 MAX_PARTITIONS_PER_CHANGE = 2_000
 MAX_TOPICS_PER_CHANGE = 200
@@ -57,17 +59,16 @@ TIERING_CONFIGS = ("remote.storage.enable", "local.retention.bytes", "local.rete
 """The exceptions: a tiered topic stays tiered if this cluster has an object store."""
 
 
-def split_by_partitions(topics: Iterable[T], count_partitions: Callable[[T], int]) -> Iterator[list[T]]:
+def split_by_partitions(topics: Iterable[T]) -> Iterator[list[T]]:
     """Divide topics into groups that each fit in one metadata operation."""
     group: list[T] = []
     total = 0
     for topic in topics:
-        count = count_partitions(topic)
-        if group and (total + count > MAX_PARTITIONS_PER_CHANGE or len(group) == MAX_TOPICS_PER_CHANGE):
+        if group and (total + topic.partition_count > MAX_PARTITIONS_PER_CHANGE or len(group) == MAX_TOPICS_PER_CHANGE):
             yield group
             group, total = [], 0
         group.append(topic)
-        total += count
+        total += topic.partition_count
     if group:
         yield group
 
@@ -77,6 +78,7 @@ class _SourceTopic(NamedTuple):
 
     name: str
     metadata: MetadataResponseTopic
+    partition_count: int
     entry: MirrorTopic | None
     configs: Mapping[str, str] = {}
     start_offsets: tuple[int, ...] = ()
@@ -103,14 +105,14 @@ class TopicSynchronizer:
         source: SourceCluster,
         *,
         validate_only: bool = False,
-        replaced: Collection[str] = (),
+        replaced: Iterable[MirrorTopic] = (),
     ) -> None:
         self._context = context
         self._mirror = mirror
         self._config = config
         self._source = source
         self._validate_only = validate_only
-        self._replaced = replaced
+        self._replaced = {topic.name: topic.topic_id for topic in replaced}
         self.topics: dict[str, MetadataResponseTopic] = {}
         self.errors: dict[str, str] = {}
         self._differences = defaultdict[str, list[str]](list)  # the topics, by the description of a difference
@@ -122,7 +124,7 @@ class TopicSynchronizer:
         """Synchronise some topics, or all. Raises ClientError, or MetadataError if the controller is unavailable."""
         response = await self._source.metadata(sorted(self._replaced) or names, with_operations=True)
         selected = [topic async for metadata in sliced(response.topics) if (topic := self._select(metadata))]
-        for group in split_by_partitions(selected, lambda topic: len(topic.metadata.partitions)):
+        for group in split_by_partitions(selected):
             described = await self._source.describe_topic_configs([topic.name for topic in group])
             topics = [t async for topic in sliced(group) if (t := self._add_configs(topic, described.get(topic.name)))]
             await self._execute(self._plan_updates, [topic for topic in topics if self._is_outdated(topic)])
@@ -137,20 +139,16 @@ class TopicSynchronizer:
     def _select(self, metadata: MetadataResponseTopic) -> _SourceTopic | None:
         name = metadata.name or ""
         entry = find_mirror_topic(self._context.controller.image, name)
-        if name in self._replaced:
-            entry = None
-        elif entry is not None and entry.mirror == self._mirror.name:
+        if entry is not None and entry.mirror == self._mirror.name and name not in self._replaced:
             is_followed = entry.state.is_copying or (self._validate_only and entry.state is MirrorState.PAUSED)
-            if not is_followed or entry.source_topic_id != metadata.topic_id:  # the fetcher reports that
-                return None
-        elif self._mirror.state.is_copying and not metadata.is_internal and self._config.includes_topic(name):
-            entry = None
+            is_selected = is_followed and entry.source_topic_id == metadata.topic_id  # the fetcher reports another id
         else:
-            return None
-        if name in self.topics:
+            is_new = self._mirror.state.is_copying and not metadata.is_internal and self._config.includes_topic(name)
+            is_selected, entry = is_new or name in self._replaced, None
+        if not is_selected or name in self.topics:
             return None
         self.topics[name] = metadata
-        return _SourceTopic(name, metadata, entry)
+        return _SourceTopic(name, metadata, len(metadata.partitions), entry)
 
     def _add_configs(
         self, topic: _SourceTopic, entries: Sequence[DescribeConfigsResourceResult] | None
@@ -209,7 +207,7 @@ class TopicSynchronizer:
     def _is_outdated(self, topic: _SourceTopic) -> bool:
         image = self._context.controller.image
         return topic.entry is not None and (
-            len(topic.metadata.partitions) > len(topic.entry.start_offsets)
+            topic.partition_count > topic.entry.partition_count
             or self._merge_configs(image, topic) != image.topic_config(topic.name)
         )
 
@@ -231,7 +229,7 @@ class TopicSynchronizer:
             wanted = {tp: min(end, config.start_offset) for tp, end in (await list_offsets(LATEST)).items()}
         resolved = []
         async for topic in sliced(topics):
-            partitions = [TopicPartition(topic.name, index) for index in range(len(topic.metadata.partitions))]
+            partitions = [TopicPartition(topic.name, index) for index in range(topic.partition_count)]
             if all(tp in earliest and tp in wanted for tp in partitions):
                 offsets = tuple(max(0, earliest[tp], wanted[tp]) for tp in partitions)
                 resolved.append(topic._replace(start_offsets=offsets))
@@ -241,43 +239,33 @@ class TopicSynchronizer:
 
     # --- planners, which may run in an executor and return the errors by topic name ---
 
-    async def _execute(
-        self,
-        planner: Callable[
-            [Sequence[_SourceTopic], MetadataImage, TopicControlContext, MetadataBudget],
-            ControllerResult[dict[str, str]],
-        ],
-        topics: Sequence[_SourceTopic],
-    ) -> None:
-        def plan(
-            image: MetadataImage, policy: TopicControlContext, create_budget: CreateBudget
-        ) -> ControllerResult[dict[str, str]]:
+    async def _execute(self, planner: _Planner, topics: Sequence[_SourceTopic]) -> None:
+        def plan(image: MetadataImage, policy: TopicControlContext, create_budget: CreateBudget) -> _Plan:
             if not self._validate_only and find_mirror(image, self._mirror.name) != self._mirror:
                 return ControllerResult([], {})
             return planner(topics, image, policy, create_budget())
 
         if topics:
-            size = sum(len(topic.metadata.partitions) + len(topic.configs) for topic in topics)
-            execute = self._context.controller.execute_growth
+            size = sum(topic.partition_count + len(topic.configs) for topic in topics)
+            execute, principal = self._context.controller.execute_growth, f"Mirror:{self._mirror.name}"
             try:
-                errors = await execute(
-                    f"Mirror:{self._mirror.name}", plan, validate_only=self._validate_only, size=size
-                )
+                errors = await execute(principal, plan, validate_only=self._validate_only, size=size)
             except PolicyViolation as error:  # a size limit; the other topics and the groups must continue
                 errors = {topic.name: str(error) for topic in topics}
             self.errors.update(errors)
 
     def _plan_creations(
         self, topics: Sequence[_SourceTopic], image: MetadataImage, policy: TopicControlContext, budget: MetadataBudget
-    ) -> ControllerResult[dict[str, str]]:
+    ) -> _Plan:
         """Create each topic together with its entry, so that it is never writable, and a replaced one never missing."""
-        entries = filter(None, (find_mirror_topic(image, t.name) for t in topics if t.name in self._replaced))
-        old = {entry.name: entry for entry in entries if entry.find_image(image) and entry.state not in PROMOTED_STATES}
+        names = [topic.name for topic in topics if self._replaced.get(topic.name) in image.topics_by_id]
+        entries = filter(None, (find_mirror_topic(image, name) for name in names))
+        old = {entry.name: entry for entry in entries if entry.state not in PROMOTED_STATES}
         others = replace(image, topics_by_name={name: t for name, t in image.topics_by_name.items() if name not in old})
         requests = []
         for topic in topics:
             configs = [item for item in self._merge_configs(image, topic).items() if item[0] != MIRROR_NAME_CONFIG]
-            requests.append(NewTopic(topic.name, len(topic.metadata.partitions), configs=tuple(configs)))
+            requests.append(NewTopic(topic.name, topic.partition_count, configs=tuple(configs)))
         new_topic_id = partial(random_uuid, self._context.rng.random_bytes)
         records, results = plan_create_topics(others, requests, policy, new_topic_id, budget=budget)
         for topic, result in zip(topics, results, strict=True):
@@ -300,7 +288,7 @@ class TopicSynchronizer:
 
     def _plan_updates(
         self, topics: Sequence[_SourceTopic], image: MetadataImage, policy: TopicControlContext, budget: MetadataBudget
-    ) -> ControllerResult[dict[str, str]]:
+    ) -> _Plan:
         records: list[object] = []
         errors = {}
         for topic in topics:
@@ -308,7 +296,7 @@ class TopicSynchronizer:
             if entry is None or entry.find_image(image) is None or entry != find_mirror_topic(image, topic.name):
                 continue
             try:
-                records += _plan_partitions(image, entry, len(topic.metadata.partitions), policy, budget)
+                records += _plan_partitions(image, entry, topic.partition_count, policy, budget)
                 configs = self._merge_configs(image, topic)
                 if topic.name in protected_topics(policy.broker_config):
                     configs |= TOPIC_PROTECTIONS[topic.name].fixed_configs
@@ -324,7 +312,7 @@ def _plan_partitions(
     image: MetadataImage, entry: MirrorTopic, count: int, policy: TopicControlContext, budget: MetadataBudget
 ) -> list[object]:
     """Add the partitions that the source has added. All their records are wanted. Raises MetadataError."""
-    if count <= len(entry.start_offsets):
+    if count <= entry.partition_count:
         return []
     records, (result,) = plan_create_partitions(
         replace(image, configs={}),  # hides mirror.name, which forbids this change to clients
@@ -336,5 +324,5 @@ def _plan_partitions(
     )
     if result.error is not None:
         raise result.error
-    start_offsets = entry.start_offsets + (0,) * (count - len(entry.start_offsets))
+    start_offsets = entry.start_offsets + (0,) * (count - entry.partition_count)
     return records + store_topic(image, entry._replace(start_offsets=start_offsets), budget)

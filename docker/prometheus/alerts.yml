@@ -485,6 +485,7 @@ groups:
     rules:
       - alert: OdradekMirrorFailed
         expr: odradek_mirror_failed_partitions{job="odradek"} > 0
+        for: 10s  # a topic without records is replaced sooner
         labels: {severity: critical}
         annotations:
           summary: "{{ $value }} partitions of mirror {{ $labels.mirror }} on {{ $labels.instance }} have failed ({{ $labels.reason }})"

@@ -25,6 +25,7 @@ class MirrorPartitionStatus:
         error: Why the partition has failed, or why its latest fetch did.
         warning: Why records that were never copied may affect the topic's applications. Copying continues.
         gap_end_offset: The end of the latest range that the source deleted before it was copied, or 0.
+        is_empty: Whether the copy has no records. Set only by MirrorStep.FLUSH.
     """
 
     topic: str = field(STRING)
@@ -38,6 +39,7 @@ class MirrorPartitionStatus:
     error: str = field(STRING)
     warning: str = field(STRING, tag=0)
     gap_end_offset: int = field(INT64, tag=1)
+    is_empty: bool = field(BOOL, tag=2)
 
 
 @message

@@ -129,6 +129,7 @@ SURVIVED_CHANGES = MISSED_TOMBSTONES | {
     "expired": change(start=9, end=9),
     "briefly-missing": change(unknown_to=(0, 1, 2)),
     "txn-compacted-at-new-leader": elect_compacted_replica,
+    "txn-compacted-before-retention-was-raised": partial(commit_after_gap, is_removed=True),
     "lagging-leader": change(leader=1, epoch=2, high_watermark=1),
     "stale-metadata": change(unknown_to=(0, 1), leader=2, epoch=2),
     "unauthorized": change(error_code=ErrorCode.TOPIC_AUTHORIZATION_FAILED),
@@ -160,6 +161,7 @@ def test_only_diverged_partitions_fail(broker: BrokerProcess, restarts: bool) ->
         topics[name].configs = KEEPS_TOMBSTONES
     for name in ("tombstone-in-gap", "tombstone-in-batch", "tombstone-without-gap"):
         topics[name].configs = COMPACTED
+    topics["txn-compacted-before-retention-was-raised"].configs = COMPACTED | {"delete.retention.ms": str(2**60)}
     originals = {name: b"".join(topic.log.values()) for name, topic in topics.items()}
     with FakeSource(topics) as source:
         mirror = start_mirror(broker, source)

@@ -5,6 +5,7 @@ from collections.abc import Iterator
 import pytest
 
 from odradek.broker.client.mirrors import AlterMirrorError
+from odradek.config.keys.security import STANDARD_AUTHORIZER
 from odradek.protocol.messages.alter_mirror import MirrorOperation
 from tests.support.brokers.mirrors import MirrorAdmin
 from tests.support.brokers.process import BrokerFactory, BrokerProcess, is_reference_run
@@ -57,13 +58,17 @@ def run(broker: BrokerProcess, *arguments: str) -> dict:
 @pytest.mark.parametrize("is_cluster", [False, pytest.param(True, marks=pytest.mark.external)])
 def test_only_a_gap_that_a_group_needs_causes_a_warning(source_broker, source, broker_factory, request, is_cluster):
     broker = request.getfixturevalue("cluster_factory")(SETTINGS, size=1)[1] if is_cluster else broker_factory(SETTINGS)
-    topics = "purged", "unread", "recopied"
+    topics = "purged", "abandoned", "unread", "recopied"
     for topic in topics:
         source.create_topic(topic)
         append(source, topic, 2)
         commit(source_broker, topic, 2)
     mirror = MirrorAdmin(broker.bootstrap, "m").create(source_broker.bootstrap, ".*")
     eventually(lambda: get_offsets(broker) == dict.fromkeys(topics, 2))
+    commit(source_broker, "abandoned", 0)
+    delete_records(source, "abandoned", 1)
+    with broker.connect() as client:
+        eventually(lambda: client.start_offset("abandoned") == 1)
     broker.stop()
     for topic in topics:
         append(source, topic, 4)
@@ -72,7 +77,7 @@ def test_only_a_gap_that_a_group_needs_causes_a_warning(source_broker, source, b
     broker.start()
     for topic in topics:
         assert mirror.wait_until_copied(topic, 6).gap_end_offset == 5
-    for topic in topics[1:]:
+    for topic in topics[2:]:
         mirror.wait_for(topic, lambda status: status.warning)
     commit(source_broker, "unread", 6)
     broker.restart()
@@ -89,6 +94,70 @@ def test_only_a_gap_that_a_group_needs_causes_a_warning(source_broker, source, b
         for topic in topics:
             client.wait_for_topic(topic, 1)
             assert client.fetch_all(topic, offset=5) == source.fetch_all(topic, offset=5)
+
+
+@pytest.mark.external
+def test_the_alert_survives_a_leader_change(source_broker, source, cluster_factory):
+    cluster, alert = cluster_factory(SETTINGS, size=2), 'odradek_mirror_incomplete_topics{mirror="m"} 1'
+    source.create_topic("t")
+    append(source, "t", 2)
+    commit(source_broker, "t", 2)
+    mirror = MirrorAdmin(cluster.bootstrap, "m").create(source_broker.bootstrap, "t")
+    mirror.wait_until_copied("t", 2)
+    mirror.alter(MirrorOperation.PAUSE)
+    leader = cluster[cluster.leader_of("t")]
+    MirrorAdmin(leader.bootstrap, "m").wait_for("t", state="PAUSED")
+    append(source, "t", 4)
+    delete_records(source, "t", 5)
+    mirror.alter(MirrorOperation.RESUME)
+    eventually(lambda: alert in leader.http_get("/metrics"))
+    leader.stop()
+    [successor] = cluster.running.values()
+    eventually(lambda: alert in successor.http_get("/metrics"))
+    run(successor, "--recopy", "--topics=t")
+    assert not MirrorAdmin(successor.bootstrap, "m").wait_until_copied("t", 6).warning
+    eventually(lambda: alert not in successor.http_get("/metrics"))
+
+
+def test_recopy_needs_the_permission_to_delete_the_topic(source_broker, source, broker_factory):
+    broker = broker_factory(
+        {**SETTINGS, "authorizer.class.name": STANDARD_AUTHORIZER, "allow.everyone.if.no.acl.found": "true"}
+    )
+    allow = "acls", "--add", "--allow-principal=User:ANONYMOUS", "--topic=t"
+    cli.run(*allow, "--operation=Describe", bootstrap=broker.bootstrap)
+    source.create_topic("t")
+    append(source, "t", 1)
+    mirror = MirrorAdmin(broker.bootstrap, "m").create(source_broker.bootstrap, "t")
+    mirror.wait_until_copied("t", 1)
+    mirror.alter(MirrorOperation.PAUSE)
+    with pytest.raises(AlterMirrorError):
+        mirror.alter(MirrorOperation.RECOPY, topics="t")
+    mirror.wait_for("t", end_offset=1)
+    cli.run(*allow, "--operation=Delete", bootstrap=broker.bootstrap)
+    mirror.alter(MirrorOperation.RECOPY, topics="t")
+    mirror.wait_for("t", end_offset=0)
+
+
+def test_a_recreated_topic_replaces_a_copy_without_records(source_broker, source, tmp_path, request):
+    broker, topics = BrokerProcess(tmp_path / "copy", SETTINGS), ("kept", "unused", "purged")  # it logs the divergences
+    request.addfinalizer(broker.close)
+    broker.start()
+    mirror = MirrorAdmin(broker.bootstrap, "m").create(source_broker.bootstrap, ".*")
+    for topic, count in zip(topics, (3, 0, 3), strict=True):
+        source.create_topic(topic, 2)
+        append(source, topic, count)
+        mirror.wait_until_copied(topic, count)
+    delete_records(source, "purged", 3)
+    with broker.connect() as client:
+        eventually(lambda: client.start_offset("purged") == 3)
+    for topic in topics:
+        source.delete_topic(topic)
+        source.create_topic(topic)
+        append(source, topic, 1)
+        mirror.wait_for("kept", partition=1, state="FAILED")
+    for topic in topics[1:]:
+        mirror.wait_until_copied(topic, 1)
+    mirror.wait_for("kept", state="FAILED", end_offset=3)
 
 
 def test_retention_overtakes_the_first_copy(source_broker, source, broker_factory):

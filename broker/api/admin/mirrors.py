@@ -7,6 +7,7 @@ authorize, so that a denied request does not load the mirror manager. See ADR 37
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from odradek.broker.network.route import RequestContext, Route
@@ -16,6 +17,7 @@ from odradek.broker.security.acl import (
     CLUSTER_ALTER,
     CLUSTER_DESCRIBE,
     CLUSTER_DESCRIBE_CONFIGS,
+    TOPIC_DELETE,
     TOPIC_DESCRIBE,
 )
 from odradek.protocol.api_keys import ApiKey
@@ -49,7 +51,7 @@ class MirrorsApi:
         """Return the routes. Only the members of a cluster serve RunMirrorStep."""
         describe_permissions = (CLUSTER_DESCRIBE, TOPIC_DESCRIBE, *_DETAIL_PERMISSIONS)
         routes = [
-            Route(ApiKey.ALTER_MIRROR, 0, 0, self.alter_mirror, (CLUSTER_ALTER,)),
+            Route(ApiKey.ALTER_MIRROR, 0, 0, self.alter_mirror, (CLUSTER_ALTER, TOPIC_DELETE)),
             Route(ApiKey.DESCRIBE_MIRRORS, 0, 0, self.describe_mirrors, describe_permissions, is_listing=True),
         ]
         if self._peer_listener is not None:
@@ -60,7 +62,8 @@ class MirrorsApi:
         """Create, change or delete a mirror."""
         if not context.is_authorized(CLUSTER_ALTER):
             return _deny(request.API_KEY)
-        return await (await self._load_manager()).alter(request, context.principal)
+        manager = await self._load_manager()
+        return await manager.alter(request, context.principal, partial(context.is_authorized, TOPIC_DELETE))
 
     async def describe_mirrors(self, request: DescribeMirrorsRequest, context: RequestContext) -> Any:
         """Report the progress of the mirror topics that the client may describe."""

@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 
 from odradek.broker.client.client import ClusterClient
 from odradek.broker.client.errors import ClientError, raise_for_error
+from odradek.broker.client.requests import build_describe_acls
 from odradek.broker.security.acl import (
     CLUSTER_RESOURCE_NAME,
     VALID_OPERATIONS,
@@ -32,7 +33,6 @@ from odradek.broker.tools.cli.output import print_json
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.messages.create_acls import AclCreation, CreateAclsRequest
 from odradek.protocol.messages.delete_acls import DeleteAclsFilter, DeleteAclsRequest
-from odradek.protocol.messages.describe_acls import DescribeAclsRequest
 
 RESOURCE_OPTIONS = {
     "topic": ResourceType.TOPIC,
@@ -241,15 +241,7 @@ def _describe(client: ClusterClient, filters: Iterable[ResourcePattern]) -> Acls
     acls: AclsByResource = {}
     for resource_filter in filters:
         response = client.request_with_retries(
-            DescribeAclsRequest(
-                resource_type_filter=resource_filter.resource_type,
-                resource_name_filter=resource_filter.name,
-                pattern_type_filter=resource_filter.pattern_type,
-                principal_filter=None,
-                host_filter=None,
-                operation=AclOperation.ANY,
-                permission_type=AclPermissionType.ANY,
-            )
+            build_describe_acls(resource_filter.resource_type, resource_filter.name, resource_filter.pattern_type)
         )
         _raise_for_results([response])
         for resource in response.resources:

@@ -353,7 +353,7 @@ CASES = (
         10,
         {series("odradek_cluster_offline_partitions", 'reason="loading"'): step_change(10, 0, 2)},
     ),
-    Case("OdradekMirrorFailed", 10, {MIRROR_FAILED: step_change(10, 0, 1)}),
+    Case("OdradekMirrorFailed", 11, {MIRROR_FAILED: step_change(10, 0, 1)}),
     Case("OdradekMirrorIncomplete", 10, {MIRROR_INCOMPLETE: step_change(10, 0, 1)}),
     Case("OdradekMirrorFetchFailing", 15, {MIRROR_RETRYING: step_change(10, 0, 4)}),
     Case("OdradekMirrorLags", 12, {MIRROR_LAG: growing(60)}),

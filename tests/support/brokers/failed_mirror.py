@@ -22,6 +22,7 @@ def run_mirror(directory: Path) -> Iterator[BrokerProcess]:
             client.create_topic("orders", 3)
             client.create_topic("audit.log")
             client.append("orders", bytes(build_batch([(None, b"x")] * 3)))
+            client.append("audit.log", bytes(build_batch([(None, b"the last copy")])))
             create_mirror(directory, source.bootstrap, copy.bootstrap, ".*")
             for line in 'lag_records{mirror="%s"} 0', 'retrying_partitions{mirror="%s"} 0':
                 _wait_for_metric(copy, line % MIRROR)

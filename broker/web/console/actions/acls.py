@@ -10,6 +10,7 @@ from hashlib import sha256
 from ipaddress import ip_address
 from typing import Any, NamedTuple, TypeVar
 
+from odradek.broker.client.requests import build_describe_acls
 from odradek.broker.metadata.controller.acls import ANY, AclFilter, find_acls
 from odradek.broker.metadata.image import MetadataImage
 from odradek.broker.security.acl import (
@@ -43,7 +44,6 @@ from odradek.broker.web.console.pagination import ListQuery, ResultPage, paginat
 from odradek.broker.web.server import HttpResponse, HttpUser
 from odradek.protocol.messages.create_acls import AclCreation, CreateAclsRequest
 from odradek.protocol.messages.delete_acls import DeleteAclsFilter, DeleteAclsRequest
-from odradek.protocol.messages.describe_acls import DescribeAclsRequest
 
 Choice = TypeVar("Choice", bound=IntEnum)
 
@@ -102,15 +102,7 @@ async def describe_acls(
     """Return the ACLs that match, including the prefixes and wildcards that cover `resource_name`. Raises HttpError."""
     if page.user.authorizer is None:
         return []
-    request = DescribeAclsRequest(
-        resource_type_filter=resource_type,
-        resource_name_filter=resource_name,
-        pattern_type_filter=PatternType.MATCH,
-        principal_filter=principal,
-        host_filter=None,
-        operation=ANY,
-        permission_type=ANY,
-    )
+    request = build_describe_acls(resource_type, resource_name, PatternType.MATCH, principal)
     response = await send_lookup(page, request, CLUSTER_DESCRIBE)
     acls: list[Acl] = await page.run_in_executor(
         lambda: [

@@ -68,7 +68,8 @@ class Controller:
     async def promote(self, operation):
         self.manager = MirrorManager(Mock(node_id=1, controller=self, create_source=lambda *_: self.source))
         try:
-            assert not (await self.manager.alter(AlterMirrorRequest(name="m", operation=operation), "")).error_message
+            request = AlterMirrorRequest(name="m", operation=operation)
+            assert not (await self.manager.alter(request, "", lambda _: True)).error_message
             await asyncio.wait_for(self.is_promoted.wait(), 30)
         finally:
             await self.manager.close()

@@ -10,6 +10,7 @@ from odradek.broker.coordinator.errors import CoordinatorLoadInProgress
 from odradek.broker.metadata.image import MIRROR_TOPIC_RESOURCE, TOPIC_RESOURCE
 from odradek.broker.mirror.groups import MAX_REPORTED, GroupSynchronizer
 from odradek.broker.mirror.model import MirrorState, MirrorTopic
+from odradek.broker.mirror.source_groups import fetch_offsets
 from odradek.broker.partition.transactions import TransactionalProducer, TransactionSupportedOperation
 from odradek.broker.runtime.waiting import resolve
 from odradek.config.mirror import parse_mirror_config
@@ -258,3 +259,18 @@ async def test_delayed_steps_with_old_end_offsets_do_not_rewind_a_planned_promot
     mirror.set_state(MirrorState.STOPPING, final_lags=(0, 0, 0))
     await mirror.synchronizer.seal({TP: 3})
     assert await mirror.offset() == 5
+
+
+async def test_a_source_without_batched_requests_is_asked_for_several_groups_at_a_time():
+    group_ids, asked, gate = [f"g{index}" for index in range(50)], [], asyncio.Event()
+
+    async def request(node_id, message, max_version):
+        if not message.groups:
+            asked.append(message.group_id)
+            if len(asked) == 8:
+                gate.set()
+            await asyncio.wait_for(gate.wait(), 30)
+        return Fields(groups=[], topics=[], error_code=0)
+
+    results = await fetch_offsets(Fields(request=request), 1, group_ids, {TP}, require_stable=True)
+    assert list(results) == asked == group_ids
