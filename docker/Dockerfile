@@ -12,8 +12,8 @@ FROM ${BASE} AS runtime
 RUN apt-get update -qq \
     && DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends \
         busybox ca-certificates netcat-openbsd python3-minimal libpython3-stdlib >/dev/null \
-    && find /usr/lib/python3.*/pydoc_data /usr/lib/python3.*/test /usr/lib/python3.*/turtle.py -type f \
-        -exec truncate --size 0 {} + \
+    && find /usr/lib/python3.*/pydoc_data /usr/lib/python3.*/test /usr/lib/python3.*/turtle.py \
+        /usr/lib/python3.*/_pydecimal.py /usr/lib/python3.*/lib-dynload/*test* -type f -exec truncate --size 0 {} + \
     && python3 -X no_debug_ranges -m compileall -q --invalidation-mode unchecked-hash /usr/lib/python3.* \
     && rm -rf /var/lib/apt/lists/* /var/cache/apt/*.bin /var/cache/apt/archives/*.deb /var/cache/debconf/*-old \
         /var/log/apt /var/log/dpkg.log
@@ -98,6 +98,8 @@ RUN ln -s /opt/kafka/bin/* /opt/odradek/bin/odradek /usr/bin/ \
     && ln -sf bash /usr/bin/sh \
     && for tool in netstat ps wget; do ln -s busybox /usr/bin/$tool; done \
     && ln -s /usr/bin/env /__cacert_entrypoint.sh \
+    && for directory in /etc/kafka /etc/kafka/kraft /opt/kafka/config/kraft; do \
+        install -D -o appuser -m 664 /etc/kafka/docker/defaults.properties $directory/server.properties; done \
     && ln -s /opt/kafka/bin /opt/bitnami/kafka/bin \
     && for directory in "" /opt/bitnami/scripts/kafka; do \
         ln -s /usr/bin/env $directory/entrypoint.sh && ln -s /etc/kafka/docker/run $directory/run.sh; done \

@@ -152,8 +152,8 @@ def test_image_has_the_security_libraries_and_ca_certificates(make_container: Co
     assert int(make_container().run("python", "-c", code)) > 0
 
 
-def test_image_keeps_a_working_zstandard_backend(make_container: ContainerFactory) -> None:
-    code = "import zstandard; print(zstandard.decompress(zstandard.compress(b'record')).decode())"
+def test_image_keeps_working_decimal_and_zstandard_backends(make_container: ContainerFactory) -> None:
+    code = "import _decimal, zstandard; print(zstandard.decompress(zstandard.compress(b'record')).decode())"
     assert make_container().run("python", "-c", code) == "record\n"
 
 
@@ -275,6 +275,22 @@ def test_init_container_waits_for_the_broker(make_container: ContainerFactory, c
     assert init.wait(timeout_s=90) == 0, init.log_text()
     with RawClient(("127.0.0.1", config.port)) as client:
         client.wait_for_topic("t", 1)
+
+
+def test_confluent_command_can_format_the_storage_and_add_properties(
+    make_container: ContainerFactory, config: ContainerConfig
+) -> None:
+    script = """
+        kafka-storage format -t $CLUSTER_ID -c /etc/kafka/kraft/server.properties
+        /etc/confluent/docker/configure
+        echo broker.rack=appended >> /etc/kafka/kafka.properties
+        exec /etc/confluent/docker/launch
+    """
+    container = make_container()
+    container.start("bash", "-ec", script, environment=config.variables)
+    container.wait_ready()
+    with RawClient(("127.0.0.1", config.port)) as client:
+        assert client.metadata([]).brokers[0].rack == "appended"
 
 
 def test_bitnami_init_scripts_stop_startup(
