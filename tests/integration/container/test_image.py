@@ -361,6 +361,7 @@ def test_bitnami_variables_and_volume_are_used(
     volume, cluster_id = make_owned_dir(tmp_path / "volume"), config.variables.pop("CLUSTER_ID")
     variables = {name.replace("KAFKA_", "KAFKA_CFG_"): value for name, value in config.variables.items()}
     container = make_container()
+    container.run("sh", "-c", "echo num.partitions=2 >> /opt/bitnami/kafka/config/server.properties")
     container.start(environment=variables | {"KAFKA_KRAFT_CLUSTER_ID": cluster_id}, volumes={volume: "/bitnami"})
     container.wait_ready()
     with RawClient(("127.0.0.1", config.port)) as client:
