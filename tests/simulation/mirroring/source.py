@@ -132,6 +132,8 @@ class SourceLoad:
                     if is_commit := rng.random() < 0.6:
                         self.uncommitted.difference_update(values)
                     await producer.end(is_commit=is_commit)
+                    if version == 1 and partition == TRIMMED:
+                        break  # needs a new epoch: recovery cannot restore a sequence number from deleted records
 
     def _draw_commit(self, group: str) -> tuple[str, Partition, CommittedOffset]:
         partition, metadata = self._rng.choice((PLAIN, *self.partitions)), f"source {next(self._numbers)}"
