@@ -101,7 +101,8 @@ def plan_departure(image: MetadataImage, node_id: int) -> list[object]:
 def plan_balance(image: MetadataImage, max_moves: int = MAX_MOVES_PER_STEP) -> list[object]:
     """Elect preferred leaders, and reassign the few partitions that even out each topic and then the total.
 
-    A cordoned broker receives no partitions, and keeps those of which it is the preferred leader.
+    A cordoned broker receives no partitions. It gives up those above its share, which it may have taken while it was
+    the only active broker.
 
     Returns:
         At most `max_moves` records. Plan again until there are none.
@@ -112,11 +113,11 @@ def plan_balance(image: MetadataImage, max_moves: int = MAX_MOVES_PER_STEP) -> l
         return []
     # Topic name -> broker -> the partitions that it is going to lead.
     targets: dict[str, dict[int, list[int]]] = {}
-    totals = Counter(dict.fromkeys(eligible, 0))
+    totals = Counter(dict.fromkeys(active, 0))
     for name, topic in image.topics_by_name.items():
         by_broker = targets.setdefault(name, {})
         for index, partition in enumerate(topic.partitions):
-            target = partition.replicas[0] if partition.replicas[0] in totals else partition.leader
+            target = partition.replicas[0] if partition.replicas[0] in eligible else partition.leader
             if target in totals:
                 by_broker.setdefault(target, []).append(index)
                 totals[target] += 1
@@ -136,13 +137,13 @@ def plan_balance(image: MetadataImage, max_moves: int = MAX_MOVES_PER_STEP) -> l
 
     for name, by_broker in targets.items():
         while len(reassigned) < max_moves and any(len(indexes) > 1 for indexes in by_broker.values()):
-            _, _, destination = min(loads := [(count(name, broker), totals[broker], broker) for broker in eligible])
-            _, _, source = max(loads)
+            loads = {broker: (count(name, broker), totals[broker], broker) for broker in active}
+            source, destination = max(active, key=loads.__getitem__), min(eligible, key=loads.__getitem__)
             if count(name, source) - count(name, destination) < 2:
                 break
             move(name, source, destination)
     while len(reassigned) < max_moves:
-        source, destination = max(eligible, key=totals.__getitem__), min(eligible, key=totals.__getitem__)
+        source, destination = max(active, key=totals.__getitem__), min(eligible, key=totals.__getitem__)
         if totals[source] - totals[destination] < 2:
             break
         move(next(name for name in targets if count(name, source) > count(name, destination)), source, destination)

@@ -167,3 +167,20 @@ def test_failover_uses_a_cordoned_broker_only_if_there_is_no_other() -> None:
     image = cordon(build_image(3, a=[[1, 3], [1], [1]]), 3)
     assert count_leaders(partitions(fail_over(image, 2, 3))) == {2: 3}
     assert count_leaders(partitions(fail_over(image, 3))) == {3: 3}
+
+
+def test_a_cordoned_broker_that_started_first_does_not_keep_every_partition() -> None:
+    image = fail_over(cordon(build_image(3, a=[[1], [2]] * 3), 3), 3)
+    image = converge(unfence(unfence(image, 1), 2), plan_balance)
+    assert count_leaders(partitions(image)) == {1: 2, 2: 2, 3: 2}
+
+
+@given(st.lists(st.lists(st.permutations([1, 2, 3, 4]), max_size=8), max_size=4), st.integers(1, 3), st.integers(1, 5))
+def test_balancing_ends_and_moves_nothing_to_cordoned_brokers(
+    topics: list[list[list[int]]], replication_factor: int, max_moves: int
+) -> None:
+    assignments = {f"t{index}": [each[:replication_factor] for each in topic] for index, topic in enumerate(topics)}
+    image = cordon(cordon(build_image(4, **assignments), 3), 4)
+    balanced = converge(image, partial(plan_balance, max_moves=max_moves))
+    for before, after in zip(partitions(image), partitions(balanced), strict=True):
+        assert after.leader in (1, 2, before.leader)
