@@ -118,7 +118,7 @@ _THREAD_COUNT_KEYS = (
 )
 """Thread pool sizes, which a single update may at most double or halve."""
 
-_KRAFT_IMMUTABLE_KEYS = ("listeners", "listener.security.protocol.map")
+KRAFT_IMMUTABLE_KEYS = ("listeners", "listener.security.protocol.map")
 """Keys that are declared dynamic but cannot be altered on a running KRaft broker."""
 
 
@@ -648,7 +648,7 @@ def _validate_reconfiguration(current: ConfigResolver, proposed: ConfigResolver)
     if get("cordoned.log.dirs") != current.get("cordoned.log.dirs"):
         check_cordoned_log_dirs(proposed)  # only on change, so that a removed log dir cannot block other updates
     _check_default_local_retention(proposed)  # as in Kafka, even without tiered storage
-    for name in _KRAFT_IMMUTABLE_KEYS:
+    for name in KRAFT_IMMUTABLE_KEYS:
         if get(name) != current.get(name):
             raise InvalidConfig(f"{name} cannot be altered when using a Raft-based metadata quorum.")
     for name in _THREAD_COUNT_KEYS:

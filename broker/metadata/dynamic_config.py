@@ -39,16 +39,26 @@ def describe_removal(resource_name: str, keys: Collection[str]) -> str:
 
 
 def explain_tls_error(message: str, resolver: ConfigResolver) -> str:
-    """Extend an error that starts with "listener NAME:" with how to delete that listener's dynamic TLS configs."""
+    """Extend an error that starts with "listener NAME:" with how to delete the dynamic TLS configs that caused it."""
     if (listener := re.match(r"listener (\S+):", message)) is None:
         return message
     prefixes = ("ssl.", f"listener.name.{listener[1].lower()}.ssl.")
     parts = [message]
     layers = {ConfigSource.DYNAMIC_BROKER: str(resolver.get("node.id")), ConfigSource.DYNAMIC_DEFAULT_BROKER: ""}
     for source, resource_name in layers.items():
-        if keys := [key for key in resolver.keys_in_layer(source) if key.startswith(prefixes)]:
+        if keys := [
+            key for key in resolver.keys_in_layer(source) if key.startswith(prefixes) and _is_cause(key, message)
+        ]:
             parts.append(describe_removal(resource_name, keys))
     return "; ".join(parts)
+
+
+def _is_cause(key: str, message: str) -> bool:
+    """Return whether an error names a TLS config or its store. Removing other configs could admit more clients."""
+    name = key[key.rindex("ssl.") :]
+    return name in message or any(
+        name.startswith(f"ssl.{kind}") and f"{kind}store" in message for kind in ("key", "trust")
+    )
 
 
 class DynamicBrokerConfig:

@@ -376,6 +376,8 @@ async def test_long_values_are_validated_in_an_executor(
         ("num.io.threads", "many", False),
         ("log.retention.ms", "0", False),
         ("node.id", "3", False),
+        ("listeners", "SSL://:9092", False),
+        ("listener.security.protocol.map", "PLAINTEXT:SSL", False),
     ],
 )
 def test_another_brokers_values_are_validated_without_the_local_config(key: str, value: str, is_accepted: bool) -> None:
