@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import os
-import shutil
 import socket
 import subprocess
 import sys
@@ -12,6 +11,7 @@ from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path
 
+import asyncpg
 import pytest
 
 from odradek.broker.cluster import connection as connection_module
@@ -26,7 +26,7 @@ from tests.support.brokers.process import BrokerFactory
 from tests.support.clients.raw_client import RawClient, eventually
 from tests.support.formats import batches
 from tests.support.runner.ports import free_port
-from tests.support.runner.prerequisites import skip_or_fail
+from tests.support.runner.prerequisites import require_program
 from tests.support.services.postgres import Postgres
 
 POSTGRES_URL = "odradek.cluster.postgres.url"
@@ -131,10 +131,27 @@ async def test_read_only_server_is_an_outage_with_advice(postgres: Postgres, que
         await database.wal_connection.fetch_once("CREATE TABLE t ()")
 
 
+async def test_timeouts_of_the_role_are_disabled(postgres: Postgres) -> None:
+    tenant = Tenant(postgres)
+    # PostgreSQL 17 has added transaction_timeout.
+    query = "SELECT name, setting FROM pg_settings WHERE name IN ('statement_timeout', 'transaction_timeout')"
+    for name, _ in tenant.administer(query):
+        tenant.administer(f"ALTER ROLE {tenant.name} SET {name} = '1min'")
+    with closing(ClusterDatabase(tenant.url, Writer(1, 1, lambda _: None))) as database:
+        assert {row["setting"] for row in await database.wal_connection.fetch(query)} == {"0"}
+
+
+async def test_listen_is_optional(postgres: Postgres, monkeypatch: pytest.MonkeyPatch) -> None:
+    rejection = "DO $$ BEGIN RAISE feature_not_supported; END $$"
+    monkeypatch.setattr(asyncpg.Connection, "add_listener", lambda session, *_: session.execute(rejection))
+    with closing(ClusterDatabase(postgres.url(), Writer(1, 1, lambda _: None))) as database:
+        assert await database.heartbeat_connection.fetch_once("SELECT 1", transfer_s=TIMEOUT_S)
+
+
 @contextmanager
 def run_pgbouncer(postgres: Postgres, directory: Path, mode: str) -> Iterator[str]:
     """Yield the URL of a new database behind PgBouncer."""
-    program = shutil.which("pgbouncer") or shutil.which("/usr/sbin/pgbouncer") or skip_or_fail("PgBouncer is missing")
+    program = require_program("pgbouncer", "/usr/sbin/pgbouncer", package="pgbouncer")
     port, config = free_port(), directory / "pgbouncer.ini"
     (directory / "users").write_text(f'"{USER}" ""\n')
     config.write_text(
