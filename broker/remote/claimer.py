@@ -27,6 +27,7 @@ class StoreClaimer:
     def __init__(self, store: ObjectStore, backoff_s: Callable[[int], float]) -> None:
         self._store = store
         self._backoff_s = backoff_s
+        self._is_prefix_new = False
         self._tasks = TaskOwner("object store claim")
 
     async def start(self, cluster_id: str) -> None:
@@ -38,7 +39,7 @@ class StoreClaimer:
         """
         first_attempt = self._tasks.spawn("attempt", self._try_claim(cluster_id))
         await asyncio.wait([first_attempt], timeout=STARTUP_WAIT_S)
-        if self._store.has_responded:  # a distant store needs longer for all requests of the probe
+        if self._is_prefix_new:  # a distant store needs longer for all requests of the probe
             await asyncio.wait([first_attempt], timeout=PROBE_TIMEOUT_S)
         if not first_attempt.done():
             logger.warning("object store is not responding; starting without it url=%s", self._store.url)
@@ -54,14 +55,16 @@ class StoreClaimer:
 
     async def _try_claim(self, cluster_id: str) -> RemoteStorageError | None:
         try:
-            await self._store.claim(cluster_id)
-            if self._store.has_remote_segments():
-                self._tasks.spawn("probe", self._store.probe())
-            else:
-                await self._store.probe(is_strict=True)
+            await self._store.claim(cluster_id, before_taking=self._probe_new_prefix)
         except RemoteStorageError as error:
             return error
+        if not self._is_prefix_new:  # the probe must neither delay nor prevent a restart
+            self._tasks.spawn("probe", self._store.probe())
         return None
+
+    async def _probe_new_prefix(self) -> None:
+        self._is_prefix_new = True
+        await self._store.probe(is_strict=True)
 
     async def _retry(self, cluster_id: str, first_attempt: asyncio.Task[RemoteStorageError | None]) -> None:
         error, logged_reason, failure_count = await first_attempt, None, 0

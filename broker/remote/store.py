@@ -71,7 +71,6 @@ class ObjectStore:
         check_object_store_url(url)
         self.url = url
         self.has_remote_segments = has_remote_segments
-        self.has_responded = False  # to a claim while there were no remote segments
         self._stats = stats or RemoteStats()
         self._backend = (create_backend or open_backend)(url)
         self._cluster_id: str | None = None
@@ -84,13 +83,16 @@ class ObjectStore:
         self._untrimmed_bytes = 0
         self._tasks = TaskOwner("object store")
 
-    async def claim(self, cluster_id: str, *, is_shared: bool = False) -> None:
+    async def claim(
+        self, cluster_id: str, *, is_shared: bool = False, before_taking: Callable[[], Awaitable[None]] | None = None
+    ) -> None:
         """Check that the prefix belongs to a cluster, or take it. Until this has succeeded, `put` and `delete` fail.
 
         Args:
             is_shared: Whether other brokers may be uploading, so that only old partial objects count as abandoned.
                 A failed read or write then stays in `store_error` until a request of the same kind succeeds, which
                 the probes of a cluster member ensure.
+            before_taking: Called if the prefix has no owner. If it raises an error, the prefix stays unclaimed.
 
         Raises:
             StoreRejected: The prefix has another owner, the bucket does not exist, or access is denied.
@@ -106,7 +108,9 @@ class ObjectStore:
         self._claim_error = self._stats.store_error = self._claim_error or f"{self.url} has not responded yet"
         try:
             async with self._claim_lock, self._request("use"):
-                if not self.has_remote_segments():
+                if not self.has_remote_segments() and await self._read_owner() is None:
+                    if before_taking is not None:
+                        await before_taking()
                     await self._create_owner(cluster_id, is_shared=is_shared)
                 await self._check_owner()  # another cluster may have won the race
                 await self._backend.remove_abandoned_writes(ABANDONED_WRITE_AGE_S if is_shared else 0)
@@ -267,9 +271,8 @@ class ObjectStore:
             current_threads.get().start("trim", lambda: _platform.release_free_memory(MIN_TRIM_RESIDENT_BYTES))
 
     async def _create_owner(self, cluster_id: str, *, is_shared: bool) -> None:
-        owner, self.has_responded = await self._read_owner(), True
         try:
-            if owner is None:
+            if await self._read_owner() is None:  # a probe takes time, and the server may ignore the condition
                 await self._backend.create(CLUSTER_KEY, encode_owner(cluster_id))
         except StoreUnsupported:
             if not is_shared:  # a single broker is fenced by conditional writes, but a cluster by its database
@@ -317,7 +320,8 @@ class ObjectStore:
                 await self._check_owner()
                 raise RemoteObjectMissing("the object does not exist") from None
         except RemoteStorageError as error:
-            error.args = (f"cannot {action} {self.url}: {error}",)
+            context = f"cannot {action} {self.url}: "
+            error.args = (context + str(error).removeprefix(context),)  # a probe during a claim has added it already
             self._record_outcome(kind, None if isinstance(error, RemoteObjectMissing) else str(error))
             raise
         self._record_outcome(kind, None)

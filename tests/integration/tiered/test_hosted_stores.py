@@ -93,17 +93,20 @@ async def test_outage_during_the_probe_only_postpones_a_fallback(store: ObjectSt
 @pytest.mark.parametrize(
     "feature", ["conditional write", "multipart upload", "GetObject", "PutObject", "ListBucket", "DeleteObject"]
 )
-async def test_required_operation_stops_startup_unless_there_are_remote_segments(
+async def test_required_operation_stops_startup_until_the_prefix_is_claimed(
     store: ObjectStore, fault_proxy: HttpProxy, caplog: pytest.LogCaptureFixture, feature: str
 ):
     error = NOT_IMPLEMENTED if feature.islower() else DENIED
     reject(fault_proxy, error, feature)
-    with pytest.raises(StoreRejected, match=feature):
-        await start(store)
+    for _ in range(2):  # a restart policy must not hide the error
+        with pytest.raises(StoreRejected, match=feature):
+            await start(store)
     reject(fault_proxy, error)
     await start(store)
     reject(fault_proxy, error, feature)
-    await start(ObjectStore(store.url, has_remote_segments=lambda: True), until=lambda: feature in caplog.text)
+    # A broker that cannot read the prefix's owner knows only from its remote segments that the store has worked.
+    restarted = ObjectStore(store.url, has_remote_segments=lambda: feature == "GetObject")
+    await start(restarted, until=lambda: feature in caplog.text)
 
 
 async def test_policy_may_allow_listing_only_the_prefix(store: ObjectStore, fault_proxy: HttpProxy):
@@ -126,8 +129,7 @@ async def test_ignored_condition_is_a_warning(
     await start(store)
     assert "conditional" not in caplog.text
     fault_proxy.rewrite = lambda _, response: (200, HTTPHeaders(ETag='"1"'), b"") if response[0] == 412 else response
-    await start(store)
-    assert "conditional" in caplog.text
+    await start(store, until=lambda: "conditional" in caplog.text)
 
 
 async def test_ignored_range_stops_startup(store: ObjectStore, fault_proxy: HttpProxy):
