@@ -35,6 +35,8 @@ T = TypeVar("T")
 
 RETRY_INTERVAL_S: Final = 0.25
 WAIT_LOG_INTERVAL_S: Final = 30.0
+SESSION_CHECK_ROUNDS: Final = 10
+"""A busy pooler in transaction mode passes about one round in four by chance."""
 
 _SETTINGS_QUERY: Final = """
     SELECT current_setting('fsync'), current_setting('full_page_writes'), current_setting('synchronous_standby_names')
@@ -63,8 +65,9 @@ async def check_sessions(database: ClusterDatabase) -> None:
         if limit is not None and limit < len(database.connections):
             raise ClusterError(f"PostgreSQL allows {limit} connections; raise the CONNECTION LIMIT to ten per broker")
         # A pooler either moves the first connection to another session, or lends its session to the second one.
-        if not await first.run(set_mark) or await second.run(is_marked):
-            raise ClusterError(f"connections to PostgreSQL do not keep their sessions; {POOLER_ADVICE}")
+        for _ in range(SESSION_CHECK_ROUNDS):
+            if not await first.run(set_mark) or await second.run(is_marked):
+                raise ClusterError(f"connections to PostgreSQL do not keep their sessions; {POOLER_ADVICE}")
 
     await _retry("PostgreSQL", attempt)
 

@@ -10,6 +10,7 @@ import sys
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path
+from typing import Any
 
 import asyncpg
 import pytest
@@ -172,6 +173,25 @@ async def test_session_pooler_works_and_reports_a_wrong_database(postgres: Postg
         await start(url)
         with pytest.raises(ClusterError, match="no such database"):
             await start(f"{url}2")
+
+
+async def test_transaction_pooler_is_detected_if_another_client_takes_the_session(
+    postgres: Postgres, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with (
+        run_pgbouncer(postgres, tmp_path, "transaction") as url,
+        closing(ClusterDatabase(url, Writer(1, 1, lambda _: None))) as database,
+    ):
+        other, run = await asyncpg.connect(url), database.catalog_connection.run
+
+        async def run_after_other_client(action: Any) -> object:
+            await other.execute("BEGIN")  # holds the session that was used last
+            return await run(action)
+
+        monkeypatch.setattr(database.catalog_connection, "run", run_after_other_client)
+        with pytest.raises(ClusterError, match="session mode"):
+            await asyncio.wait_for(check_sessions(database), TIMEOUT_S)
+        await other.close()
 
 
 def test_transaction_pooler_stops_startup(postgres: Postgres, broker_factory: BrokerFactory, tmp_path: Path) -> None:
