@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-import subprocess
-from collections.abc import Iterator
-from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
@@ -13,7 +10,7 @@ from confluent_kafka import Producer
 from odradek.storage.producers.times import NO_TIMES
 from odradek.storage.segment.names import PRODUCER_TIMES_FILE
 from tests.support.brokers.process import BrokerProcess, BrokerSwitcher, KafkaProcess
-from tests.support.checkers.guides import Terminal, code_blocks
+from tests.support.checkers.guides import Terminal
 from tests.support.clients import tool_host
 from tests.support.clients.admin import SET, describe_configs, set_configs
 from tests.support.clients.consumer_groups import RawConsumerMember
@@ -22,7 +19,7 @@ from tests.support.clients.offsets import commit, fetch_committed
 from tests.support.clients.raw_client import RawClient, eventually
 from tests.support.formats import batches
 from tests.support.formats.batches import Record
-from tests.support.services import java
+from tests.support.services.mirror_maker import build_reverse_config, guide_code, running_mirror_maker
 
 pytestmark = pytest.mark.jvm
 
@@ -164,28 +161,6 @@ def test_kafka_serves_a_directory_with_large_metadata_and_producer_times(
         eventually(lambda: not any(path for each in broker.log_directories for path in each.glob("t-*")))
 
 
-@contextmanager
-def running_mirror_maker(config: str, directory: Path) -> Iterator[None]:
-    # The default also scans every class for plugins, three times, which takes minutes on a busy machine.
-    config += "".join(f"{prefix}plugin.discovery=service_load\n" for prefix in ("", "old.", "new."))
-    path = directory / "mm2.properties"
-    path.write_text(config)
-    command = java.command_line(
-        "org.apache.kafka.connect.mirror.MirrorMaker", str(path), classpath_file=java.PREVIOUS_CLASSPATH_FILE
-    )
-    with (directory / "mm2.log").open("w") as log, subprocess.Popen(command, stdout=log, stderr=log) as process:
-        try:
-            yield
-        finally:
-            process.kill()
-
-
-def guide_code(page: str, language: str, heading: str, old: BrokerProcess, new: BrokerProcess) -> list[str]:
-    """Return the code of a section of a guide, with the addresses of two brokers."""
-    blocks = code_blocks(f"how-to/{page}", language, heading)
-    return [code.replace("old:9092", old.bootstrap).replace("new:9092", new.bootstrap) for code in blocks]
-
-
 def test_mirror_maker_config_copies_records_and_group_offsets(
     switch_broker: BrokerSwitcher, broker_factory, tmp_path: Path, now: int
 ) -> None:
@@ -206,8 +181,6 @@ def test_live_migration_and_the_way_back(
     switch_broker: BrokerSwitcher, broker_factory, tmp_path: Path, now: int
 ) -> None:
     old, new, terminal = switch_broker(KafkaProcess), broker_factory({}), Terminal(tmp_path)
-    [config] = guide_code("migrate", "properties", "Copy topics", old, new)
-    [reverse] = guide_code("live-migration", "properties", "Go back", old, new)
     delete_topics, describe_groups = guide_code("live-migration", "sh", "Go back", old, new)
     terminal.save("source.properties", f"bootstrap.servers={old.bootstrap}\n")
     with connect(old) as kafka, new.connect() as odradek:
@@ -229,7 +202,7 @@ def test_live_migration_and_the_way_back(
         commit(odradek, "billing", "orders", last_offset + 1)
 
         terminal.run(delete_topics)
-        with running_mirror_maker(config.replace("old->new.enabled=true\n", reverse), tmp_path):
+        with running_mirror_maker(build_reverse_config(old, new), tmp_path):
             eventually(lambda: fetch_committed(kafka, "billing", "orders")[0] >= 2, timeout_s=180, interval_s=0.2)
         assert "billing orders 0 2 2 0" in " ".join(terminal.run(describe_groups).split())
     consume = f"odradek consume --bootstrap-server {old.bootstrap} --topic orders --from-beginning --max-messages 2"

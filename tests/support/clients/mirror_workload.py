@@ -15,13 +15,12 @@ TIMEOUT_S = 120
 FAST_RECONNECT = {"reconnect_backoff_max_ms": 200, "topic_metadata_refresh_interval_ms": 500}
 
 
-def create_mirror(directory: Path, source: str, destination: str, topics: str) -> None:
+def create_mirror(directory: Path, source: str, destination: str, topics: str, *options: str) -> None:
     """Create a mirror with the default settings between two bootstrap addresses."""
     path = directory / "source.properties"
     path.write_text(f"bootstrap.servers={source}\n")
-    cli.run(
-        "mirrors", "--create", "--mirror", MIRROR, f"--source-config={path}", "--topics", topics, bootstrap=destination
-    )
+    options = (f"--source-config={path}", "--topics", topics, *options)
+    cli.run("mirrors", "--create", "--mirror", MIRROR, *options, bootstrap=destination)
 
 
 def promote(destination: str, *options: str) -> None:
