@@ -69,7 +69,7 @@ def format_mirror(mirror: MirrorDescription, *, is_verbose: bool) -> Iterator[st
         for entry in sorted(mirror.configs, key=attrgetter("name")):
             yield escape(f"  {entry.name}={'[hidden]' if entry.value is None else entry.value}")
     yield from (_format_partitions if is_verbose else _format_topics)(_sort(mirror.partitions))
-    yield from _format_problems(mirror)
+    yield from (line for _, line in _format_problems(mirror))
     for topic, statuses in groupby(_sort(s for s in mirror.partitions if s.gap_end_offset), attrgetter("topic")):
         first, *others = statuses
         where = f"{topic}-{first.partition} below offset {first.gap_end_offset}"
@@ -218,15 +218,15 @@ def _wait(
                     if isinstance(error, ResponseError) and not is_retriable(error.code):
                         raise
                     client.close()
-                    lines = [f"Waiting for the broker: {error.message}"]
+                    lines = [(error.message, f"Waiting for the broker: {error.message}")]
                 else:
                     if is_done(mirror):
                         return mirror
                     progress.set_remaining(_sum_known_lags(mirror.partitions))
                     lines = list(_format_problems(mirror))
-                if new_lines := [line for line in lines if line not in printed]:
+                if new_lines := [line for cause, line in lines if cause not in printed]:
                     progress.print("\n".join(new_lines))
-                    printed.update(new_lines)
+                    printed.update(cause for cause, _ in lines)
                 if now_s() >= deadline_s:
                     raise CommandError(f"Timed out. {advice}")
                 client.config.sleep(POLL_INTERVAL_S)
@@ -265,18 +265,18 @@ def _format_table(headers: str, rows: Iterable[Sequence[object]]) -> list[str]:
     return [line.rstrip() for line in format_table(columns, rows)]
 
 
-def _format_problems(mirror: MirrorDescription) -> Iterator[str]:
-    """Yield each failed partition. Other errors usually affect all partitions, and are shown once."""
+def _format_problems(mirror: MirrorDescription) -> Iterator[tuple[str, str]]:
+    """Yield the cause and the line of each problem. Partitions that retry after the same error share a line."""
     names_by_error: dict[str, list[str]] = {}
     for status in _sort(mirror.partitions):
         if status.state == MirrorState.FAILED:
-            yield f"Failed: {status.topic}-{status.partition}: {escape(status.error)}"
+            yield status.error, f"Failed: {status.topic}-{status.partition}: {escape(status.error)}"
         elif status.error:
             names_by_error.setdefault(status.error, []).append(f"{status.topic}-{status.partition}")
     for error, (first, *others) in names_by_error.items():
-        yield f"Retrying: {first}{f' and {len(others)} more' if others else ''}: {escape(error)}"
-    yield from (f"Error: {escape(error)}" for error in mirror.errors)
-    yield from (f"Note: {escape(note)}" for note in mirror.notes)
+        yield error, f"Retrying: {first}{f' and {len(others)} more' if others else ''}: {escape(error)}"
+    yield from ((error, f"Error: {escape(error)}") for error in mirror.errors)
+    yield from ((note, f"Note: {escape(note)}") for note in mirror.notes)
 
 
 def _summarize_lags(statuses: Sequence[MirrorPartitionStatus]) -> tuple[int | None, str | None]:

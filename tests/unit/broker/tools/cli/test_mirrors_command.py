@@ -120,6 +120,12 @@ def test_wait_ignores_stale_progress_and_ends_under_load(broker):
     assert json.loads(result.out)["partitions"][0]["endOffset"] == 160
 
 
+def test_wait_prints_an_error_once_while_its_partitions_recover(broker):
+    retrying = [status(partition=index, error="refused") for index in range(3)]
+    script = [describe(*retrying[recovered_count:]) for recovered_count in range(3)]
+    assert run(broker, "--describe --wait", *script, describe(status())).err.count("refused") == 1
+
+
 def test_promotion_waits_for_its_topics_across_a_restart(broker):
     script = [
         describe(status("DRAINING"), notes=["open transaction"]),
