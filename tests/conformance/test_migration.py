@@ -181,7 +181,7 @@ def test_live_migration_and_the_way_back(
     switch_broker: BrokerSwitcher, broker_factory, tmp_path: Path, now: int
 ) -> None:
     old, new, terminal = switch_broker(KafkaProcess), broker_factory({}), Terminal(tmp_path)
-    delete_topics, describe_groups = guide_code("live-migration", "sh", "Go back", old, new)
+    delete_topics, describe_groups, _ = guide_code("live-migration", "sh", "Go back", old, new)
     terminal.save("source.properties", f"bootstrap.servers={old.bootstrap}\n")
     with connect(old) as kafka, new.connect() as odradek:
         kafka.create_topic("orders")

@@ -376,11 +376,11 @@ def read_group_offsets(nodes: Sequence[BrokerProcess], group: str) -> dict[tuple
 
 
 @contextmanager
-def run_streams(directory: Path, nodes: Sequence[BrokerProcess]) -> Iterator[None]:
+def run_streams(directory: Path, nodes: Sequence[BrokerProcess], protocol: str) -> Iterator[None]:
     """Run the application, which purges its repartition topic after every commit, and stop it cleanly."""
     settings = [f"bootstrap.servers={join_addresses(nodes)}", f"replication.factor={len(nodes)}"]
     settings += ["commit.interval.ms=500", "repartition.purge.interval.ms=0", "consumer.max.poll.records=1000"]
-    with Application(directory / "streams", nodes[0], STREAMS, *settings) as application:
+    with Application(directory / "streams", nodes[0], STREAMS, f"group.protocol={protocol}", *settings) as application:
         yield
         application.process.terminate()
         application.process.wait(TIMEOUT_S)
@@ -430,44 +430,56 @@ def assert_equal_partition(source: RoutingClient, destination: RoutingClient, to
 
 
 def return_to_kafka(
-    kafka: Sequence[KafkaProcess], odradek: Sequence[BrokerProcess], workload: Workload, directory: Path
+    kafka: Sequence[KafkaProcess], odradek: Sequence[BrokerProcess], workload: Workload, directory: Path, protocol: str
 ) -> None:
     """Follow the guide, with this application's names and Kafka's replication factor."""
     terminal, topics = Terminal(directory), [topic for topic in TOPICS if topic != REPARTITION]
     config = build_reverse_config(kafka[0], odradek[0]).replace("orders,payments", ",".join(topics))
     config = config.replace("replication.factor=1", f"replication.factor={len(kafka)}")
-    deletions, describe = guide_code("live-migration", "sh", "Go back", kafka[0], odradek[0])
+    deletions, describe, reset = guide_code("live-migration", "sh", "Go back", kafka[0], odradek[0])
     delete_offsets, delete_topics = deletions.splitlines()
 
     def has_caught_up() -> bool:
         output = terminal.run(describe.replace("orders|payments", "|".join(topics)))
         rows = re.findall(rf"^(?:{STREAMS}|reader) +(\S+) +(\d+) +\d+ +\d+ +0 ", output, re.MULTILINE)
-        consumed = list_partitions(f"{STREAMS}-in", COMPACTED)
+        consumed = list_partitions(COMPACTED) + (list_partitions(f"{STREAMS}-in") if protocol == "classic" else [])
         assert {(topic, int(index)) for topic, index in rows} == set(consumed), output
         # A reader watches the end offsets instead, but a loaded machine can pause them for any length of time.
         return all(read_latest(kafka, topic) == read_latest(odradek, topic) for topic in topics)
 
     with ExitStack() as stack:
-        with run_streams(directory, odradek):
+        with run_streams(directory, odradek, protocol):
             with workload.run(odradek):
                 for group, topic in GROUP_TOPICS.items():
                     terminal.run(delete_offsets.replace("billing", group).replace("orders --topic payments", topic))
                 terminal.run(delete_topics.replace("orders|payments", "|".join(TOPICS)))
                 stack.enter_context(running_mirror_maker(config, directory))
-                wait_until(lambda: read_group_offsets(kafka, STREAMS), timeout_s=3 * TIMEOUT_S, interval_s=1)
+                with connect(kafka) as client:
+                    wait_until(lambda: all(client.end_offset(topic) for topic in topics), timeout_s=3 * TIMEOUT_S)
             workload.assert_results(odradek)
         commit_end_offsets(odradek)
         wait_until(has_caught_up, interval_s=1)
     shutil.rmtree(directory / "streams" / "state")
-    with run_streams(directory, kafka):
+    if protocol == "streams":
+        terminal.run(reset.replace("billing", STREAMS).replace("orders", f"{STREAMS}-in"))
+    with run_streams(directory, kafka, protocol):
         with workload.run(kafka):
             workload.wait_for_progress(kafka)
         workload.assert_results(kafka)
 
 
 @pytest.mark.timeout(1800)
-@pytest.mark.parametrize("mode", ["standalone", pytest.param("cluster", marks=pytest.mark.full)])
-def test_routine_events_need_no_operator(kafka: list[KafkaProcess], mode: str, request, tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    ("mode", "protocol"),
+    [
+        ("standalone", "classic"),
+        pytest.param("cluster", "classic", marks=pytest.mark.full),
+        pytest.param("cluster", "streams", marks=pytest.mark.full),
+    ],
+)
+def test_routine_events_need_no_operator(
+    kafka: list[KafkaProcess], mode: str, protocol: str, request, tmp_path: Path
+) -> None:
     if mode == "cluster":
         odradek = list(request.getfixturevalue("cluster_factory")(PRODUCTION_PROPERTIES).brokers.values())
     else:
@@ -478,7 +490,7 @@ def test_routine_events_need_no_operator(kafka: list[KafkaProcess], mode: str, r
     for suffix in ("in", "out"):
         create_topic(kafka, f"{STREAMS}-{suffix}", partitions=STREAMS_PARTITIONS)
 
-    with workload.run(kafka), run_streams(tmp_path, kafka):
+    with workload.run(kafka), run_streams(tmp_path, kafka, protocol):
         # 1. The source has a history, and a group whose records have expired.
         workload.wait_for_progress(kafka)
         wait_until(lambda: has_deleted_records(kafka), interval_s=2)
@@ -515,10 +527,10 @@ def test_routine_events_need_no_operator(kafka: list[KafkaProcess], mode: str, r
     for group in GROUP_TOPICS:
         assert wait_until(partial(read_group_offsets, odradek, group)) == read_group_offsets(kafka, group)
     cli.run("mirrors", "--delete", "--mirror", MIRROR, bootstrap=destination)
-    with run_streams(tmp_path, odradek):
+    with run_streams(tmp_path, odradek, protocol):
         with workload.run(odradek):
             workload.wait_for_progress(odradek)
         workload.assert_results(odradek)
 
     if IS_FULL_SIZE:
-        return_to_kafka(kafka, odradek, workload, tmp_path)
+        return_to_kafka(kafka, odradek, workload, tmp_path, protocol)
