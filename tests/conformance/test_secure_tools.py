@@ -69,6 +69,7 @@ USES: dict[str, list[tuple[str, str, str | None]]] = {
     "log-dirs": [("--describe", "{topic}-0", DENIED)],
     "api-versions": [("", "SaslHandshake", None)],
     "features": [("describe", "metadata.version", None), ("upgrade --feature group.version=1", "upgraded", DENIED)],
+    "metadata-quorum": [("describe --status", "LeaderId", DENIED)],
     "cluster": [("cluster-id", "Cluster ID", None)],
 }
 Runner = Callable[..., CommandResult]
