@@ -6,7 +6,6 @@ group and commits the offsets of the records it has written. Ctrl-C and SIGTERM 
 
 from __future__ import annotations
 
-import base64
 import json
 import signal
 import struct
@@ -31,6 +30,7 @@ from odradek.broker.client.consumer import (
     parse_reset_strategy,
 )
 from odradek.broker.client.errors import ClientError
+from odradek.broker.client.record_json import TIMESTAMP_TYPE_NAMES, format_json
 from odradek.broker.client.requests import READ_COMMITTED, READ_UNCOMMITTED
 from odradek.broker.schemas.formats.framing import find_schema
 from odradek.broker.tools.cli.client_options import (
@@ -45,17 +45,15 @@ from odradek.broker.tools.cli.output import write_stdout_bytes
 from odradek.broker.tools.cli.schema_options import add_registry_option, format_reason, open_codec
 from odradek.config.regex import InvalidRegularExpression, compile_pattern
 from odradek.protocol.messages.list_offsets import EARLIEST, LATEST
-from odradek.protocol.records.batch import TimestampType
+from odradek.protocol.records.batch import NO_TIMESTAMP
 
 if TYPE_CHECKING:
     from odradek.broker.schemas.blocking import SchemaCodec
 
 Deserializer = Callable[[bytes], bytes]
 
-NO_TIMESTAMP = -1
 NOT_PRESENT = b"NOT_PRESENT"
 """Printed for an unknown leader epoch. Also printed for the delivery count, which only share groups have."""
-TIMESTAMP_TYPE_NAMES = {TimestampType.CREATE_TIME: "CreateTime", TimestampType.LOG_APPEND_TIME: "LogAppendTime"}
 PRINTABLE_FIELDS = ("timestamp", "partition", "offset", "delivery", "epoch", "headers", "key", "value")
 FORMATTER_DEFAULTS = {"key.separator": "\t", "line.separator": "\n", "headers.separator": ",", "null.literal": "null"}
 DESERIALIZER_PROPERTIES = ("key.deserializer", "value.deserializer", "headers.deserializer")
@@ -198,24 +196,6 @@ class DefaultMessageFormatter:
         return self._deserializers.get(deserializer_property, _identity)(data)
 
 
-def format_json(message: ConsumerRecord, **overrides: object) -> bytes:
-    """Format a record as a line of JSON, using Base64 for bytes that are not valid UTF-8."""
-    record = message.record
-    fields = {
-        "topic": message.partition.topic,
-        "partition": message.partition.partition,
-        "offset": record.offset,
-        "timestamp": record.timestamp,
-        "timestampType": TIMESTAMP_TYPE_NAMES[message.timestamp_type],
-        "leaderEpoch": message.leader_epoch,
-        "key": _bytes_to_json(record.key),
-        "value": _bytes_to_json(record.value),
-        "headers": [[name, _bytes_to_json(value)] for name, value in record.headers],
-        **overrides,
-    }
-    return json.dumps(fields, ensure_ascii=False, separators=(",", ":")).encode(errors="backslashreplace") + b"\n"
-
-
 def format_no_op(message: ConsumerRecord) -> bytes:
     """Return no output, like Kafka's NoOpMessageFormatter."""
     return b""
@@ -229,15 +209,6 @@ def get_deserializer(class_name: str) -> Deserializer:
             f"Unknown deserializer {class_name[:120]}: expected one of {', '.join(BUILTIN_DESERIALIZERS)}"
         )
     return deserializer
-
-
-def _bytes_to_json(data: bytes | None) -> Any:
-    if data is None:
-        return None
-    try:
-        return data.decode()
-    except UnicodeDecodeError:
-        return {"base64": base64.b64encode(data).decode()}
 
 
 class SchemaMessageFormatter:
