@@ -44,7 +44,7 @@ class SchemaCodec:
 
         self.client = RegistryClient(send)
         self._process = SchemaProcess()
-        self._get_source = lru_cache(MAX_CACHED_SCHEMAS)(self._load_source)
+        self.get_source = lru_cache(MAX_CACHED_SCHEMAS)(self._load_source)
 
     def close(self) -> None:
         """End the schema process."""
@@ -52,7 +52,7 @@ class SchemaCodec:
 
     def encode(self, schema_id: int, json_text: bytes, message_name: str = "") -> bytes:
         """Return a key or value in the wire format, or raise SchemaError. See `ParsedSchema.encode`."""
-        source = self._get_source(schema_id)
+        source = self.get_source(schema_id)
         return add_header(schema_id, self._process.run(operations.encode, source, json_text, message_name))
 
     def decode(self, items: Sequence[Encoded | None]) -> list[bytes | SchemaError | None]:
@@ -68,7 +68,7 @@ class SchemaCodec:
         results: dict[int, bytes | SchemaError] = {}
         for schema_id, payloads in payloads_by_id.items():
             try:
-                decoded = self._decode_payloads(self._get_source(schema_id), list(payloads.values()))
+                decoded = self._decode_payloads(self.get_source(schema_id), list(payloads.values()))
             except SchemaProcessUnavailable:
                 raise
             except SchemaError as error:

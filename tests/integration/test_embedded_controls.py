@@ -16,6 +16,7 @@ from confluent_kafka import Consumer, KafkaException, Producer, TopicPartition
 from confluent_kafka.admin import AdminClient, NewPartitions, NewTopic
 from kafka import KafkaProducer
 
+from odradek.protocol.errors import ErrorCode
 from odradek.testing import BrokerFailed, EmbeddedBroker, EmbeddedCluster, EmbeddedKafka, GroupMember, Record, Topic
 from tests.support.clients.raw_client import RawClient, eventually
 from tests.support.clients.streams_groups import (
@@ -79,6 +80,15 @@ def connect_to_coordinator(embedded: EmbeddedKafka, group: str) -> RawClient:
     return RawClient((host, int(port)))
 
 
+def check_expiry_of_last_member(embedded: EmbeddedKafka, group: str) -> None:
+    (member,) = embedded.wait_for_stable_group(group)
+    with pytest.raises(ValueError, match=member.client_id):
+        embedded.expire_member(group, "unknown")
+    assert embedded.expire_member(group, member) == [member]
+    with pytest.raises(ValueError, match="no members"):
+        embedded.expire_member(group)
+
+
 def test_streams_group_with_replicated_internal_topics_becomes_stable(embedded: EmbeddedKafka, unique: str):
     changelog = internal_topic(f"{unique}-changelog", replication_factor=3, min_insync_replicas="2")
     with connect_to_coordinator(embedded, unique) as client:
@@ -86,6 +96,7 @@ def test_streams_group_with_replicated_internal_topics_becomes_stable(embedded: 
         member.join(topology(subtopology("0", "declared", changelogs=[changelog])))
         eventually(lambda: member.heartbeat() and member.active, timeout_s=TIMEOUT_S)
     assert [each.partitions for each in embedded.wait_for_stable_group(unique)] == [[("declared", 0)]]
+    check_expiry_of_last_member(embedded, unique)
 
 
 @pytest.mark.parametrize(
@@ -108,6 +119,21 @@ def test_group_is_stable_only_with_its_assignment(embedded: EmbeddedKafka, uniqu
                 return []
 
         assert [each.partitions for each in eventually(check_or_heartbeat, timeout_s=TIMEOUT_S)] == [[("declared", 0)]]
+        check_expiry_of_last_member(embedded, unique)
+        assert client.request(api, 1, member_epoch=epochs[-1], **fields).error_code == ErrorCode.UNKNOWN_MEMBER_ID
+
+
+@pytest.mark.parametrize("static", [{}, {"group.instance.id": "one"}], ids=["dynamic", "static"])
+def test_expired_classic_member_loses_its_partitions_and_rejoins(embedded: EmbeddedKafka, unique: str, static: dict):
+    config = {"group.id": unique, "client.id": "app", "heartbeat.interval.ms": 100, **static}
+    events = []
+    with closing(Consumer({"bootstrap.servers": embedded.bootstrap_servers, **config})) as consumer:
+        consumer.subscribe(
+            ["declared"], on_assign=lambda *_: events.append("assigned"), on_lost=lambda *_: events.append("lost")
+        )
+        eventually(lambda: not consumer.poll(0.05) and events, timeout_s=TIMEOUT_S)
+        assert embedded.wait_for_stable_group(unique) == embedded.expire_member(unique, "app")
+        eventually(lambda: not consumer.poll(0.05) and events == ["assigned", "lost", "assigned"], timeout_s=TIMEOUT_S)
 
 
 def test_retention_by_time_splits_the_active_segment(embedded: EmbeddedKafka, unique: str):

@@ -415,6 +415,12 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
             partition, lambda shard: shard.leave(group_id, leaving), tenant=principal, request=(group_id, leaving)
         )
 
+    async def expire_member(self, group_id: str, member_id: str) -> None:
+        """Remove a member as a session timeout does. Only `odradek.testing` calls this."""
+        await self._runtime.execute(
+            self.partition_for(group_id), lambda shard: shard.expire_member(group_id, member_id)
+        )
+
     def consumer_group_heartbeat(self, request: ConsumerHeartbeatRequest) -> MaybeAwaitable[ConsumerHeartbeatResult]:
         """Handle ConsumerGroupHeartbeat. A joining member creates the group if necessary.
 

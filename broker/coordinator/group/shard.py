@@ -44,6 +44,7 @@ from odradek.broker.coordinator.group.consumer.records import (
     consumer_group_tombstones,
 )
 from odradek.broker.coordinator.group.consumer.requests import ConsumerHeartbeatRequest, ConsumerHeartbeatResult
+from odradek.broker.coordinator.group.consumer.timers import SESSION_TIMEOUT_REASON
 from odradek.broker.coordinator.group.consumer_protocol import CONSUMER_PROTOCOL_TYPE
 from odradek.broker.coordinator.group.limits import AnyGroup, admit_join, admit_sync, measure_members
 from odradek.broker.coordinator.group.offsets import OffsetMetadataManager, expired_offsets, pending_offset_bytes
@@ -431,6 +432,18 @@ class GroupCoordinatorShard:
         return self.consumer_manager.classic_member_handler.heartbeat(
             group, member_id, group_instance_id, generation_id
         )
+
+    def expire_member(self, group_id: str, member_id: str) -> CoordinatorResult[None]:
+        """Remove a member of a group of any type, if it exists, as a session timeout does."""
+        reason = SESSION_TIMEOUT_REASON
+        if group_id in self.share_groups:
+            return self.share_manager.fence_expired_member(group_id, member_id, reason, None)
+        if group_id in self.streams_groups:
+            return self.streams_manager.fence_expired_member(group_id, member_id, reason, None)
+        group = self.classic_groups.get(group_id)
+        if group is not None and member_id in group.members:
+            return self._rebalancer.remove_member(group, group.members[member_id], reason)
+        return self.consumer_manager.membership.fence_expired_member(group_id, member_id, reason, None)
 
     def leave(self, group_id: str, leaving: Sequence[LeavingMember]) -> CoordinatorResult[list[LeaveResult]]:
         """Dispatch LeaveGroup by group type."""

@@ -265,9 +265,9 @@ def _parse_time(schema: Any, text: str) -> int:
     if moment.tzinfo and logical_type.startswith("timestamp-"):
         moment = moment.astimezone(UTC).replace(tzinfo=None)
     unit = _TIME_UNITS.get((schema.type, logical_type))
-    if not unit or moment.tzinfo or (moment - _EPOCH) % unit:
+    if not unit or moment.tzinfo:
         raise ValueError
-    return (moment - _EPOCH) // unit
+    return (moment - _EPOCH) // unit  # Avro's libraries also drop excess precision
 
 
 def _is_decimal(schema: Any) -> bool:

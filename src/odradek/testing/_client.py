@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from itertools import islice
@@ -50,6 +49,7 @@ from odradek.protocol.records.partitioner import partition_for_key
 from odradek.storage.segment.names import CONSUMER_OFFSETS_TOPIC, TRANSACTION_STATE_TOPIC
 from odradek.testing._awaitable import sleep_between_polls
 from odradek.testing._messages import HELPER_CLIENT_ID, BrokerFailed
+from odradek.testing._time import monotonic_s
 from odradek.testing.records import GroupMember, Record, Topic, format_config
 
 BATCH_BYTES = 64 * 1024
@@ -62,7 +62,7 @@ STALE_METADATA_ERRORS = (ErrorCode.NOT_LEADER_OR_FOLLOWER, ErrorCode.UNKNOWN_TOP
 @contextmanager
 def connect(bootstrap_servers: str, security: Mapping[str, str]) -> Iterator[HelperClient]:
     """Provide a client with the given Java security properties, and report its failures as BrokerFailed."""
-    config = ClientConfig(client_id=HELPER_CLIENT_ID)
+    config = ClientConfig(client_id=HELPER_CLIENT_ID, now_s=monotonic_s)
     try:
         if security:
             from odradek.broker.client.security import with_security  # slow to import
@@ -127,7 +127,7 @@ class HelperClient:
 
     def read(self, topic: str, at_least: int, timeout_s: float, uncommitted: bool) -> list[Record]:
         isolation_level = READ_UNCOMMITTED if uncommitted else READ_COMMITTED
-        deadline_s = time.monotonic() + timeout_s
+        deadline_s = monotonic_s() + timeout_s
         records: list[Record] = []
         positions: dict[TopicPartition, int] = {}
         while True:
@@ -138,13 +138,13 @@ class HelperClient:
                 positions[partition] = offsets.stop
             if len(records) >= at_least:
                 return sorted(records, key=lambda record: (record.partition, record.offset))
-            if time.monotonic() >= deadline_s:
+            if monotonic_s() >= deadline_s:
                 found = f"has {len(records)}" if partitions else "does not exist"
                 raise TimeoutError(f"expected {at_least} or more records within {timeout_s:g} s, but {topic} {found}")
             sleep_between_polls()
 
     def wait_for_group(self, group: str, topics: Sequence[str], timeout_s: float) -> None:
-        deadline_s = time.monotonic() + timeout_s
+        deadline_s = monotonic_s() + timeout_s
         partitions = [partition for topic in topics for partition in self._find_partitions(topic)]
         targets = self._find_remaining(partitions, {}, READ_COMMITTED)
         while True:
@@ -157,7 +157,7 @@ class HelperClient:
             ]
             if not behind:
                 return
-            if time.monotonic() >= deadline_s:
+            if monotonic_s() >= deadline_s:
                 raise TimeoutError(f"group {group} did not catch up within {timeout_s:g} s: {', '.join(behind)}")
             sleep_between_polls()
 
@@ -166,12 +166,12 @@ class HelperClient:
         return {(topic, index): entry.offset for (topic, index), entry in committed.items()}
 
     def wait_for_stable_group(self, group: str, member_count: int | None, timeout_s: float) -> list[GroupMember]:
-        deadline_s = time.monotonic() + timeout_s
+        deadline_s = monotonic_s() + timeout_s
         while True:
-            state, members = self._describe_group(group)
+            state, members = self.describe_group(group)
             if state == "Stable" and members and member_count in (None, len(members)):
                 return sorted(members, key=lambda member: (member.client_id, member.member_id))
-            if time.monotonic() >= deadline_s:
+            if monotonic_s() >= deadline_s:
                 found = f"is {state} with {len(members)}" if state else "does not exist"
                 raise TimeoutError(
                     f"expected a stable group with {member_count or 'any'} members within {timeout_s:g} s, "
@@ -179,7 +179,7 @@ class HelperClient:
                 )
             sleep_between_polls()
 
-    def _describe_group(self, group: str) -> tuple[str, list[GroupMember]]:
+    def describe_group(self, group: str) -> tuple[str, list[GroupMember]]:
         """Return the state and the members of a group of any type. The state is empty if there is no such group."""
         for describe in (describe_group, describe_share_group, describe_streams_group):
             try:

@@ -9,9 +9,10 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable, Container, Iterable
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 from typing import TYPE_CHECKING, Any, cast
 
+from odradek.broker.coordinator.errors import NotCoordinator
 from odradek.broker.metadata.controller.partitions import ReplicaPlacer, ReplicaPolicy, place_replicas
 from odradek.broker.metadata.image import MetadataImage
 from odradek.broker.runtime.gc_tuning import GcGuard
@@ -29,10 +30,12 @@ from odradek.testing._messages import (
     Command,
     CommandResult,
     Compact,
+    ExpireMember,
     RemoveFault,
     SetClock,
     WaitUntilSettled,
 )
+from odradek.testing._time import monotonic_ns, wall_clock_ms
 
 if TYPE_CHECKING:
     from odradek.broker.server.cluster import ClusterMode
@@ -43,12 +46,14 @@ logger = logging.getLogger(__name__)
 class _OffsetClock(SystemClock):
     """Shifts only the wall clock. Sessions, leases, quotas and request timeouts use the monotonic clock."""
 
+    monotonic_ns = staticmethod(monotonic_ns)
+
     def __init__(self, offset_ms: int) -> None:
         super().__init__()
         self.offset_ms = offset_ms
 
     def now_ms(self) -> int:
-        return super().now_ms() + self.offset_ms
+        return wall_clock_ms() + self.offset_ms
 
 
 class _AnyFactorPolicy(ReplicaPolicy):
@@ -109,6 +114,12 @@ class _ControlledBroker(Broker):
                 partition.log.roll()  # a new record would otherwise protect the old ones in its segment
             await self._storage.delivery_scheduler.catch_up(partition)
         await self._maintenance.strict_retention.run_due()
+
+    async def expire_member(self, group: str, member_id: str) -> None:
+        """End a member's session if this broker is its coordinator."""
+        assert self._coordinators is not None
+        with suppress(NotCoordinator):
+            await self._coordinators.groups.expire_member(group, member_id)
 
     async def compact(self, topic: str) -> None:
         """Compact the partitions of a topic that this broker leads, including their active segments."""
@@ -176,6 +187,8 @@ class BrokerControl:
                 await self.broker.wait_until_settled()  # loading a coordinator restarts its transaction timeouts
                 self._clock.offset_ms = command.offset_ms
                 await self.broker.run_due_work()
+            case ExpireMember():
+                await self.broker.expire_member(command.group, command.member_id)
             case Compact():
                 await self.broker.wait_until_settled()
                 await self.broker.compact(command.topic)

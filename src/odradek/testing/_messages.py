@@ -83,6 +83,13 @@ class Compact(NamedTuple):
     topic: str
 
 
+class ExpireMember(NamedTuple):
+    """A command that ends the session of a group member, if the broker is its coordinator."""
+
+    group: str
+    member_id: str
+
+
 class WaitUntilSettled(NamedTuple):
     """A command that waits until the broker has applied all changes of its cluster."""
 
@@ -94,7 +101,7 @@ class CommandResult(NamedTuple):
     is_invalid: bool = False
 
 
-Command = AddFault | RemoveFault | SetClock | Compact | WaitUntilSettled
+Command = AddFault | RemoveFault | SetClock | Compact | ExpireMember | WaitUntilSettled
 Message = StartRequest | StartupInfo | StartupFailure | Command | CommandResult
 
 

@@ -2,11 +2,17 @@
 
 from __future__ import annotations
 
+import base64
+import datetime
 import json
 import threading
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from decimal import Decimal
+from enum import Enum
+from functools import partial
 from typing import Any
+from uuid import UUID
 
 from odradek.broker.schemas.blocking import SchemaCodec, run_blocking
 from odradek.broker.schemas.formats.framing import find_schema
@@ -27,6 +33,24 @@ def _report_errors() -> Iterator[None]:
             yield
     except SchemaError as error:
         raise BrokerFailed(str(error)) from None
+
+
+def _to_json(schema_type: str, value: object) -> str:
+    """Return the notation of a schema format for a Python value that JSON lacks."""
+    match value:
+        case datetime.datetime(tzinfo=None) if schema_type == "PROTOBUF":
+            return f"{value.isoformat()}Z"
+        case datetime.date() | datetime.time():
+            return value.isoformat()
+        case datetime.timedelta() if schema_type == "PROTOBUF":
+            return f"{value.total_seconds():f}s"
+        case Decimal() | UUID():
+            return str(value)
+        case Enum():
+            return value.name
+        case bytes() | bytearray():
+            return value.decode("latin-1") if schema_type == "AVRO" else base64.b64encode(value).decode()
+    raise TypeError(f"a value of type {type(value).__name__} cannot be encoded as {schema_type}")
 
 
 class SchemaHelper:
@@ -54,8 +78,9 @@ class SchemaHelper:
     def encode(self, schema: str | int, values: Sequence[object], message_name: str = "") -> list[bytes | None]:
         if isinstance(schema, str):
             schema = run_blocking(self._codec.client.get_version(schema)).id
+        encoder = json.JSONEncoder(default=partial(_to_json, self._codec.get_source(schema).schema_type))
         return [
-            None if value is None else self._codec.encode(schema, json.dumps(value).encode(), message_name)
+            None if value is None else self._codec.encode(schema, encoder.encode(value).encode(), message_name)
             for value in values
         ]
 

@@ -9,14 +9,12 @@ import shutil
 import subprocess
 import sys
 import tempfile
-import time
 import warnings
 import weakref
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import AbstractContextManager, ExitStack, suppress
 from dataclasses import replace
-from datetime import timedelta
 from importlib import import_module
 from pathlib import Path
 from types import TracebackType
@@ -31,11 +29,13 @@ from odradek.testing._messages import (
     Command,
     CommandResult,
     Compact,
+    ExpireMember,
     SetClock,
     StartRequest,
     StartupInfo,
 )
 from odradek.testing._process import HOST, ReservedPort, child_environment
+from odradek.testing._time import Duration, to_seconds, wall_clock_ms
 from odradek.testing.faults import Faults
 from odradek.testing.records import ConfigValue, Data, GroupMember, Record, Topic, format_config
 from odradek.testing.security import (
@@ -159,7 +159,7 @@ class EmbeddedKafka(ABC):
         topics: Iterable[str | Topic],
         secure: bool,
         schema_registry: bool | str,
-        start_timeout_s: float,
+        start_timeout_s: Duration,
     ) -> None:
         if _platform.UNSUPPORTED_REASON:
             raise BrokerFailed(_platform.UNSUPPORTED_REASON)
@@ -169,7 +169,7 @@ class EmbeddedKafka(ABC):
         self._topics = [Topic(topic) if isinstance(topic, str) else topic for topic in topics]
         self._is_secure = secure
         self._schema_registry = schema_registry
-        self._start_timeout_s = start_timeout_s
+        self._start_timeout_s = to_seconds(start_timeout_s)
         self.faults = Faults(self._execute, self._get_temp_dir)
         self.is_shared = False
         # Set by the first start and cleared by close.
@@ -275,7 +275,7 @@ class EmbeddedKafka(ABC):
         return produced
 
     def read(
-        self, topic: str, *, at_least: int = 0, timeout_s: float = WAIT_TIMEOUT_S, uncommitted: bool = False
+        self, topic: str, *, at_least: int = 0, timeout_s: Duration = WAIT_TIMEOUT_S, uncommitted: bool = False
     ) -> list[Record]:
         """Return all records of a topic that a consumer can see, ordered by partition and offset.
 
@@ -289,7 +289,7 @@ class EmbeddedKafka(ABC):
             BrokerFailed: The broker is not running, or the topic does not exist and `at_least` is 0.
         """
         with self._connect() as client:
-            records: list[Record] = client.read(topic, at_least, timeout_s, uncommitted)
+            records: list[Record] = client.read(topic, at_least, to_seconds(timeout_s), uncommitted)
         return records
 
     def produce_json(self, topic: str, *values: Any, key: Data | Callable[[Any], Data] = None) -> list[Record]:
@@ -302,7 +302,7 @@ class EmbeddedKafka(ABC):
         records = (Record(None if v is None else json.dumps(v), key=key(v) if callable(key) else key) for v in values)
         return self.produce(topic, *records)
 
-    def read_json(self, topic: str, *, at_least: int = 0, timeout_s: float = WAIT_TIMEOUT_S) -> list[Any]:
+    def read_json(self, topic: str, *, at_least: int = 0, timeout_s: Duration = WAIT_TIMEOUT_S) -> list[Any]:
         """Return the parsed values of the records that `read` returns."""
         return [record.json() for record in self.read(topic, at_least=at_least, timeout_s=timeout_s)]
 
@@ -314,7 +314,7 @@ class EmbeddedKafka(ABC):
             return dict(client.committed_offsets(group))
 
     def wait_for_stable_group(
-        self, group: str, *, members: int | None = None, timeout_s: float = WAIT_TIMEOUT_S
+        self, group: str, *, members: int | None = None, timeout_s: Duration = WAIT_TIMEOUT_S
     ) -> list[GroupMember]:
         """Wait until a consumer, share or streams group has members and is not rebalancing.
 
@@ -331,9 +331,9 @@ class EmbeddedKafka(ABC):
         if members is not None and members < 1:
             raise ValueError("members must be at least 1")
         with self._connect() as client:
-            return list(client.wait_for_stable_group(group, members, timeout_s))
+            return list(client.wait_for_stable_group(group, members, to_seconds(timeout_s)))
 
-    def wait_for_group(self, group: str, topic: str, *more_topics: str, timeout_s: float = WAIT_TIMEOUT_S) -> None:
+    def wait_for_group(self, group: str, topic: str, *more_topics: str, timeout_s: Duration = WAIT_TIMEOUT_S) -> None:
         """Wait until a consumer group has committed offsets past all records that `read` would return now.
 
         Args:
@@ -345,16 +345,41 @@ class EmbeddedKafka(ABC):
             BrokerFailed: The broker is not running, or a topic does not exist.
         """
         with self._connect() as client:
-            client.wait_for_group(group, (topic, *more_topics), timeout_s)
+            client.wait_for_group(group, (topic, *more_topics), to_seconds(timeout_s))
+
+    def expire_member(self, group: str, member: GroupMember | str | None = None) -> list[GroupMember]:
+        """Remove a member from a consumer, share or streams group, as if its session had timed out.
+
+        A client that is still running loses its partitions at its next heartbeat, and joins again.
+
+        Args:
+            member: A member, a member ID, or a client ID for all members that have it. None selects all members.
+
+        Returns:
+            The removed members, with their last assignments.
+
+        Raises:
+            ValueError: The group has no such member. The message lists its members.
+        """
+        wanted = member.member_id if isinstance(member, GroupMember) else member
+        with self._connect() as client:
+            _, members = client.describe_group(group)
+        if not (selected := [each for each in members if wanted in (None, each.member_id, each.client_id)]):
+            choices = ", ".join(f"{each.member_id} (client ID {each.client_id})" for each in members)
+            problem = f"has no member {wanted}; its members are {choices}" if members else "has no members"
+            raise ValueError(f"group {group} {problem}")
+        for each in selected:
+            self._execute(ExpireMember(group, each.member_id))
+        return selected
 
     # --- time, retention and compaction ---
 
     @property
     def now_ms(self) -> int:
         """The broker's wall clock time in epoch milliseconds."""
-        return time.time_ns() // 1_000_000 + self._clock_offset_ms
+        return wall_clock_ms() + self._clock_offset_ms
 
-    def advance_clock(self, duration: timedelta | float) -> None:
+    def advance_clock(self, duration: Duration) -> None:
         """Move the wall clock of all brokers forward. It keeps running, and stays ahead across restarts.
 
         Before the call returns, due scheduled records are delivered, timed-out transactions are aborted, and expired
@@ -368,7 +393,7 @@ class EmbeddedKafka(ABC):
             ValueError: The duration is negative, or would put the clock more than 1,000 years ahead.
             BrokerFailed: No broker is running, or other tests share it.
         """
-        seconds = duration.total_seconds() if isinstance(duration, timedelta) else duration
+        seconds = to_seconds(duration)
         if not 0 <= seconds <= _MAX_CLOCK_OFFSET_S - self._clock_offset_ms / 1000:
             raise ValueError("duration (in seconds) must not be negative or put the clock over 1,000 years ahead")
         if self.is_shared:
@@ -430,7 +455,7 @@ class EmbeddedKafka(ABC):
 
         Args:
             schema: A schema id, or a subject for its latest version.
-            value: Anything that `json.dumps` accepts.
+            value: JSON data, which may also contain dates, times, decimals, UUIDs, enums and bytes.
             message: The name of a Protobuf message type other than the first.
 
         Raises:
@@ -447,7 +472,7 @@ class EmbeddedKafka(ABC):
         """Encode values with the latest version of the subject TOPIC-value, and `produce` them."""
         return self.produce(topic, *self._get_schema_helper().encode(f"{topic}-value", values))
 
-    def read_values(self, topic: str, *, at_least: int = 0, timeout_s: float = WAIT_TIMEOUT_S) -> list[Any]:
+    def read_values(self, topic: str, *, at_least: int = 0, timeout_s: Duration = WAIT_TIMEOUT_S) -> list[Any]:
         """Return the decoded values of the records that `read` returns."""
         records = self.read(topic, at_least=at_least, timeout_s=timeout_s)
         values: list[Any] = self._get_schema_helper().decode(records)
@@ -691,6 +716,7 @@ class AsyncKafka(AsyncView):
     read_json = awaitable(EmbeddedKafka.read_json)
     wait_for_group = awaitable(EmbeddedKafka.wait_for_group)
     wait_for_stable_group = awaitable(EmbeddedKafka.wait_for_stable_group)
+    expire_member = awaitable(EmbeddedKafka.expire_member)
     committed_offsets = awaitable(EmbeddedKafka.committed_offsets)
     advance_clock = awaitable(EmbeddedKafka.advance_clock)
     run_retention = awaitable(EmbeddedKafka.run_retention)

@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from odradek._extras import require_extras
+from odradek.testing._time import wall_clock_ms
 
 if TYPE_CHECKING:
     from cryptography import x509
@@ -161,7 +162,7 @@ def _issue(
     name = x509.Name.from_rfc4514_string(subject) if isinstance(subject, str) else subject
     issuer = authority.identity if authority else None
     issuer_key = issuer.key if issuer else key
-    now = datetime.now(UTC)
+    now = datetime.fromtimestamp(wall_clock_ms() / 1000, UTC)
     not_after = not_after or now + timedelta(days=365)
     key_usage = x509.KeyUsage(
         digital_signature=True,

@@ -17,6 +17,7 @@ from odradek.testing._awaitable import awaitable
 from odradek.testing._cleanup import CleanupGuard
 from odradek.testing._messages import BrokerFailed, Command, RemoveFault, StartupInfo, WaitUntilSettled
 from odradek.testing._process import ProcessRunner
+from odradek.testing._time import Duration
 from odradek.testing.base import (
     HTTP_LISTENER_KEY,
     LISTENER_KEYS,
@@ -81,7 +82,7 @@ class EmbeddedCluster(EmbeddedKafka):
         postgres_url: str | None = None,
         secure: bool = False,
         schema_registry: bool | str = False,
-        start_timeout_s: float = START_TIMEOUT_S,
+        start_timeout_s: Duration = START_TIMEOUT_S,
     ) -> None:
         super().__init__(
             config, topics=topics, secure=secure, schema_registry=schema_registry, start_timeout_s=start_timeout_s

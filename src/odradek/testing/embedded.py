@@ -15,6 +15,7 @@ from typing import Self
 
 from odradek.testing._awaitable import awaitable
 from odradek.testing._process import ProcessRunner
+from odradek.testing._time import Duration
 from odradek.testing.base import LOG_DIR_KEYS, STORE_URL_KEY, AsyncKafka, EmbeddedKafka, Node
 from odradek.testing.records import ConfigValue, Topic, format_config
 
@@ -62,7 +63,7 @@ class EmbeddedBroker(EmbeddedKafka):
         tiered: bool = False,
         schema_registry: bool | str = False,
         in_process: bool = False,
-        start_timeout_s: float = START_TIMEOUT_S,
+        start_timeout_s: Duration = START_TIMEOUT_S,
     ) -> None:
         super().__init__(
             config, topics=topics, secure=secure, schema_registry=schema_registry, start_timeout_s=start_timeout_s

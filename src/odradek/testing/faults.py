@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import tempfile
-import time
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
@@ -13,6 +12,7 @@ from typing import Any, Self, TypedDict, Unpack
 
 from odradek.testing._awaitable import AsyncView, awaitable, sleep_between_polls
 from odradek.testing._messages import WAIT_TIMEOUT_S, AddFault, BrokerFailed, Command, RemoveFault
+from odradek.testing._time import Duration, monotonic_s, to_seconds
 
 SendCommand = Callable[[Command], None]
 
@@ -63,7 +63,7 @@ class Fault:
             self._count = min(attempt_count, self._rule.times or attempt_count)
         return self._count
 
-    def wait(self, count: int = 1, *, timeout_s: float = WAIT_TIMEOUT_S) -> None:
+    def wait(self, count: int = 1, *, timeout_s: Duration = WAIT_TIMEOUT_S) -> None:
         """Block until the fault has affected a number of requests.
 
         Args:
@@ -72,9 +72,10 @@ class Fault:
         Raises:
             TimeoutError: Fewer requests were affected.
         """
-        deadline_s = time.monotonic() + timeout_s
+        timeout_s = to_seconds(timeout_s)
+        deadline_s = monotonic_s() + timeout_s
         while self.count < count:
-            if time.monotonic() >= deadline_s:
+            if monotonic_s() >= deadline_s:
                 raise TimeoutError(f"{self!r} affected {self._count} of {count} requests within {timeout_s:g} s")
             sleep_between_polls()
 
@@ -142,12 +143,12 @@ class Faults:
         """
         return self._inject(where, action="error", api=api, error=error)
 
-    def delay(self, api: str, delay_s: float, **where: Unpack[FaultFilter]) -> Fault:
-        """Wait for `delay_s` seconds, or until the fault is removed, before handling the request.
+    def delay(self, api: str, delay_s: Duration, **where: Unpack[FaultFilter]) -> Fault:
+        """Wait for `delay_s`, or until the fault is removed, before handling the request.
 
         Later requests on the same connection wait too. The request is handled even if its client has given up.
         """
-        return self._inject(where, action="delay", api=api, delay_s=delay_s)
+        return self._inject(where, action="delay", api=api, delay_s=to_seconds(delay_s))
 
     def disconnect(self, api: str, **where: Unpack[FaultFilter]) -> Fault:
         """Close the connection without handling the request."""

@@ -21,6 +21,7 @@ from odradek import _platform
 from odradek.testing._cleanup import CleanupGuard
 from odradek.testing._messages import POLL_INTERVAL_S, BrokerFailed
 from odradek.testing._process import HOST, ReservedPort
+from odradek.testing._time import monotonic_s
 
 if TYPE_CHECKING:
     from pwd import struct_passwd
@@ -147,9 +148,9 @@ class PostgresServer:
         settings = {"port": self.port, "listen_addresses": HOST, "unix_socket_directories": "", **self.settings}
         (self.data_directory / "postgresql.conf").write_text("".join(f"{k} = '{v}'\n" for k, v in settings.items()))
         self._spawn("postgres", "-D", f"{self._path}/data")
-        deadline_s = time.monotonic() + TIMEOUT_S
+        deadline_s = monotonic_s() + TIMEOUT_S
         while not self._is_ready():
-            if not self.pid or time.monotonic() >= deadline_s:
+            if not self.pid or monotonic_s() >= deadline_s:
                 raise self._abort_startup()
             time.sleep(POLL_INTERVAL_S)
 

@@ -5,10 +5,18 @@ from __future__ import annotations
 import json
 from collections.abc import Iterable, Mapping
 from dataclasses import KW_ONLY, dataclass, field
+from datetime import timedelta
 from typing import Any
 
-ConfigValue = str | int | float | bool
+ConfigValue = str | int | float | bool | timedelta
 Data = bytes | str | None
+
+_CONFIG_UNITS = {
+    "ms": timedelta(milliseconds=1),
+    "seconds": timedelta(seconds=1),
+    "minutes": timedelta(minutes=1),
+    "hours": timedelta(hours=1),
+}
 
 
 @dataclass(frozen=True)
@@ -90,7 +98,16 @@ class Record:
 
 def format_config(config: Mapping[str, ConfigValue]) -> dict[str, str]:
     """Format config values as in a properties file."""
-    return {name: str(value).lower() if isinstance(value, bool) else str(value) for name, value in config.items()}
+    return {name: _format_config_value(name, value) for name, value in config.items()}
+
+
+def _format_config_value(name: str, value: ConfigValue) -> str:
+    if not isinstance(value, timedelta):
+        return str(value).lower() if isinstance(value, bool) else str(value)
+    unit = name.rpartition(".")[2]
+    if unit not in _CONFIG_UNITS or value % _CONFIG_UNITS[unit]:
+        raise ValueError(f"{name} cannot hold the duration {value}")
+    return str(value // _CONFIG_UNITS[unit])
 
 
 def _to_bytes(data: Data) -> bytes | None:

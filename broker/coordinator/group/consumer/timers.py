@@ -24,7 +24,7 @@ from odradek.broker.coordinator.runtime.timers import Timer, TimerQueue
 FenceCallback = Callable[[str, str, str, int | None], CoordinatorResult[None]]
 """Removes a member. Takes the group id, member id, reason and expected member epoch (None for any)."""
 
-_SESSION_TIMEOUT_REASON = "session timeout expired"
+SESSION_TIMEOUT_REASON = "session timeout expired"
 _REBALANCE_TIMEOUT_REASON = "failed to revoke partitions within the rebalance timeout"
 _JOIN_TIMEOUT_REASON = "failed to join within the rebalance timeout"
 _SYNC_TIMEOUT_REASON = "failed to sync within the rebalance timeout"
@@ -109,7 +109,7 @@ class MemberTimers:
     def _get_or_create(self, group_id: str, member_id: str) -> _MemberTimerSet:
         member_timers = self._timers_by_member.get((group_id, member_id))
         if member_timers is None:
-            session = self._create_fence_timer(group_id, member_id, _SESSION_TIMEOUT_REASON)
+            session = self._create_fence_timer(group_id, member_id, SESSION_TIMEOUT_REASON)
             member_timers = self._timers_by_member[group_id, member_id] = _MemberTimerSet(session)
         return member_timers
 
