@@ -105,10 +105,11 @@ RUN ln -s /opt/kafka/bin/* /opt/odradek/bin/odradek /usr/bin/ \
         ln -s /usr/bin/env $directory/entrypoint.sh && ln -s /etc/kafka/docker/run $directory/run.sh; done \
     && ln -s /usr/bin/true /opt/bitnami/scripts/kafka/setup.sh
 ENV PATH=/opt/odradek/bin:/opt/kafka/bin:/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin \
-    LANG=C.UTF-8
+    LANG=C.UTF-8 \
+    ODRADEK_DEV_HOST=0.0.0.0
 USER appuser
 VOLUME ["/etc/kafka/secrets", "/var/lib/kafka/data", "/mnt/shared/config"]
-EXPOSE 8081 9092 9093 9404
+EXPOSE 8081 9092 9093 9404 9405
 # Graceful shutdown takes up to odradek.shutdown.timeout.ms (20 s); allow at least that long before SIGKILL.
 STOPSIGNAL SIGTERM
 HEALTHCHECK --interval=5s --timeout=3s --start-period=30s CMD ["/etc/kafka/docker/healthcheck"]

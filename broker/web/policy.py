@@ -7,9 +7,8 @@ from __future__ import annotations
 
 from collections.abc import Collection
 from dataclasses import replace
-from ipaddress import ip_address
-from urllib.parse import urlsplit
 
+from odradek.broker.web import origins
 from odradek.broker.web.server import HttpError, HttpRequest
 from odradek.config.constants import ANONYMOUS_PRINCIPAL
 from odradek.config.listeners import is_loopback
@@ -36,7 +35,7 @@ def admit(request: HttpRequest, *, data_access: str, allowed_hosts: Collection[s
         HttpError: The Host header is unknown, another site sent the request, or a form lacks data access (403).
     """
     host = check_host(request, allowed_hosts)
-    if _is_embedded_by_another_site(request):
+    if origins.is_embedded_by_another_site(request.headers):
         raise HttpError(FORBIDDEN, "other sites may only link to the console")
     has_data_access = data_access == "open" or (
         data_access == "auto" and (request.user.principal != ANONYMOUS_PRINCIPAL or _is_local(request, host))
@@ -51,9 +50,9 @@ def admit(request: HttpRequest, *, data_access: str, allowed_hosts: Collection[s
 
 def check_host(request: HttpRequest, allowed_hosts: Collection[str]) -> str:
     """Return the name in the Host header, or raise HttpError (403) if DNS rebinding may have been used."""
-    host = _parse_host_name("//" + request.headers.get("Host", "localhost"))  # browsers always send it
-    if not _is_allowed_host(host, allowed_hosts):
-        raise HttpError(FORBIDDEN, "unknown host name; use an IP address or add the name to odradek.http.allowed.hosts")
+    host = origins.get_host(request.headers)
+    if not origins.is_allowed_host(host, allowed_hosts):
+        raise HttpError(FORBIDDEN, origins.UNKNOWN_HOST_REASON)
     return host
 
 
@@ -63,27 +62,8 @@ def require_data_access(request: HttpRequest) -> None:
         raise HttpError(FORBIDDEN, NO_DATA_ACCESS_REASON)
 
 
-def _parse_host_name(url: str) -> str:
-    try:
-        return (urlsplit(url).hostname or "").removesuffix(".")
-    except ValueError:
-        return ""
-
-
 def _is_localhost(host: str) -> bool:
     return host.endswith(".localhost") or is_loopback(host)
-
-
-def _is_allowed_host(host: str, allowed_hosts: Collection[str]) -> bool:
-    """DNS rebinding needs a name that the attacker controls, so every IP address is safe."""
-    try:
-        ip_address(host)
-    except ValueError:
-        return _is_localhost(host) or any(
-            name in ("*", host) or (name.startswith(".") and host.endswith(name))
-            for name in map(str.lower, filter(None, allowed_hosts))
-        )
-    return True
 
 
 def _is_local(request: HttpRequest, host: str) -> bool:
@@ -93,15 +73,9 @@ def _is_local(request: HttpRequest, host: str) -> bool:
         request.is_loopback_listener
         and not request.path_prefix
         and _is_localhost(host)
-        and (origin is None or _is_localhost(_parse_host_name(origin)))
+        and (origin is None or _is_localhost(origins.parse_host_name(origin)))
         and not any(name in request.headers for name in PROXY_HEADERS)
     )
-
-
-def _is_embedded_by_another_site(request: HttpRequest) -> bool:
-    """Such a site cannot read the response, but it could infer record contents from the duration of searches."""
-    headers = request.headers
-    return headers.get("Sec-Fetch-Site") in ("cross-site", "same-site") and headers.get("Sec-Fetch-Dest") != "document"
 
 
 def _is_same_origin(request: HttpRequest) -> bool:

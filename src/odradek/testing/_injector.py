@@ -80,9 +80,11 @@ class _ActiveFault:
         if rule.action == "error":
             self.error_code = next((code.value for code in ErrorCode if rule.error in (code.name, code.value)), 0)
             if not self.error_code:
-                raise ValueError(f"unknown error {rule.error!r}; expected a Kafka error such as 'REQUEST_TIMED_OUT'")
+                names = ", ".join(sorted(code.name for code in ErrorCode if code.value))
+                raise ValueError(f"unknown error {rule.error!r}; expected one of {names}")
             if not supports_errors(api_key):
-                raise ValueError(f"errors cannot be injected into {rule.api}")
+                names = _format_apis(list(filter(supports_errors, api_keys)))
+                raise ValueError(f"errors cannot be injected into {rule.api}, only into {names}")
         self.rule = rule
         self.api_key = api_key
         self.matches = _SharedCounter(f"{rule.counter_path}.matches")

@@ -39,16 +39,16 @@ def child_environment() -> dict[str, str]:
 
 
 class ReservedPort:
-    """Reserves a free loopback port across broker restarts.
+    """Reserves a loopback port, by default a free one, across broker restarts.
 
     The kernel never assigns the port of a bound socket as an ephemeral port. The broker can still bind the port and
     listen on it, because this socket does not listen and both sockets set SO_REUSEADDR. This works only on Linux.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, number: int = 0) -> None:
         self._socket = socket.socket()
         self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        self._socket.bind((HOST, 0))
+        self._socket.bind((HOST, number))
         self.number: int = self._socket.getsockname()[1]
 
     def close(self) -> None:

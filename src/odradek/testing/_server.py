@@ -2,11 +2,13 @@
 
 A child process reports its startup result on a socket, and then receives commands on it. End of file
 means that the parent has exited, so the broker shuts down and deletes its temporary directory. SIGTERM shuts it down
-and keeps the data.
+and keeps the data. A further start request replaces the broker within the same process.
 """
 
 from __future__ import annotations
 
+import gc
+import logging
 import shutil
 import socket
 from collections.abc import Mapping
@@ -62,6 +64,7 @@ class ParentChannel:
         self._tasks = TaskOwner("commands")  # they end with the event loop
         self.warnings: tuple[str, ...] = ()
         self.is_disconnected = False
+        self.next_request: StartRequest | None = None
 
     def on_starting(self, broker: Broker) -> None:
         """Start reading from the parent."""
@@ -85,8 +88,13 @@ class ParentChannel:
             self._on_disconnect(broker)
             return
         *lines, self._received = (self._received + data).split(b"\n")
-        for line in lines:
-            self._tasks.spawn("command", self._execute(decode_message(line)))
+        for message in map(decode_message, lines):
+            if isinstance(message, StartRequest):
+                self.next_request = message
+                self._poller.set_reader(None)
+                broker.request_shutdown("replaced by a new broker")
+            else:
+                self._tasks.spawn("command", self._execute(message))
 
     async def _execute(self, command: Command) -> None:
         self._send(await self._control.execute(command))
@@ -108,14 +116,20 @@ class ParentChannel:
 
 def run(request: StartRequest, channel: socket.socket) -> int:
     """Run a broker until shutdown is requested or the parent exits, and return the exit status."""
-    control = BrokerControl(request.clock_offset_ms, request.faults)
-    parent = ParentChannel(channel, control)
-    try:
-        resolver, parent.warnings = load_embedded_config(request.properties)
-    except InvalidConfig as error:
-        parent.on_failure(error.message)
-        return 1
-    status = serve(resolver, parent, control.create_broker)
+    while True:
+        control = BrokerControl(request.clock_offset_ms, request.faults)
+        parent = ParentChannel(channel, control)
+        try:
+            resolver, parent.warnings = load_embedded_config(request.properties)
+        except InvalidConfig as error:
+            parent.on_failure(error.message)
+            return 1
+        status = serve(resolver, parent, control.create_broker)
+        if parent.next_request is None:
+            break
+        request = parent.next_request
+        logging.root.handlers.clear()  # `serve` adds its handler again
+        gc.unfreeze()  # the next startup collects the stopped broker, which has reference cycles
     if parent.is_disconnected:
         shutil.rmtree(request.temp_dir, ignore_errors=True)
     return status

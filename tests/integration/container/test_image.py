@@ -123,7 +123,7 @@ def test_image_size_and_metadata(image_name: str, make_container: ContainerFacto
     assert described["Cmd"] == ["/etc/kafka/docker/run"]
     assert not described["Entrypoint"]
     assert set(described["Volumes"]) == {"/etc/kafka/secrets", "/var/lib/kafka/data", "/mnt/shared/config"}
-    assert set(described["ExposedPorts"]) == {"8081/tcp", "9092/tcp", "9093/tcp", "9404/tcp"}
+    assert set(described["ExposedPorts"]) == {"8081/tcp", "9092/tcp", "9093/tcp", "9404/tcp", "9405/tcp"}
     assert described["Healthcheck"]["Test"] == ["CMD", "/etc/kafka/docker/healthcheck"]
     assert described["StopSignal"] == "SIGTERM"
     assert described["Labels"]["org.opencontainers.image.title"] == "odradek"

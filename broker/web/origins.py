@@ -1,0 +1,39 @@
+"""Checks of the headers that reveal requests from other web sites. `odradek dev` uses them without the broker."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from ipaddress import ip_address
+from urllib.parse import urlsplit
+
+UNKNOWN_HOST_REASON = "unknown host name; use an IP address or add the name to odradek.http.allowed.hosts"
+
+
+def get_host(headers: Mapping[str, str]) -> str:
+    """Return the name in the Host header, without its port."""
+    return parse_host_name("//" + headers.get("Host", "localhost"))  # browsers always send it
+
+
+def parse_host_name(url: str) -> str:
+    """Return the host of a URL in lower case, or "" if the URL is invalid."""
+    try:
+        return (urlsplit(url).hostname or "").removesuffix(".")
+    except ValueError:
+        return ""
+
+
+def is_allowed_host(host: str, allowed_hosts: Collection[str]) -> bool:
+    """DNS rebinding needs a name that the attacker controls, so every IP address is safe."""
+    try:
+        ip_address(host)
+    except ValueError:
+        return any(
+            name in ("*", host) or (name.startswith(".") and host.endswith(name))
+            for name in ("localhost", ".localhost", *map(str.lower, filter(None, allowed_hosts)))
+        )
+    return True
+
+
+def is_embedded_by_another_site(headers: Mapping[str, str]) -> bool:
+    """Such a site cannot read the response, but it could infer record contents from the duration of searches."""
+    return headers.get("Sec-Fetch-Site") in ("cross-site", "same-site") and headers.get("Sec-Fetch-Dest") != "document"
