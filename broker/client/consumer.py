@@ -10,9 +10,12 @@ Fetch sessions are not used. Control batches are never returned, nor are aborted
 from __future__ import annotations
 
 import base64
+import heapq
 import os
+from collections import deque
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
+from itertools import islice
 from typing import Any, NamedTuple, Protocol
 
 from odradek.broker.client.client import ClusterClient
@@ -78,6 +81,11 @@ class CompletedFetch(NamedTuple):
     records: list[ConsumerRecord]
     next_offset: int
     error_code: int
+
+    def before(self, end_offset: int) -> CompletedFetch:
+        """Return the part of the result that precedes an offset."""
+        records = [message for message in self.records if message.record.offset < end_offset]
+        return self._replace(records=records, next_offset=min(self.next_offset, end_offset))
 
 
 def fetch(
@@ -305,10 +313,16 @@ class StartPosition(NamedTuple):
     Attributes:
         reset_strategy: EARLIEST or LATEST. Used if `offset` is None, and whenever the fetch offset is out of range.
         offset: An explicit offset to start at, or None.
+        timestamp_ms: Start at the first record with this or a later timestamp.
+        last_per_partition: Start this many records before the end of each partition.
+        last_total: Of those records, start with only this many of the newest.
     """
 
     reset_strategy: int = LATEST
     offset: int | None = None
+    timestamp_ms: int | None = None
+    last_per_partition: int | None = None
+    last_total: int | None = None
 
 
 class SimpleConsumer:
@@ -320,6 +334,7 @@ class SimpleConsumer:
         isolation_level: READ_UNCOMMITTED or READ_COMMITTED.
         membership: Group membership, or None to consume without a group.
         auto_commit: Whether to commit processed offsets. Ignored without a group.
+        stop_at_end: Whether to read each partition only up to the end offset that it had when it was assigned.
         on_disconnect: Called with each connection error that will be retried.
     """
 
@@ -332,6 +347,7 @@ class SimpleConsumer:
         isolation_level: int = READ_UNCOMMITTED,
         membership: MembershipManager | None = None,
         auto_commit: bool = True,
+        stop_at_end: bool = False,
         on_disconnect: Callable[[BrokerConnectionError], None] = lambda failure: None,
     ) -> None:
 
@@ -344,10 +360,20 @@ class SimpleConsumer:
         self._auto_commit = auto_commit and membership is not None
         self._assigned: list[TopicPartition] = []
         self._positions: dict[TopicPartition, int] = {}  # next offset to fetch
+        self._stop_at_end = stop_at_end
+        self._end_offsets: dict[TopicPartition, int] = {}  # only with stop_at_end
         self._was_connected = False
         self._pending_commits: dict[TopicPartition, int] = {}
         # From each partition's latest non-empty fetch: (offset of its last record, next fetch offset).
         self._last_fetch_offsets: dict[TopicPartition, tuple[int, int]] = {}
+
+    def is_finished(self) -> bool:
+        """Return whether `stop_at_end` is set and all records were returned. A member first needs an assignment."""
+        has_assignment = self._was_connected if self._membership is None else bool(self._assigned)
+        return self._stop_at_end and has_assignment and all(map(self._is_at_end, self._assigned))
+
+    def _is_at_end(self, partition: TopicPartition) -> bool:
+        return partition in self._end_offsets and self._positions.get(partition, -1) >= self._end_offsets[partition]
 
     def poll(self, timeout_s: float) -> list[ConsumerRecord]:
         """Fetch the next records.
@@ -389,15 +415,16 @@ class SimpleConsumer:
 
     def _fetch_once(self, timeout_s: float) -> list[CompletedFetch]:
         """Fetch once and reset any positions that are out of range."""
-        if not self._positions:
+        positions = {tp: offset for tp, offset in self._positions.items() if not self._is_at_end(tp)}
+        if not positions:
             self._client.config.sleep(min(timeout_s, ERROR_BACKOFF_S))
             return []
         wait_ms = int(min(timeout_s, FETCH_MAX_WAIT_S) * 1000)
-        results = fetch(self._client, self._positions, max_wait_ms=wait_ms, isolation_level=self._isolation_level)
+        results = fetch(self._client, positions, max_wait_ms=wait_ms, isolation_level=self._isolation_level)
         out_of_range = [result.partition for result in results if result.error_code == ErrorCode.OFFSET_OUT_OF_RANGE]
         if out_of_range:
             self._seek(self._look_up_offsets(out_of_range, self._start_position.reset_strategy))
-        return results
+        return [each.before(self._end_offsets[each.partition]) for each in results] if self._stop_at_end else results
 
     def mark_processed(self, message: ConsumerRecord) -> None:
         """Mark a record and all earlier records in its partition as ready to commit.
@@ -463,14 +490,54 @@ class SimpleConsumer:
         added = [tp for tp in self._assigned if tp not in self._positions]
         if not added:
             return
+        if self._stop_at_end:
+            self._end_offsets |= self._look_up_offsets(added, LATEST)
+            added = [tp for tp in added if tp in self._end_offsets]
         if self._membership is not None:
             committed = fetch_committed_offsets(self._client, self._membership.group_id)
             self._positions.update((tp, committed[tp].offset) for tp in added if tp in committed)
-        uncommitted = [tp for tp in added if tp not in self._positions]
-        if self._start_position.offset is not None:
-            self._seek(dict.fromkeys(uncommitted, self._start_position.offset))
-        else:
-            self._seek(self._look_up_offsets(uncommitted, self._start_position.reset_strategy))
+        self._seek(self._find_start_offsets([tp for tp in added if tp not in self._positions]))
+
+    def _find_start_offsets(self, partitions: list[TopicPartition]) -> dict[TopicPartition, int]:
+        start = self._start_position
+        if start.offset is not None:
+            return dict.fromkeys(partitions, start.offset)
+        if start.timestamp_ms is not None:
+            ends = self._look_up_offsets(partitions, LATEST)
+            found = self._look_up_offsets(list(ends), start.timestamp_ms)
+            return {tp: ends[tp] if offset < 0 else offset for tp, offset in found.items()}
+        if start.last_per_partition is not None:
+            ends = self._look_up_offsets(partitions, LATEST) | self._end_offsets
+            firsts = self._look_up_offsets([tp for tp in partitions if tp in ends], EARLIEST)
+            tails = [self._scan_tail(tp, firsts[tp], ends[tp], start.last_per_partition) for tp in firsts]
+            newest = islice(heapq.merge(*tails, reverse=True), start.last_total)
+            return {tp: ends[tp] for tp in firsts} | {tp: offset for _, offset, tp in newest}
+        return self._look_up_offsets(partitions, start.reset_strategy)
+
+    def _scan_tail(
+        self, partition: TopicPartition, first_offset: int, end_offset: int, count: int
+    ) -> list[tuple[int, int, TopicPartition]]:
+        """Return the timestamp, offset and partition of the last `count` records, last record first.
+
+        Compaction and transactions leave offsets without a record, so this reads backwards in growing steps.
+        """
+        tail: list[tuple[int, int, TopicPartition]] = []
+        step = count
+        while len(tail) < count and end_offset > first_offset:
+            offset = start_offset = max(first_offset, end_offset - step)
+            found: deque[tuple[int, int, TopicPartition]] = deque(maxlen=count - len(tail))
+            while offset < end_offset:
+                [result] = fetch(
+                    self._client, {partition: offset}, max_wait_ms=500, isolation_level=self._isolation_level
+                )
+                raise_for_error(result.error_code)
+                found += (
+                    (each.record.timestamp, each.record.offset, partition) for each in result.before(end_offset).records
+                )
+                offset = result.next_offset
+            tail += reversed(found)
+            end_offset, step = start_offset, step * 4
+        return tail
 
     def _seek(self, positions: dict[TopicPartition, int]) -> None:
         """Set the fetch positions and queue them for commit.

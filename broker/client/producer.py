@@ -49,6 +49,7 @@ KEY_CACHE_SIZE = 8192
 
 Headers = Sequence[tuple[str, bytes | None]]
 ProducerRecord = tuple[bytes | None, bytes | None, Headers | None]
+TimestampedRecord = tuple[bytes | None, bytes | None, Headers | None, int]
 
 MAX_IN_FLIGHT = 5
 """Maximum in-flight requests per broker. A broker detects duplicates only among a producer's last five batches."""
@@ -100,7 +101,7 @@ class ProducerBatch:
         self.partition = partition
         self.timestamp_ms = timestamp_ms
         self.deadline_s = deadline_s
-        self.records: list[ProducerRecord] = []
+        self.records: list[ProducerRecord | TimestampedRecord] = []
         self.estimated_size_bytes = 0
         self.send_order = (0, 0)  # (batch number, index of this part's first record if the batch was split)
         self.base_sequence = -1
@@ -126,9 +127,9 @@ class ProducerBatch:
     def encode(self, id_and_epoch: tuple[int, int], codec: int) -> bytes | bytearray:
         """Serialize the records as a record batch."""
         producer_id, epoch = id_and_epoch
-        if not codec and not any(record[2] for record in self.records):
+        if not codec and not any(record[2] or len(record) > 3 for record in self.records):
             return build_key_value_batch(
-                [(key, value, None) for key, value, _ in self.records],
+                [(record[0], record[1], None) for record in self.records],
                 timestamp=self.timestamp_ms,
                 producer_id=producer_id,
                 producer_epoch=epoch,
@@ -180,8 +181,8 @@ class TopicProducer:
         self._topic_id = bytes(16)
         self._leaders: dict[int, int] = {}
         self._refresh_leaders()
-        self._partition_count = len(self._leaders)
-        self._sticky_partition = int.from_bytes(os.urandom(4), "big") % self._partition_count  # noqa: TID251 - only the tools use this
+        self.partition_count = len(self._leaders)
+        self._sticky_partition = int.from_bytes(os.urandom(4), "big") % self.partition_count  # noqa: TID251 - only the tools use this
         self._open_batches: dict[int, ProducerBatch] = {}  # by partition
         self._ready_batches: deque[ProducerBatch] = deque()  # closed but not yet sent, in send order
         self._in_flight: dict[int, deque[list[ProducerBatch]]] = {}  # by leader, oldest request first
@@ -198,12 +199,21 @@ class TopicProducer:
         if exc_type is None:
             self.flush()
 
-    def send(self, key: bytes | None, value: bytes | None, headers: Headers | None = None) -> None:
+    def send(
+        self,
+        key: bytes | None,
+        value: bytes | None,
+        headers: Headers | None = None,
+        timestamp_ms: int | None = None,
+        partition: int | None = None,
+    ) -> None:
         """Buffer a record until its batch is full or `flush` is called. May block on the network.
 
         Args:
             key: Record key. Records without a key go to the same partition until its batch is closed.
             value: Record value. None is a tombstone.
+            timestamp_ms: None uses the current time.
+            partition: Overrides the partitioner. Must be less than `partition_count`.
         """
         size = RECORD_OVERHEAD_BYTES + (len(key) if key else 0) + (len(value) if value else 0)
         if headers:
@@ -211,18 +221,20 @@ class TopicProducer:
         if size > self._config.max_request_size_bytes:
             self._count_failed_records(1, f"a record of {size} bytes is larger than max.request.size")
             return
-        partition = self._sticky_partition if key is None else _cached_partition_for_key(key, self._partition_count)
+        is_sticky = key is None and partition is None
+        if partition is None:
+            partition = self._sticky_partition if key is None else _cached_partition_for_key(key, self.partition_count)
         batch = self._open_batches.get(partition)
         if batch is not None and batch.estimated_size_bytes + size > self._config.batch_size_bytes:
             self._close_batch(batch)
             self._send_ready_batches()
-            if key is None:
+            if is_sticky:
                 partition = self._sticky_partition
             batch = self._open_batches.get(partition)
         if batch is None:
             deadline_s = self._client.config.now_s() + self._config.delivery_timeout_s
             batch = self._open_batches[partition] = ProducerBatch(partition, self._config.now_ms(), deadline_s)
-        batch.records.append((key, value, headers))
+        batch.records.append((key, value, headers) if timestamp_ms is None else (key, value, headers, timestamp_ms))
         batch.estimated_size_bytes += size
 
     def flush(self) -> None:
@@ -245,7 +257,7 @@ class TopicProducer:
             self._assign_sequence(batch)
         self._ready_batches.append(batch)
         if batch.partition == self._sticky_partition:
-            self._sticky_partition = (self._sticky_partition + 1) % self._partition_count
+            self._sticky_partition = (self._sticky_partition + 1) % self.partition_count
 
     def _assign_sequence(self, batch: ProducerBatch) -> None:
         batch.base_sequence = self._next_sequence.get(batch.partition, 0)

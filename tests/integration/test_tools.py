@@ -101,7 +101,8 @@ def test_log_dirs_and_api_versions_as_json(bootstrap: str, topic: str, shared_br
 
 def test_lines_are_produced_once_and_in_order(bootstrap: str, topic: str, shared_broker: BrokerProcess) -> None:
     lines = [f"line {number}" for number in range(20_000)]
-    result = produce(bootstrap, "\n".join(lines).encode(), "--topic", topic, "--batch-size", "4000", "--json")
+    text = "\n".join(json.dumps({"value": line}) for line in lines)
+    result = produce(bootstrap, text.encode(), "--topic", topic, "--batch-size", "4000", "--json")
     assert json.loads(result.stdout) == {"topic": topic, "sent": 20_000, "failed": 0}
     with RawClient((shared_broker.host, shared_broker.port)) as client:
         found = [[record.value.decode() for record in records(client, topic, partition)] for partition in (0, 1)]

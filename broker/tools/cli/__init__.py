@@ -23,7 +23,7 @@ from collections.abc import Sequence
 from odradek._extras import MissingExtra
 from odradek._platform import UNSUPPORTED_REASON
 from odradek._version import VERSION
-from odradek.broker.tools.cli.commands import COMMANDS, format_help
+from odradek.broker.tools.cli.commands import COMMANDS, COMPLETION_VARIABLE, find_command, format_help
 from odradek.broker.tools.cli.errors import CommandError
 from odradek.broker.tools.cli.imports import fast_import
 
@@ -73,6 +73,10 @@ def _discard_stdout() -> None:
 
 
 def _dispatch(argv: list[str]) -> int:
+    if COMPLETION_VARIABLE in os.environ:
+        fast_import(COMMANDS["completion"].module).complete_line()
+    if argv[:1] == ["help"] and find_command(argv[1:])[0]:
+        argv = [*argv[1:], "--help"]
     name = argv[0] if argv else None
     if name in ("-h", "--help", "help"):
         sys.stdout.write(format_help())
@@ -83,10 +87,14 @@ def _dispatch(argv: list[str]) -> int:
     if name is None:
         sys.stderr.write(format_help())
         return 2
-    command = COMMANDS.get(name)
+    command, arguments = find_command(argv)
     if command is None:
-        raise CommandError(f"unknown command {name[:40]!r} (see `odradek help`)", status=2)
+        from odradek.broker.tools.cli.suggestions import suggest
+
+        hint = suggest("odradek", argv if name.startswith("-") else [name], COMMANDS)
+        problem = "the command must come before" if name.startswith("-") else "unknown command"
+        raise CommandError(f"{problem} {name[:40]!r}{hint} (see `odradek help`)", status=2)
     if UNSUPPORTED_REASON:
         raise CommandError(UNSUPPORTED_REASON, status=2)
-    status: int = fast_import(command.module).run(argv[1:])
+    status: int = fast_import(command.module).run(arguments)
     return status

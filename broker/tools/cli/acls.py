@@ -151,6 +151,7 @@ def _build_parser() -> CommandParser:
     add("--idempotent", action="store_true", help="with --producer, also IdempotentWrite on the cluster")
     add("--consumer", action="store_true", help="Read and Describe on the topics; Read on the groups")
     add("--force", action="store_true", help="remove without asking for confirmation")
+    parser.accept_positionals(("list", "add", "remove"))
     return parser
 
 

@@ -20,12 +20,16 @@ from odradek.broker.client.client import ClusterClient
 from odradek.broker.client.config import ClientConfig, parse_client_config
 from odradek.broker.client.errors import BrokerConnectionError, ClientError
 from odradek.broker.tools.cli.errors import CommandError
-from odradek.broker.tools.cli.options import CommandParser
+from odradek.broker.tools.cli.options import CommandParser, parse_key_values
 from odradek.config.errors import InvalidConfig
 from odradek.config.providers import resolve_variables
 from odradek.config.sources import SourcedValue, read_properties
 
 DEFAULT_BOOTSTRAP_SERVER = "127.0.0.1:9092"
+# These variables do not start with KAFKA_, because `serve` would read them as broker configs.
+BOOTSTRAP_VARIABLE = "ODRADEK_BOOTSTRAP_SERVER"
+CONFIG_VARIABLE = "ODRADEK_COMMAND_CONFIG"
+PROPERTY_VARIABLE_PREFIX = "ODRADEK_CLIENT_"
 WAIT_VARIABLE = "ODRADEK_WAIT_FOR_BROKER"
 """If this environment variable is 1, commands retry their first connection instead of failing immediately."""
 SECURITY_PREFIXES = ("security.", "ssl.", "sasl.")
@@ -35,30 +39,42 @@ MIN_KEY_SIMILARITY = 0.85
 
 
 def add_connection_options(
-    parser: CommandParser, *config_aliases: str, bootstrap_aliases: tuple[str, ...] = ()
+    parser: CommandParser,
+    *config_aliases: str,
+    bootstrap_aliases: tuple[str, ...] = (),
+    property_aliases: tuple[str, ...] = (),
 ) -> None:
-    """Add --bootstrap-server, --command-config and --json to a command's options.
+    """Add --bootstrap-server, --command-config, --command-property and --json to a command's options.
 
     Args:
         *config_aliases: Other names for --command-config that the equivalent Kafka tool accepts.
         bootstrap_aliases: Other names for --bootstrap-server, such as --broker-list.
+        property_aliases: Other names for --command-property.
     """
     parser.add_argument(
         "--bootstrap-server",
         *bootstrap_aliases,
+        "--brokers",
+        "-b",
         dest="bootstrap_server",
-        default=DEFAULT_BOOTSTRAP_SERVER,
         metavar="HOST:PORT",
-        help=f"comma-separated list of brokers to connect to (default: {DEFAULT_BOOTSTRAP_SERVER})",
+        help=f"comma-separated brokers (default: ${BOOTSTRAP_VARIABLE} or {DEFAULT_BOOTSTRAP_SERVER})",
     )
     parser.add_argument(
         "--command-config",
         *config_aliases,
         dest="command_config",
         metavar="FILE",
-        help="client properties file (e.g. security.protocol, ssl.*, sasl.*, client.id, request.timeout.ms)",
+        help=f"client properties file, e.g. with security.protocol, ssl.* and sasl.* (default: ${CONFIG_VARIABLE})",
     )
+    add_property_option(parser, *property_aliases)
     parser.add_argument("--json", action="store_true", help="print output as JSON")
+
+
+def add_property_option(parser: CommandParser, *aliases: str) -> None:
+    """Add --command-property to a command's options."""
+    names = ("--command-property", *aliases, "-X")
+    parser.add_argument(*names, action="append", default=[], metavar="KEY=VALUE", help="client property (repeatable)")
 
 
 @contextmanager
@@ -70,13 +86,13 @@ def open_client(
     Args:
         options: Parsed options, including those from `add_connection_options`.
         defaults: Values for properties that are not set. None uses the client defaults.
-        properties: The result of `load_client_properties`. None loads the --command-config file.
+        properties: The result of `load_command_properties`, if the caller already has it.
 
     Raises:
         CommandError: The client configuration is unreadable or invalid, or the `with` block raised a ClientError.
     """
     if properties is None:
-        properties = load_client_properties(options.command_config)
+        properties = load_command_properties(options)
     for warning in _check_security_keys(properties) if properties else ():
         print(f"odradek: warning: {warning}", file=sys.stderr)
     try:
@@ -85,12 +101,19 @@ def open_client(
             from odradek.broker.client.security import with_security  # slow to import
 
             config = with_security(config, properties)
-        with ClusterClient(options.bootstrap_server, config) as client:
+        with ClusterClient(_resolve_bootstrap_server(options), config) as client:
             if os.environ.get(WAIT_VARIABLE) == "1":
                 _wait_for_broker(client)
             yield client
     except ClientError as error:
         raise CommandError(error.message) from error
+
+
+def _resolve_bootstrap_server(options: Namespace) -> str:
+    overrides = _collect_overrides(options)
+    candidates = (options.bootstrap_server, overrides.get("brokers"), overrides.get("bootstrap.servers"))
+    default = os.environ.get(BOOTSTRAP_VARIABLE) or DEFAULT_BOOTSTRAP_SERVER
+    return next((address for address in candidates if address is not None), default)
 
 
 def _wait_for_broker(client: ClusterClient) -> None:
@@ -107,6 +130,21 @@ def _wait_for_broker(client: ClusterClient) -> None:
                 print(f"odradek: warning: {error.message}; retrying", file=sys.stderr)
             last_message = error.message
         backoff.sleep()
+
+
+def load_command_properties(options: Namespace) -> dict[str, str]:
+    """Return the client properties from the file, the environment and -X, in increasing order of precedence."""
+    path = options.command_config or os.environ.get(CONFIG_VARIABLE) or None
+    return load_client_properties(path, _collect_overrides(options))
+
+
+def _collect_overrides(options: Namespace) -> dict[str, str]:
+    from_environment = {
+        name.removeprefix(PROPERTY_VARIABLE_PREFIX).lower().replace("_", "."): os.environ[name]
+        for name in os.environ
+        if name.startswith(PROPERTY_VARIABLE_PREFIX)
+    }
+    return from_environment | parse_key_values("--command-property", options.command_property)
 
 
 def load_client_properties(path: str | None, overrides: Mapping[str, str] | None = None) -> dict[str, str]:

@@ -39,7 +39,7 @@ def run(arguments: Sequence[str]) -> int:
     parser.add_argument(
         "action", choices=("cluster-id", "describe"), help="print the cluster ID, or also the brokers and their leaders"
     )
-    add_connection_options(parser, "--config", "-c", bootstrap_aliases=("-b",))
+    add_connection_options(parser, "--config", "-c")
     options = parser.parse_args(arguments)
     with open_client(options) as client:
         if options.action == "describe":

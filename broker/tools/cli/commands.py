@@ -9,6 +9,9 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
+COMPLETION_VARIABLE = "_ARGCOMPLETE"
+"""Set by the shell when it runs `odradek` to complete a command line."""
+
 
 class Command(NamedTuple):
     """A subcommand of `odradek`."""
@@ -70,16 +73,29 @@ HELP_SECTIONS: tuple[tuple[str, tuple[Command, ...]], ...] = (
             Command("restore", "rebuild tiered topics from the object store after the disk is lost"),
         ),
     ),
+    ("Other commands", (Command("completion", "print the code for tab completion in bash, zsh or fish"),)),
 )
 """Commands grouped and ordered as in the help output."""
 
 COMMANDS = {command.name: command for _, commands in HELP_SECTIONS for command in commands}
 
 
+def find_command(words: list[str]) -> tuple[Command | None, list[str]]:
+    """Split a command line into its command, if that exists, and the arguments. A noun can be singular."""
+    name, *arguments = words or [""]
+    if name in ("topic", "topics") and arguments[:1] in (["consume"], ["produce"]):  # as in rpk
+        name, *arguments = arguments
+    return COMMANDS.get(name) or COMMANDS.get(f"{name}s"), arguments
+
+
 def format_help() -> str:
     """Return the top-level help text."""
     width = max(map(len, COMMANDS))
-    lines = ["usage: odradek <command> [options]", "", "A Kafka-compatible broker and its command-line tools."]
+    lines = [
+        "usage: odradek <command> [action] [name] [options]",
+        "",
+        "A Kafka-compatible broker and its command-line tools.",
+    ]
     for title, commands in HELP_SECTIONS:
         lines += ["", f"{title}:"]
         for command in commands:

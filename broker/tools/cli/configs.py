@@ -131,6 +131,7 @@ def _build_parser() -> CommandParser:
     add("--delete-config", action="append", default=[], metavar="KEY,...", help="config overrides to remove")
     add("--force", action="store_true", help=SUPPRESS)
     add("--bootstrap-controller", help=SUPPRESS)
+    parser.accept_positionals(("describe", "alter"))
     return parser
 
 

@@ -7,6 +7,7 @@ group and commits the offsets of the records it has written. Ctrl-C and SIGTERM 
 from __future__ import annotations
 
 import json
+import re
 import signal
 import struct
 import sys
@@ -35,14 +36,15 @@ from odradek.broker.client.requests import READ_COMMITTED, READ_UNCOMMITTED
 from odradek.broker.schemas.formats.framing import find_schema
 from odradek.broker.tools.cli.client_options import (
     add_connection_options,
-    load_client_properties,
+    load_command_properties,
     open_client,
     read_property_file,
 )
 from odradek.broker.tools.cli.errors import CommandError
-from odradek.broker.tools.cli.options import CommandParser, parse_key_values, parse_non_negative_int
+from odradek.broker.tools.cli.options import CommandParser, has_option, parse_key_values, parse_non_negative_int
 from odradek.broker.tools.cli.output import write_stdout_bytes
 from odradek.broker.tools.cli.schema_options import add_registry_option, format_reason, open_codec
+from odradek.config.durations import parse_iso_datetime_ms, parse_iso_duration_ms
 from odradek.config.regex import InvalidRegularExpression, compile_pattern
 from odradek.protocol.messages.list_offsets import EARLIEST, LATEST
 from odradek.protocol.records.batch import NO_TIMESTAMP
@@ -59,7 +61,11 @@ FORMATTER_DEFAULTS = {"key.separator": "\t", "line.separator": "\n", "headers.se
 DESERIALIZER_PROPERTIES = ("key.deserializer", "value.deserializer", "headers.deserializer")
 
 ISOLATION_LEVELS = {"read_uncommitted": READ_UNCOMMITTED, "read_committed": READ_COMMITTED}
-NAMED_OFFSETS = {"earliest": EARLIEST, "latest": LATEST}
+NAMED_OFFSETS = {
+    **dict.fromkeys(("earliest", "beginning", "start", "oldest"), EARLIEST),
+    **dict.fromkeys(("latest", "end", "newest"), LATEST),
+}
+MAX_INT64 = (1 << 63) - 1
 DEFAULT_FORMATTER = "DefaultMessageFormatter"
 NO_OP_FORMATTER = "NoOpMessageFormatter"
 
@@ -261,21 +267,26 @@ class ConsoleConsumerConfig(NamedTuple):
 def build_parser() -> CommandParser:
     """Build the argument parser."""
     parser = CommandParser("consume", "Consume records from topics and write them to standard output.")
-    add_connection_options(parser, "--consumer-config", "--consumer.config")
+    add_connection_options(parser, "--consumer-config", "--consumer.config", property_aliases=("--consumer-property",))
     add = parser.add_argument
-    add("--topic", metavar="TOPIC", help="topic to consume from")
+    add(
+        "--topic",
+        metavar="TOPIC",
+        help="topic to consume from; unlike a positional TOPIC, starts at the end by default",
+    )
     add("--include", metavar="REGEX", help="consume from all topics that match this regular expression (RE2 syntax)")
+    add("--partition", type=int, metavar="PARTITION", help="partition to consume from")
     add(
-        "--partition",
-        type=int,
-        metavar="PARTITION",
-        help="partition to consume from; starts at the latest offset by default",
+        "--offset",
+        "-o",
+        metavar="OFFSET",
+        help="'earliest', 'latest', an offset of --partition, or -N for the last N records of each partition",
     )
-    add(
-        "--offset", metavar="OFFSET", help="offset to start at: a number, 'earliest' or 'latest' (requires --partition)"
-    )
+    add("--last", type=int, metavar="N", help="start with the N newest records of all partitions together")
+    add("--since", metavar="TIME", help="start at an age such as 15m, an ISO 8601 time (UTC), or epoch milliseconds")
+    add("--exit-at-end", "-e", action="store_true", help="exit at the current end; starts at the beginning by default")
     add("--from-beginning", action="store_true", help="start at the earliest offset if there is no committed offset")
-    add("--max-messages", type=int, metavar="N", help="exit after consuming N records")
+    add("--max-messages", "-n", type=int, metavar="N", help="exit after consuming N records")
     add("--timeout-ms", type=int, metavar="MS", help="exit if no record arrives for MS milliseconds")
     add("--group", metavar="GROUP", help="consumer group to join and commit offsets for")
     add(
@@ -289,18 +300,14 @@ def build_parser() -> CommandParser:
         metavar="CLASS",
         help="message formatter: DefaultMessageFormatter (default) or NoOpMessageFormatter",
     )
-    for names, help_text in (
-        (
-            ("--formatter-property", "--property"),
-            "formatter property, e.g. print.key, print.timestamp, print.offset or key.separator (repeatable)",
-        ),
-        (
-            ("--command-property", "--consumer-property"),
-            "consumer property, e.g. group.id, auto.offset.reset or isolation.level (repeatable)",
-        ),
-    ):
-        dest = names[0].removeprefix("--").replace("-", "_")
-        add(*names, dest=dest, action="append", default=[], metavar="KEY=VALUE", help=help_text)
+    add(
+        "--formatter-property",
+        "--property",
+        action="append",
+        default=[],
+        metavar="KEY=VALUE",
+        help="formatter property, e.g. print.key, print.timestamp, print.offset or key.separator (repeatable)",
+    )
     add("--formatter-config", metavar="FILE", help="formatter properties file")
     add("--key-deserializer", metavar="CLASS", help="deserializer for keys, e.g. LongDeserializer")
     add("--value-deserializer", metavar="CLASS", help="deserializer for values, e.g. StringDeserializer")
@@ -310,6 +317,7 @@ def build_parser() -> CommandParser:
         help="skip records that cannot be deserialized instead of exiting",
     )
     add_registry_option(parser, "print keys and values that have a schema id of this registry as JSON")
+    parser.accept_positionals(name_option="topic")
     return parser
 
 
@@ -317,9 +325,7 @@ def parse_options(arguments: Sequence[str]) -> tuple[Namespace, ConsoleConsumerC
     """Parse and validate the arguments, raising CommandError if they are invalid."""
     parser = build_parser()
     options = parser.parse_args(arguments)
-    properties = load_client_properties(
-        options.command_config, parse_key_values("--command-property", options.command_property)
-    )
+    properties = load_command_properties(options)
     group_id = _resolve_group_id(parser, options, properties)
     _validate_options(parser, options, group_id)
     config = ConsoleConsumerConfig(
@@ -336,14 +342,17 @@ def parse_options(arguments: Sequence[str]) -> tuple[Namespace, ConsoleConsumerC
 def _validate_options(parser: CommandParser, options: Namespace, group_id: str | None) -> None:
     if (options.topic is None) == (options.include is None):
         parser.error("Exactly one of the following arguments is required: --topic, --include")
-    if options.partition is None and options.offset is not None:
+    if options.partition is None and (options.offset or "").isdecimal():
         parser.error("The partition is required when offset is specified")
     if options.partition is not None and options.topic is None:
         parser.error("The topic is required when partition is specified")
-    if options.from_beginning and options.offset is not None:
-        parser.error("Options from-beginning and offset cannot be specified together")
+    starts = [name for name in ("from-beginning", "offset", "last", "since") if has_option(options, name)]
+    if len(starts) > 1:
+        parser.error(f"Options {starts[0]} and {starts[1]} cannot be specified together")
     if options.partition is not None and group_id is not None:
         parser.error("Options group and partition cannot be specified together")
+    if group_id is not None and starts and not options.from_beginning and options.offset not in NAMED_OFFSETS:
+        parser.error(f"Options group and {starts[0]} cannot be specified together; use `odradek groups reset-offsets`")
 
 
 def _resolve_group_id(parser: CommandParser, options: Namespace, properties: Mapping[str, str]) -> str | None:
@@ -354,25 +363,44 @@ def _resolve_group_id(parser: CommandParser, options: Namespace, properties: Map
 
 
 def _resolve_start_position(parser: CommandParser, options: Namespace, properties: Mapping[str, str]) -> StartPosition:
+    if options.since is not None:
+        return StartPosition(EARLIEST, timestamp_ms=_parse_time_ms(parser, options.since))
+    if options.last is not None:
+        count = min(abs(options.last), MAX_INT64)
+        return StartPosition(EARLIEST, last_per_partition=count, last_total=count)
     if options.offset is not None and options.offset not in NAMED_OFFSETS:
-        offset = parse_non_negative_int(options.offset)
-        if offset is None:
+        number = parse_non_negative_int(options.offset.removeprefix("-"))
+        if number is None:
             parser.error(
                 f"The provided offset value '{options.offset}' is incorrect. Valid values are 'earliest', 'latest',"
-                " or a non-negative long"
+                " or a number. Use --since to start at a time, and -e to stop at the end"
             )
-        return StartPosition(EARLIEST, offset)
+        if options.offset.startswith("-"):
+            return StartPosition(EARLIEST, last_per_partition=min(number, MAX_INT64))
+        return StartPosition(EARLIEST, number)
     if options.offset is not None:
         return StartPosition(NAMED_OFFSETS[options.offset])
     reset_strategy = properties.get("auto.offset.reset")
     if reset_strategy is None:
-        return StartPosition(EARLIEST if options.from_beginning else LATEST)
+        is_from_beginning = options.from_beginning or options.exit_at_end or options.has_positional_name
+        return StartPosition(EARLIEST if is_from_beginning else LATEST)
     if options.from_beginning and reset_strategy != "earliest":
         parser.error(f"Can't simultaneously specify --from-beginning and 'auto.offset.reset={reset_strategy}'")
     try:
         return StartPosition(parse_reset_strategy(reset_strategy))
     except ClientError as error:
         raise CommandError(error.message) from error
+
+
+def _parse_time_ms(parser: CommandParser, text: str) -> int:
+    """Convert the value of --since to epoch milliseconds."""
+    iso_duration = re.sub(r"^(?=\d)(\d+d)?", r"P\1T", text).removesuffix("T")  # 1d12h becomes P1dT12h
+    if (age_ms := parse_iso_duration_ms(iso_duration)) is not None:
+        return max(0, time.time_ns() // 1_000_000 - abs(age_ms))
+    time_ms = parse_non_negative_int(text) if text.isdecimal() else parse_iso_datetime_ms(text)
+    if time_ms is None or time_ms > MAX_INT64:
+        parser.error(f"Invalid time {text[:80]!r}: expected a value like 15m, 2025-03-01T14:30 or 1740839400000")
+    return max(0, time_ms)
 
 
 def _resolve_isolation_level(options: Namespace, properties: Mapping[str, str]) -> int:
@@ -467,7 +495,7 @@ def _consume(
     idle_since_s = time.monotonic()
     timeout_s = None if options.timeout_ms is None else options.timeout_ms / 1000
     try:
-        while not shutdown.exit_status and (
+        while not (shutdown.exit_status or consumer.is_finished()) and (
             options.max_messages is None or counter.processed_count < options.max_messages
         ):
             records = consumer.poll(POLL_TIMEOUT_S if timeout_s is None else min(POLL_TIMEOUT_S, timeout_s))
@@ -513,7 +541,10 @@ def _write_records(
 
 
 def _create_consumer(client: ClusterClient, options: Namespace, config: ConsoleConsumerConfig) -> SimpleConsumer:
+    if options.topic is not None and (options.exit_at_end or options.has_positional_name):
+        _require_partition(client, options.topic, options.partition or 0)
     kwargs: dict[str, Any] = {
+        "stop_at_end": options.exit_at_end,
         "isolation_level": config.isolation_level,
         "auto_commit": config.auto_commit,
         "on_disconnect": lambda failure: print(f"odradek: {failure.message}; retrying", file=sys.stderr),
@@ -526,6 +557,15 @@ def _create_consumer(client: ClusterClient, options: Namespace, config: ConsoleC
     if config.group_id is not None:
         kwargs["membership"] = MembershipManager(client, config.group_id, topic=options.topic, regex=options.include)
     return SimpleConsumer(client, partition_source, config.start_position, **kwargs)
+
+
+def _require_partition(client: ClusterClient, topic: str, partition: int) -> None:
+    """Report a mistyped topic or partition, instead of creating the topic or waiting for it."""
+    cluster = client.fetch_metadata([topic])
+    if not (partitions := cluster.partitions_for_topic(topic)):
+        raise cluster.authorization_error(topic) or CommandError(f"Topic {topic} does not exist")
+    if TopicPartition(topic, partition) not in partitions:
+        raise CommandError(f"Topic {topic} has no partition {partition}")
 
 
 def _compile_topic_filter(expression: str | None) -> Callable[[str], bool]:

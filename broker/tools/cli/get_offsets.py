@@ -93,6 +93,7 @@ def _build_parser() -> CommandParser:
         f"{', '.join(f'{name} ({number})' for name, number in SPECIAL_TIMESTAMPS.items())}",
     )
     add("--exclude-internal-topics", action="store_true", help="exclude internal topics")
+    parser.accept_positionals(name_option="topic")
     return parser
 
 

@@ -72,6 +72,7 @@ def build_parser() -> CommandParser:
         help="with --list: show each group's type; with a value, list only groups of those types",
     )
     add_relative_reset_options(parser)
+    parser.accept_positionals(ACTIONS, name_option="group")
     return parser
 
 

@@ -38,6 +38,7 @@ def run(arguments: Sequence[str]) -> int:
     parser.add_argument(
         "--broker-list", default="", metavar="ID,...", help="comma-separated broker IDs to query (default: all)"
     )
+    parser.accept_positionals(("describe", "forecast"))
     options = parser.parse_args(arguments)
     if not options.forecast:
         check_required(parser, options, "describe")

@@ -118,6 +118,7 @@ def _create_parser() -> CommandParser:
     add("--wait", action="store_true", help="with --describe: wait until records and group offsets have caught up")
     add("--force", action="store_true", help="with --promote: do not wait for the source; uncopied records are lost")
     add("--timeout", type=int, metavar="MS", help="how long --promote and --wait wait (default: no limit)")
+    parser.accept_positionals(_ACTIONS, name_option="mirror")
     return parser
 
 

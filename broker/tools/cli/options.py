@@ -6,10 +6,12 @@ Option names match those of Kafka's tools. They cannot be abbreviated: `--delay`
 from __future__ import annotations
 
 import argparse
-from collections.abc import Sequence
-from typing import NoReturn
+import os
+from collections.abc import Iterable, Sequence
+from typing import Any, NoReturn
 
 from odradek._version import VERSION
+from odradek.broker.tools.cli.commands import COMPLETION_VARIABLE
 from odradek.broker.tools.cli.errors import CommandError
 
 HELP_WIDTH = 100
@@ -17,6 +19,10 @@ EXIT_TOOL_USAGE = 1
 """Exit status of Kafka's tools for a usage error."""
 EXIT_SERVER_USAGE = 2
 """Exit status of `serve` and `config` for a usage error. It differs from 1, which means that startup failed."""
+
+SHORT_OPTIONS = {"--topic": "-t", "--partition": "-p", "--partitions": "-p", "--group": "-g"}
+"""Every command that has one of these options also accepts its short form."""
+VERB_ALIASES = {"ls": "list", "rm": "delete"}
 
 MAX_DIGITS = 100
 """Number of significant digits that `parse_non_negative_int` parses, because int() rejects very long input.
@@ -47,7 +53,58 @@ class CommandParser(argparse.ArgumentParser):
             allow_abbrev=False,
         )
         self._usage_error_status = usage_error_status
+        self._verbs: tuple[str, ...] = ()
+        self._name_option = ""
         self.add_argument("--version", action="version", version=VERSION, help="print the version and exit")
+
+    def add_argument(self, *names: str, **settings: Any) -> argparse.Action:
+        """Add an option together with its short form."""
+        short_names = [SHORT_OPTIONS[name] for name in names if name in SHORT_OPTIONS]
+        return super().add_argument(*names, *short_names, **settings)
+
+    def accept_positionals(self, verbs: Iterable[str] = (), *, name_option: str = "") -> None:
+        """Accept `VERB NAME` for `--VERB --<name_option> NAME`, and set `has_positional_name` in the parsed options."""
+        self._verbs, self._name_option = tuple(verbs), name_option
+        self.set_defaults(has_positional_name=False)
+        parts = (" | ".join(self._verbs), name_option.upper(), "options")
+        self.usage = " ".join([self.prog, *(f"[{part}]" for part in parts if part)])
+
+    def parse_known_args(self, args: Any = None, namespace: Any = None) -> tuple[Any, list[str]]:
+        """Parse the options, and then the verb and the names among the remaining words."""
+        if COMPLETION_VARIABLE in os.environ:
+            from odradek.broker.tools.cli.completion import complete_arguments
+
+            complete_arguments(self, self._verbs)
+        options, words = super().parse_known_args(args, namespace)
+        expanded = self._take_verb(options, words)
+        if unknown := [
+            word.partition("=")[0] if word[:2] == "--" else word[:2] for word in words if word.startswith("-")
+        ]:
+            self._reject(f"unrecognized arguments: {' '.join(unknown)}", unknown, self._option_string_actions)
+        if words and self._name_option and not has_option(options, self._name_option):
+            if len(words) > 1 and not isinstance(getattr(options, self._name_option), list):
+                self.error(f"expected one {self._name_option}, but got {len(words)}: {' '.join(words)}")
+            expanded += [f"--{self._name_option}={name}" for name in words]
+            options.has_positional_name, words = True, []
+        if expanded:
+            super().parse_known_args(expanded, options)
+        return options, words
+
+    def _take_verb(self, options: argparse.Namespace, words: list[str]) -> list[str]:
+        """Remove the verb and its value, if it takes one, from `words`. Return them in the form of an option."""
+        needs_verb = self._verbs and not any(has_option(options, verb) for verb in self._verbs)
+        if not needs_verb or not words or words[0].startswith("-"):
+            return []
+        word = words.pop(0)
+        if (verb := VERB_ALIASES.get(word, word)) not in self._verbs:
+            self._reject(f"unknown action {word[:40]!r}: expected {', '.join(self._verbs)}", [verb], self._verbs)
+        has_value = words and self._option_string_actions[f"--{verb}"].nargs is None
+        return [f"--{verb}", words.pop(0)] if has_value else [f"--{verb}"]
+
+    def _reject(self, message: str, words: Sequence[str], choices: Iterable[str]) -> NoReturn:
+        from odradek.broker.tools.cli.suggestions import suggest
+
+        self.error(message + suggest(self.prog, words, choices))
 
     def error(self, message: str) -> NoReturn:
         """Raise CommandError instead of printing the usage and exiting."""

@@ -11,21 +11,25 @@ Intentional differences from Kafka:
 
 from __future__ import annotations
 
+import json
 import os
+import re
 import select
 import sys
 from argparse import SUPPRESS, Namespace
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import TYPE_CHECKING
 
 from odradek.broker.client.client import ClusterClient
 from odradek.broker.client.config import ClientConfig
 from odradek.broker.client.errors import ClientError
-from odradek.broker.client.producer import ProducerRecord, TopicProducer, TopicProducerConfig
+from odradek.broker.client.producer import Headers, ProducerRecord, TopicProducer, TopicProducerConfig
+from odradek.broker.client.record_json import DATA_FIELDS, ParsedRecord, record_from_json
 from odradek.broker.client.requests import ACKS_ALL, TOPIC_RESOURCE, build_describe_configs
 from odradek.broker.schemas.formats.model import SchemaError
 from odradek.broker.tools.cli.client_options import (
     add_connection_options,
-    load_client_properties,
+    load_command_properties,
     open_client,
     read_property_file,
 )
@@ -36,6 +40,9 @@ from odradek.broker.tools.cli.progress import ProgressBar
 from odradek.broker.tools.cli.schema_options import add_encoding_options, create_encoders, format_reason, open_codec
 from odradek.protocol.records.compression import CompressionType
 
+if TYPE_CHECKING:
+    from odradek.broker.schemas.blocking import SchemaCodec
+
 MAX_TIMESTAMP_MS = (1 << 63) - 1
 DELIVERY_MODE_CONFIG = "delivery.mode"
 TIMESTAMP_AFTER_MAX_CONFIG = "message.timestamp.after.max.ms"
@@ -43,6 +50,7 @@ TIMESTAMP_AFTER_MAX_CONFIG = "message.timestamp.after.max.ms"
 MAX_LINE_BYTES = 64 << 20
 """Bounds memory use for input without line breaks. Valid records are much smaller."""
 
+ANY_PARTITION = -1
 READ_CHUNK_BYTES = 256 << 10
 DEFAULT_MAX_BLOCK_S = 10.0
 LINE_READER_CLASSES = ("org.apache.kafka.tools.LineMessageReader", "kafka.tools.ConsoleProducer$LineMessageReader")
@@ -199,6 +207,39 @@ class SchemaMessageReader(LineMessageReader):
             raise CommandError(f"Cannot encode the {field} on line number {self._line_number}: {reason}") from None
 
 
+class JsonMessageReader:
+    """Parses the lines that `consume --json` writes. Blank lines are skipped."""
+
+    def __init__(self, parser: CommandParser, options: Namespace, codec: SchemaCodec | None) -> None:
+        self._parser, self._options, self._codec = parser, options, codec
+        self._explicit_fields = [field for field in DATA_FIELDS if getattr(options, f"{field}_schema")]
+        # The default subject is looked up on first use, because a copy of existing records does not need it.
+        self._encoders = create_encoders(parser, options, codec) if self._explicit_fields else None
+        self._line_number = 0
+
+    def read_records(self, lines: list[bytes]) -> Iterator[ParsedRecord]:
+        """Yield one record per line, raising CommandError at an invalid line."""
+        for line in lines:
+            self._line_number += 1
+            try:
+                if line.strip():
+                    yield record_from_json(json.loads(line), self._encode, self._explicit_fields)
+            except (ValueError, RecursionError, SchemaError) as error:
+                reason = (
+                    f"not JSON ({error.msg}: column {error.colno})"
+                    if isinstance(error, json.JSONDecodeError)
+                    else format_reason(error)
+                )
+                raise CommandError(f"Invalid record on line number {self._line_number}: {reason}") from None
+
+    def _encode(self, field: str, schema_id: int | None, text: bytes) -> bytes | None:
+        if self._codec is not None and schema_id is not None and field not in self._explicit_fields:
+            return self._codec.encode(schema_id, text, getattr(self._options, f"{field}_message") or "")
+        if self._encoders is None:
+            self._encoders = create_encoders(self._parser, self._options, self._codec)
+        return self._encoders[field](text) if field in self._encoders else None
+
+
 def read_lines(read_chunk: Callable[[], bytes]) -> Iterator[list[bytes]]:
     """Read until end of input, and yield a list of the complete lines after each chunk.
 
@@ -239,13 +280,21 @@ def run(arguments: Sequence[str]) -> int:
     properties = _producer_properties(options)
     config = _build_producer_config(options, properties)
     reader_properties = _reader_properties(options)
-    reader = LineMessageReader(reader_properties)
+    reader: LineMessageReader | JsonMessageReader = LineMessageReader(reader_properties)
     defaults = ClientConfig(client_id="console-producer")
     with open_client(options, defaults, properties) as client, open_codec(options.schema_registry, properties) as codec:
-        if encoders := create_encoders(parser, options, codec):
+        if options.json:
+            reader = JsonMessageReader(parser, options, codec)
+        elif encoders := create_encoders(parser, options, codec):
             reader = SchemaMessageReader(reader_properties, encoders)
         producer = TopicProducer(client, options.topic, config)
-        _produce_from_stdin(producer, reader, options)
+        if not ANY_PARTITION <= (options.partition or 0) < producer.partition_count:
+            raise CommandError(f"Topic {options.topic} has no partition {options.partition}")
+        try:
+            _produce_from_stdin(producer, reader, options)
+        except CommandError as error:
+            failed = f", failed: {producer.failed_count} ({producer.first_error})" if producer.failed_count else ""
+            raise CommandError(f"{error.message}; records already written: {producer.sent_count}{failed}") from None
         if options.delay_ms is not None:
             warn_if_not_scheduled(client, options.topic)
     if options.json:
@@ -259,10 +308,19 @@ def run(arguments: Sequence[str]) -> int:
 
 
 def _build_parser() -> CommandParser:
-    parser = CommandParser("produce", "Read lines from standard input and produce each one as a record.")
-    add_connection_options(parser, "--producer.config", bootstrap_aliases=("--broker-list",))
+    parser = CommandParser(
+        "produce",
+        "Read lines from standard input and produce each one as a record. "
+        "With --json, the lines have the format of `odradek consume --json`.",
+    )
+    add_connection_options(
+        parser, "--producer.config", bootstrap_aliases=("--broker-list",), property_aliases=("--producer-property",)
+    )
     add = parser.add_argument
     add("--topic", metavar="TOPIC", help="topic to produce to (required)")
+    add("--partition", type=int, metavar="N", help="partition of all records; -1 ignores the partitions of JSON input")
+    add("--key", "-k", type=os.fsencode, help="key of the records that have none")
+    add("--header", "-H", type=_parse_header, action="append", default=[], metavar="NAME=VALUE", help="add a header")
     add(
         "--reader-property",
         "--property",
@@ -276,17 +334,8 @@ def _build_parser() -> CommandParser:
     )
     add("--reader-config", metavar="FILE", help="line reader properties file")
     add(
-        "--command-property",
-        "--producer-property",
-        action="append",
-        default=[],
-        dest="command_property",
-        metavar="KEY=VALUE",
-        help="producer property (repeatable): acks, compression.type, batch.size, max.request.size, retries, "
-        "delivery.timeout.ms, max.block.ms, enable.idempotence, client.id, request.timeout.ms",
-    )
-    add(
         "--compression-codec",
+        "-z",
         nargs="?",
         const="gzip",
         metavar="CODEC",
@@ -316,10 +365,17 @@ def _build_parser() -> CommandParser:
     add("--line-reader", help=SUPPRESS)
     for name in IGNORED_OPTIONS:
         add(f"--{name}", help=SUPPRESS)
+    parser.accept_positionals(name_option="topic")
     return parser
 
 
 # --- configuration
+
+
+def _parse_header(text: str) -> tuple[str, bytes | None]:
+    """Parse NAME=VALUE or NAME:VALUE. A name alone has a null value."""
+    name, *value = re.split("[=:]", text, maxsplit=1)
+    return name, os.fsencode(value[0]) if value else None
 
 
 def _reader_properties(options: Namespace) -> dict[str, str]:
@@ -343,9 +399,7 @@ def _producer_properties(options: Namespace) -> dict[str, str]:
         "retries": options.message_send_max_retries,
     }
     return {
-        **load_client_properties(
-            options.command_config, parse_key_values("--command-property", options.command_property)
-        ),
+        **load_command_properties(options),
         **{name: str(value) for name, value in overrides.items() if value is not None},
     }
 
@@ -389,14 +443,20 @@ def _int_property(properties: Mapping[str, str], name: str, default: int) -> int
 # --- sending
 
 
-def _produce_from_stdin(producer: TopicProducer, reader: LineMessageReader, options: Namespace) -> None:
+def _produce_from_stdin(
+    producer: TopicProducer, reader: LineMessageReader | JsonMessageReader, options: Namespace
+) -> None:
     """Produce until end of input. Buffered records are flushed even after an error or Ctrl-C."""
     read, has_pending_input = _open_stdin()
+    has_overrides = options.json or options.header or options.key is not None or options.partition is not None
     with ProgressBar("sending") as progress:
         try:
             for lines in read_lines(read):
-                for key, value, headers in reader.read_records(lines):
-                    producer.send(key, value, headers)
+                for record in reader.read_records(lines):
+                    if has_overrides:
+                        _send_with_overrides(producer, options, *record)
+                    else:
+                        producer.send(*record)
                     if options.sync:
                         producer.flush()
                         if producer.failed_count:
@@ -406,6 +466,27 @@ def _produce_from_stdin(producer: TopicProducer, reader: LineMessageReader, opti
                     producer.flush()
         finally:
             producer.flush()
+
+
+def _send_with_overrides(
+    producer: TopicProducer,
+    options: Namespace,
+    key: bytes | None,
+    value: bytes | None,
+    headers: Headers | None,
+    timestamp_ms: int | None = None,
+    partition: int | None = None,
+) -> None:
+    """Send a record after applying --key, --header, --delay-ms and --partition."""
+    if options.partition is not None:
+        partition = None if options.partition == ANY_PARTITION else options.partition
+    producer.send(
+        options.key if key is None else key,
+        value,
+        [*(headers or ()), *options.header],
+        timestamp_ms if options.delay_ms is None else None,
+        None if partition is None else partition % producer.partition_count,
+    )
 
 
 def _open_stdin() -> tuple[Callable[[], bytes], Callable[[], bool]]:

@@ -187,6 +187,7 @@ def _build_parser() -> CommandParser:
     for name in ("--topics-to-move-json-file", "--broker-list"):
         add(name, help=SUPPRESS)
     add("--disable-rack-aware", action="store_true", help=SUPPRESS)
+    parser.accept_positionals(ACTIONS)
     return parser
 
 

@@ -11,7 +11,7 @@ from odradek.broker.schemas.blocking import run_blocking
 from odradek.broker.schemas.client import RegistryClient, RegistryRequestError, get_member
 from odradek.broker.schemas.errors import RegistryErrorCode
 from odradek.broker.schemas.formats.model import SCHEMA_TYPES
-from odradek.broker.tools.cli.client_options import load_client_properties
+from odradek.broker.tools.cli.client_options import add_property_option, load_command_properties
 from odradek.broker.tools.cli.options import CommandParser, check_allowed_options, check_required, require_one_action
 from odradek.broker.tools.cli.output import print_json, print_lines
 from odradek.broker.tools.cli.schema_options import (
@@ -46,7 +46,7 @@ def run(arguments: Sequence[str]) -> int:
     check_allowed_options(parser, options, action, ALLOWED_ACTIONS)
     if action != "list" and not getattr(options, "global"):
         check_required(parser, options, "subject")
-    with open_codec(options.schema_registry, load_client_properties(options.command_config)) as codec:
+    with open_codec(options.schema_registry, load_command_properties(options)) as codec:
         assert codec is not None
         result = run_blocking(ACTIONS[action](codec.client, options))
     if options.json:
@@ -61,6 +61,7 @@ def _build_parser() -> CommandParser:
     add = parser.add_argument
     add_registry_option(parser, "registry to connect to", DEFAULT_URL)
     add("--command-config", metavar="FILE", help="properties: basic.auth.user.info, schema.registry.ssl.ca.location")
+    add_property_option(parser)
     add("--json", action="store_true", help="print output as JSON")
     add("--list", action="store_true", help="list the subjects")
     add("--describe", action="store_true", help="print a subject's versions, compatibility level and latest schema")
@@ -75,6 +76,7 @@ def _build_parser() -> CommandParser:
     add("--type", type=str.upper, choices=SCHEMA_TYPES, help="needed unless FILE ends with .avsc, .proto or .json")
     add("--reference", action="append", default=[], metavar="NAME=SUBJECT:VERSION", help="a reference (repeatable)")
     add("--permanent", action="store_true", help="permanently remove a soft-deleted subject or version")
+    parser.accept_positionals(ACTIONS, name_option="subject")
     return parser
 
 

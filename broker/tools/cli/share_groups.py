@@ -58,6 +58,7 @@ def build_parser() -> CommandParser:
     parser.add_argument(
         "--dead-letter-queue", action="store_true", help="with --describe: show the dead-letter topic and its status"
     )
+    parser.accept_positionals(ACTIONS, name_option="group")
     return parser
 
 

@@ -91,6 +91,7 @@ def build_parser() -> CommandParser:
         action="store_true",
         help="with --delete, or --reset-offsets --execute: also delete the repartition and changelog topics",
     )
+    parser.accept_positionals(ACTIONS, name_option="group")
     return parser
 
 

@@ -6,6 +6,7 @@ key, and there is no warning about periods and underscores because the broker re
 
 from __future__ import annotations
 
+import re
 from argparse import SUPPRESS
 from collections.abc import Sequence
 
@@ -56,6 +57,8 @@ def run(arguments: Sequence[str]) -> int:
     if action == "create":
         check_mutually_exclusive(parser, options, "replica-assignment", "partitions", "replication-factor")
     check_mutually_exclusive(parser, options, "topics-with-overrides", *PARTITION_FILTERS)
+    if options.has_positional_name and action != "create" and re.fullmatch(r"[\w.-]+", options.topic):
+        options.topic = options.topic.replace(".", r"\.")  # `delete a.b` must not delete the topic a-b
     with open_client(options) as client:
         if action == "list":
             names = filter_topics(client.fetch_metadata(), options.topic, include_internal=not options.exclude_internal)
@@ -82,6 +85,8 @@ def _build_parser() -> CommandParser:
     add("--partitions", type=int, metavar="N", help="number of partitions (default: the broker's num.partitions)")
     add(
         "--replication-factor",
+        "--replicas",
+        "-r",
         type=int,
         metavar="N",
         help="replication factor (default: the broker's default.replication.factor)",
@@ -93,6 +98,7 @@ def _build_parser() -> CommandParser:
     )
     add(
         "--config",
+        "-c",
         action="append",
         default=[],
         metavar="KEY=VALUE",
@@ -110,4 +116,5 @@ def _build_parser() -> CommandParser:
         add(f"--{name}", action="store_true", help=f"with --describe: show only {text}")
     add("--partition-size-limit-per-response", type=int, default=2000, metavar="number", help=SUPPRESS)
     add("--delete-config", help=SUPPRESS)  # Kafka's tool ignores it as well
+    parser.accept_positionals(ACTIONS, name_option="topic")
     return parser

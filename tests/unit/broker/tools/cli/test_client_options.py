@@ -27,7 +27,7 @@ def test_ineffective_security_properties_are_reported_without_values(
 ) -> None:
     path = tmp_path / "client.properties"
     path.write_text(lines.replace(" ", "\n"))
-    with open_client(Namespace(bootstrap_server="127.0.0.1:1", command_config=str(path))):
+    with open_client(Namespace(bootstrap_server="127.0.0.1:1", command_config=str(path), command_property=[])):
         output, errors = capsys.readouterr()
     assert not output and "hunter2" not in errors
     for key, warning in zip(named_keys, errors.splitlines(), strict=True):

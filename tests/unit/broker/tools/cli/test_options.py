@@ -36,9 +36,7 @@ def test_commands_accept_numbers_beyond_int_digit_limit(arguments, capsys):
 def test_abbreviated_options_are_rejected(arguments, capsys):
     """As in Kafka's tools, `--delay` is not short for `--delay-ms`; the user might have meant seconds."""
     assert main([*arguments, "--topic", "t", "--bootstrap-server", "127.0.0.1:1"]) == 1
-    command, *rest = arguments
-    expected = f"odradek: unrecognized arguments: {' '.join(rest)} (see `odradek {command} --help`)\n"
-    assert capsys.readouterr().err == expected
+    assert f"unrecognized arguments: {arguments[1].partition('=')[0]}; did you mean" in capsys.readouterr().err
 
 
 def test_leading_zeros_do_not_count_towards_digit_limit():
