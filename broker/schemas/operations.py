@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Sequence
+from contextlib import suppress
 from functools import lru_cache
 from typing import TYPE_CHECKING, NamedTuple, cast
 
@@ -83,6 +84,15 @@ def decode(source: SchemaSource, payloads: Sequence[bytes]) -> list[bytes | Inva
         except InvalidValue as error:
             results.append(error)
     return results
+
+
+def reencode(source: SchemaSource, payload: bytes, json_text: bytes) -> bytes:
+    """Encode the edited JSON of a payload. An unchanged payload is kept, because JSON can lose details of it."""
+    schema = _parse(source)
+    with suppress(ValueError, RecursionError):  # `encode` reports invalid JSON
+        if encode_json(json.loads(json_text)) == encode_json(schema.decode(payload)):
+            return payload
+    return encode(source, json_text, schema.read_message_name(payload))
 
 
 def encode(source: SchemaSource, json_text: bytes, message_name: str = "") -> bytes:

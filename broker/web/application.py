@@ -255,6 +255,7 @@ class _RouteHandler(RequestHandler):
             **({"Content-Encoding": "gzip", "Vary": "Accept-Encoding"} if response.is_gzip else {}),
             **({"Allow": ", ".join(self._route.methods)} if code == "405" and self._route else {}),
             **({"WWW-Authenticate": LOGIN_CHALLENGE} if code == "401" else {}),
+            **({"Content-Disposition": f'attachment; filename="{response.file_name}"'} if response.file_name else {}),
             **({"Location": self.application.path_prefix + response.location} if response.location else {}),
             "Content-Security-Policy": response.content_security_policy,
             "X-Content-Type-Options": "nosniff",

@@ -147,6 +147,8 @@ class HttpResponse(NamedTuple):
     content_security_policy: str = DENY_ALL_POLICY
     is_gzip: bool = False
     location: str = ""
+    file_name: str = ""
+    """If set, a browser saves the body under this name, which must not need escaping."""
 
 
 class HttpError(Exception):

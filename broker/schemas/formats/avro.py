@@ -77,6 +77,10 @@ class AvroSchema:
         with report_as(InvalidValue):
             return decode_value(self._schema, payload)
 
+    def read_message_name(self, payload: bytes) -> str:
+        """Return no name, because the schema has one root type."""
+        return ""
+
     def encode(self, value: Any, message_name: str = "") -> bytes:
         """See `ParsedSchema.encode`."""
         with report_as(InvalidValue):

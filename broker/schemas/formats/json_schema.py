@@ -73,6 +73,10 @@ class JsonSchema:
         with report_as(InvalidValue):
             return load_json(payload.decode())
 
+    def read_message_name(self, payload: bytes) -> str:
+        """Return no name, because the schema has one root type."""
+        return ""
+
     def encode(self, value: Any, message_name: str = "") -> bytes:
         """See `ParsedSchema.encode`."""
         with report_as(InvalidValue):

@@ -61,5 +61,8 @@ class ParsedSchema(Protocol):
     def decode(self, payload: bytes) -> Any:
         """Convert the bytes after a record's schema id to a JSON value, or raise InvalidValue."""
 
+    def read_message_name(self, payload: bytes) -> str:
+        """Return the `message_name` with which a payload was encoded, or raise InvalidValue."""
+
     def encode(self, value: Any, message_name: str = "") -> bytes:
         """Reverse `decode`, or raise InvalidValue. `message_name` selects a Protobuf message other than the first."""

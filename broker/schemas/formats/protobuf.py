@@ -140,6 +140,11 @@ class ProtobufSchema:
             )
             return dialect.rename_json(value, descriptor, adds_markers=False) if self._has_markers else value
 
+    def read_message_name(self, payload: bytes) -> str:
+        """Return the full name of a payload's message type, or raise InvalidValue."""
+        with report_as(InvalidValue, "invalid Protobuf record", dialect.remove_markers):
+            return dialect.remove_markers(self._read_message_indexes(payload)[0].full_name)
+
     def encode(self, value: Any, message_name: str = "") -> bytes:
         """Reverse `decode`, or raise InvalidValue. `message_name` may omit the package."""
         with report_as(InvalidValue, "invalid Protobuf value", dialect.remove_markers):

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import os.path
 from contextlib import ExitStack
+from functools import partial
 
 from odradek.broker.monitoring.components import MonitoredComponents
 from odradek.broker.runtime.executors import RunInExecutor
@@ -84,7 +85,7 @@ class ConsolePages:
             PagePath.USERS: users.show_users,
             FormPath.NEW_TOPIC: create_topic,
             FormPath.DELETE_TOPIC: delete_topic,
-            FormPath.PRODUCE: produce_record,
+            FormPath.PRODUCE: partial(produce_record, browser=records),
             FormPath.SETTINGS: edit_settings,
             FormPath.RESET_OFFSETS: reset_offsets,
             FormPath.DELETE_GROUP: delete_group,

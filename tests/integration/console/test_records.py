@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import json
 import time
 from pathlib import Path
+from uuid import UUID
 
 import pytest
 from playwright.sync_api import Browser, Locator, Page, expect
 
-from odradek.broker.security.acl import TOPIC_ALTER_CONFIGS, TOPIC_DESCRIBE, TOPIC_READ
+from odradek.broker.client.record_json import record_from_json
+from odradek.broker.security.acl import TOPIC_ALTER_CONFIGS, TOPIC_DESCRIBE, TOPIC_READ, TOPIC_WRITE
 from tests.integration.console.deployments import Deployment
 from tests.support.brokers.process import BrokerProcess
 from tests.support.brokers.tiered import (
@@ -87,6 +90,74 @@ def test_browse_search_inspect_and_tail(deployment: Deployment, user_page: Page)
         expect(page.locator("#text")).to_be_focused()
 
 
+@pytest.mark.sampled(one_in=2)
+def test_compare_expand_and_download(deployment: Deployment, user_page: Page) -> None:
+    page, topic, now_ms = user_page, "records-totals", int(time.time() * 1000)
+    orders = [
+        Record(b'{"status":"paid","data":{"total":%d}}' % n, n.to_bytes(8), [(b"trace", MARKUP.encode())], now_ms + n)
+        for n in range(1, 561)
+    ]
+    with deployment.connect() as client:
+        client.create_topic(topic, 2)
+        for partition in range(2):
+            client.append(topic, batches.build(orders[partition:500:2]), partition)
+        deployment.allow(topic, TOPIC_READ)
+        page.goto(f"/topics/{topic}/records")
+        page.fill("#field", "data.total>400")
+        page.fill("#columns", "status, data.total")
+        search(page, key="450")
+        expect(page.locator(".record-key, .record-cell")).to_have_text(["int64 450", "paid", "450"])
+        search(page)
+        with page.expect_download() as download:
+            page.get_by_role("link", name="Download").click()
+        lines = download.value.path().read_bytes().splitlines()
+        assert download.value.suggested_filename == f"{topic}.jsonl"
+        assert [record_from_json(json.loads(line)).value for line in lines] == [each.value for each in orders[400:500]]
+        assert page.request.get(f"/topics/{topic}/records?field=data.total>").status == 400
+
+        page.clock.install()
+        page.goto(f"/topics/{topic}/records?start=live")
+        rows(page).first.get_by_role("button").press("Enter")
+        panel = page.locator("#record-1-249 + tr")
+        expect(panel).to_contain_text('"total": 500')
+        expect(panel).to_contain_text(MARKUP)
+        panel.get_by_role("link", name="Hex").first.click()
+        client.append(topic, batches.build(orders[500:]))
+        page.clock.run_for(2000)
+        expect(page.locator(".record-key")).to_have_text([f"int64 {n}" for n in (*range(560, 510, -1), 500)])
+        expect(panel).to_contain_text("7b 22 73")
+        page.click("#record-1-249 .record-value")
+        expect(page.locator(".record-panel")).to_have_count(0)
+
+
+@pytest.mark.sampled(one_in=2)
+def test_sending_again_keeps_every_byte(deployment: Deployment, user_page: Page) -> None:
+    page, topic, now_ms = user_page, "records-again", int(time.time() * 1000)
+    headers = [(b"a", b"b: c"), (b"a", None), (b"a", b""), (b"x:y", b" z\n"), (b"binary", b"\xff\0")]
+    pairs = [
+        (None, b"\n text\n"),
+        (b"", None),
+        (b"a\nb", b"a\r\nb"),
+        (UUID(int=2**127).bytes, b""),
+        (b"\xff" * 4, b"\xff"),
+    ]
+    with deployment.connect() as client:
+        client.create_topic(topic, 2)
+        client.append(topic, batches.build([Record(value, key, headers, now_ms) for key, value in pairs]), 1)
+    deployment.allow(topic, TOPIC_WRITE)
+    if deployment.is_secured:
+        assert page.request.get(f"/topics/{topic}/produce?source_partition=1&source_offset=0").status == 403
+    deployment.allow(topic, TOPIC_READ)
+    for offset in range(len(pairs)):
+        page.goto(f"/topics/{topic}/record?partition=1&offset={offset}")
+        page.get_by_role("link", name="Edit and send again").click()
+        page.get_by_role("button", name="Produce record").click()
+        expect(page.locator(".banner.ok")).to_contain_text("partition 1")
+    lines = page.request.get(f"/topics/{topic}/records?download=1").body().splitlines()
+    expected = [(key, value, [(name.decode(), data) for name, data in headers]) for key, value in pairs]
+    assert [record_from_json(json.loads(line))[:3] for line in lines] == expected * 2
+
+
 def test_transactions_are_marked(deployment: Deployment, user_page: Page) -> None:
     topic = "records-transactions"
     with deployment.connect() as client:
@@ -123,12 +194,14 @@ def test_permissions_and_scheduled_records(deployment: Deployment, user_page: Pa
     list_url, download_url = f"/topics/{topic}/records", f"/topics/{topic}/record?partition=1&offset=1&download=value"
     if deployment.is_secured:
         for status, permission in ((404, TOPIC_DESCRIBE), (403, TOPIC_READ)):
-            assert [page.request.get(url).status for url in (list_url, download_url)] == [status, status]
+            urls = (list_url, download_url, f"{list_url}?download=1")
+            assert {page.request.get(url).status for url in urls} == {status}
             deployment.allow(topic, permission)
         page.goto(list_url)
         expect(page.locator(".record-value")).to_have_text(["due", "due"])
         expect(page.locator("#hidden-records")).to_contain_text("2 records")
         assert page.request.get(download_url).status == 404
+        assert "later" not in page.request.get(f"{list_url}?download=1").text()
         deployment.allow(topic, TOPIC_ALTER_CONFIGS)
     page.goto(list_url)
     expect(page.locator(".record-value")).to_have_text(["not yet due later"] * 2 + ["due"] * 2)

@@ -18,6 +18,7 @@ import fastavro
 import pytest
 from playwright.sync_api import Browser, expect
 
+from odradek.broker.client.record_json import record_from_json
 from odradek.broker.security.acl import TOPIC_READ
 from tests.integration.console.deployments import USER, Deployment, secure
 from tests.integration.console.dom_queries import OVERFLOWING
@@ -144,6 +145,7 @@ def test_records_are_decoded_and_searched(site: Site) -> None:
         ({"key": rows[5]["key"]["text"]}, [5]),
         ({"text": '"id":57'}, [57]),
         ({"field": 'customer.name=Zoë "Z"'}, [7]),
+        ({"field": "id>57"}, [58, 59]),
         ({"field": "id=5", "key": "order-6"}, []),
     ):
         page = site.search("orders", **params)
@@ -169,6 +171,32 @@ def test_schema_in_a_header_is_used_like_a_prefix(site: Site) -> None:
     assert '"customer"' in site.get("/topics/orders.headers/record", USER, partition=0, offset=0)
     assert REFERENCE["subject"] in site.get("/schema", USER, id=guids[0])
     assert "deleted" not in site.get("/schema", USER, subject=REFERENCE["subject"], version=1)
+
+
+def test_edited_record_keeps_its_schema_message_type_and_framing(built_in: Site) -> None:
+    site, topic = built_in, "edited"
+    schema = 'syntax = "proto3"; message A { string a = 1; } message B { int32 n = 1; }'
+    prefix = site.register("edited-types", schema, schemaType="PROTOBUF").to_bytes(5) + b"\2\2"
+    stored = b"\x08\1\x10\7"  # with an unknown field
+    with site.connect() as client:
+        client.create_topic(topic)
+        client.append(
+            topic, batches.build([Record(prefix + stored), Record(stored, headers=[(b"__value_schema_id", prefix)])])
+        )
+    for offset in "01":
+        source = {"source_partition": "0", "source_offset": offset}
+        assert '"n": 1' in site.get(f"/topics/{topic}/produce", **source)
+        for value in ('{"n": 1}', '{"n": 2}'):
+            site.produce(topic, value=value, value_format="original", **source)
+    lines = list(map(json.loads, site.send(f"{site.url}/topics/{topic}/records?download=1").splitlines()))
+    assert lines[3]["value"] == {"n": 2}
+    assert [record_from_json(line).value for line in lines[2:]] == [
+        prefix + stored,
+        prefix + b"\x08\2",
+        stored,
+        b"\x08\2",
+    ]
+    assert site.search(topic, "admin", columns="n")["rows"][3]["cells"] == ["2"]
 
 
 def test_undecodable_records_are_bytes_with_a_reason(site: Site) -> None:

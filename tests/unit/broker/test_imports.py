@@ -20,6 +20,7 @@ LAZY_MODULES = (
     # Loaded by the first console request.
     "odradek.broker.web.console.pages",
     "jinja2",
+    "jmespath",
     "html",
     # Loaded only with TLS, SASL or an authorizer.
     "odradek.broker.monitoring.collectors.security",

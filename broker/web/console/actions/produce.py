@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import json
 import random  # noqa: TID251 - HTTP is not simulated
-from collections.abc import Mapping
+from collections.abc import Awaitable, Callable, Mapping
+from contextlib import suppress
 from functools import partial
 
+from odradek.broker.client.record_filter import KEY_TYPE_SIZES, parse_binary_key
+from odradek.broker.client.record_json import record_from_json
 from odradek.broker.client.requests import build_produce, parse_produce
 from odradek.broker.metadata.image import TopicImage
 from odradek.broker.schemas import operations
@@ -23,23 +27,29 @@ from odradek.broker.web.console.actions.forms import (
     require_topic,
     send_action,
 )
+from odradek.broker.web.console.actions.resend import read_fields
 from odradek.broker.web.console.actions.topics import find_read_only_reason
 from odradek.broker.web.console.context import PageContext, PageRenderers
 from odradek.broker.web.console.records.content import format_error
-from odradek.broker.web.console.schema_access import SchemaAccess, find_subjects, open_schemas
+from odradek.broker.web.console.records.decoding import RecordDecoder, find_schemas
+from odradek.broker.web.console.records.pages import RecordBrowser, StoredRecord
+from odradek.broker.web.console.records.query import MAX_COPIED_HEADERS
+from odradek.broker.web.console.schema_access import find_subjects, open_schemas
 from odradek.broker.web.server import MAX_BODY_BYTES, HttpResponse
 from odradek.protocol.records.builder import build_batch
 from odradek.protocol.records.partitioner import partition_for_key
+from odradek.protocol.records.schema_id import SCHEMA_ID_HEADERS
 
-MAX_HEADERS = 1000
 MAX_ERROR_BYTES = 1000
 
 
-async def produce_record(page: PageContext) -> PageRenderers | HttpResponse:
-    """Handle /topics/NAME/produce."""
+async def produce_record(page: PageContext, browser: RecordBrowser) -> PageRenderers | HttpResponse:
+    """Handle /topics/NAME/produce. `source_partition` and `source_offset` name a record to edit and send again."""
     topic, form = require_topic(page), await read_form(page)
     denial = find_read_only_reason(page) or find_denial(page, TOPIC_WRITE, topic.name)
-    access = open_schemas(page)
+    find_source = partial(browser.find_record, page, partition=form["source_partition"], offset=form["source_offset"])
+    if form["source_offset"] and not denial and page.request.method != "POST":
+        form.update(await read_fields(page, await find_source()))
     subjects = {} if denial or page.request.method == "POST" else await find_subjects(page)
     for field in subjects:
         form.setdefault(f"{field}_format", "schema")
@@ -47,7 +57,7 @@ async def produce_record(page: PageContext) -> PageRenderers | HttpResponse:
     async def submit() -> HttpResponse:
         now_ms = page.components.clock.now_ms()
         may_write = page.user.is_authorized(TOPIC_WRITE, topic.name)
-        encoded = await _encode_with_schemas(access, form, topic.name) if may_write else {}
+        encoded = await _encode_with_schemas(page, form, find_source) if may_write else {}
         partition, batch = await page.run_in_executor(partial(build_record, form, topic, now_ms, encoded))
         response = await send_action(
             page,
@@ -72,23 +82,32 @@ async def produce_record(page: PageContext) -> PageRenderers | HttpResponse:
     )
 
 
-async def _encode_with_schemas(access: SchemaAccess | None, form: Form, topic: str) -> dict[str, bytes]:
-    """Encode the fields whose format is "schema" with the latest version of their subjects, or raise FormError."""
+async def _encode_with_schemas(
+    page: PageContext, form: Form, find_source: Callable[[], Awaitable[StoredRecord]]
+) -> dict[str, bytes]:
+    """Encode the fields whose format is "schema" (the latest) or "original" (the source's), or raise FormError."""
+    access = open_schemas(page)
     encoded = {}
     for field, is_null in (("key", not form["key"]), ("value", bool(form["tombstone"]))):
-        if is_null or form[f"{field}_format"] != "schema":
+        if is_null or form[f"{field}_format"] not in ("schema", "original"):
             continue
         if access is None:
             raise FormError("This broker has no schema registry.", field)
         try:
-            latest = await access.registry.get_version(f"{topic}-{field}")
-            source = await access.registry.resolve(latest.definition)
-            payload = await access.run(operations.encode, source, form[field].encode())
+            if form[f"{field}_format"] == "schema":
+                latest = await access.registry.get_version(f"{page.name}-{field}")
+                source = await access.registry.resolve(latest.definition)
+                data = add_header(latest.id, await access.run(operations.encode, source, form[field].encode()))
+            else:
+                key, value = find_schemas((await find_source()).record)
+                if (item := key if field == "key" else value) is None:
+                    raise SchemaError("the original has no schema")
+                data = await RecordDecoder(access).encode_like(item, form[field].encode())
         except SchemaError as error:
             raise FormError(f"The {field} cannot be encoded: {format_error(error, MAX_ERROR_BYTES)}.", field) from None
-        if len(payload) > MAX_BODY_BYTES:  # the defaults of a schema can expand a short text
+        if len(data) > MAX_BODY_BYTES:  # the defaults of a schema can expand a short text
             raise FormError(f"The encoded {field} is larger than {MAX_BODY_BYTES >> 20} MiB.", field)
-        encoded[field] = add_header(latest.id, payload)
+        encoded[field] = data
     return encoded
 
 
@@ -97,16 +116,16 @@ def build_record(form: Form, topic: TopicImage, now_ms: int, encoded: Mapping[st
 
     `encoded` replaces the fields that have been encoded with a schema.
     """
-    key = (encoded.get("key") or _decode_field(form, "key")) if form["key"] else None
+    key = _decode_field(form, "key", encoded) if form["key"] or form["key_format"] == "empty" else None
     if form["tombstone"] and form["value"]:
         raise FormError("A tombstone has no value. Clear the value or the Tombstone box.", "value")
-    value = None if form["tombstone"] else encoded.get("value") or _decode_field(form, "value")
-    headers: list[tuple[str, bytes | None]] = []
-    for line in filter(str.strip, form["headers"].split("\n")):
-        name, separator, text = line.partition(":")
-        if not separator or not name.strip() or len(headers) == MAX_HEADERS:
-            raise FormError(f"Enter up to {MAX_HEADERS} headers, one per line, as name: value.", "headers")
-        headers.append((name.strip(), text.strip().encode()))
+    value = None if form["tombstone"] else _decode_field(form, "value", encoded)
+    lines = list(filter(str.strip, form["headers"].split("\n")))
+    if len(lines) > MAX_COPIED_HEADERS:
+        raise FormError(f"Enter up to {MAX_COPIED_HEADERS} headers.", "headers")
+    # A copied schema header would take precedence over the id of the latest schema.
+    replaced = [SCHEMA_ID_HEADERS[field] for field in encoded if form[f"{field}_format"] == "schema"]
+    headers = [(name, data) for name, data in map(_parse_header, lines) if name not in replaced]
     count = len(topic.partitions)
     default = random.randrange(count) if key is None else partition_for_key(key, count)
     partition = form.get_int("partition", 0, count - 1, default=default)
@@ -114,8 +133,25 @@ def build_record(form: Form, topic: TopicImage, now_ms: int, encoded: Mapping[st
     return partition, bytes(build_batch([(key, value, headers)], timestamp=timestamp_ms))
 
 
-def _decode_field(form: Form, field: str) -> bytes:
-    if form[f"{field}_format"] != "hex":
+def _parse_header(line: str) -> tuple[str, bytes | None]:
+    name, separator, text = line.strip().partition(":")
+    if name.startswith('["'):
+        with suppress(ValueError, RecursionError):
+            return record_from_json({"value": None, "headers": [json.loads(line)]}).headers[0]
+    elif name and separator:
+        return name.strip(), text.strip().encode()
+    raise FormError('Enter one header per line, as name: value or as JSON such as ["name", null].', "headers")
+
+
+def _decode_field(form: Form, field: str, encoded: Mapping[str, bytes]) -> bytes:
+    if field in encoded:
+        return encoded[field]
+    if (data_format := form[f"{field}_format"]) in KEY_TYPE_SIZES:
+        try:
+            return parse_binary_key(data_format, form[field])
+        except ValueError:
+            raise FormError(f"Enter a valid {data_format}, or choose another format.", field) from None
+    if data_format != "hex":
         return form[field].encode()
     try:
         return bytes.fromhex(form[field])

@@ -14,6 +14,52 @@
   });
 })();
 
+// Expands a row of the record list with parts of the record's own page.
+(() => {
+  async function loadDetails(url) {
+    const response = await fetch(url, { headers: { Accept: "text/html" } });
+    const main = new DOMParser().parseFromString(await response.text(), "text/html").querySelector("main");
+    if (!response.ok) return [main.querySelector("#reason").textContent];
+    const parts = ["#value", "#key", "#headers", "#record .banner", ".record-links"].flatMap((name) => main.querySelector(name) ?? []);
+    for (const link of main.querySelectorAll("a")) link.href = new URL(link.getAttribute("href"), url);
+    // Several rows can be open, and ids and landmarks must be unique.
+    for (const element of main.querySelectorAll("[id], nav")) {
+      element.removeAttribute("id");
+      element.removeAttribute("aria-labelledby");
+      if (element.ariaLabel) element.role = "group";
+    }
+    return parts;
+  }
+
+  async function showDetails(panel, url) {
+    panel.replaceChildren(...(await loadDetails(url).catch(() => ["The record could not be loaded."])));
+  }
+
+  document.getElementById("records")?.addEventListener("click", async (event) => {
+    const format = event.target.closest(".content-formats a:not([download])");
+    if (format) {
+      event.preventDefault();
+      const panel = format.closest(".record-panel");
+      const index = [...panel.querySelectorAll("a")].indexOf(format);
+      await showDetails(panel, format.href);
+      panel.querySelectorAll("a")[index]?.focus();
+      return;
+    }
+    const row = event.target.closest("tr");
+    const button = row?.querySelector(".record-toggle button");
+    if (!button || event.target.closest("a") || (event.target !== button && !getSelection().isCollapsed)) return;
+    button.ariaExpanded = button.ariaExpanded !== "true";
+    if (button.ariaExpanded === "false") return row.nextElementSibling.remove();
+    const cell = row.parentNode.insertRow(row.sectionRowIndex + 1).insertCell();
+    cell.parentNode.className = "record-details";
+    cell.colSpan = row.closest("table").rows[0].cells.length;
+    const panel = cell.appendChild(document.createElement("div"));
+    panel.className = "record-panel";
+    panel.textContent = "Loading…";
+    await showDetails(panel, row.querySelector(".record-offset a").href);
+  });
+})();
+
 (() => {
   const REFRESH_INTERVAL_MS = 5000;
   const pauseButton = document.getElementById("pause");
@@ -23,12 +69,28 @@
   let isRefreshing = false;
   let isPaused = false;
 
+  // Pairs rows by id. An expanded row stays, even after newer records have pushed it off the list.
+  function patchRows(body, source) {
+    const isExpanded = (row) => row.querySelector('[aria-expanded="true"]');
+    for (const row of [...body.rows]) {
+      if (row.id && !source.rows.namedItem(row.id) && !isExpanded(row)) row.remove();
+    }
+    let next = body.firstElementChild;
+    for (const sourceRow of source.rows) {
+      const row = body.rows.namedItem(sourceRow.id) ?? body.insertBefore(sourceRow.cloneNode(true), next);
+      if (!isExpanded(row)) patch(row, sourceRow);
+      next = (isExpanded(row) ? row.nextElementSibling : row).nextElementSibling;
+    }
+  }
+
   // Updates `node` to match `source`. Children are paired by position.
   function patch(node, source) {
     if (node.nodeType !== source.nodeType || node.nodeName !== source.nodeName) {
       node.replaceWith(source.cloneNode(true));
     } else if (node.nodeType === Node.TEXT_NODE) {
       if (node.data !== source.data) node.data = source.data;
+    } else if (node.dataset?.keyed !== undefined) {
+      patchRows(node, source);
     } else if (node.nodeType === Node.ELEMENT_NODE) {
       if (node.nodeName === "DETAILS") source.open = node.open;
       for (const { name } of [...node.attributes]) {

@@ -7,8 +7,9 @@ import json
 import re
 from typing import NamedTuple
 
-from odradek.broker.schemas.formats.framing import HEADER_BYTES
-from odradek.protocol.records.schema_id import SchemaId, read_schema_id
+from odradek.broker.client.record_filter import format_binary_key
+from odradek.broker.schemas.formats.framing import remove_schema_id
+from odradek.protocol.records.schema_id import SchemaId
 
 MAX_PREVIEW_BYTES = 240
 MAX_TEXT_BYTES = 256 * 1024
@@ -41,10 +42,12 @@ class Preview(NamedTuple):
     """Whether the text is the payload of a Connect envelope."""
     error: str = ""
     """Why the data could not be decoded with its schema."""
+    key_type: str = ""
+    """"int32", "int64" or "uuid" if the text is a binary key read as that type."""
 
 
 class Content(NamedTuple):
-    """A key or value in one of the formats payload, json, text and hex."""
+    """A key or value in one of the formats payload, json, text and hex, or a key as its type."""
 
     format: str
     formats: tuple[str, ...]
@@ -84,6 +87,12 @@ def preview_content(data: bytes) -> Preview:
     return Preview(to_text(payload or data, MAX_PREVIEW_BYTES), len(data), is_payload=bool(payload))
 
 
+def preview_key(data: bytes) -> Preview:
+    """Like `preview_content`, but show a binary integer or UUID as such."""
+    key_type, text = format_binary_key(data)
+    return Preview(text, len(data), key_type=key_type) if key_type else preview_content(data)
+
+
 def is_cheap_to_parse(data: bytes) -> bool:
     """Return whether the data is small enough to be parsed and searched as JSON on the event loop."""
     return len(data) <= MAX_INLINE_JSON_ELEMENTS or (
@@ -106,27 +115,16 @@ def find_connect_payload(data: bytes) -> bytes:
     return text[name.end() : end].encode() if text[end:].strip() == "}" else b""
 
 
-def guess_schema_id(data: bytes) -> int | None:
-    """Return the schema id if it is plausible even though no registry has confirmed it.
-
-    Eight bytes are more likely a big-endian long, and only a restore leads to ids as high as 2^24.
-    """
-    schema_id = read_schema_id(data)
-    return schema_id if schema_id and schema_id < 2**24 and len(data) not in (HEADER_BYTES, 8) else None
-
-
-def remove_schema_id(data: bytes) -> bytes:
-    """Remove a plausible schema id. With JSON Schema, the rest is readable without a registry."""
-    return data[HEADER_BYTES:] if guess_schema_id(data) else data
-
-
-def format_content(data: bytes | None, requested_format: str, decoded: bytes = b"") -> Content | None:
+def format_content(
+    data: bytes | None, requested_format: str, decoded: bytes = b"", key_type: str = ""
+) -> Content | None:
     """Format a key or value. Call this in an executor.
 
     Args:
         data: The key or value.
         requested_format: If it is empty or does not apply, the most readable format is used.
         decoded: The data as JSON, if it has been decoded with its schema.
+        key_type: See `Preview.key_type`.
 
     Returns:
         The content, or None if the data is null.
@@ -138,6 +136,8 @@ def format_content(data: bytes | None, requested_format: str, decoded: bytes = b
     sources = {"payload": payload} if payload else {}
     if tokens or decoded:
         sources["json"] = document
+    if key_type:
+        sources[key_type] = format_binary_key(data)[1].encode()
     default = next(iter(sources), None) or _guess_format(data)
     sources |= {"text": data, "hex": data}
     chosen = requested_format if requested_format in sources else default

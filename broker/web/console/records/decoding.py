@@ -6,17 +6,19 @@ from collections import defaultdict
 from collections.abc import Iterable
 from contextlib import suppress
 
+from odradek.broker.client.record_filter import ContentFilter
 from odradek.broker.runtime.slicing import sliced
 from odradek.broker.runtime.timeouts import loop_time_s
 from odradek.broker.schemas.client import RegistryRequestError
-from odradek.broker.schemas.formats.framing import Encoded, find_schema
+from odradek.broker.schemas.formats.framing import HEADER_BYTES, Encoded, find_schema, guess_schema_id
 from odradek.broker.schemas.formats.model import SchemaError, SchemaSource
-from odradek.broker.web.console.records.content import format_error, guess_schema_id
+from odradek.broker.schemas.operations import reencode
+from odradek.broker.web.console.records.content import format_error
 from odradek.broker.web.console.records.matching import (
     NOT_DECODED,
-    ContentFilter,
     Decoded,
     decode_and_match,
+    decode_completely,
     decode_for_display,
 )
 from odradek.broker.web.console.records.query import MAX_HEADERS, MAX_HEADERS_SIZE_BYTES
@@ -97,6 +99,28 @@ class RecordDecoder:
     async def decode_for_display(self, item: Encoded) -> bytes:
         """Return the JSON of a key or value that `decode` has accepted, or raise SchemaError."""
         return await self._access.run(decode_for_display, await self._resolve(item.schema_id), item)
+
+    async def decode_completely(self, items: Iterable[Encoded]) -> dict[Encoded, bytes]:
+        """Return the JSON of the keys and values of one page. It is empty or missing for those that fail."""
+        results: dict[Encoded, bytes] = {}
+        items_by_id: dict[SchemaId, list[Encoded]] = defaultdict(list)
+        for item in items:
+            if len(item.payload) <= MAX_ENCODED_BYTES:
+                items_by_id[item.schema_id].append(item)
+        deadline_s = loop_time_s() + DECODE_TIME_S
+        for schema_id, remaining in items_by_id.items():
+            with suppress(SchemaError):
+                while loop_time_s() < deadline_s and (chunk := _pop_chunk(remaining)):
+                    texts = await self._access.run(decode_completely, await self._resolve(schema_id), chunk)
+                    results.update(zip(chunk, texts, strict=True))
+        return results
+
+    async def encode_like(self, item: Encoded, json_text: bytes) -> bytes:
+        """Encode JSON with the schema and framing of a stored key or value, or raise SchemaError."""
+        payload = await self._access.run(reencode, await self._resolve(item.schema_id), item.payload, json_text)
+        if item.message_indexes is None:
+            return item.data[:HEADER_BYTES] + payload
+        return payload.removeprefix(item.message_indexes)
 
     async def _resolve(self, schema_id: SchemaId) -> SchemaSource:
         if source := self._sources.get(schema_id):

@@ -5,9 +5,11 @@ from __future__ import annotations
 import asyncio
 import re
 import secrets
-from collections.abc import Callable, Hashable, Mapping, Sequence
+from collections.abc import Hashable, Mapping, Sequence
+from functools import partial
 from typing import NamedTuple
 
+from odradek.broker.client.record_filter import split_columns
 from odradek.broker.runtime.lru import LruCache
 from odradek.broker.runtime.slicing import sliced
 from odradek.broker.schemas.formats.framing import Encoded
@@ -24,6 +26,7 @@ from odradek.broker.web.console.pagination import parse_params
 from odradek.broker.web.console.records.client import TopicClient
 from odradek.broker.web.console.records.content import Content, Preview, format_content, format_error, preview, to_text
 from odradek.broker.web.console.records.decoding import RecordDecoder, find_schemas
+from odradek.broker.web.console.records.download import MAX_DOWNLOAD_RECORDS, RecordDownload
 from odradek.broker.web.console.records.query import (
     MAX_HEADERS,
     RecordFilter,
@@ -33,7 +36,14 @@ from odradek.broker.web.console.records.query import (
     parse_time_ms,
     read_headers,
 )
-from odradek.broker.web.console.records.scan import PAGE_SIZE, OffsetRange, RecordRow, RecordScanner, ScanState
+from odradek.broker.web.console.records.scan import (
+    PAGE_SIZE,
+    OffsetRange,
+    OnRecord,
+    RecordRow,
+    RecordScanner,
+    ScanState,
+)
 from odradek.broker.web.console.schema_access import open_schemas
 from odradek.broker.web.policy import require_data_access
 from odradek.broker.web.server import HttpError, HttpResponse
@@ -46,6 +56,7 @@ from odradek.protocol.records.errors import InvalidBatch
 from odradek.protocol.records.view import RecordView
 
 MAX_SCANS = 8
+MAX_DOWNLOADS = 2
 MAX_CURSOR_WEIGHT = 50_000
 """About 10 MB. A cursor weighs 1 per partition, and ROW_WEIGHT for itself and for each row."""
 ROW_WEIGHT = 5
@@ -102,6 +113,15 @@ class RecordDetail(NamedTuple):
     dead_letter_source: DeadLetterSource | None
 
 
+class StoredRecord(NamedTuple):
+    """A complete record, and the decoder that has its schemas."""
+
+    row: RecordRow
+    batch: BatchHeader
+    record: RecordView
+    decoder: RecordDecoder | None
+
+
 class CursorCache:
     """The most recently used scan states. The positions in thousands of partitions would not fit into a URL."""
 
@@ -144,13 +164,16 @@ class RecordBrowser:
         self._cursors = CursorCache()
         self._decode_lock = asyncio.Lock()
         self._scans = asyncio.Semaphore(MAX_SCANS)
+        self._downloads = asyncio.Semaphore(MAX_DOWNLOADS)
 
-    async def read_list(self, page: PageContext) -> PageRenderers:
-        """Serve /topics/NAME/records. An invalid parameter is shown next to the form."""
+    async def read_list(self, page: PageContext) -> PageRenderers | HttpResponse:
+        """Serve /topics/NAME/records, with `download` as JSON Lines. An invalid parameter is shown next to the form."""
         topic = _open_topic(page)
         query, cursor = parse_record_query(page.request.query)
         records, status, error = RecordList(), "200 OK", ""
         try:
+            if parse_params(page.request.query).get("download"):
+                return await self._download(page, topic, query._replace(markers="", columns=""))
             records = await self._find_records(page, topic, query, cursor)
         except HttpError as failure:
             if not page.request.accept.startswith("text/html"):
@@ -161,11 +184,19 @@ class RecordBrowser:
             name=page.name,
             partition_count=topic.partition_count,
             query=query,
+            max_download_records=MAX_DOWNLOAD_RECORDS,
+            columns=split_columns(query.columns),
             is_first_page=not cursor,
             records=records,
             error=error,
         ).html
         return PageRenderers(html, lambda: records, status)
+
+    async def _download(self, page: PageContext, topic: _Topic, query: RecordQuery) -> HttpResponse:
+        async with self._downloads:
+            download = RecordDownload(page, await _start_scan(topic, query, None), topic.decoder)
+            body = await download.run(partial(self._scan, page, topic, query))
+        return HttpResponse("200 OK", "application/x-ndjson", body, file_name=f"{page.name}.jsonl")
 
     async def _find_records(self, page: PageContext, topic: _Topic, query: RecordQuery, cursor: str) -> RecordList:
         owner = page.user.principal, topic.topic_id, topic.may_read_pending, query
@@ -198,7 +229,7 @@ class RecordBrowser:
         topic: _Topic,
         query: RecordQuery,
         state: ScanState,
-        on_record: Callable[[BatchHeader, RecordView], None] | None = None,
+        on_record: OnRecord | None = None,
     ) -> None:
         async with self._scans:
             await RecordScanner(
@@ -215,16 +246,36 @@ class RecordBrowser:
     async def read_record(self, page: PageContext) -> PageRenderers | HttpResponse:
         """Serve /topics/NAME/record: the record at `partition` and `offset`, or with `download` its key or value."""
         topic, params = _open_topic(page), parse_params(page.request.query)
-        query = RecordQuery(partition=params.get("partition", ""), offset=params.get("offset", ""), markers="1")
-        partition, offset = topic.parse_partition(query.partition), parse_number(query.offset, "offset")
         if part := params.get("download"):
             topic = topic._replace(decoder=None)
+        row, header, record, _ = await self._find_record(page, topic, params)
+        if part:
+            data = record.key() if part == "key" else record.value()
+            return HttpResponse("200 OK", "application/octet-stream", data or b"")
+        formats = {name: params.get(name, "") for name in ("key_format", "value_format")}
+        key_item, value_item = find_schemas(record)
+        key_preview, key = await _read_content(page, topic, record.key(), key_item, row.key, formats["key_format"])
+        value_preview, value = await _read_content(
+            page, topic, record.value(), value_item, row.value, formats["value_format"]
+        )
+        row = row._replace(key=key_preview, value=value_preview)
+        detail = await page.run_in_executor(lambda: _describe_record(row, header, record, key=key, value=value))
+        html = page.page("record.html", name=page.name, formats=formats, **detail._asdict()).html
+        return PageRenderers(html, lambda: detail)
+
+    async def find_record(self, page: PageContext, *, partition: str, offset: str) -> StoredRecord:
+        """Read a record of the page's topic as the page's user, or raise HttpError."""
+        return await self._find_record(page, _open_topic(page), {"partition": partition, "offset": offset})
+
+    async def _find_record(self, page: PageContext, topic: _Topic, params: Mapping[str, str]) -> StoredRecord:
+        query = RecordQuery(partition=params.get("partition", ""), offset=params.get("offset", ""), markers="1")
+        partition, offset = topic.parse_partition(query.partition), parse_number(query.offset, "offset")
         state = await _start_scan(topic, query, None)
         if remaining := state.ranges.get(partition):
             state.ranges[partition] = remaining._replace(end=min(remaining.end, offset + 1))
         found: list[tuple[BatchHeader, RecordView]] = []
         for _ in range(MAX_RECORD_ATTEMPTS):
-            await self._scan(page, topic, query, state, lambda header, record: found.append((header, record)))
+            await self._scan(page, topic, query, state, lambda _, header, record: found.append((header, record)))
             if state.is_page_complete:
                 break
         rows = state.list_rows()
@@ -235,19 +286,7 @@ class RecordBrowser:
         if rows[0].error:
             raise HttpError("422 Unprocessable Content", rows[0].error)
         header, record = found[0]
-        if part:
-            data = record.key() if part == "key" else record.value()
-            return HttpResponse("200 OK", "application/octet-stream", data or b"")
-        formats = {name: params.get(name, "") for name in ("key_format", "value_format")}
-        key_item, value_item = find_schemas(record)
-        key_preview, key = await _read_content(page, topic, record.key(), key_item, rows[0].key, formats["key_format"])
-        value_preview, value = await _read_content(
-            page, topic, record.value(), value_item, rows[0].value, formats["value_format"]
-        )
-        row = rows[0]._replace(key=key_preview, value=value_preview)
-        detail = await page.run_in_executor(lambda: _describe_record(row, header, record, key=key, value=value))
-        html = page.page("record.html", name=page.name, formats=formats, **detail._asdict()).html
-        return PageRenderers(html, lambda: detail)
+        return StoredRecord(rows[0], header, record, topic.decoder)
 
 
 def _open_topic(page: PageContext) -> _Topic:
@@ -326,7 +365,8 @@ async def _read_content(
             decoded = await topic.decoder.decode_for_display(item)
         except SchemaError as error:
             summary = summary._replace(error=format_error(error))
-    return summary, await page.run_in_executor(lambda: format_content(data, requested_format, decoded))
+    key_type = summary.key_type if summary else ""
+    return summary, await page.run_in_executor(lambda: format_content(data, requested_format, decoded, key_type))
 
 
 def _describe_record(

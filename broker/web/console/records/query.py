@@ -3,22 +3,27 @@
 from __future__ import annotations
 
 import re
+from contextlib import suppress
 from typing import NamedTuple
 from urllib.parse import urlencode
 
+from odradek.broker.client.expressions import InvalidExpression
+from odradek.broker.client.record_filter import ContentFilter
 from odradek.broker.web.console.pagination import BAD_REQUEST, parse_params
 from odradek.broker.web.console.records.content import is_cheap_to_parse
-from odradek.broker.web.console.records.matching import NOT_DECODED, ContentFilter, Decoded
+from odradek.broker.web.console.records.matching import NOT_DECODED, Decoded
 from odradek.broker.web.server import HttpError
 from odradek.config.durations import parse_iso_datetime_ms
+from odradek.protocol.records.errors import InvalidBatch
 from odradek.protocol.records.varint import encode_varint
-from odradek.protocol.records.view import RecordView
+from odradek.protocol.records.view import Headers, RecordView
 
 MAX_HEADERS = 200
 """Further headers of a record are neither searched nor shown."""
+MAX_COPIED_HEADERS = 1000
+"""The limit for a record that is produced or downloaded."""
 MAX_HEADERS_SIZE_BYTES = 1 << 20
 """Decoding a header name of invalid UTF-8 holds the GIL for about 45 ms per MiB."""
-_BYTE_ESCAPE = re.compile(rb"\\x([0-9a-fA-F]{2})")
 
 
 class RecordQuery(NamedTuple):
@@ -32,7 +37,9 @@ class RecordQuery(NamedTuple):
     text: str = ""
     """Searched for in the key, the value and the headers."""
     field: str = ""
-    """A path in the value, such as "customer.id", optionally followed by "=" and the field's whole value."""
+    """An Expression that the value must satisfy, such as "total>400"."""
+    columns: str = ""
+    """Expressions that are shown instead of the value, separated by commas."""
     partition: str = ""
     start: str = ""
     """"oldest", "live", or empty for the newest records. An offset or time takes precedence over "oldest"."""
@@ -101,26 +108,31 @@ class RecordFilter:
     """
 
     def __init__(self, query: RecordQuery) -> None:
-        name, _, value = query.header.partition("=")
-        self.content = ContentFilter(
-            key=_to_bytes(query.key),
-            is_whole_key=query.key_match != "contains",
-            text=_to_bytes(query.text),
-            field=query.field,
-        )
+        try:
+            self.content = ContentFilter(
+                key=query.key,
+                is_whole_key=query.key_match != "contains",
+                header=query.header,
+                text=query.text,
+                field=query.field,
+                columns=query.columns,
+            )
+        except InvalidExpression as error:
+            raise HttpError(BAD_REQUEST, str(error)) from None
         self.is_search = query.is_search
         self.has_skipped_values = False
-        self._has_header = bool(query.header)
-        self._header_name, self._header_value = _to_bytes(name), _to_bytes(value)
 
     def list_needles(self, *, decodes_schemas: bool) -> tuple[bytes, ...]:
         """Return byte strings of which every matching record contains one. Other batches need no decoding."""
         content = self.content
-        header = max(self._header_value, _with_length(self._header_name) if self._header_name else b"", key=len)
+        header = max(content.header_value, _with_length(content.header_name) if content.header_name else b"", key=len)
         if decodes_schemas:
             return (header,)
         if content.key:
-            return (_with_length(content.key) if content.is_whole_key else content.key,)
+            if content.is_whole_key:
+                return tuple(map(_with_length, content.whole_keys))
+            may_be_in_binary_key = re.fullmatch(rb"[-0-9a-f]+", content.key)
+            return (header if may_be_in_binary_key else content.key,)
         return (content.text, content.escape_prefix) if len(content.text) > len(header) else (header,)
 
     def matches(self, record: RecordView, key: Decoded = NOT_DECODED, value: Decoded = NOT_DECODED) -> bool:
@@ -128,32 +140,25 @@ class RecordFilter:
         content, text = self.content, self.content.text
         if content.key and not (key.has_key or content.has_key(record.key() or b"")):
             return False
-        if self._has_header and not any(
-            self._header_name in (name, b"") and self._header_value in data
-            for name, data in _list_searched_headers(record)
-        ):
+        if content.header and not content.has_header(_list_searched_headers(record)):
             return False
-        if content.field and not value.has_field and (value.preview or not self._has_field(record.value() or b"")):
+        if content.field and not self._has_field(record.value() or b"", value):
             return False
         return (
             not text
             or key.has_text
             or value.has_text
-            or content.has_text(record.value() or b"")
-            or content.has_text(record.key() or b"")
+            or content.has_text(record.value() or b"", is_cheap_to_parse)
+            or content.has_text(record.key() or b"", is_cheap_to_parse)
             or any(text in name or text in data for name, data in _list_searched_headers(record))
         )
 
-    def _has_field(self, data: bytes) -> bool:
-        if is_cheap_to_parse(data):
-            return self.content.has_field(data)
-        self.has_skipped_values = True
-        return False
-
-
-def _to_bytes(text: str) -> bytes:
-    r"""Encode text as UTF-8, in which `\xNN` stands for one byte."""
-    return _BYTE_ESCAPE.sub(lambda match: bytes.fromhex(match[1].decode()), text.encode())
+    def _has_field(self, data: bytes, decoded: Decoded) -> bool:
+        result = decoded.has_field
+        if not (result or decoded.preview):
+            result = self.content.has_field(data, is_inline=True) if is_cheap_to_parse(data) else None
+        self.has_skipped_values |= result is None
+        return bool(result)
 
 
 def _with_length(field: bytes) -> bytes:
@@ -166,6 +171,15 @@ def read_headers(record: RecordView, max_count: int) -> list[tuple[bytes, bytes 
     if excess_bytes > 0 and excess_bytes > len(record.key() or b"") + len(record.value() or b""):
         return None
     return [(name.encode("utf-8", "surrogateescape"), value) for name, value in record.headers(max_count=max_count)]
+
+
+def read_all_headers(record: RecordView) -> Headers:
+    """Return all headers of a record, or raise HttpError."""
+    if len(record.encoded_headers()) <= MAX_HEADERS_SIZE_BYTES:
+        with suppress(InvalidBatch):
+            if len(headers := record.headers(max_count=MAX_COPIED_HEADERS + 1)) <= MAX_COPIED_HEADERS:
+                return headers
+    raise HttpError("422 Unprocessable Content", "A record's headers are malformed or too large for the console.")
 
 
 def _list_searched_headers(record: RecordView) -> list[tuple[bytes, bytes]]:

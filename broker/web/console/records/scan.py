@@ -27,18 +27,19 @@ from typing import NamedTuple
 from odradek.broker.runtime.executors import RunInExecutor
 from odradek.broker.runtime.slicing import SLICE_NS, sliced
 from odradek.broker.runtime.threads import current_threads
-from odradek.broker.schemas.formats.framing import HEADER_BYTES, Encoded
+from odradek.broker.schemas.formats.framing import HEADER_BYTES, Encoded, guess_schema_id
 from odradek.broker.web.console.client import QuotaExceeded
 from odradek.broker.web.console.records.client import PartitionUnavailable, TopicClient
 from odradek.broker.web.console.records.content import (
     MAX_PREVIEW_BYTES,
     Preview,
-    guess_schema_id,
+    is_cheap_to_parse,
     preview_content,
+    preview_key,
     to_text,
 )
 from odradek.broker.web.console.records.decoding import RecordDecoder, find_schemas
-from odradek.broker.web.console.records.matching import ASSUMED_MATCH, NOT_DECODED, Decoded
+from odradek.broker.web.console.records.matching import ASSUMED_MATCH, NOT_DECODED, Decoded, preview_columns
 from odradek.broker.web.console.records.query import RecordFilter
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.messages.fetch import PartitionData
@@ -78,6 +79,7 @@ _BEFORE_ALL_TIMES = -(2**65)
 _RANK = attrgetter("rank")
 _MARK_BY_CONTROL_TYPE: dict[int, str] = {ControlRecordType.COMMIT: "commit", ControlRecordType.ABORT: "abort"}
 
+OnRecord = Callable[[int, BatchHeader, RecordView], None]
 Rank = tuple[int, int, int]
 """The sort key of a record: (time, partition, offset). Time and offset are negated when reading backwards."""
 
@@ -94,6 +96,8 @@ class RecordRow(NamedTuple):
     marks: tuple[str, ...] = ()
     """Any of tombstone, aborted, open, unstable, pending, commit, abort and control. See record_macros.html."""
     error: str = ""
+    cells: tuple[str, ...] = ()
+    """The chosen columns. Empty if the value is null or too large to parse."""
 
 
 class Match(NamedTuple):
@@ -192,7 +196,7 @@ class RecordScanner:
         run_in_executor: Runs the decompression of large batches.
         decode_lock: Shared by all scans, so that neither their time slices nor their decompressed batches add up.
         decoder: None if the broker has no schema registry.
-        on_record: Called with each record that becomes a candidate for the page.
+        on_record: Called with the partition and batch of each record that becomes a candidate for the page.
     """
 
     def __init__(
@@ -205,7 +209,7 @@ class RecordScanner:
         run_in_executor: RunInExecutor,
         decode_lock: asyncio.Lock,
         decoder: RecordDecoder | None = None,
-        on_record: Callable[[BatchHeader, RecordView], None] | None = None,
+        on_record: OnRecord | None = None,
     ) -> None:
         self._state = state
         self._ranges = state.ranges
@@ -256,7 +260,7 @@ class RecordScanner:
                 break
         state.is_page_complete = not (queue and self._fits_page(queue[0]))
         if self._filter.has_skipped_values:
-            state.unsearched_reason = "a value is too large to search by field"
+            state.unsearched_reason = "a value is too large for this filter"
         await self._mark_open_transactions()
 
     def _is_exhausted(self) -> bool:
@@ -386,7 +390,7 @@ class RecordScanner:
             except RecordsError as error:
                 found = _Candidates(batch, error=str(error))
             if deferred or found.needs_decoding:
-                found = found._replace(records=[_copy_record(record) async for record in sliced(found.records)])
+                found = found._replace(records=[copy_record(record) async for record in sliced(found.records)])
                 deferred.append(found)
                 weight += found.weight
             else:
@@ -453,7 +457,7 @@ class RecordScanner:
                 if len(matches) > PAGE_SIZE or not self._fits_page(matches[-1].rank):
                     break  # this match drops off the page, which shows where the next page begins
                 if self._on_record is not None:
-                    self._on_record(header, record)
+                    self._on_record(partition, header, record)
         except RecordsError as failure:
             error = str(failure)
         if error:
@@ -547,6 +551,9 @@ class RecordScanner:
         if header.is_control:
             mark = _MARK_BY_CONTROL_TYPE.get(parse_control_type(key), "control")
             return RecordRow(partition, offset, timestamp, producer_id=header.producer_id, marks=(mark,))
+        cells = decoded_value.cells
+        if value and not decoded_value.preview and is_cheap_to_parse(value):
+            cells = preview_columns(self._filter.content, value)
         conditions = {
             "tombstone": value is None,
             "aborted": batch.is_aborted,
@@ -557,8 +564,9 @@ class RecordScanner:
             partition=partition,
             offset=offset,
             timestamp=timestamp,
-            key=_build_preview(key, decoded_key, hides_schema_id=False),  # the text must work as a filter
-            value=_build_preview(value, decoded_value, hides_schema_id=True),
+            key=_build_preview(key, decoded_key, is_key=True),
+            value=_build_preview(value, decoded_value, is_key=False),
+            cells=cells,
             producer_id=header.producer_id,
             marks=tuple(mark for mark, is_set in conditions.items() if is_set),
         )
@@ -575,18 +583,18 @@ class RecordScanner:
                         matches[index] = Match(rank, row._replace(marks=marks), next_offset)
 
 
-def _copy_record(record: RecordView) -> RecordView:
+def copy_record(record: RecordView) -> RecordView:
     """Return a view that does not keep the decompressed batch in memory."""
     data = record.data[record.start : record.end]
     return RecordView(data, 0, len(data))
 
 
-def _build_preview(data: bytes | None, decoded: Decoded, *, hides_schema_id: bool) -> Preview | None:
+def _build_preview(data: bytes | None, decoded: Decoded, *, is_key: bool) -> Preview | None:
     if data is None or decoded.preview:
         return decoded.preview
     schema_id = decoded.schema_id or guess_schema_id(data)
     if schema_id is None:
-        return preview_content(data)
-    start = HEADER_BYTES if hides_schema_id and not decoded.error else 0
+        return preview_key(data) if is_key else preview_content(data)
+    start = 0 if is_key or decoded.error else HEADER_BYTES  # a key's text must work as a filter
     text = to_text(data[start : start + MAX_PREVIEW_BYTES + 1], MAX_PREVIEW_BYTES)
     return Preview(text, len(data), schema_id, error=decoded.error)

@@ -1,0 +1,150 @@
+"""The search conditions that the record browser and `odradek consume` share."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from typing import Any
+from uuid import UUID
+
+from odradek.broker.client.expressions import MAX_LENGTH, Expression, InvalidExpression, WorkLimitExceeded
+from odradek.broker.schemas.formats.framing import remove_schema_id
+
+MAX_INLINE_STEPS = 5_000
+"""The work for one value on the event loop, which takes a few milliseconds. Elsewhere, each byte adds a step."""
+MAX_COLUMNS = 8
+KEY_TYPE_SIZES = {"int32": 4, "int64": 8, "uuid": 16}
+_BYTE_ESCAPE = re.compile(rb"\\x([0-9a-fA-F]{2})")
+
+
+class ContentFilter:
+    """The conditions on the parts of a record, and the fields to show. An empty condition is not set.
+
+    Attributes:
+        whole_keys: The key as text, and as each binary type that can represent it.
+        escape_prefix: JSON that has the text only in an escaped form contains these bytes.
+
+    Raises:
+        InvalidExpression: `field` or `columns` is invalid.
+    """
+
+    def __init__(
+        self,
+        *,
+        key: str = "",
+        is_whole_key: bool = True,
+        header: str = "",
+        text: str = "",
+        field: str = "",
+        columns: str = "",
+    ) -> None:
+        self.key, self.is_whole_key, self.header, self.text = _to_bytes(key), is_whole_key, header, _to_bytes(text)
+        self.whole_keys = [self.key]
+        for key_type in KEY_TYPE_SIZES:
+            with suppress(ValueError):
+                self.whole_keys.append(parse_binary_key(key_type, key))
+        self.header_name, _, self.header_value = map(_to_bytes, header.partition("="))
+        self.field = Expression(field) if field.strip() else None
+        if len(names := split_columns(columns)) > MAX_COLUMNS:
+            raise InvalidExpression(f"Choose at most {MAX_COLUMNS} columns.")
+        self._columns = [Expression(name) for name in names]
+        self.escape_prefix = b"\\" if re.search(rb'["/\\\x00-\x1f]', self.text) else b"\\u"
+        self._escaped_text = json.dumps(self.text.decode(errors="surrogateescape"), ensure_ascii=False)[1:-1]
+        self._quoted_key = json.dumps(self.key.decode(errors="replace"), ensure_ascii=False).encode()
+
+    def has_key(self, data: bytes, *, is_decoded: bool = False) -> bool:
+        """Return whether a key matches. A decoded string also matches without its quotes."""
+        if not self.is_whole_key:
+            return self.key in data or self.key in format_binary_key(data)[1].encode()
+        return data in self.whole_keys or (is_decoded and data == self._quoted_key)
+
+    def has_header(self, headers: Iterable[tuple[bytes, bytes]]) -> bool:
+        """Return whether a header has the name, if one is given, and contains the value."""
+        return any(self.header_name in (name, b"") and self.header_value in data for name, data in headers)
+
+    def has_text(self, data: bytes, may_parse: Callable[[bytes], bool] = bool) -> bool:
+        """Return whether the data contains the text, either literally or with JSON escapes."""
+        if self.text in data:
+            return True
+        if self.escape_prefix not in data or not may_parse(data):
+            return False
+        try:
+            return self._escaped_text in json.dumps(_parse(data), ensure_ascii=False, separators=(",", ":"))
+        except (ValueError, RecursionError):
+            return False
+
+    def has_field(self, data: bytes, *, is_inline: bool = False) -> bool | None:
+        """Return whether the data is JSON that satisfies `field`, or None if that is too much work to find out."""
+        if self.field is None or (document := _read_document(data)) is None:
+            return False
+        try:
+            result = self.field.evaluate(document, MAX_INLINE_STEPS + (0 if is_inline else len(data)))
+        except WorkLimitExceeded:
+            return None
+        return result is not False and result not in (None, "", [], {})
+
+    def select_columns(self, data: bytes) -> list[bytes]:
+        """Return the text of each column, which is empty for a missing field. The caller bounds the data's size."""
+        document = _read_document(data) if self._columns else None
+        cells = []
+        for column in self._columns:
+            try:
+                result = column.evaluate(document, MAX_INLINE_STEPS // len(self._columns))
+                text = result if isinstance(result, str | None) else json.dumps(result, ensure_ascii=False)
+            except (WorkLimitExceeded, RecursionError, TypeError, ValueError):
+                text = "\u2026"
+            cells.append((text or "").encode(errors="backslashreplace"))
+        return cells
+
+
+def split_columns(text: str) -> list[str]:
+    """Split a list of expressions at the commas outside brackets."""
+    names, depth = [""], 0
+    for character in text[: MAX_COLUMNS * MAX_LENGTH]:
+        depth += (character in "([{") - (character in ")]}")
+        if character == "," and not depth:
+            names.append("")
+        else:
+            names[-1] += character
+    return [name.strip() for name in names if name.strip()]
+
+
+def format_binary_key(data: bytes) -> tuple[str, str]:
+    """Return the type and text of a key that has the size of an integer or UUID and is not text, or else ("", "")."""
+    for key_type, size in KEY_TYPE_SIZES.items():
+        if len(data) == size and re.search("[\x00-\x08\x0e-\x1f\ufffd]", data.decode(errors="replace")):
+            return key_type, str(UUID(bytes=data) if key_type == "uuid" else int.from_bytes(data, signed=True))
+    return "", ""
+
+
+def parse_binary_key(key_type: str, text: str) -> bytes:
+    """Reverse `format_binary_key`, or raise ValueError. Integers are big-endian, as in Kafka's serializers."""
+    try:
+        return (
+            UUID(text.strip()).bytes
+            if key_type == "uuid"
+            else int(text).to_bytes(KEY_TYPE_SIZES[key_type], signed=True)
+        )
+    except OverflowError as error:
+        raise ValueError(error) from None
+
+
+def _parse(data: bytes) -> Any:
+    return json.loads(remove_schema_id(data).decode())
+
+
+def _read_document(data: bytes) -> Any:
+    """Parse JSON, or return None. The fields of a Connect envelope's payload need no prefix."""
+    try:
+        document = _parse(data)
+    except (ValueError, RecursionError):
+        return None
+    is_envelope = isinstance(document, dict) and document.keys() == {"schema", "payload"}
+    return document | document["payload"] if is_envelope and isinstance(document["payload"], dict) else document
+
+
+def _to_bytes(text: str) -> bytes:
+    r"""Encode text as UTF-8, in which `\xNN` stands for one byte."""
+    return _BYTE_ESCAPE.sub(lambda match: bytes.fromhex(match[1].decode()), text.encode(errors="surrogateescape"))

@@ -1,0 +1,77 @@
+"""Filters mean what people expect, reject invalid syntax, and do bounded work."""
+
+from __future__ import annotations
+
+import json
+from uuid import UUID
+
+import pytest
+
+from odradek.broker.client.expressions import InvalidExpression
+from odradek.broker.client.record_filter import ContentFilter, format_binary_key
+
+ORDER = """{"status": "paid", "paid": true, "gift": false, "coupon": null, "count": 0, "limit": 100, "zip": "01234",
+    "data": {"total": 450.5, "price": "1000.00"}, "items": [{"sku": "A-1", "n": 1}, {"sku": "B", "n": 5}],
+    "name": "Ann O'Neil (Jr)", "at": "2026-01-31T14:05:00Z", "content-type": "a/b", "größe": 3, "@type": "x",
+    "tags": ["new", 7], "id": 9007199254740993, "token": "YQ==", "state": "OR", "order date": 1}""".encode()
+TRUE = """data.total>400; data.total >= 450.5; data.total > `400`; data.total>"400"; 400<data.total; data.total>-1e3
+    data.total>limit; data.price>400; data.price=1000; status=paid; status == "paid"; status='paid'; status===paid
+    "paid" == status; "status" == "paid"; status<>new; status=paid AND count=0; status=new or (paid && !gift)
+    not status=new; !data.missing; $.data.total>400; .status=paid; paid=True; coupon=null; missing == `null`; count
+    zip=01234; items.sku=A-1; items[*].n>4; items[-1].sku=B; items[?sku=="B" && n>2]; length(items)>1; tags=new
+    contains(name, "Ann"); contains(name, Ann); contains(tags, 7); starts_with(status, "paid"); name=Ann O'Neil (Jr)
+    at>2026-01-31; content-type=a/b; größe=3; @type=x; id=9007199254740993; token=YQ==; state = OR; "order date"=1
+    length(count)>1 || paid; count==items[0].n or limit==@.limit"""
+FALSE = """data.total>451; status>400; data>400; status=Paid; status!=paid; paid=1; gift; missing=null; missing!=null
+    missing=other; coupon!=null; zip=1234; items.sku!=B; items[?sku=A-1 and n>2]; id=9007199254740992; abs(status)"""
+INVALID = """total>; total>>4; total=>4; =4; a=~b; a=1 b=2; a=1, b=2; a=1 & b=2; a=1 and; 1<a<5; (a=1; a="b; a..b
+    nope(a); length(a, b); a[::0]; a in (1, 2); a=1 &&; 'a'(b)"""
+
+
+def split(cases: str) -> list[str]:
+    return [case.strip() for case in cases.replace("\n", ";").split(";")]
+
+
+@pytest.mark.parametrize("field", split(TRUE) + split(FALSE))
+def test_expression(field: str) -> None:
+    conditions = ContentFilter(field=field)
+    assert conditions.has_field(ORDER) is (field in split(TRUE))
+    for other in (b"", b"\xff", b"7", b'"text"', b"[1, [null]]", b'{"data": {"total": {}}, "items": 1, "name": NaN}'):
+        assert conditions.has_field(other) is not None
+
+
+@pytest.mark.parametrize("field", [*split(INVALID), "!" * 499 + "a", "(" * 500, "a" * 501], ids=lambda text: text[:20])
+def test_invalid_syntax_is_an_error(field: str) -> None:
+    with pytest.raises(InvalidExpression):
+        ContentFilter(field=field)
+
+
+@pytest.mark.parametrize(
+    "field",
+    [
+        "@" + "|[@,@]" * 50,
+        "a" + "|[@,@][]" * 40,
+        "s" + "|join('',[@,@])" * 30,
+        "join(s, a)",
+        "s" + "|to_string([@])" * 30,
+    ],
+    ids=range(5),
+)
+def test_work_is_bounded(field: str) -> None:
+    data = json.dumps({"s": '"' * 10_000, "a": [""] * 1000}).encode()
+    conditions = ContentFilter(field=field, columns=field)
+    assert conditions.has_field(data) is None
+    assert conditions.select_columns(data) == ["…".encode()]
+
+
+def test_columns() -> None:
+    conditions = ContentFilter(columns="status, count, missing, join(',', items.sku), items.n")
+    assert conditions.select_columns(ORDER) == [b"paid", b"0", b"", b"A-1,B", b"[1, 5]"]
+
+
+@pytest.mark.parametrize(
+    ("data", "text"), [(b"\0\0\0*", "42"), (b"\xff" * 8, "-1"), (UUID(int=5).bytes, str(UUID(int=5))), (b"abcd", "")]
+)
+def test_binary_keys_are_found_as_they_are_shown(data: bytes, text: str) -> None:
+    assert format_binary_key(data)[1] == text
+    assert ContentFilter(key=text or data.decode()).has_key(data)
