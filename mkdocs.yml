@@ -25,6 +25,7 @@ nav:
       - Develop:
           - how-to/testing.md
           - how-to/inject-faults.md
+          - how-to/dev.md
           - how-to/test-failover.md
           - how-to/schema-registry.md
           - how-to/schema-records.md

@@ -48,6 +48,7 @@ def test_wheel_from_the_sdist_works_in_a_clean_environment(checkout: Path, tmp_p
     assert (f"-{tag}-{tag}-" if form == "compiled" else "-py3-none-any") in wheel.name
     assert {name.split("/")[0] for name in package_files(wheel)} == {"odradek"}
     assert "odradek/py.typed" in package_files(wheel)
+    assert "odradek/testing/_dev/openapi.yaml" in package_files(wheel)
     python = check_wheel(wheel, directory, sys.executable, form)
 
     # The command in the error message works although no index has Odradek.

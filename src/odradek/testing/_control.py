@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, cast
 
 from odradek.broker.coordinator.errors import NotCoordinator
 from odradek.broker.metadata.controller.partitions import ReplicaPlacer, ReplicaPolicy, place_replicas
+from odradek.broker.metadata.controller.producer_ids import plan_allocate_block
 from odradek.broker.metadata.image import MetadataImage
 from odradek.broker.runtime.gc_tuning import GcGuard
 from odradek.broker.server.broker import Broker
@@ -64,6 +65,14 @@ class _AnyFactorPolicy(ReplicaPolicy):
 
 
 class _ControlledBroker(Broker):
+    min_producer_id = 0
+
+    async def _start_coordinators(self) -> None:
+        if self.min_producer_id:
+            node_id = self._runtime.config.node_id
+            await self._controller.execute(lambda image: plan_allocate_block(image, node_id, self.min_producer_id))
+        await super()._start_coordinators()
+
     def _create_mode(self) -> BrokerMode:
         self._runtime.replica_policy = _AnyFactorPolicy()
         return super()._create_mode()
@@ -142,11 +151,13 @@ class BrokerControl:
     Args:
         clock_offset_ms: How far the wall clock has been advanced.
         faults: The faults that are active from the start.
+        min_producer_id: Lower producer ids are not assigned.
     """
 
     broker: _ControlledBroker
 
-    def __init__(self, clock_offset_ms: int, faults: Iterable[Any] = ()) -> None:
+    def __init__(self, clock_offset_ms: int, faults: Iterable[Any] = (), min_producer_id: int = 0) -> None:
+        self._min_producer_id = min_producer_id
         self._clock = _OffsetClock(clock_offset_ms)
         self._lock = asyncio.Lock()  # results are matched with commands by their order
         self.injector = FaultInjector([AddFault(*fault) for fault in faults])
@@ -160,6 +171,7 @@ class BrokerControl:
         self.broker = _ControlledBroker(
             resolver, open_files_limit, gc_guard, restart_count, self.injector.wrap_routes, environment
         )
+        self.broker.min_producer_id = self._min_producer_id
         return self.broker
 
     async def execute(self, command: Command) -> CommandResult:

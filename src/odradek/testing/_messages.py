@@ -29,6 +29,7 @@ class StartRequest(NamedTuple):
     temp_dir: str
     clock_offset_ms: int
     faults: Sequence[AddFault]
+    min_producer_id: int = 0
 
 
 class StartupInfo(NamedTuple):

@@ -117,7 +117,7 @@ class ParentChannel:
 def run(request: StartRequest, channel: socket.socket) -> int:
     """Run a broker until shutdown is requested or the parent exits, and return the exit status."""
     while True:
-        control = BrokerControl(request.clock_offset_ms, request.faults)
+        control = BrokerControl(request.clock_offset_ms, request.faults, request.min_producer_id)
         parent = ParentChannel(channel, control)
         try:
             resolver, parent.warnings = load_embedded_config(request.properties)

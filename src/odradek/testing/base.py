@@ -180,6 +180,7 @@ class EmbeddedKafka(ABC):
         self._credentials: BrokerCredentials | None = None
         self._schema_helper: Any = None
         self._clock_offset_ms = 0
+        self._min_producer_id = 0
 
     # --- properties ---
 
@@ -635,7 +636,13 @@ class EmbeddedKafka(ABC):
         if not _platform.CAN_REBIND_PORT:  # a reservation would make the broker's own bind fail
             for reserved in self._reserved_ports:
                 reserved.close()
-        request = StartRequest(node.properties, str(self._temp_dir), self._clock_offset_ms, self.faults._list_active())
+        request = StartRequest(
+            node.properties,
+            str(self._temp_dir),
+            self._clock_offset_ms,
+            self.faults._list_active(),
+            self._min_producer_id,
+        )
         return node.start(request, self._start_timeout_s)
 
     def _warn(self, info: StartupInfo) -> None:

@@ -1,6 +1,7 @@
 """Measures single features of one broker, each part with its own targets. Select parts with --only."""
 
 from tests.bench.micro import (
+    dev,
     fixtures,
     footprint,
     groups,
@@ -15,6 +16,7 @@ from tests.bench.micro import (
 
 PARTS = {
     "footprint": footprint.run,
+    "dev": dev.run,
     "fixtures": fixtures.run,
     "produce": throughput.run_produce,
     "fetch": throughput.run_fetch,

@@ -16,6 +16,7 @@ from odradek.testing._process import ProcessRunner
 from odradek.testing.embedded import EmbeddedBroker
 
 ALLOWED_HOSTS_KEY = "odradek.http.allowed.hosts"
+PRODUCER_IDS_PER_RESET = 10_000_000
 DEFAULTS = {"group.initial.rebalance.delay.ms": "0", "group.streams.initial.rebalance.delay.ms": "0"}
 
 
@@ -81,6 +82,8 @@ class DevBroker(EmbeddedBroker):
         old_directory = self._get_temp_dir() / f"data-{self._reset_count}"
         self._reset_count += 1
         self._clock_offset_ms = 0
+        # If a new producer got the id of one that is still running, records would be discarded as duplicates.
+        self._min_producer_id += PRODUCER_IDS_PER_RESET
         self.start()
         shutil.rmtree(old_directory, ignore_errors=True)
 
