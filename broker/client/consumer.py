@@ -526,11 +526,16 @@ class SimpleConsumer:
         while len(tail) < count and end_offset > first_offset:
             offset = start_offset = max(first_offset, end_offset - step)
             found: deque[tuple[int, int, TopicPartition]] = deque(maxlen=count - len(tail))
+            backoff = self._client.new_backoff()
             while offset < end_offset:
                 [result] = fetch(
                     self._client, {partition: offset}, max_wait_ms=500, isolation_level=self._isolation_level
                 )
-                raise_for_error(result.error_code)
+                if result.next_offset == offset:
+                    code = result.error_code or ErrorCode.REQUEST_TIMED_OUT
+                    if not is_retriable(code) or not backoff.can_retry():
+                        raise ResponseError(code)
+                    backoff.sleep()
                 found += (
                     (each.record.timestamp, each.record.offset, partition) for each in result.before(end_offset).records
                 )

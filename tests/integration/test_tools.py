@@ -186,7 +186,7 @@ def test_invalid_delay_is_rejected(bootstrap: str, topic: str, delay: str) -> No
 def test_malformed_line_fails_after_sending_earlier_lines(bootstrap: str, topic: str) -> None:
     result = produce(bootstrap, b"k\tv\nbad\nk\tw\n", "--topic", topic, "--property", "parse.key=true")
     assert result.returncode == 1
-    assert result.stderr == b"odradek: No key separator found on line number 2: 'bad'\n"
+    assert result.stderr == b"odradek: No key separator found on line number 2: 'bad'; records already written: 1\n"
     assert sum(end_offsets(bootstrap, topic)) == 1
 
 

@@ -148,7 +148,7 @@ def test_documentation_names_only_what_exists(check):
         (invalid_commands, "1. Run:\n\n    ```sh\n    odradek repair --execute\n    ```"),
         (invalid_commands, "Run `odradek cluster\nrestore --everything`."),
         (invalid_commands, "Run `odradek cluster rebuild`."),
-        (invalid_commands, "Run `odradek topic`."),
+        (invalid_commands, "Run `odradek topcis`."),
         (unknown_configs, "Set `log.cleaner.thread`."),
         (unknown_configs, "    odradek configs --add-config retention.ms=1,segments.ms=1"),
         (unknown_metrics, "rate(odradek_limit_hit_total[5m])"),
