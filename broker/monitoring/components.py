@@ -135,6 +135,7 @@ class MonitoredComponents:
     """Returns the current broker config, including dynamic values."""
     get_mirrors: Callable[[], MirrorManager | None] = lambda: None
     """Returns None until mirroring is first used."""
+    get_registry_port: Callable[[], int | None] = lambda: None
     get_metrics_config: Callable[[], MetricsConfig] = MetricsConfig
     exports_oldest_timestamps: Callable[[], bool] = lambda: False
     describe_unavailability: Callable[[], str] = str

@@ -15,6 +15,7 @@ class PagePath(StrEnum):
 
     OVERVIEW = "/"
     STATUS = "/status.json"
+    CONNECT = "/connect"
     TOPICS = "/topics"
     TOPIC = "/topics/*"
     RETENTION = "/topics/*/retention"

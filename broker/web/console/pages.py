@@ -24,6 +24,7 @@ from odradek.broker.web.console.actions.settings import edit_settings
 from odradek.broker.web.console.actions.topics import add_partitions, create_topic, delete_topic
 from odradek.broker.web.console.client import ConsoleClient, Throttles
 from odradek.broker.web.console.cluster_health import gather_issues, gather_request_errors
+from odradek.broker.web.console.connect import read_connect_guide, show_connect
 from odradek.broker.web.console.context import PageContext, PageHandler, PageRenderers
 from odradek.broker.web.console.disks import show_disks
 from odradek.broker.web.console.mirrors import show_mirrors
@@ -70,6 +71,7 @@ class ConsolePages:
         self._pages: dict[str, PageHandler] = {
             PagePath.OVERVIEW: self._read_overview_page,
             PagePath.STATUS: self._read_overview_page,
+            PagePath.CONNECT: show_connect,
             PagePath.TOPICS: resources.show_topics,
             PagePath.TOPIC: resources.show_topic,
             PagePath.RETENTION: resources.show_retention,
@@ -179,8 +181,12 @@ class ConsolePages:
                 limits=read_limits(components),
                 recent_logs=components.recent_logs.newest_first(),
             )
+        is_empty = not any(
+            topic.record_count or topic.elsewhere_count for topic in inventory.topics if not topic.name.startswith("_")
+        )
+        guide = read_connect_guide(page) if is_empty else None
         return PageRenderers(
-            lambda: page.render("overview.html", **overview._asdict()), lambda: truncate_overview(overview)
+            lambda: page.render("overview.html", guide=guide, **overview._asdict()), lambda: truncate_overview(overview)
         )
 
 

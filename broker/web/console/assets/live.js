@@ -60,6 +60,14 @@
   });
 })();
 
+// Copies the text before a button. The Clipboard API is missing on plain HTTP, except on localhost.
+addEventListener("click", ({ target }) => {
+  if (!target.matches("[data-copy]")) return;
+  getSelection().selectAllChildren(target.previousElementSibling);
+  if (document.execCommand("copy")) target.textContent = "Copied";
+  setTimeout(() => (target.textContent = "Copy"), 2000);
+});
+
 (() => {
   const REFRESH_INTERVAL_MS = 5000;
   const pauseButton = document.getElementById("pause");
