@@ -74,12 +74,13 @@ ifdef PURE
 export ODRADEK_PURE := 1
 endif
 
-.PHONY: help run setup dev compile fmt lint lint-workflows test test-one test-extended test-all soak coverage jvm bench \
+.PHONY: help run demo setup dev compile fmt lint lint-workflows test test-one test-extended test-all soak coverage jvm bench \
 	simulate fuzz soak-resources soak-cluster loadgen rdkafka-produce matplotlib run-cluster test-cluster seaweedfs docs image clean \
 	test-upgrade record-migrations test-lowest lock compare-kafka helm kubernetes arm64-python dist
 
 define HELP
 make run [ARGS=...]     start the broker on 127.0.0.1:9092, with its data in ./data
+make demo [ARGS=...]    start a throwaway broker with a small live shop to explore in the console
 make test               check every feature quickly; needs only Python
 make test-one T=...     run one directory, file or test; SEED=... sets the seed
 make fmt                format the code and apply automatic fixes
@@ -204,6 +205,9 @@ dev: $(DEV_STAMP)
 
 run: $(PROJECT_STAMP)
 	@exec $(BIN)/python scripts/with_background_build.py $(BIN)/odradek serve $(ARGS)
+
+demo: $(PROJECT_STAMP)
+	@exec $(BIN)/odradek dev --demo $(ARGS)
 
 run-cluster: $(PROJECT_STAMP)
 	@exec $(BIN)/python scripts/with_background_build.py $(BIN)/python scripts/run_cluster.py $(ARGS)

@@ -114,6 +114,10 @@ class MonitoringServer:
         await self._components.console_tasks.close()
         await self._metrics.close()
 
+    async def sample_lag(self) -> None:
+        """Add a sample to the lag history now."""
+        await self._components.sample_lag()
+
     async def stop_lag_monitor(self) -> None:
         """Stop the consumer lag monitor. It reads partition logs, so call this before the logs are closed."""
         await self._components.lag_monitor.close()

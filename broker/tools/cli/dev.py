@@ -21,6 +21,7 @@ def build_parser() -> CommandParser:
         "Its data is deleted when it exits. Port 0 selects a free port.",
         usage_error_status=EXIT_SERVER_USAGE,
     )
+    parser.add_argument("--demo", action="store_true", help="add a small live shop, with a group that is stuck")
     for option, default, description in (
         ("--port", DEFAULT_PORT, "Kafka port (default: %(default)s)"),
         ("--control-port", DEFAULT_CONTROL_PORT, "port of the control API (default: %(default)s)"),

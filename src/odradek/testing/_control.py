@@ -33,6 +33,7 @@ from odradek.testing._messages import (
     Compact,
     ExpireMember,
     RemoveFault,
+    SampleLag,
     SetClock,
     WaitUntilSettled,
 )
@@ -130,6 +131,10 @@ class _ControlledBroker(Broker):
         with suppress(NotCoordinator):
             await self._coordinators.groups.expire_member(group, member_id)
 
+    async def sample_lag(self) -> None:
+        """Add a sample to the console's lag history, instead of waiting for its timer."""
+        await self._monitoring.sample_lag()
+
     async def compact(self, topic: str) -> None:
         """Compact the partitions of a topic that this broker leads, including their active segments."""
         logs = [each.log for each in self._storage.partitions if each.tp.topic == topic and each.is_leader]
@@ -201,6 +206,8 @@ class BrokerControl:
                 await self.broker.run_due_work()
             case ExpireMember():
                 await self.broker.expire_member(command.group, command.member_id)
+            case SampleLag():
+                await self.broker.sample_lag()
             case Compact():
                 await self.broker.wait_until_settled()
                 await self.broker.compact(command.topic)

@@ -91,6 +91,10 @@ class ExpireMember(NamedTuple):
     member_id: str
 
 
+class SampleLag(NamedTuple):
+    """A command that adds a sample to the console's lag history."""
+
+
 class WaitUntilSettled(NamedTuple):
     """A command that waits until the broker has applied all changes of its cluster."""
 
@@ -102,7 +106,7 @@ class CommandResult(NamedTuple):
     is_invalid: bool = False
 
 
-Command = AddFault | RemoveFault | SetClock | Compact | ExpireMember | WaitUntilSettled
+Command = AddFault | RemoveFault | SetClock | Compact | ExpireMember | SampleLag | WaitUntilSettled
 Message = StartRequest | StartupInfo | StartupFailure | Command | CommandResult
 
 

@@ -453,9 +453,11 @@ def _explain_stuck(consumption: Consumption, stuck: PartitionLag) -> Explanation
             f"The assignment has not included partition {stuck.partition} for at least {observed}. {last_commit}",
             "Check the subscriptions, and whether a part of the application is not running.",
         )
-    if stuck.owner is None:
+    if stuck.owner is None and not (consumption.is_simple and is_committing):
         return Explanation(unknown("The coordinator cannot tell which consumer reads the partition."), last_commit)
-    evidence = f"The member {stuck.owner} has owned the partition for at least {observed}. {last_commit}"
+    evidence = last_commit
+    if stuck.owner is not None:
+        evidence = f"The member {stuck.owner} has owned the partition for at least {observed}. {last_commit}"
     if not consumption.has_waiting_record:
         hint = "The consumer may be blocked, or the lag may be only transaction markers and aborted records."
         return Explanation(unknown(hint), evidence, "Open the records from that offset, and read the consumer's log.")

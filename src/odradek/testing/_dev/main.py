@@ -35,6 +35,10 @@ REGISTRY_PORT = 8081
 STORAGE_KEYS = (*LOG_DIR_KEYS, "metadata.log.dir", STORE_URL_KEY, "odradek.cluster.postgres.url")
 ADDRESS_KEYS = (*LISTENER_KEYS, HTTP_LISTENER_KEY, REGISTRY_LISTENER_KEY)
 STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM)
+DEMO_HINT = """
+
+The demo shop is taking orders, but its group billing is stuck on one whose amount is not a number.
+Open {url} to find that order, skip it, and send a corrected one."""
 
 
 def run(options: Namespace) -> None:
@@ -52,6 +56,8 @@ def run(options: Namespace) -> None:
             for warning in broker.warnings:
                 _warn(warning)
             banner = _format_banner(broker, f"http://{HOST}:{listener.getsockname()[1]}")
+            if options.demo:
+                banner += DEMO_HINT.format(url=broker.http_url)
             server.serve(broker, listener, STOP_SIGNALS, lambda: print(banner, flush=True))
         except (BrokerFailed, ValueError) as error:
             raise CommandError(str(error)) from None
@@ -92,6 +98,10 @@ def _create_broker(options: Namespace, resources: ExitStack) -> DevBroker:
             config[REGISTRY_LISTENER_KEY] = f"{host}:{reserve('--registry-port', options.registry_port, REGISTRY_PORT)}"
         except MissingExtra as error:
             _warn(str(error))
+    if options.demo:
+        from odradek.testing._dev.demo import DemoBroker
+
+        return DemoBroker(config, addresses)
     return DevBroker(config, addresses)
 
 

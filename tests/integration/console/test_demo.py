@@ -1,0 +1,90 @@
+"""A new user fixes the stuck group of `odradek dev --demo` by following the console's links."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import sys
+from collections.abc import Iterator
+from typing import Any
+from urllib.request import urlopen
+
+import pytest
+from playwright.sync_api import Page, expect
+
+from tests.support.clients.raw_client import eventually
+
+pytestmark = [pytest.mark.browser, pytest.mark.single_node("odradek dev runs its own broker")]
+
+TIMEOUT_S = 60
+
+
+@pytest.fixture
+def control() -> Iterator[str]:
+    """The URL of a demo's control API."""
+    command = [sys.executable, "-m", "odradek", "dev", "--demo", "--port=0", "--control-port=0"]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
+        try:
+            yield next(line for line in process.stdout if "Control API" in line).split()[-1]
+        finally:
+            process.terminate()
+    assert process.returncode == 0
+
+
+def call(url: str, body: bytes | None = None) -> Any:
+    with urlopen(url, body) as response:
+        return json.load(response)
+
+
+def test_stuck_group_is_fixed_in_the_console_and_the_shop_survives_crash_and_reset(page: Page, control: str):
+    def follow(*names: str) -> None:
+        for name in names:
+            page.get_by_role("link", name=name).first.click()
+
+    def search(condition: str) -> None:
+        page.get_by_label("Field of the value").fill(condition)
+        page.get_by_role("button", name="Search").click()
+
+    def list_shipped(at_least: int = 0) -> list[str]:
+        return [each["key"] for each in call(f"{control}/topics/shipments/records?at_least={at_least}")["records"]]
+
+    problems, rows = page.locator('.problem[data-kind^="group"]'), page.locator("#records-table tbody tr")
+    page.goto(call(control)["console_url"])
+    expect(problems).to_contain_text("billing has been stuck")
+    expect(problems).to_contain_text("keeps committing the same offset")
+
+    follow("Topics", "orders", "Records")
+    search("amount>600")
+    expect(rows.filter(has_not_text="657.0")).to_have_count(0)
+    expect(rows.first).to_contain_text("sewing machine")
+
+    follow("Overview", "Records from offset")
+    expect(rows.first).to_contain_text("forty-five")
+    follow("Overview", "Skip this record")
+    page.get_by_role("button", name="Apply to 1 partition").click()
+    call(f"{control}/groups/billing/offsets?caught_up_on=orders")
+    expect(problems).to_have_count(0)
+    assert "order-1042" not in list_shipped()
+
+    follow("Topics", "orders", "Records")
+    search("amount=forty-five")
+    expect(rows).to_have_count(1)
+    rows.get_by_role("button").click()
+    follow("Edit and send again")
+    value = page.get_by_label("Value", exact=True)
+    value.fill(value.input_value().replace('"forty-five"', "45"))
+    page.get_by_role("button", name="Produce record").click()
+    eventually(lambda: "order-1042" in list_shipped(), timeout_s=TIMEOUT_S)
+    follow("Topics", "payments", "Records")
+    search("amount=45")
+    expect(rows).to_have_count(1)
+    expect(rows).to_contain_text("order-1042")
+
+    call(f"{control}/crash", b"")
+    call(f"{control}/start", b"")
+    list_shipped(at_least=len(list_shipped()) + 2)
+    call(f"{control}/crash", b"")
+    call(f"{control}/reset", b"")
+    assert "order-1042" not in list_shipped(at_least=len(list_shipped()) + 1)
+    follow("Overview")
+    expect(problems).to_contain_text("billing has been stuck")
