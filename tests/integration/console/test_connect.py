@@ -57,14 +57,14 @@ def test_commands_and_python_code_send_a_record(kafka: EmbeddedBroker, listener:
     script = f'odradek() {{ "$0" -m odradek "$@"; }}\n{blocks["the commands"]}'
     assert b'{"id": 1}' in subprocess.check_output(["sh", "-ec", script, sys.executable], cwd=tmp_path)
     subprocess.run([sys.executable, "-c", blocks["the Python code"]], cwd=tmp_path, check=True)
-    assert [record.text for record in kafka.read("orders")] == ['{"id": 1}', "hello"]
+    assert [record.text for record in kafka.read("greetings")] == ['{"id": 1}', "hello"]
 
 
 @pytest.mark.jvm
 def test_java_code_sends_a_record(kafka: EmbeddedBroker, tmp_path: Path):
     (tmp_path / "Hello.java").write_text(read_blocks(kafka, SECURED)["the Java code"])
     subprocess.run(java.command_line("Hello.java"), cwd=tmp_path, check=True)
-    assert [record.text for record in kafka.read("orders")] == ["hello"]
+    assert [record.text for record in kafka.read("greetings")] == ["hello"]
 
 
 def test_listeners_are_shown_only_with_describe_on_the_cluster(secured_node: Deployment):
@@ -77,12 +77,12 @@ def test_listeners_are_shown_only_with_describe_on_the_cluster(secured_node: Dep
 def test_overview_has_addresses_to_copy_until_there_is_a_record(page: Page):
     page.context.grant_permissions(["clipboard-read"])
     page.set_viewport_size({"width": 360, "height": 740})
-    with EmbeddedBroker(topics=["orders"], schema_registry=True) as broker:
+    with EmbeddedBroker(topics=["greetings"], schema_registry=True) as broker:
         page.goto(broker.http_url)
         for label, address in (("bootstrap", broker.bootstrap_servers), ("schema", broker.schema_registry_url)):
             page.get_by_label(f"Copy the {label}").click()
             assert page.evaluate("navigator.clipboard.readText()") == address
         page.get_by_text("Go", exact=True).click()
         assert not page.evaluate(OVERFLOWING)
-        broker.produce("orders", "a")
+        broker.produce("greetings", "a")
         expect(page.locator("#connect")).to_have_count(0)

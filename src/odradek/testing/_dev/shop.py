@@ -107,8 +107,9 @@ class Shop:
                     break
                 payments.append(Record(self._encode(payment), key=order.key))
                 commits[tp] = order.offset + 1
-        if commits:
-            self._helper.produce("payments", payments, now_ms)
+        self._helper.produce("payments", payments, now_ms)
+        latest = fetch_committed_offsets(self._client, "billing")  # do not undo a reset that has happened meanwhile
+        if commits := {tp: offset for tp, offset in commits.items() if latest.get(tp) == committed.get(tp)}:
             commit_offsets(self._client, "billing", commits)
 
     def _encode(self, payment: dict[str, Any]) -> bytes:
