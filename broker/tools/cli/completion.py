@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import os
 from argparse import ArgumentParser
-from collections.abc import Collection, Sequence
+from collections.abc import Sequence
 
 import argcomplete
 
 from odradek.broker.tools.cli.commands import COMMANDS, COMPLETION_VARIABLE, find_command
 from odradek.broker.tools.cli.imports import fast_import
-from odradek.broker.tools.cli.options import CommandParser
+from odradek.broker.tools.cli.options import CommandParser, complete_arguments
 
 
 def run(arguments: Sequence[str]) -> int:
@@ -30,11 +30,3 @@ def complete_line() -> None:
     else:
         os.environ[COMPLETION_VARIABLE] = str(1 + len(finished_words) - len(arguments))  # the words to skip
         fast_import(command.module).run([*arguments[:1], "--help"])  # its parser calls `complete_arguments`
-
-
-def complete_arguments(parser: ArgumentParser, verbs: Collection[str]) -> None:
-    """Complete a verb or one of a parser's options, and exit."""
-    completer = ArgumentParser(parents=[parser], add_help=False)
-    if verbs:
-        completer.add_argument("verb", choices=list(verbs))
-    argcomplete.autocomplete(completer, always_complete_options=False)

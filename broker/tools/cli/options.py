@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import argparse
 import os
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from typing import Any, NoReturn
 
 from odradek._version import VERSION
@@ -72,8 +72,6 @@ class CommandParser(argparse.ArgumentParser):
     def parse_known_args(self, args: Any = None, namespace: Any = None) -> tuple[Any, list[str]]:
         """Parse the options, and then the verb and the names among the remaining words."""
         if COMPLETION_VARIABLE in os.environ:
-            from odradek.broker.tools.cli.completion import complete_arguments
-
             complete_arguments(self, self._verbs)
         options, words = super().parse_known_args(args, namespace)
         expanded = self._take_verb(options, words)
@@ -111,6 +109,16 @@ class CommandParser(argparse.ArgumentParser):
         if "--zookeeper" in message:
             message = "--zookeeper is not supported, as in Kafka 4; use --bootstrap-server with the broker's address"
         raise CommandError(f"{message} (see `{self.prog} --help`)", status=self._usage_error_status)
+
+
+def complete_arguments(parser: argparse.ArgumentParser, verbs: Collection[str]) -> None:
+    """Complete a verb or one of a parser's options, and exit."""
+    import argcomplete
+
+    completer = argparse.ArgumentParser(parents=[parser], add_help=False)
+    if verbs:
+        completer.add_argument("verb", choices=list(verbs))
+    argcomplete.autocomplete(completer, always_complete_options=False)
 
 
 def option_dest(option: str) -> str:
