@@ -58,11 +58,14 @@ class Expression:
     """A parsed expression, which can be pickled. The constructor raises InvalidExpression."""
 
     def __init__(self, text: str) -> None:
-        self.text = text.strip()
+        if not re.search("[\"'`]", text):  # phones type curly quotes
+            text = re.sub("[\u201c-\u201e]", '"', re.sub("\u2018(.*?)\u2019", r"'\1'", text[: MAX_LENGTH + 1]))
         try:
             if len(text) > MAX_LENGTH:
                 raise InvalidExpression(f"it has more than {MAX_LENGTH} characters")
-            self._tree = _Parser().parse(_TOKEN.sub(_rewrite, self.text)).parsed
+            if re.fullmatch(r"""\s*(["'`])(?=.*[=<>])((?!\1).)*\1\s*""", text):
+                raise InvalidExpression("remove the quotes around it")
+            self._tree = _Parser().parse(_TOKEN.sub(_rewrite, text.strip())).parsed
             _validate(self._tree)
         except (ValueError, RecursionError) as error:
             # The library's messages refer to the rewritten text.
@@ -94,6 +97,8 @@ def _rewrite(match: re.Match[str]) -> str:
         case "unquoted":
             if re.search(r"[<>]|[\s,;&|].*=", text):
                 raise InvalidExpression("join conditions with 'and' or 'or', and quote a value that has an operator")
+            if operator[0] in "<>" and re.fullmatch(r"[$€£+.][\d,.]+|\d+,[\d,.]+", text):
+                raise InvalidExpression("write a number like 1000 or 0.5")
             if _NUMBER.fullmatch(text) or text.lower() in ("true", "false", "null"):
                 meaning = f"`{text.lower()}`"
             else:
@@ -126,8 +131,16 @@ def _validate(node: Any, depth: int = 0) -> None:
         signature = Functions.FUNCTION_TABLE[name]["signature"]
         if len(children) < len(signature) or (len(children) > len(signature) and not signature[-1].get("variadic")):
             raise InvalidExpression(f"{name}() has the wrong number of arguments")
+    if node["type"] == "comparator" and all(map(_is_constant, children)):
+        raise InvalidExpression("a comparison needs a field, whose name takes double quotes or none")
     for child in children:
         _validate(child, depth + 1)
+
+
+def _is_constant(node: Any) -> bool:
+    return bool(node["type"] == "literal") or (
+        node.get("value") == _UNQUOTED and all(map(_is_constant, node["children"]))
+    )
 
 
 class _Parser(Parser):

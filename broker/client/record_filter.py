@@ -47,8 +47,8 @@ class ContentFilter:
                 self.whole_keys.append(parse_binary_key(key_type, key))
         self.header_name, _, self.header_value = map(_to_bytes, header.partition("="))
         self.field = Expression(field) if field.strip() else None
-        if len(names := split_columns(columns)) > MAX_COLUMNS:
-            raise InvalidExpression(f"Choose at most {MAX_COLUMNS} columns.")
+        if len(names := split_columns(columns)) > MAX_COLUMNS or len(columns) > MAX_LENGTH:
+            raise InvalidExpression(f"Choose at most {MAX_COLUMNS} columns, in {MAX_LENGTH} characters.")
         self._columns = [Expression(name) for name in names]
         self.escape_prefix = b"\\" if re.search(rb'["/\\\x00-\x1f]', self.text) else b"\\u"
         self._escaped_text = json.dumps(self.text.decode(errors="surrogateescape"), ensure_ascii=False)[1:-1]
@@ -102,7 +102,7 @@ class ContentFilter:
 def split_columns(text: str) -> list[str]:
     """Split a list of expressions at the commas outside brackets."""
     names, depth = [""], 0
-    for character in text[: MAX_COLUMNS * MAX_LENGTH]:
+    for character in text[: MAX_LENGTH]:
         depth += (character in "([{") - (character in ")]}")
         if character == "," and not depth:
             names.append("")

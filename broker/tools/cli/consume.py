@@ -15,6 +15,7 @@ import time
 import uuid
 from argparse import Namespace
 from collections.abc import Callable, Mapping, Sequence
+from itertools import compress, repeat
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from odradek.broker.client.client import ClusterClient
@@ -41,6 +42,7 @@ from odradek.broker.tools.cli.client_options import (
     read_property_file,
 )
 from odradek.broker.tools.cli.errors import CommandError
+from odradek.broker.tools.cli.filter_options import MessageFilter, add_filter_options, create_filter
 from odradek.broker.tools.cli.options import CommandParser, has_option, parse_key_values, parse_non_negative_int
 from odradek.broker.tools.cli.output import write_stdout_bytes
 from odradek.broker.tools.cli.schema_options import add_registry_option, format_reason, open_codec
@@ -262,6 +264,7 @@ class ConsoleConsumerConfig(NamedTuple):
     auto_commit: bool
     formatter: Callable[[ConsumerRecord], bytes]
     properties: Mapping[str, str]
+    filter: MessageFilter | None = None
 
 
 def build_parser() -> CommandParser:
@@ -316,6 +319,7 @@ def build_parser() -> CommandParser:
         action="store_true",
         help="skip records that cannot be deserialized instead of exiting",
     )
+    add_filter_options(parser)
     add_registry_option(parser, "print keys and values that have a schema id of this registry as JSON")
     parser.accept_positionals(name_option="topic")
     return parser
@@ -335,6 +339,7 @@ def parse_options(arguments: Sequence[str]) -> tuple[Namespace, ConsoleConsumerC
         properties.get("enable.auto.commit", "true").strip().lower() == "true",
         _create_formatter(options),
         properties,
+        create_filter(options),
     )
     return options, config
 
@@ -501,9 +506,13 @@ def _consume(
             records = consumer.poll(POLL_TIMEOUT_S if timeout_s is None else min(POLL_TIMEOUT_S, timeout_s))
             if records:
                 remaining = None if options.max_messages is None else options.max_messages - counter.processed_count
-                records = records[:remaining]
-                formatter = SchemaMessageFormatter(config.formatter, codec, records) if codec else config.formatter
-                _write_records(records, formatter, options.skip_message_on_error, consumer, counter)
+                matches = config.filter.match(records, codec) if config.filter else repeat(True)
+                selected = list(compress(records, matches))[:remaining]
+                formatter = SchemaMessageFormatter(config.formatter, codec, selected) if codec else config.formatter
+                _write_records(selected, formatter, options.skip_message_on_error, consumer, counter)
+                if config.filter and len(selected) != remaining:  # also commit the records after the last match
+                    for message in records:
+                        consumer.mark_processed(message)
                 idle_since_s = time.monotonic()
             elif timeout_s is not None and time.monotonic() - idle_since_s >= timeout_s:
                 return

@@ -21,11 +21,11 @@ TRUE = """data.total>400; data.total >= 450.5; data.total > `400`; data.total>"4
     zip=01234; items.sku=A-1; items[*].n>4; items[-1].sku=B; items[?sku=="B" && n>2]; length(items)>1; tags=new
     contains(name, "Ann"); contains(name, Ann); contains(tags, 7); starts_with(status, "paid"); name=Ann O'Neil (Jr)
     at>2026-01-31; content-type=a/b; größe=3; @type=x; id=9007199254740993; token=YQ==; state = OR; "order date"=1
-    length(count)>1 || paid; count==items[0].n or limit==@.limit"""
+    length(count)>1 || paid; count==items[0].n or limit==@.limit; status=“paid”"""
 FALSE = """data.total>451; status>400; data>400; status=Paid; status!=paid; paid=1; gift; missing=null; missing!=null
     missing=other; coupon!=null; zip=1234; items.sku!=B; items[?sku=A-1 and n>2]; id=9007199254740992; abs(status)"""
 INVALID = """total>; total>>4; total=>4; =4; a=~b; a=1 b=2; a=1, b=2; a=1 & b=2; a=1 and; 1<a<5; (a=1; a="b; a..b
-    nope(a); length(a, b); a[::0]; a in (1, 2); a=1 &&; 'a'(b)"""
+    nope(a); length(a, b); a[::0]; a in (1, 2); a=1 &&; 'a'(b); 'total'>4; "total>4"; total>1,000; total>$4"""
 
 
 def split(cases: str) -> list[str]:
