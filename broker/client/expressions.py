@@ -203,7 +203,7 @@ class _Interpreter(TreeInterpreter):
 
     def visit_comparator(self, node: Any, value: Any) -> bool:
         """Return whether the left operand, or one of its elements, satisfies the comparison."""
-        operator, (left_node, right_node) = node["value"], node["children"]
+        operator, (left_node, right_node) = str(node["value"]), node["children"]
         left = self.charge_size(self.visit(left_node, value))
         is_missing = left is None and self._was_field_missing
         if right_node["type"] != "function_expression" or right_node["value"] != _UNQUOTED:

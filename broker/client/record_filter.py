@@ -10,7 +10,7 @@ from typing import Any
 from uuid import UUID
 
 from odradek.broker.client.expressions import MAX_LENGTH, Expression, InvalidExpression, WorkLimitExceeded
-from odradek.broker.schemas.formats.framing import remove_schema_id
+from odradek.protocol.records.schema_id import remove_schema_id
 
 MAX_INLINE_STEPS = 5_000
 """The work for one value on the event loop, which takes a few milliseconds. Elsewhere, each byte adds a step."""
@@ -102,7 +102,7 @@ class ContentFilter:
 def split_columns(text: str) -> list[str]:
     """Split a list of expressions at the commas outside brackets."""
     names, depth = [""], 0
-    for character in text[: MAX_LENGTH]:
+    for character in text[:MAX_LENGTH]:
         depth += (character in "([{") - (character in ")]}")
         if character == "," and not depth:
             names.append("")

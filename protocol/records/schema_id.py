@@ -21,3 +21,17 @@ def read_schema_id(data: bytes) -> int | None:
     """Return the schema id at the start of a key, value or header, or None if it has none."""
     schema_id = int.from_bytes(data[:ID_BYTES])
     return schema_id if len(data) >= ID_BYTES and schema_id < 2**31 else None
+
+
+def guess_schema_id(data: bytes) -> int | None:
+    """Return the schema id if it is plausible even though no registry has confirmed it.
+
+    Eight bytes are more likely a big-endian long, and only a restore leads to ids as high as 2^24.
+    """
+    schema_id = read_schema_id(data)
+    return schema_id if schema_id and schema_id < 2**24 and len(data) not in (ID_BYTES, 8) else None
+
+
+def remove_schema_id(data: bytes) -> bytes:
+    """Remove a plausible schema id. With JSON Schema, the rest is readable without a registry."""
+    return data[ID_BYTES:] if guess_schema_id(data) else data

@@ -85,6 +85,25 @@ def test_records_are_exchanged_with_confluent_serializers(broker: EmbeddedBroker
     assert [value["name"] for value in printed] == ["Zoë"] * 3
 
 
+def test_consume_filters_plain_and_decoded_records(broker: EmbeddedBroker, unique: str, user_file: str):
+    totals = [f'{{"data":{{"total":{total}}}}}' for total in (400, 401, 402)]
+    broker.produce(unique, *totals)
+    assert produce(broker, unique, TEXT, f"--value-schema={user_file}").stderr == ""
+    broker.produce(unique, Record(b"other", key=(42).to_bytes(8), headers=[("trace", b"abc")]))
+    for arguments, lines in (
+        (["--filter=data.total>400"], totals[1:]),
+        (["--filter=data.total>400", "--max-messages=1"], totals[1:2]),
+        (["--filter=data.total>400", "--filter=data.total<402"], totals[1:2]),
+        (['--filter=name == "Zoë"'], [TEXT]),
+        (["--text=name"], [TEXT]),
+        (["--key=42"], ["other"]),
+        (["--header=trace=b"], ["other"]),
+    ):
+        assert consume(broker, unique, "-e", *arguments).out.splitlines() == lines, arguments
+    assert "--schema-registry" in consume(broker, unique, "-e", "--filter=name=Zoë", decode=False).err
+    assert "Invalid expression" in consume(broker, unique, "--filter=total>").err
+
+
 def test_generated_protobuf_names_are_kept(broker: EmbeddedBroker, unique: str):
     text = 'syntax = "proto3";\npackage pg-main.orders;\n\nmessage V {\n  bool line1 = 1;\n  bool line_1 = 2;\n}\n'
     subject, line = f"{unique}-value", '{"line1":false,"line_1":true}\n'

@@ -31,17 +31,3 @@ def find_schema(field: str, data: bytes | None, headers: Iterable[tuple[str, byt
 def add_header(schema_id: int, payload: bytes) -> bytes:
     """Return the key or value for a payload that was encoded with the given schema."""
     return schema_id.to_bytes(HEADER_BYTES) + payload
-
-
-def guess_schema_id(data: bytes) -> int | None:
-    """Return the schema id if it is plausible even though no registry has confirmed it.
-
-    Eight bytes are more likely a big-endian long, and only a restore leads to ids as high as 2^24.
-    """
-    schema_id = read_schema_id(data)
-    return schema_id if schema_id and schema_id < 2**24 and len(data) not in (HEADER_BYTES, 8) else None
-
-
-def remove_schema_id(data: bytes) -> bytes:
-    """Remove a plausible schema id. With JSON Schema, the rest is readable without a registry."""
-    return data[HEADER_BYTES:] if guess_schema_id(data) else data

@@ -9,9 +9,10 @@ from typing import TYPE_CHECKING
 
 from odradek.broker.client.consumer import ConsumerRecord
 from odradek.broker.client.record_json import DATA_FIELDS
-from odradek.broker.schemas.formats.framing import find_schema, remove_schema_id
+from odradek.broker.schemas.formats.framing import find_schema
 from odradek.broker.tools.cli.errors import CommandError
 from odradek.broker.tools.cli.options import CommandParser
+from odradek.protocol.records.schema_id import remove_schema_id
 
 if TYPE_CHECKING:
     from odradek.broker.client.record_filter import ContentFilter

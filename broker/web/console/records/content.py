@@ -8,8 +8,7 @@ import re
 from typing import NamedTuple
 
 from odradek.broker.client.record_filter import format_binary_key
-from odradek.broker.schemas.formats.framing import remove_schema_id
-from odradek.protocol.records.schema_id import SchemaId
+from odradek.protocol.records.schema_id import SchemaId, remove_schema_id
 
 MAX_PREVIEW_BYTES = 240
 MAX_TEXT_BYTES = 256 * 1024

@@ -10,7 +10,7 @@ from odradek.broker.client.record_filter import ContentFilter
 from odradek.broker.runtime.slicing import sliced
 from odradek.broker.runtime.timeouts import loop_time_s
 from odradek.broker.schemas.client import RegistryRequestError
-from odradek.broker.schemas.formats.framing import HEADER_BYTES, Encoded, find_schema, guess_schema_id
+from odradek.broker.schemas.formats.framing import HEADER_BYTES, Encoded, find_schema
 from odradek.broker.schemas.formats.model import SchemaError, SchemaSource
 from odradek.broker.schemas.operations import reencode
 from odradek.broker.web.console.records.content import format_error
@@ -24,7 +24,7 @@ from odradek.broker.web.console.records.matching import (
 from odradek.broker.web.console.records.query import MAX_HEADERS, MAX_HEADERS_SIZE_BYTES
 from odradek.broker.web.console.schema_access import SchemaAccess
 from odradek.protocol.records.errors import InvalidBatch
-from odradek.protocol.records.schema_id import SchemaId
+from odradek.protocol.records.schema_id import SchemaId, guess_schema_id
 from odradek.protocol.records.view import Headers, RecordView
 
 MAX_ENCODED_BYTES = 1 << 20

@@ -28,7 +28,7 @@ DOWNLOAD_TIME_S = 30.0
 
 
 class RecordDownload:
-    """Collects the first MAX_DOWNLOAD_RECORDS results of a scan. It fails instead of leaving one of them out."""
+    """Collects the first MAX_DOWNLOAD_RECORDS results of a scan. An unreadable batch or partition is an error."""
 
     def __init__(self, page: PageContext, state: ScanState, decoder: RecordDecoder | None) -> None:
         self._page = page

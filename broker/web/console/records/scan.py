@@ -27,7 +27,7 @@ from typing import NamedTuple
 from odradek.broker.runtime.executors import RunInExecutor
 from odradek.broker.runtime.slicing import SLICE_NS, sliced
 from odradek.broker.runtime.threads import current_threads
-from odradek.broker.schemas.formats.framing import HEADER_BYTES, Encoded, guess_schema_id
+from odradek.broker.schemas.formats.framing import HEADER_BYTES, Encoded
 from odradek.broker.web.console.client import QuotaExceeded
 from odradek.broker.web.console.records.client import PartitionUnavailable, TopicClient
 from odradek.broker.web.console.records.content import (
@@ -48,6 +48,7 @@ from odradek.protocol.records.batch import HEADER_SIZE, BatchHeader, TimestampTy
 from odradek.protocol.records.compression import decompress
 from odradek.protocol.records.control import AbortedBatchTracker, ControlRecordType, parse_control_type
 from odradek.protocol.records.errors import CorruptBatch, InlineLimitExceeded, RecordsError
+from odradek.protocol.records.schema_id import guess_schema_id
 from odradek.protocol.records.view import RecordView, view_records
 
 PAGE_SIZE = 50

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from odradek.broker.schemas.formats.framing import guess_schema_id
 from odradek.broker.web.console.formatting import format_record_timestamp
 from odradek.broker.web.console.records.content import MAX_TEXT_BYTES, format_content, to_text
 from odradek.broker.web.console.records.query import parse_number, parse_time_ms
 from odradek.broker.web.server import HttpError
+from odradek.protocol.records.schema_id import guess_schema_id
 
 
 def show(data: bytes, requested_format: str = "") -> tuple[str, str]:
