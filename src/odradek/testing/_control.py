@@ -67,6 +67,13 @@ class _AnyFactorPolicy(ReplicaPolicy):
 
 class _ControlledBroker(Broker):
     min_producer_id = 0
+    waits_for_clients = True
+
+    async def _drain_listeners(self) -> None:
+        if not self.waits_for_clients:
+            self._network.socket_server.stop_accepting()
+            await self._network.socket_server.drain(0)
+        await super()._drain_listeners()
 
     async def _start_coordinators(self) -> None:
         if self.min_producer_id:

@@ -7,9 +7,11 @@ and keeps the data. A further start request replaces the broker within the same 
 
 from __future__ import annotations
 
+import asyncio
 import gc
 import logging
 import shutil
+import signal
 import socket
 from collections.abc import Mapping
 from functools import partial
@@ -90,11 +92,17 @@ class ParentChannel:
         *lines, self._received = (self._received + data).split(b"\n")
         for message in map(decode_message, lines):
             if isinstance(message, StartRequest):
-                self.next_request = message
-                self._poller.set_reader(None)
-                broker.request_shutdown("replaced by a new broker")
+                self._replace_broker(message)
             else:
                 self._tasks.spawn("command", self._execute(message))
+
+    def _replace_broker(self, request: StartRequest) -> None:
+        self.next_request = request
+        self._poller.set_reader(None)
+        for signum in (signal.SIGINT, signal.SIGTERM):  # Tornado keeps the loop, whose handlers would keep the broker
+            asyncio.get_running_loop().remove_signal_handler(signum)
+        self._control.broker.waits_for_clients = False
+        self._control.broker.request_shutdown("replaced by a new broker")
 
     async def _execute(self, command: Command) -> None:
         self._send(await self._control.execute(command))

@@ -4,6 +4,8 @@ import subprocess
 import sys
 
 LAZY_MODULES = (
+    # Never loaded, so that `odradek serve` cannot inject faults.
+    "odradek.testing",
     # Loaded by the first HTTP connection, telemetry push and progress bar.
     "tornado",
     "google.protobuf",
