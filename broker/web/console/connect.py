@@ -41,14 +41,13 @@ async def show_connect(page: PageContext) -> PageRenderers:
 
 
 def read_connect_guide(page: PageContext) -> ConnectGuide | None:
-    """Return the guide, or None if no listener is bound or the user may not see the listeners."""
+    """Return the guide, or None if the broker is not ready or the user may not see the listeners."""
     components, config = page.components, page.components.config
-    listeners = sorted(
-        components.socket_server.bound_listeners(),
-        key=lambda each: components.is_clustered and each.name == config.inter_broker_listener_name,
-    )
-    if not listeners or not page.user.may_describe_cluster():
+    listeners = list(components.socket_server.bound_listeners())
+    if components.not_ready_reason or not listeners or not page.user.may_describe_cluster():
         return None
+    if components.is_clustered and len(listeners) > 1:  # applications usually have a listener of their own
+        listeners.sort(key=lambda each: each.name == components.socket_server.inter_broker_listener.name)
     secured = [] if components.security is None else components.security.describe_listeners()
     logins = {each.name: each.mechanisms for each in secured}
     setups = [

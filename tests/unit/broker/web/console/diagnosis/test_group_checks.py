@@ -58,7 +58,7 @@ CASES: dict[str, tuple[dict[str, Any], dict[str, Any], str | None]] = {
     "standalone": (
         {**STUCK, "commit_age_ms": 0, "owner": None},
         {"member_count": 0, "is_simple": True},
-        "GROUP_STUCK known",
+        "GROUP_STUCK same offset",
     ),
     "transaction": ({**STUCK, "blocker": OpenTransaction(77)}, {"error": ERROR}, "GROUP_STUCK 77 read_committed"),
     "errors that another client may have": (STUCK, {"error": ERROR}, "GROUP_STUCK Fetch AUTHORIZATION known"),
