@@ -32,6 +32,8 @@ ACTIONLINT_VERSION := 1.7.12
 ACTIONLINT_STAMP := build/actionlint/.installed-$(ACTIONLINT_VERSION)
 ARM64_PYTHON_VERSION := 3.11
 ARM64_PYTHON_STAMP := build/arm64-python/.installed-$(ARM64_PYTHON_VERSION)
+NODE_VERSION := 24
+NODE_STAMP := build/node/.installed-$(NODE_VERSION)
 UV_VERSION := 0.13.15
 UV := build/uv-$(UV_VERSION)/bin/uv
 LOWEST_VENV := build/lowest
@@ -76,7 +78,7 @@ endif
 
 .PHONY: help run demo setup dev compile fmt lint lint-workflows test test-one test-extended test-all soak coverage jvm bench \
 	simulate fuzz soak-resources soak-cluster loadgen rdkafka-produce matplotlib run-cluster test-cluster seaweedfs docs image clean \
-	test-upgrade record-migrations test-lowest lock compare-kafka helm kubernetes arm64-python dist
+	test-upgrade record-migrations test-lowest lock compare-kafka helm kubernetes arm64-python node dist
 
 define HELP
 make run [ARGS=...]     start the broker on 127.0.0.1:9092, with its data in ./data
@@ -93,7 +95,7 @@ Set-up
   setup, compile        install the odradek command in $(VENV), and wait for the compiled modules
   dev                   install the development tools
   run-cluster           start PostgreSQL and three brokers, with their data in ./data-cluster
-  seaweedfs, helm       install these test tools from conda-forge; also kubernetes and arm64-python
+  seaweedfs, helm       install these test tools from conda-forge; also kubernetes, arm64-python and node
 More tests (docs/contributing/testing.md)
   test-extended         the tests that make test omits; some need Java, Chromium, root or other tools
   test-all              every test, without sampling
@@ -325,7 +327,8 @@ $(HELM_STAMP): CONDA_PACKAGES = kubernetes-helm=$(HELM_VERSION)
 $(KUBERNETES_STAMP): CONDA_PACKAGES = kubernetes-server=$(KUBERNETES_VERSION) kubernetes-client etcd
 $(ACTIONLINT_STAMP): CONDA_PACKAGES = actionlint=$(ACTIONLINT_VERSION)
 $(ARM64_PYTHON_STAMP): CONDA_PACKAGES = --platform linux-aarch64 python=$(ARM64_PYTHON_VERSION)
-$(SEAWEEDFS_STAMP) $(HELM_STAMP) $(KUBERNETES_STAMP) $(ACTIONLINT_STAMP) $(ARM64_PYTHON_STAMP):
+$(NODE_STAMP): CONDA_PACKAGES = nodejs=$(NODE_VERSION)
+$(SEAWEEDFS_STAMP) $(HELM_STAMP) $(KUBERNETES_STAMP) $(ACTIONLINT_STAMP) $(ARM64_PYTHON_STAMP) $(NODE_STAMP):
 	@conda=$$(command -v micromamba || command -v mamba || command -v conda) || { \
 		echo "micromamba, mamba or conda is needed to install $(CONDA_PACKAGES); or put the programs on PATH" >&2; exit 1; }; \
 	rm -rf $(@D); \
@@ -336,6 +339,7 @@ seaweedfs: $(SEAWEEDFS_STAMP)
 helm: $(HELM_STAMP)
 kubernetes: $(KUBERNETES_STAMP)
 arm64-python: $(ARM64_PYTHON_STAMP)
+node: $(NODE_STAMP)
 
 # The suites and their prerequisites are listed in tests/bench/__main__.py.
 bench: setup dev

@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import json
 import re
-import shutil
 import subprocess
 from typing import Any
 
 import yaml
 
 from tests.support.brokers.process import ROOT
-from tests.support.runner.prerequisites import skip_or_fail
+from tests.support.runner.prerequisites import find_program
 
 CHART = ROOT / "docker" / "helm" / "odradek"
 GUIDE = (ROOT / "docs" / "how-to" / "kubernetes.md").read_text(encoding="utf-8")
@@ -24,12 +23,6 @@ Manifests = dict[str, Any]
 
 class HelmError(Exception):
     """Helm has failed. The message is its error output."""
-
-
-def find_program(name: str, *, target: str) -> str:
-    """Return the path of a program that a make target installs."""
-    path = shutil.which(ROOT / "build" / target / "bin" / name) or shutil.which(name)
-    return path or skip_or_fail(f"{name} is not installed (make {target})")
 
 
 def run_helm(*arguments: object, examples: str = "", **values: Any) -> str:

@@ -11,6 +11,8 @@ import pytest
 
 from odradek import _platform
 
+BUILD_DIR = Path(__file__).resolve().parents[3] / "build"
+
 
 def is_ci() -> bool:
     """Return whether the tests are running on CI."""
@@ -31,6 +33,12 @@ def require_program(*names: str, package: str) -> str:
         if path is not None:
             return path
     skip_or_fail(f"{names[0]} is not installed (Debian: apt-get install {package})")
+
+
+def find_program(name: str, *, target: str) -> str:
+    """Return the path of a program that a make target installs."""
+    path = shutil.which(BUILD_DIR / target / "bin" / name) or shutil.which(name)
+    return path or skip_or_fail(f"{name} is not installed (make {target})")
 
 
 def skip_if_in_memory(directory: Path) -> None:

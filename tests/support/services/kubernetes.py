@@ -16,9 +16,10 @@ from typing import Any
 from docker.models.containers import Container
 
 from odradek.testing.certificates import CertificateAuthority
-from tests.support.brokers.helm import Manifests, find_program
+from tests.support.brokers.helm import Manifests
 from tests.support.clients.raw_client import eventually
 from tests.support.runner.ports import free_port
+from tests.support.runner.prerequisites import find_program
 from tests.support.services.podman import TIMEOUT_S, Podman
 
 ZONE_LABEL = "topology.kubernetes.io/zone"
