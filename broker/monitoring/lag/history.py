@@ -14,7 +14,7 @@ from array import array
 from bisect import bisect_right
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
-from itertools import islice, zip_longest
+from itertools import zip_longest
 from typing import TYPE_CHECKING, NamedTuple
 
 from odradek.broker.coordinator.group.classic.group import ClassicGroup
@@ -23,7 +23,7 @@ from odradek.broker.coordinator.group.coordinator import GroupCoordinator
 from odradek.broker.coordinator.group.limits import AnyGroup
 from odradek.broker.coordinator.group.records import CommittedOffset
 from odradek.broker.metadata.image import MetadataImage
-from odradek.broker.monitoring.lag.selection import select_active_groups
+from odradek.broker.monitoring.lag.selection import list_consumed_topics, select_active_groups
 from odradek.broker.partition.manager import PartitionManager
 from odradek.broker.runtime.slicing import TimeSlice
 from odradek.storage.env.clock import Clock
@@ -36,6 +36,10 @@ MAX_SAMPLE_GAP_MS = 45_000
 """A longer gap means that the process was paused or that the clock has jumped."""
 ACTIVE_MS = 75_000
 """A running client commits, or repeats a failed request, within this time."""
+BUSY_MS = 30_000
+"""A consumer has a backlog if its commit leaves out records of this age."""
+MAX_COMMIT_WAIT_MS = 14 * 60_000
+"""A lag that may be harmless is reported just before OdradekGroupLags fires."""
 MAX_SAMPLES = 91
 """Fifteen minutes of history."""
 MAX_SERIES = 10_000
@@ -43,8 +47,6 @@ MAX_SERIES = 10_000
 SERIES_BYTES = 4096
 MAX_PARTITIONS = 100_000
 """Limit on the committed offsets in a sample."""
-MAX_UNCOMMITTED_TOPICS = 20
-"""The subscribed topics that are checked for a group without offsets."""
 
 _Position = tuple[int, int, int | None]
 """A partition's index, committed offset and lag."""
@@ -89,6 +91,41 @@ class Stall(NamedTuple):
         return (offset, blocker, lag == 1) == (self.offset, self.blocker, self.lag == 1)
 
 
+class Progress(NamedTuple):
+    """How a group commits in one partition.
+
+    Attributes:
+        commit: The latest commit.
+        busy_ms: The time of the last commit of records that had been waiting for long.
+        interval_ms: The longest recent interval between commits, or 0 if it is unknown.
+        target_offset: The last offset of the log at `target_ms`. Both are renewed when the group reaches it.
+    """
+
+    commit: CommittedOffset
+    busy_ms: int = 0
+    interval_ms: int = 0
+    target_offset: int = -1
+    target_ms: int = 0
+
+    def advance(self, commit: CommittedOffset, lag: int | None, now_ms: int) -> Progress:
+        """Return the progress after a sample at `now_ms`."""
+        previous, busy_ms, interval_ms, target_offset, target_ms = self
+        time_ms, has_reached_target = commit.commit_timestamp_ms, commit.offset >= target_offset
+        if gap_ms := time_ms - previous.commit_timestamp_ms:  # one early commit shortens the interval only slightly
+            interval_ms = max(gap_ms, min(interval_ms, MAX_COMMIT_WAIT_MS) * 3 // 4)
+        if commit.offset > previous.offset and time_ms - target_ms >= (ACTIVE_MS if has_reached_target else BUSY_MS):
+            busy_ms = time_ms
+        if has_reached_target:
+            target_offset, target_ms = commit.offset + (lag or 0) - 1, now_ms
+        return Progress(commit, busy_ms, interval_ms, target_offset, target_ms)
+
+
+class _TopicSample(NamedTuple):
+    positions: Sequence[_Position]
+    uncommitted: Sequence[_Position]
+    commits: Mapping[int, CommittedOffset]
+
+
 class TopicLagHistory:
     """The samples of one group in one topic, oldest first.
 
@@ -96,9 +133,10 @@ class TopicLagHistory:
         stalled: The partitions that had a lag when it was last known.
         observed_since_ms: The start of the current observation.
         moving_since_ms: The start of its latest part in which no stall has lasted for ACTIVE_MS.
+        progress: By partition. Empty for a share group.
+        uncommitted_since_ms: When the partitions without a commit first received records while there were members.
+            The group has to read these records even if it has started at the end.
     """
-
-    __slots__ = ("_partitions_hash", "committed", "lags", "moving_since_ms", "observed_since_ms", "stalled")
 
     def __init__(self) -> None:
         # Floats, because clients can commit offsets whose sum exceeds 64 bits.
@@ -106,20 +144,30 @@ class TopicLagHistory:
         self.committed = array("d")
         self.stalled: dict[int, Stall] = {}
         self.observed_since_ms = self.moving_since_ms = 0
+        self.progress: dict[int, Progress] = {}
+        self.uncommitted_since_ms: int | None = None
+        self._uncommitted_ends: dict[int, int] = {}
         self._partitions_hash: int | None = None
 
     def add_sample(
-        self,
-        positions: Sequence[_Position],
-        find_blocker: Callable[[int, int], int | None],
-        now_ms: int,
-        *,
-        is_interrupted: bool,
+        self, sample: _TopicSample, find_blocker: Callable[[int, int], int | None], now_ms: int, *, is_interrupted: bool
     ) -> None:
-        """Add a sample of the given partitions, which starts a new observation if `is_interrupted`."""
-        total_lag = committed = 0
+        """Add a sample, which starts a new observation if `is_interrupted`."""
+        previous, self.progress = self.progress, {}
+        for index, _, lag in sample.positions if sample.commits else ():
+            commit = sample.commits[index]
+            busy_ms = commit.commit_timestamp_ms if index in self._uncommitted_ends else 0
+            self.progress[index] = (previous.get(index) or Progress(commit, busy_ms)).advance(commit, lag, now_ms)
+        ends = {index: offset + lag for index, offset, lag in sample.uncommitted if lag is not None}
+        if ends.keys() != self._uncommitted_ends.keys():
+            self.uncommitted_since_ms = None
+        elif ends != self._uncommitted_ends:
+            self.uncommitted_since_ms = self.uncommitted_since_ms or now_ms
+        self._uncommitted_ends = ends
+        total_lag = sum(lag or 0 for _, _, lag in sample.uncommitted)
+        committed = sum(offset for _, offset, _ in sample.uncommitted)
         stalled = {}
-        for index, offset, lag in positions:
+        for index, offset, lag in sample.positions:
             committed += offset
             stall = self.stalled.get(index)
             if lag is not None and lag > 0:
@@ -132,7 +180,7 @@ class TopicLagHistory:
                 stalled[index] = stall
             elif lag is None and stall is not None and stall.offset == offset:
                 stalled[index] = stall
-        partitions_hash = hash(frozenset(index for index, _, lag in positions if lag is not None))
+        partitions_hash = hash(frozenset(index for index, _, lag in sample.positions if lag is not None).union(ends))
         if is_interrupted or partitions_hash != self._partitions_hash:
             self.observed_since_ms = self.moving_since_ms = now_ms
         self.stalled, self._partitions_hash = stalled, partitions_hash
@@ -159,7 +207,7 @@ class _GroupHistory:
     def add_sample(
         self,
         group: AnyGroup,
-        positions: Mapping[str, list[_Position]],
+        samples: Mapping[str, _TopicSample],
         end_offsets: EndOffsets,
         now_ms: int,
         *,
@@ -173,13 +221,15 @@ class _GroupHistory:
         self.times_ms.append(now_ms)
         self.member_counts.append(len(group.members))
         del self.times_ms[:-MAX_SAMPLES], self.member_counts[:-MAX_SAMPLES]
-        self.topics = {topic: self.topics.get(topic) or TopicLagHistory() for topic in positions}
+        self.topics = {topic: self.topics.get(topic) or TopicLagHistory() for topic in samples}
         for topic, history in self.topics.items():
             if has_gap:
                 history.stalled = {}
             history.add_sample(
-                positions[topic], partial(end_offsets.find_blocker, topic), now_ms, is_interrupted=is_interrupted
+                samples[topic], partial(end_offsets.find_blocker, topic), now_ms, is_interrupted=is_interrupted
             )
+            if not group.members or group.state is ConsumerGroupState.NOT_READY:
+                history.uncommitted_since_ms = None
 
 
 def _hash_membership(group: AnyGroup) -> int:
@@ -194,11 +244,11 @@ class EndOffsets:
         peers: The offsets of partitions that other brokers lead.
     """
 
-    def __init__(self, partitions: PartitionManager, peers: PeerOffsets) -> None:
+    def __init__(self, partitions: PartitionManager, peers: PeerOffsets, image: MetadataImage) -> None:
+        self._image = image
         self._partitions = partitions
         self._peers = peers
         self._by_topic: dict[str, dict[int, int | None]] = {}
-        self._has_records: dict[str, bool] = {}
 
     def compute_lags(self, topic: str, commits: Mapping[int, CommittedOffset]) -> list[_Position]:
         """Return the index, committed offset and lag of each partition.
@@ -217,14 +267,20 @@ class EndOffsets:
             positions.append((index, commit.offset, lag))
         return positions
 
-    def has_records(self, topic: str, partition_count: int) -> bool:
-        """Return whether a consumer that starts at the earliest offsets of a topic has anything to read."""
-        if topic not in self._has_records:
-            self._has_records[topic] = any(
-                (self._find(topic, index) or 0) > self.find_start_offset(topic, index)
-                for index in range(partition_count)
-            )
-        return self._has_records[topic]
+    def bound_lags(self, group: AnyGroup, topic: str, commits: Mapping[int, CommittedOffset]) -> list[_Position]:
+        """Return the index, start offset and maximum lag of each partition that `group` reads but has no commit for.
+
+        The real lag depends on auto.offset.reset, which only the consumers know.
+        """
+        image = self._image.topics_by_name.get(topic)
+        if image is None or group.group_type == "share" or (isinstance(group, ClassicGroup) and group.is_simple):
+            return []
+        positions = []
+        for index in range(len(image.partitions)):
+            if index not in commits:
+                start_offset, end_offset = self.find_start_offset(topic, index), self._find(topic, index)
+                positions.append((index, start_offset, None if end_offset is None else end_offset - start_offset))
+        return positions
 
     def find_start_offset(self, topic: str, index: int) -> int:
         """Return the log start offset of a partition, or 0 if it is unknown."""
@@ -260,8 +316,6 @@ class LagHistory:
 
     Attributes:
         partition_count: The number of committed offsets in the latest sample.
-        uncommitted: For each consumer group with members but no offsets, the subscribed topics that have records, and
-            the time of the first sample in which that was the case.
         not_ready_since_ms: For each streams group in the state NotReady, the time of the first sample in that state.
     """
 
@@ -272,7 +326,6 @@ class LagHistory:
         self._clock = clock
         self._groups: dict[str, _GroupHistory] = {}
         self.partition_count = 0
-        self.uncommitted: dict[str, dict[str, int]] = {}
         self.not_ready_since_ms: dict[str, int] = {}
 
     def has_lag(self) -> bool:
@@ -313,7 +366,7 @@ class LagHistory:
         return list(map(LagSample, times_ms, lags, committed))
 
     async def take_sample(self, coordinator: GroupCoordinator, image: MetadataImage, *, is_serving: bool) -> None:
-        """Add a sample for each group of `coordinator` that has offsets, and drop the history of all others."""
+        """Add a sample for each group of `coordinator` that consumes a topic, and drop the history of all others."""
         shards = coordinator.shards()
         free_series = min(MAX_SERIES, self._max_bytes // SERIES_BYTES)
         groups = await select_active_groups(shards, free_series)
@@ -327,48 +380,29 @@ class LagHistory:
                 by_topic = share_positions[group_id] = {}
                 for row in rows:
                     by_topic.setdefault(row.topic, []).append((row.partition, row.start_offset, row.lag))
-        end_offsets, time_slice = (
-            EndOffsets(self._partitions, self._peers),
-            TimeSlice(),
-        )
+        end_offsets, time_slice = EndOffsets(self._partitions, self._peers, image), TimeSlice()
         now_ms, partition_count = self._clock.now_ms(), 0
-        histories, uncommitted, not_ready = {}, {}, {}
-        entries: list[_Position] | Mapping[int, CommittedOffset]
+        histories, not_ready = {}, {}
         for shard, group in groups:
-            group_id, positions = group.group_id, {}
-            offsets = share_positions.get(group_id) or shard.offsets.get_group_offsets(group_id)
-            for topic in list(islice(offsets, free_series)):
-                entries = offsets.get(topic, [])
-                if entries and partition_count + len(entries) <= MAX_PARTITIONS:
+            group_id, samples = group.group_id, {}
+            shares, offsets = share_positions.get(group_id, {}), shard.offsets.get_group_offsets(group_id)
+            for topic in list_consumed_topics(group, shares or offsets)[:free_series]:
+                commits = dict(offsets.get(topic, {}))
+                uncommitted = end_offsets.bound_lags(group, topic, commits)
+                count = len(shares.get(topic, commits)) + len(uncommitted)
+                if 0 < count <= MAX_PARTITIONS - partition_count:
                     free_series -= 1
-                    positions[topic] = (
-                        entries if isinstance(entries, list) else end_offsets.compute_lags(topic, entries)
-                    )
-                    partition_count += len(entries)
+                    positions = shares.get(topic) or end_offsets.compute_lags(topic, commits)
+                    samples[topic] = _TopicSample(positions, uncommitted, commits)
+                    partition_count += count
                 await time_slice.maybe_yield()
             if group.group_type == "streams" and group.state is ConsumerGroupState.NOT_READY:
                 not_ready[group_id] = self.not_ready_since_ms.get(group_id, now_ms)
-            if positions:
+            if samples:
                 history = histories[group_id] = self._groups.get(group_id) or _GroupHistory()
-                history.add_sample(group, positions, end_offsets, now_ms, is_serving=is_serving)
-            elif not offsets and group.members and group.group_type != "share" and free_series:
-                topics = self._sample_uncommitted(group, image, end_offsets, now_ms)
-                if group_id not in not_ready and len(topics) <= free_series:
-                    free_series -= len(topics)
-                    uncommitted[group_id] = topics
+                history.add_sample(group, samples, end_offsets, now_ms, is_serving=is_serving)
             await time_slice.maybe_yield()
-        self._groups, self.uncommitted, self.partition_count = histories, uncommitted, partition_count
-        self.not_ready_since_ms = not_ready
-
-    def _sample_uncommitted(
-        self, group: AnyGroup, image: MetadataImage, end_offsets: EndOffsets, now_ms: int
-    ) -> dict[str, int]:
-        previous = self.uncommitted.get(group.group_id, {})
-        return {
-            name: previous.get(name, now_ms)
-            for name in islice(group.subscribed_topic_names, MAX_UNCOMMITTED_TOPICS)
-            if (topic := image.topics_by_name.get(name)) and end_offsets.has_records(name, len(topic.partitions))
-        }
+        self._groups, self.partition_count, self.not_ready_since_ms = histories, partition_count, not_ready
 
 
 def _add_up(columns: Iterable[Sequence[float]]) -> list[int]:

@@ -16,7 +16,7 @@ from odradek.broker.api.fetch.end_offsets import PARTITIONS_PER_REQUEST, list_pe
 from odradek.broker.client.peers import PeerUnavailable
 from odradek.broker.coordinator.group.shard import GroupCoordinatorShard
 from odradek.broker.metadata.image import NO_LEADER, MetadataImage
-from odradek.broker.monitoring.lag.selection import select_active_groups
+from odradek.broker.monitoring.lag.selection import list_consumed_topics, select_active_groups
 from odradek.broker.runtime.slicing import sliced
 from odradek.broker.runtime.tasks import TaskOwner
 from odradek.protocol.messages.list_offsets import EARLIEST, LATEST
@@ -109,7 +109,7 @@ class PeerOffsets:
             name
             for shard, group in groups
             if group.group_type != "share"
-            for name in list(shard.offsets.get_group_offsets(group.group_id) or group.subscribed_topic_names)
+            for name in list_consumed_topics(group, shard.offsets.get_group_offsets(group.group_id))
         )
         names: set[str] = set()
         keys: list[_Key] = []

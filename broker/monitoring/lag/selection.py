@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import heapq
 import sys
+from collections.abc import Iterable
 
 from odradek.broker.coordinator.group.limits import AnyGroup
 from odradek.broker.coordinator.group.shard import GroupCoordinatorShard
@@ -26,6 +27,11 @@ async def select_active_groups(
             heapq.heappop(heap)
     selected = [heapq.heappop(heap)[2:] async for _ in sliced(range(len(heap)))]
     return selected[::-1]
+
+
+def list_consumed_topics(group: AnyGroup, committed_topics: Iterable[str]) -> list[str]:
+    """Return `committed_topics`, followed by the other topics that `group` subscribes to."""
+    return list(dict.fromkeys((*committed_topics, *group.subscribed_topic_names)))
 
 
 def _find_last_commit_ms(shard: GroupCoordinatorShard, group: AnyGroup) -> int:

@@ -197,7 +197,7 @@ class PartitionRow(NamedTuple):
 
 
 class GroupRow(NamedTuple):
-    """A group. `partition_count` and `lag` are totals over the partitions for which it has committed an offset."""
+    """A group. `partition_count` and `lag` are totals over the partitions that it consumes."""
 
     group_id: str
     group_type: str
@@ -205,6 +205,8 @@ class GroupRow(NamedTuple):
     member_count: int
     partition_count: int
     lag: int
+    uncommitted_lag: int = 0
+    """The part of `lag` that is an upper bound: all records of the partitions without a commit."""
 
 
 class UnreadGroups(NamedTuple):

@@ -299,7 +299,7 @@ async def _add_lag_seconds(page: PageContext, detail: GroupDetail, query: ListQu
     def select_rows() -> list[OffsetRow]:
         largest = sorted_range(detail.offsets, lambda row: -(row.lag or 0), 0, MAX_TIMESTAMP_LOOKUPS)
         candidates = dict.fromkeys((*_paginate_offsets(detail.offsets, query).rows, *largest))
-        return [row for row in candidates if (row.lag or 0) > 0][:MAX_TIMESTAMP_LOOKUPS]
+        return [row for row in candidates if (row.lag or 0) > 0 and row.committed_offset >= 0][:MAX_TIMESTAMP_LOOKUPS]
 
     if detail.group.group_type == SHARE_GROUP_TYPE or not (rows := await page.run_in_executor(select_rows)):
         return detail.offsets

@@ -200,7 +200,8 @@ def test_group_and_transaction_problems_appear_and_clear(scene: Scene, open_page
     eventually(lambda: frozen.report_owned() and frozen.assigned)
     scene.client.create_topic("app-empty")
     new, idle = (RawConsumerMember(scene.connect(name), f"app-{name}", name) for name in ("new", "idle"))
-    new.join("app-orders")
+    scene.create_topic("app-news")
+    new.join("app-news")
     idle.join("app-empty")  # healthy
     slow = scene.join("app-slow", "app-clicks", 1)
     producer = RawProducer(scene.connect("payer"), "payer-1", timeout_ms=900_000).init()
@@ -215,7 +216,11 @@ def test_group_and_transaction_problems_appear_and_clear(scene: Scene, open_page
     eventually(lambda: worker.poll().acquired)
     assert worker.acknowledge((0, 0, ACCEPT)) == 0
 
-    scene.wait_for_lag_samples("app-stopped", "app-queue", "app-slow", "app-blocked", "app-frozen", "app-hidden-topic")
+    scene.wait_for_lag_samples("app-new")
+    scene.append("app-news")
+    scene.wait_for_lag_samples(
+        "app-new", "app-stopped", "app-queue", "app-slow", "app-blocked", "app-frozen", "app-hidden-topic"
+    )
     page = open_page(deployment)
     late = "Group app-late may have missed 3 records in app-trimmed-0"
     wait_for_problems(page, late)
@@ -242,15 +247,16 @@ def test_group_and_transaction_problems_appear_and_clear(scene: Scene, open_page
     loop = "app-flapping has rebalanced 12 times...left the group...flapper on 127.0.0.1"
     expected = [
         *(late, frozen_text, blocked_text, transaction, loop),
-        "app-new has never committed an offset...records in app-orders",
-        "app-stopped is not consuming app-orders: 9 records and...has no members",
+        "app-new has never committed an offset...records in app-news",
+        "app-stopped has stopped committing in app-orders: 9 records and...has no members",
         "app-queue has been stuck...9 records behind...the record at offset 1 of partition 0 has not been",
         "app-slow is falling behind in app-clicks: 18 records and",
     ]
     if not deployment.is_secured:  # in a cluster, a transaction hangs only after transaction.max.timeout.ms
-        expected += [hanging_text, "app-hidden-topic is not consuming secret"]
+        expected += [hanging_text, "app-hidden-topic has stopped committing in secret"]
     wait_for_problems(page, *expected)
     assert ("secret" in text(page), "payer-1" in text(page)) == (not deployment.is_secured,) * 2
+    assert "≤ 20" in page.locator("#groups-table tr", has_text="app-new").inner_text()
     page.set_viewport_size({"width": 375, "height": 740})
     assert page.evaluate(OVERFLOWING) == []
     marked = page.locator("#groups-table tr", has_text="has a problem").locator("th").all_inner_texts()
@@ -260,7 +266,7 @@ def test_group_and_transaction_problems_appear_and_clear(scene: Scene, open_page
     wait_for_problems(page, blocked_text, transaction, path="/topics/app-payments")
     if deployment.is_secured:
         wait_for_problems(open_page(deployment, node=1), *expected)
-        wait_for_problems(open_page(deployment, "admin"), "is not consuming secret", path="/topics/secret")
+        wait_for_problems(open_page(deployment, "admin"), "has stopped committing in secret", path="/topics/secret")
 
     # A member that keeps committing, or whose requests fail, is stuck for another reason.
     row = {"partition_index": 0, "committed_offset": 4}

@@ -40,12 +40,12 @@ class Application:
         self.truth = Truth()
         self._operator = Client(simulation, f"{self.name}-operator")
         self._rng = rng = self._operator.rng
-        count = rng.randint(2 if story == "skew" else 1, 3)
+        count = rng.randint(2 if story in ("skew", "slow_by_partition") else 1, 3)
         self._rate = rng.randint(4, 8)
         self.rates, self.burst, self.end_offsets = [self._rate] * count, 0, [0] * count
         self._committed = [0] * count
         self._capacity = 1_000  # records per partition and tick
-        self._commit_ticks = rng.choice((1, 1, 2, 3, 6))
+        self._commit_ticks = 30 if story == "rare_commits" else rng.choice((1, 1, 2, 3, 6))
         self.truth.commit_interval_s = TICK_S * self._commit_ticks
         self._member_type = ClassicMember if story == "hung_rebalance" else rng.choice((ClassicMember, ConsumerMember))
         self._member_count = rng.randint(1, min(count, 2))
@@ -122,6 +122,8 @@ class Application:
         claim, client = member.claims[index], member.client
         if claim.position is None:
             claim.position = self._committed[index]
+        if self._story == "slow_by_partition" and index != min(member.claims) and self._fault:
+            return claim.position
         if index == self._victim and self._is_read_committed:
             offset = claim.position
             while True:  # reads past markers, but commits only the offset after the last record
@@ -253,11 +255,16 @@ class Application:
         self._capacity = self._rng.randint(1, self._rate * 2 // 3)
         await self._hold("slow")
 
+    async def slow_by_partition(self) -> None:
+        self._capacity = self._rate // 2
+        self._plant("slow")
+
     async def slow_then_stuck(self) -> None:
         self._capacity = self._rate // 2
         self.truth.change(self._simulation.now_s, "slow", is_planted=False)
         await self._sleep(150, 300)
         self._plant(self._rng.choice(("retrying", "blocked")))
+        self._capacity = 1_000  # otherwise the victim looks like a partition that a slow consumer has yet to reach
 
     async def skew(self) -> None:
         self._capacity = self._rate + 2
@@ -281,7 +288,7 @@ class Application:
         self.rates = rates
 
     async def rare_commits(self) -> None:
-        self._commit_ticks = 6
+        """Commits every 5 minutes from the start."""
 
     async def bursts(self) -> None:
         self._capacity = 3 * self._rate
@@ -312,5 +319,6 @@ PROBLEMS = (
     *("retrying", "retrying_across_deployment", "retrying_on_quiet_topic", "retrying_past_transaction", "blocked"),
     *("rejected", "unassigned", "stopped", "stopped_to_skip_record", "exit_loop", "crash_loop", "hung_rebalance"),
     *("open_transaction", "deleted_records", "slow", "slow_then_stuck", "skew", "keeping_pace", "large_backlog"),
+    "slow_by_partition",
 )
 HEALTHY = ("idle", "rare_commits", "bursts", "deployments", "rare_transactions")

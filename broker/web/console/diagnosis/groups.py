@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 from odradek.broker.coordinator.group.streams.topology import StatusCode
 from odradek.broker.coordinator.runtime.rebalance_log import MAX_REBALANCES_PER_GROUP, Rebalance
-from odradek.broker.monitoring.lag.history import ACTIVE_MS, LAG_SAMPLE_INTERVAL_MS
+from odradek.broker.monitoring.lag.history import ACTIVE_MS, LAG_SAMPLE_INTERVAL_MS, MAX_COMMIT_WAIT_MS
 from odradek.broker.runtime.names import shorten_name
 from odradek.broker.web.console.diagnosis.problems import Explanation, Finding, Problem, unknown
 from odradek.broker.web.console.diagnosis.transactions import OpenTransaction
@@ -22,7 +22,9 @@ from odradek.protocol.errors import ErrorCode
 from odradek.protocol.messages.streams_group_heartbeat import Status
 
 STUCK_MS = 2 * 60_000
-"""A partition with lag whose offset has not moved for this long is stuck. Clients commit at least once a minute."""
+"""A partition with lag whose offset has not moved for this long is stuck, unless its commits are rare."""
+FIRST_COMMIT_WAIT_MS = 6 * 60_000
+"""Applies until the commit interval is known. It exceeds the default max.poll.interval.ms."""
 SAMPLES_PER_MINUTE = 60_000 // LAG_SAMPLE_INTERVAL_MS
 TREND_SAMPLES = 3 * SAMPLES_PER_MINUTE + 1
 TREND_RATIO = 0.1
@@ -30,8 +32,6 @@ TREND_RATIO = 0.1
 MIN_REPETITIONS = 3
 """An error or a reason for a rebalance counts as a cause once it has occurred this often."""
 SKEW_RATIO = 0.8
-MARKER_LAG_MS = 14 * 60_000
-"""A lag that is only a transaction marker is harmless, so it is reported just before OdradekGroupLags fires."""
 RETIRED_MS = 86_400_000
 """A group without members that has not committed for this long is no longer expected to return."""
 NOT_READY_MS = 30_000
@@ -110,6 +110,8 @@ class PartitionLag(NamedTuple):
         blocker: The open transaction that a read_committed consumer at `offset` waits for.
         may_be_marker: Whether the lag may consist only of transaction markers, aborted records and new records.
         owner: The member that the partition is assigned to. Set only if the partition is stuck.
+        commit_wait_ms: The time after which a commit is overdue.
+        is_queued: Whether it has stalled while its consumer works through the backlog of another partition.
     """
 
     partition: int
@@ -123,6 +125,15 @@ class PartitionLag(NamedTuple):
     blocker: OpenTransaction | None = None
     may_be_marker: bool = False
     owner: Consumer | None = None
+    commit_wait_ms: int = STUCK_MS
+    is_queued: bool = False
+
+    @property
+    def is_stuck(self) -> bool:
+        """Whether the offset should have moved by now."""
+        return not self.is_queued and self.stalled_ms >= (
+            MAX_COMMIT_WAIT_MS if self.may_be_marker else self.commit_wait_ms
+        )
 
 
 class RecentError(NamedTuple):
@@ -152,7 +163,7 @@ class Consumption(NamedTuple):
         recent_lags: The topic's total lag during the last minutes, oldest first. Empty if the history is too short.
         observed_ms: The length of the current observation.
         observed_lags: The topic's total lag in the last TREND_SAMPLES. Empty unless they belong to the observation,
-            and all offsets kept moving.
+            and all offsets kept moving or a partition is queued.
         observed_offsets: The sum of the committed offsets in the same samples.
         partition_count: The partitions of the topic.
         max_member_count: The most members that the group has recently had.
@@ -163,6 +174,7 @@ class Consumption(NamedTuple):
         is_unassigned: Whether it is known that no member owns the first stuck partition.
         has_waiting_record: False if the log of that partition could not be checked for markers and aborted records.
         error: The most conclusive recent error of the group's clients.
+        uncommitted_lag: The records of the partitions without a commit, which the lag samples include.
     """
 
     group_id: str
@@ -183,6 +195,7 @@ class Consumption(NamedTuple):
     is_unassigned: bool = False
     has_waiting_record: bool = True
     error: RecentError | None = None
+    uncommitted_lag: int = 0
 
     def report(self, problem: Problem, predicate: str, explanation: Explanation) -> Finding:
         """Return a finding of `problem` with `explanation`, whose message is the group's name and `predicate`."""
@@ -192,8 +205,12 @@ class Consumption(NamedTuple):
 
 def find_stuck(partitions: Sequence[PartitionLag]) -> list[PartitionLag]:
     """Return those `partitions` whose offset should have moved by now, the largest real lag first."""
-    stuck = (each for each in partitions if each.stalled_ms >= (MARKER_LAG_MS if each.may_be_marker else STUCK_MS))
-    return sorted(stuck, key=lambda each: (each.may_be_marker, -each.lag))
+    return sorted((each for each in partitions if each.is_stuck), key=lambda each: (each.may_be_marker, -each.lag))
+
+
+def compute_commit_wait_ms(interval_ms: int) -> int:
+    """Return when a commit is overdue if commits have been `interval_ms` apart. 0 means that this is unknown."""
+    return min(max(interval_ms * 3 // 2, STUCK_MS), MAX_COMMIT_WAIT_MS) if interval_ms else FIRST_COMMIT_WAIT_MS
 
 
 def select_error(errors: Iterable[RecentError]) -> RecentError | None:
@@ -222,10 +239,11 @@ def check_consumption(consumption: Consumption) -> Finding | None:
     # Commits without members come from a consumer that assigns partitions itself, or from a tool that resets offsets.
     have_members_left = consumption.max_member_count > 0 and not consumption.observed_lags
     if not consumption.member_count and (
-        (behind and (idle_ms >= ACTIVE_MS or have_members_left))
+        (behind and not consumption.is_simple and (idle_ms >= ACTIVE_MS or have_members_left))
         or (any(not each.may_be_marker for each in stuck) and (idle_ms >= STUCK_MS or not consumption.is_simple))
     ):
-        predicate = f"is not consuming {topic}: {_describe_lag(partitions)}"
+        symptom = "has stopped committing in" if consumption.is_simple else "is not consuming"
+        predicate = f"{symptom} {topic}: {_describe_lag(partitions, consumption.uncommitted_lag)}"
         return consumption.report(Problem.GROUP_ABANDONED, predicate, _explain_empty(consumption, idle_ms))
     if not stuck:
         return behind
@@ -238,18 +256,16 @@ def check_consumption(consumption: Consumption) -> Finding | None:
 
 
 def check_uncommitted(group_id: str, topic: str, waiting_ms: int, error: RecentError | None) -> Iterator[Finding]:
-    """Report a group with members but no offsets, if `topic` has had records for `waiting_ms`.
+    """Report a group whose members have not committed in partitions of `topic` that have received records.
 
     Args:
-        topic: A topic that the group subscribes to.
-        waiting_ms: How long the group has had members while the topic had records.
+        waiting_ms: The time since the first of these records.
         error: The most conclusive recent error of the group's clients.
     """
-    if waiting_ms >= STUCK_MS and not group_id.startswith(CONSOLE_CONSUMER_PREFIX):
+    if waiting_ms >= FIRST_COMMIT_WAIT_MS and not group_id.startswith(CONSOLE_CONSUMER_PREFIX):
         message = (
-            f"Group {shorten_name(group_id)} has never committed an offset, "
-            f"although it has had members and records in {topic} "
-            f"for {_format_ms(waiting_ms)}"
+            f"Group {shorten_name(group_id)} has never committed an offset for partitions that received "
+            f"records in {topic} {_format_ms(waiting_ms)} ago"
         )
         explanation = Explanation() if error is None else _explain_error(error)
         yield Finding(Problem.GROUP_NEVER_COMMITTED, message, topic=topic, group_id=group_id, explanation=explanation)
@@ -278,10 +294,13 @@ def _format_ms(duration_ms: int) -> str:
     return format_duration(max(duration_ms, 0) / 1000)
 
 
-def _describe_lag(partitions: Sequence[PartitionLag]) -> str:
+def _describe_lag(partitions: Sequence[PartitionLag], uncommitted_lag: int = 0) -> str:
+    records = pluralize(sum(each.lag for each in partitions) + uncommitted_lag, "record")
+    if uncommitted_lag:
+        return f"up to {records} behind, {uncommitted_lag:,} of them in partitions without a commit"
     seconds = max((each.lag_seconds for each in partitions if each.lag_seconds is not None), default=None)
     age = "" if seconds is None else f" and {format_duration(seconds)}"
-    return f"{pluralize(sum(each.lag for each in partitions), 'record')}{age} behind"
+    return f"{records}{age} behind"
 
 
 def _report_loss(consumption: Consumption, lost: Sequence[PartitionLag]) -> Finding:
@@ -300,29 +319,44 @@ def _report_loss(consumption: Consumption, lost: Sequence[PartitionLag]) -> Find
 
 
 def _check_speed(consumption: Consumption) -> Finding | None:
-    lags = [*consumption.recent_lags, sum(each.lag for each in consumption.partitions)]
+    lags = [*consumption.recent_lags, sum(each.lag for each in consumption.partitions) + consumption.uncommitted_lag]
     partitions = [each for each in consumption.partitions if not each.may_be_marker]
-    seconds = max((each.lag_seconds or 0 for each in partitions), default=0)
+    # The time behind when the offset last moved does not depend on the commit interval.
+    seconds = max(
+        ((p.lag_seconds or 0) - max(p.stalled_ms, p.commit_age_ms or 0) / 1000 for p in partitions), default=0
+    )
     if len(lags) == 1 or min(lags) <= 0:
         return None
     middle = len(lags) // 2
-    is_growing = min(lags[middle:]) > min(lags[:middle]) and lags[-1] > 1.1 * lags[0]
+    offsets = consumption.observed_offsets
+    scale = min(lags[0], offsets[-1] - offsets[0]) if offsets else lags[0]
+    is_growing = min(lags[middle:]) > min(lags[:middle]) and lags[-1] - lags[0] > TREND_RATIO * scale
     if consumption.idle_ms is None:  # the age of a share group's records is unknown
         is_slow = is_growing and lags[-1] > 1.5 * lags[0] and lags[-1] > 1_000
     else:
-        is_slow = seconds > (GROWING_SECONDS if is_growing else BEHIND_SECONDS)
+        is_slow = seconds > (GROWING_SECONDS if is_growing else BEHIND_SECONDS) or any(map(_is_left_behind, partitions))
     if not is_slow or not partitions:
         return None
-    predicate = f"{'is falling behind' if is_growing else 'lags'} in {consumption.topic}: {_describe_lag(partitions)}"
+    lag = _describe_lag(partitions, consumption.uncommitted_lag)
+    predicate = f"{'is falling behind' if is_growing else 'lags'} in {consumption.topic}: {lag}"
     stalled = max(partitions, key=lambda each: each.stalled_ms)
+    explanation = _explain_trend(consumption)
     if stalled.stalled_ms < ACTIVE_MS:
-        return consumption.report(Problem.GROUP_BEHIND, predicate, _explain_trend(consumption))
-    explanation = Explanation(
-        unknown("The group counts as stuck rather than slow once an offset has not moved for 2 minutes."),
-        f"Its offset in partition {stalled.partition} has not moved for {_format_ms(stalled.stalled_ms)}.",
-    )
+        return consumption.report(Problem.GROUP_BEHIND, predicate, explanation)
+    if not stalled.is_queued or not explanation.cause:
+        hint = "The consumer may be busy with a large batch or another partition, commit rarely, or fail on a record."
+        explanation = Explanation(unknown(hint), explanation.evidence)
+    stall = f"Its offset in partition {stalled.partition} has not moved for {_format_ms(stalled.stalled_ms)}."
+    explanation = explanation._replace(evidence=f"{explanation.evidence} {stall}")
     finding = consumption.report(Problem.GROUP_BEHIND, predicate, explanation)
     return finding._replace(record=(stalled.partition, stalled.offset))
+
+
+def _is_left_behind(partition: PartitionLag) -> bool:
+    """Return whether a partition has stalled with a lag that rare commits cannot explain."""
+    precedes_commit = 1000 * (partition.lag_seconds or 0) > (partition.commit_age_ms or 0)
+    had_backlog = precedes_commit and 2 * partition.backlog > partition.lag
+    return partition.stalled_ms >= STUCK_MS and (partition.is_queued or had_backlog)
 
 
 def _describe_observation(consumption: Consumption) -> Explanation:
@@ -350,19 +384,19 @@ def _explain_trend(consumption: Consumption) -> Explanation:
     add_capacity = "Check whether a quota throttles the consumers. Otherwise, speed up their processing."
     if 0 < consumption.member_count < consumption.partition_count:
         add_capacity += f" You can also add consumers, up to {consumption.partition_count:,}."
-    if most < -threshold and lags[-1] < lags[0]:
+    # A first commit may skip old records, and a queued partition may turn out to be stuck.
+    is_exact = not consumption.uncommitted_lag and not any(each.is_queued for each in consumption.partitions)
+    if is_exact and most < -threshold and lags[-1] < lags[0]:
         return Explanation("The consumers are working through a backlog, which is shrinking.", evidence, "Wait.")
-    if max(most, -least) < threshold / 2:
+    if is_exact and max(most, -least) < threshold / 2:
         return Explanation("The consumers keep pace, but do not reduce the backlog.", evidence, add_capacity)
     end_offsets = [offset + lag for offset, lag in zip(offsets, lags, strict=True)][::SAMPLES_PER_MINUTE]
     is_sustained = all(after - before > consumed / len(lows) for before, after in pairwise(end_offsets))
     if not is_sustained or least < max(threshold, most / 3):  # bursts, or a pause of the consumers
         return Explanation(evidence=evidence)
     largest = max(consumption.partitions, key=lambda each: each.backlog)
-    if largest.lag_seconds is not None and largest.lag_seconds - largest.stalled_ms / 1000 < GROWING_SECONDS:
-        return Explanation(evidence=evidence)  # it was not behind at its last commit
     share = largest.backlog / max(sum(each.backlog for each in consumption.partitions), 1)
-    if consumption.partition_count > 1 and share >= SKEW_RATIO:
+    if is_exact and consumption.partition_count > 1 and share >= SKEW_RATIO:
         return Explanation(
             "One partition receives records faster than its consumer reads them.",
             f"{evidence} Partition {largest.partition} has {share:.0%} of the backlog.",
@@ -471,11 +505,11 @@ def _explain_stuck(consumption: Consumption, stuck: PartitionLag) -> Explanation
             "paused the partition.",
         )
     return Explanation(
-        "The consumer holds the partition but does not commit, or commits less often than every 2 minutes.",
+        "The consumer holds the partition but does not commit.",
         evidence,
-        "Check its log, its threads and the recent request errors. It may be blocked, fail on a record, be unable to "
-        "fetch, or have paused the partition. A static member that has exited keeps its partitions until its session "
-        "expires.",
+        "Check its log, its threads and the recent request errors. It may be blocked, fail on a record, be busy with "
+        "a large batch, be unable to fetch, or have paused the partition. A static member that has exited keeps its "
+        "partitions until its session expires.",
     )
 
 

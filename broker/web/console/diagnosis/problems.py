@@ -189,11 +189,10 @@ class Problem(Enum):
         _WARNING,
         "",
         unknown(
-            "Its members may be stuck on their first record, never commit, or wait for new records because "
-            "auto.offset.reset is latest. With read_committed, they also have nothing to read if all records belong to "
-            "aborted or open transactions."
+            "Its members may be stuck on their first record, still process their first batch, or never commit. With "
+            "read_committed, they have nothing to read if the records belong to aborted or open transactions."
         ),
-        "Read the logs of the consumers. To read the existing records, set auto.offset.reset=earliest.",
+        "Read the logs of the consumers.",
     )
     GROUP_ABANDONED = ProblemType(
         _WARNING,

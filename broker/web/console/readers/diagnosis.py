@@ -18,12 +18,7 @@ from odradek.broker.monitoring.health_sampling import sample_health
 from odradek.broker.runtime.executors import Pool
 from odradek.broker.runtime.slicing import sliced
 from odradek.broker.web.console.diagnosis.disks import OWN_LOGS
-from odradek.broker.web.console.diagnosis.groups import (
-    check_consumption,
-    check_not_ready,
-    check_rebalances,
-    check_uncommitted,
-)
+from odradek.broker.web.console.diagnosis.groups import check_consumption, check_not_ready, check_rebalances
 from odradek.broker.web.console.diagnosis.problems import Finding, Problem, get_visibility
 from odradek.broker.web.console.diagnosis.transactions import check_hanging, check_long_running
 from odradek.broker.web.console.diagnosis.trends import DISK_HORIZON_MS, check_trends
@@ -222,8 +217,7 @@ async def _check_coordinators(components: MonitoredComponents, coordinators: Coo
     async for consumption in reader.read():
         if (finding := check_consumption(consumption)) is not None:
             findings.append(finding)
-    async for group_id, topic, waiting_ms, error in reader.read_uncommitted():
-        findings += check_uncommitted(group_id, topic, waiting_ms, error)
+    findings += [each async for each in reader.check_uncommitted({finding.group_id for finding in findings})]
     async for group_id, waiting_ms, status in reader.read_not_ready():
         findings += check_not_ready(group_id, waiting_ms, status)
     async for group_id, rebalances in sliced(coordinators.groups.group_stats.rebalance_log.items()):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
+from collections.abc import AsyncIterator, Container, Iterable, Mapping, Sequence
 from functools import cache
 
 from odradek.broker.coordinator.group.classic.group import ClassicGroup, ClassicGroupMember, ClassicGroupState
@@ -27,9 +27,12 @@ from odradek.broker.web.console.diagnosis.groups import (
     Consumption,
     PartitionLag,
     RecentError,
+    check_uncommitted,
+    compute_commit_wait_ms,
     find_stuck,
     select_error,
 )
+from odradek.broker.web.console.diagnosis.problems import Finding
 from odradek.broker.web.console.diagnosis.transactions import OpenTransaction
 from odradek.broker.web.console.model import RequestErrorRow
 from odradek.broker.web.console.readers.groups import read_assignment
@@ -92,7 +95,7 @@ class ConsumptionReader:
         self._next_records = next_records
         self._now_ms = components.clock.now_ms()
         self._time_slice = TimeSlice()
-        self._end_offsets = EndOffsets(components.partitions, components.peer_offsets)
+        self._end_offsets = EndOffsets(components.partitions, components.peer_offsets, coordinators.image)
         self._errors: defaultdict[tuple[str, str], list[RequestErrorRow]] = defaultdict(list)  # by group and topic
         for row in read_all_request_errors(components):
             if self._now_ms - row.last_ms < ACTIVE_MS:
@@ -109,12 +112,14 @@ class ConsumptionReader:
         has_same_members = cache(lambda group_id: history.has_same_members(groups[group_id][1]))
         shards = {key: shard async for key, (shard, _) in sliced(groups.items()) if history.is_current(key)}
         lags = await self._read_lags(snapshot, shards)
+        async for group_id in sliced(shards, self._time_slice):
+            await self._allow_for_pauses(groups[group_id][1], lags)
         async for (group_id, topic), partitions in sliced(lags.items(), self._time_slice):
             shard, group = groups[group_id]
-            if not group.members and self._components.is_mirror_topic(topic):
-                commits = shard.offsets.get_group_offsets(group_id).get(topic, {})
-                if commits and all(commit.is_mirrored for commit in commits.values()):
-                    continue  # its members are at the source
+            commits = shard.offsets.get_group_offsets(group_id).get(topic, {})
+            is_copy = commits and self._components.is_mirror_topic(topic) and not group.members
+            if is_copy and all(commit.is_mirrored for commit in commits.values()):
+                continue  # its members are at the source
             commit_ages_ms = [each.commit_age_ms for each in partitions if each.commit_age_ms is not None]
             if last_commit_s := last_commits.get((group_id,)):
                 commit_ages_ms.append(self._now_ms - int(1000 * last_commit_s))
@@ -129,6 +134,7 @@ class ConsumptionReader:
                 max_member_count=history.find_max_member_count(group_id),
                 is_simple=isinstance(group, ClassicGroup) and group.is_simple,
                 is_ready=group_id not in history.not_ready_since_ms,
+                uncommitted_lag=sum(lag or 0 for _, _, lag in self._end_offsets.bound_lags(group, topic, commits)),
             )
             if stuck := find_stuck(partitions):
                 consumption = await self._add_causes(consumption, group, stuck[0])
@@ -137,13 +143,45 @@ class ConsumptionReader:
             is_observed = (stuck or needs_trend) and has_same_members(group_id)
             yield self._add_observation(consumption) if is_observed else consumption
 
+    async def _allow_for_pauses(self, group: AnyGroup, lags: Mapping[tuple[str, str], list[PartitionLag]]) -> None:
+        """Set `commit_wait_ms` and `is_queued` in `lags`. Most clients process one partition at a time."""
+        if not group.members and not (isinstance(group, ClassicGroup) and group.is_simple):
+            return
+        progress_ages_ms: dict[tuple[str, int], int] = {}  # of the partitions whose backlog is being processed
+        stalled: dict[tuple[str, int], int] = {}  # positions in the lists of `lags`
+        for topic, series in self._components.lag_history.topics(group.group_id).items():
+            by_index, partitions = series.progress, lags.get((group.group_id, topic), [])
+            async for index, progress in sliced(by_index.items(), self._time_slice):
+                if (age_ms := self._now_ms - progress.busy_ms) < compute_commit_wait_ms(progress.interval_ms):
+                    progress_ages_ms[topic, index] = age_ms
+            async for position, each in sliced(enumerate(partitions), self._time_slice):
+                if each.stalled_ms >= ACTIVE_MS and each.partition in by_index:
+                    progress = by_index[each.partition]
+                    is_repeated = progress.commit.commit_timestamp_ms >= self._now_ms - each.stalled_ms + ACTIVE_MS
+                    wait_ms = STUCK_MS if is_repeated else compute_commit_wait_ms(progress.interval_ms)
+                    partitions[position] = each._replace(commit_wait_ms=wait_ms)
+                    stalled[topic, each.partition] = position
+        if not stalled or not progress_ages_ms:
+            return
+        members: Iterable[ClassicGroupMember | ConsumerGroupMember] = group.members.values()
+        assignments = (read_assignment(group, member, self._coordinators.image) for member in list(members))
+        owned = ({(topic, index) for topic, indexes in each for index in indexes} for each in assignments)
+        async for keys in sliced(owned if group.members else [{*stalled, *progress_ages_ms}], self._time_slice):
+            age_ms = min((progress_ages_ms[key] for key in keys if key in progress_ages_ms), default=self._now_ms)
+            async for topic, index in sliced(keys & stalled.keys(), self._time_slice):
+                partitions, position = lags[group.group_id, topic], stalled[topic, index]
+                if partitions[position].stalled_ms > age_ms:
+                    partitions[position] = partitions[position]._replace(is_queued=True)
+
     def _add_observation(self, consumption: Consumption) -> Consumption:
         history = self._components.lag_history
         series = history.topics(consumption.group_id).get(consumption.topic)
         topic = self._coordinators.image.topics_by_name.get(consumption.topic)
         if series is None or topic is None:
             return consumption
-        has_trend = history.count_samples_since(consumption.group_id, series.moving_since_ms) >= TREND_SAMPLES
+        has_queue = any(each.is_queued for each in consumption.partitions)
+        since_ms = series.observed_since_ms if has_queue else series.moving_since_ms
+        has_trend = history.count_samples_since(consumption.group_id, since_ms) >= TREND_SAMPLES
         return consumption._replace(
             observed_ms=self._now_ms - series.observed_since_ms,
             observed_lags=series.lags[-TREND_SAMPLES:] if has_trend and len(series.lags) >= TREND_SAMPLES else (),
@@ -151,15 +189,14 @@ class ConsumptionReader:
             partition_count=len(topic.partitions),
         )
 
-    async def read_uncommitted(self) -> AsyncIterator[tuple[str, str, int, RecentError | None]]:
-        """Yield the arguments of `check_uncommitted` for each group that has members but no offsets."""
-        uncommitted = self._components.lag_history.uncommitted
-        groups = self._list_groups() if uncommitted else {}
-        async for group_id in sliced(uncommitted.keys() & groups.keys(), self._time_slice):
-            shard, group = groups[group_id]
-            if group.members and not shard.offsets.get_group_offsets(group_id):  # the sample may be outdated
-                for topic, since_ms in uncommitted[group_id].items():
-                    yield group_id, topic, self._now_ms - since_ms, self._find_error(group, topic)
+    async def check_uncommitted(self, reported: Container[str | None]) -> AsyncIterator[Finding]:
+        """Check the partitions without a commit, except in the groups whose ids have already been `reported`."""
+        async for group_id, (_, group) in sliced(self._list_groups().items(), self._time_slice):
+            for topic, series in self._components.lag_history.topics(group_id).items():
+                if series.uncommitted_since_ms and group_id not in reported and topic in group.subscribed_topic_names:
+                    waiting_ms = self._now_ms - series.uncommitted_since_ms
+                    for finding in check_uncommitted(group_id, topic, waiting_ms, self._find_error(group, topic)):
+                        yield finding
 
     async def read_not_ready(self) -> AsyncIterator[tuple[str, int, Status | None]]:
         """Yield the arguments of `check_not_ready` for each streams group that is still not ready."""

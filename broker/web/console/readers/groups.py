@@ -15,6 +15,7 @@ from odradek.broker.coordinator.group.consumer.group import ConsumerGroup
 from odradek.broker.coordinator.group.consumer.member import ConsumerGroupMember
 from odradek.broker.coordinator.group.consumer_protocol import CONSUMER_PROTOCOL_TYPE, parse_assignment
 from odradek.broker.coordinator.group.limits import AnyGroup
+from odradek.broker.coordinator.group.offsets import NO_OFFSET
 from odradek.broker.coordinator.group.records import CommittedOffset
 from odradek.broker.coordinator.group.streams.assignor import ASSIGNOR_NAME
 from odradek.broker.coordinator.group.streams.group import StreamsGroup
@@ -23,6 +24,7 @@ from odradek.broker.metadata.image import NO_LEADER, MetadataImage
 from odradek.broker.monitoring.components import MonitoredComponents
 from odradek.broker.monitoring.coordinators import Coordinators
 from odradek.broker.monitoring.lag.history import EndOffsets, LagSample
+from odradek.broker.monitoring.lag.selection import list_consumed_topics
 from odradek.broker.monitoring.lag.timestamps import PartitionTimestamps, RecordTimestampCache
 from odradek.broker.runtime.executors import Pool
 from odradek.broker.runtime.names import MAX_NAME_BYTES, measure_name, shorten_name
@@ -94,11 +96,14 @@ async def read_groups(
                 share_groups.append(group)
                 continue
             lags: list[int | None] = []
-            for name, commits in list(shard.offsets.get_group_offsets(group.group_id).items()):
+            bounds: list[int | None] = []
+            offsets = shard.offsets.get_group_offsets(group.group_id)
+            for name in list_consumed_topics(group, offsets):
                 if is_visible(name):
-                    lags += [lag for _, _, lag in end_offsets.compute_lags(name, commits)]
+                    lags += [lag for _, _, lag in end_offsets.compute_lags(name, offsets.get(name, {}))]
+                    bounds += [lag for _, _, lag in end_offsets.bound_lags(group, name, offsets.get(name, {}))]
                 await time_slice.maybe_yield()
-            rows.append((group, _build_group_row(group, lags)))
+            rows.append((group, _build_group_row(group, lags + bounds, bounds)))
     share_offsets = await _read_share_offsets(share_groups, coordinators, is_visible)
     async for group in sliced(share_groups):
         rows.append((group, _build_group_row(group, [row.lag for row in share_offsets.get(group.group_id, ())])))
@@ -140,7 +145,7 @@ async def read_unread_groups(
         ranges = zip(indexes, starts, ends, strict=False)
         counts = [count for index, start, end in ranges if (count := end - max(start, offsets.get(index, 0))) > 0]
         if counts:
-            rows.append(row._replace(partition_count=len(counts), lag=sum(counts)))
+            rows.append(row._replace(partition_count=len(counts), lag=sum(counts), uncommitted_lag=0))
     shown = await components.executors.run(Pool.MONITORING, partial(top_groups, rows, ROWS_PER_PAGE))
     return UnreadGroups(shown, len(rows), is_complete)
 
@@ -157,7 +162,7 @@ async def _read_topic_offsets(coordinators: Coordinators, group_id: str, topic: 
 
 async def _refresh_end_offsets(components: MonitoredComponents, coordinators: Coordinators) -> EndOffsets:
     await components.peer_offsets.refresh(coordinators.image, coordinators.groups.shards())
-    return EndOffsets(components.partitions, components.peer_offsets)
+    return EndOffsets(components.partitions, components.peer_offsets, coordinators.image)
 
 
 def _is_subscribed(group: AnyGroup, topic: str) -> bool:
@@ -182,7 +187,7 @@ async def _read_share_offsets(
     }
 
 
-def _build_group_row(group: AnyGroup, lags: Sequence[int | None]) -> GroupRow:
+def _build_group_row(group: AnyGroup, lags: Sequence[int | None], bounds: Iterable[int | None] = ()) -> GroupRow:
     return GroupRow(
         group_id=group.group_id,
         group_type=group.group_type,
@@ -190,6 +195,7 @@ def _build_group_row(group: AnyGroup, lags: Sequence[int | None]) -> GroupRow:
         member_count=len(group.members),
         partition_count=len(lags),
         lag=sum(lag for lag in lags if lag and lag > 0),  # an offset beyond the log end must not hide other lags
+        uncommitted_lag=sum(filter(None, bounds)),
     )
 
 
@@ -257,8 +263,9 @@ def merge_group_ranges(ranges: Sequence[GroupDetail | None]) -> GroupDetail | No
     parts = list(filter(None, ranges))
     offsets, lag = tuple(chain(*(part.offsets for part in parts))), sum(part.group.lag for part in parts)
     current = LagSample(last.lag_history[-1].time_ms, lag, sum(part.lag_history[-1].committed for part in parts))
+    uncommitted_lag = sum(part.group.uncommitted_lag for part in parts)
     return last._replace(
-        group=last.group._replace(partition_count=len(offsets), lag=lag),
+        group=last.group._replace(partition_count=len(offsets), lag=lag, uncommitted_lag=uncommitted_lag),
         offsets=offsets,
         lag_history=(*last.lag_history[:-1], current),
     )
@@ -291,15 +298,18 @@ async def _read_group(
         offsets = share_offsets[first:][:max_count]
     else:
         first_topic = after.partition(" ")[0]
-        names = [name async for name in sliced(list(committed_offsets)) if name >= first_topic and is_visible(name)]
+        consumed = list_consumed_topics(group, committed_offsets)
+        names = [name async for name in sliced(consumed) if name >= first_topic and is_visible(name)]
         topics = await components.executors.run(Pool.MONITORING, partial(sorted_range, names, str, 0, len(names)))
         rows = chain.from_iterable(
-            _iterate_offsets(topic, dict(committed_offsets.get(topic, {})), after, end_offsets, owners)
+            _iterate_offsets(group, topic, dict(committed_offsets.get(topic, {})), after, end_offsets, owners)
             for topic in topics
         )
         offsets = [row async for row in sliced(islice(rows, max_count))]
-    totals = _build_group_row(group, [row.lag for row in offsets])
-    current = LagSample(components.clock.now_ms(), totals.lag, sum(row.committed_offset for row in offsets))
+    bounds = [row.lag for row in offsets if row.committed_offset == NO_OFFSET]
+    totals = _build_group_row(group, [row.lag for row in offsets], bounds)
+    positions = (row.committed_offset if row.end_offset is None else row.end_offset - (row.lag or 0) for row in offsets)
+    current = LagSample(components.clock.now_ms(), totals.lag, sum(positions))
     return GroupDetail(
         group=totals,
         protocol=_get_assignor(group),
@@ -321,6 +331,7 @@ def _get_assignor(group: AnyGroup) -> str:
 
 
 def _iterate_offsets(
+    group: AnyGroup,
     topic: str,
     commits: Mapping[int, CommittedOffset],
     after: str,
@@ -328,17 +339,18 @@ def _iterate_offsets(
     owners: Mapping[tuple[str, int], str],
 ) -> Iterator[OffsetRow]:
     """Yield the rows of a topic whose keys follow `after`. Lags are computed on demand, so the caller can yield."""
-    indexes = sorted(commits)
+    bounds = {index: (index, offset, lag) for index, offset, lag in end_offsets.bound_lags(group, topic, commits)}
+    indexes = sorted((*commits, *bounds))
     for index in indexes[bisect_right(indexes, after, key=partial(_offset_key, topic)) :]:
-        ((_, offset, lag),) = end_offsets.compute_lags(topic, {index: commits[index]})
+        _, offset, lag = bounds.get(index) or end_offsets.compute_lags(topic, {index: commits[index]})[0]
         yield OffsetRow(
             topic=topic,
             partition=index,
-            committed_offset=offset,
+            committed_offset=NO_OFFSET if index in bounds else offset,
             end_offset=None if lag is None else offset + lag,
             lag=lag,
             lag_seconds=None if lag is None or lag > 0 else 0.0,
-            commit_time_ms=commits[index].commit_timestamp_ms,
+            commit_time_ms=None if index in bounds else commits[index].commit_timestamp_ms,
             client_id=owners.get((topic, index)),
         )
 

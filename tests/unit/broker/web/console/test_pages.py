@@ -323,6 +323,7 @@ async def test_pages_are_available_as_json(harness: StatusHarness) -> None:
             "member_count": 0,
             "partition_count": 1,
             "lag": 3,
+            "uncommitted_lag": 0,
         }
     for path in ("/topics", "/groups", "/topics/orders"):
         assert json.loads((await get(harness, path, accept="application/json")).body)

@@ -85,7 +85,7 @@ CASES: dict[str, tuple[dict[str, Any], dict[str, Any], str | None]] = {
     "deleted marker": ({"log_start_offset": 11}, EMPTY, "GROUP_LOSES_RECORDS may known"),
     "growing": ({"lag_seconds": 90}, {"recent_lags": [20, 50, 80]}, "GROUP_BEHIND falling known"),
     "not yet stuck": (
-        {"lag_seconds": 90, "stalled_ms": 80_000},
+        {"lag_seconds": 170, "stalled_ms": 80_000},
         {"recent_lags": [20, 50, 80]},
         "GROUP_BEHIND moved known",
     ),

@@ -51,7 +51,7 @@ async def test_only_a_waiting_record_makes_a_group_stuck(
     for action, _, producer in (step.partition(":") for step in steps.split()):
         fields = {"producer_id": int(producer or 0), "producer_epoch": 0, "timestamp": NOW_MS}
         if action == "wait":
-            await harness.observe(180_000)
+            await harness.observe(400_000)
         elif producer == "-1":
             partition.append(build_batch([(None, b"x")], timestamp=NOW_MS))
         elif action == "send":
@@ -76,7 +76,7 @@ async def test_slow_disk_does_not_block_the_diagnosis(tmp_path: Path, monkeypatc
     group.members["m"] = ConsumerGroupMember("m")
     harness.groups.add(group, {"t": {0: 0}})
     try:
-        await harness.observe(180_000)
+        await harness.observe(400_000)
         issues = await asyncio.wait_for(diagnose(harness.context, HttpUser()), 30)
         assert "g" in [issue.group_id for issue in issues]
     finally:

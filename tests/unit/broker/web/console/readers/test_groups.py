@@ -78,9 +78,9 @@ async def test_loading_coordinator_returns_reason(harness: StatusHarness) -> Non
 
 
 def compute_lag(harness: StatusHarness, topic: str, offset: int) -> int | None:
-    [(_, _, lag)] = EndOffsets(harness.host.manager, PeerOffsets(1, harness.host.clock)).compute_lags(
-        topic, {0: CommittedOffset(offset, -1, "", 0)}
-    )
+    [(_, _, lag)] = EndOffsets(
+        harness.host.manager, PeerOffsets(1, harness.host.clock), harness.host.image()
+    ).compute_lags(topic, {0: CommittedOffset(offset, -1, "", 0)})
     return lag
 
 
@@ -103,7 +103,7 @@ async def test_consumers_of_a_topic_subscribe_to_it_or_have_offsets(harness: Sta
     harness.groups.add(ConsumerGroup("both"), {"t": {0: 4}, "other": {0: 0}})
     harness.groups.add(classic_group("unrelated"), {"other": {0: 0}})
     rows, _ = await read_groups(harness.context, HttpUser(), "t")
-    assert [(row.group_id, row.lag) for row in rows] == [("subscriber", 0), ("both", 6)]
+    assert [(row.group_id, row.lag) for row in rows] == [("subscriber", 10), ("both", 6)]
 
 
 def test_lag_excludes_scheduled_records_that_are_not_yet_due(harness: StatusHarness) -> None:
