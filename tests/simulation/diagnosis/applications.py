@@ -269,7 +269,7 @@ class Application:
     async def skew(self) -> None:
         self._capacity = self._rate + 2
         self.rates[self._victim] *= self._rng.randint(3, 5)
-        await self._hold("skew")
+        await self._hold("slow")
 
     async def keeping_pace(self) -> None:
         self._capacity, self.burst = self._rate, self._rate * self._rng.randint(40, 60)

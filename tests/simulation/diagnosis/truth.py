@@ -20,7 +20,6 @@ PHRASES = {
     "rejects the consumer": "rejected",
     "records were deleted": "deleted",
     "more slowly": "slow",
-    "One partition": "skew",
     "keep pace": "keeping pace",
     "shrinking": "catching up",
     "lost its session": "dead",
@@ -31,7 +30,7 @@ PHRASES = {
 """The cause that a reader understands from a phrase. A statement without any of them counts as wrong."""
 GRACE_S = 30
 """How long the console may state a cause after it has ended, in addition to the group's commit interval."""
-TREND_GRACE_S = dict.fromkeys(("slow", "skew", "keeping pace", "catching up"), 90)
+TREND_GRACE_S = dict.fromkeys(("slow", "keeping pace", "catching up"), 90)
 """A consumer that has stopped looks like one that commits once a minute, until that minute has passed."""
 REBALANCE_HISTORY_S = 600
 DESTRUCTIVE_ADVICE = re.compile(r"\b(delete|skip|shift|reset its|lower (the )?retention)\b", re.IGNORECASE)

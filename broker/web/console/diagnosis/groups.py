@@ -31,7 +31,6 @@ TREND_RATIO = 0.1
 """A lag has a trend if it changes by this fraction of the consumed records, and is steady below half of it."""
 MIN_REPETITIONS = 3
 """An error or a reason for a rebalance counts as a cause once it has occurred this often."""
-SKEW_RATIO = 0.8
 RETIRED_MS = 86_400_000
 """A group without members that has not committed for this long is no longer expected to return."""
 NOT_READY_MS = 30_000
@@ -204,8 +203,9 @@ class Consumption(NamedTuple):
 
 
 def find_stuck(partitions: Sequence[PartitionLag]) -> list[PartitionLag]:
-    """Return those `partitions` whose offset should have moved by now, the largest real lag first."""
-    return sorted((each for each in partitions if each.is_stuck), key=lambda each: (each.may_be_marker, -each.lag))
+    """Return those `partitions` whose offset should have moved by now, the oldest waiting record first."""
+    stuck = (each for each in partitions if each.is_stuck)
+    return sorted(stuck, key=lambda each: (each.may_be_marker, -(each.lag_seconds or 0), -each.lag))
 
 
 def compute_commit_wait_ms(interval_ms: int) -> int:
@@ -394,14 +394,9 @@ def _explain_trend(consumption: Consumption) -> Explanation:
     is_sustained = all(after - before > consumed / len(lows) for before, after in pairwise(end_offsets))
     if not is_sustained or least < max(threshold, most / 3):  # bursts, or a pause of the consumers
         return Explanation(evidence=evidence)
-    largest = max(consumption.partitions, key=lambda each: each.backlog)
-    share = largest.backlog / max(sum(each.backlog for each in consumption.partitions), 1)
-    if is_exact and consumption.partition_count > 1 and share >= SKEW_RATIO:
-        return Explanation(
-            "One partition receives records faster than its consumer reads them.",
-            f"{evidence} Partition {largest.partition} has {share:.0%} of the backlog.",
-            "Look for a frequent key in that partition, and check whether its consumer is slow or throttled.",
-        )
+    if is_exact and consumption.partition_count > 1:
+        largest = max(consumption.partitions, key=lambda each: each.lag)
+        evidence += f" Partition {largest.partition} has the largest lag: {largest.lag:,}."
     return Explanation("The group reads records more slowly than they are produced.", evidence, add_capacity)
 
 

@@ -91,7 +91,7 @@ CASES: dict[str, tuple[dict[str, Any], dict[str, Any], str | None]] = {
     ),
     "catching up": (OLD, trend(500, 300, 100), "GROUP_BEHIND shrinking"),
     "slow": (OLD, trend(20, 50, 80), "GROUP_BEHIND reads slowly"),
-    "skew": (OLD, {**trend(20, 50, 80), "partition_count": 3}, "GROUP_BEHIND One 100%"),
+    "skew": (OLD, {**trend(20, 50, 80), "partition_count": 3}, "GROUP_BEHIND slowly largest"),
     "burst": (OLD, trend(10, 20, 100), "GROUP_BEHIND known"),
     "two bursts": (OLD, {**trend(20, 50, 80), "observed_lags": [20] * 7 + [50] + [200] * 5 + [80] * 6}, "known"),
     "keeping pace": (OLD, trend(100, 100, 100), "GROUP_BEHIND pace"),
@@ -111,6 +111,11 @@ def test_cause_of_lag(partition: dict[str, Any], group: dict[str, Any], expected
         text = f"{finding.problem.name} {issue.message} {issue.cause} {issue.evidence}"
         assert all(word in text for word in expected.split())
         assert issue.cause.startswith("Not known") == ("known" in expected) and issue.evidence
+
+
+def test_blocked_consumer_is_reported_at_its_oldest_waiting_record() -> None:
+    lags = [PartitionLag(0, 10, 90, lag_seconds=181, **STUCK), PartitionLag(1, 20, 80, lag_seconds=182, **STUCK)]
+    assert check_consumption(Consumption("g", "t", lags, member_count=1)).record == (1, 20)
 
 
 def test_rebalance_loop_names_its_member_and_ends() -> None:
