@@ -205,7 +205,7 @@ class Consumption(NamedTuple):
 def find_stuck(partitions: Sequence[PartitionLag]) -> list[PartitionLag]:
     """Return those `partitions` whose offset should have moved by now, the oldest waiting record first."""
     stuck = (each for each in partitions if each.is_stuck)
-    return sorted(stuck, key=lambda each: (each.may_be_marker, -(each.lag_seconds or 0), -each.lag))
+    return sorted(stuck, key=lambda each: (each.may_be_marker, -(each.lag_seconds or 0), -(each.backlog or each.lag)))
 
 
 def compute_commit_wait_ms(interval_ms: int) -> int:
@@ -501,7 +501,7 @@ def _explain_stuck(consumption: Consumption, stuck: PartitionLag) -> Explanation
         )
     return Explanation(
         "The consumer holds the partition but does not commit.",
-        evidence,
+        f"{evidence} With librdkafka's automatic commits, a failing record is the one before that offset.",
         "Check its log, its threads and the recent request errors. It may be blocked, fail on a record, be busy with "
         "a large batch, be unable to fetch, or have paused the partition. A static member that has exited keeps its "
         "partitions until its session expires.",
