@@ -45,7 +45,7 @@ def kafka(tmp_path: Path) -> Iterator[EmbeddedBroker]:
 
 def read_blocks(kafka: EmbeddedBroker, listener: str) -> dict[str, str]:
     page = http_get(urlsplit(kafka.http_url).port, f"/connect?listener={quote(listener)}", basic("USER", "PASSWORD"))
-    blocks = re.findall(r'<pre><code>(.*?)</code>.*?"Copy (.*?)"', page.text, re.DOTALL)
+    blocks = re.findall(r'<pre><code[^>]*>(.*?)</code>.*?"Copy (.*?)"', page.text, re.DOTALL)
     return {label: html.unescape(code) for code, label in blocks}
 
 
