@@ -27,7 +27,7 @@ from odradek.broker.client.errors import (
     is_retriable,
     raise_for_error,
 )
-from odradek.broker.client.groups import commit_offsets, fetch_committed_offsets
+from odradek.broker.client.groups import commit_offsets, describe_group, fetch_committed_offsets
 from odradek.broker.client.offsets import list_offsets
 from odradek.broker.client.requests import MAX_FETCH_VERSION, READ_COMMITTED, READ_UNCOMMITTED, build_fetch, parse_fetch
 from odradek.protocol.errors import ErrorCode
@@ -312,7 +312,7 @@ class StartPosition(NamedTuple):
 
     Attributes:
         reset_strategy: EARLIEST or LATEST. Used if `offset` is None, and whenever the fetch offset is out of range.
-        offset: An explicit offset to start at, or None.
+        offset: An explicit offset to start at, or None. A shorter partition is read from its end.
         timestamp_ms: Start at the first record with this or a later timestamp.
         last_per_partition: Start this many records before the end of each partition.
         last_total: Of those records, start with only this many of the newest.
@@ -362,14 +362,18 @@ class SimpleConsumer:
         self._positions: dict[TopicPartition, int] = {}  # next offset to fetch
         self._stop_at_end = stop_at_end
         self._end_offsets: dict[TopicPartition, int] = {}  # only with stop_at_end
+        self._subscribed: list[TopicPartition] = []  # only with stop_at_end, while a member has no partition
+        self.is_surplus_member = False  # only with stop_at_end: the group has no partition for this member
         self._was_connected = False
         self._pending_commits: dict[TopicPartition, int] = {}
         # From each partition's latest non-empty fetch: (offset of its last record, next fetch offset).
         self._last_fetch_offsets: dict[TopicPartition, tuple[int, int]] = {}
 
     def is_finished(self) -> bool:
-        """Return whether `stop_at_end` is set and all records were returned. A member first needs an assignment."""
-        has_assignment = self._was_connected if self._membership is None else bool(self._assigned)
+        """Return whether `stop_at_end` is set and all records were returned."""
+        has_assignment = (
+            self._was_connected if self._membership is None else bool(self._assigned) or self.is_surplus_member
+        )
         return self._stop_at_end and has_assignment and all(map(self._is_at_end, self._assigned))
 
     def _is_at_end(self, partition: TopicPartition) -> bool:
@@ -423,7 +427,11 @@ class SimpleConsumer:
         results = fetch(self._client, positions, max_wait_ms=wait_ms, isolation_level=self._isolation_level)
         out_of_range = [result.partition for result in results if result.error_code == ErrorCode.OFFSET_OUT_OF_RANGE]
         if out_of_range:
-            self._seek(self._look_up_offsets(out_of_range, self._start_position.reset_strategy))
+            offsets = self._look_up_offsets(out_of_range, self._start_position.reset_strategy)
+            beyond_end = [tp for tp in offsets if offsets[tp] < positions[tp] == self._start_position.offset]
+            self._seek({tp: offset for tp, offset in offsets.items() if tp not in beyond_end})
+            if beyond_end:
+                self._seek(self._look_up_offsets(beyond_end, LATEST))
         return [each.before(self._end_offsets[each.partition]) for each in results] if self._stop_at_end else results
 
     def mark_processed(self, message: ConsumerRecord) -> None:
@@ -479,6 +487,15 @@ class SimpleConsumer:
             self.commit()  # before the heartbeat, which may revoke partitions
             if member.heartbeat():
                 self._assign(member.assigned_partitions)
+            elif self._stop_at_end and not self._assigned:
+                self.is_surplus_member = self._others_own_all_partitions(member)
+
+    def _others_own_all_partitions(self, member: MembershipManager) -> bool:
+        """Return whether an empty assignment is final. A heartbeat does not reveal pending partitions."""
+        self._subscribed = self._partition_source.poll_assignment() or self._subscribed
+        group = describe_group(self._client, member.group_id)
+        owned = {tp for other in group.members if other.member_id != member.member_id for tp in other.partitions}
+        return group.state == "Stable" and owned.issuperset(self._subscribed)
 
     def _assign(self, partitions: Iterable[TopicPartition]) -> None:
         """Replace the assignment and drop the positions of revoked partitions."""

@@ -90,9 +90,11 @@ class ProducerBatch:
         "error_message",
         "estimated_size_bytes",
         "failed_attempts",
+        "line_numbers",
         "may_be_appended",
         "partition",
         "records",
+        "rejected_index",
         "send_order",
         "timestamp_ms",
     )
@@ -102,6 +104,8 @@ class ProducerBatch:
         self.timestamp_ms = timestamp_ms
         self.deadline_s = deadline_s
         self.records: list[ProducerRecord | TimestampedRecord] = []
+        self.line_numbers: list[int] = []  # one per record
+        self.rejected_index = 0  # the first record that the broker has reported as invalid, if any
         self.estimated_size_bytes = 0
         self.send_order = (0, 0)  # (batch number, index of this part's first record if the batch was split)
         self.base_sequence = -1
@@ -117,6 +121,7 @@ class ProducerBatch:
         for start, records in ((0, self.records[:middle]), (middle, self.records[middle:])):
             part = ProducerBatch(self.partition, self.timestamp_ms, self.deadline_s)
             part.records = records
+            part.line_numbers = self.line_numbers[start : start + len(records)]
             part.send_order = (self.send_order[0], self.send_order[1] + start)
             part.base_sequence = (
                 self.base_sequence if self.base_sequence < 0 else _increment_sequence(self.base_sequence, start)
@@ -178,6 +183,7 @@ class TopicProducer:
         self.sent_count = 0  # records delivered
         self.failed_count = 0  # records that failed permanently
         self.first_error = ""
+        self.first_error_line_number = 0
         self._topic_id = bytes(16)
         self._leaders: dict[int, int] = {}
         self._refresh_leaders()
@@ -206,6 +212,8 @@ class TopicProducer:
         headers: Headers | None = None,
         timestamp_ms: int | None = None,
         partition: int | None = None,
+        *,
+        line_number: int = 0,
     ) -> None:
         """Buffer a record until its batch is full or `flush` is called. May block on the network.
 
@@ -214,12 +222,13 @@ class TopicProducer:
             value: Record value. None is a tombstone.
             timestamp_ms: None uses the current time.
             partition: Overrides the partitioner. Must be less than `partition_count`.
+            line_number: The record's position in the caller's input, for `first_error_line_number`.
         """
         size = RECORD_OVERHEAD_BYTES + (len(key) if key else 0) + (len(value) if value else 0)
         if headers:
             size += sum(len(name) + len(content or b"") + 4 for name, content in headers)
         if size > self._config.max_request_size_bytes:
-            self._count_failed_records(1, f"a record of {size} bytes is larger than max.request.size")
+            self._count_failed_records(1, f"a record of {size} bytes is larger than max.request.size", line_number)
             return
         is_sticky = key is None and partition is None
         if partition is None:
@@ -235,6 +244,7 @@ class TopicProducer:
             deadline_s = self._client.config.now_s() + self._config.delivery_timeout_s
             batch = self._open_batches[partition] = ProducerBatch(partition, self._config.now_ms(), deadline_s)
         batch.records.append((key, value, headers) if timestamp_ms is None else (key, value, headers, timestamp_ms))
+        batch.line_numbers.append(line_number)
         batch.estimated_size_bytes += size
 
     def flush(self) -> None:
@@ -328,6 +338,8 @@ class TopicProducer:
             if batch is None:
                 continue
             batch.error_code, batch.error_message = result.error_code, _error_message(result)
+            if result.record_errors and 0 <= result.record_errors[0].batch_index < len(batch.records):
+                batch.rejected_index = result.record_errors[0].batch_index
             if result.error_code in (0, ErrorCode.DUPLICATE_SEQUENCE_NUMBER):
                 self._complete_batches([*self._take_appended_retries(batch), batch])
             else:
@@ -382,11 +394,13 @@ class TopicProducer:
 
     def _fail_batch(self, batch: ProducerBatch) -> None:
         self._has_sequence_gap = self._is_idempotent
-        self._count_failed_records(len(batch.records), batch.error_message or format_error_code(batch.error_code))
+        reason = batch.error_message or format_error_code(batch.error_code)
+        self._count_failed_records(len(batch.records), reason, batch.line_numbers[batch.rejected_index])
 
-    def _count_failed_records(self, count: int, reason: str) -> None:
+    def _count_failed_records(self, count: int, reason: str, line_number: int) -> None:
         self.failed_count += count
-        self.first_error = self.first_error or reason
+        if not self.first_error or line_number < self.first_error_line_number:
+            self.first_error, self.first_error_line_number = reason, line_number
 
     # --- retries
 

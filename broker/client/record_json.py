@@ -28,6 +28,7 @@ INPUT_FIELDS = (*DATA_FIELDS, "headers", "timestamp", "partition")
 KNOWN_FIELDS = {*INPUT_FIELDS, "topic", "offset", "timestampType", "leaderEpoch"} | {
     field + suffix for field in DATA_FIELDS for suffix in ("SchemaId", "Original", "Error")
 }
+_ENCODER = json.JSONEncoder(ensure_ascii=False, separators=(",", ":"))
 
 SchemaEncoder = Callable[[str, int | None, bytes], bytes | None]
 """Encodes the JSON text of a "key" or "value", given its schema id if known. Returns None if it has no schema."""
@@ -45,6 +46,18 @@ class ParsedRecord(NamedTuple):
     headers: list[tuple[str, bytes | None]]
     timestamp: int | None = None
     partition: int | None = None
+
+
+class _ExactFloat(float):
+    """A number that keeps its text, because a float would round it or turn 10.50 into 10.5."""
+
+    def __init__(self, text: str) -> None:
+        self.text = text
+
+
+def parse_json(text: bytes) -> Any:
+    """Parse the input of `record_from_json` without changing its numbers, or raise ValueError."""
+    return json.loads(text, parse_float=_ExactFloat)
 
 
 def record_to_json(message: ConsumerRecord, **overrides: object) -> dict[str, Any]:
@@ -97,7 +110,9 @@ def record_from_json(
         is_literal = _is_base64(data) or (isinstance(data, str) and field not in always_encode)
         if data is None or (schema_id is None and is_literal):
             return bytes_from_json(data)
-        if encode and (encoded := encode(field, schema_id if isinstance(schema_id, int) else None, _dump(data))):
+        if encode and (
+            encoded := encode(field, schema_id if isinstance(schema_id, int) else None, _dump_exactly(data))
+        ):
             # The new schema id is a prefix of the data, and a header would take precedence over it.
             headers[:] = [header for header in headers if header[0] != SCHEMA_ID_HEADERS[field]]
             return encoded
@@ -127,7 +142,7 @@ def bytes_from_json(data: Any) -> bytes | None:
     try:
         if _is_base64(data):
             return base64.b64decode(data["base64"], validate=True)
-        return data.encode(errors="surrogateescape") if isinstance(data, str) else _dump(data)
+        return data.encode(errors="surrogateescape") if isinstance(data, str) else _dump_exactly(data)
     except (TypeError, ValueError) as error:
         raise InvalidRecordJson(f"invalid {'text' if isinstance(data, str) else 'Base64'}: {error}") from None
 
@@ -162,5 +177,14 @@ def _checksum(document: dict[str, Any], field: str) -> int:
     return crc32(json.dumps([document.get(field), document.get(f"{field}SchemaId")], sort_keys=True).encode())
 
 
+def _dump_exactly(data: object) -> bytes:
+    """Serialize a result of `parse_json`. The json module cannot write the text of a number."""
+    if isinstance(data, dict):
+        return b"{%b}" % b",".join(_dump(name) + b":" + _dump_exactly(value) for name, value in data.items())
+    if isinstance(data, list):
+        return b"[%b]" % b",".join(map(_dump_exactly, data))
+    return data.text.encode() if isinstance(data, _ExactFloat) else _dump(data)
+
+
 def _dump(document: object) -> bytes:
-    return json.dumps(document, ensure_ascii=False, separators=(",", ":")).encode(errors="backslashreplace")
+    return _ENCODER.encode(document).encode(errors="backslashreplace")

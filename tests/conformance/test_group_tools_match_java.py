@@ -137,7 +137,6 @@ consume --topic <t> --from-beginning --max-messages 15 --group .reader
 groups --describe --group .reader
 consume --topic <t> --from-beginning --timeout-ms 3000 --group .reader
 consume --topic <t> --partition 0 --offset x
-consume --topic <t> --offset 1
 consume --topic <t> --partition 0 --group .x
 consume --partition 0
 consume --topic <t> --partition 0 --from-beginning --offset earliest

@@ -9,10 +9,11 @@ import subprocess
 import sys
 import tempfile
 from collections.abc import Iterator
+from contextlib import closing
 from unittest.mock import patch
 
 import pytest
-from confluent_kafka import Producer
+from confluent_kafka import Consumer, Producer
 
 from odradek.testing import EmbeddedBroker, Record
 from tests.support.clients import cli
@@ -53,6 +54,7 @@ def run(line: str, stdin: str = "", *, succeeds: bool = True) -> str:
         ("topics create {new} -p 3 -r 1 -c retention.ms=5000; topic describe {new}", "retention.ms=5000"),
         ("topic create {new}; topic alter {new} -p 2; topics --describe -t {new}", "PartitionCount: 2"),
         ("topic create {new}.a; topic create {new}-a; topic rm {new}.a; topic ls {new}.*", "{new}-a"),
+        ("topic create {new}a {new}b; topic rm {new}a {new}b no --if-exists --json", '["{new}a","{new}b"]'),
         ("group list", "billing"),
         ("groups describe billing", "orders"),
         ("group reset-offsets billing -t orders --to-earliest --dry-run", "NEW-OFFSET"),
@@ -78,7 +80,9 @@ def test_short_form_works(broker: EmbeddedBroker, unique: str, lines: str, expec
         ("topcis list", "`topics`"),
         ("topics craete orders", "`create`"),
         ("topics", "--list"),
-        ("topic delete orders other", "one topic"),
+        ("topic delete orders other", "'other' does not exist"),
+        ("topic delete orders*", "--topic"),
+        ("consume orders other", "one topic"),
         ("groups --delete --group other billing", "unrecognized"),
         ("topic add-partitions orders --num 2", "topics alter"),
         ("topic alter-config orders --set a=b", "configs alter"),
@@ -120,6 +124,8 @@ def test_error_gives_advice(line: str, advice: str):
         ("-p 1 -o 1", "35"),
         ("-p 0 -n2", "02"),
         ("-p 2", ""),
+        ("-o 2", "45"),
+        ("--max-messages -1", "012345"),
         ("-g billing", ""),
         ("--last 3", "345"),
         ("--last 0", ""),
@@ -131,6 +137,20 @@ def test_error_gives_advice(line: str, advice: str):
 )
 def test_consume_selects_records(options: str, values: str):
     assert sorted(run(f"consume -t orders -e {options}").split()) == list(values)
+
+
+def test_offset_beyond_the_end_does_not_replay_the_partition():
+    assert run("consume orders -o 99 --timeout-ms 700") == ""
+
+
+def test_member_without_a_partition_is_at_the_end(broker: EmbeddedBroker, unique: str):
+    broker.produce(unique, "a")
+    config = {"bootstrap.servers": broker.bootstrap_servers, "group.id": unique, "group.protocol": "consumer"}
+    with closing(Consumer(config)) as owner:
+        owner.subscribe([unique])
+        eventually(lambda: owner.poll(0.05) or owner.assignment())
+        result = cli.run_unchecked("consume", unique, "-e", "-g", unique)
+    assert (result.code, result.out) == (0, "") and "other members" in result.err
 
 
 def test_end_of_transactional_partition(broker: EmbeddedBroker, unique: str):
@@ -212,6 +232,39 @@ def test_bad_line_is_reported_with_the_count_written(broker: EmbeddedBroker, uni
     error = run(f"produce {unique} --json", "\n".join([good, "", good, line, good]), succeeds=False)
     assert "line number 4" in error and "written: 2" in error
     assert broker.read(unique) == [Record('{"a":1}')] * 2
+
+
+@pytest.mark.parametrize(("key", "size"), [(None, 1), ("k", 2000), ("k", 2_000_000)])
+def test_rejected_record_is_reported_by_line(broker: EmbeddedBroker, unique: str, key: str | None, size: int):
+    run(f"topic create {unique} -c cleanup.policy=compact -c max.message.bytes=1000")
+    good, bad = '{"key":"k","value":1}', json.dumps({"key": key, "value": "x" * size})
+    error = run(f"produce {unique} --json", "\n".join([good, "", good, bad, good]), succeeds=False)
+    assert "line number 4" in error and f"written: {len(broker.read(unique))}" in error
+
+
+def test_json_numbers_keep_their_text(broker: EmbeddedBroker, unique: str):
+    value = '{"é":[10.50,1.000000000000000001,1e400,7,null,true,{}]}'
+    run(f"produce {unique} --json", f'{{"value":{value}}}')
+    assert broker.read(unique) == [Record(value)]
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "consume orders -X sasl.jaas.config=Module required password=hush",
+        "topics list -X ssl.key.password:hush",
+        "-Xssl.key.password=hush topics list",
+    ],
+)
+def test_usage_error_omits_secrets(line: str):
+    assert "hush" not in run(line, succeeds=False)
+
+
+def test_address_in_the_properties_file_is_the_last_choice(monkeypatch: pytest.MonkeyPatch, tmp_path):
+    (path := tmp_path / "client.properties").write_text("bootstrap.servers=127.0.0.1:1")
+    run(f"topics list --command-config {path}")
+    monkeypatch.delenv("ODRADEK_BOOTSTRAP_SERVER")
+    assert "127.0.0.1:1" in run(f"topics list --command-config {path}", succeeds=False)
 
 
 def test_precedence_of_client_properties(monkeypatch: pytest.MonkeyPatch, tmp_path):

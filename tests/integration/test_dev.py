@@ -143,6 +143,12 @@ def test_records_keep_all_fields(dev):
     assert dev.call("GET /topics/t/records") == written
 
 
+def test_numbers_in_records_keep_their_text(dev):
+    dev.call("POST /clock/advance", {"seconds": 0.5})
+    dev.call("POST /topics/t/records", '{"records": [{"value": {"total": 10.50}}]}')
+    assert dev.read() == ['{"total":10.50}']
+
+
 def test_clock_compaction_and_retention(dev):
     dev.call("POST /topics", {"name": "t", "config": {"cleanup.policy": "compact,delete"}})
     dev.seed("old", "new")

@@ -165,7 +165,7 @@ def test_rejected_delay_is_explained(bootstrap: str, topic: str) -> None:
     assert (result.returncode, hint) == (1, not_scheduled_warning(topic))
     assert re.fullmatch(
         r"odradek: 1 of 1 records were not sent: One or more records have been rejected due to invalid timestamp: "
-        r"Timestamp \d+ is out of range\. It should be within \[-?\d+, \d+\]\n",
+        r"Timestamp \d+ is out of range\. It should be within \[-?\d+, \d+\] \(line number 1\).*\n",
         reason,
     )
 

@@ -93,7 +93,7 @@ def _dispatch(argv: list[str]) -> int:
 
         hint = suggest("odradek", argv if name.startswith("-") else [name], COMMANDS)
         problem = "the command must come before" if name.startswith("-") else "unknown command"
-        raise CommandError(f"{problem} {name[:40]!r}{hint} (see `odradek help`)", status=2)
+        raise CommandError(f"{problem} {name.partition('=')[0][:40]!r}{hint} (see `odradek help`)", status=2)
     if UNSUPPORTED_REASON:
         raise CommandError(UNSUPPORTED_REASON, status=2)
     status: int = fast_import(command.module).run(arguments)

@@ -101,7 +101,7 @@ def open_client(
             from odradek.broker.client.security import with_security  # slow to import
 
             config = with_security(config, properties)
-        with ClusterClient(_resolve_bootstrap_server(options), config) as client:
+        with ClusterClient(_resolve_bootstrap_server(options, properties), config) as client:
             if os.environ.get(WAIT_VARIABLE) == "1":
                 _wait_for_broker(client)
             yield client
@@ -109,10 +109,10 @@ def open_client(
         raise CommandError(error.message) from error
 
 
-def _resolve_bootstrap_server(options: Namespace) -> str:
+def _resolve_bootstrap_server(options: Namespace, properties: Mapping[str, str]) -> str:
     overrides = _collect_overrides(options)
     candidates = (options.bootstrap_server, overrides.get("brokers"), overrides.get("bootstrap.servers"))
-    default = os.environ.get(BOOTSTRAP_VARIABLE) or DEFAULT_BOOTSTRAP_SERVER
+    default = os.environ.get(BOOTSTRAP_VARIABLE) or properties.get("bootstrap.servers") or DEFAULT_BOOTSTRAP_SERVER
     return next((address for address in candidates if address is not None), default)
 
 

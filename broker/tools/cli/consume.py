@@ -283,7 +283,7 @@ def build_parser() -> CommandParser:
         "--offset",
         "-o",
         metavar="OFFSET",
-        help="'earliest', 'latest', an offset of --partition, or -N for the last N records of each partition",
+        help="'earliest', 'latest', an offset, or -N for the last N records of each partition",
     )
     add("--last", type=int, metavar="N", help="start with the N newest records of all partitions together")
     add("--since", metavar="TIME", help="start at an age such as 15m, an ISO 8601 time (UTC), or epoch milliseconds")
@@ -329,6 +329,8 @@ def parse_options(arguments: Sequence[str]) -> tuple[Namespace, ConsoleConsumerC
     """Parse and validate the arguments, raising CommandError if they are invalid."""
     parser = build_parser()
     options = parser.parse_args(arguments)
+    if options.max_messages == -1:  # unlimited, as in Kafka
+        options.max_messages = None
     properties = load_command_properties(options)
     group_id = _resolve_group_id(parser, options, properties)
     _validate_options(parser, options, group_id)
@@ -347,8 +349,6 @@ def parse_options(arguments: Sequence[str]) -> tuple[Namespace, ConsoleConsumerC
 def _validate_options(parser: CommandParser, options: Namespace, group_id: str | None) -> None:
     if (options.topic is None) == (options.include is None):
         parser.error("Exactly one of the following arguments is required: --topic, --include")
-    if options.partition is None and (options.offset or "").isdecimal():
-        parser.error("The partition is required when offset is specified")
     if options.partition is not None and options.topic is None:
         parser.error("The topic is required when partition is specified")
     starts = [name for name in ("from-beginning", "offset", "last", "since") if has_option(options, name)]
@@ -387,7 +387,7 @@ def _resolve_start_position(parser: CommandParser, options: Namespace, propertie
         return StartPosition(NAMED_OFFSETS[options.offset])
     reset_strategy = properties.get("auto.offset.reset")
     if reset_strategy is None:
-        is_from_beginning = options.from_beginning or options.exit_at_end or options.has_positional_name
+        is_from_beginning = options.from_beginning or options.exit_at_end or options.positional_names
         return StartPosition(EARLIEST if is_from_beginning else LATEST)
     if options.from_beginning and reset_strategy != "earliest":
         parser.error(f"Can't simultaneously specify --from-beginning and 'auto.offset.reset={reset_strategy}'")
@@ -516,6 +516,8 @@ def _consume(
                 idle_since_s = time.monotonic()
             elif timeout_s is not None and time.monotonic() - idle_since_s >= timeout_s:
                 return
+        if consumer.is_surplus_member:
+            print(f"odradek: warning: other members of group {config.group_id} own all partitions", file=sys.stderr)
     finally:
         consumer.close()
 
@@ -550,7 +552,7 @@ def _write_records(
 
 
 def _create_consumer(client: ClusterClient, options: Namespace, config: ConsoleConsumerConfig) -> SimpleConsumer:
-    if options.topic is not None and (options.exit_at_end or options.has_positional_name):
+    if options.topic is not None and (options.exit_at_end or options.positional_names):
         _require_partition(client, options.topic, options.partition or 0)
     kwargs: dict[str, Any] = {
         "stop_at_end": options.exit_at_end,

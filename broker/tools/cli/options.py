@@ -55,6 +55,7 @@ class CommandParser(argparse.ArgumentParser):
         self._usage_error_status = usage_error_status
         self._verbs: tuple[str, ...] = ()
         self._name_option = ""
+        self._accepts_many = False
         self.add_argument("--version", action="version", version=VERSION, help="print the version and exit")
 
     def add_argument(self, *names: str, **settings: Any) -> argparse.Action:
@@ -62,10 +63,14 @@ class CommandParser(argparse.ArgumentParser):
         short_names = [SHORT_OPTIONS[name] for name in names if name in SHORT_OPTIONS]
         return super().add_argument(*names, *short_names, **settings)
 
-    def accept_positionals(self, verbs: Iterable[str] = (), *, name_option: str = "") -> None:
-        """Accept `VERB NAME` for `--VERB --<name_option> NAME`, and set `has_positional_name` in the parsed options."""
-        self._verbs, self._name_option = tuple(verbs), name_option
-        self.set_defaults(has_positional_name=False)
+    def accept_positionals(self, verbs: Iterable[str] = (), *, name_option: str = "", many: bool = False) -> None:
+        """Accept `VERB NAME` for `--VERB --<name_option> NAME`, and set `positional_names` in the parsed options.
+
+        Args:
+            many: Accept several names even though the option is not repeatable.
+        """
+        self._verbs, self._name_option, self._accepts_many = tuple(verbs), name_option, many
+        self.set_defaults(positional_names=[])
         parts = (" | ".join(self._verbs), name_option.upper(), "options")
         self.usage = " ".join([self.prog, *(f"[{part}]" for part in parts if part)])
 
@@ -74,16 +79,19 @@ class CommandParser(argparse.ArgumentParser):
         if COMPLETION_VARIABLE in os.environ:
             complete_arguments(self, self._verbs)
         options, words = super().parse_known_args(args, namespace)
+        if getattr(options, "command_property", None) and any("=" in word for word in words if word[:1] != "-"):
+            # The words are not reported, because they may be the rest of an unquoted sasl.jaas.config.
+            self.error("each client property needs its own -X, and quotes if it contains spaces")
         expanded = self._take_verb(options, words)
         if unknown := [
             word.partition("=")[0] if word[:2] == "--" else word[:2] for word in words if word.startswith("-")
         ]:
             self._reject(f"unrecognized arguments: {' '.join(unknown)}", unknown, self._option_string_actions)
         if words and self._name_option and not has_option(options, self._name_option):
-            if len(words) > 1 and not isinstance(getattr(options, self._name_option), list):
+            if len(words) > 1 and not self._accepts_many and not isinstance(getattr(options, self._name_option), list):
                 self.error(f"expected one {self._name_option}, but got {len(words)}: {' '.join(words)}")
             expanded += [f"--{self._name_option}={name}" for name in words]
-            options.has_positional_name, words = True, []
+            options.positional_names, words = words, []
         if expanded:
             super().parse_known_args(expanded, options)
         return options, words
@@ -135,10 +143,10 @@ def has_option(options: argparse.Namespace, name: str) -> bool:
 def parse_key_values(option: str, entries: Sequence[str]) -> dict[str, str]:
     """Parse the values of a repeatable `key=value` option, raising CommandError if malformed."""
     pairs = {}
-    for entry in entries:
+    for number, entry in enumerate(entries, 1):
         name, equals, value = entry.partition("=")
-        if not equals or not name.strip():
-            raise CommandError(f"Invalid value {entry[:80]!r} for option {option}: expected key=value")
+        if not equals or not name.strip():  # the entry may contain a secret
+            raise CommandError(f"Invalid value for option {option} number {number}: expected key=value")
         pairs[name.strip()] = value
     return pairs
 

@@ -24,7 +24,7 @@ from odradek.broker.client.client import ClusterClient
 from odradek.broker.client.config import ClientConfig
 from odradek.broker.client.errors import ClientError
 from odradek.broker.client.producer import Headers, ProducerRecord, TopicProducer, TopicProducerConfig
-from odradek.broker.client.record_json import DATA_FIELDS, ParsedRecord, record_from_json
+from odradek.broker.client.record_json import DATA_FIELDS, ParsedRecord, parse_json, record_from_json
 from odradek.broker.client.requests import ACKS_ALL, TOPIC_RESOURCE, build_describe_configs
 from odradek.broker.schemas.formats.model import SchemaError
 from odradek.broker.tools.cli.client_options import (
@@ -112,21 +112,16 @@ class LineMessageReader:
         self._headers_key_separator = properties.get("headers.key.separator", ":").encode()
         marker = properties.get("null.marker")
         self._null_marker = None if marker is None else marker.encode()
-        self._line_number = 0
+        self.line_number = 0
         self._validate_separators()
         self.is_value_only = not (self._has_key or self._has_headers or self._null_marker is not None)
         """Whether each line is used as the record value without parsing."""
 
     def read_records(self, lines: list[bytes]) -> Iterator[ProducerRecord]:
         """Yield one record per line, raising CommandError if a required separator is missing."""
-        if self.is_value_only:
-            self._line_number += len(lines)
-            for line in lines:
-                yield None, line, None
-            return
         for line in lines:
-            self._line_number += 1
-            yield self._parse_line(line)
+            self.line_number += 1
+            yield (None, line, None) if self.is_value_only else self._parse_line(line)
 
     def _parse_line(self, line: bytes) -> ProducerRecord:
         header_bytes = key = None
@@ -151,7 +146,7 @@ class LineMessageReader:
             return part, after
         if self._ignore_errors:
             return None, rest
-        raise CommandError(f"No {separator_name} found on line number {self._line_number}: '{_excerpt(line)}'")
+        raise CommandError(f"No {separator_name} found on line number {self.line_number}: '{_excerpt(line)}'")
 
     def _split_headers(self, text: bytes) -> Iterator[tuple[str, bytes | None]]:
         pairs = text.split(self._headers_separator)
@@ -161,7 +156,7 @@ class LineMessageReader:
             name, found, value = pair.partition(self._headers_key_separator)
             if not found and not self._ignore_errors:
                 raise CommandError(
-                    f"No header key separator found in pair '{_excerpt(pair)}' on line number {self._line_number}"
+                    f"No header key separator found in pair '{_excerpt(pair)}' on line number {self.line_number}"
                 )
             if found and name == self._null_marker:
                 raise CommandError(f"Header keys should not be equal to the null marker '{_excerpt(name)}'")
@@ -204,7 +199,7 @@ class SchemaMessageReader(LineMessageReader):
             return text if text is None or field not in self._encoders else self._encoders[field](text)
         except SchemaError as error:
             reason = format_reason(error)
-            raise CommandError(f"Cannot encode the {field} on line number {self._line_number}: {reason}") from None
+            raise CommandError(f"Cannot encode the {field} on line number {self.line_number}: {reason}") from None
 
 
 class JsonMessageReader:
@@ -215,22 +210,22 @@ class JsonMessageReader:
         self._explicit_fields = [field for field in DATA_FIELDS if getattr(options, f"{field}_schema")]
         # The default subject is looked up on first use, because a copy of existing records does not need it.
         self._encoders = create_encoders(parser, options, codec) if self._explicit_fields else None
-        self._line_number = 0
+        self.line_number = 0
 
     def read_records(self, lines: list[bytes]) -> Iterator[ParsedRecord]:
         """Yield one record per line, raising CommandError at an invalid line."""
         for line in lines:
-            self._line_number += 1
+            self.line_number += 1
             try:
                 if line.strip():
-                    yield record_from_json(json.loads(line), self._encode, self._explicit_fields)
+                    yield record_from_json(parse_json(line), self._encode, self._explicit_fields)
             except (ValueError, RecursionError, SchemaError) as error:
                 reason = (
                     f"not JSON ({error.msg}: column {error.colno})"
                     if isinstance(error, json.JSONDecodeError)
                     else format_reason(error)
                 )
-                raise CommandError(f"Invalid record on line number {self._line_number}: {reason}") from None
+                raise CommandError(f"Invalid record on line number {self.line_number}: {reason}") from None
 
     def _encode(self, field: str, schema_id: int | None, text: bytes) -> bytes | None:
         if self._codec is not None and schema_id is not None and field not in self._explicit_fields:
@@ -293,18 +288,22 @@ def run(arguments: Sequence[str]) -> int:
         try:
             _produce_from_stdin(producer, reader, options)
         except CommandError as error:
-            failed = f", failed: {producer.failed_count} ({producer.first_error})" if producer.failed_count else ""
+            failed = f"; {_format_failures(producer)}" if producer.failed_count else ""
             raise CommandError(f"{error.message}; records already written: {producer.sent_count}{failed}") from None
         if options.delay_ms is not None:
             warn_if_not_scheduled(client, options.topic)
     if options.json:
         print_json({"topic": options.topic, "sent": producer.sent_count, "failed": producer.failed_count})
     if producer.failed_count:
-        raise CommandError(
-            f"{producer.failed_count} of {producer.failed_count + producer.sent_count} records were not sent: "
-            f"{producer.first_error}"
-        )
+        raise CommandError(f"{_format_failures(producer)}; records written: {producer.sent_count}")
     return 0
+
+
+def _format_failures(producer: TopicProducer) -> str:
+    return (
+        f"{producer.failed_count} of {producer.failed_count + producer.sent_count} records were not sent: "
+        f"{producer.first_error} (line number {producer.first_error_line_number})"
+    )
 
 
 def _build_parser() -> CommandParser:
@@ -454,9 +453,9 @@ def _produce_from_stdin(
             for lines in read_lines(read):
                 for record in reader.read_records(lines):
                     if has_overrides:
-                        _send_with_overrides(producer, options, *record)
+                        _send_with_overrides(producer, options, *record, line_number=reader.line_number)
                     else:
-                        producer.send(*record)
+                        producer.send(*record, line_number=reader.line_number)
                     if options.sync:
                         producer.flush()
                         if producer.failed_count:
@@ -476,6 +475,8 @@ def _send_with_overrides(
     headers: Headers | None,
     timestamp_ms: int | None = None,
     partition: int | None = None,
+    *,
+    line_number: int,
 ) -> None:
     """Send a record after applying --key, --header, --delay-ms and --partition."""
     if options.partition is not None:
@@ -486,6 +487,7 @@ def _send_with_overrides(
         [*(headers or ()), *options.header],
         timestamp_ms if options.delay_ms is None else None,
         None if partition is None else partition % producer.partition_count,
+        line_number=line_number,
     )
 
 

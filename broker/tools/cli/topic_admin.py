@@ -43,13 +43,18 @@ MAX_TOPICS_PER_REQUEST = 200
 
 
 def create(client: ClusterClient, options: Namespace) -> None:
-    """Create the topic."""
+    """Create the topics."""
     if options.replication_factor is not None and not 1 <= options.replication_factor <= MAX_REPLICATION_FACTOR:
         raise CommandError(f"The replication factor must be between 1 and {MAX_REPLICATION_FACTOR} inclusive")
     if options.partitions is not None and options.partitions < 1:
         raise CommandError("The partitions must be greater than 0")
+    for name in options.positional_names or [options.topic]:
+        _create_topic(client, name, options)
+
+
+def _create_topic(client: ClusterClient, name: str, options: Namespace) -> None:
     request = build_create_topic(
-        options.topic,
+        name,
         timeout_ms=TIMEOUT_MS,
         partition_count=options.partitions or BROKER_DEFAULT,
         replication_factor=options.replication_factor or BROKER_DEFAULT,
@@ -61,14 +66,14 @@ def create(client: ClusterClient, options: Namespace) -> None:
     if not (already_exists and options.if_not_exists):
         raise_for_error(result.error_code, result.error_message)
     if options.json:
-        print_json({"topic": options.topic, "created": not already_exists})
+        print_json({"topic": name, "created": not already_exists})
     elif not already_exists:
-        print(f"Created topic {options.topic}.")
+        print(f"Created topic {name}.")
 
 
 def alter(client: ClusterClient, options: Namespace) -> None:
     """Increase the partition count of the matching topics."""
-    names = resolve_topics(client, options.topic, allow_empty=options.if_exists)
+    names = resolve_topics(client, options)
     assignment = _parse_replica_assignment(options.replica_assignment)
     if names:
         cluster = client.fetch_metadata(names)
@@ -95,7 +100,7 @@ def alter(client: ClusterClient, options: Namespace) -> None:
 
 def delete(client: ClusterClient, options: Namespace) -> None:
     """Delete the topics."""
-    names = resolve_topics(client, options.topic, allow_empty=options.if_exists)
+    names = resolve_topics(client, options)
     for result in delete_topics(client, names):
         raise_for_error(result.error_code, result.error_message)
     if options.json:
@@ -176,9 +181,7 @@ def describe(client: ClusterClient, options: Namespace) -> None:
 
 
 def _select_by_name(client: ClusterClient, options: Namespace) -> list[str]:
-    return resolve_topics(
-        client, options.topic, include_internal=not options.exclude_internal, allow_empty=options.if_exists
-    )
+    return resolve_topics(client, options)
 
 
 def _select_by_id(client: ClusterClient, options: Namespace) -> list[str]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from argparse import Namespace
 
 from odradek.broker.client.client import ClusterClient
 from odradek.broker.client.cluster import ClusterMetadata
@@ -40,15 +41,19 @@ def filter_topics(cluster: ClusterMetadata, pattern: str | None, *, include_inte
     return sorted(filter(topic_filter.matches, names))
 
 
-def resolve_topics(
-    client: ClusterClient, pattern: str | None, *, include_internal: bool = True, allow_empty: bool = False
-) -> list[str]:
-    """Fetch the names of the matching topics.
+def resolve_topics(client: ClusterClient, options: Namespace) -> list[str]:
+    """Fetch the topics that `odradek topics` acts on. Positional names are literal, unlike --topic.
 
     Raises:
-        CommandError: A pattern was given, no topic matches it, and `allow_empty` is false.
+        CommandError: A name or pattern matches no topic, and --if-exists was not given.
     """
-    names = filter_topics(client.fetch_metadata(), pattern, include_internal=include_internal)
-    if pattern and not names and not allow_empty:
+    wanted = set(options.positional_names)
+    pattern = None if wanted else options.topic
+    names = filter_topics(client.fetch_metadata(), pattern, include_internal=not options.exclude_internal)
+    if wanted:
+        if (missing := wanted.difference(names)) and not options.if_exists:
+            raise CommandError(f"Topic '{min(missing)}' does not exist; for a regular expression, use --topic")
+        return sorted(wanted - missing)
+    if pattern and not names and not options.if_exists:
         raise CommandError(f"Topic '{pattern}' does not exist as expected")
     return names

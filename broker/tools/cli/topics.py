@@ -6,7 +6,6 @@ key, and there is no warning about periods and underscores because the broker re
 
 from __future__ import annotations
 
-import re
 from argparse import SUPPRESS
 from collections.abc import Sequence
 
@@ -57,14 +56,12 @@ def run(arguments: Sequence[str]) -> int:
     if action == "create":
         check_mutually_exclusive(parser, options, "replica-assignment", "partitions", "replication-factor")
     check_mutually_exclusive(parser, options, "topics-with-overrides", *PARTITION_FILTERS)
-    if options.has_positional_name and action != "create" and re.fullmatch(r"[\w.-]+", options.topic):
-        options.topic = options.topic.replace(".", r"\.")  # `delete a.b` must not delete the topic a-b
+    if options.positional_names and action == "list":
+        options.topic = ",".join(options.positional_names)
     with open_client(options) as client:
         if action == "list":
             names = filter_topics(client.fetch_metadata(), options.topic, include_internal=not options.exclude_internal)
             print_json({"topics": names}) if options.json else print_lines(names or [""])
-        elif action == "describe":
-            fast_import("odradek.broker.tools.cli.topic_admin").describe(client, options)
         else:
             # Imported lazily so that --list does not load unneeded protocol messages.
             getattr(fast_import("odradek.broker.tools.cli.topic_admin"), action)(client, options)
@@ -80,7 +77,7 @@ def _build_parser() -> CommandParser:
     add("--create", action="store_true", help="create a topic")
     add("--alter", action="store_true", help="increase the number of partitions")
     add("--delete", action="store_true", help="delete topics")
-    add("--topic", metavar="TOPIC", help="topic name; also accepts a regular expression, except with --create")
+    add("--topic", metavar="TOPIC", help="regular expression, unlike a positional TOPIC; a name with --create")
     add("--topic-id", metavar="ID", help="ID of the topic to describe")
     add("--partitions", type=int, metavar="N", help="number of partitions (default: the broker's num.partitions)")
     add(
@@ -116,5 +113,5 @@ def _build_parser() -> CommandParser:
         add(f"--{name}", action="store_true", help=f"with --describe: show only {text}")
     add("--partition-size-limit-per-response", type=int, default=2000, metavar="number", help=SUPPRESS)
     add("--delete-config", help=SUPPRESS)  # Kafka's tool ignores it as well
-    parser.accept_positionals(ACTIONS, name_option="topic")
+    parser.accept_positionals(ACTIONS, name_option="topic", many=True)
     return parser

@@ -121,13 +121,17 @@ class _Handler(RequestHandler):
         return values
 
     def _parse_body(self) -> Json:
+        if not self.request.body:
+            return {}
+        from odradek.broker.client.record_json import parse_json  # slow to import
+
         try:
-            body = json.loads(self.request.body or "{}")
+            body = parse_json(self.request.body)
         except (ValueError, RecursionError) as error:
             raise ValueError(f"the body is not valid JSON: {error}") from None
         if not isinstance(body, dict):
             raise ValueError("the body must be a JSON object; see /openapi.yaml")
-        return body
+        return {name: float(value) if isinstance(value, float) else value for name, value in body.items()}
 
 
 def list_fields(operation: Callable[..., Any]) -> dict[str, inspect.Parameter]:

@@ -57,7 +57,6 @@ def test_reset_option_selects_scenario(command_line: str, scenario: str):
     [
         ("", "Exactly one"),
         ("--topic t --include t", "Exactly one"),
-        ("--topic t --offset 1", "partition is required"),
         ("--include t --partition 1", "topic is required"),
         ("--topic t --partition 1 --offset first", "'earliest', 'latest'"),
         ("--topic t --partition 1 --offset earliest --from-beginning", "cannot be specified together"),
