@@ -35,6 +35,7 @@ WAIT_VARIABLE = "ODRADEK_WAIT_FOR_BROKER"
 SECURITY_PREFIXES = ("security.", "ssl.", "sasl.")
 CLIENT_SECURITY_KEYS = ("security.protocol", "sasl.mechanism", "sasl.oauthbearer.header.urlencode")
 """The security properties of Kafka's clients that are not also broker configs."""
+RPK_SECURITY_KEYS = ("user", "pass", "tls.enabled")
 MIN_KEY_SIMILARITY = 0.85
 
 
@@ -93,6 +94,7 @@ def open_client(
     """
     if properties is None:
         properties = load_command_properties(options)
+    properties = _translate_librdkafka_keys(properties)
     for warning in _check_security_keys(properties) if properties else ():
         print(f"odradek: warning: {warning}", file=sys.stderr)
     try:
@@ -107,6 +109,21 @@ def open_client(
             yield client
     except ClientError as error:
         raise CommandError(error.message) from error
+
+
+def _translate_librdkafka_keys(properties: Mapping[str, str]) -> dict[str, str]:
+    """Replace the login properties that kcat uses with those of Java, which take precedence."""
+    result = dict(properties)
+    if "sasl.mechanisms" in result:
+        result.setdefault("sasl.mechanism", result.pop("sasl.mechanisms"))
+    if "sasl.username" in result and "sasl.password" in result:
+        from odradek.broker.security.jaas import PLAIN_LOGIN_MODULE  # it also supplies SCRAM credentials
+
+        user, password = (
+            result.pop(key).replace("\\", "\\\\").replace('"', '\\"') for key in ("sasl.username", "sasl.password")
+        )
+        result.setdefault("sasl.jaas.config", f'{PLAIN_LOGIN_MODULE} required username="{user}" password="{password}";')
+    return result
 
 
 def _resolve_bootstrap_server(options: Namespace, properties: Mapping[str, str]) -> str:
@@ -179,7 +196,7 @@ def _check_security_keys(properties: Mapping[str, str]) -> Iterator[str]:
     has_security_keys = False
     for key in properties:
         matches = get_close_matches(key.lower().replace("_", "."), known_keys, 1, MIN_KEY_SIMILARITY)
-        if matches or key.lower().startswith(SECURITY_PREFIXES):
+        if matches or key in RPK_SECURITY_KEYS or key.lower().startswith(SECURITY_PREFIXES):
             has_security_keys = True
             if key in known_keys:
                 continue

@@ -162,7 +162,7 @@ class TopicDescription(NamedTuple):
 
 def describe(client: ClusterClient, options: Namespace) -> None:
     """Describe the matching topics."""
-    names = _select_by_id(client, options) if options.topic_id else _select_by_name(client, options)
+    names = _select_by_id(client, options) if options.topic_id else resolve_topics(client, options)
     live_brokers = set(client.fetch_metadata([]).brokers)
     results = []
     with ProgressBar("describing topics", len(names)) as progress:
@@ -178,10 +178,6 @@ def describe(client: ClusterClient, options: Namespace) -> None:
             progress.advance(len(chunk))
     if options.json:
         print_json({"topics": [topic for topic in results if topic is not None]})
-
-
-def _select_by_name(client: ClusterClient, options: Namespace) -> list[str]:
-    return resolve_topics(client, options)
 
 
 def _select_by_id(client: ClusterClient, options: Namespace) -> list[str]:

@@ -2,6 +2,7 @@
 
 from argparse import Namespace
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 
@@ -19,6 +20,7 @@ from odradek.broker.tools.cli.client_options import open_client
         ("security.protocol=PLAINTEXT sasl.mechanism=PLAIN sasl.login.refresh.window.factor=0.9", []),
         ("security.protocol=PLAINTEXT ssl.keystore.passwordhunter2==", ["ssl.keystore.password"]),
         ("security.protocol=PLAINTEXT ssl.keystor.passwordhunter2", ["without a value"]),
+        ("tls.enabled=true pass=hunter2", ["tls.enabled", "pass", "security.protocol"]),
         ("client.id=a linger.ms=5 session.timeout.ms=9 group.protocol=classic hunter2", []),
     ],
 )
@@ -32,3 +34,13 @@ def test_ineffective_security_properties_are_reported_without_values(
     assert not output and "hunter2" not in errors
     for key, warning in zip(named_keys, errors.splitlines(), strict=True):
         assert key in warning
+
+
+def test_login_with_librdkafka_properties(capsys: pytest.CaptureFixture[str]) -> None:
+    password = 'a\\n" é;'
+    entries = ["security.protocol=sasl_plaintext", "sasl.mechanisms=SCRAM-SHA-256"]
+    entries += ["sasl.username=ann", f"sasl.password={password}"]
+    options = Namespace(bootstrap_server="127.0.0.1:1", command_config=None, command_property=entries)
+    with patch("odradek.broker.client.security.password_login") as login, open_client(options):
+        login.assert_called_once_with("SCRAM-SHA-256", "ann", password)
+    assert not capsys.readouterr().err
