@@ -8,6 +8,9 @@ from __future__ import annotations
 
 import json
 import re
+from contextlib import suppress
+from datetime import UTC, datetime, timedelta
+from decimal import Decimal
 from typing import Any, ClassVar
 
 from jmespath.exceptions import JMESPathError
@@ -18,6 +21,10 @@ from jmespath.visitor import TreeInterpreter
 MAX_LENGTH = 500
 MAX_DEPTH = 64
 CHARS_PER_STEP = 64
+MAX_NUMBER_BITS = 400
+MAX_EPOCH_S = 10**11
+"""A larger epoch time is in milliseconds or a smaller unit."""
+DAY_US = 86_400 * 10**6
 
 _UNQUOTED = "_unquoted"
 """The function in whose arguments an unquoted operand is passed: as text, and as a JSON constant or a field."""
@@ -25,6 +32,9 @@ _TEXT_FUNCTIONS = ("contains", "starts_with", "ends_with")
 _OPERATORS = {"=": "==", "===": "==", "<>": "!=", "!==": "!=", "and": "&&", "or": "||", "not": "!"}
 _STRING = r'"(?:[^"\\]|\\.)*"'
 _NUMBER = re.compile(r"-?(?:0|[1-9][0-9]{0,99})(?:\.[0-9]{1,99})?(?:[eE][-+]?[0-9]{1,3})?")
+_PADDED_NUMBER = re.compile(r"0[0-9]{1,99}")
+_TIME = re.compile(r"\d{4}-\d\d-\d\d(?:[T ]\d[-+:.\dZ ]{1,30})?")
+_EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _PATH = re.compile(r"[A-Za-z_]\w*(?:\.[A-Za-z_]\w*|\[-?\d+\])*", re.ASCII)
 _TOKEN = re.compile(
     rf"""
@@ -67,6 +77,8 @@ class Expression:
                 raise InvalidExpression("remove the quotes around it")
             self._tree = _Parser().parse(_TOKEN.sub(_rewrite, text.strip())).parsed
             _validate(self._tree)
+            if _is_constant(self._tree):
+                raise InvalidExpression("it names no field")
         except (ValueError, RecursionError) as error:
             # The library's messages refer to the rewritten text.
             reason = error if isinstance(error, InvalidExpression) else "check its operators, quotes and brackets"
@@ -97,8 +109,9 @@ def _rewrite(match: re.Match[str]) -> str:
         case "unquoted":
             if re.search(r"[<>]|[\s,;&|].*=", text):
                 raise InvalidExpression("join conditions with 'and' or 'or', and quote a value that has an operator")
-            if operator[0] in "<>" and re.fullmatch(r"[$€£+.][\d,.]+|\d+,[\d,.]+", text):
-                raise InvalidExpression("write a number like 1000 or 0.5")
+            is_ordered = _PATH.fullmatch(text) or _to_number(text) is not None or _to_time_us(text) is not None
+            if operator[0] in "<>" and not is_ordered:
+                raise InvalidExpression("compare with a number like 1000.5, a date like 2026-01-31, or quoted text")
             if _NUMBER.fullmatch(text) or text.lower() in ("true", "false", "null"):
                 meaning = f"`{text.lower()}`"
             else:
@@ -133,6 +146,11 @@ def _validate(node: Any, depth: int = 0) -> None:
             raise InvalidExpression(f"{name}() has the wrong number of arguments")
     if node["type"] == "comparator" and all(map(_is_constant, children)):
         raise InvalidExpression("a comparison needs a field, whose name takes double quotes or none")
+    if node["type"] in ("or_expression", "and_expression") and children[0]["type"] == "comparator":
+        is_alternative = node["type"] == "or_expression" and children[0]["value"] == "eq"
+        is_word = children[1]["type"] == "field" and children[0]["children"][1].get("value") == _UNQUOTED
+        if _is_constant(children[1]) or (is_alternative and is_word):
+            raise InvalidExpression("give each condition a field and a value, as in status=new or status=paid")
     for child in children:
         _validate(child, depth + 1)
 
@@ -165,13 +183,15 @@ class _Interpreter(TreeInterpreter):
 
     def charge_size(self, value: Any) -> Any:
         """Charge for everything in a value, and return it. Shared parts count each time that they occur."""
+        if not isinstance(value, (list, dict, str, int)) or (isinstance(value, str) and len(value) < CHARS_PER_STEP):
+            return value
         pending = [value]
         while pending:
             item = pending.pop()
-            if isinstance(item, list | dict):
+            if isinstance(item, (list, dict)):
                 self._charge(len(item))
                 pending += [*item, *item.values()] if isinstance(item, dict) else item
-            elif isinstance(item, str | int):
+            elif isinstance(item, (str, int)):
                 self._charge((len(item) if isinstance(item, str) else item.bit_length()) // CHARS_PER_STEP)
         return value
 
@@ -184,6 +204,8 @@ class _Interpreter(TreeInterpreter):
     def visit_field(self, node: Any, value: Any) -> Any:
         """Also look into each element of an array, and into names that contain periods."""
         if isinstance(value, list):
+            if node["value"].isdecimal():
+                return self.visit({"type": "index", "value": int(node["value"])}, value)
             found = []
             for item in value:
                 result = self.visit(node, item)
@@ -209,23 +231,37 @@ class _Interpreter(TreeInterpreter):
         if right_node["type"] != "function_expression" or right_node["value"] != _UNQUOTED:
             rights = [self.visit(right_node, value)]
         else:
-            text, meaning = (self.visit(child, value) for child in right_node["children"])
+            text, meaning = right_node["children"][0].get("value"), self.visit(right_node["children"][1], value)
+            if isinstance(meaning, float):
+                meaning = _to_number(text) or meaning  # with all of its digits
             is_null = text in ("null", "NULL", "None")
             if is_null and is_missing:
                 return False
             rights = [text, meaning] if is_null or meaning is not None else [text]
         lefts = [left, *left] if isinstance(left, list) else [left]
-        self.charge_size(rights)
-        if operator in ("eq", "ne"):
-            return any(self._compare("eq", item, right) for item in lefts for right in rights) == (operator == "eq")
-        return any(self._compare(operator, item, rights[-1]) for item in lefts)
+        self.charge_size(rights[-1])
+        for right in rights if operator in ("eq", "ne") else rights[-1:]:
+            for item in lefts:
+                if self._compare("eq" if operator == "ne" else operator, item, right):
+                    return operator != "ne"
+        return operator == "ne"
 
     def _compare(self, operator: str, left: Any, right: Any) -> bool:
-        """Compare numbers in strings as numbers, because decimals and Protobuf's 64-bit integers are decoded so."""
+        """Compare times and numbers in strings by value. Decimals and Protobuf's 64-bit integers are strings."""
         self._charge(1)
         are_strings = isinstance(left, str) and isinstance(right, str)
-        if not (are_strings and operator == "eq") and None not in (numbers := (_to_number(left), _to_number(right))):
-            left, right = numbers
+        if (right_us := _to_time_us(right)) is not None and (left_us := _to_time_us(left, is_time=True)) is not None:
+            self._charge(4)
+            unit_us = DAY_US if len(right) == len("2026-01-31") else 1
+            left, right = left_us // unit_us, right_us // unit_us
+        elif operator == "eq" and (are_strings or (isinstance(left, str) and _PADDED_NUMBER.fullmatch(left))):
+            return bool(left == right)
+        elif (number := _to_number(left)) is not None:
+            left, right = number, _to_number(right)
+            if right is None:
+                return False
+            if {type(left), type(right)} == {float, Decimal}:
+                left, right = float(left), float(right)
         elif not are_strings and operator != "eq":
             return False
         return bool(self.COMPARATOR_FUNC[operator](left, right))
@@ -235,8 +271,9 @@ class _Interpreter(TreeInterpreter):
         name, children = node["value"], node["children"]
         arguments = self.charge_size([self.visit(child, value) for child in children])
         if name in _TEXT_FUNCTIONS:
-            if arguments[1] is None and children[1]["type"] == "field":
-                arguments[1] = children[1]["value"]
+            path = children[1]["children"] if children[1]["type"] == "subexpression" else [children[1]]
+            if type(arguments[1]) not in (str, int, float) and all(part["type"] == "field" for part in path):
+                arguments[1] = ".".join(part["value"] for part in path)  # unquoted text
             elif isinstance(arguments[0], str) and isinstance(arguments[1], int | float):
                 arguments[1] = str(arguments[1])
         try:
@@ -249,5 +286,19 @@ class _Interpreter(TreeInterpreter):
 
 def _to_number(value: Any) -> Any:
     if isinstance(value, str):
-        return json.loads(value) if _NUMBER.fullmatch(value) else None
-    return value if type(value) in (int, float) else None
+        return Decimal(value) if _NUMBER.fullmatch(value) or _PADDED_NUMBER.fullmatch(value) else None
+    is_number = type(value) in (float, Decimal) or (type(value) is int and value.bit_length() <= MAX_NUMBER_BITS)
+    return value if is_number else None
+
+
+def _to_time_us(value: Any, *, is_time: bool = False) -> int | None:
+    """Convert an ISO 8601 time. With `is_time`, also convert an epoch time, whose size implies its unit."""
+    if isinstance(value, str) and _TIME.fullmatch(value):
+        with suppress(ValueError):
+            time = datetime.fromisoformat(value)
+            return (time.replace(tzinfo=time.tzinfo or UTC) - _EPOCH) // timedelta(microseconds=1)
+    if is_time and (number := _to_number(value)) is not None:
+        for units_per_s in (1, 10**3, 10**6, 10**9):
+            if abs(number) < MAX_EPOCH_S * units_per_s:
+                return int(number * 10**6 // units_per_s)
+    return None

@@ -16,6 +16,10 @@ MAX_INLINE_STEPS = 5_000
 """The work for one value on the event loop, which takes a few milliseconds. Elsewhere, each byte adds a step."""
 MAX_COLUMNS = 8
 KEY_TYPE_SIZES = {"int32": 4, "int64": 8, "uuid": 16}
+_SIMPLE_EQUALITY = re.compile(
+    r"""[\w.-]+ *==? *(["']?)(?!true|false|null|none)(?P<operand>[a-z][\w-]*|[1-9]\d*)\1""", re.ASCII | re.IGNORECASE
+)
+_EXPONENT = re.compile(rb"[eE](?<=\d.)")
 _BYTE_ESCAPE = re.compile(rb"\\x([0-9a-fA-F]{2})")
 
 
@@ -47,6 +51,7 @@ class ContentFilter:
                 self.whole_keys.append(parse_binary_key(key_type, key))
         self.header_name, _, self.header_value = map(_to_bytes, header.partition("="))
         self.field = Expression(field) if field.strip() else None
+        self._operand = match["operand"].encode() if (match := _SIMPLE_EQUALITY.fullmatch(field)) else b""
         if len(names := split_columns(columns)) > MAX_COLUMNS or len(columns) > MAX_LENGTH:
             raise InvalidExpression(f"Choose at most {MAX_COLUMNS} columns, in {MAX_LENGTH} characters.")
         self._columns = [Expression(name) for name in names]
@@ -77,13 +82,17 @@ class ContentFilter:
 
     def has_field(self, data: bytes, *, is_inline: bool = False) -> bool | None:
         """Return whether the data is JSON that satisfies `field`, or None if that is too much work to find out."""
-        if self.field is None or (document := _read_document(data)) is None:
+        if self.field is None or not self._may_have_operand(data) or (document := _read_document(data)) is None:
             return False
         try:
             result = self.field.evaluate(document, MAX_INLINE_STEPS + (0 if is_inline else len(data)))
         except WorkLimitExceeded:
             return None
         return result is not False and result not in (None, "", [], {})
+
+    def _may_have_operand(self, data: bytes) -> bool:
+        """Return False if a filter such as `id=42` cannot match, which is much faster than parsing the data."""
+        return self._operand in data or b"\\u" in data or (self._operand.isdigit() and bool(_EXPONENT.search(data)))
 
     def select_columns(self, data: bytes) -> list[bytes]:
         """Return the text of each column, which is empty for a missing field. The caller bounds the data's size."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from unittest import mock
 from uuid import UUID
 
 import pytest
@@ -13,6 +14,8 @@ from odradek.broker.client.record_filter import ContentFilter, format_binary_key
 ORDER = """{"status": "paid", "paid": true, "gift": false, "coupon": null, "count": 0, "limit": 100, "zip": "01234",
     "data": {"total": 450.5, "price": "1000.00"}, "items": [{"sku": "A-1", "n": 1}, {"sku": "B", "n": 5}],
     "name": "Ann O'Neil (Jr)", "at": "2026-01-31T14:05:00Z", "content-type": "a/b", "größe": 3, "@type": "x",
+    "local": "2026-01-31T15:05:00.000+01:00", "ms": 1769868300000, "s": 1769868300, "ns": "1769868300000000000",
+    "sha": "12e345", "big": "123456789012345678.01", "rate": 0.1, "email": "ann@example.com",
     "tags": ["new", 7], "id": 9007199254740993, "token": "YQ==", "state": "OR", "order date": 1}""".encode()
 TRUE = """data.total>400; data.total >= 450.5; data.total > `400`; data.total>"400"; 400<data.total; data.total>-1e3
     data.total>limit; data.price>400; data.price=1000; status=paid; status == "paid"; status='paid'; status===paid
@@ -20,12 +23,18 @@ TRUE = """data.total>400; data.total >= 450.5; data.total > `400`; data.total>"4
     not status=new; !data.missing; $.data.total>400; .status=paid; paid=True; coupon=null; missing == `null`; count
     zip=01234; items.sku=A-1; items[*].n>4; items[-1].sku=B; items[?sku=="B" && n>2]; length(items)>1; tags=new
     contains(name, "Ann"); contains(name, Ann); contains(tags, 7); starts_with(status, "paid"); name=Ann O'Neil (Jr)
-    at>2026-01-31; content-type=a/b; größe=3; @type=x; id=9007199254740993; token=YQ==; state = OR; "order date"=1
-    length(count)>1 || paid; count==items[0].n or limit==@.limit; status=“paid”"""
+    at>2026-01-30; content-type=a/b; größe=3; @type=x; id=9007199254740993; token=YQ==; state = OR; "order date"=1
+    length(count)>1 || paid; count==items[0].n or limit==@.limit; status=“paid”
+    at<2026-01-31 15:00; at=2026-01-31; at<=2026-01-31; local=2026-01-31T14:05:00Z; local=at; ms=2026-01-31 14:05
+    s=2026-01-31; ns=2026-01-31; zip>999; big=123456789012345678.01; rate=0.1; rate<="0.1"; sha=12e345; items.1.sku=B
+    contains(email, example.com); contains(status, paid); name<B; items.sku>'A-0'; status=new or paid=true"""
 FALSE = """data.total>451; status>400; data>400; status=Paid; status!=paid; paid=1; gift; missing=null; missing!=null
-    missing=other; coupon!=null; zip=1234; items.sku!=B; items[?sku=A-1 and n>2]; id=9007199254740992; abs(status)"""
+    missing=other; coupon!=null; zip=1234; items.sku!=B; items[?sku=A-1 and n>2]; id=9007199254740992; abs(status)
+    at>2026-01-31 15:00; at>2026-01-31; local>2026-01-31T14:30:00Z; ms<2026-01-31; sha=13e345; items.0.sku=B
+    big=123456789012345678.02; data.price<coupon; id=9007199254740992.0; at=2026-01-31T14:05:00.000001Z"""
 INVALID = """total>; total>>4; total=>4; =4; a=~b; a=1 b=2; a=1, b=2; a=1 & b=2; a=1 and; 1<a<5; (a=1; a="b; a..b
-    nope(a); length(a, b); a[::0]; a in (1, 2); a=1 &&; 'a'(b); 'total'>4; "total>4"; total>1,000; total>$4"""
+    nope(a); length(a, b); a[::0]; a in (1, 2); a=1 &&; 'a'(b); 'total'>4; "total>4"; total>1,000; total>$4
+    total>tax*2; total>400 EUR; at>31/01/2026; at>2026-02-30; id=1 or 2; status=new or paid; a='x' or 'y'; 42"""
 
 
 def split(cases: str) -> list[str]:
@@ -62,6 +71,17 @@ def test_work_is_bounded(field: str) -> None:
     conditions = ContentFilter(field=field, columns=field)
     assert conditions.has_field(data) is None
     assert conditions.select_columns(data) == ["…".encode()]
+
+
+@pytest.mark.parametrize(("field", "value"), [("a=A-1", rb'"A\u002d1"'), ("a=10000000", b"1.0E7"), ("a=None", b"null")])
+def test_equality_finds_other_notations(field: str, value: bytes) -> None:
+    assert ContentFilter(field=field).has_field(b'{"a": %s}' % value)
+
+
+def test_equality_does_not_parse_a_value_without_the_operand() -> None:
+    conditions = ContentFilter(field="status=cancelled")
+    with mock.patch("json.loads", side_effect=AssertionError):
+        assert conditions.has_field(ORDER) is False
 
 
 def test_columns() -> None:
