@@ -88,6 +88,11 @@ def decode(source: SchemaSource, payloads: Sequence[bytes]) -> list[bytes | Inva
 
 def reencode(source: SchemaSource, payload: bytes, json_text: bytes) -> bytes:
     """Encode the edited JSON of a payload. An unchanged payload is kept, because JSON can lose details of it."""
+    if source.schema_type == "JSON":
+        if json_text.translate(None, b"\r\n") == payload.translate(None, b"\r\n"):  # browsers change line breaks
+            return payload
+        encode(source, json_text)  # only validates, because the result has rounded numbers
+        return json_text
     schema = _parse(source)
     with suppress(ValueError, RecursionError):  # `encode` reports invalid JSON
         if encode_json(json.loads(json_text)) == encode_json(schema.decode(payload)):

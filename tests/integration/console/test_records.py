@@ -12,6 +12,7 @@ from playwright.sync_api import Browser, Locator, Page, expect
 
 from odradek.broker.client.record_json import record_from_json
 from odradek.broker.security.acl import TOPIC_ALTER_CONFIGS, TOPIC_DESCRIBE, TOPIC_READ, TOPIC_WRITE
+from odradek.protocol.records.partitioner import partition_for_key
 from tests.integration.console.deployments import Deployment
 from tests.support.brokers.process import BrokerProcess
 from tests.support.brokers.tiered import (
@@ -156,6 +157,11 @@ def test_sending_again_keeps_every_byte(deployment: Deployment, user_page: Page)
     lines = page.request.get(f"/topics/{topic}/records?download=1").body().splitlines()
     expected = [(key, value, [(name.decode(), data) for name, data in headers]) for key, value in pairs]
     assert [record_from_json(json.loads(line))[:3] for line in lines] == expected * 2
+
+    page.goto(f"/topics/{topic}/produce?source_partition=1&source_offset=0")
+    page.fill("#key", next(key for key in "abcdef" if partition_for_key(key.encode(), 2) == 0))
+    page.get_by_role("button", name="Produce record").click()
+    expect(page.locator(".banner.ok")).to_contain_text("partition 0")
 
 
 def test_transactions_are_marked(deployment: Deployment, user_page: Page) -> None:

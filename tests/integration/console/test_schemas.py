@@ -199,6 +199,63 @@ def test_edited_record_keeps_its_schema_message_type_and_framing(built_in: Site)
     assert site.search(topic, "admin", columns="n")["rows"][3]["cells"] == ["2"]
 
 
+@pytest.mark.parametrize("schema_type", ["AVRO", "JSON"])
+def test_editing_one_field_keeps_the_others(built_in: Site, schema_type: str) -> None:
+    site, topic = built_in, f"edited-{schema_type}"
+    fields = {
+        "name": ("string", "Ann"),
+        "id": ("long", 2**63 - 1),
+        "union": (["null", "int", "long"], ("long", 1)),
+        "ratio": ("float", 0.1),
+        "data": ("bytes", bytes(range(256))),
+        "at": ({"type": "long", "logicalType": "timestamp-micros"}, 1_700_000_000_000_001),
+        "price": ({"type": "bytes", "logicalType": "decimal", "precision": 30, "scale": 18}, b"\x7f" * 10),
+    }
+    if schema_type == "AVRO":
+        schema = CUSTOMER | {"fields": [{"name": name, "type": kind} for name, (kind, _) in fields.items()]}
+        stored = serialize(site.register(topic, schema), schema, {name: data for name, (_, data) in fields.items()})
+    else:
+        prefix = site.register(topic, {"properties": {"name": {"type": "string"}}}, schemaType="JSON").to_bytes(5)
+        stored = prefix + b'{"name": "Ann", "price": 10.50, "rate": 1.000000000000000001}'
+    with site.connect() as client:
+        client.create_topic(topic)
+        client.append(topic, batches.build([Record(stored)]))
+    source = {"source_partition": "0", "source_offset": "0", "value_format": "original"}
+    text = re.findall(r"<textarea[^>]*>\n(.*?)</textarea>", site.get(f"/topics/{topic}/produce", **source), re.S)[0]
+    with pytest.raises(HTTPError, match="422"):
+        site.produce(topic, value=text.replace('"Ann"', "1"), **source)
+    site.produce(topic, value=text.replace("Ann", "Bob"), **source)
+    copy = site.send(f"{site.url}/topics/{topic}/record?partition=0&offset=1&download=value")
+    assert copy == stored.replace(b"Ann", b"Bob")
+
+
+def test_download_reports_its_limits(built_in: Site) -> None:
+    def download(topic: str, **params: str) -> tuple[str, list[int]]:
+        url = f"{built_in.url}/topics/{topic}/records?{urlencode(dict(params, download='1'))}"
+        with urlopen(Request(url, headers=built_in.login_headers("admin")), timeout=60) as response:
+            return response.headers.get_filename(), [json.loads(line)["offset"] for line in response]
+
+    with built_in.connect() as client:
+        client.create_topic("many")
+        client.append("many", batches.build([Record(b"v")] * 1001))
+        assert download("many") == ("many-partial.jsonl", list(range(1, 1001)))
+        assert download("many", offset="1") == ("many.jsonl", list(range(1, 1001)))
+        assert download("orders.mixed", field="id=1") == ("orders.mixed-partial.jsonl", [0, 4])
+        for _ in range(16):
+            client.append("many", batches.build([Record(b"v" * (1 << 20))], codec=batches.LZ4))
+    with pytest.raises(HTTPError, match="422"):
+        download("many")
+
+
+def test_long_key_that_begins_like_a_schema_id_is_a_number(built_in: Site) -> None:
+    number = built_in.ids["orders-value"] << 24
+    with built_in.connect() as client:
+        client.create_topic("longs")
+        client.append("longs", batches.build([Record(b"v", (number + n).to_bytes(8)) for n in range(2)]))
+    page = built_in.search("longs", "admin", key=str(number))
+    assert ([row["key"]["text"] for row in page["rows"]], page["unsearched_reason"]) == ([str(number)], "")
+
+
 def test_undecodable_records_are_bytes_with_a_reason(site: Site) -> None:
     rows = site.search("orders.mixed", "admin")["rows"]
     assert [row["offset"] for row in rows if row["value"]["error"]] == [1, 2]

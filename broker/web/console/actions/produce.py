@@ -27,7 +27,7 @@ from odradek.broker.web.console.actions.forms import (
     require_topic,
     send_action,
 )
-from odradek.broker.web.console.actions.resend import read_fields
+from odradek.broker.web.console.actions.resend import hash_key, read_fields
 from odradek.broker.web.console.actions.topics import find_read_only_reason
 from odradek.broker.web.console.context import PageContext, PageRenderers
 from odradek.broker.web.console.records.content import format_error
@@ -128,6 +128,8 @@ def build_record(form: Form, topic: TopicImage, now_ms: int, encoded: Mapping[st
     headers = [(name, data) for name, data in map(_parse_header, lines) if name not in replaced]
     count = len(topic.partitions)
     default = random.randrange(count) if key is None else partition_for_key(key, count)
+    if form["source_key"] == hash_key(key):  # the original's producer may use another partitioner
+        default = form.get_int("source_partition", 0, count - 1)
     partition = form.get_int("partition", 0, count - 1, default=default)
     timestamp_ms = form.get_time_ms("timestamp") if form["timestamp"].strip() else now_ms
     return partition, bytes(build_batch([(key, value, headers)], timestamp=timestamp_ms))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import re
+from binascii import crc32
 from functools import partial
 from urllib.parse import urlencode
 
@@ -32,10 +33,15 @@ async def read_fields(page: PageContext, source: StoredRecord) -> dict[str, str]
     return await page.run_in_executor(partial(_build_fields, source, decoded))
 
 
+def hash_key(key: bytes | None) -> str:
+    """Return the field `source_key`, which reveals an edited key even after the original has been deleted."""
+    return "null" if key is None else str(crc32(key))
+
+
 def _build_fields(source: StoredRecord, decoded: dict[Encoded, bytes]) -> dict[str, str]:
     record, row = source.record, source.row
     fields = {
-        "partition": str(row.partition),
+        "source_key": hash_key(record.key()),
         "tombstone": "on" if row.value is None else "",
         "headers": "\n".join(_format_header(name, value) for name, value in read_all_headers(record)),
     }
@@ -43,7 +49,8 @@ def _build_fields(source: StoredRecord, decoded: dict[Encoded, bytes]) -> dict[s
         text, data_format = (data or b"").decode(errors="replace"), "text"
         if item and (document := decoded.get(item)):
             text, data_format = document.decode(), "original"
-            if field == "value" and text.isprintable():  # `indent_json` escapes invisible characters
+            # Stored JSON is sent as it is shown, and `indent_json` escapes invisible characters.
+            if field == "value" and document != item.payload and text.isprintable():
                 text = "".join(token for _, token in indent_json(document)) or text
         elif field == "key" and row.key and row.key.key_type:
             text, data_format = row.key.text, row.key.key_type

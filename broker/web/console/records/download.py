@@ -28,9 +28,14 @@ DOWNLOAD_TIME_S = 30.0
 
 
 class RecordDownload:
-    """Collects the first MAX_DOWNLOAD_RECORDS results of a scan. An unreadable batch or partition is an error."""
+    """Collects the first MAX_DOWNLOAD_RECORDS results of a scan. An unreadable batch or partition is an error.
+
+    Attributes:
+        is_partial: Whether results may be missing, because of the limit or because a value could not be searched.
+    """
 
     def __init__(self, page: PageContext, state: ScanState, decoder: RecordDecoder | None) -> None:
+        self.is_partial = False
         self._page = page
         self._state = state
         self._decoder = decoder
@@ -40,7 +45,7 @@ class RecordDownload:
         """Return the lines with the oldest first, so that producing them keeps their order. Raises HttpError."""
         lines: list[bytes] = []
         deadline_s = loop_time_s() + DOWNLOAD_TIME_S
-        while len(lines) < MAX_DOWNLOAD_RECORDS:
+        while True:
             state = self._state
             await scan(state, self._add_candidate)
             rows = state.list_rows()
@@ -51,7 +56,10 @@ class RecordDownload:
                 items = [item async for record in sliced(records) for item in find_schemas(record) if item]
                 decoded = await self._decoder.decode_completely(items) if self._decoder else {}
                 lines += await self._page.run_in_executor(partial(self._format, rows, decoded, sum(map(len, lines))))
-                if not state.count_remaining_offsets(includes_failed=False):
+                has_more = state.count_remaining_offsets(includes_failed=False) > 0
+                is_full = len(lines) >= MAX_DOWNLOAD_RECORDS
+                self.is_partial |= bool(state.unsearched_reason) or (is_full and has_more)
+                if is_full or not has_more:
                     break
             if loop_time_s() >= deadline_s:
                 raise _build_error("the search takes too long")

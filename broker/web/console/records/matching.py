@@ -72,5 +72,10 @@ def decode_for_display(source: SchemaSource, item: Encoded) -> bytes:
 
 def decode_completely(source: SchemaSource, items: Sequence[Encoded]) -> list[bytes]:
     """Decode keys or values in a schema process. The JSON is empty if decoding fails or it is too large to show."""
-    texts = (operations.decode(source, [item.payload])[0] for item in items)
-    return [text if isinstance(text, bytes) and len(text) <= MAX_TEXT_BYTES else b"" for text in texts]
+    texts = []
+    for item in items:
+        (text,) = operations.decode(source, [item.payload])
+        if isinstance(text, bytes) and source.schema_type == "JSON":
+            text = item.payload  # decoding rounds numbers
+        texts.append(text if isinstance(text, bytes) and len(text) <= MAX_TEXT_BYTES else b"")
+    return texts

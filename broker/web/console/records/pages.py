@@ -196,7 +196,8 @@ class RecordBrowser:
         async with self._downloads:
             download = RecordDownload(page, await _start_scan(topic, query, None), topic.decoder)
             body = await download.run(partial(self._scan, page, topic, query))
-        return HttpResponse("200 OK", "application/x-ndjson", body, file_name=f"{page.name}.jsonl")
+        file_name = f"{page.name}{'-partial' if download.is_partial else ''}.jsonl"
+        return HttpResponse("200 OK", "application/x-ndjson", body, file_name=file_name)
 
     async def _find_records(self, page: PageContext, topic: _Topic, query: RecordQuery, cursor: str) -> RecordList:
         owner = page.user.principal, topic.topic_id, topic.may_read_pending, query

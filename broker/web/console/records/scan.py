@@ -449,6 +449,8 @@ class RecordScanner:
                 await self._maybe_yield()
                 if found.needs_decoding:
                     key, value = (decoded.get(item, NOT_DECODED) for item in find_schemas(record))
+                    if key.error and _may_be_long(record.key() or b"") and not self._state.registry_error:
+                        key = NOT_DECODED
                     if not self._filter.matches(record, key, value):
                         self._report_unsearched(record, key, value)
                         continue
@@ -588,6 +590,11 @@ def copy_record(record: RecordView) -> RecordView:
     """Return a view that does not keep the decompressed batch in memory."""
     data = record.data[record.start : record.end]
     return RecordView(data, 0, len(data))
+
+
+def _may_be_long(key: bytes) -> bool:
+    """Return whether a key may be a 64-bit integer. Those from 2^24 upwards begin like a schema id."""
+    return len(key) == 8 and key[0] == 0
 
 
 def _build_preview(data: bytes | None, decoded: Decoded, *, is_key: bool) -> Preview | None:
