@@ -137,9 +137,11 @@ def _format_banner(broker: DevBroker, control_url: str) -> str:
     return (
         "Odradek is ready. Press Ctrl-C to stop it and delete its data.\n"
         + "".join(f"  {name:<18}{value}\n" for name, value in rows.items() if value)
-        + "\nOpen the console, or send a record, lose the next response to a producer, and list all controls:\n"
+        + "\nSend a record:\n"
         f"""  curl {control_url}/topics/hello/records -d '{{"records": [{{"value": "hi"}}]}}'\n"""
+        "Drop the next response to your producer:\n"
         f"""  curl {control_url}/faults -d '{{"type": "drop_response", "api": "Produce", "times": 1}}'\n"""
+        "List all controls:\n"
         f"  curl {control_url}/openapi.yaml"
     )
 
