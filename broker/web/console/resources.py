@@ -283,6 +283,7 @@ async def show_group(page: PageContext) -> PageRenderers:
             page=_paginate_offsets(offsets, query),
             has_actions=page.user.has_data_access,
             streams=streams,
+            params=parse_params(page.request.query),
             **shown._asdict(),
         ),
         lambda: select_page(shown, "offsets", _paginate_offsets(offsets, query)) | {"streams": streams},

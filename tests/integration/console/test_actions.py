@@ -128,7 +128,7 @@ def test_reset_commits_the_preview(deployment: Deployment, user_page: Page) -> N
                 expect(page.get_by_role("alert")).to_contain_text("Stop all of its consumers")
             client.append(topic, batches.from_values("after the preview"))
             submit(page, "Apply")
-            expect(page).to_have_url(deployment.url + path)
+            expect(page.locator(".banner.ok")).to_contain_text("reset")
             page.get_by_role("link", name="Reset offsets").click()
             assert preview(2, strategy="shift", value="-1") == [str(end - 1), "2"]
         assert preview(1, topic=topic, partitions="1") == ["3"]
@@ -146,7 +146,7 @@ def test_reset_to_a_time_can_select_a_scheduled_record(deployment: Deployment, u
             page.goto(f"/groups/{name}/reset-offsets?topic={name}&strategy=time&value={due_ms + 1000}")
     expect(page.locator("#preview tbody strong")).to_have_text("1")
     submit(page, "Apply")
-    expect(page).to_have_url(f"{deployment.url}/groups/{name}")
+    expect(page.locator(".banner.ok")).to_contain_text("reset")
 
 
 def test_denied_actions_are_explained_and_rejected(deployment: Deployment, user_page: Page) -> None:

@@ -65,6 +65,8 @@ def test_stuck_group_is_fixed_in_the_console_and_the_shop_survives_crash_and_res
     call(f"{control}/groups/billing/offsets?caught_up_on=orders")
     expect(problems).to_have_count(0)
     assert "order-1042" not in list_shipped()
+    follow("View the skipped record")
+    expect(page.get_by_role("main")).to_contain_text("forty-five")
 
     follow("Topics", "orders", "Records")
     search("amount=forty-five")

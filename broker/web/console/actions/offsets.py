@@ -288,4 +288,7 @@ async def _apply(page: PageContext, form: Form, group: Group, changes: list[Offs
     }
     node_id = group.coordinator_id if page.user.is_authorized(GROUP_READ, page.name) else None
     await send_action(page, "reset_offsets", request, get_results, details=details, node_id=node_id)
-    return redirect("groups", page.name)
+    first = changes[0]
+    if len(changes) == 1 and first.old == first.new - 1:
+        return redirect("groups", page.name, skipped=first.old, topic=first.topic, partition=first.partition)
+    return redirect("groups", page.name, reset=1)

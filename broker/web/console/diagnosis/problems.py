@@ -203,7 +203,7 @@ class Problem(Enum):
     GROUP_BEHIND = ProblemType(
         _WARNING,
         "GroupLags",
-        unknown("The coordinator must first observe 3 minutes with the same members, moving offsets and one trend."),
+        unknown("A diagnosis needs 3 minutes with the same members, advancing offsets and a steady lag trend."),
         "Watch the lag on the group's page, and read the logs of the consumers.",
     )
     REBALANCE_LOOP = ProblemType(
