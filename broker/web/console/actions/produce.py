@@ -153,6 +153,11 @@ def _decode_field(form: Form, field: str, encoded: Mapping[str, bytes]) -> bytes
             return parse_binary_key(data_format, form[field])
         except ValueError:
             raise FormError(f"Enter a valid {data_format}, or choose another format.", field) from None
+    if data_format == "json":
+        try:
+            json.loads(form[field], parse_int=str)
+        except (ValueError, RecursionError) as error:
+            raise FormError(f"Invalid JSON: {error}. Correct it, or choose the format Text.", field) from None
     if data_format != "hex":
         return form[field].encode()
     try:

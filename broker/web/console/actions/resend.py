@@ -58,6 +58,8 @@ def _build_fields(source: StoredRecord, decoded: dict[Encoded, bytes]) -> dict[s
             data_format = "empty"
         elif data and (_UNSAFE_TEXT.search(text) or (field == "key" and "\n" in text)):
             text, data_format = data.hex(" "), "hex"
+        elif data and indent_json(data):
+            data_format = "json"
         fields |= {field: text, f"{field}_format": data_format}
     if len(urlencode(fields)) > MAX_BODY_BYTES:
         raise HttpError("422 Unprocessable Content", _TOO_LARGE)
