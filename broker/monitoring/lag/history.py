@@ -228,7 +228,7 @@ class _GroupHistory:
             history.add_sample(
                 samples[topic], partial(end_offsets.find_blocker, topic), now_ms, is_interrupted=is_interrupted
             )
-            if not group.members or group.state is ConsumerGroupState.NOT_READY:
+            if has_gap or not group.members or group.state is ConsumerGroupState.NOT_READY:
                 history.uncommitted_since_ms = None
 
 

@@ -192,8 +192,10 @@ class ConsumptionReader:
     async def check_uncommitted(self, reported: Container[str | None]) -> AsyncIterator[Finding]:
         """Check the partitions without a commit, except in the groups whose ids have already been `reported`."""
         async for group_id, (_, group) in sliced(self._list_groups().items(), self._time_slice):
+            if group_id in reported or not self._components.lag_history.is_current(group_id):
+                continue
             for topic, series in self._components.lag_history.topics(group_id).items():
-                if series.uncommitted_since_ms and group_id not in reported and topic in group.subscribed_topic_names:
+                if series.uncommitted_since_ms and topic in group.subscribed_topic_names:
                     waiting_ms = self._now_ms - series.uncommitted_since_ms
                     for finding in check_uncommitted(group_id, topic, waiting_ms, self._find_error(group, topic)):
                         yield finding

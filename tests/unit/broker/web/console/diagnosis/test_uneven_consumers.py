@@ -133,3 +133,10 @@ async def test_poison_record_after_the_only_commit_is_shown_before_it_is_certain
     app.commit(0, 7)
     issues = await app.run(140) + await app.run(240)
     assert [(issue.kind, issue.record_offset) for issue in issues] == [("group_behind", 7), ("group_stuck", 7)]
+
+
+async def test_clock_jump_does_not_make_the_first_commit_overdue(tmp_path: Path) -> None:
+    app = Application(tmp_path, ALL)
+    assert await app.run(30) == []
+    app.harness.host.timers.advance_ms(3_600_000)
+    assert await app.run(0) + await app.run(30) == []
