@@ -38,6 +38,9 @@ class RetentionManager:
     Args:
         checkpoints: Called after each check to unlink the deleted files whose delay has expired.
         is_cleaning: Returns whether a partition is being compacted and must be skipped.
+
+    Attributes:
+        check_time_ms: Returns the time at which the periodic check measures the age of records.
     """
 
     def __init__(
@@ -53,6 +56,7 @@ class RetentionManager:
         self._partitions = partitions
         self._executors = executors
         self._clock = clock
+        self.check_time_ms: Callable[[], int] = clock.now_ms
         self._config = config
         self._checkpoints = checkpoints
         self._is_cleaning = is_cleaning
@@ -85,7 +89,7 @@ class RetentionManager:
         self.checked_count, self.total_count = 0, len(self._partitions)
         needs_checkpoint = False
         async for number, partition in sliced(enumerate(iter_snapshot(self._partitions), 1)):
-            await self.delete_old_segments(partition)
+            await self.delete_old_segments(partition, lambda log: log.delete_old_segments(self.check_time_ms()))
             needs_checkpoint = needs_checkpoint or partition.log.needs_log_start_checkpoint
             self.checked_count = number
         await self._checkpoints.after_retention_check()

@@ -163,6 +163,17 @@ def test_retention_by_size(embedded: EmbeddedKafka, unique: str):
         embedded.run_compaction(unique)
 
 
+def test_periodic_retention_keeps_new_records_of_clients_after_the_clock_advances():
+    with EmbeddedBroker({"log.initial.task.delay.ms": 0}) as broker:
+        client_time_ms = broker.now_ms
+        broker.advance_clock(timedelta(days=90))
+        broker.produce("t", Record("expired", timestamp_ms=1))
+        broker.produce("t", Record("new", timestamp_ms=client_time_ms))
+        broker.restart()  # runs the check
+        eventually(lambda: "expired" not in read_texts(broker, "t"))
+        assert read_texts(broker, "t") == ["new"]
+
+
 def test_compaction_respects_the_lag_and_expires_tombstones(embedded: EmbeddedKafka, unique: str):
     config = {"cleanup.policy": "compact", "min.compaction.lag.ms": HOUR_MS, "min.cleanable.dirty.ratio": 1}
     embedded.create_topic(unique, 2, config=config)

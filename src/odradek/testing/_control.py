@@ -81,6 +81,12 @@ class _ControlledBroker(Broker):
             await self._controller.execute(lambda image: plan_allocate_block(image, node_id, self.min_producer_id))
         await super()._start_coordinators()
 
+    async def _start_background(self) -> None:
+        if not self._runtime.static_resolver.is_set("log.retention.check.interval.ms"):
+            # On an advanced clock, each check would delete the records that clients have just produced.
+            self._maintenance.retention.check_time_ms = wall_clock_ms
+        await super()._start_background()
+
     def _create_mode(self) -> BrokerMode:
         self._runtime.replica_policy = _AnyFactorPolicy()
         return super()._create_mode()
