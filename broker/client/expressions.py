@@ -68,6 +68,7 @@ class Expression:
     """A parsed expression, which can be pickled. The constructor raises InvalidExpression."""
 
     def __init__(self, text: str) -> None:
+        self._has_value_prefix = bool(re.search(r"(?<![\w.-])value\.", text))
         if not re.search("[\"'`]", text):  # phones type curly quotes
             text = re.sub("[\u201c-\u201e]", '"', re.sub("\u2018(.*?)\u2019", r"'\1'", text[: MAX_LENGTH + 1]))
         try:
@@ -90,6 +91,10 @@ class Expression:
     def evaluate(self, document: Any, max_steps: int) -> Any:
         """Return the result, which is None for a document of another type. Raises WorkLimitExceeded."""
         interpreter = _Interpreter(max_steps)
+        # Other consoles write `value.total`. A field that is really named like that takes precedence.
+        is_prefixed = self._has_value_prefix and isinstance(document, dict)
+        if is_prefixed and not any(name.partition(".")[0] == "value" for name in document):
+            document = document | {"value": document}
         try:
             return interpreter.charge_size(interpreter.visit(self._tree, document))
         except RecursionError:

@@ -27,11 +27,13 @@ TRUE = """data.total>400; data.total >= 450.5; data.total > `400`; data.total>"4
     length(count)>1 || paid; count==items[0].n or limit==@.limit; status=“paid”
     at<2026-01-31 15:00; at=2026-01-31; at<=2026-01-31; local=2026-01-31T14:05:00Z; local=at; ms=2026-01-31 14:05
     s=2026-01-31; ns=2026-01-31; zip>999; big=123456789012345678.01; rate=0.1; rate<="0.1"; sha=12e345; items.1.sku=B
-    contains(email, example.com); contains(status, paid); name<B; items.sku>'A-0'; status=new or paid=true"""
+    contains(email, example.com); contains(status, paid); name<B; items.sku>'A-0'; status=new or paid=true
+    value.data.total > 400; value.status=paid and count=0"""
 FALSE = """data.total>451; status>400; data>400; status=Paid; status!=paid; paid=1; gift; missing=null; missing!=null
     missing=other; coupon!=null; zip=1234; items.sku!=B; items[?sku=A-1 and n>2]; id=9007199254740992; abs(status)
     at>2026-01-31 15:00; at>2026-01-31; local>2026-01-31T14:30:00Z; ms<2026-01-31; sha=13e345; items.0.sku=B
-    big=123456789012345678.02; data.price<coupon; id=9007199254740992.0; at=2026-01-31T14:05:00.000001Z"""
+    big=123456789012345678.02; data.price<coupon; id=9007199254740992.0; at=2026-01-31T14:05:00.000001Z
+    value; value.data.total > 500"""
 INVALID = """total>; total>>4; total=>4; =4; a=~b; a=1 b=2; a=1, b=2; a=1 & b=2; a=1 and; 1<a<5; (a=1; a="b; a..b
     nope(a); length(a, b); a[::0]; a in (1, 2); a=1 &&; 'a'(b); 'total'>4; "total>4"; total>1,000; total>$4
     total>tax*2; total>400 EUR; at>31/01/2026; at>2026-02-30; id=1 or 2; status=new or paid; a='x' or 'y'; 42"""
