@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import random
+import sys
 from contextlib import suppress
 from io import BytesIO
 from typing import Any
@@ -51,6 +52,7 @@ class Shop:
         self._random = random.Random(0)
         self._next_order_id = FIRST_ORDER_ID
         self._failed_offsets: dict[TopicPartition, int] = {}
+        self._logged_offsets: dict[TopicPartition, int] = {}
         self._next_retry_ms = 0
         self._shipping = SimpleConsumer(
             client,
@@ -103,7 +105,10 @@ class Shop:
                 commits.update(require_offsets(list_offsets(self._client, [tp], EARLIEST)))
             for order in (consumed.record for consumed in records):
                 if (payment := _charge(order.value, now_ms)) is None:
-                    commits[tp] = self._failed_offsets[tp] = order.offset
+                    if self._logged_offsets.get(tp) != order.offset:
+                        message = f"the order at offset {order.offset} of {tp} has an invalid amount or id; retrying"
+                        print(f"Demo consumer billing: {message}", file=sys.stderr)
+                    commits[tp] = self._failed_offsets[tp] = self._logged_offsets[tp] = order.offset
                     break
                 payments.append(Record(self._encode(payment), key=order.key))
                 commits[tp] = order.offset + 1
