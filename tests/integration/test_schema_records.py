@@ -102,6 +102,9 @@ def test_consume_filters_plain_and_decoded_records(broker: EmbeddedBroker, uniqu
         assert consume(broker, unique, "-e", *arguments).out.splitlines() == lines, arguments
     assert "--schema-registry" in consume(broker, unique, "-e", "--filter=name=Zoë", decode=False).err
     assert "Invalid expression" in consume(broker, unique, "--filter=total>").err
+    for offset, has_hint in (("0", False), ("3", True)):
+        result = cli.run_unchecked("consume", unique, "-o", offset, "-n", "1", "-b", broker.bootstrap_servers)
+        assert ("--schema-registry" in result.err) == has_hint, result
 
 
 def test_generated_protobuf_names_are_kept(broker: EmbeddedBroker, unique: str):

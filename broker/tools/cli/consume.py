@@ -50,6 +50,7 @@ from odradek.config.durations import parse_iso_datetime_ms, parse_iso_duration_m
 from odradek.config.regex import InvalidRegularExpression, compile_pattern
 from odradek.protocol.messages.list_offsets import EARLIEST, LATEST
 from odradek.protocol.records.batch import NO_TIMESTAMP
+from odradek.protocol.records.schema_id import guess_schema_id
 
 if TYPE_CHECKING:
     from odradek.broker.schemas.blocking import SchemaCodec
@@ -499,12 +500,16 @@ def _consume(
 ) -> None:
     idle_since_s = time.monotonic()
     timeout_s = None if options.timeout_ms is None else options.timeout_ms / 1000
+    may_suggest_registry = bool(options.positional_names) and not (codec or options.json)
     try:
         while not (shutdown.exit_status or consumer.is_finished()) and (
             options.max_messages is None or counter.processed_count < options.max_messages
         ):
             records = consumer.poll(POLL_TIMEOUT_S if timeout_s is None else min(POLL_TIMEOUT_S, timeout_s))
             if records:
+                if may_suggest_registry and guess_schema_id(records[0].record.value or b""):
+                    print("odradek: these values seem to have a schema; add --schema-registry URL", file=sys.stderr)
+                may_suggest_registry = False
                 remaining = None if options.max_messages is None else options.max_messages - counter.processed_count
                 matches = config.filter.match(records, codec) if config.filter else repeat(True)
                 selected = list(compress(records, matches))[:remaining]
