@@ -7,13 +7,14 @@ ARG BASE=debian:trixie-20251117-slim
 # Python, for both of the following stages. The CA certificates verify JWKS endpoints and object stores.
 # Health checks that were written for other images use nc, and the tools that BusyBox provides.
 # Large unused modules are emptied. Deleting them would fail the installation of Debian's other Python packages.
+# Among them are the Python versions of datetime, decimal and io, whose C versions are always used.
 # The bytecode omits column numbers to save space. Tracebacks still have line numbers.
 FROM ${BASE} AS runtime
 RUN apt-get update -qq \
     && DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends \
         busybox ca-certificates netcat-openbsd python3-minimal libpython3-stdlib >/dev/null \
     && find /usr/lib/python3.*/pydoc_data /usr/lib/python3.*/test /usr/lib/python3.*/turtle.py \
-        /usr/lib/python3.*/_pydecimal.py /usr/lib/python3.*/lib-dynload/*test* -type f -exec truncate --size 0 {} + \
+        /usr/lib/python3.*/_py[di]*.py /usr/lib/python3.*/lib-dynload/*test* -type f -exec truncate --size 0 {} + \
     && python3 -X no_debug_ranges -m compileall -q --invalidation-mode unchecked-hash /usr/lib/python3.* \
     && rm -rf /var/lib/apt/lists/* /var/cache/apt/*.bin /var/cache/apt/archives/*.deb /var/cache/debconf/*-old \
         /var/log/apt /var/log/dpkg.log
