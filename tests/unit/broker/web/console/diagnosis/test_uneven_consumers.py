@@ -11,12 +11,14 @@ from odradek.broker.coordinator.group.classic.group import ClassicGroup
 from odradek.broker.coordinator.group.consumer.group import ConsumerGroup
 from odradek.broker.coordinator.group.consumer.member import ConsumerGroupMember
 from odradek.broker.coordinator.group.records import CommittedOffset
+from odradek.broker.coordinator.runtime.timers import TimerQueue
 from odradek.broker.web.console.model import HealthIssue
 from odradek.broker.web.console.readers.diagnosis import diagnose
 from odradek.broker.web.console.readers.groups import read_group, read_groups
 from odradek.broker.web.server import HttpUser
 from odradek.protocol.records.builder import build_batch
 from tests.support.harnesses.console import StatusHarness
+from tests.support.sim.groups import SimTime
 
 ALL = range(12)
 
@@ -30,10 +32,11 @@ class Application:
         self._partitions = [harness.host.manager.find(("t", index)) for index in ALL]
         self._append(ALL, 1_000)
         harness.host.timers.advance_ms(1_000)
+        timer = TimerQueue(SimTime()).create_timer(print)
         group = (
             ConsumerGroup(group_id)
             if assignments
-            else ClassicGroup(group_id, now_ms=0, join_timer=None, sync_timer=None)
+            else ClassicGroup(group_id, now_ms=0, join_timer=timer, sync_timer=timer)
         )
         topic_id = harness.host.image().topics_by_name["t"].topic_id
         for number, indexes in enumerate(assignments):
