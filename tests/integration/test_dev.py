@@ -177,6 +177,9 @@ def test_groups_and_schemas_last_until_a_reset(dev):
     urlopen(Request(f"{subjects}/t-value/versions", schema, {"Content-Type": "application/json"})).close()
     dev.seed(7, use_schema=True)
     assert dev.read("use_schema=true") == [7]
+    id_in_header = {"value": "\x10", "headers": {"__value_schema_id": "\0\0\0\0\1"}}
+    dev.call("POST /topics/u/records", {"records": [id_in_header]})
+    assert dev.call("GET /topics/u/records?use_schema=true")["records"][0]["value"] == 8
     config = {"group.id": "a/b", "auto.offset.reset": "earliest", "enable.auto.commit": False}
     with closing(Consumer({"bootstrap.servers": dev.bootstrap, **config})) as consumer:
         consumer.subscribe(["t"])

@@ -8,12 +8,13 @@ import shutil
 import signal
 from collections.abc import Mapping
 from contextlib import suppress
-from typing import Self, cast
+from typing import Any, Self, cast
 
 from odradek.testing._cleanup import CleanupGuard
 from odradek.testing._messages import BrokerFailed, StartupInfo
 from odradek.testing._process import ProcessRunner
 from odradek.testing.embedded import EmbeddedBroker
+from odradek.testing.records import Record
 
 ALLOWED_HOSTS_KEY = "odradek.http.allowed.hosts"
 PRODUCER_IDS_PER_RESET = 10_000_000
@@ -99,6 +100,11 @@ class DevBroker(EmbeddedBroker):
                 with suppress(BrokerFailed):
                     self.start()
                 raise
+
+    def decode_values(self, records: list[Record]) -> list[Any]:
+        """Decode values as `read_values` does, with the schema id in their prefix or in a header."""
+        values: list[Any] = self._get_schema_helper().decode(records)
+        return values
 
     def close(self) -> None:
         """Kill the broker, whose data need not be flushed, and delete the temporary directory."""

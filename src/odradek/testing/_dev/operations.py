@@ -167,10 +167,11 @@ class Operations:
         uncommitted: bool = False,
         use_schema: bool = False,
     ) -> Json:
-        documents = []
-        for record in self.broker.read(topic, at_least=at_least, timeout_s=timeout_s, uncommitted=uncommitted):
-            decoded = {"value": self.broker.decode(record.value)} if use_schema else {}
-            documents.append(_format_record(topic, record) | decoded)
+        records = self.broker.read(topic, at_least=at_least, timeout_s=timeout_s, uncommitted=uncommitted)
+        documents = [_format_record(topic, record) for record in records]
+        if use_schema:
+            for document, value in zip(documents, self.broker.decode_values(records), strict=True):
+                document["value"] = value
         return {"records": documents}
 
     def run_retention(self, topic: str) -> None:
