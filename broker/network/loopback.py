@@ -1,4 +1,4 @@
-"""Detects remote clients that were told to connect to a loopback address.
+"""Detects listeners that advertise a loopback address to remote clients.
 
 Such an address works for a client behind a forwarded port, as on the host of a container. A host is therefore reported
 only if it is not a known forwarder, and none of its clients gets past bootstrapping. The latest request of a connection
@@ -84,7 +84,7 @@ class LoopbackMonitor:
         now_ms = self._now_ms()
         self._hosts = {key: host for key, host in self._hosts.items() if now_ms - host.last_seen_ms < EXPIRY_MS}
         self.problems = {
-            listener.name: f"The client at {address} was told to connect to "
+            listener.name: f"The remote client at {address} received the advertised address "
             f"{listener.name}://{format_local_address(listener.advertised_host, listener.advertised_port)}"
             for (listener, address), host in self._hosts.items()
             if not host.can_connect and now_ms - host.first_seen_ms >= CHECK_INTERVAL_MS
