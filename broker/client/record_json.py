@@ -60,8 +60,8 @@ def parse_json(text: bytes) -> Any:
     return json.loads(text, parse_float=_ExactFloat)
 
 
-def record_to_json(message: ConsumerRecord, **overrides: object) -> dict[str, Any]:
-    """Return the JSON form of a record. For a decoded value, pass `value=<parsed JSON>, valueSchemaId=<id>`."""
+def format_json(message: ConsumerRecord, **overrides: object) -> bytes:
+    """Return a record as one line of JSON. For a decoded value, pass `value=<parsed JSON>, valueSchemaId=<id>`."""
     record = message.record
     document = {
         "topic": message.partition.topic,
@@ -79,12 +79,7 @@ def record_to_json(message: ConsumerRecord, **overrides: object) -> dict[str, An
         if f"{field}SchemaId" in overrides:
             stored = base64.b64encode(getattr(record, field)).decode()
             document[f"{field}Original"] = {"base64": stored, "checksum": _checksum(document, field)}
-    return document
-
-
-def format_json(message: ConsumerRecord, **overrides: object) -> bytes:
-    """Return the result of `record_to_json` as one line."""
-    return _dump(record_to_json(message, **overrides)) + b"\n"
+    return _dump(document) + b"\n"
 
 
 def record_from_json(
@@ -100,7 +95,7 @@ def record_from_json(
         raise InvalidRecordJson('expected an object with a "value" field, such as {"key": "k", "value": "v"}')
     if unknown := document.keys() - KNOWN_FIELDS:
         raise InvalidRecordJson(f"unknown field {min(unknown)[:80]!r}: expected {', '.join(INPUT_FIELDS)}")
-    headers = _parse_headers(document.get("headers"))
+    headers = headers_from_json(document.get("headers"))
 
     def parse_data(field: str) -> bytes | None:
         data, schema_id, original = (document.get(field + suffix) for suffix in ("", "SchemaId", "Original"))
@@ -147,7 +142,8 @@ def bytes_from_json(data: Any) -> bytes | None:
         raise InvalidRecordJson(f"invalid {'text' if isinstance(data, str) else 'Base64'}: {error}") from None
 
 
-def _parse_headers(headers: object) -> list[tuple[str, bytes | None]]:
+def headers_from_json(headers: object) -> list[tuple[str, bytes | None]]:
+    """Return the names and values of a record's headers, or raise InvalidRecordJson."""
     if headers is None:
         return []
     pairs = list(headers.items()) if isinstance(headers, dict) else headers

@@ -3,9 +3,13 @@
 from collections.abc import Iterable
 from typing import NamedTuple
 
-from odradek.protocol.records.schema_id import SCHEMA_ID_HEADERS, SchemaId, parse_schema_header, read_schema_id
-
-HEADER_BYTES = 5
+from odradek.protocol.records.schema_id import (
+    ID_BYTES,
+    SCHEMA_ID_HEADERS,
+    SchemaId,
+    parse_schema_header,
+    read_schema_id,
+)
 
 
 class Encoded(NamedTuple):
@@ -18,7 +22,7 @@ class Encoded(NamedTuple):
     @property
     def payload(self) -> bytes:
         """The input of `ParsedSchema.decode`."""
-        return self.data[HEADER_BYTES:] if self.message_indexes is None else self.message_indexes + self.data
+        return self.data[ID_BYTES:] if self.message_indexes is None else self.message_indexes + self.data
 
 
 def find_schema(field: str, data: bytes | None, headers: Iterable[tuple[str, bytes | None]] = ()) -> Encoded | None:
@@ -30,4 +34,4 @@ def find_schema(field: str, data: bytes | None, headers: Iterable[tuple[str, byt
 
 def add_header(schema_id: int, payload: bytes) -> bytes:
     """Return the key or value for a payload that was encoded with the given schema."""
-    return schema_id.to_bytes(HEADER_BYTES) + payload
+    return schema_id.to_bytes(ID_BYTES) + payload

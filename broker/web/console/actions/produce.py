@@ -9,7 +9,7 @@ from contextlib import suppress
 from functools import partial
 
 from odradek.broker.client.record_filter import KEY_TYPE_SIZES, parse_binary_key
-from odradek.broker.client.record_json import record_from_json
+from odradek.broker.client.record_json import headers_from_json
 from odradek.broker.client.requests import build_produce, parse_produce
 from odradek.broker.metadata.image import TopicImage
 from odradek.broker.schemas import operations
@@ -139,7 +139,7 @@ def _parse_header(line: str) -> tuple[str, bytes | None]:
     name, separator, text = line.strip().partition(":")
     if name.startswith('["'):
         with suppress(ValueError, RecursionError):
-            return record_from_json({"value": None, "headers": [json.loads(line)]}).headers[0]
+            return headers_from_json([json.loads(line)])[0]
     elif name and separator:
         return name.strip(), text.strip().encode()
     raise FormError('Enter one header per line, as name: value or as JSON such as ["name", null].', "headers")

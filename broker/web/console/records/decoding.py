@@ -10,7 +10,7 @@ from odradek.broker.client.record_filter import ContentFilter
 from odradek.broker.runtime.slicing import sliced
 from odradek.broker.runtime.timeouts import loop_time_s
 from odradek.broker.schemas.client import RegistryRequestError
-from odradek.broker.schemas.formats.framing import HEADER_BYTES, Encoded, find_schema
+from odradek.broker.schemas.formats.framing import Encoded, find_schema
 from odradek.broker.schemas.formats.model import SchemaError, SchemaSource
 from odradek.broker.schemas.operations import reencode
 from odradek.broker.web.console.records.content import format_error
@@ -24,7 +24,7 @@ from odradek.broker.web.console.records.matching import (
 from odradek.broker.web.console.records.query import MAX_HEADERS, MAX_HEADERS_SIZE_BYTES
 from odradek.broker.web.console.schema_access import SchemaAccess
 from odradek.protocol.records.errors import InvalidBatch
-from odradek.protocol.records.schema_id import SchemaId, guess_schema_id
+from odradek.protocol.records.schema_id import ID_BYTES, SchemaId, guess_schema_id
 from odradek.protocol.records.view import Headers, RecordView
 
 MAX_ENCODED_BYTES = 1 << 20
@@ -119,7 +119,7 @@ class RecordDecoder:
         """Encode JSON with the schema and framing of a stored key or value, or raise SchemaError."""
         payload = await self._access.run(reencode, await self._resolve(item.schema_id), item.payload, json_text)
         if item.message_indexes is None:
-            return item.data[:HEADER_BYTES] + payload
+            return item.data[:ID_BYTES] + payload
         return payload.removeprefix(item.message_indexes)
 
     async def _resolve(self, schema_id: SchemaId) -> SchemaSource:

@@ -27,7 +27,7 @@ from typing import NamedTuple
 from odradek.broker.runtime.executors import RunInExecutor
 from odradek.broker.runtime.slicing import SLICE_NS, sliced
 from odradek.broker.runtime.threads import current_threads
-from odradek.broker.schemas.formats.framing import HEADER_BYTES, Encoded
+from odradek.broker.schemas.formats.framing import Encoded
 from odradek.broker.web.console.client import QuotaExceeded
 from odradek.broker.web.console.records.client import PartitionUnavailable, TopicClient
 from odradek.broker.web.console.records.content import (
@@ -48,7 +48,7 @@ from odradek.protocol.records.batch import HEADER_SIZE, BatchHeader, TimestampTy
 from odradek.protocol.records.compression import decompress
 from odradek.protocol.records.control import AbortedBatchTracker, ControlRecordType, parse_control_type
 from odradek.protocol.records.errors import CorruptBatch, InlineLimitExceeded, RecordsError
-from odradek.protocol.records.schema_id import guess_schema_id
+from odradek.protocol.records.schema_id import ID_BYTES, guess_schema_id
 from odradek.protocol.records.view import RecordView, view_records
 
 PAGE_SIZE = 50
@@ -603,6 +603,6 @@ def _build_preview(data: bytes | None, decoded: Decoded, *, is_key: bool) -> Pre
     schema_id = decoded.schema_id or guess_schema_id(data)
     if schema_id is None:
         return preview_key(data) if is_key else preview_content(data)
-    start = 0 if is_key or decoded.error else HEADER_BYTES  # a key's text must work as a filter
+    start = 0 if is_key or decoded.error else ID_BYTES  # a key's text must work as a filter
     text = to_text(data[start : start + MAX_PREVIEW_BYTES + 1], MAX_PREVIEW_BYTES)
     return Preview(text, len(data), schema_id, error=decoded.error)
