@@ -29,7 +29,6 @@ class ConfigType(IntEnum):
     PASSWORD = 9
 
 
-Importance = Literal["high", "medium", "low"]
 Scope = Literal["broker", "topic", "group", "client-metrics", "mirror"]
 UpdateMode = Literal["read-only", "per-broker", "cluster-wide"]
 
@@ -74,7 +73,6 @@ class ConfigKey(NamedTuple):
     type: ConfigType
     default: Any
     validator: Validator | None
-    importance: Importance
     scope: Scope
     update_mode: UpdateMode
     synonyms: tuple[Synonym, ...]

@@ -60,6 +60,30 @@ data in `./data`. The `odradek.*`, `delivery.*` and `retention.strict` keys are 
 A broker key marked *dynamic* can be changed without a restart.
 """
 
+ESSENTIAL_KEYS = {
+    "listeners": "Accept connections from other machines",
+    "advertised.listeners": "Set the address that clients connect to",
+    "log.dirs": "Choose where data is stored",
+    "log.retention.ms": "Keep records for more or less than seven days",
+    "odradek.log.dir.max.bytes": "Delete the oldest records before the disk fills",
+    "odradek.log.flush.on.append": "Keep acknowledged records through a power failure",
+    "num.partitions": "Give new topics more than one partition",
+    "auto.create.topics.enable": "Stop clients from creating topics by accident",
+    "message.max.bytes": "Accept records larger than 1 MiB",
+    "ssl.keystore.location": "Encrypt connections with TLS",
+    "sasl.enabled.mechanisms": "Choose how clients log in",
+    "authorizer.class.name": "Enforce ACLs",
+    "super.users": "Name the administrators",
+    "odradek.http.listener": "Reach the console and the metrics from other machines",
+    "odradek.schema.registry.listener": "Enable the schema registry",
+    "odradek.object.store.url": "Name the bucket for tiered storage or a cluster",
+    "odradek.cluster.postgres.url": "Run several brokers as a cluster",
+    "node.id": "Give each broker of a cluster its own ID",
+    "retention.ms": "Change the retention time of one topic",
+    "cleanup.policy": "Keep only the latest record for each key",
+}
+"""The broker and topic keys with which the reference starts, and the reason to set each."""
+
 _NO_EFFECT_INTRODUCTION = """\
 # Configs without effect
 
@@ -170,7 +194,7 @@ def render_reference(*, implemented: bool = True) -> str:
         "Client metrics subscription keys": CLIENT_METRICS_KEYS,
         "Mirror keys": MIRROR_KEYS,
     }
-    blocks = [_INTRODUCTION if implemented else _NO_EFFECT_INTRODUCTION]
+    blocks = [_INTRODUCTION, _render_essential_keys()] if implemented else [_NO_EFFECT_INTRODUCTION]
     for title, keys in sections.items():
         selected = [key for name, key in sorted(keys.items()) if ((key.scope, name) in implemented_keys) == implemented]
         if selected:
@@ -202,6 +226,19 @@ def _render_effective_line(resolver: ConfigResolver, name: str) -> str:
     return f"{name}={text}  # {origin}{'' if config_key is not None else ', unknown key'}\n"
 
 
+def _render_essential_keys() -> str:
+    lines = ["## The keys that matter most", "", "| Key | Scope | Purpose |", "|---|---|---|"]
+    for name, purpose in ESSENTIAL_KEYS.items():
+        config_key = BROKER_KEYS.get(name) or TOPIC_KEYS[name]
+        lines.append(f"| [`{name}`](#{_format_anchor(config_key)}) | {config_key.scope} | {purpose} |")
+    return "\n".join(lines) + "\n"
+
+
+def _format_anchor(config_key: ConfigKey) -> str:
+    """Return a key's HTML id. Headings would not work, because GitHub and MkDocs number repeated names differently."""
+    return config_key.name if config_key.scope == "broker" else f"{config_key.scope}-{config_key.name}"
+
+
 def _render_entry(config_key: ConfigKey) -> str:
     details = [config_key.valid_values.replace("*", r"\*"), f"default {_format_code(config_key.default_text)}"]
     if config_key.scope == "broker" and not config_key.is_read_only:
@@ -211,9 +248,11 @@ def _render_entry(config_key: ConfigKey) -> str:
         details.append(label + ", ".join(_format_code(synonym.name) for synonym in config_key.synonyms))
     if config_key.internal:
         details.append("internal")
+    anchor = _format_anchor(config_key)
+    title = f'<a id="{anchor}"></a>[**`{config_key.name}`**](#{anchor})'
     if config_key.doc == IGNORED:
-        return f"**`{config_key.name}`** — {'; '.join(details)}\n"
-    return f"**`{config_key.name}`** — {config_key.doc}  \n{'; '.join(details)}\n"
+        return f"{title} — {'; '.join(details)}\n"
+    return f"{title} — {config_key.doc}  \n{'; '.join(details)}\n"
 
 
 def _format_code(text: str | None) -> str:

@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 
 from odradek.config.definition import ConfigKey, ConfigType, Range, Validator
 from odradek.config.errors import InvalidConfig
-from odradek.config.keys.helpers import BOOLEAN, CLUSTER_WIDE, HOUR_MS, INT, LONG, MEDIUM, STRING
+from odradek.config.keys.helpers import BOOLEAN, CLUSTER_WIDE, HOUR_MS, INT, LONG, STRING
 from odradek.config.regex import InvalidRegularExpression, compile_pattern
 from odradek.config.validation import VALUE_MAX_BYTES
 
@@ -47,7 +47,7 @@ class _RegularExpression:
 
 
 def _key(name: str, type: ConfigType, default: Any, validator: Validator | None, doc: str) -> ConfigKey:
-    return ConfigKey(name, type, default, validator, MEDIUM, "mirror", CLUSTER_WIDE, (), False, doc)
+    return ConfigKey(name, type, default, validator, "mirror", CLUSTER_WIDE, (), False, doc)
 
 
 _PATTERN = _RegularExpression()

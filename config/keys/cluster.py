@@ -8,12 +8,9 @@ from odradek.config.keys.helpers import (
     BOOLEAN,
     CLASS,
     CLUSTER_WIDE,
-    HIGH,
     INT,
     LIST,
     LONG,
-    LOW,
-    MEDIUM,
     NO_JAVA_CLASS,
     STRING,
     broker_key,
@@ -21,22 +18,16 @@ from odradek.config.keys.helpers import (
 )
 
 KEYS: tuple[ConfigKey, ...] = (
-    broker_key("node.id", INT, 1, Range(0), HIGH, "ID of this node in the cluster."),
-    broker_key("broker.id", INT, -1, None, HIGH, "Legacy name for node.id. If both are set, they must be equal."),
+    broker_key("node.id", INT, 1, Range(0), "ID of this node in the cluster."),
+    broker_key("broker.id", INT, -1, None, "Legacy name for node.id. If both are set, they must be equal."),
     broker_key(
-        "broker.rack",
-        STRING,
-        None,
-        None,
-        MEDIUM,
-        "Rack of this broker, reported to clients for rack-aware replica selection.",
+        "broker.rack", STRING, None, None, "Rack of this broker, reported to clients for rack-aware replica selection."
     ),
     broker_key(
         "process.roles",
         LIST,
         None,
         ListOf(("broker", "controller"), allow_empty=False),
-        HIGH,
         "Roles of this process. If set, it must be broker,controller. Cluster mode also accepts broker, and has no "
         "controller-only nodes.",
     ),
@@ -45,7 +36,6 @@ KEYS: tuple[ConfigKey, ...] = (
         LIST,
         None,
         ListOf(allow_empty=False),
-        HIGH,
         "Names of the listeners used by the controller. They are not advertised to clients.",
     ),
     broker_key(
@@ -53,7 +43,6 @@ KEYS: tuple[ConfigKey, ...] = (
         LIST,
         (),
         ListOf(),
-        HIGH,
         "Voters of the metadata quorum, as id@host:port. A single node may only list itself. Ignored in "
         "cluster mode, where PostgreSQL holds the metadata.",
     ),
@@ -62,23 +51,16 @@ KEYS: tuple[ConfigKey, ...] = (
         STRING,
         None,
         None,
-        HIGH,
         "Directory that stores the metadata log. Defaults to the first log directory.",
     ),
     broker_key(
-        "metadata.log.segment.bytes",
-        INT,
-        1_073_741_824,
-        Range(8_388_608),
-        HIGH,
-        "Maximum size of a metadata log segment.",
+        "metadata.log.segment.bytes", INT, 1_073_741_824, Range(8_388_608), "Maximum size of a metadata log segment."
     ),
     broker_key(
         "internal.metadata.log.segment.bytes",
         INT,
         None,
         None,
-        LOW,
         "Test-only override of metadata.log.segment.bytes that has no minimum.",
         internal=True,
     ),
@@ -87,7 +69,6 @@ KEYS: tuple[ConfigKey, ...] = (
         LONG,
         604_800_000,
         None,
-        HIGH,
         "Maximum age of the active metadata log segment before a new one is rolled.",
     ),
     broker_key(
@@ -95,7 +76,6 @@ KEYS: tuple[ConfigKey, ...] = (
         LONG,
         20_971_520,
         Range(1),
-        HIGH,
         "Number of bytes appended to the metadata log that triggers a new snapshot.",
     ),
     broker_key(
@@ -103,7 +83,6 @@ KEYS: tuple[ConfigKey, ...] = (
         LONG,
         3_600_000,
         Range(0),
-        HIGH,
         "Maximum time before a metadata record is included in a snapshot. 0 disables time-based snapshots.",
     ),
     broker_key(
@@ -111,23 +90,16 @@ KEYS: tuple[ConfigKey, ...] = (
         LONG,
         104_857_600,
         None,
-        HIGH,
         "Maximum combined size of the metadata log and snapshots before old segments and snapshots are deleted.",
     ),
     broker_key(
-        "metadata.max.retention.ms",
-        LONG,
-        604_800_000,
-        None,
-        HIGH,
-        "Time to retain old metadata log segments and snapshots.",
+        "metadata.max.retention.ms", LONG, 604_800_000, None, "Time to retain old metadata log segments and snapshots."
     ),
     broker_key(
         "internal.metadata.delete.delay.millis",
         LONG,
         60_000,
         None,
-        LOW,
         "Delay between marking a metadata segment as deleted and removing its files.",
         internal=True,
     ),
@@ -136,7 +108,6 @@ KEYS: tuple[ConfigKey, ...] = (
         BOOLEAN,
         True,
         None,
-        MEDIUM,
         "Whether the broker transfers partition leadership before shutting down.",
     ),
     broker_key(
@@ -144,7 +115,6 @@ KEYS: tuple[ConfigKey, ...] = (
         LIST,
         (),
         ListOf(),
-        LOW,
         "Names of the config providers that resolve variables in the static config. Kafka's file, directory and "
         "environment variable providers are supported. A dynamic value has no effect.",
         CLUSTER_WIDE,
@@ -154,18 +124,16 @@ KEYS: tuple[ConfigKey, ...] = (
         BOOLEAN,
         True,
         None,
-        HIGH,
         "Whether a Metadata request for an unknown topic can create it automatically.",
     ),
-    broker_key("delete.topic.enable", BOOLEAN, True, None, HIGH, "Whether topics can be deleted."),
-    broker_key("num.partitions", INT, 1, Range(1), MEDIUM, "Default number of partitions for new topics."),
-    broker_key("default.replication.factor", INT, 1, None, MEDIUM, "Default replication factor for new topics."),
+    broker_key("delete.topic.enable", BOOLEAN, True, None, "Whether topics can be deleted."),
+    broker_key("num.partitions", INT, 1, Range(1), "Default number of partitions for new topics."),
+    broker_key("default.replication.factor", INT, 1, None, "Default replication factor for new topics."),
     broker_key(
         "create.topic.policy.class.name",
         CLASS,
         None,
         NO_JAVA_CLASS,
-        LOW,
         "Policy class that validates topic creation requests. Setting it stops startup.",
     ),
     broker_key(
@@ -173,7 +141,6 @@ KEYS: tuple[ConfigKey, ...] = (
         CLASS,
         None,
         NO_JAVA_CLASS,
-        LOW,
         "Policy class that validates config changes. Setting it stops startup.",
     ),
     broker_key(
@@ -181,7 +148,6 @@ KEYS: tuple[ConfigKey, ...] = (
         BOOLEAN,
         True,
         None,
-        HIGH,
         "Whether leadership is automatically moved back to preferred replicas.",
     ),
     broker_key(
@@ -189,7 +155,6 @@ KEYS: tuple[ConfigKey, ...] = (
         INT,
         1,
         Range(1),
-        HIGH,
         "Minimum number of in-sync replicas required to accept a write with acks=all.",
         CLUSTER_WIDE,
     ),

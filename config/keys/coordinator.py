@@ -8,12 +8,9 @@ from odradek.config.keys.helpers import (
     BOOLEAN,
     CLASS,
     CLUSTER_WIDE,
-    HIGH,
     INT,
     LIST,
     LONG,
-    LOW,
-    MEDIUM,
     SHORT,
     STRING,
     broker_key,
@@ -31,7 +28,6 @@ KEYS: tuple[ConfigKey, ...] = (
         INT,
         3000,
         None,
-        MEDIUM,
         "Time an empty group waits for more members before its first rebalance.",
     ),
     broker_key(
@@ -39,7 +35,6 @@ KEYS: tuple[ConfigKey, ...] = (
         INT,
         6000,
         None,
-        MEDIUM,
         "Minimum session timeout that a classic group member can request.",
     ),
     broker_key(
@@ -47,16 +42,14 @@ KEYS: tuple[ConfigKey, ...] = (
         INT,
         1_800_000,
         None,
-        MEDIUM,
         "Maximum session timeout that a classic group member can request.",
     ),
-    broker_key("group.max.size", INT, INT_MAX, Range(1), MEDIUM, "Maximum number of members in a classic group."),
+    broker_key("group.max.size", INT, INT_MAX, Range(1), "Maximum number of members in a classic group."),
     broker_key(
         "group.coordinator.rebalance.protocols",
         LIST,
         ("classic", "consumer", "streams"),
         ListOf(("consumer", "classic", "share", "streams"), allow_empty=False),
-        MEDIUM,
         "Enabled group rebalance protocols.",
     ),
     broker_key(
@@ -64,7 +57,6 @@ KEYS: tuple[ConfigKey, ...] = (
         LIST,
         ("uniform", "range"),
         ListOf(("uniform", "range", *ASSIGNORS_BY_CLASS), allow_empty=False),
-        MEDIUM,
         "Server-side assignors available to KIP-848 consumer groups. The first is the default.",
     ),
     broker_key(
@@ -72,7 +64,6 @@ KEYS: tuple[ConfigKey, ...] = (
         INT,
         5000,
         Range(1),
-        MEDIUM,
         "Heartbeat interval for members of a consumer group.",
     ),
     broker_key(
@@ -80,7 +71,6 @@ KEYS: tuple[ConfigKey, ...] = (
         INT,
         5000,
         Range(1),
-        MEDIUM,
         "Lower bound for the group config consumer.heartbeat.interval.ms.",
     ),
     broker_key(
@@ -88,7 +78,6 @@ KEYS: tuple[ConfigKey, ...] = (
         INT,
         15_000,
         Range(1),
-        MEDIUM,
         "Upper bound for the group config consumer.heartbeat.interval.ms.",
     ),
     broker_key(
@@ -96,7 +85,6 @@ KEYS: tuple[ConfigKey, ...] = (
         INT,
         45_000,
         Range(1),
-        MEDIUM,
         "Time without a heartbeat before a member is removed from a consumer group.",
     ),
     broker_key(
@@ -104,7 +92,6 @@ KEYS: tuple[ConfigKey, ...] = (
         INT,
         45_000,
         Range(1),
-        MEDIUM,
         "Lower bound for the group config consumer.session.timeout.ms.",
     ),
     broker_key(
@@ -112,7 +99,6 @@ KEYS: tuple[ConfigKey, ...] = (
         INT,
         60_000,
         Range(1),
-        MEDIUM,
         "Upper bound for the group config consumer.session.timeout.ms.",
     ),
     broker_key(
@@ -120,7 +106,6 @@ KEYS: tuple[ConfigKey, ...] = (
         INT,
         1000,
         Range(0),
-        MEDIUM,
         "Minimum time between assignment computations for a consumer group. 0 means no delay.",
         CLUSTER_WIDE,
     ),
@@ -129,7 +114,6 @@ KEYS: tuple[ConfigKey, ...] = (
         INT,
         0,
         Range(0),
-        MEDIUM,
         "Lower bound for the group config consumer.assignment.interval.ms.",
     ),
     broker_key(
@@ -137,18 +121,14 @@ KEYS: tuple[ConfigKey, ...] = (
         INT,
         15_000,
         Range(0),
-        MEDIUM,
         "Upper bound for the group config consumer.assignment.interval.ms.",
     ),
-    broker_key(
-        "group.consumer.max.size", INT, INT_MAX, Range(1), MEDIUM, "Maximum number of members in a consumer group."
-    ),
+    broker_key("group.consumer.max.size", INT, INT_MAX, Range(1), "Maximum number of members in a consumer group."),
     broker_key(
         "group.consumer.migration.policy",
         STRING,
         "bidirectional",
         OneOf(("DISABLED", "DOWNGRADE", "UPGRADE", "BIDIRECTIONAL"), ignore_case=True),
-        MEDIUM,
         "Allowed group conversions: upgrade (classic to consumer protocol), downgrade, bidirectional or disabled.",
     ),
     broker_key(
@@ -156,24 +136,17 @@ KEYS: tuple[ConfigKey, ...] = (
         INT,
         600_000,
         Range(10_000),
-        MEDIUM,
         "Interval at which regex subscriptions are resolved again.",
         internal=True,
     ),
     broker_key(
-        "group.streams.heartbeat.interval.ms",
-        INT,
-        5000,
-        Range(1),
-        MEDIUM,
-        "Heartbeat interval for members of a streams group.",
+        "group.streams.heartbeat.interval.ms", INT, 5000, Range(1), "Heartbeat interval for members of a streams group."
     ),
     broker_key(
         "group.streams.min.heartbeat.interval.ms",
         INT,
         5000,
         Range(1),
-        MEDIUM,
         "Lower bound for the group config streams.heartbeat.interval.ms.",
     ),
     broker_key(
@@ -181,7 +154,6 @@ KEYS: tuple[ConfigKey, ...] = (
         INT,
         15_000,
         Range(1),
-        MEDIUM,
         "Upper bound for the group config streams.heartbeat.interval.ms.",
     ),
     broker_key(
@@ -189,7 +161,6 @@ KEYS: tuple[ConfigKey, ...] = (
         INT,
         45_000,
         Range(1),
-        MEDIUM,
         "Time without a heartbeat before a member is removed from a streams group.",
     ),
     broker_key(
@@ -197,7 +168,6 @@ KEYS: tuple[ConfigKey, ...] = (
         INT,
         45_000,
         Range(1),
-        MEDIUM,
         "Lower bound for the group config streams.session.timeout.ms.",
     ),
     broker_key(
@@ -205,7 +175,6 @@ KEYS: tuple[ConfigKey, ...] = (
         INT,
         60_000,
         Range(1),
-        MEDIUM,
         "Upper bound for the group config streams.session.timeout.ms.",
     ),
     broker_key(
@@ -213,7 +182,6 @@ KEYS: tuple[ConfigKey, ...] = (
         INT,
         1000,
         Range(0),
-        MEDIUM,
         "Minimum time between assignment computations for a streams group. 0 means no delay.",
         CLUSTER_WIDE,
     ),
@@ -222,7 +190,6 @@ KEYS: tuple[ConfigKey, ...] = (
         INT,
         0,
         Range(0),
-        MEDIUM,
         "Lower bound for the group config streams.assignment.interval.ms.",
     ),
     broker_key(
@@ -230,26 +197,17 @@ KEYS: tuple[ConfigKey, ...] = (
         INT,
         15_000,
         Range(0),
-        MEDIUM,
         "Upper bound for the group config streams.assignment.interval.ms.",
     ),
+    broker_key("group.streams.max.size", INT, INT_MAX, Range(1), "Maximum number of members in a streams group."),
     broker_key(
-        "group.streams.max.size", INT, INT_MAX, Range(1), MEDIUM, "Maximum number of members in a streams group."
-    ),
-    broker_key(
-        "group.streams.num.standby.replicas",
-        INT,
-        0,
-        Range(0),
-        MEDIUM,
-        "Default number of standby replicas per streams task.",
+        "group.streams.num.standby.replicas", INT, 0, Range(0), "Default number of standby replicas per streams task."
     ),
     broker_key(
         "group.streams.max.standby.replicas",
         INT,
         2,
         Range(0),
-        MEDIUM,
         "Upper bound for the group config streams.num.standby.replicas.",
     ),
     broker_key(
@@ -257,7 +215,6 @@ KEYS: tuple[ConfigKey, ...] = (
         INT,
         3000,
         Range(0),
-        MEDIUM,
         "Time an empty streams group waits for more members before its first rebalance.",
     ),
     broker_key(
@@ -265,7 +222,6 @@ KEYS: tuple[ConfigKey, ...] = (
         LIST,
         (),
         ListOf(),
-        LOW,
         "Client tags that members of a streams group should have. As in Kafka, they do not affect the assignment.",
     ),
     broker_key(
@@ -273,7 +229,6 @@ KEYS: tuple[ConfigKey, ...] = (
         INT,
         60_000,
         Range(1),
-        MEDIUM,
         "How often members of a streams group report the changelog offsets of their tasks.",
         internal=True,
     ),
@@ -282,7 +237,6 @@ KEYS: tuple[ConfigKey, ...] = (
         INT,
         15_000,
         Range(1),
-        MEDIUM,
         "Lower bound for the group config streams.task.offset.interval.ms.",
         internal=True,
     ),
@@ -291,27 +245,20 @@ KEYS: tuple[ConfigKey, ...] = (
         LONG,
         10_000,
         Range(0),
-        MEDIUM,
         "Lag up to which a member of a streams group considers a warm-up task to have caught up.",
         internal=True,
     ),
     broker_key(
-        "offset.metadata.max.bytes", INT, 4096, None, HIGH, "Maximum size of the metadata string in an offset commit."
+        "offset.metadata.max.bytes", INT, 4096, None, "Maximum size of the metadata string in an offset commit."
     ),
     broker_key(
-        "offsets.retention.check.interval.ms",
-        LONG,
-        600_000,
-        Range(1),
-        HIGH,
-        "Interval between checks for expired offsets.",
+        "offsets.retention.check.interval.ms", LONG, 600_000, Range(1), "Interval between checks for expired offsets."
     ),
     broker_key(
         "offsets.retention.minutes",
         INT,
         10_080,
         Range(1),
-        HIGH,
         "Time to retain a group's committed offsets after the group becomes empty.",
     ),
     broker_key(
@@ -319,10 +266,9 @@ KEYS: tuple[ConfigKey, ...] = (
         INT,
         50,
         Range(1),
-        HIGH,
         "Number of partitions in the offsets topic. Cannot be changed once the topic exists.",
     ),
-    broker_key("offsets.topic.segment.bytes", INT, 104_857_600, Range(1), HIGH, "Segment size of the offsets topic."),
+    broker_key("offsets.topic.segment.bytes", INT, 104_857_600, Range(1), "Segment size of the offsets topic."),
     ignored_key("group.coordinator.threads", INT, 4, Range(1)),
     ignored_key("group.coordinator.background.threads", INT, 2, Range(1)),
     ignored_key("group.coordinator.cached.buffer.max.bytes", INT, 1_048_588, Range(524_288), CLUSTER_WIDE),

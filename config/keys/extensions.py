@@ -7,14 +7,11 @@ from odradek.config.definition import ConfigKey, ListOf, OneOf, PatternValidator
 from odradek.config.keys.helpers import (
     BOOLEAN,
     CLUSTER_WIDE,
-    HIGH,
     HOST_AND_PORT,
     INT,
     LIST,
     LOGGER_LEVEL,
     LONG,
-    LOW,
-    MEDIUM,
     PASSWORD,
     STRING,
     broker_key,
@@ -54,7 +51,6 @@ KEYS: tuple[ConfigKey, ...] = (
         STRING,
         "127.0.0.1:9404",
         HOST_AND_PORT,
-        MEDIUM,
         "Address of the HTTP server for metrics and health checks. An empty value disables the server.",
     ),
     broker_key(
@@ -62,7 +58,6 @@ KEYS: tuple[ConfigKey, ...] = (
         STRING,
         "",
         HOST_AND_PORT,
-        MEDIUM,
         "Address of the built-in schema registry, such as 127.0.0.1:8081. An empty value disables it. In a cluster, "
         "set it on every broker.",
     ),
@@ -71,7 +66,6 @@ KEYS: tuple[ConfigKey, ...] = (
         STRING,
         "BACKWARD",
         OneOf(COMPATIBILITY_LEVELS),
-        LOW,
         "Compatibility level of the schema registry, unless its REST API has set one.",
     ),
     broker_key(
@@ -79,7 +73,6 @@ KEYS: tuple[ConfigKey, ...] = (
         STRING,
         "schema-registry",
         None,
-        LOW,
         "The group in which another registry on _schemas would elect its leader. While it has members, the built-in "
         "registry rejects writes. An empty value disables this check.",
     ),
@@ -88,7 +81,6 @@ KEYS: tuple[ConfigKey, ...] = (
         PASSWORD,
         None,
         None,
-        MEDIUM,
         "The http or https URL of an external schema registry, which the console and schema enforcement read. It is "
         "hidden because it may contain credentials. Cannot be combined with odradek.schema.registry.listener.",
     ),
@@ -97,7 +89,6 @@ KEYS: tuple[ConfigKey, ...] = (
         PASSWORD,
         None,
         None,
-        LOW,
         "The broker's user:password at the external schema registry. It needs only read access.",
     ),
     broker_key(
@@ -105,7 +96,6 @@ KEYS: tuple[ConfigKey, ...] = (
         STRING,
         "",
         None,
-        LOW,
         "A PEM file with the certificate authorities of the external schema registry. Empty selects the system's.",
     ),
     broker_key(
@@ -113,7 +103,6 @@ KEYS: tuple[ConfigKey, ...] = (
         LIST,
         METRIC_FAMILIES,
         ListOf(METRIC_FAMILIES),
-        LOW,
         "Metric naming schemes to expose: odradek (native), jmx (as the JMX exporter) and kafka_exporter.",
         CLUSTER_WIDE,
     ),
@@ -122,7 +111,6 @@ KEYS: tuple[ConfigKey, ...] = (
         BOOLEAN,
         True,
         None,
-        LOW,
         "Whether the metrics endpoint includes per-partition series.",
         CLUSTER_WIDE,
     ),
@@ -131,7 +119,6 @@ KEYS: tuple[ConfigKey, ...] = (
         STRING,
         None,
         None,
-        MEDIUM,
         "Location of the remote tier: s3://bucket/prefix or file:///path; gs:// and az:// are untested. Required with "
         "remote.log.storage.system.enable.",
     ),
@@ -140,7 +127,6 @@ KEYS: tuple[ConfigKey, ...] = (
         LONG,
         3_600_000,
         Range(1),
-        LOW,
         "Interval between listings of the remote tier, which delete the objects that interrupted requests have left "
         "behind. Objects that this cluster did not write are never deleted.",
     ),
@@ -149,7 +135,6 @@ KEYS: tuple[ConfigKey, ...] = (
         STRING,
         None,
         PatternValidator(r"[ -\ud7ff]{1,1024}", "1 to 1024 printable characters"),
-        LOW,
         "Cluster ID to use when no log directory is formatted yet. Random if not set. An existing ID is never changed.",
     ),
     broker_key(
@@ -157,7 +142,6 @@ KEYS: tuple[ConfigKey, ...] = (
         PASSWORD,
         None,
         None,
-        HIGH,
         "Enables cluster mode: postgresql://user:password@host:port/database. Brokers with the same URL and the same "
         "odradek.object.store.url form a cluster. The PGPASSWORD and other PG* environment variables also apply.",
     ),
@@ -166,7 +150,6 @@ KEYS: tuple[ConfigKey, ...] = (
         INT,
         6_000,
         Range(600),
-        MEDIUM,
         "Time without a heartbeat after which other brokers fence this one and take over its partitions. Heartbeats "
         "are sent twelve times as often.",
     ),
@@ -175,7 +158,6 @@ KEYS: tuple[ConfigKey, ...] = (
         LONG,
         60_000,
         Range(2_000),
-        LOW,
         "Maximum difference between the clocks of the broker and PostgreSQL. Beyond it, the broker does not join, "
         "suspends retention and garbage collection, and leaves if another broker can take over.",
     ),
@@ -184,7 +166,6 @@ KEYS: tuple[ConfigKey, ...] = (
         LONG,
         120_000,
         Range(1_000),
-        MEDIUM,
         "Time for which a broker that uses TLS, SASL or an authorizer serves clients while it cannot read the current "
         "ACLs and credentials from PostgreSQL. It then closes all connections until it can.",
     ),
@@ -193,7 +174,6 @@ KEYS: tuple[ConfigKey, ...] = (
         LONG,
         8_000_000,
         Range(0),
-        MEDIUM,
         "Rate up to which this broker commits produced records directly to PostgreSQL. Beyond it, the busiest "
         "partitions are written to the object store first, which takes longer.",
     ),
@@ -202,7 +182,6 @@ KEYS: tuple[ConfigKey, ...] = (
         INT,
         30_000,
         Range(1),
-        LOW,
         "Maximum interval between offloads, which move new records from the write-ahead log to the object store.",
         synonyms=(Synonym("odradek.cluster.checkpoint.interval.ms", is_deprecated=True),),
     ),
@@ -211,7 +190,6 @@ KEYS: tuple[ConfigKey, ...] = (
         LONG,
         67_108_864,
         Range(1024),
-        LOW,
         "Size of the write-ahead log that starts an offload. At four times this size, producers wait.",
         synonyms=(Synonym("odradek.cluster.checkpoint.bytes", is_deprecated=True),),
     ),
@@ -220,7 +198,6 @@ KEYS: tuple[ConfigKey, ...] = (
         INT,
         60_000,
         Range(1),
-        LOW,
         "Interval between merges of small remote segments, and between deletions of unreferenced objects.",
     ),
     broker_key(
@@ -228,7 +205,6 @@ KEYS: tuple[ConfigKey, ...] = (
         LONG,
         3_600_000,
         Range(0),
-        MEDIUM,
         "Time for which an unreferenced object is kept even if no snapshot needs it. A database dump is complete only "
         "within this time.",
     ),
@@ -237,7 +213,6 @@ KEYS: tuple[ConfigKey, ...] = (
         LONG,
         240_000,
         Range(0),
-        MEDIUM,
         "Time between the snapshots of the database that are written to the object store. A restore loses the changes "
         "after its snapshot. 0 disables snapshots.",
     ),
@@ -246,7 +221,6 @@ KEYS: tuple[ConfigKey, ...] = (
         LONG,
         86_400_000,
         Range(0),
-        MEDIUM,
         "Time for which a snapshot and the objects that it needs are kept. The latest two snapshots do not expire "
         "unless snapshots are disabled.",
     ),
@@ -255,7 +229,6 @@ KEYS: tuple[ConfigKey, ...] = (
         LIST,
         (),
         ListOf(tuple(UNSUPPORTED_FEATURES)),
-        HIGH,
         "Unsupported Kafka features that only cause a warning. By default, the broker does not start if its config or "
         "cluster metadata uses one of them.",
     ),
@@ -264,7 +237,6 @@ KEYS: tuple[ConfigKey, ...] = (
         LIST,
         (),
         None,
-        LOW,
         "Broker keys whose dynamic values this broker ignores. Use it to start a broker and delete an unusable value.",
     ),
     broker_key(
@@ -272,7 +244,6 @@ KEYS: tuple[ConfigKey, ...] = (
         INT,
         10_000,
         Range(0),
-        LOW,
         "Interval between checks for changed keystore and truststore files, which are then reloaded. 0 disables them.",
     ),
     broker_key(
@@ -280,7 +251,6 @@ KEYS: tuple[ConfigKey, ...] = (
         INT,
         30_000,
         Range(1),
-        LOW,
         "Time after which a connection is closed if it stops sending in the middle of a large request. A tenth of it "
         "applies while other clients wait for its memory or file descriptors.",
     ),
@@ -289,7 +259,6 @@ KEYS: tuple[ConfigKey, ...] = (
         INT,
         10_000,
         Range(1),
-        LOW,
         "Time allowed for a TLS handshake, excluding its wait behind other handshakes, and again for a SASL login.",
     ),
     broker_key(
@@ -297,7 +266,6 @@ KEYS: tuple[ConfigKey, ...] = (
         STRING,
         None,
         None,
-        MEDIUM,
         "The Kafka release, such as `4.2`, whose feature levels a new metadata directory or a new cluster gets, so "
         "that this release can read it. The default is the latest one. Existing directories keep their levels.",
     ),
@@ -306,7 +274,6 @@ KEYS: tuple[ConfigKey, ...] = (
         PASSWORD,
         None,
         None,
-        MEDIUM,
         "The first SCRAM users, such as `SCRAM-SHA-512=[name=admin,password=secret]`, separated by spaces. Used only "
         "when the broker formats a new metadata directory.",
     ),
@@ -315,7 +282,6 @@ KEYS: tuple[ConfigKey, ...] = (
         STRING,
         None,
         None,
-        MEDIUM,
         "JAAS file with a KafkaServer section. The default is the value of -Djava.security.auth.login.config in the "
         "KAFKA_OPTS environment variable.",
     ),
@@ -324,7 +290,6 @@ KEYS: tuple[ConfigKey, ...] = (
         LONG,
         None,
         Range(-1),
-        HIGH,
         "The memory budget for topics, segments, groups, offsets, transactions, producer ids and schemas. At the "
         "budget, idle transactional ids and producer ids expire early, and growth is rejected if there are none. "
         "Defaults to a quarter of the memory available to the process, at most 2 GiB. -1 means no limit.",
@@ -335,7 +300,6 @@ KEYS: tuple[ConfigKey, ...] = (
         LONG,
         900_000,
         Range(0),
-        LOW,
         "A transactional id or producer id that was used within this time never expires early. Keep it above the "
         "producers' delivery.timeout.ms.",
         CLUSTER_WIDE,
@@ -345,7 +309,6 @@ KEYS: tuple[ConfigKey, ...] = (
         LONG,
         None,
         Range(-1),
-        HIGH,
         "The memory budget for requests and responses. The sizes of queues and caches derive from it. Defaults to an "
         "eighth of the memory available to the process. -1 means no limit.",
     ),
@@ -354,24 +317,15 @@ KEYS: tuple[ConfigKey, ...] = (
         LIST,
         (),
         LOGGER_LEVEL,
-        LOW,
         "Logger levels at startup, for example root=WARN,odradek.broker.coordinator=DEBUG. Unknown logger names are "
         "ignored.",
     ),
-    broker_key(
-        "odradek.http.status.page",
-        BOOLEAN,
-        True,
-        None,
-        MEDIUM,
-        "Whether the HTTP server serves the web console at /.",
-    ),
+    broker_key("odradek.http.status.page", BOOLEAN, True, None, "Whether the HTTP server serves the web console at /."),
     broker_key(
         "odradek.http.data.access",
         STRING,
         "auto",
         OneOf(("auto", "open", "disabled")),
-        MEDIUM,
         "Who may read records and use actions, such as deleting a topic, in the console. auto allows users who have "
         "logged in, and direct connections if odradek.http.listener is a loopback address. open allows everyone who "
         "can open the console. disabled makes the console read-only and hides records. Logins and ACLs apply in "
@@ -382,7 +336,6 @@ KEYS: tuple[ConfigKey, ...] = (
         LIST,
         (),
         None,
-        MEDIUM,
         "Host names under which the console is served, besides IP addresses, localhost and the hosts of the listeners. "
         "Other names are rejected to prevent DNS rebinding. .example.org matches all subdomains, and * every name. "
         "/metrics, /healthz and /readyz accept any name.",
@@ -392,7 +345,6 @@ KEYS: tuple[ConfigKey, ...] = (
         STRING,
         "",
         PatternValidator(r"(/[A-Za-z0-9_~-][A-Za-z0-9_~.:-]*)*", "a path such as /kafka, without a trailing slash"),
-        LOW,
         "The path under which a reverse proxy serves the console. It is added to links and redirects. Requests are "
         "served with and without it, so the proxy may remove it.",
     ),
@@ -401,7 +353,6 @@ KEYS: tuple[ConfigKey, ...] = (
         BOOLEAN,
         False,
         None,
-        MEDIUM,
         "Whether the HTTP server requires TLS, except for /healthz and /readyz. It uses the ssl.* settings, which the "
         "prefix listener.name.http. overrides.",
     ),
@@ -410,7 +361,6 @@ KEYS: tuple[ConfigKey, ...] = (
         STRING,
         "authorized",
         OneOf(("authorized", "open")),
-        MEDIUM,
         "Who may read /metrics on a broker with an authorizer or a listener that authenticates clients. authorized "
         "requires a login and DESCRIBE on the cluster and on all topics, groups and transactional ids. open lets "
         "anyone read the metrics, which name topics, groups and clients.",
@@ -420,7 +370,6 @@ KEYS: tuple[ConfigKey, ...] = (
         BOOLEAN,
         False,
         None,
-        LOW,
         "Whether the HTTP server accepts passwords and tokens without TLS from other hosts, such as a proxy that "
         "terminates TLS. Loopback clients may always log in without TLS, unless odradek.http.ssl.enable is set.",
     ),
@@ -429,7 +378,6 @@ KEYS: tuple[ConfigKey, ...] = (
         LONG,
         -1,
         Range(-1),
-        HIGH,
         "The disk budget of each log directory, or -1 for none. Above 90% of it, the broker deletes the oldest records "
         "before their retention ends, except in internal and compacted topics and those with unlimited retention.",
         CLUSTER_WIDE,
@@ -439,7 +387,6 @@ KEYS: tuple[ConfigKey, ...] = (
         INT,
         -1,
         Range(-1, 100),
-        HIGH,
         "Like odradek.log.dir.max.bytes, in percent of the directory's volume. If both are set, the lower one applies.",
         CLUSTER_WIDE,
     ),
@@ -448,7 +395,6 @@ KEYS: tuple[ConfigKey, ...] = (
         LONG,
         0,
         Range(0),
-        MEDIUM,
         "The disk budget never deletes records that are younger than this. Producers get a retriable error instead.",
         CLUSTER_WIDE,
     ),
@@ -457,7 +403,6 @@ KEYS: tuple[ConfigKey, ...] = (
         LONG,
         -1,
         Range(-1),
-        MEDIUM,
         "Free disk space below which a log directory rejects produce requests with a retriable error. -1 selects "
         "256 MiB, or 2% of the file system if that is less.",
     ),
@@ -466,7 +411,6 @@ KEYS: tuple[ConfigKey, ...] = (
         INT,
         5_000,
         Range(100),
-        MEDIUM,
         "The time after which an unfinished disk operation marks its log directory as stalled. With several log "
         "directories, Produce requests for it get a retriable error meanwhile, unless it holds the metadata log.",
     ),
@@ -475,7 +419,6 @@ KEYS: tuple[ConfigKey, ...] = (
         INT,
         30_000,
         Range(100),
-        LOW,
         "With several log directories, the time that startup waits for one disk operation. The directory then stays "
         "offline until the next restart. This does not apply to the directory of the metadata log.",
     ),
@@ -484,7 +427,6 @@ KEYS: tuple[ConfigKey, ...] = (
         STRING,
         "",
         None,
-        MEDIUM,
         "Topics to create at startup if they do not exist, such as `orders:3,users:cleanup.policy=compact`. Each is "
         "`name[:partitions[:replicas]][:config=value]...`. Existing topics are not changed.",
     ),
@@ -493,7 +435,6 @@ KEYS: tuple[ConfigKey, ...] = (
         INT,
         20_000,
         Range(1),
-        HIGH,
         "Time allowed at shutdown for draining requests, flushing logs and writing checkpoints before the "
         "process exits.",
     ),
@@ -502,7 +443,6 @@ KEYS: tuple[ConfigKey, ...] = (
         BOOLEAN,
         False,
         None,
-        HIGH,
         "Whether every append is flushed to disk with fsync before it is acknowledged.",
     ),
     broker_key(
@@ -510,7 +450,6 @@ KEYS: tuple[ConfigKey, ...] = (
         BOOLEAN,
         False,
         None,
-        HIGH,
         "Whether segments are rolled and deleted early enough that a topic exceeds its retention time and size by at "
         "most a tenth. This is the default for the topic config retention.strict.",
         CLUSTER_WIDE,
@@ -520,7 +459,6 @@ KEYS: tuple[ConfigKey, ...] = (
         BOOLEAN,
         True,
         None,
-        MEDIUM,
         "Whether every batch in the active segment is validated when a log is opened, even after a clean shutdown.",
     ),
     broker_key(
@@ -528,7 +466,6 @@ KEYS: tuple[ConfigKey, ...] = (
         LONG,
         268_435_456,
         Range(0),
-        LOW,
         "How much earlier data a partition's quarantine keeps when log recovery adds to it. The oldest files are "
         "deleted first, and the data being added is always kept.",
     ),
@@ -537,7 +474,6 @@ KEYS: tuple[ConfigKey, ...] = (
         LONG,
         4_194_304,
         Range(0),
-        LOW,
         "The rate at which the inactive segments of each log directory are checked for damage, after startup and then "
         "weekly. With 0, a segment is checked only when an operation requires it.",
     ),
@@ -546,7 +482,6 @@ KEYS: tuple[ConfigKey, ...] = (
         INT,
         67_108_864,
         Range(1),
-        LOW,
         "Maximum decompressed size of a produced batch. The topic's "
         "max.decompressed.message.bytes, if it is set, and four times its max.message.bytes are also allowed, up to "
         "socket.request.max.bytes and 1/16 of the memory. Unless it is set, it is at most 1/32 of the memory.",
@@ -556,7 +491,6 @@ KEYS: tuple[ConfigKey, ...] = (
         INT,
         4_194_304,
         Range(1),
-        LOW,
         "Maximum initial buffer size for reading a segment into memory. The buffer grows if needed.",
     ),
     broker_key(
@@ -564,7 +498,6 @@ KEYS: tuple[ConfigKey, ...] = (
         INT,
         4_194_304,
         Range(0),
-        LOW,
         "Maximum number of bytes that the kernel is asked to prefetch beyond the end of a read.",
     ),
     broker_key(
@@ -572,7 +505,6 @@ KEYS: tuple[ConfigKey, ...] = (
         INT,
         65_536,
         Range(1),
-        LOW,
         "Read size used when scanning a segment for a timestamp.",
     ),
     broker_key(
@@ -580,7 +512,6 @@ KEYS: tuple[ConfigKey, ...] = (
         INT,
         8_388_608,
         Range(0),
-        LOW,
         "Size of the in-memory cache of recent appends for a segment that is written with direct I/O (O_DIRECT).",
     ),
     broker_key(
@@ -588,7 +519,6 @@ KEYS: tuple[ConfigKey, ...] = (
         INT,
         8_388_608,
         Range(0),
-        LOW,
         "Number of appended bytes that triggers background writeback. 0 leaves writeback to the kernel.",
     ),
     broker_key(
@@ -596,7 +526,6 @@ KEYS: tuple[ConfigKey, ...] = (
         LONG,
         None,
         Range(-1),
-        LOW,
         "Maximum amount of written data to keep in the page cache across all logs. -1 disables eviction by the "
         "broker. Defaults to half of the memory available to the process.",
     ),
@@ -605,7 +534,6 @@ KEYS: tuple[ConfigKey, ...] = (
         INT,
         120_000,
         Range(100, 1_000_000),
-        MEDIUM,
         "Maximum number of array elements, such as topics and partitions, and tagged fields in one request. Data other "
         "than records may take 128 bytes per allowed element. A larger request closes the connection.",
     ),
@@ -614,7 +542,6 @@ KEYS: tuple[ConfigKey, ...] = (
         LIST,
         (),
         None,
-        LOW,
         "The exact URLs that a mirror may use as its sasl.oauthbearer.token.endpoint.url. The creator of a mirror "
         "can have the token from such a URL sent to any address.",
     ),
@@ -623,7 +550,6 @@ KEYS: tuple[ConfigKey, ...] = (
         INT,
         104_857_600,
         Range(65_536),
-        MEDIUM,
         "Maximum size of a response other than Fetch, which fetch.max.bytes limits. A larger response closes the "
         "connection.",
     ),
@@ -632,7 +558,6 @@ KEYS: tuple[ConfigKey, ...] = (
         LONG,
         250,
         Range(1),
-        LOW,
         "Extra delay before a scheduled record becomes visible, so that a fast broker clock does not deliver it early.",
     ),
 )

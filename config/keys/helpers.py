@@ -7,7 +7,6 @@ from typing import Any
 from odradek.config.definition import (
     ConfigKey,
     ConfigType,
-    Importance,
     PatternValidator,
     Synonym,
     Unsupported,
@@ -25,9 +24,6 @@ LIST = ConfigType.LIST
 CLASS = ConfigType.CLASS
 PASSWORD = ConfigType.PASSWORD
 
-HIGH: Importance = "high"
-MEDIUM: Importance = "medium"
-LOW: Importance = "low"
 
 READ_ONLY: UpdateMode = "read-only"
 PER_BROKER: UpdateMode = "per-broker"
@@ -63,14 +59,13 @@ def broker_key(
     type: ConfigType,
     default: Any,
     validator: Validator | None,
-    importance: Importance,
     doc: str,
     update_mode: UpdateMode = READ_ONLY,
     internal: bool = False,
     synonyms: tuple[Synonym, ...] = (),
 ) -> ConfigKey:
     """Define a broker config key. If one source sets both `name` and one of its `synonyms`, `name` wins."""
-    return ConfigKey(name, type, default, validator, importance, "broker", update_mode, synonyms, internal, doc)
+    return ConfigKey(name, type, default, validator, "broker", update_mode, synonyms, internal, doc)
 
 
 def ignored_key(
@@ -82,7 +77,7 @@ def ignored_key(
     internal: bool = False,
 ) -> ConfigKey:
     """Define a Kafka broker key that is validated and reported by DescribeConfigs, but has no effect."""
-    return broker_key(name, type, default, validator, LOW, IGNORED, update_mode, internal)
+    return broker_key(name, type, default, validator, IGNORED, update_mode, internal)
 
 
 def topic_key(
@@ -95,7 +90,7 @@ def topic_key(
     internal: bool = False,
 ) -> ConfigKey:
     """Define a topic config key. All topic keys are dynamic."""
-    return ConfigKey(name, type, default, validator, MEDIUM, "topic", CLUSTER_WIDE, synonyms, internal, doc)
+    return ConfigKey(name, type, default, validator, "topic", CLUSTER_WIDE, synonyms, internal, doc)
 
 
 def group_key(
@@ -108,9 +103,9 @@ def group_key(
     internal: bool = False,
 ) -> ConfigKey:
     """Define a group config key. All group keys are dynamic."""
-    return ConfigKey(name, type, default, validator, MEDIUM, "group", CLUSTER_WIDE, synonyms, internal, doc)
+    return ConfigKey(name, type, default, validator, "group", CLUSTER_WIDE, synonyms, internal, doc)
 
 
 def client_metrics_key(name: str, type: ConfigType, default: Any, validator: Validator | None, doc: str) -> ConfigKey:
     """Define a client metrics subscription key. All subscription keys are dynamic."""
-    return ConfigKey(name, type, default, validator, MEDIUM, "client-metrics", CLUSTER_WIDE, (), False, doc)
+    return ConfigKey(name, type, default, validator, "client-metrics", CLUSTER_WIDE, (), False, doc)

@@ -4,20 +4,7 @@ from __future__ import annotations
 
 from odradek.config.constants import LONG_MAX
 from odradek.config.definition import ConfigKey, ListOf, OneOf, Range, RangeOrSentinel
-from odradek.config.keys.helpers import (
-    BOOLEAN,
-    CLUSTER_WIDE,
-    DOUBLE,
-    HIGH,
-    INT,
-    LIST,
-    LONG,
-    LOW,
-    MEDIUM,
-    PER_BROKER,
-    STRING,
-    broker_key,
-)
+from odradek.config.keys.helpers import BOOLEAN, CLUSTER_WIDE, DOUBLE, INT, LIST, LONG, PER_BROKER, STRING, broker_key
 
 KEYS: tuple[ConfigKey, ...] = (
     broker_key(
@@ -25,7 +12,6 @@ KEYS: tuple[ConfigKey, ...] = (
         LIST,
         None,
         ListOf(allow_empty=False),
-        HIGH,
         "Directories that store partition data. Takes precedence over log.dir.",
     ),
     broker_key(
@@ -33,7 +19,6 @@ KEYS: tuple[ConfigKey, ...] = (
         LIST,
         ("/tmp/kafka-logs",),
         ListOf(allow_empty=False),
-        HIGH,
         "Directories that store partition data if log.dirs is not set.",
     ),
     broker_key(
@@ -41,7 +26,6 @@ KEYS: tuple[ConfigKey, ...] = (
         LIST,
         (),
         ListOf(allow_duplicates=True),
-        MEDIUM,
         "Log directories that accept no new partitions, written exactly as in log.dirs or log.dir. Use * for all.",
         PER_BROKER,
     ),
@@ -50,7 +34,6 @@ KEYS: tuple[ConfigKey, ...] = (
         INT,
         1_073_741_824,
         Range(1_048_576),
-        HIGH,
         "Maximum size of a log segment. A new segment is rolled when the active one is full.",
         CLUSTER_WIDE,
     ),
@@ -59,7 +42,6 @@ KEYS: tuple[ConfigKey, ...] = (
         LONG,
         None,
         Range(1),
-        HIGH,
         "Maximum age of the active segment before a new one is rolled. Takes precedence over log.roll.hours.",
         CLUSTER_WIDE,
     ),
@@ -68,7 +50,6 @@ KEYS: tuple[ConfigKey, ...] = (
         INT,
         168,
         Range(1),
-        HIGH,
         "Maximum age of the active segment, in hours. Used if log.roll.ms is not set.",
     ),
     broker_key(
@@ -76,7 +57,6 @@ KEYS: tuple[ConfigKey, ...] = (
         LONG,
         None,
         Range(0),
-        HIGH,
         "Maximum random jitter subtracted from the segment roll time. Takes precedence over log.roll.jitter.hours.",
         CLUSTER_WIDE,
     ),
@@ -85,7 +65,6 @@ KEYS: tuple[ConfigKey, ...] = (
         INT,
         0,
         Range(0),
-        HIGH,
         "Maximum random jitter subtracted from the segment roll time, in hours.",
     ),
     broker_key(
@@ -93,7 +72,6 @@ KEYS: tuple[ConfigKey, ...] = (
         INT,
         10_485_760,
         Range(4),
-        MEDIUM,
         "Maximum size of a segment's offset index and of its time index.",
         CLUSTER_WIDE,
     ),
@@ -102,7 +80,6 @@ KEYS: tuple[ConfigKey, ...] = (
         INT,
         4096,
         Range(0),
-        MEDIUM,
         "Number of log bytes between index entries. Smaller values speed up lookups but enlarge the indexes.",
         CLUSTER_WIDE,
     ),
@@ -111,7 +88,6 @@ KEYS: tuple[ConfigKey, ...] = (
         LONG,
         60_000,
         Range(0),
-        HIGH,
         "Delay between marking a segment as deleted and removing its files.",
         CLUSTER_WIDE,
     ),
@@ -120,7 +96,6 @@ KEYS: tuple[ConfigKey, ...] = (
         BOOLEAN,
         False,
         None,
-        MEDIUM,
         "Whether disk space is preallocated for each new segment.",
         CLUSTER_WIDE,
     ),
@@ -129,25 +104,18 @@ KEYS: tuple[ConfigKey, ...] = (
         LONG,
         None,
         None,
-        HIGH,
         "Time to retain records before they can be deleted, or -1 for no limit. Takes precedence over "
         "log.retention.minutes and log.retention.hours.",
         CLUSTER_WIDE,
     ),
     broker_key(
-        "log.retention.minutes",
-        INT,
-        None,
-        None,
-        HIGH,
-        "Retention time in minutes. Used if log.retention.ms is not set.",
+        "log.retention.minutes", INT, None, None, "Retention time in minutes. Used if log.retention.ms is not set."
     ),
     broker_key(
         "log.retention.hours",
         INT,
         168,
         None,
-        HIGH,
         "Retention time in hours. Used if neither log.retention.ms nor log.retention.minutes is set.",
     ),
     broker_key(
@@ -155,24 +123,17 @@ KEYS: tuple[ConfigKey, ...] = (
         LONG,
         -1,
         None,
-        HIGH,
         "Maximum size of a partition before its oldest segments are deleted. A negative value means no limit.",
         CLUSTER_WIDE,
     ),
     broker_key(
-        "log.retention.check.interval.ms",
-        LONG,
-        300_000,
-        Range(1),
-        MEDIUM,
-        "Interval between checks for segments to delete.",
+        "log.retention.check.interval.ms", LONG, 300_000, Range(1), "Interval between checks for segments to delete."
     ),
     broker_key(
         "log.local.retention.ms",
         LONG,
         -2,
         Range(-2),
-        MEDIUM,
         "Time to retain records on local disk with tiered storage or in a cluster. Only uploaded segments are "
         "deleted, and an active segment of this age is rolled for upload. -2 uses log.retention.ms, which this value "
         "must not exceed.",
@@ -183,7 +144,6 @@ KEYS: tuple[ConfigKey, ...] = (
         LONG,
         -2,
         Range(-2),
-        MEDIUM,
         "Maximum local size of a partition with tiered storage or in a cluster. Only uploaded segments are deleted, "
         "so a partition can be larger. -2 uses log.retention.bytes, which this value must not exceed.",
         CLUSTER_WIDE,
@@ -193,7 +153,6 @@ KEYS: tuple[ConfigKey, ...] = (
         LONG,
         -1,
         Range(-1),
-        MEDIUM,
         "Size of the newer records at which a sealed segment is copied to the remote tier, unless "
         "log.remote.copy.lag.ms is reached first. 0 copies immediately, and -1 uses the local retention size. It has "
         "no effect in a cluster.",
@@ -204,7 +163,6 @@ KEYS: tuple[ConfigKey, ...] = (
         LONG,
         0,
         Range(-1),
-        MEDIUM,
         "Age of its newest record at which a sealed segment is copied to the remote tier, unless "
         "log.remote.copy.lag.bytes is reached first. 0 copies immediately, and -1 uses the local retention time. It "
         "has no effect in a cluster.",
@@ -215,7 +173,6 @@ KEYS: tuple[ConfigKey, ...] = (
         LIST,
         ("delete",),
         ListOf(("compact", "delete"), allow_duplicates=True),
-        MEDIUM,
         "How old records are removed: delete applies time and size retention, and compact keeps the latest record "
         "for each key. Both can be listed. An empty list retains everything.",
         CLUSTER_WIDE,
@@ -225,7 +182,6 @@ KEYS: tuple[ConfigKey, ...] = (
         LONG,
         LONG_MAX,
         Range(1),
-        HIGH,
         "Number of records appended to a partition before it is flushed to disk with fsync.",
         CLUSTER_WIDE,
     ),
@@ -234,7 +190,6 @@ KEYS: tuple[ConfigKey, ...] = (
         LONG,
         None,
         None,
-        HIGH,
         "Maximum time before appended records are flushed to disk. Defaults to log.flush.scheduler.interval.ms.",
         CLUSTER_WIDE,
     ),
@@ -243,7 +198,6 @@ KEYS: tuple[ConfigKey, ...] = (
         LONG,
         LONG_MAX,
         None,
-        HIGH,
         "Interval between checks for logs that need to be flushed.",
     ),
     broker_key(
@@ -251,7 +205,6 @@ KEYS: tuple[ConfigKey, ...] = (
         INT,
         60_000,
         Range(0),
-        HIGH,
         "Interval at which recovery points are checkpointed to disk.",
     ),
     broker_key(
@@ -259,7 +212,6 @@ KEYS: tuple[ConfigKey, ...] = (
         INT,
         60_000,
         Range(0),
-        HIGH,
         "Interval at which log start offsets are checkpointed to disk.",
     ),
     broker_key(
@@ -267,7 +219,6 @@ KEYS: tuple[ConfigKey, ...] = (
         LONG,
         30_000,
         Range(0),
-        LOW,
         "Delay after startup before periodic log maintenance begins.",
         internal=True,
     ),
@@ -276,7 +227,6 @@ KEYS: tuple[ConfigKey, ...] = (
         LONG,
         30_000,
         Range(1),
-        LOW,
         "Time allowed for reporting a failed log directory to the controller before the broker shuts down.",
     ),
     broker_key(
@@ -284,7 +234,6 @@ KEYS: tuple[ConfigKey, ...] = (
         STRING,
         "CreateTime",
         OneOf(("CreateTime", "LogAppendTime")),
-        MEDIUM,
         "Source of record timestamps: CreateTime keeps the producer's timestamp, LogAppendTime uses the "
         "broker's clock.",
         CLUSTER_WIDE,
@@ -294,7 +243,6 @@ KEYS: tuple[ConfigKey, ...] = (
         LONG,
         LONG_MAX,
         Range(0),
-        MEDIUM,
         "Maximum amount by which a CreateTime timestamp can be earlier than the broker's clock.",
         CLUSTER_WIDE,
     ),
@@ -303,7 +251,6 @@ KEYS: tuple[ConfigKey, ...] = (
         LONG,
         3_600_000,
         Range(0),
-        MEDIUM,
         "Maximum amount by which a CreateTime timestamp can be later than the broker's clock.",
         CLUSTER_WIDE,
     ),
@@ -312,7 +259,6 @@ KEYS: tuple[ConfigKey, ...] = (
         INT,
         1_048_588,
         Range(0),
-        HIGH,
         "Maximum size of a record batch, including its header.",
         CLUSTER_WIDE,
     ),
@@ -321,7 +267,6 @@ KEYS: tuple[ConfigKey, ...] = (
         STRING,
         "producer",
         OneOf(("uncompressed", "zstd", "lz4", "snappy", "gzip", "producer")),
-        HIGH,
         "Compression codec for stored batches. The value producer keeps the codec chosen by the producer.",
         CLUSTER_WIDE,
     ),
@@ -330,7 +275,6 @@ KEYS: tuple[ConfigKey, ...] = (
         INT,
         -1,
         RangeOrSentinel(1, 9, -1),
-        MEDIUM,
         "Compression level used when the broker compresses batches with gzip.",
         CLUSTER_WIDE,
     ),
@@ -339,7 +283,6 @@ KEYS: tuple[ConfigKey, ...] = (
         INT,
         9,
         Range(1, 17),
-        MEDIUM,
         "Compression level used when the broker compresses batches with lz4.",
         CLUSTER_WIDE,
     ),
@@ -348,7 +291,6 @@ KEYS: tuple[ConfigKey, ...] = (
         INT,
         3,
         Range(-131_072, 22),
-        MEDIUM,
         "Compression level used when the broker compresses batches with zstd.",
         CLUSTER_WIDE,
     ),
@@ -357,7 +299,6 @@ KEYS: tuple[ConfigKey, ...] = (
         INT,
         2,
         Range(1),
-        HIGH,
         "Number of threads per log directory for loading logs at startup and flushing them at shutdown.",
         CLUSTER_WIDE,
     ),
@@ -366,7 +307,6 @@ KEYS: tuple[ConfigKey, ...] = (
         INT,
         86_400_000,
         Range(1),
-        LOW,
         "Time without a write before a partition discards an idempotent producer's state.",
         CLUSTER_WIDE,
     ),
@@ -375,7 +315,6 @@ KEYS: tuple[ConfigKey, ...] = (
         INT,
         600_000,
         Range(1),
-        LOW,
         "Interval between checks for expired producer IDs.",
         internal=True,
     ),
@@ -384,18 +323,14 @@ KEYS: tuple[ConfigKey, ...] = (
         BOOLEAN,
         True,
         None,
-        MEDIUM,
         "Whether the log cleaner runs. If it is disabled, no topic is compacted.",
     ),
-    broker_key(
-        "log.cleaner.threads", INT, 1, Range(0), MEDIUM, "Maximum number of logs compacted concurrently.", CLUSTER_WIDE
-    ),
+    broker_key("log.cleaner.threads", INT, 1, Range(0), "Maximum number of logs compacted concurrently.", CLUSTER_WIDE),
     broker_key(
         "log.cleaner.backoff.ms",
         LONG,
         15_000,
         Range(0),
-        MEDIUM,
         "Time the log cleaner sleeps when no log needs compaction.",
         CLUSTER_WIDE,
     ),
@@ -404,7 +339,6 @@ KEYS: tuple[ConfigKey, ...] = (
         LONG,
         134_217_728,
         None,
-        MEDIUM,
         "Total memory, in bytes, for the log cleaner's key-to-offset maps. Unless it is set, they use at most a "
         "sixteenth of the memory available to the process.",
         CLUSTER_WIDE,
@@ -414,7 +348,6 @@ KEYS: tuple[ConfigKey, ...] = (
         INT,
         524_288,
         Range(0),
-        MEDIUM,
         "Memory, in bytes, for the log cleaner's I/O buffers.",
         CLUSTER_WIDE,
     ),
@@ -423,7 +356,6 @@ KEYS: tuple[ConfigKey, ...] = (
         DOUBLE,
         0.9,
         None,
-        MEDIUM,
         "Maximum load factor of the log cleaner's key-to-offset map.",
         CLUSTER_WIDE,
     ),
@@ -432,7 +364,6 @@ KEYS: tuple[ConfigKey, ...] = (
         DOUBLE,
         1.7976931348623157e308,
         None,
-        MEDIUM,
         "Maximum combined read and write rate of the log cleaner.",
         CLUSTER_WIDE,
     ),
@@ -441,7 +372,6 @@ KEYS: tuple[ConfigKey, ...] = (
         DOUBLE,
         0.5,
         Range(0, 1),
-        MEDIUM,
         "Ratio of uncompacted bytes to total bytes above which a log is eligible for compaction.",
         CLUSTER_WIDE,
     ),
@@ -450,7 +380,6 @@ KEYS: tuple[ConfigKey, ...] = (
         LONG,
         0,
         Range(0),
-        MEDIUM,
         "Minimum age of a record before it can be compacted.",
         CLUSTER_WIDE,
     ),
@@ -459,7 +388,6 @@ KEYS: tuple[ConfigKey, ...] = (
         LONG,
         LONG_MAX,
         Range(1),
-        MEDIUM,
         "Age at which an uncompacted record makes its log eligible for compaction regardless of the dirty ratio.",
         CLUSTER_WIDE,
     ),
@@ -468,7 +396,6 @@ KEYS: tuple[ConfigKey, ...] = (
         LONG,
         86_400_000,
         Range(0),
-        MEDIUM,
         "Time to retain tombstones and transaction markers after compaction.",
         CLUSTER_WIDE,
     ),
@@ -477,7 +404,6 @@ KEYS: tuple[ConfigKey, ...] = (
         INT,
         2_147_483_639,
         Range(1),
-        MEDIUM,
         "Maximum decompressed size of a single record in a compressed batch. By default, only "
         "odradek.log.max.decompressed.batch.bytes applies. A value above that limit raises it, up to "
         "socket.request.max.bytes.",

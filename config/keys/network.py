@@ -6,12 +6,9 @@ from odradek.config.constants import INT_MAX
 from odradek.config.definition import ConfigKey, ListOf, OneOf, Range
 from odradek.config.keys.helpers import (
     CLUSTER_WIDE,
-    HIGH,
     INT,
     LIST,
     LONG,
-    LOW,
-    MEDIUM,
     PER_BROKER,
     PER_IP_LIMITS,
     PROTOCOL_MAP,
@@ -26,7 +23,6 @@ KEYS: tuple[ConfigKey, ...] = (
         LIST,
         ("PLAINTEXT://:9092",),
         ListOf(allow_empty=False),
-        HIGH,
         "Addresses to accept connections on, as NAME://host:port; an empty host or 0.0.0.0 means every interface.",
         PER_BROKER,
     ),
@@ -35,7 +31,6 @@ KEYS: tuple[ConfigKey, ...] = (
         LIST,
         None,
         ListOf(allow_empty=False),
-        HIGH,
         "Addresses that clients should connect to, as NAME://host:port. Defaults to the addresses in listeners.",
     ),
     broker_key(
@@ -43,24 +38,17 @@ KEYS: tuple[ConfigKey, ...] = (
         STRING,
         "SASL_SSL:SASL_SSL,PLAINTEXT:PLAINTEXT,SSL:SSL,SASL_PLAINTEXT:SASL_PLAINTEXT",
         PROTOCOL_MAP,
-        LOW,
         "Maps listener names to security protocols.",
         PER_BROKER,
     ),
     broker_key(
-        "inter.broker.listener.name",
-        STRING,
-        None,
-        None,
-        MEDIUM,
-        "Name of the listener used for traffic between brokers.",
+        "inter.broker.listener.name", STRING, None, None, "Name of the listener used for traffic between brokers."
     ),
     broker_key(
         "security.inter.broker.protocol",
         STRING,
         "PLAINTEXT",
         OneOf(("PLAINTEXT", "SSL", "SASL_PLAINTEXT", "SASL_SSL")),
-        MEDIUM,
         "Security protocol used between brokers. Cannot be combined with inter.broker.listener.name.",
     ),
     broker_key(
@@ -68,7 +56,6 @@ KEYS: tuple[ConfigKey, ...] = (
         INT,
         104_857_600,
         Range(1),
-        HIGH,
         "Maximum size of a request. A connection that sends a larger request is closed.",
     ),
     broker_key(
@@ -76,7 +63,6 @@ KEYS: tuple[ConfigKey, ...] = (
         INT,
         50,
         Range(1),
-        MEDIUM,
         "Maximum number of pending connections in a listener's accept queue.",
     ),
     broker_key(
@@ -84,7 +70,6 @@ KEYS: tuple[ConfigKey, ...] = (
         LONG,
         600_000,
         None,
-        MEDIUM,
         "Time after which an idle connection is closed. -1 disables the timeout.",
     ),
     broker_key(
@@ -92,24 +77,16 @@ KEYS: tuple[ConfigKey, ...] = (
         INT,
         100,
         Range(0),
-        LOW,
         "Delay before closing a connection that failed authentication.",
     ),
     broker_key(
-        "max.connections",
-        INT,
-        INT_MAX,
-        Range(0),
-        MEDIUM,
-        "Maximum number of open connections to this broker.",
-        CLUSTER_WIDE,
+        "max.connections", INT, INT_MAX, Range(0), "Maximum number of open connections to this broker.", CLUSTER_WIDE
     ),
     broker_key(
         "max.connections.per.ip",
         INT,
         INT_MAX,
         Range(0),
-        MEDIUM,
         "Maximum number of open connections per IP address.",
         CLUSTER_WIDE,
     ),
@@ -118,7 +95,6 @@ KEYS: tuple[ConfigKey, ...] = (
         STRING,
         "",
         PER_IP_LIMITS,
-        MEDIUM,
         "Per-host overrides of max.connections.per.ip, as comma-separated host:count pairs.",
         CLUSTER_WIDE,
     ),
@@ -127,7 +103,6 @@ KEYS: tuple[ConfigKey, ...] = (
         INT,
         INT_MAX,
         Range(0),
-        MEDIUM,
         "Maximum number of new connections accepted per second.",
         CLUSTER_WIDE,
     ),
@@ -136,7 +111,6 @@ KEYS: tuple[ConfigKey, ...] = (
         LONG,
         -1,
         None,
-        MEDIUM,
         "Maximum memory for requests that are being received or processed. At the limit, large requests wait and small "
         "ones continue. With -1, only odradek.request.memory.bytes limits this memory.",
     ),
@@ -145,7 +119,6 @@ KEYS: tuple[ConfigKey, ...] = (
         INT,
         57_671_680,
         Range(1024),
-        MEDIUM,
         "Maximum number of record bytes in a Fetch response. The first batch is returned even if it is larger.",
     ),
     broker_key(
@@ -153,7 +126,6 @@ KEYS: tuple[ConfigKey, ...] = (
         INT,
         1000,
         Range(0),
-        MEDIUM,
         "Maximum number of cached incremental fetch sessions. 0 disables fetch sessions.",
     ),
     broker_key(
@@ -161,7 +133,6 @@ KEYS: tuple[ConfigKey, ...] = (
         INT,
         2000,
         Range(1),
-        MEDIUM,
         "Maximum number of partitions in a DescribeTopicPartitions response.",
     ),
     ignored_key("early.start.listeners", LIST, None, ListOf()),

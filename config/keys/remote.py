@@ -4,18 +4,7 @@ from __future__ import annotations
 
 from odradek.config.constants import LONG_MAX
 from odradek.config.definition import ConfigKey, NonEmpty, Range
-from odradek.config.keys.helpers import (
-    BOOLEAN,
-    CLUSTER_WIDE,
-    DOUBLE,
-    INT,
-    LONG,
-    LOW,
-    MEDIUM,
-    STRING,
-    broker_key,
-    ignored_key,
-)
+from odradek.config.keys.helpers import BOOLEAN, CLUSTER_WIDE, DOUBLE, INT, LONG, STRING, broker_key, ignored_key
 
 KEYS: tuple[ConfigKey, ...] = (
     broker_key(
@@ -23,7 +12,6 @@ KEYS: tuple[ConfigKey, ...] = (
         BOOLEAN,
         False,
         None,
-        MEDIUM,
         "Whether topics may set remote.storage.enable. Requires odradek.object.store.url.",
     ),
     broker_key(
@@ -31,7 +19,6 @@ KEYS: tuple[ConfigKey, ...] = (
         STRING,
         None,
         NonEmpty(),
-        MEDIUM,
         "Class name of a Java RemoteStorageManager. Plugins are never loaded: set odradek.object.store.url instead. If "
         "this key is set, odradek.allow.unsupported must include tiered-storage.",
     ),
@@ -40,7 +27,6 @@ KEYS: tuple[ConfigKey, ...] = (
         LONG,
         900_000,
         Range(-1),
-        LOW,
         "Time before unused data is evicted from the cache of the remote tier. -1 disables expiration.",
         internal=True,
     ),
@@ -49,7 +35,6 @@ KEYS: tuple[ConfigKey, ...] = (
         LONG,
         1_073_741_824,
         Range(1),
-        LOW,
         "Disk space for records downloaded from the remote tier, in the remote-log-index-cache directory of a log "
         "directory. The cache shrinks if the disk is nearly full. In a cluster, up to a quarter of it holds copies of "
         "the broker's small uploads.",
@@ -60,7 +45,6 @@ KEYS: tuple[ConfigKey, ...] = (
         INT,
         10,
         Range(1),
-        MEDIUM,
         "Maximum number of partitions that copy a segment to the remote tier at the same time. To bound memory, at "
         "most two of them upload a segment that is larger than 2 MiB.",
         CLUSTER_WIDE,
@@ -70,7 +54,6 @@ KEYS: tuple[ConfigKey, ...] = (
         INT,
         10,
         Range(1),
-        MEDIUM,
         "Maximum number of topics whose remote segments are deleted at the same time.",
         CLUSTER_WIDE,
     ),
@@ -79,7 +62,6 @@ KEYS: tuple[ConfigKey, ...] = (
         LONG,
         30_000,
         Range(1),
-        LOW,
         "Interval between checks for expired remote segments, and between attempts to delete them. A segment is "
         "copied as soon as it rolls; if it has an ongoing transaction, by the first check after that has ended.",
     ),
@@ -88,7 +70,6 @@ KEYS: tuple[ConfigKey, ...] = (
         LONG,
         500,
         Range(1),
-        LOW,
         "Initial backoff before retrying a failed copy or the startup check of the object store.",
         internal=True,
     ),
@@ -97,7 +78,6 @@ KEYS: tuple[ConfigKey, ...] = (
         LONG,
         30_000,
         Range(1),
-        LOW,
         "Maximum backoff before retrying a failed copy or the startup check of the object store.",
         internal=True,
     ),
@@ -106,7 +86,6 @@ KEYS: tuple[ConfigKey, ...] = (
         DOUBLE,
         0.2,
         Range(0, 0.5),
-        LOW,
         "Random jitter applied to the backoff before retrying a failed copy.",
         internal=True,
     ),
@@ -115,32 +94,20 @@ KEYS: tuple[ConfigKey, ...] = (
         LONG,
         LONG_MAX,
         Range(1),
-        MEDIUM,
         "Maximum combined rate of copying segments to the remote tier.",
         CLUSTER_WIDE,
     ),
     broker_key(
-        "remote.log.manager.copy.quota.window.num",
-        INT,
-        11,
-        Range(1),
-        MEDIUM,
-        "Number of samples retained for the copy quota.",
+        "remote.log.manager.copy.quota.window.num", INT, 11, Range(1), "Number of samples retained for the copy quota."
     ),
     broker_key(
-        "remote.log.manager.copy.quota.window.size.seconds",
-        INT,
-        1,
-        Range(1),
-        MEDIUM,
-        "Duration of each copy quota sample.",
+        "remote.log.manager.copy.quota.window.size.seconds", INT, 1, Range(1), "Duration of each copy quota sample."
     ),
     broker_key(
         "remote.log.manager.fetch.max.bytes.per.second",
         LONG,
         LONG_MAX,
         Range(1),
-        MEDIUM,
         "Maximum rate of downloads from the remote tier for Fetch and ListOffsets requests, including read-ahead.",
         CLUSTER_WIDE,
     ),
@@ -149,23 +116,16 @@ KEYS: tuple[ConfigKey, ...] = (
         INT,
         11,
         Range(1),
-        MEDIUM,
         "Number of samples retained for the fetch quota.",
     ),
     broker_key(
-        "remote.log.manager.fetch.quota.window.size.seconds",
-        INT,
-        1,
-        Range(1),
-        MEDIUM,
-        "Duration of each fetch quota sample.",
+        "remote.log.manager.fetch.quota.window.size.seconds", INT, 1, Range(1), "Duration of each fetch quota sample."
     ),
     broker_key(
         "remote.log.reader.threads",
         INT,
         10,
         Range(1),
-        MEDIUM,
         "Maximum number of concurrent downloads from the remote tier. Each holds about 4 MiB of memory.",
         CLUSTER_WIDE,
     ),
@@ -174,7 +134,6 @@ KEYS: tuple[ConfigKey, ...] = (
         INT,
         100,
         Range(1),
-        MEDIUM,
         "Maximum number of queued downloads of one tenant. One Fetch request fills at most half of the queue, and its "
         "further partitions wait.",
     ),
@@ -183,7 +142,6 @@ KEYS: tuple[ConfigKey, ...] = (
         INT,
         500,
         Range(1),
-        MEDIUM,
         "Time that a Fetch request without records waits for remote data, even if its own maximum wait is lower. The "
         "download continues afterwards.",
         CLUSTER_WIDE,
@@ -193,7 +151,6 @@ KEYS: tuple[ConfigKey, ...] = (
         LONG,
         30_000,
         Range(1),
-        MEDIUM,
         "Maximum time a ListOffsets request waits for remote data, unless the request has its own timeout.",
         CLUSTER_WIDE,
     ),

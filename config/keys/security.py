@@ -10,8 +10,6 @@ from odradek.config.keys.helpers import (
     INT,
     LIST,
     LONG,
-    LOW,
-    MEDIUM,
     NO_JAVA_CLASS,
     PASSWORD,
     PER_BROKER,
@@ -57,7 +55,6 @@ KEYS: tuple[ConfigKey, ...] = (
         STRING,
         "",
         Unsupported(NO_JAVA_CLASS.reason, ("", STANDARD_AUTHORIZER)),
-        LOW,
         "Authorizer that enforces ACLs. If it is empty, every client may perform every operation, and the broker does "
         "not start with stored ACLs.",
     ),
@@ -68,7 +65,6 @@ KEYS: tuple[ConfigKey, ...] = (
         PatternValidator(
             r"\s*([^:;]+:[^;]*)?(;\s*([^:;]+:[^;]*)?)*", "principals such as User:admin, separated by semicolons"
         ),
-        MEDIUM,
         "Principals that may perform every operation, regardless of ACLs. As in Kafka, DescribeConfigs hides the "
         "value.",
     ),
@@ -77,7 +73,6 @@ KEYS: tuple[ConfigKey, ...] = (
         BOOLEAN,
         False,
         None,
-        MEDIUM,
         "Whether everyone may access a resource to which no ACL applies. By default, only super users may. As in "
         "Kafka, DescribeConfigs hides the value.",
     ),
@@ -86,7 +81,6 @@ KEYS: tuple[ConfigKey, ...] = (
         CLASS,
         _DEFAULT_PRINCIPAL_BUILDER,
         Unsupported(NO_JAVA_CLASS.reason, (_DEFAULT_PRINCIPAL_BUILDER,)),
-        MEDIUM,
         "Class that derives the principal from a client connection. Any other class than the default stops startup.",
         PER_BROKER,
     ),
@@ -95,7 +89,6 @@ KEYS: tuple[ConfigKey, ...] = (
         STRING,
         None,
         NO_JAVA_CLASS,
-        LOW,
         "Additional security provider classes. Setting it stops startup.",
     ),
     broker_key(
@@ -103,7 +96,6 @@ KEYS: tuple[ConfigKey, ...] = (
         LONG,
         0,
         None,
-        MEDIUM,
         "Time after which a SASL client must re-authenticate. 0 disables re-authentication.",
     ),
     broker_key(
@@ -111,23 +103,16 @@ KEYS: tuple[ConfigKey, ...] = (
         PASSWORD,
         None,
         Unsupported("delegation tokens are not supported"),
-        MEDIUM,
         "Secret that enables and signs delegation tokens. Setting it stops startup.",
     ),
     broker_key(
-        "ssl.allow.dn.changes",
-        BOOLEAN,
-        False,
-        None,
-        LOW,
-        "Whether a certificate update can change the distinguished name.",
+        "ssl.allow.dn.changes", BOOLEAN, False, None, "Whether a certificate update can change the distinguished name."
     ),
     broker_key(
         "ssl.allow.san.changes",
         BOOLEAN,
         False,
         None,
-        LOW,
         "Whether a certificate update can change the subject alternative names.",
     ),
     broker_key(
@@ -135,7 +120,6 @@ KEYS: tuple[ConfigKey, ...] = (
         LIST,
         (),
         ListOf(),
-        MEDIUM,
         "Enabled TLS cipher suites, by their IANA names. An empty list enables strong suites with forward secrecy.",
         PER_BROKER,
     ),
@@ -144,20 +128,16 @@ KEYS: tuple[ConfigKey, ...] = (
         STRING,
         "none",
         OneOf(("required", "requested", "none")),
-        MEDIUM,
         "Whether a client certificate is required, optional (requested) or not used (none). On a SASL_SSL "
         "listener, it needs the listener prefix.",
         PER_BROKER,
     ),
-    broker_key(
-        "ssl.enabled.protocols", LIST, ("TLSv1.2", "TLSv1.3"), ListOf(), MEDIUM, "TLS versions accepted.", PER_BROKER
-    ),
+    broker_key("ssl.enabled.protocols", LIST, ("TLSv1.2", "TLSv1.3"), ListOf(), "TLS versions accepted.", PER_BROKER),
     broker_key(
         "ssl.endpoint.identification.algorithm",
         STRING,
         "https",
         None,
-        LOW,
         "Host name verification for outgoing connections, which a single broker does not make. Must be https or empty.",
         PER_BROKER,
     ),
@@ -166,35 +146,28 @@ KEYS: tuple[ConfigKey, ...] = (
         CLASS,
         None,
         None,
-        LOW,
         "Java class that creates TLS engines. Only Kafka's own are supported.",
         PER_BROKER,
     ),
-    broker_key("ssl.key.password", PASSWORD, None, None, MEDIUM, "Password of the private key.", PER_BROKER),
+    broker_key("ssl.key.password", PASSWORD, None, None, "Password of the private key.", PER_BROKER),
     broker_key(
         "ssl.keymanager.algorithm",
         STRING,
         "SunX509",
         None,
-        MEDIUM,
         "Algorithm of the key manager. Only Java's standard ones are supported.",
         PER_BROKER,
     ),
-    broker_key(
-        "ssl.keystore.certificate.chain", PASSWORD, None, None, MEDIUM, "Certificate chain as PEM text.", PER_BROKER
-    ),
-    broker_key("ssl.keystore.key", PASSWORD, None, None, MEDIUM, "Private key as PEM text.", PER_BROKER),
-    broker_key("ssl.keystore.location", STRING, None, None, MEDIUM, "Path of the key store file.", PER_BROKER),
-    broker_key("ssl.keystore.password", PASSWORD, None, None, MEDIUM, "Password of the key store file.", PER_BROKER),
-    broker_key(
-        "ssl.keystore.type", STRING, "JKS", None, MEDIUM, "Format of the key store: PEM, PKCS12 or JKS.", PER_BROKER
-    ),
+    broker_key("ssl.keystore.certificate.chain", PASSWORD, None, None, "Certificate chain as PEM text.", PER_BROKER),
+    broker_key("ssl.keystore.key", PASSWORD, None, None, "Private key as PEM text.", PER_BROKER),
+    broker_key("ssl.keystore.location", STRING, None, None, "Path of the key store file.", PER_BROKER),
+    broker_key("ssl.keystore.password", PASSWORD, None, None, "Password of the key store file.", PER_BROKER),
+    broker_key("ssl.keystore.type", STRING, "JKS", None, "Format of the key store: PEM, PKCS12 or JKS.", PER_BROKER),
     broker_key(
         "ssl.principal.mapping.rules",
         STRING,
         "DEFAULT",
         None,
-        LOW,
         "Rules that map a certificate's distinguished name to a principal name. Patterns use RE2 syntax.",
     ),
     broker_key(
@@ -202,19 +175,15 @@ KEYS: tuple[ConfigKey, ...] = (
         STRING,
         "TLSv1.3",
         None,
-        MEDIUM,
         "Must be TLS, TLSv1.2 or TLSv1.3. Listeners use ssl.enabled.protocols instead.",
         PER_BROKER,
     ),
-    broker_key(
-        "ssl.provider", STRING, None, None, MEDIUM, "Java provider for TLS. Only the default is supported.", PER_BROKER
-    ),
+    broker_key("ssl.provider", STRING, None, None, "Java provider for TLS. Only the default is supported.", PER_BROKER),
     broker_key(
         "ssl.secure.random.implementation",
         STRING,
         None,
         None,
-        LOW,
         "Java's source of random numbers. OpenSSL's replaces the standard ones; others are not supported.",
         PER_BROKER,
     ),
@@ -223,45 +192,32 @@ KEYS: tuple[ConfigKey, ...] = (
         STRING,
         "PKIX",
         None,
-        MEDIUM,
         "Algorithm of the trust manager. Only Java's standard ones are supported.",
         PER_BROKER,
     ),
+    broker_key("ssl.truststore.certificates", PASSWORD, None, None, "Trusted certificates as PEM text.", PER_BROKER),
+    broker_key("ssl.truststore.location", STRING, None, None, "Path of the trust store file.", PER_BROKER),
+    broker_key("ssl.truststore.password", PASSWORD, None, None, "Password of the trust store file.", PER_BROKER),
     broker_key(
-        "ssl.truststore.certificates", PASSWORD, None, None, MEDIUM, "Trusted certificates as PEM text.", PER_BROKER
-    ),
-    broker_key("ssl.truststore.location", STRING, None, None, MEDIUM, "Path of the trust store file.", PER_BROKER),
-    broker_key(
-        "ssl.truststore.password", PASSWORD, None, None, MEDIUM, "Password of the trust store file.", PER_BROKER
-    ),
-    broker_key(
-        "ssl.truststore.type", STRING, "JKS", None, MEDIUM, "Format of the trust store: PEM, PKCS12 or JKS.", PER_BROKER
+        "ssl.truststore.type", STRING, "JKS", None, "Format of the trust store: PEM, PKCS12 or JKS.", PER_BROKER
     ),
     broker_key(
         "sasl.enabled.mechanisms",
         LIST,
         ("GSSAPI",),
         ListOf(),
-        MEDIUM,
         "SASL mechanisms offered to clients: PLAIN, SCRAM-SHA-256, SCRAM-SHA-512 or OAUTHBEARER. GSSAPI is not "
         "supported, so a SASL listener needs this key.",
         PER_BROKER,
     ),
     broker_key(
-        "sasl.mechanism.inter.broker.protocol",
-        STRING,
-        "GSSAPI",
-        None,
-        MEDIUM,
-        "SASL mechanism between brokers.",
-        PER_BROKER,
+        "sasl.mechanism.inter.broker.protocol", STRING, "GSSAPI", None, "SASL mechanism between brokers.", PER_BROKER
     ),
     broker_key(
         "sasl.jaas.config",
         PASSWORD,
         None,
         None,
-        MEDIUM,
         "Login module and its options, in JAAS syntax. It needs the prefix `listener.name.<listener>.<mechanism>.`.",
         PER_BROKER,
     ),
@@ -270,18 +226,16 @@ KEYS: tuple[ConfigKey, ...] = (
         CLASS,
         None,
         None,
-        MEDIUM,
         "Selects Kafka's JWT or unsecured validator for OAUTHBEARER. A custom class stops startup.",
     ),
-    broker_key("sasl.login.callback.handler.class", CLASS, None, None, MEDIUM, "SASL login callback handler class."),
-    broker_key("sasl.login.class", CLASS, None, None, MEDIUM, "Class that performs the login."),
-    broker_key("sasl.server.max.receive.size", INT, 524_288, None, MEDIUM, "Maximum size of a request before login."),
+    broker_key("sasl.login.callback.handler.class", CLASS, None, None, "SASL login callback handler class."),
+    broker_key("sasl.login.class", CLASS, None, None, "Class that performs the login."),
+    broker_key("sasl.server.max.receive.size", INT, 524_288, None, "Maximum size of a request before login."),
     broker_key(
         "sasl.oauthbearer.allow.unverified.audience",
         BOOLEAN,
         False,
         None,
-        MEDIUM,
         "Whether sasl.oauthbearer.expected.audience may be unset, in which case tokens with any audience are accepted.",
     ),
     broker_key(
@@ -289,27 +243,22 @@ KEYS: tuple[ConfigKey, ...] = (
         BOOLEAN,
         False,
         None,
-        MEDIUM,
         "Whether sasl.oauthbearer.expected.issuer may be unset, in which case tokens with any issuer are accepted.",
     ),
-    broker_key(
-        "sasl.oauthbearer.clock.skew.seconds", INT, 30, None, LOW, "Clock skew tolerated when validating tokens."
-    ),
+    broker_key("sasl.oauthbearer.clock.skew.seconds", INT, 30, None, "Clock skew tolerated when validating tokens."),
     broker_key(
         "sasl.oauthbearer.expected.audience",
         LIST,
         (),
         ListOf(),
-        LOW,
         "Accepted audiences. A token's aud claim must contain at least one of them.",
     ),
-    broker_key("sasl.oauthbearer.expected.issuer", STRING, None, None, LOW, "Required value of a token's iss claim."),
+    broker_key("sasl.oauthbearer.expected.issuer", STRING, None, None, "Required value of a token's iss claim."),
     broker_key(
         "sasl.oauthbearer.jwks.endpoint.refresh.ms",
         LONG,
         3_600_000,
         None,
-        LOW,
         "Interval between refreshes of the JSON Web Key Set (JWKS).",
     ),
     broker_key(
@@ -317,7 +266,6 @@ KEYS: tuple[ConfigKey, ...] = (
         LONG,
         100,
         None,
-        LOW,
         "Initial backoff before retrying a failed JWKS request.",
     ),
     broker_key(
@@ -325,26 +273,19 @@ KEYS: tuple[ConfigKey, ...] = (
         LONG,
         10_000,
         None,
-        LOW,
         "Maximum backoff before retrying a failed JWKS request.",
     ),
     broker_key(
-        "sasl.oauthbearer.jwks.endpoint.url",
-        STRING,
-        None,
-        None,
-        MEDIUM,
-        "URL of the JWKS used to verify token signatures.",
+        "sasl.oauthbearer.jwks.endpoint.url", STRING, None, None, "URL of the JWKS used to verify token signatures."
     ),
     broker_key(
         "sasl.oauthbearer.jwt.validator.class",
         CLASS,
         "org.apache.kafka.common.security.oauthbearer.DefaultJwtValidator",
         None,
-        MEDIUM,
         "Class that validates JSON Web Tokens.",
     ),
-    broker_key("sasl.oauthbearer.sub.claim.name", STRING, "sub", None, LOW, "Claim that holds the user's name."),
+    broker_key("sasl.oauthbearer.sub.claim.name", STRING, "sub", None, "Claim that holds the user's name."),
     ignored_key("delegation.token.expiry.check.interval.ms", LONG, 3_600_000, Range(1)),
     ignored_key("delegation.token.expiry.time.ms", LONG, 86_400_000, Range(1)),
     ignored_key("delegation.token.max.lifetime.ms", LONG, 604_800_000, Range(1)),

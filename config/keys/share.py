@@ -3,19 +3,7 @@
 from __future__ import annotations
 
 from odradek.config.definition import ConfigKey, ListOf, Range
-from odradek.config.keys.helpers import (
-    BOOLEAN,
-    CLUSTER_WIDE,
-    HIGH,
-    INT,
-    LIST,
-    LOW,
-    MEDIUM,
-    SHORT,
-    STRING,
-    broker_key,
-    ignored_key,
-)
+from odradek.config.keys.helpers import BOOLEAN, CLUSTER_WIDE, INT, LIST, SHORT, STRING, broker_key, ignored_key
 
 KEYS: tuple[ConfigKey, ...] = (
     broker_key(
@@ -23,7 +11,6 @@ KEYS: tuple[ConfigKey, ...] = (
         BOOLEAN,
         False,
         None,
-        MEDIUM,
         "Whether the broker creates a share group's missing dead-letter topic when it has a record for it.",
         CLUSTER_WIDE,
     ),
@@ -32,7 +19,6 @@ KEYS: tuple[ConfigKey, ...] = (
         STRING,
         "dlq.",
         None,
-        MEDIUM,
         "Prefix that the name of a dead-letter topic must have. An empty prefix allows any name.",
         CLUSTER_WIDE,
     ),
@@ -41,7 +27,6 @@ KEYS: tuple[ConfigKey, ...] = (
         INT,
         5,
         Range(2, 10),
-        MEDIUM,
         "Maximum number of delivery attempts per record in a share group.",
     ),
     broker_key(
@@ -49,7 +34,6 @@ KEYS: tuple[ConfigKey, ...] = (
         INT,
         2,
         Range(2, 5),
-        MEDIUM,
         "Lower bound for the group config share.delivery.count.limit.",
     ),
     broker_key(
@@ -57,7 +41,6 @@ KEYS: tuple[ConfigKey, ...] = (
         INT,
         10,
         Range(5, 25),
-        MEDIUM,
         "Upper bound for the group config share.delivery.count.limit.",
     ),
     broker_key(
@@ -65,7 +48,6 @@ KEYS: tuple[ConfigKey, ...] = (
         INT,
         1000,
         Range(0),
-        MEDIUM,
         "Minimum time between assignment computations for a share group. 0 means no delay.",
         CLUSTER_WIDE,
     ),
@@ -74,7 +56,6 @@ KEYS: tuple[ConfigKey, ...] = (
         INT,
         0,
         Range(0),
-        MEDIUM,
         "Lower bound for the group config share.assignment.interval.ms.",
     ),
     broker_key(
@@ -82,23 +63,16 @@ KEYS: tuple[ConfigKey, ...] = (
         INT,
         15_000,
         Range(0),
-        MEDIUM,
         "Upper bound for the group config share.assignment.interval.ms.",
     ),
     broker_key(
-        "group.share.heartbeat.interval.ms",
-        INT,
-        5000,
-        Range(1),
-        MEDIUM,
-        "Heartbeat interval for members of a share group.",
+        "group.share.heartbeat.interval.ms", INT, 5000, Range(1), "Heartbeat interval for members of a share group."
     ),
     broker_key(
         "group.share.min.heartbeat.interval.ms",
         INT,
         5000,
         Range(1),
-        MEDIUM,
         "Lower bound for the group config share.heartbeat.interval.ms.",
     ),
     broker_key(
@@ -106,7 +80,6 @@ KEYS: tuple[ConfigKey, ...] = (
         INT,
         15_000,
         Range(1),
-        MEDIUM,
         "Upper bound for the group config share.heartbeat.interval.ms.",
     ),
     broker_key(
@@ -114,7 +87,6 @@ KEYS: tuple[ConfigKey, ...] = (
         INT,
         45_000,
         Range(1),
-        MEDIUM,
         "Time without a heartbeat before a member is removed from a share group.",
     ),
     broker_key(
@@ -122,7 +94,6 @@ KEYS: tuple[ConfigKey, ...] = (
         INT,
         45_000,
         Range(1),
-        MEDIUM,
         "Lower bound for the group config share.session.timeout.ms.",
     ),
     broker_key(
@@ -130,7 +101,6 @@ KEYS: tuple[ConfigKey, ...] = (
         INT,
         60_000,
         Range(1),
-        MEDIUM,
         "Upper bound for the group config share.session.timeout.ms.",
     ),
     broker_key(
@@ -138,7 +108,6 @@ KEYS: tuple[ConfigKey, ...] = (
         INT,
         30_000,
         Range(1000, 3_600_000),
-        MEDIUM,
         "Duration of a record acquisition lock in a share group.",
     ),
     broker_key(
@@ -146,7 +115,6 @@ KEYS: tuple[ConfigKey, ...] = (
         INT,
         15_000,
         Range(1000, 30_000),
-        MEDIUM,
         "Lower bound for the group config share.record.lock.duration.ms.",
     ),
     broker_key(
@@ -154,7 +122,6 @@ KEYS: tuple[ConfigKey, ...] = (
         INT,
         60_000,
         Range(30_000, 3_600_000),
-        MEDIUM,
         "Upper bound for the group config share.record.lock.duration.ms.",
     ),
     broker_key(
@@ -162,7 +129,6 @@ KEYS: tuple[ConfigKey, ...] = (
         INT,
         2000,
         Range(100, 10_000),
-        MEDIUM,
         "Maximum number of records that a share group can have acquired per partition.",
     ),
     broker_key(
@@ -170,7 +136,6 @@ KEYS: tuple[ConfigKey, ...] = (
         INT,
         100,
         Range(100, 2000),
-        MEDIUM,
         "Lower bound for the group config share.partition.max.record.locks.",
     ),
     broker_key(
@@ -178,19 +143,15 @@ KEYS: tuple[ConfigKey, ...] = (
         INT,
         4000,
         Range(2000, 10_000),
-        MEDIUM,
         "Upper bound for the group config share.partition.max.record.locks.",
     ),
-    broker_key(
-        "group.share.max.share.sessions", INT, 2000, Range(1), MEDIUM, "Maximum number of cached share sessions."
-    ),
-    broker_key("group.share.max.size", INT, 200, Range(1, 1000), MEDIUM, "Maximum number of members in a share group."),
+    broker_key("group.share.max.share.sessions", INT, 2000, Range(1), "Maximum number of cached share sessions."),
+    broker_key("group.share.max.size", INT, 200, Range(1, 1000), "Maximum number of members in a share group."),
     broker_key(
         "share.coordinator.cold.partition.snapshot.interval.ms",
         INT,
         300_000,
         Range(1),
-        LOW,
         "Interval at which idle share partitions are snapshotted.",
         internal=True,
     ),
@@ -199,7 +160,6 @@ KEYS: tuple[ConfigKey, ...] = (
         INT,
         500,
         Range(0),
-        MEDIUM,
         "Number of update records between share partition snapshots.",
     ),
     broker_key(
@@ -207,7 +167,6 @@ KEYS: tuple[ConfigKey, ...] = (
         INT,
         50,
         Range(1),
-        HIGH,
         "Number of partitions in the share state topic.",
     ),
     broker_key(
@@ -215,7 +174,6 @@ KEYS: tuple[ConfigKey, ...] = (
         INT,
         300_000,
         Range(1),
-        LOW,
         "Interval at which the share state topic is trimmed.",
         internal=True,
     ),
@@ -224,7 +182,6 @@ KEYS: tuple[ConfigKey, ...] = (
         INT,
         104_857_600,
         Range(1),
-        HIGH,
         "Segment size of the share state topic.",
     ),
     ignored_key(

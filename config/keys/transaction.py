@@ -3,23 +3,17 @@
 from __future__ import annotations
 
 from odradek.config.definition import ConfigKey, Range
-from odradek.config.keys.helpers import BOOLEAN, CLUSTER_WIDE, HIGH, INT, LOW, SHORT, broker_key, ignored_key
+from odradek.config.keys.helpers import BOOLEAN, CLUSTER_WIDE, INT, SHORT, broker_key, ignored_key
 
 KEYS: tuple[ConfigKey, ...] = (
     broker_key(
-        "transaction.max.timeout.ms",
-        INT,
-        900_000,
-        Range(1),
-        HIGH,
-        "Maximum transaction timeout that a producer can request.",
+        "transaction.max.timeout.ms", INT, 900_000, Range(1), "Maximum transaction timeout that a producer can request."
     ),
     broker_key(
         "transactional.id.expiration.ms",
         INT,
         604_800_000,
         Range(1),
-        HIGH,
         "Time without activity before a transactional ID expires.",
     ),
     broker_key(
@@ -27,7 +21,6 @@ KEYS: tuple[ConfigKey, ...] = (
         INT,
         10_000,
         Range(1),
-        LOW,
         "Interval between checks for transactions past their timeout.",
     ),
     broker_key(
@@ -35,7 +28,6 @@ KEYS: tuple[ConfigKey, ...] = (
         INT,
         3_600_000,
         Range(1),
-        LOW,
         "Interval between checks for expired transactional ids.",
     ),
     broker_key(
@@ -43,7 +35,6 @@ KEYS: tuple[ConfigKey, ...] = (
         BOOLEAN,
         True,
         None,
-        LOW,
         "Whether the broker verifies that a partition belongs to an ongoing transaction before appending its records.",
         CLUSTER_WIDE,
     ),
@@ -52,23 +43,16 @@ KEYS: tuple[ConfigKey, ...] = (
         INT,
         50,
         Range(1),
-        HIGH,
         "Number of partitions in the transaction topic. Cannot be changed once the topic exists.",
     ),
     broker_key(
-        "transaction.state.log.segment.bytes",
-        INT,
-        104_857_600,
-        Range(1),
-        HIGH,
-        "Segment size of the transaction topic.",
+        "transaction.state.log.segment.bytes", INT, 104_857_600, Range(1), "Segment size of the transaction topic."
     ),
     broker_key(
         "add.partitions.to.txn.retry.backoff.ms",
         INT,
         20,
         Range(1),
-        HIGH,
         "Backoff before retrying to add a partition to a transaction.",
     ),
     broker_key(
@@ -76,7 +60,6 @@ KEYS: tuple[ConfigKey, ...] = (
         INT,
         100,
         Range(0),
-        HIGH,
         "Maximum backoff when retrying to add a partition to a transaction.",
     ),
     ignored_key("transaction.state.log.load.buffer.size", INT, 5_242_880, Range(1)),

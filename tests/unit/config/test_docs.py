@@ -12,7 +12,9 @@ def test_reference_has_each_key():
     text = render_reference() + render_reference(implemented=False)
     for config_key in [*BROKER_KEYS.values(), *TOPIC_KEYS.values(), *GROUP_KEYS.values()]:
         description = "" if config_key.doc == IGNORED else config_key.doc
-        assert f"**`{config_key.name}`** — {description}" in text
+        anchor = f"{config_key.scope}-{config_key.name}".removeprefix("broker-")
+        assert text.count(f'<a id="{anchor}">') == 1
+        assert f"(#{anchor}) — {description}" in text
 
 
 def test_no_implemented_key_is_described_as_ignored():

@@ -20,8 +20,8 @@ def test_key_is_documented_and_default_is_valid(config_key):
 
 
 def test_duplicate_key_is_rejected():
-    config_key = broker_key("some.key", INT, 1, None, "low", "A key.")
-    again = broker_key("some.key", INT, 2, None, "low", "The same key.")
+    config_key = broker_key("some.key", INT, 1, None, "A key.")
+    again = broker_key("some.key", INT, 2, None, "The same key.")
     with pytest.raises(ValueError, match=r"some\.key appears twice"):
         build_key_table(((config_key,), (again,)))
 
