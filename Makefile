@@ -384,6 +384,7 @@ docs: dev
 	$(BIN)/python -m odradek.config.docs --no-effect > docs/reference/config-no-effect.md
 	$(BIN)/python -m odradek.broker.api.docs > docs/reference/apis.md
 	$(BIN)/python -m odradek.broker.monitoring.collectors.docs > docs/reference/metrics.md
+	$(BIN)/python -m odradek.broker.tools.cli.docs > docs/reference/cli.md
 	$(BIN)/python docker/grafana/generator
 	$(BIN)/mkdocs build --strict
 

@@ -2,7 +2,7 @@
 
 To add a command, add an entry here and a module of the same name that defines `run(arguments: Sequence[str]) -> int`.
 The module is imported only when the command runs. `options.py` and `output.py` have helpers for parsing arguments and
-printing results.
+printing results. Add an example to `docs.py`, and run `make docs`.
 """
 
 from __future__ import annotations
@@ -56,12 +56,12 @@ HELP_SECTIONS: tuple[tuple[str, tuple[Command, ...]], ...] = (
             Command("mirrors", "copy topics from another cluster with identical offsets, and promote them"),
             Command("get-offsets", "print partition offsets", "kafka-get-offsets.sh"),
             Command("delete-records", "delete records before an offset", "kafka-delete-records.sh"),
-            Command("reassign-partitions", "move partitions between log directories", "kafka-reassign-partitions.sh"),
+            Command("reassign-partitions", "move partitions between disks or brokers", "kafka-reassign-partitions.sh"),
             Command("log-dirs", "describe and forecast disk usage", "kafka-log-dirs.sh"),
             Command("api-versions", "list supported API versions", "kafka-broker-api-versions.sh"),
             Command("features", "describe, upgrade and downgrade feature levels", "kafka-features.sh"),
             Command("metadata-quorum", "print the state of the metadata log", "kafka-metadata-quorum.sh"),
-            Command("cluster", "describe, import or export a cluster", "kafka-cluster.sh"),
+            Command("cluster", "describe, verify, repair, restore or migrate a cluster", "kafka-cluster.sh"),
         ),
     ),
     (

@@ -16,7 +16,7 @@ from odradek.broker.tools.cli.options import CommandParser, complete_arguments
 def run(arguments: Sequence[str]) -> int:
     """Print the code that registers the completion."""
     parser = CommandParser("completion", 'To enable tab completion, run: eval "$(odradek completion bash)"')
-    parser.add_argument("shell", choices=("bash", "zsh", "fish"))
+    parser.add_argument("shell", choices=("bash", "zsh", "fish"), help="the shell to print the code for")
     print(argcomplete.shellcode(["odradek"], shell=parser.parse_args(arguments).shell))
     return 0
 

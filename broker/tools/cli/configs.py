@@ -90,7 +90,7 @@ def run(arguments: Sequence[str]) -> int:
 
 
 def _build_parser() -> CommandParser:
-    parser = CommandParser("configs", "Describe and alter topic, broker and group configs and client quotas.")
+    parser = CommandParser("configs", "Describe and alter configs, log levels, quotas and SCRAM credentials.")
     add_connection_options(parser)
     add = parser.add_argument
     add("--describe", action="store_true", help="list the dynamic configs or quotas of the entity")

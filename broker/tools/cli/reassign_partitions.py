@@ -151,7 +151,7 @@ def run(arguments: Sequence[str]) -> int:
 
 
 def _build_parser() -> CommandParser:
-    parser = CommandParser("reassign-partitions", "Move partitions between log directories.")
+    parser = CommandParser("reassign-partitions", "Move partitions between log directories or brokers.")
     add_connection_options(parser)
     add = parser.add_argument
     add("--execute", action="store_true", help="start the reassignment in --reassignment-json-file")

@@ -75,7 +75,11 @@ def _build_parser() -> CommandParser:
     add("--schema-version", metavar="VERSION", help="describe or delete this version: a number or 'latest'")
     add("--type", type=str.upper, choices=SCHEMA_TYPES, help="needed unless FILE ends with .avsc, .proto or .json")
     add("--reference", action="append", default=[], metavar="NAME=SUBJECT:VERSION", help="a reference (repeatable)")
-    add("--permanent", action="store_true", help="permanently remove a soft-deleted subject or version")
+    add(
+        "--permanent",
+        action="store_true",
+        help="remove a soft-deleted subject or version, which can make its records undecodable",
+    )
     parser.accept_positionals(ACTIONS, name_option="subject")
     return parser
 
