@@ -80,7 +80,7 @@ nav:
       - reference/cli.md
       - reference/config.md
       - reference/config-no-effect.md
-      - reference/postgres-url.md
+      - reference/cluster.md
       - reference/apis.md
       - reference/metrics.md
       - reference/metric-semantics.md
