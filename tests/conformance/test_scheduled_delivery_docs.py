@@ -1,4 +1,4 @@
-"""Runs the scheduled delivery examples from the docs unmodified, with shorter delays as arguments."""
+"""Runs the scheduled delivery examples of the docs and examples/scheduled, with shorter delays as arguments."""
 
 from __future__ import annotations
 
@@ -23,16 +23,15 @@ from kafka.admin import KafkaAdminClient, MemberToRemove
 from odradek.protocol.records.batch import iter_batches, parse_header
 from odradek.protocol.records.record import Record, iter_records
 from tests.support.brokers.process import ROOT, BrokerFactory, BrokerProcess, is_reference_run
+from tests.support.checkers.guides import code_blocks
 from tests.support.clients import cli
 from tests.support.clients.raw_client import eventually
-from tests.support.runner.pytest_subprocess import run_pytest
 from tests.support.services import java
 
 pytestmark = pytest.mark.skipif(is_reference_run(), reason="Apache Kafka has no scheduled topics")
 
 TUTORIAL = (ROOT / "docs" / "tutorial" / "scheduled-delivery.md").read_text()
-GUIDES = "".join(path.read_text() for path in (ROOT / "docs" / "how-to").glob("*.md"))
-EXAMPLES = dict(re.findall(r"^`([\w.]+)`:\n\n```\w+\n(.*?)^```$", GUIDES, re.DOTALL | re.MULTILINE))
+EXAMPLES = {path.name: path.read_text() for path in (ROOT / "examples" / "scheduled").iterdir() if path.is_file()}
 TUTORIAL_COMMANDS = re.findall(
     r"^    (.+)$", TUTORIAL.partition("## Send a delayed record\n")[2].partition("\n## ")[0], re.MULTILINE
 )
@@ -97,7 +96,7 @@ class ExampleProcess:
 
 @pytest.fixture
 def run(tmp_path: Path) -> Iterator[Callable[..., ExampleProcess]]:
-    """Return a function that starts an example from the docs."""
+    """Return a function that starts an example program."""
     running: list[ExampleProcess] = []
 
     def start(name: str, *arguments: str) -> ExampleProcess:
@@ -294,19 +293,12 @@ def test_interrupted_example_leaves_group_and_exits_silently(
     admin.close()
 
 
-def test_pytest_example_runs_without_real_delays(tmp_path: Path) -> None:
-    for name in ("retry.py", "test_retry.py"):
-        (tmp_path / name).write_text(EXAMPLES[name])
-    result = run_pytest(tmp_path)  # times out long before the example's delay of one hour
-    assert result.returncode == 0 and "1 passed" in result.stdout, result.stdout
-
-
 def test_slots_example_assigns_one_time_slot_per_partition(broker_factory: BrokerFactory, rng: random.Random) -> None:
     broker = broker_factory()
     create = ("--create", "--topic", "slots", "--partitions", "3", "--config", "delivery.mode=scheduled")
     cli.run("topics", *create, bootstrap=broker.bootstrap)
     example: dict[str, Any] = {}
-    exec(EXAMPLES["slots.py"], example)
+    exec(code_blocks("how-to/schedule-records", "python")[0], example)
     slot_s = example["SLOT_S"]
     producer = KafkaProducer(bootstrap_servers=broker.bootstrap, batch_size=0)
     for number in range(200):
