@@ -20,12 +20,17 @@ nav:
   - Home: index.md
   - Tutorial:
       - tutorial/quickstart.md
+      - tutorial/build-a-service.md
       - tutorial/scheduled-delivery.md
   - How-to guides:
       - Develop:
           - how-to/testing.md
           - how-to/inject-faults.md
           - how-to/dev.md
+          - how-to/ci.md
+          - how-to/spring.md
+          - how-to/connect.md
+          - how-to/flink-and-spark.md
           - how-to/test-failover.md
           - how-to/schema-registry.md
           - how-to/schema-records.md
@@ -54,6 +59,7 @@ nav:
           - how-to/acls.md
       - Operate:
           - how-to/console.md
+          - how-to/reset-offsets.md
           - how-to/monitor.md
           - how-to/retention-and-compaction.md
           - how-to/tiered-storage.md

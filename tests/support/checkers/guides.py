@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import signal
 import subprocess
 import sys
 import textwrap
@@ -60,7 +61,7 @@ class Terminal:
     def save(self, name: str, *parts: str) -> None:
         (self.directory / name).write_text(self._localize("".join(parts)))
 
-    def run(self, *scripts: str, status: int = 0) -> str:
+    def run(self, *scripts: str, status: int = 0, timeout_s: float = TIMEOUT_S) -> str:
         """Run shell code, replying `y` to questions. Return stdout, followed by stderr if `status` is not 0."""
         result = subprocess.run(
             ["sh", "-ec", self._localize("\n".join(scripts))],
@@ -69,7 +70,7 @@ class Terminal:
             input="y\n" * 10,
             capture_output=True,
             text=True,
-            timeout=TIMEOUT_S,
+            timeout=timeout_s,
             check=False,
         )
         assert result.returncode == status, result
@@ -96,6 +97,26 @@ class Terminal:
         finally:
             broker.terminate()
             broker.wait(TIMEOUT_S)
+
+    @contextmanager
+    def running(self, script: str) -> Iterator[Path]:
+        """Run shell code in the background, and yield the path of its output. Its processes are killed afterwards."""
+        log = self.directory / "background.log"
+        with log.open("w") as output:
+            shell = subprocess.Popen(
+                ["sh", "-ec", self._localize(script)],
+                cwd=self.directory,
+                env=self._environment,
+                stdin=subprocess.DEVNULL,
+                stdout=output,
+                stderr=output,
+                process_group=0,
+            )
+        try:
+            yield log
+        finally:
+            os.killpg(shell.pid, signal.SIGKILL)
+            shell.wait()
 
     def _localize(self, text: str) -> str:
         clients = "|".join(name for name in CLIENT_COMMANDS if name not in ("cluster", "schemas"))

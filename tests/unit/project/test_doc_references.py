@@ -37,6 +37,8 @@ FOREIGN_NAME = re.compile(
     | (old|new|emit|sync)\..+ | (checkpoints.topic|heartbeats.topic|\w+.storage).replication.factor
     | offset.flush.interval.ms | offset.lag.max | replication.policy.class | remote.log.metadata.topic.num.partitions
     | config.providers\..+
+    # Configs of Kafka Connect
+    | \w+.storage.topic | value.converter.schemas.enable
     # Values of the Helm chart, names in PostgreSQL, another program, and file names
     | cluster.cache.size | odradek.wal | odradek_test_ | kafka_exporter
     | .+\.(json|md|properties|py|ya?ml) | kafka_cleanshutdown
