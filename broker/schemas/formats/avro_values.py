@@ -23,6 +23,7 @@ from odradek.broker.schemas.formats.model import InvalidValue
 # Nulls and records occupy no bytes, so a short payload can declare any number of them.
 _MAX_VALUES_PER_BYTE, _MAX_EXTRA_VALUES = 16, 10_000
 _DECIMALS = Context(prec=1000, traps=[Inexact, InvalidOperation])
+_DECIMAL_LIMIT = 10**_DECIMALS.prec
 _EPOCH = datetime(1970, 1, 1)
 _MILLISECOND, _MICROSECOND = timedelta(milliseconds=1), timedelta(microseconds=1)
 _TIME_UNITS = {
@@ -278,7 +279,7 @@ def _format_bytes(schema: Any, data: bytes) -> str:
     if not _is_decimal(schema):
         return data.decode("latin-1")
     unscaled = int.from_bytes(data, signed=True)
-    if abs(unscaled) >= 10 ** min(schema.precision, _DECIMALS.prec):
+    if abs(unscaled) >= _DECIMAL_LIMIT:  # as in Java, only writers check the schema's precision
         raise InvalidValue("a decimal has too many digits")
     return f"{Decimal(unscaled).scaleb(-schema.scale, _DECIMALS):f}"
 

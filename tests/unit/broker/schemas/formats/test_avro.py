@@ -90,6 +90,10 @@ def test_invalid_decimal_of_a_database_column_is_read_as_bytes(attributes):
     assert schema.canonical_text and schema.decode(b"\2\2a") == {"a": "a"}
 
 
+def test_decimal_beyond_its_precision_is_decoded():
+    assert parse(DECIMAL | {"precision": 2}).decode((12345).to_bytes(2)) == "123.45"
+
+
 def test_normalization_sorts_properties_but_not_fields():
     assert parse(record(x=1, y=2)).normalized_text == parse(record(y=2, x=1)).normalized_text
     assert json.loads(parse(ANNOTATED).normalized_text) == ANNOTATED
