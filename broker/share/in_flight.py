@@ -292,6 +292,11 @@ class InFlightRecords:
                 self._release(entry, config)
         self._advance_start()
 
+    def shorten_locks(self, duration_ms: float) -> None:
+        """Bring the deadline of every lock forward."""
+        for entry in self._ranges:
+            entry.lock_deadline_ms -= duration_ms
+
     def expire_locks(self, now_ms: float, config: PerShareGroupConfig) -> float | None:
         """Release the records whose lock has expired. Return the earliest remaining deadline, if there is one."""
         for entry in self._ranges:

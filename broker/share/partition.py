@@ -203,6 +203,13 @@ class SharePartition:
             self._is_verifying = True
             self._run(self._verify())
 
+    def shorten_locks(self, duration_ms: float) -> None:
+        """Treat the locks as if this much time had passed. The test fixtures use this."""
+        if self._lock_timer is not None and self.is_active:
+            self._lock_timer.cancel()
+            self.records.shorten_locks(duration_ms)
+            self._expire_locks()
+
     def close(self, failure: Exception) -> None:
         """Discard the state and fail the waiting requests. Idempotent."""
         if self.failure is not None:

@@ -21,7 +21,7 @@ from kafka import KafkaConsumer, KafkaProducer
 from odradek.testing import BrokerFailed, EmbeddedBroker
 from tests.support.brokers.process import ROOT
 from tests.support.clients.groups import RawClassicMember, find_coordinator
-from tests.support.clients.raw_client import RawClient
+from tests.support.clients.raw_client import RawClient, eventually
 from tests.support.runner.process_exit import has_exited, wait_for_exit
 
 pytestmark = pytest.mark.sampled(one_in=2)
@@ -189,6 +189,14 @@ def test_broker_exits_when_parent_is_killed(application_with_broker: tuple[int, 
     os.kill(program, signal.SIGKILL)
     assert wait_for_exit(broker, RUN_TIMEOUT_S)
     assert not data_dir.parent.exists()
+
+
+@pytest.mark.parametrize("use", ["EmbeddedBroker(in_process=True); b.start()", "EmbeddedBroker(); b.start().stop()"])
+def test_directory_is_removed_when_parent_is_killed_without_a_child(use: str, tmp_path: Path):
+    code = f"import os; from odradek.testing import EmbeddedBroker; b = {use}; os.kill(os.getpid(), 9)"
+    environment = {**os.environ, "PYTHONPATH": str(ROOT), "TMPDIR": str(tmp_path)}
+    assert subprocess.call([sys.executable, "-c", code], env=environment, timeout=RUN_TIMEOUT_S) == -signal.SIGKILL
+    eventually(lambda: not any(tmp_path.iterdir()), timeout_s=RUN_TIMEOUT_S)
 
 
 def test_unclosed_broker_is_cleaned_up_at_exit(tmp_path: Path):

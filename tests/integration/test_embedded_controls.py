@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from datetime import timedelta
+from types import SimpleNamespace
 
 import pytest
 from aiokafka import AIOKafkaConsumer
@@ -19,6 +20,7 @@ from kafka import KafkaProducer
 from odradek.protocol.errors import ErrorCode
 from odradek.testing import BrokerFailed, EmbeddedBroker, EmbeddedCluster, EmbeddedKafka, GroupMember, Record, Topic
 from tests.support.clients.raw_client import RawClient, eventually
+from tests.support.clients.share_queue import ShareSessionClient, join_share_group
 from tests.support.clients.streams_groups import (
     IMMEDIATE_ASSIGNMENT,
     RawStreamsMember,
@@ -32,6 +34,8 @@ HOUR_MS = 3_600_000
 CONFIG = {
     **IMMEDIATE_ASSIGNMENT,
     "group.share.assignment.interval.ms": 0,
+    "group.share.record.lock.duration.ms": HOUR_MS,
+    "group.share.max.record.lock.duration.ms": HOUR_MS,
     "share.coordinator.state.topic.num.partitions": 1,
     "default.replication.factor": 3,
     "min.insync.replicas": 2,
@@ -229,11 +233,29 @@ def test_clock_aborts_a_transaction(embedded: EmbeddedKafka, unique: str):
         producer.commit_transaction(TIMEOUT_S)
 
 
+def test_clock_expires_share_locks(embedded: EmbeddedKafka, unique: str):
+    embedded.create_topic(unique, 1)
+    with connect_to_coordinator(embedded, unique) as client:
+        join_share_group(client, unique, unique)
+    index = embedded.leader(unique) - 1 if isinstance(embedded, EmbeddedCluster) else 0
+    host, port = embedded.bootstrap_servers.split(",")[index].split(":")
+    brokers = SimpleNamespace(leader_of=lambda _: SimpleNamespace(host=host, port=int(port)))
+    with ShareSessionClient(brokers, unique, unique) as worker:
+        # The group starts at the end of the log, at some time after its first fetch.
+        first = eventually(lambda: embedded.produce(unique, "a") and worker.poll().acquired, timeout_s=TIMEOUT_S)[0][0]
+        embedded.advance_clock(timedelta(minutes=40))
+        assert all(delivery_count == 1 for *_, delivery_count in worker.poll().acquired)
+        embedded.advance_clock(timedelta(minutes=40))
+        offset, _, delivery_count = eventually(lambda: worker.fetch().acquired, timeout_s=TIMEOUT_S)[0]
+        assert (offset, delivery_count) == (first, 2)
+
+
 async def test_clock_expires_offsets_but_keeps_members(embedded: EmbeddedKafka, unique: str):
     """The consumer shares the test's event loop, so it would make no progress if `aio` blocked."""
     aio = embedded.aio
     await aio.produce_json(unique, {"id": "a"}, {"id": "b"}, key=lambda value: value["id"])
     assert await aio.read_json(unique) == [{"id": "a"}, {"id": "b"}]
+    assert await aio.committed_offsets(unique) == {}  # waits for the coordinator
     with pytest.raises(TimeoutError, match="does not exist"):
         await aio.wait_for_stable_group(unique, timeout_s=0)
     consumer = AIOKafkaConsumer(

@@ -26,17 +26,17 @@ class ShareFetchRoutes:
 
     def __init__(self, create_handler: Callable[[], ShareFetchHandler]) -> None:
         self._create_handler = create_handler
-        self._handler: ShareFetchHandler | None = None
+        self.handler: ShareFetchHandler | None = None
 
     def stop(self) -> None:
         """Discard the sessions. Called at shutdown."""
-        if self._handler is not None:
-            self._handler.stop()
+        if self.handler is not None:
+            self.handler.stop()
 
     def _get_handler(self) -> ShareFetchHandler:
-        if self._handler is None:
-            self._handler = self._create_handler()
-        return self._handler
+        if self.handler is None:
+            self.handler = self._create_handler()
+        return self.handler
 
     def share_fetch(self, request: Any, context: RequestContext) -> Any:
         """Handle ShareFetch."""

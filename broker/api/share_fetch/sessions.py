@@ -237,6 +237,10 @@ class ShareSessionCache:
             self._remove(session)
             session.group.release_member(session.member_id)
 
+    def list_partitions(self) -> list[SharePartition]:
+        """Return the loaded share-partitions of all groups."""
+        return [partition for group in self._groups.values() for partition in group.partitions.values()]
+
     def clear(self, failure: Exception) -> None:
         """Discard all sessions and share-partitions without storing anything."""
         for group in list(self._groups.values()):

@@ -61,7 +61,7 @@ async def run_in_thread(function: Callable[..., R], /, *args: Any, **kwargs: Any
     return result.result()
 
 
-def sleep_between_polls() -> None:
+def sleep_between_polls(duration_s: float = POLL_INTERVAL_S) -> None:
     """Sleep briefly, or raise InterruptedError if the coroutine that awaits this thread has been cancelled."""
-    if _cancelled.get(threading.Event()).wait(POLL_INTERVAL_S):
+    if _cancelled.get(threading.Event()).wait(duration_s):
         raise InterruptedError("the wait was cancelled")

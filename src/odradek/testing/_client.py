@@ -55,14 +55,27 @@ from odradek.testing.records import GroupMember, Record, Topic, format_config
 BATCH_BYTES = 64 * 1024
 RECORD_OVERHEAD_BYTES = 32
 FETCH_WAIT_MS = 100
+MIN_RETRY_TIME_S = 5.0
+"""Even a check that does not wait must give a new coordinator time to load."""
 TOPIC_RESOURCE_TYPE = 2
 STALE_METADATA_ERRORS = (ErrorCode.NOT_LEADER_OR_FOLLOWER, ErrorCode.UNKNOWN_TOPIC_OR_PARTITION)
 
 
 @contextmanager
-def connect(bootstrap_servers: str, security: Mapping[str, str]) -> Iterator[HelperClient]:
-    """Provide a client with the given Java security properties, and report its failures as BrokerFailed."""
-    config = ClientConfig(client_id=HELPER_CLIENT_ID, now_s=monotonic_s)
+def connect(bootstrap_servers: str, security: Mapping[str, str], timeout_s: float) -> Iterator[HelperClient]:
+    """Provide a client with the given Java security properties, and report its failures as BrokerFailed.
+
+    Args:
+        timeout_s: After this time, the client raises TimeoutError instead of retrying a request.
+    """
+    deadline_s = monotonic_s() + max(timeout_s, MIN_RETRY_TIME_S)
+
+    def sleep_before_retry(backoff_s: float) -> None:
+        if monotonic_s() >= deadline_s:
+            raise TimeoutError(f"a leader or coordinator did not become available within {timeout_s:g} s")
+        sleep_between_polls(backoff_s)
+
+    config = ClientConfig(client_id=HELPER_CLIENT_ID, now_s=monotonic_s, sleep=sleep_before_retry)
     try:
         if security:
             from odradek.broker.client.security import with_security  # slow to import

@@ -40,6 +40,7 @@ from odradek.testing._messages import (
 from odradek.testing._time import monotonic_ns, wall_clock_ms
 
 if TYPE_CHECKING:
+    from odradek.broker.api.share_fetch.handler import ShareFetchApi
     from odradek.broker.server.cluster import ClusterMode
 
 logger = logging.getLogger(__name__)
@@ -138,6 +139,12 @@ class _ControlledBroker(Broker):
             await self._storage.delivery_scheduler.catch_up(partition)
         await self._maintenance.strict_retention.run_due()
 
+    def shorten_share_locks(self, duration_ms: int) -> None:
+        """Apply a step of the wall clock to the record locks, which use the monotonic clock."""
+        if (handler := self._share_fetch.handler) is not None:
+            for share_partition in cast("ShareFetchApi", handler).sessions.list_partitions():
+                share_partition.shorten_locks(duration_ms)
+
     async def expire_member(self, group: str, member_id: str) -> None:
         """End a member's session if this broker is its coordinator."""
         assert self._coordinators is not None
@@ -215,6 +222,7 @@ class BrokerControl:
                 await self.broker.wait_until_settled()
             case SetClock():
                 await self.broker.wait_until_settled()  # loading a coordinator restarts its transaction timeouts
+                self.broker.shorten_share_locks(command.offset_ms - self._clock.offset_ms)
                 self._clock.offset_ms = command.offset_ms
                 await self.broker.run_due_work()
             case ExpireMember():

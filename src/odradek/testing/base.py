@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 import os
 import re
 import shutil
@@ -289,7 +290,7 @@ class EmbeddedKafka(ABC):
             TimeoutError: The topic has fewer records than `at_least`.
             BrokerFailed: The broker is not running, or the topic does not exist and `at_least` is 0.
         """
-        with self._connect() as client:
+        with self._connect(timeout_s) as client:
             records: list[Record] = client.read(topic, at_least, to_seconds(timeout_s), uncommitted)
         return records
 
@@ -331,7 +332,7 @@ class EmbeddedKafka(ABC):
         """
         if members is not None and members < 1:
             raise ValueError("members must be at least 1")
-        with self._connect() as client:
+        with self._connect(timeout_s) as client:
             return list(client.wait_for_stable_group(group, members, to_seconds(timeout_s)))
 
     def wait_for_group(self, group: str, topic: str, *more_topics: str, timeout_s: Duration = WAIT_TIMEOUT_S) -> None:
@@ -345,7 +346,7 @@ class EmbeddedKafka(ABC):
             TimeoutError: The group is still behind. The message lists the partitions and offsets.
             BrokerFailed: The broker is not running, or a topic does not exist.
         """
-        with self._connect() as client:
+        with self._connect(timeout_s) as client:
             client.wait_for_group(group, (topic, *more_topics), to_seconds(timeout_s))
 
     def expire_member(self, group: str, member: GroupMember | str | None = None) -> list[GroupMember]:
@@ -384,8 +385,8 @@ class EmbeddedKafka(ABC):
         """Move the wall clock of all brokers forward. It keeps running, and stays ahead across restarts.
 
         Before the call returns, due scheduled records are delivered, timed-out transactions are aborted, and expired
-        offsets and producers are removed. So are the expired records of topics with strict retention. Connections,
-        group sessions and the clocks of clients are not affected.
+        offsets and producers are removed. So are the expired records of topics with strict retention. The record
+        locks of share groups also expire. Connections, group sessions and the clocks of clients are not affected.
 
         Args:
             duration: A timedelta, or a number of seconds.
@@ -673,11 +674,11 @@ class EmbeddedKafka(ABC):
             self._temp_dir_finalizer()
         self._temp_dir = self._temp_dir_finalizer = self._credentials = None
 
-    def _connect(self) -> AbstractContextManager[Any]:
+    def _connect(self, timeout_s: Duration = math.inf) -> AbstractContextManager[Any]:
         """Return a `HelperClient`. Its first use imports the protocol package, but no server code."""
         security = self.admin.java if self._is_secure else {}
         client: AbstractContextManager[Any] = import_module("odradek.testing._client").connect(
-            self.bootstrap_servers, security
+            self.bootstrap_servers, security, to_seconds(timeout_s)
         )
         return client
 

@@ -8,12 +8,15 @@ from __future__ import annotations
 
 import os
 import re
+import signal
 from collections.abc import Iterable, Mapping
+from contextlib import suppress
 from importlib import import_module
 from pathlib import Path
 from typing import Self
 
 from odradek.testing._awaitable import awaitable
+from odradek.testing._cleanup import CleanupGuard
 from odradek.testing._process import ProcessRunner
 from odradek.testing._time import Duration
 from odradek.testing.base import LOG_DIR_KEYS, STORE_URL_KEY, AsyncKafka, EmbeddedKafka, Node
@@ -79,6 +82,7 @@ class EmbeddedBroker(EmbeddedKafka):
         self._requested_port = port
         self._is_tiered = tiered
         self._in_process = in_process
+        self._guard: CleanupGuard | None = None
 
     @property
     def aio(self) -> AsyncBroker:
@@ -158,6 +162,8 @@ class EmbeddedBroker(EmbeddedKafka):
             self.stop()
         finally:
             self._release()
+            if self._guard is not None:
+                self._guard.cancel()
 
     # --- internals ---
 
@@ -176,6 +182,8 @@ class EmbeddedBroker(EmbeddedKafka):
     def _initialize(self) -> None:
         """Create the temporary directory, reserve the ports, and build the broker config and the runner."""
         directory, properties = self._create_temp_dir(), {}
+        with suppress(FileNotFoundError):  # a minimal container has no shell
+            self._guard = CleanupGuard(signal.SIGKILL, directory)
         if self._is_tiered:
             (store := directory / "store").mkdir()
             properties.update({**TIERED_DEFAULTS, STORE_URL_KEY: store.as_uri()})

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import subprocess
 import sys
 from collections.abc import Iterator
 from contextlib import closing, suppress
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 from aiokafka import AIOKafkaConsumer
@@ -75,6 +77,14 @@ async def test_clients_follow_their_coordinators(embedded: EmbeddedCluster, uniq
     assert admin.describe_consumer_groups([unique])[unique].result().coordinator.id == new
 
 
+def check_retries_end_early(cluster: EmbeddedCluster, unavailable_topic: str) -> None:
+    with patch.object(_client, "MIN_RETRY_TIME_S", 0), pytest.raises(TimeoutError):
+        cluster.read(unavailable_topic, timeout_s=0.2)
+    with patch.object(_client, "BrokerFailed") as gave_up, pytest.raises(TimeoutError):
+        asyncio.run(asyncio.wait_for(cluster.aio.read(unavailable_topic, timeout_s=3600), 0.2))
+    gave_up.assert_not_called()
+
+
 def test_records_faults_and_clock_survive_a_crash(embedded: EmbeddedCluster, unique: str):
     def send(value: bytes) -> int:
         servers = embedded.bootstrap_servers.split(",")[embedded.leader(unique) - 1]
@@ -87,6 +97,7 @@ def test_records_faults_and_clock_survive_a_crash(embedded: EmbeddedCluster, uni
         send(b"1")
         embedded.kill_broker(victim, fail_over=False)
         assert embedded.leader(unique) == victim not in embedded.running_brokers
+        check_retries_end_early(embedded, unique)
         embedded.advance_clock(86_400)  # fails over first, because it may have to write transaction markers
         assert embedded.leader(unique) != victim
         send(b"2")

@@ -5,12 +5,10 @@ from __future__ import annotations
 import re
 import secrets
 import shutil
-import signal
 from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any, Self, cast
 
-from odradek.testing._cleanup import CleanupGuard
 from odradek.testing._messages import BrokerFailed, StartupInfo
 from odradek.testing._process import ProcessRunner
 from odradek.testing.embedded import EmbeddedBroker
@@ -46,7 +44,6 @@ class DevBroker(EmbeddedBroker):
         self.warnings: list[str] = []
         self._addresses = dict(addresses)
         self._reset_count = 0
-        self._guard: CleanupGuard | None = None
 
     @property
     def advertised_address(self) -> str:
@@ -66,7 +63,6 @@ class DevBroker(EmbeddedBroker):
         if not runner.is_running:
             self._nodes[0].kill()  # it may have exited unexpectedly
             runner.spawn()
-            self._guard = self._guard or CleanupGuard(signal.SIGKILL, self._get_temp_dir())
 
     def start(self) -> Self:
         """Start the broker. A running broker is replaced within its process, which saves the time for imports."""
@@ -111,8 +107,6 @@ class DevBroker(EmbeddedBroker):
         for node in self._nodes:
             node.kill()
         super().close()
-        if self._guard is not None:
-            self._guard.cancel()
 
     def _warn(self, info: StartupInfo) -> None:
         self.warnings = info.warnings
