@@ -82,6 +82,12 @@ def read_properties(path: str, *, trim: bool = True) -> ConfigLayer:
         raise InvalidConfig(f"{error} in a properties file ({name}:{error.line_number})") from error
 
 
+def find_jaas_file(environ: Mapping[str, str]) -> str | None:
+    """Return the path of the JAAS file that KAFKA_OPTS names, if any."""
+    paths = _JAAS_FILE_OPTION.findall(environ.get("KAFKA_OPTS", ""))
+    return paths[-1] if paths else None
+
+
 def parse_environment(environ: Mapping[str, str]) -> ConfigLayer:
     """Convert KAFKA_ environment variables to config values.
 
@@ -96,8 +102,8 @@ def parse_environment(environ: Mapping[str, str]) -> ConfigLayer:
         InvalidConfig: Two variables give one key different values.
     """
     defaults = {}
-    if paths := _JAAS_FILE_OPTION.findall(environ.get("KAFKA_OPTS", "")):
-        defaults["odradek.sasl.jaas.file"] = SourcedValue(paths[-1], "environment KAFKA_OPTS")
+    if path := find_jaas_file(environ):
+        defaults["odradek.sasl.jaas.file"] = SourcedValue(path, "environment KAFKA_OPTS")
     if any(variable.startswith(_BITNAMI_PREFIX) for variable in environ):
         defaults["ssl.client.auth"] = SourcedValue("required", "Bitnami's default for KAFKA_TLS_CLIENT_AUTH")
     values: dict[str, SourcedValue] = {}

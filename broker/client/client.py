@@ -37,7 +37,12 @@ from odradek.broker.client.errors import (
 from odradek.protocol.api_keys import ApiKey
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.messages import REQUESTS
-from odradek.protocol.messages.metadata import MetadataRequest, MetadataRequestTopic
+from odradek.protocol.messages.metadata import (
+    MetadataRequest,
+    MetadataRequestTopic,
+    MetadataResponse,
+    MetadataResponseBroker,
+)
 
 T = TypeVar("T")
 
@@ -223,9 +228,12 @@ class ClusterClient:
         """
         request_topics = None if topics is None else [MetadataRequestTopic(name=name) for name in topics]
         request = MetadataRequest(topics=request_topics, allow_auto_topic_creation=allow_auto_create)
-        cluster = ClusterMetadata(self.request(request))
+        cluster = ClusterMetadata(self._request_metadata(request))
         self._brokers, self._has_metadata = cluster.brokers, True
         return cluster
+
+    def _request_metadata(self, request: MetadataRequest) -> Any:
+        return self.request(request)
 
     def find_controller(self) -> int | None:
         """Return the controller's broker id, or None if the metadata names no controller."""
@@ -384,6 +392,20 @@ class ClusterClient:
         }
         if self._bootstrap_connection is connection:
             self._bootstrap_connection = None
+
+
+class ControllerClient(ClusterClient):
+    """A client for controller listeners, which have no Metadata API (KIP-919). Its nodes are the controllers."""
+
+    def _request_metadata(self, request: MetadataRequest) -> MetadataResponse:
+        from odradek.protocol.messages.describe_cluster import CONTROLLER_ENDPOINT_TYPE, DescribeClusterRequest
+
+        if request.topics != []:
+            raise ClientError("A controller listener cannot list topics; use --bootstrap-server")
+        cluster = self.request(DescribeClusterRequest(endpoint_type=CONTROLLER_ENDPOINT_TYPE))
+        raise_for_error(cluster.error_code, cluster.error_message)
+        nodes = [MetadataResponseBroker(node_id=n.broker_id, host=n.host, port=n.port) for n in cluster.brokers]
+        return MetadataResponse(brokers=nodes, controller_id=cluster.controller_id)
 
 
 def _extract_coordinator(response: Any) -> Any:

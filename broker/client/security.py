@@ -46,8 +46,11 @@ EXTENSION_PREFIX = "extension_"
 MAX_TOKEN_BYTES = 1 << 20
 
 
-def with_security(config: ClientConfig, properties: Mapping[str, str]) -> ClientConfig:
+def with_security(config: ClientConfig, properties: Mapping[str, str], jaas_file: str | None = None) -> ClientConfig:
     """Return a configuration with the TLS and SASL settings of Java client properties. Reads the keystores.
+
+    Args:
+        jaas_file: A file whose KafkaClient section applies if sasl.jaas.config is not set.
 
     Raises:
         ClientError: A security setting is invalid or not supported.
@@ -58,7 +61,7 @@ def with_security(config: ClientConfig, properties: Mapping[str, str]) -> Client
         raise ClientError(f"Invalid security.protocol {protocol[:80]!r}: expected {', '.join(SECURITY_PROTOCOLS)}")
     return config._replace(
         ssl_context=_create_context(properties) if protocol.endswith("SSL") else None,
-        sasl=_parse_login(properties, config.request_timeout_s) if protocol.startswith("SASL") else None,
+        sasl=_parse_login(properties, jaas_file, config.request_timeout_s) if protocol.startswith("SASL") else None,
     )
 
 
@@ -102,19 +105,27 @@ def _create_context(settings: Mapping[str, str]) -> TlsContext:
         raise ClientError(str(error)) from error
 
 
-def _parse_login(properties: Mapping[str, str], timeout_s: float) -> SaslLogin:
+def _load_jaas_entry(text: str | None, path: str | None) -> jaas.JaasEntry:
+    try:
+        if text:
+            return jaas.parse_jaas_config(text)
+        if path and (entries := jaas.parse_jaas_file(Path(path).read_text("utf-8", "replace")).get("KafkaClient")):
+            return entries[0]
+    except jaas.JaasError as error:
+        raise ClientError(f"Invalid {'sasl.jaas.config' if text else path}: {error}") from error
+    except OSError as error:
+        raise ClientError(f"Cannot read the JAAS file {path}: {describe_error(error)}") from error
+    raise ClientError("SASL needs sasl.jaas.config" + (f", or a KafkaClient section in {path}" if path else ""))
+
+
+def _parse_login(properties: Mapping[str, str], jaas_file: str | None, timeout_s: float) -> SaslLogin:
     mechanism = properties.get("sasl.mechanism", "GSSAPI")
     if mechanism not in LOGIN_MODULES:
         raise ClientError(f"sasl.mechanism={mechanism[:80]} is not supported; use one of {', '.join(LOGIN_MODULES)}")
     for key, supported in JAVA_SETTINGS.items():
         if properties.get(key) and properties[key] not in supported:
             raise ClientError(f"{key}={properties[key]} is not supported")
-    if not properties.get("sasl.jaas.config"):
-        raise ClientError(f"sasl.mechanism={mechanism} needs sasl.jaas.config")
-    try:
-        login_module, options = jaas.parse_jaas_config(properties["sasl.jaas.config"])
-    except jaas.JaasError as error:
-        raise ClientError(f"Invalid sasl.jaas.config: {error}") from error
+    login_module, options = _load_jaas_entry(properties.get("sasl.jaas.config"), jaas_file)
     if mechanism == "OAUTHBEARER" and login_module == LOGIN_MODULES[mechanism]:
         return SaslLogin(mechanism, partial(_oauthbearer, _parse_token_source(properties, options, timeout_s), options))
     # As in Java, the PLAIN and SCRAM modules are interchangeable: both only supply a name and a password.

@@ -23,13 +23,24 @@ class HttpTransport:
         url: The base URL, which may have a path and percent-encoded credentials.
         user_info: "user:password" for Basic authentication.
         ca_file: A PEM file with the trusted certificates. The default is the system's trust store.
+        token: A bearer token, which takes precedence over `user_info`.
+        ssl_context: Replaces `ca_file`.
         timeout_s: See `HttpClient`.
 
     Raises:
         RegistryRequestError: The URL or the CA file is invalid.
     """
 
-    def __init__(self, url: str, *, user_info: str = "", ca_file: str = "", timeout_s: float = TIMEOUT_S) -> None:
+    def __init__(
+        self,
+        url: str,
+        *,
+        user_info: str = "",
+        ca_file: str = "",
+        token: str = "",
+        ssl_context: ssl.SSLContext | None = None,
+        timeout_s: float = TIMEOUT_S,
+    ) -> None:
         try:
             parts = urlsplit(url)
             # An "@" after the host means that an unescaped character has split a password.
@@ -42,14 +53,17 @@ class HttpTransport:
         url_user_info, _, self._address = parts.netloc.rpartition("@")
         self._base_url = f"{parts.scheme}://{self._address}{parts.path.rstrip('/')}"
         self._headers = {"Accept": CONTENT_TYPE, "Content-Type": CONTENT_TYPE}
-        if user_info := user_info or unquote(url_user_info):
+        if token:
+            self._headers["Authorization"] = f"Bearer {token}"
+        elif user_info := user_info or unquote(url_user_info):
             self._headers["Authorization"] = f"Basic {b64encode(user_info.encode()).decode()}"
         try:
-            context = ssl.create_default_context(cafile=ca_file or None) if parts.scheme == "https" else None
+            if ssl_context is None and parts.scheme == "https":
+                ssl_context = ssl.create_default_context(cafile=ca_file or None)
         except OSError as error:
             raise RegistryRequestError(f"cannot load the CA file {ca_file}: {describe_error(error)}") from None
         self._client = HttpClient(
-            timeout_s=timeout_s, max_response_bytes=MAX_RESPONSE_BYTES, ssl_context=context, uses_proxy=False
+            timeout_s=timeout_s, max_response_bytes=MAX_RESPONSE_BYTES, ssl_context=ssl_context, uses_proxy=False
         )
 
     def send(self, request: RestRequest) -> RestResponse:

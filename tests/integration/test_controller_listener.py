@@ -7,7 +7,7 @@ from collections.abc import Iterator
 import pytest
 
 from tests.support.brokers.process import BrokerFactory, BrokerProcess, is_reference_run
-from tests.support.clients import tool_host
+from tests.support.clients import cli, tool_host
 from tests.support.clients.raw_client import ConnectionClosed, RawClient
 from tests.support.runner.ports import free_port
 
@@ -77,6 +77,16 @@ def test_create_topics_through_controller(combined: CombinedNode, controller: Ra
     assert controller.request("create_topics", 7, topics=topics, timeout_ms=15_000).topics[0].error_code == 0
     with RawClient((combined.broker.host, combined.broker.port)) as client:
         client.wait_for_topic("t", 2)
+
+
+def test_commands_work_with_bootstrap_controller(combined: CombinedNode) -> None:
+    option = f"--bootstrap-controller=127.0.0.1:{combined.port}"
+    cli.run("configs", option, "--alter", "--broker=1", "--add-config=message.max.bytes=12345")
+    assert "message.max.bytes=12345" in cli.run("configs", option, "--describe", "--entity-type=brokers")
+    assert "--bootstrap-server" in cli.run_expecting_error("configs", option, "--describe", "--entity-type=topics")
+    assert "metadata.version" in cli.run("features", option, "describe")
+    assert "LeaderId" in cli.run("metadata-quorum", option, "describe", "--status")
+    assert "authorizer" in cli.run_expecting_error("acls", option, "--list").lower()
 
 
 @pytest.mark.jvm

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from argparse import SUPPRESS, Namespace
+from argparse import Namespace
 from collections.abc import Iterable, Sequence
 from itertools import product
 from typing import Any, NamedTuple
@@ -20,7 +20,7 @@ from odradek.broker.security.acl import (
     PatternType,
     ResourceType,
 )
-from odradek.broker.tools.cli.client_options import add_connection_options, open_client
+from odradek.broker.tools.cli.client_options import add_connection_options, add_controller_option, open_client
 from odradek.broker.tools.cli.errors import CommandError
 from odradek.broker.tools.cli.options import (
     CommandParser,
@@ -118,8 +118,8 @@ def run(arguments: Sequence[str]) -> int:
 def _build_parser() -> CommandParser:
     parser = CommandParser("acls", "Add, remove and list access control lists (ACLs).")
     add_connection_options(parser)
+    add_controller_option(parser)
     add = parser.add_argument
-    add("--bootstrap-controller", help=SUPPRESS)
     add("--list", action="store_true", help="list the ACLs of the given resources, or all ACLs")
     add("--add", action="store_true", help="add ACLs")
     add("--remove", action="store_true", help="remove the given ACLs, or all ACLs of the given resources")
@@ -156,8 +156,6 @@ def _build_parser() -> CommandParser:
 
 
 def _validate_options(parser: CommandParser, options: Namespace, action: str) -> None:
-    if options.bootstrap_controller is not None:
-        raise CommandError("--bootstrap-controller is not supported; use --bootstrap-server")
     check_allowed_options(parser, options, action, ALLOWED_ACTIONS)
     for role in ("producer", "consumer"):
         check_mutually_exclusive(parser, options, role, "operation", "deny-principal", "deny-host")

@@ -16,14 +16,14 @@ from argparse import Namespace
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 
-from odradek.broker.client.client import ClusterClient
+from odradek.broker.client.client import ClusterClient, ControllerClient
 from odradek.broker.client.config import ClientConfig, parse_client_config
 from odradek.broker.client.errors import BrokerConnectionError, ClientError
 from odradek.broker.tools.cli.errors import CommandError
 from odradek.broker.tools.cli.options import CommandParser, parse_key_values
 from odradek.config.errors import InvalidConfig
 from odradek.config.providers import resolve_variables
-from odradek.config.sources import SourcedValue, read_properties
+from odradek.config.sources import SourcedValue, find_jaas_file, read_properties
 
 DEFAULT_BOOTSTRAP_SERVER = "127.0.0.1:9092"
 # These variables do not start with KAFKA_, because `serve` would read them as broker configs.
@@ -72,6 +72,11 @@ def add_connection_options(
     parser.add_argument("--json", action="store_true", help="print output as JSON")
 
 
+def add_controller_option(parser: CommandParser) -> None:
+    """Add --bootstrap-controller to a command whose requests a controller listener accepts."""
+    parser.add_argument("--bootstrap-controller", metavar="HOST:PORT", help="connect to a controller listener")
+
+
 def add_property_option(parser: CommandParser, *aliases: str) -> None:
     """Add --command-property to a command's options."""
     names = ("--command-property", *aliases, "-X")
@@ -102,8 +107,10 @@ def open_client(
         if "security.protocol" in properties:
             from odradek.broker.client.security import with_security  # slow to import
 
-            config = with_security(config, properties)
-        with ClusterClient(_resolve_bootstrap_server(options, properties), config) as client:
+            config = with_security(config, properties, find_jaas_file(os.environ))
+        controller = getattr(options, "bootstrap_controller", None)
+        client_type = ControllerClient if controller else ClusterClient
+        with client_type(controller or _resolve_bootstrap_server(options, properties), config) as client:
             if os.environ.get(WAIT_VARIABLE) == "1":
                 _wait_for_broker(client)
             yield client

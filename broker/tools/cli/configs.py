@@ -14,7 +14,12 @@ from argparse import SUPPRESS, Namespace
 from collections.abc import Sequence
 from typing import NoReturn
 
-from odradek.broker.tools.cli.client_options import add_connection_options, open_client, read_property_file
+from odradek.broker.tools.cli.client_options import (
+    add_connection_options,
+    add_controller_option,
+    open_client,
+    read_property_file,
+)
 from odradek.broker.tools.cli.config_entities import (
     BROKERS,
     CLIENT_METRICS,
@@ -92,6 +97,7 @@ def run(arguments: Sequence[str]) -> int:
 def _build_parser() -> CommandParser:
     parser = CommandParser("configs", "Describe and alter configs, log levels, quotas and SCRAM credentials.")
     add_connection_options(parser)
+    add_controller_option(parser)
     add = parser.add_argument
     add("--describe", action="store_true", help="list the dynamic configs or quotas of the entity")
     add("--alter", action="store_true", help="alter the configs or quotas of the entity")
@@ -130,7 +136,6 @@ def _build_parser() -> CommandParser:
     add("--add-config-file", metavar="FILE", help="properties file of configs to set")
     add("--delete-config", action="append", default=[], metavar="KEY,...", help="config overrides to remove")
     add("--force", action="store_true", help=SUPPRESS)
-    add("--bootstrap-controller", help=SUPPRESS)
     parser.accept_positionals(("describe", "alter"))
     return parser
 
@@ -140,8 +145,6 @@ def _build_parser() -> CommandParser:
 
 def _parse_entities(options: Namespace) -> list[ConfigEntity]:
     """Pair entity types with entity names in command-line order."""
-    if options.bootstrap_controller is not None:
-        raise CommandError("--bootstrap-controller is not supported; use --bootstrap-server")
     flag_entities = [(type_, getattr(options, option_dest(flag))) for flag, type_ in ENTITY_FLAGS.items()]
     flag_entities = [(type_, name) for type_, name in flag_entities if name is not None]
     flag_entities += [

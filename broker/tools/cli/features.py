@@ -14,7 +14,7 @@ from odradek.broker.metadata.features import (
     default_levels,
     parse_release_version,
 )
-from odradek.broker.tools.cli.client_options import add_connection_options, open_client
+from odradek.broker.tools.cli.client_options import add_connection_options, add_controller_option, open_client
 from odradek.broker.tools.cli.errors import CommandError
 from odradek.broker.tools.cli.options import CommandParser, check_mutually_exclusive, parse_key_values
 from odradek.broker.tools.cli.output import print_json, print_lines
@@ -29,6 +29,7 @@ def run(arguments: Sequence[str]) -> int:
     parser = CommandParser("features", "Describe, upgrade, downgrade or disable features.")
     parser.add_argument("action", choices=("describe", "upgrade", "downgrade", "disable"), help="what to do")
     add_connection_options(parser)
+    add_controller_option(parser)
     parser.add_argument(
         "--release-version", metavar="VERSION", help="set all features to the levels of a Kafka release, such as 4.4"
     )

@@ -6,7 +6,7 @@ import json
 from collections.abc import Sequence
 
 from odradek.broker.client.errors import raise_for_error, single_result
-from odradek.broker.tools.cli.client_options import add_connection_options, open_client
+from odradek.broker.tools.cli.client_options import add_connection_options, add_controller_option, open_client
 from odradek.broker.tools.cli.options import CommandParser
 from odradek.broker.tools.cli.output import print_json, print_lines
 from odradek.protocol.messages.describe_cluster import (
@@ -25,10 +25,9 @@ def run(arguments: Sequence[str]) -> int:
     parser = CommandParser("metadata-quorum", "Print the state of the metadata log.")
     parser.add_argument("action", choices=("describe",), help="the only action")
     parser.add_argument("--status", action="store_true", required=True, help="print a summary")
-    parser.add_argument("--bootstrap-controller", metavar="HOST:PORT", help="connect to a controller listener")
     add_connection_options(parser)
+    add_controller_option(parser)
     options = parser.parse_args(arguments)
-    options.bootstrap_server = options.bootstrap_controller or options.bootstrap_server
     endpoint_type = CONTROLLER_ENDPOINT_TYPE if options.bootstrap_controller else BROKER_ENDPOINT_TYPE
     topic = RequestTopicData(topic_name=CLUSTER_METADATA_TOPIC, partitions=[RequestPartitionData(partition_index=0)])
     with open_client(options) as client:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from argparse import Namespace
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -15,9 +15,13 @@ from odradek.broker.tools.cli.errors import CommandError
 from odradek.broker.tools.cli.options import CommandParser, check_required, parse_key_values, parse_non_negative_int
 
 if TYPE_CHECKING:
+    from ssl import SSLContext
+
     from odradek.broker.schemas.blocking import SchemaCodec
+    from odradek.broker.schemas.transport import HttpTransport
     from odradek.protocol.stored.schema_registry import SchemaDefinition
 
+PROPERTY_PREFIX = "schema.registry."
 DEFAULT_URL = "http://127.0.0.1:8081"
 TYPES_BY_SUFFIX = {".avsc": AVRO, ".proto": PROTOBUF, ".json": JSON}
 DEFAULT_SCHEMAS = {"key": "none", "value": "latest"}
@@ -38,17 +42,53 @@ def open_codec(url: str | None, properties: Mapping[str, str]) -> Iterator[Schem
         yield None
         return
     from odradek.broker.schemas.blocking import SchemaCodec
-    from odradek.broker.schemas.transport import HttpTransport
 
-    ca_key = "schema.registry.ssl.ca.location"
-    if any(key.startswith("schema.registry.ssl.") and key != ca_key for key in properties):
-        raise CommandError(f"{ca_key} is the only supported schema.registry.ssl.* property")
-    user_info = properties.get("schema.registry.basic.auth.user.info", properties.get("basic.auth.user.info", ""))
     try:
-        with closing(SchemaCodec(HttpTransport(url, user_info=user_info, ca_file=properties.get(ca_key, "")))) as codec:
+        with closing(SchemaCodec(_create_transport(url, properties))) as codec:
             yield codec
     except SchemaError as error:
         raise CommandError(format_reason(error)) from None
+
+
+def _create_transport(urls: str, properties: Mapping[str, str]) -> HttpTransport:
+    """Select the first of the comma-separated URLs that responds. Requests are not repeated, because some delete."""
+    from odradek.broker.schemas.interfaces import RestRequest
+    from odradek.broker.schemas.transport import HttpTransport
+
+    own = {key.removeprefix(PROPERTY_PREFIX): properties[key] for key in properties if key.startswith(PROPERTY_PREFIX)}
+    login = {**properties, **own}
+    create = partial(
+        HttpTransport,
+        user_info=login.get("basic.auth.user.info", ""),
+        token=login.get("bearer.auth.token", ""),
+        ca_file=own.get("ssl.ca.location", ""),
+        ssl_context=_create_ssl_context({key: own[key] for key in own if key.startswith("ssl.")}),
+    )
+    *preferred, last = map(create, re.split(r",\s*(?=https?://)", urls))
+    for transport in preferred:
+        with suppress(SchemaError):
+            if transport.send(RestRequest("GET", "/")).status < 500:
+                return transport
+    return last
+
+
+def _create_ssl_context(settings: dict[str, str]) -> SSLContext | None:
+    """Apply Java's ssl.* settings, if there are any. Unlike a CA file alone, they need the `security` extra."""
+    ca_file = settings.pop("ssl.ca.location", "")
+    if not settings:
+        return None
+    from odradek.broker.security.keystores import InvalidSslConfig
+    from odradek.broker.security.tls import create_client_context
+    from odradek.config.keys import BROKER_KEYS
+
+    if not all(key in BROKER_KEYS for key in settings):
+        raise CommandError(f"A {PROPERTY_PREFIX}ssl.* property is unknown; use ca.location, truststore.* or keystore.*")
+    if ca_file:
+        settings |= {"ssl.truststore.type": "PEM", "ssl.truststore.location": ca_file}
+    try:
+        return create_client_context(settings)
+    except InvalidSslConfig as error:
+        raise CommandError(f"Invalid TLS settings for the schema registry: {error}") from None
 
 
 def format_reason(reason: object) -> str:

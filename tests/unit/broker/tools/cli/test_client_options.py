@@ -6,7 +6,9 @@ from unittest.mock import patch
 
 import pytest
 
+from odradek.broker.security.jaas import PLAIN_LOGIN_MODULE
 from odradek.broker.tools.cli.client_options import open_client
+from odradek.broker.tools.cli.errors import CommandError
 
 
 @pytest.mark.parametrize(
@@ -44,3 +46,22 @@ def test_login_with_librdkafka_properties(capsys: pytest.CaptureFixture[str]) ->
     with patch("odradek.broker.client.security.password_login") as login, open_client(options):
         login.assert_called_once_with("SCRAM-SHA-256", "ann", password)
     assert not capsys.readouterr().err
+
+
+def test_login_with_the_jaas_file_in_kafka_opts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def find_user(*entries: str) -> str:
+        properties = ["security.protocol=SASL_PLAINTEXT", "sasl.mechanism=PLAIN", *entries]
+        options = Namespace(bootstrap_server="127.0.0.1:1", command_config=None, command_property=properties)
+        with patch("odradek.broker.client.security.password_login") as login, open_client(options):
+            return login.call_args.args[1]
+
+    path, section = tmp_path / "jaas.conf", f"{{ {PLAIN_LOGIN_MODULE} required username=ann password=secret; }};"
+    monkeypatch.setenv("KAFKA_OPTS", f"-Xss1m -Djava.security.auth.login.config={path}")
+    with pytest.raises(CommandError, match=path.name):
+        find_user()
+    path.write_text(f"KafkaServer {section}")
+    with pytest.raises(CommandError, match="KafkaClient"):
+        find_user()
+    path.write_text(f"KafkaClient {section}")
+    assert find_user() == "ann"
+    assert find_user("sasl.username=bob", "sasl.password=secret") == "bob"

@@ -67,7 +67,6 @@ def test_double_formatting_matches_java(value, text):
         (["--alter", "--entity-type", "users", "--add-config", "a=b"], "An entity-name or default entity must be"),
         (["--alter", "--topic", "t"], "At least one of --add-config"),
         (["--describe", "--alter", "--topic", "t"], "exactly one action: --describe or --alter"),
-        (["--describe", "--topic", "t", "--bootstrap-controller", "x:1"], "--bootstrap-controller is not supported"),
     ],
 )
 def test_invalid_arguments_are_rejected_before_connecting(arguments, reason):
