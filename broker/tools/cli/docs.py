@@ -62,6 +62,7 @@ sasl.password=secret
 
 `sasl.jaas.config`, `ssl.keystore.*` and `sasl.oauthbearer.*` work as in Java. For a schema registry, set
 `basic.auth.user.info` to `user:password`, and `schema.registry.ssl.ca.location` to a PEM file.
+`bearer.auth.token`, `schema.registry.ssl.keystore.*` and `schema.registry.ssl.truststore.*` also work.
 
 ## Connection options
 
