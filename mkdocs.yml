@@ -43,6 +43,7 @@ nav:
           - how-to/local-copy.md
       - Deploy:
           - how-to/install.md
+          - how-to/production-checklist.md
           - how-to/containers.md
           - how-to/kubernetes.md
           - how-to/cluster.md

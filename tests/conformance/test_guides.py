@@ -13,6 +13,7 @@ from tests.support.services.postgres import Postgres
 
 pytestmark = [pytest.mark.external, pytest.mark.single_node("starts its own brokers")]
 
+CHECKLIST = "how-to/production-checklist"
 SERVE = "odradek serve server.properties"
 SERVE_TWO_DISKS = "odradek serve --override log.dirs=/disk1,/disk2"
 CREATE_SECRETS = code_blocks("how-to/secure")[0]
@@ -74,7 +75,7 @@ def test_sasl(terminal: Terminal):
 
 
 def test_tls(terminal: Terminal):
-    listener, client, client_auth, _ = code_blocks("how-to/tls", "properties")
+    listener, client, client_auth = code_blocks("how-to/tls", "properties")
     terminal.run(
         CREATE_SECRETS.replace("/CN=broker", "/OU=services/CN=Billing"),  # serves as the client's certificate too
         "cp broker.crt ca.pem; cp broker.crt client-ca.pem; cp broker.pem broker-2.pem",
@@ -114,6 +115,21 @@ def test_guides_that_change_configs(terminal: Terminal):
         terminal.follow("how-to/monitor", "Collect client metrics")
         assert "\nnum.partitions=3 " in terminal.run(*commands)
         assert terminal.run("odradek get-offsets --topic orders --time earliest") == "orders:0:42\n"
+
+
+def test_production_checklist_for_single_node(terminal: Terminal):
+    terminal.save("server.properties", *code_blocks(CHECKLIST, "properties", "Single node"))
+    with terminal.serving(SERVE):
+        assert terminal.follow(CHECKLIST, "Check the running broker").splitlines()[-1] == "ok"
+
+
+def test_production_checklist_for_cluster(terminal: Terminal, postgres: Postgres):
+    database = postgres.url(postgres.create_database())
+    cluster = f"odradek.cluster.postgres.url={database}\nodradek.object.store.url=file:///var/lib/store\n"
+    terminal.save("server.properties", cluster, *code_blocks(CHECKLIST, "properties", "Cluster"))
+    with terminal.serving(SERVE):
+        terminal.run(PRODUCE_ORDERS)
+        assert terminal.follow(CHECKLIST, "Cluster", "Check the running broker").splitlines()[-1] == "ok"
 
 
 def test_limits(terminal: Terminal):

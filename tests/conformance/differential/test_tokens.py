@@ -13,17 +13,17 @@ from tests.support.clients.sasl import bearer_token
 from tests.support.runner.ports import free_port
 from tests.support.services.identity_providers import CLOCK_SKEW_S, Login, Provider, build_providers
 
-# docs/how-to/sasl.md gives the reason for each difference.
+# Kafka's result, and the reason why ours differs.
 KAFKA_DIFFERENCES = {
-    "custom: no kid, second key": "rejected",
-    "custom: not the key's algorithm": "accepted",
-    "custom: published private key": "accepted",
-    "custom: published secret": "accepted",
-    "custom: repeated claim": "rejected",
-    "custom: repeated scope": "rejected",
+    "custom: no kid, second key": "rejected",  # logins must continue during a key rotation
+    "custom: not the key's algorithm": "accepted",  # RFC 8725 allows one algorithm per key
+    "custom: published private key": "accepted",  # any reader of the key set could forge tokens
+    "custom: published secret": "accepted",  # any reader of the key set could forge tokens
+    "custom: repeated claim": "rejected",  # RFC 7519 lets the last value apply
+    "custom: repeated scope": "rejected",  # scopes are not used
     "custom: spaces around the subject": "rejected",  # Kafka's user is "alice"
-    "custom: too long": "accepted",
-    "keycloak: empty scope": "rejected",
+    "custom: too long": "accepted",  # the CPU time of a login is limited
+    "keycloak: empty scope": "rejected",  # scopes are not used
 }
 
 
