@@ -6,6 +6,8 @@ global:
 
 rule_files:
   - alerts.yml
+  # Uncomment for alerts on lag, latency, capacity and failed logins.
+  # - optional-alerts.yml
   # Optional: metric aliases for third-party Kafka dashboards.
   - kafka_names.yml
 

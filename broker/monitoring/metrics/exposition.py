@@ -33,7 +33,7 @@ ALERTED_TOPIC_METRICS = frozenset(
         "odradek_log_early_deleted_bytes",
     )
 )
-"""The metrics of topics and partitions that docker/prometheus/alerts.yml queries."""
+"""The metrics of topics and partitions that the alerts in docker/prometheus/ query."""
 _DISTRIBUTIONS = (MetricType.HISTOGRAM, MetricType.SUMMARY)
 
 

@@ -103,6 +103,8 @@ monitoring:
   # Needs the Prometheus Operator. The rules cover all releases that a Prometheus server scrapes.
   prometheusRule:
     enabled: false
+    # Also alert on lag, latency, capacity and failed logins.
+    optionalAlerts: false
     labels: {}
   # ConfigMaps for Grafana's dashboard sidecar.
   dashboards:

@@ -15,6 +15,7 @@ from tests.support.brokers.helm import CHART, EXAMPLES, HelmError, Manifests, re
 from tests.support.brokers.process import ROOT
 from tests.support.clients.raw_client import eventually
 from tests.support.runner.sweeps import sampled
+from tests.support.services.alert_rules import RULE_FILES
 from tests.support.services.kubernetes import ZONE_LABEL, run_control_plane
 
 pytestmark = pytest.mark.external
@@ -146,6 +147,13 @@ def test_cache_is_bounded_and_reserved(manifests: Manifests) -> None:
     (cache,) = (volume for volume in pod["volumes"] if volume["name"] == "data")
     assert cache["emptyDir"]["sizeLimit"] == pod["containers"][0]["resources"]["requests"]["ephemeral-storage"]
     assert 0 < int(config["log.segment.bytes"]) < int(config["log.local.retention.bytes"])
+
+
+def test_optional_alerts_are_added_on_request() -> None:
+    manifests = render("", monitoring={"prometheusRule": {"enabled": True, "optionalAlerts": True}})
+    groups = manifests["PrometheusRule/odradek"]["spec"]["groups"]
+    assert groups == [group for path in RULE_FILES for group in read(path)["groups"]]
+    assert len({group["name"] for group in groups}) == len(groups), "Prometheus rejects repeated names"
 
 
 def test_monitoring_resources_hold_the_rules_and_dashboards(manifests: Manifests) -> None:

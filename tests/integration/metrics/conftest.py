@@ -17,11 +17,11 @@ from kafka import KafkaConsumer, KafkaProducer
 from tests.support.brokers.process import BrokerProcess, is_reference_run
 from tests.support.clients.quotas import set_quota
 from tests.support.clients.raw_client import RawClient, eventually
+from tests.support.services.alert_rules import DEFAULT_RULES, RULE_FILES
 from tests.support.services.prometheus_server import SCRAPE_INTERVAL_MS, Prometheus, require_tool
 
 ROOT = Path(__file__).resolve().parents[3]
-RULES = ROOT / "docker" / "prometheus" / "alerts.yml"
-KAFKA_NAMES = RULES.with_name("kafka_names.yml")
+KAFKA_NAMES = DEFAULT_RULES.with_name("kafka_names.yml")
 TOPIC, COMPACTED, TRANSACTIONAL_TOPIC, IDLE_TOPIC, SCHEDULED_TOPIC, GROUP = (
     "orders",
     "states",
@@ -141,7 +141,7 @@ def monitored_broker(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Monit
     registry_url = broker.enable_schema_registry()
     prometheus = Prometheus(
         directory / "prometheus",
-        [strip_for_clauses(RULES, directory), KAFKA_NAMES],
+        [*(strip_for_clauses(path, directory) for path in RULE_FILES), KAFKA_NAMES],
         {"odradek": f"{broker.host}:{broker.http_port}"},
     )
     broker.start()

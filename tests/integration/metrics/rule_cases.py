@@ -214,7 +214,7 @@ class Case(NamedTuple):
 
 CASES = (
     Case("OdradekDown", 11, {series("up"): step_change(10, 1, 0)}),
-    Case("OdradekAbsent", 10, {series("up"): "1x4 stale"}),
+    Case("OdradekDown", 6, {series("up"): "1x4 stale"}),
     Case("OdradekNotServing", 15, {series("kafka_server_kafkaserver_brokerstate"): step_change(10, 3, 2)}),
     Case("OdradekRestarting", 12, {series("process_start_time_seconds"): "1x9 2 3 4x99"}),
     Case("OdradekScrapeSlow", 20, {series("scrape_duration_seconds"): step_change(10, 0.1, 3)}),
@@ -337,8 +337,8 @@ CASES = (
     Case("OdradekOperationsDenied", 20, {DENIALS: growing_from(10, 600)}),
     Case("OdradekJwksRefreshFailing", 20, {JWKS_FAILURES: growing_from(10, 6)}),
     Case("OdradekObjectStoreUnavailable", 15, {series("odradek_remote_store_available"): step_change(10, 1, 0)}),
-    Case("OdradekObjectStoreFenced", 12, {series("odradek_remote_store_fenced"): step_change(10, 0, 1)}),
-    Case("OdradekRemoteCatalogFailed", 12, {series("odradek_remote_catalog_failed"): step_change(10, 0, 1)}),
+    Case("OdradekObjectStoreUnavailable", 15, {series("odradek_remote_store_fenced"): step_change(10, 0, 1)}),
+    Case("OdradekObjectStoreUnavailable", 15, {series("odradek_remote_catalog_failed"): step_change(10, 0, 1)}),
     Case("OdradekRemoteSegmentDamaged", 11, {series("odradek_remote_damaged_segments"): step_change(10, 0, 1)}),
     Case("OdradekRemoteCopyFailing", 25, {series("odradek_remote_copy_failing_partitions"): step_change(10, 0, 2)}),
     Case("OdradekRemoteCopyLagging", 36, {series("odradek_remote_copy_lag_seconds"): growing(60)}),

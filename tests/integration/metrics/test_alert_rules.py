@@ -13,21 +13,21 @@ import pytest
 from odradek.broker.cluster.host import MAX_OPENING_S
 from odradek.broker.cluster.membership.health import MAX_COMMIT_S, REPORT_INTERVAL_S
 from tests.integration.metrics.rule_cases import CASES, DURATION_MINUTES, HEALTHY, Case
+from tests.support.services.alert_rules import DEFAULT_RULES, RULE_FILES, RULES_TEXT
 from tests.support.services.prometheus_server import promtool
 
 ROOT = Path(__file__).resolve().parents[3]
 DIRECTORY = ROOT / "docker" / "prometheus"
-RULES = DIRECTORY / "alerts.yml"
 RUNBOOK = (ROOT / "docs" / "how-to" / "alerts.md").read_text(encoding="utf-8")
-TEXT = RULES.read_text(encoding="utf-8")
 # One block for each alert, up to the next.
-BLOCKS = {found[1]: found[0] for found in re.finditer(r"- alert: (\w+)\n(?:(?! *- alert: ).*\n)*", TEXT)}
+BLOCKS = {found[1]: found[0] for found in re.finditer(r"- alert: (\w+)\n(?:(?! *- alert: ).*\n)*", RULES_TEXT)}
 FIRING = 'sum by (alertname) (ALERTS{alertstate="firing"})'
 
 
 @pytest.mark.external
 def test_promtool_accepts_rules_and_configuration() -> None:
-    assert f"{len(BLOCKS)} rules found" in promtool("check", "rules", str(RULES))
+    counts = re.findall(r"(\d+) rules found", promtool("check", "rules", *map(str, RULE_FILES)))
+    assert sum(map(int, counts)) == len(BLOCKS)
     promtool("check", "config", str(DIRECTORY / "prometheus.yml"))
 
 
@@ -47,28 +47,30 @@ def test_rule_has_severity_and_runbook(alert: str) -> None:
     block = BLOCKS[alert]
     assert re.search(r"labels: \{severity: (critical|warning)\}", block)
     assert "summary: " in block and "description: " in block
-    assert f"runbook: docs/how-to/alerts.md#{alert.lower()}\n" in block
-    assert f"\n### {alert}\n" in RUNBOOK
+    anchor = alert.lower() if f"\n### {alert}\n" in RUNBOOK else "optional-alerts"
+    assert f"runbook: docs/how-to/alerts.md#{anchor}\n" in block
 
 
 @pytest.mark.parametrize("alert", ["OdradekWritesFailing", "OdradekPartitionsUnavailable"])
 def test_unavailability_fires_within_30_seconds(alert: str) -> None:
-    group = TEXT.partition(f"alert: {alert}")[0].rpartition("- name: ")[2]
+    group = RULES_TEXT.partition(f"alert: {alert}")[0].rpartition("- name: ")[2]
     scrape_config = (ROOT / "docker/helm/odradek/values.yaml").read_text(encoding="utf-8")
     evaluation_s, scrape_s = map(int, re.findall(r"interval: (\d+)s", group + scrape_config))
     assert " for: " not in BLOCKS[alert]
     assert max(MAX_OPENING_S + REPORT_INTERVAL_S, MAX_COMMIT_S) + scrape_s + evaluation_s < 30
 
 
-def test_runbook_has_no_stale_entries() -> None:
-    assert set(re.findall(r"^### (\w+)$", RUNBOOK, re.MULTILINE)) == BLOCKS.keys()
+def test_runbook_has_every_default_alert_and_no_stale_entries() -> None:
+    default, optional = (set(re.findall(r"\n### (\w+)", part)) for part in RUNBOOK.split("\n## Optional alerts\n"))
+    assert default == set(re.findall(r"- alert: (\w+)", DEFAULT_RULES.read_text(encoding="utf-8")))
+    assert optional <= BLOCKS.keys() - default
 
 
 @pytest.mark.external
 def test_rules_fire_only_when_expected(tmp_path: Path) -> None:
     tests = [_healthy_case(), *(_case(case) for case in CASES)]
     path = tmp_path / "tests.json"  # JSON is YAML
-    path.write_text(json.dumps({"rule_files": [str(RULES)], "evaluation_interval": "1m", "tests": tests}))
+    path.write_text(json.dumps({"rule_files": [*map(str, RULE_FILES)], "evaluation_interval": "1m", "tests": tests}))
     promtool("test", "rules", str(path))
 
 

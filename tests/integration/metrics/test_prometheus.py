@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
-from tests.integration.metrics.conftest import GROUP, RULES, MonitoredBroker, strip_for_clauses
+from tests.integration.metrics.conftest import GROUP, MonitoredBroker, strip_for_clauses
 from tests.integration.metrics.public_dashboards import NAMES, PublicName
 from tests.support.brokers.failed_mirror import run_mirror
 from tests.support.brokers.log_dirs import create_in, log_dirs, new_directories
@@ -17,6 +17,7 @@ from tests.support.brokers.process import BrokerProcess, is_reference_run
 from tests.support.brokers.tiered import create_tiered_topic, tiered_properties
 from tests.support.clients.raw_client import RawClient, eventually
 from tests.support.services import grafana
+from tests.support.services.alert_rules import DEFAULT_RULES, RULE_FILES
 from tests.support.services.grafana import PanelQuery
 from tests.support.services.prometheus_server import Prometheus, promtool
 
@@ -78,7 +79,9 @@ def test_every_tiered_storage_panel_has_data(tmp_path: Path) -> None:
 
 def test_every_mirror_panel_has_data_and_divergence_fires_an_alert(tmp_path: Path) -> None:
     with run_mirror(tmp_path) as broker:
-        prometheus = Prometheus(tmp_path / "prometheus", [RULES], {"odradek": f"{broker.host}:{broker.http_port}"})
+        prometheus = Prometheus(
+            tmp_path / "prometheus", [DEFAULT_RULES], {"odradek": f"{broker.host}:{broker.http_port}"}
+        )
         try:
             prometheus.start()
             wait_for_panels(prometheus, MIRRORS_DASHBOARD)
@@ -167,7 +170,9 @@ def test_alerts_fire_for_offline_log_dir_and_killed_broker(tmp_path: Path) -> No
     healthy, lost = new_directories(tmp_path, 2)
     broker = BrokerProcess(tmp_path / "broker", log_dirs(healthy, lost))
     prometheus = Prometheus(
-        tmp_path / "prometheus", [strip_for_clauses(RULES, tmp_path)], {"odradek": f"{broker.host}:{broker.http_port}"}
+        tmp_path / "prometheus",
+        [strip_for_clauses(path, tmp_path) for path in RULE_FILES],
+        {"odradek": f"{broker.host}:{broker.http_port}"},
     )
     faults = ("OdradekDown", "OdradekLogDirOffline", "OdradekPartitionsOffline")
 

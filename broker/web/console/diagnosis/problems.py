@@ -1,6 +1,6 @@
 """The table of problems, and the rules for who may see them.
 
-Each Prometheus alert in docker/prometheus/alerts.yml belongs to a `Problem` or to UNDECIDABLE_ALERTS. A check reports
+Each Prometheus alert in docker/prometheus/ belongs to a `Problem` or to UNDECIDABLE_ALERTS. A check reports
 its problem no later than the alert fires.
 
 A cause in the table must follow from the check that reports the problem, whose message is then the evidence. Any other
@@ -19,7 +19,6 @@ from odradek.broker.web.server import HttpUser
 
 UNDECIDABLE_ALERTS = {
     "OdradekDown": "Only Prometheus knows whether it can reach the broker.",
-    "OdradekAbsent": "It concerns the configuration of Prometheus.",
     "OdradekRestarting": "A process does not know how many have run before it.",
 }
 
@@ -425,13 +424,13 @@ class Problem(Enum):
     )
     STORE_FENCED = ProblemType(
         _ERROR,
-        "ObjectStoreFenced",
+        "ObjectStoreUnavailable",
         unknown("Another broker may have claimed the prefix, or this one may run from an outdated backup."),
         "Stop the wrong broker. If this one is to continue, take over the store as the restore guide describes.",
     )
     CATALOG_FAILED = ProblemType(
         _ERROR,
-        "RemoteCatalogFailed",
+        "ObjectStoreUnavailable",
         "The catalog topic cannot be read or written, so no segment is copied or deleted.",
         "Check its disk. If the topic is damaged, rebuild the catalog from the object store.",
     )

@@ -1,6 +1,6 @@
 """Evaluates the alert rules that depend on rates or on how long a condition has lasted.
 
-A test compares the thresholds with docker/prometheus/alerts.yml. Each rule holds for at least a minute less than its
+A test compares the thresholds with docker/prometheus/. Each rule holds for at least a minute less than its
 alert, because the history has only one sample per minute.
 """
 

@@ -44,7 +44,7 @@ HEALTH = Row(
         ),
         stat(
             "Alerts firing",
-            "Firing alerts defined in docker/prometheus/alerts.yml.",
+            "Firing alerts defined in docker/prometheus/.",
             'count(ALERTS{alertname=~"Odradek.*", alertstate="firing"}) or vector(0)',
             thresholds=((1, RED),),
         ),
@@ -122,7 +122,7 @@ ERRORS = Row(
         ),
         table(
             "Alerts",
-            "Pending and firing alerts defined in docker/prometheus/alerts.yml.",
+            "Pending and firing alerts defined in docker/prometheus/.",
             (("alertname", "Alert", ""), ("severity", "Severity", ""), ("alertstate", "State", "")),
             'max by (alertname, severity, alertstate) (ALERTS{alertname=~"Odradek.*"})',
             width=8,

@@ -46,7 +46,11 @@ metadata:
   {{- include "odradek.metadata" . | nindent 2 }}
     {{- with $monitoring.prometheusRule.labels }}{{ toYaml . | nindent 4 }}{{ end }}
 spec:
-  {{- .Files.Get "files/alerts.yml" | nindent 2 }}
+  groups:
+    {{- (.Files.Get "files/alerts.yml" | fromYaml).groups | toYaml | nindent 4 }}
+    {{- if $monitoring.prometheusRule.optionalAlerts }}
+    {{- (.Files.Get "files/optional-alerts.yml" | fromYaml).groups | toYaml | nindent 4 }}
+    {{- end }}
 {{- end }}
 {{- if $monitoring.dashboards.enabled }}
 {{- range $path, $_ := .Files.Glob "files/dashboards/*.json" }}

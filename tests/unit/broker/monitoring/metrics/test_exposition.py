@@ -8,7 +8,6 @@ from collections import Counter
 from collections.abc import Callable, Iterator
 from itertools import groupby
 from operator import attrgetter, itemgetter
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -28,6 +27,7 @@ from odradek.broker.runtime.resource_limit import ResourceLimit
 from odradek.config.views import MetricsConfig
 from tests.support.checkers.prometheus import build_registry
 from tests.support.harnesses.metrics import MetricsHarness
+from tests.support.services.alert_rules import RULES_TEXT
 
 CONFIG = MetricsConfig()
 COUNTER = Metric("odradek_c", MetricType.COUNTER, 'A "help" with \\ and \n in it', ("a", "b"), lambda value: value)
@@ -176,9 +176,8 @@ def test_partitions_do_not_displace_topics_or_groups(monkeypatch: pytest.MonkeyP
 
 def test_partitions_do_not_displace_any_series_that_alerts_query(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(exposition, "MIN_SIZE_LIMIT", 0)
-    rules = (Path(__file__).parents[5] / "docker/prometheus/alerts.yml").read_text(encoding="utf-8")
     queried = {
-        each for name in re.findall(r"\w+(?=\{)", rules) for each in (name, re.sub("_(total|bucket)$", "", name))
+        each for name in re.findall(r"\w+(?=\{)", RULES_TEXT) for each in (name, re.sub("_(total|bucket)$", "", name))
     }
     tables, expected = [], {}
     for labels, metrics in groupby(list_metrics(), attrgetter("labels")):

@@ -11,11 +11,9 @@ from odradek.broker.monitoring import health_sampling as sampling
 from odradek.broker.web.console.diagnosis import groups, trends
 from odradek.broker.web.console.diagnosis.problems import UNDECIDABLE_ALERTS
 from odradek.broker.web.console.readers import diagnosis, health
-from tests.support.brokers.process import ROOT
+from tests.support.services.alert_rules import RULES_TEXT
 
-ALERTS = dict(
-    re.findall(r"- alert: Odradek(\w+)(.*?)labels:", (ROOT / "docker/prometheus/alerts.yml").read_text(), re.DOTALL)
-)
+ALERTS = dict(re.findall(r"- alert: Odradek(\w+)(.*?)labels:", RULES_TEXT, re.DOTALL))
 """The expression and the `for` clause by name."""
 RULES = {rule.series: rule for rule in trends.RULES}
 SERIES = {

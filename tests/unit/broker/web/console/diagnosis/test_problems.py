@@ -19,17 +19,17 @@ from odradek.broker.web.console.diagnosis.problems import (
 )
 from odradek.broker.web.console.model import Visibility
 from odradek.broker.web.console.readers.request_errors import read_request_errors
-from tests.support.brokers.process import ROOT
 from tests.support.harnesses.console import StatusHarness
 from tests.support.harnesses.monitored_security import FakeSecurity, create_acl
+from tests.support.services.alert_rules import RULES_TEXT
 
 OWN = (create_acl(TOPIC_DESCRIBE, "own"), create_acl(GROUP_DESCRIBE, "own"))
 
 
 def test_every_alert_has_a_problem_or_is_undecidable() -> None:
-    alerts = re.findall(r"- alert: (\w+)", (ROOT / "docker/prometheus/alerts.yml").read_text())
+    alerts = re.findall(r"- alert: (\w+)", RULES_TEXT)
     checked = [f"Odradek{alert}" for problem in Problem for alert in problem.value.alerts.split()]
-    assert sorted([*checked, *UNDECIDABLE_ALERTS]) == sorted(alerts)
+    assert sorted({*checked, *UNDECIDABLE_ALERTS}) == sorted(alerts)
 
 
 def test_every_problem_is_reported_by_a_check() -> None:
