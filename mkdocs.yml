@@ -52,7 +52,6 @@ nav:
           - how-to/migrate.md
           - how-to/live-migration.md
           - how-to/standby.md
-          - how-to/release.md
       - Secure:
           - how-to/secure.md
           - how-to/tls.md
@@ -108,3 +107,4 @@ nav:
       - contributing/testing.md
       - contributing/benchmarks.md
       - contributing/maintenance.md
+      - contributing/release.md

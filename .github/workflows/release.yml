@@ -1,5 +1,5 @@
 # Builds and tests a release. It starts only by hand, and publishes only if that is selected.
-# See docs/how-to/release.md.
+# See docs/contributing/release.md.
 name: Release
 
 on:

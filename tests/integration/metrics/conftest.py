@@ -20,7 +20,6 @@ from tests.support.clients.raw_client import RawClient, eventually
 from tests.support.services.alert_rules import DEFAULT_RULES, RULE_FILES
 from tests.support.services.prometheus_server import SCRAPE_INTERVAL_MS, Prometheus, require_tool
 
-ROOT = Path(__file__).resolve().parents[3]
 KAFKA_NAMES = DEFAULT_RULES.with_name("kafka_names.yml")
 TOPIC, COMPACTED, TRANSACTIONAL_TOPIC, IDLE_TOPIC, SCHEDULED_TOPIC, GROUP = (
     "orders",
