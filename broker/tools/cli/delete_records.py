@@ -30,7 +30,10 @@ def run(arguments: Sequence[str]) -> int:
     parser = CommandParser("delete-records", "Delete the records before a given offset in each partition.")
     add_connection_options(parser)
     parser.add_argument(
-        "--offset-json-file", metavar="FILE", help="JSON file with the offset for each partition (required)"
+        "--offset-json-file",
+        metavar="FILE",
+        help="JSON file with the offset for each partition (required), e.g. "
+        '`{"version": 1, "partitions": [{"topic": "t", "partition": 0, "offset": 5}]}`',
     )
     options = parser.parse_args(arguments)
     check_required(parser, options, "offset-json-file")

@@ -165,7 +165,8 @@ def _build_parser() -> CommandParser:
     add(
         "--reassignment-json-file",
         metavar="FILE",
-        help="JSON file with the target replicas and log directories of each partition",
+        help="JSON file with the target replicas and log directories of each partition, e.g. "
+        '`{"version": 1, "partitions": [{"topic": "t", "partition": 0, "replicas": [1], "log_dirs": ["/disk2"]}]}`',
     )
     add(
         "--replica-alter-log-dirs-throttle",
