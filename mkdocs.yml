@@ -18,40 +18,43 @@ not_in_nav: |
 
 nav:
   - Home: index.md
-  - Tutorial:
+  - Tutorials:
       - tutorial/quickstart.md
       - tutorial/build-a-service.md
       - tutorial/scheduled-delivery.md
   - How-to guides:
-      - Develop:
+      - Test:
           - how-to/testing.md
-          - how-to/inject-faults.md
           - how-to/dev.md
           - how-to/ci.md
+          - how-to/inject-faults.md
+          - how-to/test-failover.md
+          - how-to/local-copy.md
+      - Develop:
           - how-to/spring.md
+          - how-to/kafka-streams.md
           - how-to/connect.md
           - how-to/flink-and-spark.md
-          - how-to/test-failover.md
           - how-to/schema-registry.md
           - how-to/schema-records.md
           - how-to/enforce-schemas.md
+          - how-to/work-queue.md
           - how-to/schedule-records.md
           - how-to/retry-with-backoff.md
-          - how-to/work-queue.md
           - how-to/deadlines.md
-          - how-to/kafka-streams.md
-          - how-to/local-copy.md
       - Deploy:
-          - how-to/install.md
           - how-to/production-checklist.md
+          - how-to/install.md
           - how-to/containers.md
           - how-to/kubernetes.md
-          - how-to/cluster.md
           - how-to/configure.md
           - how-to/durability.md
-          - how-to/migrate.md
-          - how-to/live-migration.md
+          - how-to/cluster.md
           - how-to/standby.md
+      - Migrate:
+          - how-to/live-migration.md
+          - how-to/migrate.md
+          - how-to/cluster-migration.md
       - Secure:
           - how-to/secure.md
           - how-to/tls.md
@@ -69,7 +72,6 @@ nav:
           - how-to/tune.md
           - how-to/backup-and-upgrade.md
           - how-to/cluster-backup.md
-          - how-to/cluster-migration.md
           - how-to/cluster-upgrade.md
       - Fix problems:
           - how-to/troubleshooting.md

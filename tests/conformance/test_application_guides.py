@@ -150,7 +150,7 @@ def test_debezium(terminal: Terminal):
         terminal.running(start.replace("bin/connect-distributed.sh", worker)),
     ):
         postgres.start()
-        postgres.query("CREATE USER postgres SUPERUSER")
+        postgres.query("CREATE USER postgres SUPERUSER REPLICATION")
         postgres.query(*code_blocks(page, "sql"))
         terminal.run(f"curl -fs --retry {TIMEOUT_S} --retry-delay 1 --retry-all-errors 127.0.0.1:{rest_port}/health")
         register = register.replace(":8083", f":{rest_port}").replace('"5432"', f'"{postgres.port}"')

@@ -160,3 +160,9 @@ def test_documentation_names_only_what_exists(check):
 )
 def test_mistake_is_found(check, markdown: str):
     assert len(list(check(markdown))) == 1
+
+
+def test_index_lists_every_guide():
+    index = (ROOT / "docs/index.md").read_text()
+    guides = [f"{page.parent.name}/{page.name}" for page in PAGES if page.parent.name in ("tutorial", "how-to")]
+    assert not [guide for guide in guides if f"({guide})" not in index]
