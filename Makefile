@@ -21,6 +21,7 @@ PREVIOUS_CLASSPATH := build/jvm-classpath-previous.txt
 REGISTRY_CLASSPATH := build/jvm-classpath-registry.txt
 FLINK_CLASSPATH := build/jvm-classpath-flink.txt
 ZOOKEEPER_CLASSPATH := build/jvm-classpath-zookeeper.txt
+KAFKA_SUITE_CLASSPATH := build/jvm-classpath-kafka-suite.txt
 JVM_CLASSES := build/jvm-classes.jsa
 SEAWEEDFS_VERSION := 4.18
 SEAWEEDFS_STAMP := build/seaweedfs/.installed-$(SEAWEEDFS_VERSION)
@@ -78,7 +79,7 @@ endif
 
 .PHONY: help run demo setup dev compile fmt lint lint-workflows test test-one test-extended test-all soak coverage jvm bench \
 	simulate fuzz soak-resources soak-cluster loadgen rdkafka-produce matplotlib run-cluster test-cluster seaweedfs docs image clean \
-	test-upgrade record-migrations test-lowest lock compare-kafka helm kubernetes arm64-python node dist
+	test-kafka test-upgrade record-migrations test-lowest lock compare-kafka helm kubernetes arm64-python node dist
 
 define HELP
 make run [ARGS=...]     start the broker on 127.0.0.1:9092, with its data in ./data
@@ -99,6 +100,7 @@ Set-up
 More tests (docs/contributing/testing.md)
   test-extended         the tests that make test omits; some need Java, Chromium, root or other tools
   test-all              every test, without sampling
+  test-kafka            Apache Kafka's own integration tests; ARGS=--help shows how to select some
   test-cluster          the stock-client conformance tests against three brokers
   test-upgrade          upgrade three brokers of the previous release under load
   test-lowest           a sample, or T=..., with the lowest allowed dependency versions
@@ -247,6 +249,9 @@ test: $(COLLECTION_STAMP)
 test-cluster: setup dev jvm
 	ODRADEK_TEST_BROKER=cluster $(PYTEST) $(PARALLEL) tests/conformance
 
+test-kafka: setup dev $(KAFKA_SUITE_CLASSPATH)
+	$(BIN)/python -m tests.kafka_suite $(ARGS)
+
 test-upgrade: dev jvm
 	FULL=1 $(PYTEST) tests/integration/cluster/test_upgrade.py
 
@@ -299,7 +304,8 @@ $(CLASSPATH): tests/support/jvm/pom.xml
 $(REGISTRY_CLASSPATH): tests/support/jvm/registry/pom.xml
 $(FLINK_CLASSPATH): tests/support/jvm/flink/pom.xml
 $(ZOOKEEPER_CLASSPATH): tests/support/jvm/zookeeper/pom.xml
-$(CLASSPATH) $(REGISTRY_CLASSPATH) $(FLINK_CLASSPATH) $(ZOOKEEPER_CLASSPATH):
+$(KAFKA_SUITE_CLASSPATH): tests/kafka_suite/pom.xml
+$(CLASSPATH) $(REGISTRY_CLASSPATH) $(FLINK_CLASSPATH) $(ZOOKEEPER_CLASSPATH) $(KAFKA_SUITE_CLASSPATH):
 	@mkdir -p $(@D)
 	@mvn --batch-mode --quiet --file $< dependency:build-classpath -Dmdep.outputFile=$(CURDIR)/$@
 
@@ -320,7 +326,8 @@ compare-kafka: $(if $(KAFKA),build/kafka-$(KAFKA)-classpath.txt,$(CLASSPATH)) de
 $(JVM_CLASSES): $(CLASSPATH) $(DEV_STAMP)
 	@$(BIN)/python -m tests.support.services.java_archive >/dev/null 2>&1 || true
 
-jvm: $(CLASSPATH) $(PREVIOUS_CLASSPATH) $(REGISTRY_CLASSPATH) $(FLINK_CLASSPATH) $(ZOOKEEPER_CLASSPATH) $(JVM_CLASSES)
+jvm: $(CLASSPATH) $(PREVIOUS_CLASSPATH) $(REGISTRY_CLASSPATH) $(FLINK_CLASSPATH) $(ZOOKEEPER_CLASSPATH) $(KAFKA_SUITE_CLASSPATH) \
+	$(JVM_CLASSES)
 
 $(SEAWEEDFS_STAMP): CONDA_PACKAGES = seaweedfs=$(SEAWEEDFS_VERSION)
 $(HELM_STAMP): CONDA_PACKAGES = kubernetes-helm=$(HELM_VERSION)

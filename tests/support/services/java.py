@@ -8,6 +8,7 @@ import os
 import shutil
 import subprocess
 import tempfile
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
@@ -16,6 +17,7 @@ PREVIOUS_CLASSPATH_FILE = CLASSPATH_FILE.with_name("jvm-classpath-previous.txt")
 REGISTRY_CLASSPATH_FILE = CLASSPATH_FILE.with_name("jvm-classpath-registry.txt")
 FLINK_CLASSPATH_FILE = CLASSPATH_FILE.with_name("jvm-classpath-flink.txt")
 ZOOKEEPER_CLASSPATH_FILE = CLASSPATH_FILE.with_name("jvm-classpath-zookeeper.txt")
+KAFKA_SUITE_CLASSPATH_FILE = CLASSPATH_FILE.with_name("jvm-classpath-kafka-suite.txt")
 # Class data sharing (CDS) archive of Kafka's classes, created by `make jvm`. See java_archive.py.
 ARCHIVE_FILE = CLASSPATH_FILE.with_name("jvm-classes.jsa")
 TIMEOUT_S = 120.0
@@ -82,18 +84,23 @@ def command_line(
 
 
 def program_command(
-    source: Path, *arguments: str, jvm_options: tuple[str, ...] = TOOL_OPTIONS, classpath_file: Path = CLASSPATH_FILE
+    source: Path,
+    *arguments: str,
+    jvm_options: tuple[str, ...] = TOOL_OPTIONS,
+    classpath_file: Path = CLASSPATH_FILE,
+    other_sources: Sequence[Path] = (),
 ) -> list[str]:
     """Return the command that runs one of the programs in tests/support/jvm."""
     *prefix, class_path, main_class = command_line(
         source.stem, jvm_options=(*jvm_options, *QUIET), classpath_file=classpath_file
     )
-    return [*prefix, f"{class_path}:{_compile(source, class_path)}", main_class, *arguments]
+    return [*prefix, f"{class_path}:{_compile([source, *other_sources], class_path)}", main_class, *arguments]
 
 
-def _compile(source: Path, class_path: str) -> Path:
+def _compile(sources: Sequence[Path], class_path: str) -> Path:
     """Compile a program once and return its class directory. Source launch would cost 2 s per run."""
-    directory = CLASSPATH_FILE.with_name("jvm-programs") / hashlib.sha256(source.read_bytes()).hexdigest()[:16]
+    digest = hashlib.sha256(b"".join(map(Path.read_bytes, sources)))
+    directory = CLASSPATH_FILE.with_name("jvm-programs") / digest.hexdigest()[:16]
     if not directory.exists():
         directory.parent.mkdir(exist_ok=True)
         with tempfile.TemporaryDirectory(dir=directory.parent) as temp_dir:
@@ -106,7 +113,7 @@ def _compile(source: Path, class_path: str) -> Path:
                     "jdk.compiler/com.sun.tools.javac.Main",
                     "-d",
                     str(classes_dir),
-                    str(source),
+                    *map(str, sources),
                 ],
                 env={**os.environ, "CLASSPATH": class_path},
                 capture_output=True,

@@ -9,7 +9,7 @@ from tests.support.runner.ports import FIRST_PORT, PORT_COUNT, free_port
 PROGRAM = """
 import sys
 from tests.support.runner import ports
-ports._candidates = iter(range(int(sys.argv[1]), 65536))
+ports._candidates = ports.deque(range(int(sys.argv[1]), 65536))
 print(ports.free_port())
 """
 

@@ -1,0 +1,1 @@
+"""Runs Apache Kafka's own integration tests against Odradek. See docs/reference/kafka-tests.md."""
