@@ -11,7 +11,8 @@ from tests.support.clients.transactions import is_abort
 from tests.support.clients.wire import Struct
 from tests.support.formats import batches
 
-RETRIABLE_TXN_ERRORS = (14, 15, 16, 51)
+CONCURRENT_TRANSACTIONS = 51
+RETRIABLE_TXN_ERRORS = (14, 15, 16, CONCURRENT_TRANSACTIONS)
 """The coordinator is loading or unavailable, or is still completing the previous transaction."""
 
 
@@ -109,9 +110,15 @@ class RawProducer:
         return eventually(attempt, what="completion of the previous transaction")
 
     def send(self, topic: str, *values: str, partition: int = 0, version: int = 9) -> int:
-        """Append the next batch to a partition, assert success and return the base offset."""
+        """Append the next batch to a partition, assert success and return the base offset.
+
+        A broker waits only 100 ms for the previous transaction to complete. After that, the client must retry.
+        """
         sequence = self.sequences.get((topic, partition), 0)
-        result = self.produce(topic, self.batch(*values, sequence=sequence), partition, version=version)
+        batch = self.batch(*values, sequence=sequence)
+        result = self.produce_with_retries(
+            topic, batch, partition, version=version, retriable_errors=[CONCURRENT_TRANSACTIONS]
+        )
         assert result.error_code == 0, result
         self.sequences[topic, partition] = sequence + len(values)
         return int(result.base_offset)
