@@ -11,18 +11,18 @@ import subprocess
 import sys
 import threading
 import time
-from collections import defaultdict
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from dataclasses import asdict
 from pathlib import Path
 
-from tests.kafka_suite import expectations
+from tests.kafka_suite import expectations, report
 from tests.kafka_suite.worker import Result, Worker, build_command
 from tests.support.brokers.process import ROOT
 from tests.support.services import java
 from tests.support.services.postgres import Postgres
 
+DOCUMENT = ROOT / "docs" / "reference" / "kafka-tests.md"
 FAILURE_LINES = 8
 
 
@@ -47,10 +47,7 @@ class Run:
 
     def execute(self, broker: str, jobs: int) -> None:
         """Run the largest classes first, so that the workers finish together."""
-        methods = defaultdict(list)
-        for name in self._names:
-            class_name, _, method = name.rpartition(".")
-            methods[class_name].append(method)
+        methods = report.group_by_class(self._names)
         classes = iter(sorted(methods.items(), key=lambda item: -len(item[1])))
         build_command(broker)  # compiles once for all workers
         with closing(Postgres()) as postgres, ThreadPoolExecutor(jobs) as pool:
@@ -100,6 +97,8 @@ def main() -> int:
         parser.error("no test matches, or all that match are excluded")
     run = Run(names, expected, options.directory.resolve())
     run.execute(options.broker, options.jobs)
+    if options.broker == "odradek" and not options.patterns and not run.unexpected:
+        DOCUMENT.write_text(report.render(all_names, run.results, expected))
 
     as_expected = [result for name, result in run.results.items() if name not in run.unexpected]
     passed = sum(not result.failures for result in as_expected)
