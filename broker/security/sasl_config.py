@@ -43,9 +43,9 @@ JAAS_FILE_KEY = "odradek.sasl.jaas.file"
 SERVER_SECTION = "KafkaServer"
 
 _KNOWN_OPTIONS = {
-    PLAIN_LOGIN_MODULE: r"username|password|serviceName|user_.+",
-    SCRAM_LOGIN_MODULE: r"username|password|serviceName|user_.+",
-    OAUTHBEARER_LOGIN_MODULE: r"clientId|clientSecret|scope|serviceName|extension_.+|unsecuredLogin.+"
+    PLAIN_LOGIN_MODULE: r"debug|username|password|serviceName|user_.+",
+    SCRAM_LOGIN_MODULE: r"debug|username|password|serviceName|user_.+",
+    OAUTHBEARER_LOGIN_MODULE: r"debug|clientId|clientSecret|scope|serviceName|extension_.+|unsecuredLogin.+"
     r"|unsecuredValidator(PrincipalClaimName|ScopeClaimName|RequiredScope|AllowableClockSkewMs)",
 }
 """The options that are honoured, and those that Kafka ignores or uses only to log in to other brokers."""

@@ -119,7 +119,7 @@ def test_jaas_file_precedence(tmp_path: Path) -> None:
     path.write_text(
         f"KafkaServer {{ {SCRAM_LOGIN_MODULE} required user_u=scram; {PLAIN_LOGIN_MODULE} required user_u=first;\n"
         f"  {PLAIN_LOGIN_MODULE} required user_u=second; }};\n"
-        f"b.KafkaServer {{ {PLAIN_LOGIN_MODULE} required user_u=listener; }};\n"
+        f"b.KafkaServer {{ {PLAIN_LOGIN_MODULE} required debug=false user_u=listener; }};\n"
         "Client { org.apache.zookeeper.server.auth.DigestLoginModule required; };"
     )
     environ = {"KAFKA_OPTS": f"-Xss1m -Djava.security.auth.login.config={path} -Dx=y"}
