@@ -280,6 +280,7 @@ soak: setup dev
 		seed=$$($(BIN)/python -c 'import random; print(random.getrandbits(31))'); \
 		echo "round $$round of $(ROUNDS): FULL=1 SEED=$$seed"; \
 		export SEED=$$seed; FULL=1 $(PYTEST) $(PARALLEL) -m "randomised and not jvm" $(T) || exit; \
+		$(if $(filter tests,$(T)),$(BIN)/python -m tests.simulation --seed $$seed --count 600 --jobs 2 --focus all || exit;) \
 		$(if $(filter tests,$(T)),$(BIN)/python -m tests.simulation --seed $$seed --count 100 --jobs 2 --require-rare-paths || exit;) \
 		$(if $(filter tests,$(T)),$(BIN)/python -m tests.simulation --seed $$seed --count 10 --jobs 2 --workload schema-registry || exit;) \
 		$(if $(filter tests,$(T)),$(BIN)/python -m tests.simulation --seed $$seed --count 10 --jobs 2 --workload disk-budget || exit;) \
@@ -288,7 +289,8 @@ soak: setup dev
 	done
 
 simulate: setup dev
-	@$(BIN)/python -m tests.simulation $(if $(SEED),--seed $(SEED),--count 20) $(ARGS)
+	@$(if $(SEED)$(ARGS),,$(BIN)/python -m tests.simulation --focus all --count 90)
+	@$(BIN)/python -m tests.simulation $(if $(SEED),--seed $(SEED),--count $(if $(ARGS),20,5)) $(ARGS)
 
 soak-resources soak-cluster:
 	@$(MAKE) --no-print-directory bench SUITE=$@

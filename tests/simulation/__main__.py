@@ -15,9 +15,10 @@ from pathlib import Path
 
 from odradek import _compiled
 from tests.simulation.batch import describe_difference, run_seeds
+from tests.simulation.focus import FOCUSES
 from tests.simulation.rare_paths import REQUIRED_COUNTS, count_rare_paths
 from tests.simulation.runner import Result
-from tests.simulation.scenario import DEFAULT_DURATION_S, FAULTS, WORKLOADS, Options
+from tests.simulation.scenario import DEFAULT_DURATION_S, FAULTS, SHORT_DURATION_S, WORKLOADS, Options
 
 TIMELINE_DIRECTORY = Path("build/simulation")
 SHOWN_EVENT_COUNT = 15
@@ -28,10 +29,12 @@ def parse_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m tests.simulation", description=__doc__)
     parser.add_argument("--seed", type=int, nargs="+", help="the first seed, or several; random by default")
     parser.add_argument("--count", type=int, default=1, help="the number of consecutive seeds")
+    parser.add_argument("--focus", action="append", default=[], choices=["all", *FOCUSES], help="run short scenarios")
+    parser.add_argument("--exit-first", action="store_true", help="stop at the first seed that fails")
     parser.add_argument("--cluster-size", type=int, choices=range(6), help="0 is a single node without a database")
     parser.add_argument("--workload", action="append", default=[], choices=[each.name for each in WORKLOADS])
     parser.add_argument("--fault", action="append", default=[], choices=["none", *(each.name for each in FAULTS)])
-    parser.add_argument("--duration", type=float, default=DEFAULT_DURATION_S, help="simulated seconds with faults")
+    parser.add_argument("--duration", type=float, help="simulated seconds with faults")
     parser.add_argument("--timeline", action="store_true", help="also save the timelines of the seeds that pass")
     parser.add_argument("--jobs", type=int, default=1, help="the number of seeds that run at a time")
     parser.add_argument("--check-determinism", action="store_true", help="repeat each seed in another process")
@@ -43,7 +46,9 @@ def format_replay_command(seed: int, options: Options) -> str:
     arguments = [f"--workload={name}" for name in options.workloads] + [f"--fault={name}" for name in options.faults]
     if options.cluster_size is not None:
         arguments.append(f"--cluster-size={options.cluster_size}")
-    if options.duration_s != DEFAULT_DURATION_S:
+    if options.focuses:
+        arguments.append(f"--focus={options.get_focus_name(seed)}")
+    if options.duration_s != (SHORT_DURATION_S if options.focuses else DEFAULT_DURATION_S):
         arguments.append(f"--duration={options.duration_s:g}")
     command = f"make simulate SEED={seed}" + ("" if _compiled.is_compiled() else " PURE=1")
     return command + (f" ARGS={shlex.quote(' '.join(arguments))}" if arguments else "")
@@ -101,7 +106,9 @@ def check_determinism(results: list[Result], options: Options, job_count: int) -
 
 def main() -> int:
     arguments = parse_arguments()
-    options = Options(arguments.cluster_size, arguments.workload, arguments.fault, arguments.duration)
+    focuses = list(FOCUSES) if "all" in arguments.focus else arguments.focus
+    duration_s = arguments.duration or (SHORT_DURATION_S if focuses else DEFAULT_DURATION_S)
+    options = Options(arguments.cluster_size, arguments.workload, arguments.fault, duration_s, focuses)
     first_seeds = arguments.seed or [random.getrandbits(31)]
     seeds = list(dict.fromkeys(first + index for first in first_seeds for index in range(arguments.count)))
     results: list[Result] = []
@@ -112,11 +119,14 @@ def main() -> int:
             results.append(result if arguments.check_determinism else result._replace(events=[]))
             print(
                 f"seed {result.seed}: {'FAILED' if result.failure else 'passed'}, {describe_deployment(result)}, "
+                f"{options.get_focus_name(result.seed) or 'mixed'}, "
                 f"trace {result.digest}, {result.simulated_s:.0f} simulated s in {result.cpu_s:.1f} CPU s",
                 flush=True,
             )
             if result.failure:
                 report_failure(result, options)
+                if arguments.exit_first:
+                    break
             elif arguments.timeline:
                 print(f"  timeline: {save_timeline(result)}")
             else:  # an earlier failure's timeline would be misleading
@@ -133,7 +143,7 @@ def main() -> int:
     if unreached and not failed_seeds:  # a failure ends a scenario before its current faults are counted
         print(f"never reached: {', '.join(unreached)}")
     difference_count = check_determinism(results, options, arguments.jobs) if arguments.check_determinism else 0
-    print(f"{len(seeds) - len(failed_seeds)} seeds passed, {len(failed_seeds)} failed", *failed_seeds)
+    print(f"{len(results) - len(failed_seeds)} seeds passed, {len(failed_seeds)} failed", *failed_seeds)
     return 1 if failed_seeds or difference_count or unreached else 0
 
 

@@ -67,7 +67,8 @@ def check_error(code: int, retriable: Collection[int], what: object, *, expected
 class Connection(asyncio.Protocol):
     """A connection on which any number of requests may be in flight. They all fail if one of them times out."""
 
-    def __init__(self, client_id: str, node_id: int, simulation: Simulation) -> None:
+    def __init__(self, client_id: str, node_id: int, simulation: Simulation, timeout_s: float) -> None:
+        self._timeout_s = timeout_s
         self._client_id = client_id
         self.node_id = node_id
         self._simulation = simulation
@@ -97,9 +98,7 @@ class Connection(asyncio.Protocol):
         self.is_open = False
         self._transport.abort()
 
-    def request(
-        self, api: str, version: int, /, timeout_s: float = REQUEST_TIMEOUT_S, **values: Any
-    ) -> Awaitable[Struct]:
+    def request(self, api: str, version: int, /, timeout_s: float | None = None, **values: Any) -> Awaitable[Struct]:
         """Send a request immediately. Awaiting the result raises Retriable if there is no response."""
         correlation_id = next(self._correlation_ids)
         payload = wire.encode_request(api, version, correlation_id, self._client_id, values)
@@ -109,7 +108,7 @@ class Connection(asyncio.Protocol):
             assert response_id == correlation_id, (response_id, correlation_id)
             return body
 
-        return self.exchange(api, payload, decode, timeout_s)
+        return self.exchange(api, payload, decode, timeout_s or self._timeout_s)
 
     def exchange(self, api: str, payload: bytes, decode: Callable[[bytes], T], timeout_s: float) -> Awaitable[T]:
         """Like `request`, for an encoded header and body."""
@@ -139,12 +138,14 @@ class Client:
 
     Attributes:
         topic_ids: The id of each topic in the latest metadata.
+        timeout_s: The default timeout of requests on new connections.
     """
 
     def __init__(self, simulation: Simulation, name: str, *, host: str = CLIENTS_HOST) -> None:
         self.simulation = simulation
         self.name = name
         self.host = host
+        self.timeout_s = REQUEST_TIMEOUT_S
         self.rng = simulation.create_rng(name)
         self.topic_ids: dict[str, bytes] = {}
         self._connections: dict[int, Connection] = {}  # by node id
@@ -162,7 +163,10 @@ class Client:
             try:
                 async with asyncio.timeout(CONNECT_TIMEOUT_S):
                     _, connection = await asyncio.get_running_loop().create_connection(
-                        lambda: Connection(self.name, node_id, self.simulation), host, PORT, local_addr=(self.host, 0)
+                        lambda: Connection(self.name, node_id, self.simulation, self.timeout_s),
+                        host,
+                        PORT,
+                        local_addr=(self.host, 0),
                     )
             except OSError as error:
                 raise Retriable(f"connecting to broker {node_id}: {str(error) or 'no response'}") from None

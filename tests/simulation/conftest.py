@@ -1,14 +1,17 @@
 from __future__ import annotations
 
+import re
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import closing
 
 import pytest
 
 from tests.simulation.runner import Result, Runner
+from tests.simulation.scenario import Options, Scenario
 from tests.simulation.simulation import Simulation
 
 SHOWN_EVENT_COUNT = 150
+PLANTED_BUG_SEEDS = range(1, 13)
 
 
 @pytest.fixture(scope="session")
@@ -31,3 +34,22 @@ def simulate(runner: Runner, request: pytest.FixtureRequest) -> Callable[..., Re
         return result
 
     return simulate
+
+
+@pytest.fixture
+def find_bug(runner: Runner) -> Callable[..., None]:
+    """Return a function that plants a bug, and fails the test unless one of a few seeds has a matching violation."""
+
+    def find_bug(plant: Callable[[], None], options: Options, violation: str) -> None:
+        async def run(simulation: Simulation) -> None:
+            plant()
+            await Scenario(simulation, options).run()
+
+        failures = []
+        for seed in PLANTED_BUG_SEEDS:
+            failures.append(runner.run(seed, run, name=f"{plant.__name__}-").failure or "passed")
+            if re.search(f"Violation: .*({violation})", failures[-1]):
+                return
+        pytest.fail("\n".join(failures), pytrace=False)
+
+    return find_bug

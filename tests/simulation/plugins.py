@@ -83,8 +83,8 @@ class Workload(Plugin):
         """Check the final state. All workloads have ended, and there are no faults."""
 
     async def think(self, mean_s: float) -> None:
-        """Wait between two operations. The mean is multiplied by `scenario.time_scale`."""
-        await self.scenario.sleep(self.rng.expovariate(1 / (mean_s * self.scenario.time_scale)))
+        """Wait between two operations. The mean is multiplied by `scenario.pace`."""
+        await self.scenario.sleep(self.rng.expovariate(1 / (mean_s * self.scenario.pace)))
 
 
 class Service(Enum):
@@ -135,14 +135,14 @@ class Fault(Plugin):
         )
 
     async def hold(self) -> None:
-        """Wait for a random time between 50 ms and a minute, or until the scenario repairs all faults.
+        """Wait for a random time between 50 ms and `max_fault_s`, or until the scenario repairs all faults.
 
         If faults do not overlap in this scenario, it may instead wait until the fault's deadline has been checked.
         """
         may_last = self.scenario.is_sequential and self.interrupts and not self.scenario.repair_requested.done()
         if may_last and self.rng.random() < LASTING_PROBABILITY:
             return await self.scenario.liveness.outlast_deadline(self)
-        duration_s = 0.05 * 1200 ** self.rng.random()
+        duration_s = 0.05 * (20 * self.scenario.max_fault_s) ** self.rng.random()
         await asyncio.wait([self.scenario.repair_requested], timeout=duration_s)
 
 

@@ -9,9 +9,10 @@ from typing import NamedTuple, TypeVar
 
 from odradek.storage.remote import read_index
 from tests.simulation.checks.liveness import Liveness
+from tests.simulation.focus import FOCUSES, SHORT_CONSTANTS, SHORT_SETTINGS
 from tests.simulation.plugins import Check, Fault, Plugin, Service, Workload, find_plugins
 from tests.simulation.runtime.kernel import Violation
-from tests.simulation.settings import draw_settings, shrink_constants
+from tests.simulation.settings import draw_settings, set_constants, shrink_constants
 from tests.simulation.simulation import Simulation
 
 P = TypeVar("P", bound=Plugin)
@@ -21,6 +22,7 @@ FAULTS = find_plugins("faults", Fault)
 CHECKS = find_plugins("checks", Check)
 
 DEFAULT_DURATION_S = 90.0
+SHORT_DURATION_S = 15.0
 DEFAULT_SESSION_TIMEOUT_MS = 6_000
 MEAN_FAULT_INTERVALS_S = (4.0, 6.0, 8.0)
 SEQUENTIAL_PROBABILITY = 0.25
@@ -36,12 +38,17 @@ class Options(NamedTuple):
         workloads: The names of the workloads.
         faults: The names of the kinds of faults, or "none".
         duration_s: The simulated time during which faults are injected.
+        focuses: The names of short scenarios, which take turns by seed. Without any, the scenario is a mixed one.
     """
 
     cluster_size: int | None = None
     workloads: Sequence[str] = ()
     faults: Sequence[str] = ()
     duration_s: float = DEFAULT_DURATION_S
+    focuses: Sequence[str] = ()
+
+    def get_focus_name(self, seed: int) -> str | None:
+        return self.focuses[seed % len(self.focuses)] if self.focuses else None
 
 
 class Topology(NamedTuple):
@@ -56,8 +63,11 @@ class Scenario:
     """Runs workloads under faults, repairs everything, and verifies the outcome.
 
     Attributes:
+        focus: None unless this is a short scenario.
+        pace: The factor for the time between two operations, and between two faults.
+        max_fault_s: The longest time for which an ordinary fault lasts.
         properties: The settings of all brokers that differ from the defaults.
-        time_scale: How much longer than usual the scenario is. Workloads and faults are that much less frequent.
+        time_scale: How much longer than usual the scenario is.
         active_faults: The faults in progress.
         is_sequential: Whether the faults that interrupt a service occur one at a time. See `Fault.hold`.
         impairments: By host and service. See `Fault.impair`.
@@ -70,15 +80,19 @@ class Scenario:
         self.options = options
         self.time_scale = max(1.0, options.duration_s / DEFAULT_DURATION_S / 4)
         self._rng = rng = simulation.create_rng("scenario")
-        size = rng.choice((0, 0, 0, 0, 1, 2, 2, 3, 3, 3, 4, 5))
+        self.focus = focus = FOCUSES.get(options.get_focus_name(simulation.seed))
+        self.pace, self.max_fault_s = (0.4, 2.0) if focus else (self.time_scale, 60.0)
+        size = rng.choice(focus.cluster_sizes if focus else (0, 0, 0, 0, 1, 2, 2, 3, 3, 3, 4, 5))
         size = size if options.cluster_size is None else options.cluster_size
         self.topology = Topology(size, rng.choice((1, 1, 2) if size else (1, 2, 3)), rng.choice((1, 2)) if size else 0)
-        self.workloads = self._choose(WORKLOADS, options.workloads)
-        self.faults = self._choose(FAULTS, options.faults)
+        self.workloads = self._choose(WORKLOADS, options.workloads or (focus and [rng.choice(focus.workloads)]))
+        self.faults = self._choose(FAULTS, options.faults or (focus and focus.faults))
+        if focus and not options.faults:
+            self.faults = rng.sample(self.faults, min(3, len(self.faults)))
         self.checks = [check for kind in CHECKS if (check := kind(self)).is_applicable()]
         self.properties = self._draw_properties()
         self.active_faults: list[Fault] = []
-        self.is_sequential = rng.random() < SEQUENTIAL_PROBABILITY
+        self.is_sequential = rng.random() < SEQUENTIAL_PROBABILITY and not focus
         self.impairments: Counter[tuple[str, Service]] = Counter()
         self.liveness = next(check for check in self.checks if isinstance(check, Liveness))
         self.repair_requested: asyncio.Future[None] = asyncio.get_running_loop().create_future()
@@ -104,7 +118,7 @@ class Scenario:
         else:
             await asyncio.sleep(min(duration_s, 1))
 
-    def _choose(self, kinds: list[type[P]], names: Sequence[str]) -> list[P]:
+    def _choose(self, kinds: list[type[P]], names: Sequence[str] | None) -> list[P]:
         """Return a random subset, because a kind that is always present can hide the effects of others."""
         plugins = [plugin for kind in kinds if (plugin := kind(self)).is_applicable()]
         if names:
@@ -115,6 +129,8 @@ class Scenario:
         properties = draw_settings(self.simulation.create_rng("settings"), self.time_scale)
         for plugin in (*self.workloads, *self.faults, *self.checks):
             properties |= plugin.draw_properties()
+        if self.focus:
+            properties |= SHORT_SETTINGS
         return {key: str(value) for key, value in properties.items()}
 
     async def run(self) -> None:
@@ -147,10 +163,16 @@ class Scenario:
         simulation.network.window_bytes = rng.choice((4 << 10, 64 << 10, 4 << 20, 4 << 20))
         kept = [path for workload in self.workloads for path in workload.kept_constants]
         constants = shrink_constants(simulation.create_rng("constants"), kept)
+        if self.focus:
+            set_constants(SHORT_CONSTANTS)
+            constants |= SHORT_CONSTANTS
         # Each chunk takes one request, so tiny chunks and a slow store would limit downloads to 2 KB/s.
-        max_store_latency_s = 0.02 if read_index.CHUNK_BYTES < 1024 else 0.1
+        max_store_latency_s = 0.02 if read_index.CHUNK_BYTES < 1024 or self.focus else 0.1
         simulation.store.latency_s = min(rng.choice((0.002, 0.02, 0.1)), max_store_latency_s)
         simulation.max_work_delay_s = rng.choice((0, 0.002, 0.1))
+        if self.focus and self.workloads[0].name == "model":  # its requests are sequential, so their latencies add up
+            simulation.network.latency_s, simulation.store.latency_s = 0.0001, 0.002
+            simulation.max_work_delay_s /= 5
         simulation.kernel.slow_step_probability = rng.choice((0, 0, 0.01))
         if size:
             simulation.create_cluster(
@@ -172,7 +194,9 @@ class Scenario:
 
     async def _inject_faults(self) -> None:
         end_s = self.simulation.now_s + self.options.duration_s
-        interval_s = self._rng.choice(MEAN_FAULT_INTERVALS_S) * self.time_scale
+        interval_s = self._rng.choice(MEAN_FAULT_INTERVALS_S) * self.pace
+        if self.focus and self.simulation.is_cluster:
+            interval_s += self.session_timeout_s / 2  # leaves time for work between two failovers
         async with asyncio.TaskGroup() as tasks:
             while (remaining_s := end_s - self.simulation.now_s) > 0:
                 delay_s = self._rng.expovariate(1 / interval_s)

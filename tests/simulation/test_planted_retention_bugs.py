@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable
 
 import pytest
@@ -12,14 +11,11 @@ from odradek.broker.background.strict_retention import StrictRetention
 from odradek.broker.monitoring.early_deletions import EarlyDeletionReporter
 from odradek.config import views
 from odradek.storage.log import reclaim
-from tests.simulation.runner import REAL_TIMEOUT_S, Runner
-from tests.simulation.scenario import Options, Scenario
-from tests.simulation.simulation import Simulation
+from tests.simulation.runner import REAL_TIMEOUT_S
+from tests.simulation.scenario import Options
 from tests.simulation.workloads.disk_budget import TRANSACTIONAL
 
 pytestmark = [pytest.mark.external, pytest.mark.pure, pytest.mark.timeout(REAL_TIMEOUT_S + 120)]
-
-SEEDS = range(1, 13)
 
 
 def allow_deletion(is_affected: Callable[[str, views.LogConfig], bool]) -> None:
@@ -97,16 +93,8 @@ BUGS = [
 
 @pytest.mark.sampled(one_in=3)
 @pytest.mark.parametrize(("plant", "workload", "violation"), [pytest.param(*bug, id=bug[0].__name__) for bug in BUGS])
-def test_a_planted_bug_is_found(runner: Runner, plant: Callable[[], None], workload: str, violation: str) -> None:
+def test_a_planted_bug_is_found(
+    find_bug: Callable[..., None], plant: Callable[[], None], workload: str, violation: str
+) -> None:
     options = Options(cluster_size=0, workloads=[workload], faults=["none"], duration_s=15)
-
-    async def run(simulation: Simulation) -> None:
-        plant()
-        await Scenario(simulation, options).run()
-
-    failures = []
-    for seed in SEEDS:
-        failures.append(runner.run(seed, run, name=f"{plant.__name__}-").failure or "passed")
-        if re.search(f"Violation: .*({violation})", failures[-1]):
-            return
-    pytest.fail("\n".join(failures), pytrace=False)
+    find_bug(plant, options, violation)

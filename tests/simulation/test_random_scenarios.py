@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.simulation.focus import FOCUSES
 from tests.simulation.runner import REAL_TIMEOUT_S, Result
 from tests.simulation.scenario import Options, Scenario
 from tests.simulation.simulation import Simulation
@@ -41,7 +42,13 @@ def test_single_node() -> None:
 @pytest.mark.parametrize("start", range(0, len(SEEDS), SEEDS_PER_TEST))
 def test_fixed_seeds(start: int) -> None:
     find_program("initdb")
-    run_simulator("--seed", *SEEDS[start : start + SEEDS_PER_TEST])
+    run_simulator(f"--duration={sized(45, full=90)}", "--seed", *SEEDS[start : start + SEEDS_PER_TEST])
+
+
+@pytest.mark.external
+def test_short_seeds() -> None:
+    find_program("initdb")
+    run_simulator("--focus=all", "--seed=0", f"--count={len(FOCUSES) * sized(2, full=6)}")
 
 
 def test_sampled_seeds_select_every_size_workload_and_fault(simulate: Callable[..., Result], tmp_path: Path) -> None:

@@ -196,7 +196,8 @@ class Liveness(Check):
         self._recovery_s = SLACK_S + (failover_s if self.simulation.is_cluster else 0)
         self._round_lock = asyncio.Lock()
         self.allowances: list[Allowance] = []
-        await self._prober.client.create_topic(TOPIC, max(SHARD_COUNT, len(self.simulation.nodes)))
+        if not self.scenario.focus:
+            await self._prober.client.create_topic(TOPIC, max(SHARD_COUNT, len(self.simulation.nodes)))
 
     def allow_recovery(self, fault: Fault) -> Allowance:
         """Set a new deadline, because a fault has begun, changed or ended."""
@@ -219,6 +220,8 @@ class Liveness(Check):
         return [node for node in self.simulation.nodes if not node.is_held and not impairments[node.host, service]]
 
     async def run(self) -> None:
+        if self.scenario.focus:  # its faults end before their deadlines
+            return
         # The check of the reports keeps every broker writing, which would hide the bugs of idle ones in all seeds.
         nodes = self.simulation.nodes if self.rng.random() < 0.5 else ()
         await asyncio.gather(self._check_recoveries(), *map(self._check_reports, nodes))

@@ -23,7 +23,9 @@ RESPONSE_TIMEOUT_S = 4.0
 READ_ONLY_API_PREFIXES = ("describe_", "fetch", "find_", "list_", "metadata", "read_")
 
 
-async def crash_at_file_operation(node: Node, crash: Callable[[], None], marker: str, count: int) -> str | None:
+async def crash_at_file_operation(
+    node: Node, crash: Callable[[], None], marker: str, count: int, timeout_s: float = CRASH_POINT_TIMEOUT_S
+) -> str | None:
     """Call `crash` just before a change of the node's disks.
 
     Args:
@@ -33,7 +35,7 @@ async def crash_at_file_operation(node: Node, crash: Callable[[], None], marker:
         count: The number of operations that still complete.
 
     Returns:
-        The prevented operation, or None if the process has exited or has not reached it in CRASH_POINT_TIMEOUT_S.
+        The prevented operation, or None if the process has exited or has not reached it in time.
     """
     loop, kernel, process = asyncio.get_running_loop(), node.simulation.kernel, node.process
     exited, prevented = asyncio.Event(), None
@@ -49,12 +51,16 @@ async def crash_at_file_operation(node: Node, crash: Callable[[], None], marker:
     process.on_exit.append(lambda: loop.call_soon_threadsafe(exited.set))
     for disk in node.disks:
         disk.on_change.append(on_change)
-    timer = loop.call_later(CRASH_POINT_TIMEOUT_S, exited.set)
+    timer = loop.call_later(timeout_s, exited.set)
     await exited.wait()
     timer.cancel()
     for disk in node.disks:
         disk.on_change.remove(on_change)
     return prevented
+
+
+def _get_timeout_s(fault: Fault) -> float:
+    return min(CRASH_POINT_TIMEOUT_S, fault.scenario.max_fault_s)
 
 
 class _Crash(NodeFault):
@@ -70,7 +76,9 @@ class _Crash(NodeFault):
             marker, max_count = "", 200
         while True:
             count = int(max_count ** rng.random()) - 1
-            operation = node.is_running and await crash_at_file_operation(node, lambda: self.crash(node), marker, count)
+            operation = node.is_running and await crash_at_file_operation(
+                node, lambda: self.crash(node), marker, count, _get_timeout_s(self)
+            )
             if operation:
                 self.record(f"{node.name} before {operation}")
                 self.count(f"{self.name} before a file operation")
@@ -109,7 +117,7 @@ class KillAtStoreWrite(NodeFault):
             return is_discarded
 
         callbacks.append(on_write)
-        timer = loop.call_later(CRASH_POINT_TIMEOUT_S, is_reached.set)
+        timer = loop.call_later(_get_timeout_s(self), is_reached.set)
         await is_reached.wait()
         timer.cancel()
         callbacks.remove(on_write)

@@ -25,26 +25,37 @@ class FetchSession(NamedTuple):
 
 
 class Fetcher:
-    """Reads partitions of one topic from offset 0, with a session for each leader."""
+    """Reads partitions of one topic from offset 0, with a session for each leader.
 
-    def __init__(self, client: Client, partitions: Sequence[Partition], *, is_committed: bool) -> None:
+    Args:
+        expected: The errors of a partition that are returned.
+
+    Attributes:
+        failures: The errors of the latest poll.
+    """
+
+    def __init__(
+        self, client: Client, partitions: Sequence[Partition], *, is_committed: bool, expected: Sequence[int] = ()
+    ) -> None:
         self.client = client
         self.positions = dict.fromkeys(partitions, 0)
+        self.failures: list[Retriable] = []
+        self._expected = expected
         self._topic = partitions[0][0]
         self._is_committed = is_committed
         self._partition_max_bytes = client.rng.choice((1_000, 1 << 20))
         self._max_bytes = client.rng.choice((2_000, 50 << 20))
         self._sessions: dict[Connection, FetchSession] = {}
 
-    async def poll(self, partitions: Sequence[Partition]) -> list[tuple[Partition, Fetched]]:
+    async def poll(self, partitions: Sequence[Partition], max_wait_ms: int = 1_000) -> list[tuple[Partition, Fetched]]:
         """Fetch once from each leader, and advance the positions. Raises Retriable only if nothing was returned."""
         by_leader: dict[Connection, list[Partition]] = defaultdict(list)
         results: list[tuple[Partition, Fetched]] = []
-        failures: list[Retriable] = []
+        failures = self.failures = []
 
         async def fetch_from(connection: Connection) -> None:
             try:
-                await self._fetch(connection, by_leader[connection], results)
+                await self._fetch(connection, by_leader[connection], max_wait_ms, results)
             except Retriable as failure:
                 failures.append(failure)
 
@@ -61,7 +72,11 @@ class Fetcher:
         return results
 
     async def _fetch(
-        self, connection: Connection, partitions: list[Partition], results: list[tuple[Partition, Fetched]]
+        self,
+        connection: Connection,
+        partitions: list[Partition],
+        max_wait_ms: int,
+        results: list[tuple[Partition, Fetched]],
     ) -> None:
         session = self._sessions.pop(connection, FetchSession(0, 0, {}))
         topic_id = self.client.topic_ids[self._topic]
@@ -75,7 +90,7 @@ class Fetcher:
         values = fetch_values(
             [{"topic_id": topic_id, "partitions": changed}] if changed else [],
             version=17,
-            max_wait_ms=1_000,
+            max_wait_ms=max_wait_ms,
             max_bytes=self._max_bytes,
             isolation=int(self._is_committed),
             session_id=session.id,
@@ -89,7 +104,9 @@ class Fetcher:
         rows = [row for topic in response.responses for row in topic.partitions]
         for row in sorted(rows, key=lambda row: row.error_code != 0):
             partition = (self._topic, row.partition_index)
-            check_error(row.error_code, LEADER_ERRORS, f"Fetch of {partition} at {offsets[partition]}")
+            check_error(
+                row.error_code, LEADER_ERRORS, f"Fetch of {partition} at {offsets[partition]}", expected=self._expected
+            )
             fetched = parse_fetched(row, offsets[partition], is_committed=self._is_committed)
             self.positions[partition] = fetched.next_offset
             results.append((partition, fetched))
