@@ -81,6 +81,7 @@ class AuditLog:
     Attributes:
         successful_logins: Counts by (listener, mechanism, whether it was a re-authentication).
         failed_logins: Counts with the same keys.
+        expired_session_count: Number of connections that were closed because their SASL session had expired.
         denials: Counts by permission.
         console_actions: Counts by (action, whether it succeeded).
         suppressed_count: Number of events that the rate limit kept out of the log.
@@ -91,6 +92,7 @@ class AuditLog:
     def __init__(self, monotonic_ns: Callable[[], int]) -> None:
         self.successful_logins: Counter[tuple[str, str, bool]] = Counter()
         self.failed_logins: Counter[tuple[str, str, bool]] = Counter()
+        self.expired_session_count = 0
         self.denials: Counter[Permission] = Counter()
         self.console_actions: Counter[tuple[str, bool]] = Counter()
         self.suppressed_count = 0
@@ -143,6 +145,11 @@ class AuditLog:
         self._log(
             logging.INFO, "login failed", user=user, host=host, listener=listener, mechanism=mechanism, reason=reason
         )
+
+    def record_expired_session(self, *, listener: str, host: str, principal: str) -> None:
+        """Record that a connection is closed because its client has not re-authenticated in time (KIP-368)."""
+        self.expired_session_count += 1
+        self._log(logging.INFO, "session expired", principal=principal, host=host, listener=listener)
 
     def record_decision(
         self, is_allowed: bool, principal: str, host: str, permission: Permission, name: str, api_key: int

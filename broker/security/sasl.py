@@ -11,7 +11,6 @@ See Kafka's SaslServerAuthenticator and docs/design/adr/0025-sasl.md.
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Awaitable, Callable, Mapping
 from enum import Enum, auto
 from typing import Any, NamedTuple
@@ -34,8 +33,6 @@ from odradek.protocol.messages.api_versions import ApiVersion, ApiVersionsReques
 from odradek.protocol.messages.sasl_authenticate import SaslAuthenticateRequest, SaslAuthenticateResponse
 from odradek.protocol.messages.sasl_handshake import SaslHandshakeRequest, SaslHandshakeResponse
 from odradek.storage.env.clock import Clock
-
-logger = logging.getLogger(__name__)
 
 MAX_API_VERSIONS_REQUESTS = 8
 """A client may repeat a rejected ApiVersions request. The limit bounds the responses that it can leave unread."""
@@ -147,7 +144,10 @@ class SaslServerAuthenticator:
         if state is State.AUTHENTICATED:
             now_ns = self._clock.monotonic_ns()
             if not self._begins_reauthentication(frame, now_ns):
-                logger.debug("session expired listener=%s host=%s", self._listener.name, self._host)
+                assert self.identity is not None
+                self._audit.record_expired_session(
+                    listener=self._listener.name, host=self._host, principal=self.identity.principal
+                )
                 return []
             self._next_reauthentication_ns = now_ns + MIN_REAUTHENTICATION_INTERVAL_NS
         try:

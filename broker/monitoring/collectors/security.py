@@ -85,6 +85,11 @@ audit.counter(
     "Events that the rate limit kept out of the audit log; the other counters include them",
     lambda audit: audit.suppressed_count,
 )
+audit.gauge(
+    "kafka_network_socketserver_expiredconnectionskilledcount",
+    "Connections closed since startup because the client did not re-authenticate in time",
+    lambda audit: audit.expired_session_count,
+)
 
 listeners = METRICS.table(
     ("listener",), lambda security: [((listener.name,), listener) for listener in security.describe_listeners()]

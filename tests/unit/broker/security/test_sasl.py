@@ -266,6 +266,7 @@ def test_session_expires(mechanism: str, secret: str, max_reauth_ms: int, lifeti
     assert session.send(METADATA) is None
     session.clock.wall_ms = lifetime_ms
     assert session.send(METADATA) == b""
+    assert session.audit.expired_session_count == 1
     assert session.authenticator.state is State.FAILED
 
 
