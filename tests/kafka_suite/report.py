@@ -28,7 +28,8 @@ A method passes only if it passes with all of its parameters.
 - The tests are unmodified. Kafka's test harnesses are patched to start Odradek with each test's properties.
 - A test that asks for several brokers gets a cluster on PostgreSQL, with a directory as its object store.
 - When a test reads a broker's topics, ACLs or log offsets directly, the harness asks Odradek over an additional listener.
-- When a test names its users with a Java class, a proxy logs in as those users.
+- When a test names its users with a Java class, a proxy logs in as those users. A few other test plugins are replaced
+  by equivalent standard settings, and the secret for delegation tokens is removed.
 - A test that runs with both separate and combined controllers runs only once. Unreleased API versions and thread leak
   checks are turned off.
 

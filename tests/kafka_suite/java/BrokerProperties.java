@@ -26,6 +26,9 @@ class BrokerProperties {
         KafkaConfig controller = deployment.controller.config();
         copy(controller);
         copy(broker.config());
+        PluginSettings.replacePlugins(values);
+        // Odradek would not start with this key, which some classes set for all of their tests. Requests for tokens still fail.
+        values.remove("delegation.token.secret.key");
         values.keySet().removeIf(key -> key.matches("controller\\.quorum\\..*|unstable\\..*|broker\\.id|log\\.dir"));
         values.put("process.roles", "broker,controller");
         values.put("log.dirs", String.join(",", broker.config().logDirs()));

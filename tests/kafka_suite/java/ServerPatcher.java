@@ -36,6 +36,7 @@ public class ServerPatcher {
         kerberos.addMethod(CtMethod.make("public static java.util.Properties createConfig() { return null; }", kerberos));
         PATCHED.add(kerberos);
 
+        method("org.apache.kafka.test.TestSslUtils", "generateKeyPair").insertBefore("if ($1.equals(\"RSA\")) return KeyPool.take();");
         // The harness generates RSA keys even for plaintext listeners, which takes longer than most tests.
         method("org.apache.kafka.common.test.KafkaClusterTestKit$Builder", "build").instrument(new ExprEditor() {
             @Override

@@ -118,6 +118,7 @@ public class SuiteRunner implements TestExecutionListener {
     /** Reports each invocation of a method. A failure of a class applies to all of its methods. */
     @Override
     public void executionFinished(TestIdentifier node, TestExecutionResult result) {
+        KeyPool.releaseAll();
         StringWriter failure = new StringWriter();
         result.getThrowable().ifPresent(error -> error.printStackTrace(new PrintWriter(failure)));
         if (node.isTest() || result.getThrowable().isPresent()) {
