@@ -33,7 +33,6 @@ class BrokerProperties {
         values.put("process.roles", "broker,controller");
         values.put("log.dirs", String.join(",", broker.config().logDirs()));
         values.put("metadata.log.dir", broker.config().metadataLogDir());
-        values.put("controller.listener.names", String.join(",", controller.controllerListenerNames()));
         values.merge("super.users", "User:" + HARNESS_USER, (users, user) -> users + ";" + user);
         String jaasFile = System.getProperty("java.security.auth.login.config");
         if (jaasFile != null && new java.io.File(jaasFile).exists()) values.put("odradek.sasl.jaas.file", jaasFile);
@@ -43,8 +42,14 @@ class BrokerProperties {
             if (!deployment.scramArguments.isEmpty()) values.put("odradek.add.scram", String.join(" ", deployment.scramArguments));
         }
         List<Endpoint> endpoints = new ArrayList<>(CollectionConverters.asJava(broker.config().dataPlaneListeners()));
-        endpoints.addAll(CollectionConverters.asJava(controller.controllerListeners()));
-        configureListeners(endpoints, controller.controllerListenerNames());
+        // A separate controller may reuse the name of a broker's listener, but one process cannot.
+        List<String> controllerListeners = new ArrayList<>(controller.controllerListenerNames());
+        endpoints.forEach(endpoint -> controllerListeners.remove(endpoint.listener()));
+        values.put("controller.listener.names", String.join(",", controllerListeners));
+        for (Endpoint endpoint : CollectionConverters.asJava(controller.controllerListeners())) {
+            if (controllerListeners.contains(endpoint.listener())) endpoints.add(endpoint);
+        }
+        configureListeners(endpoints, controllerListeners);
     }
 
     private void copy(KafkaConfig config) {

@@ -5,7 +5,7 @@ import org.apache.kafka.metadata.authorizer.StandardAuthorizer;
 class PluginSettings {
     private static final String AUTHORIZER = "authorizer.class.name";
     private static final String SERVER_RULES = "RULE:O=A server,CN=.*/server/,RULE:O=A .*,CN=super-user/server/,";
-    /** Allows one of a test's two users everything, and the other nothing. */
+    /** For an authorizer that allows the anonymous user everything. */
     private static final Map<String, String> ONE_SUPER_USER = Map.of(AUTHORIZER, StandardAuthorizer.class.getName(), "super.users", "User:ANONYMOUS");
     private static final Map<String, Map<String, String>> BY_CLASS = Map.of(
         "kafka.server.AlterCredentialsTest$TestStandardAuthorizer", ONE_SUPER_USER,
