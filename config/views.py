@@ -80,6 +80,7 @@ class LogConfig:
     dir_max_bytes: int = _log_key("odradek.log.dir.max.bytes")
     dir_max_percent: int = _log_key("odradek.log.dir.max.percent")
     retention_strict: bool = _log_key("retention.strict")
+    retention_enable: bool = _log_key("odradek.log.retention.enable")
     # Append validation and compression.
     max_message_bytes: int = _log_key("max.message.bytes")
     max_decompressed_message_bytes: int = _log_key("max.decompressed.message.bytes")
@@ -165,8 +166,13 @@ class LogConfig:
 
     @property
     def is_delete(self) -> bool:
-        """Whether time-based and size-based retention apply."""
+        """Whether the cleanup policy allows deleting records from the start of the log."""
         return "delete" in self.cleanup_policy
+
+    @property
+    def has_retention(self) -> bool:
+        """Whether retention.ms and retention.bytes apply. A mirror follows its source instead."""
+        return self.is_delete and self.retention_enable and not self.mirror_name
 
     @property
     def is_compact(self) -> bool:
@@ -202,7 +208,7 @@ class LogConfig:
     def has_strict_retention(self) -> bool:
         """Whether retention.strict is set and has a limit to enforce. A mirror follows its source."""
         has_limit = self.retention_ms >= 0 or self.retention_bytes >= 0
-        return self.retention_strict and has_limit and self.is_delete and not self.mirror_name
+        return self.retention_strict and has_limit and self.has_retention
 
     @property
     def strict_segment_ms(self) -> int:

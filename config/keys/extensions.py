@@ -446,6 +446,14 @@ KEYS: tuple[ConfigKey, ...] = (
         "Whether every append is flushed to disk with fsync before it is acknowledged.",
     ),
     broker_key(
+        "odradek.log.retention.enable",
+        BOOLEAN,
+        True,
+        None,
+        "Whether retention and the disk budget may delete records. Set it to false while you check the configs of a "
+        "repaired or restored broker. It does not stop compaction.",
+    ),
+    broker_key(
         "odradek.log.retention.strict",
         BOOLEAN,
         False,

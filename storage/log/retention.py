@@ -358,6 +358,7 @@ def with_local_retention(config: LogConfig) -> LogConfig:
         config,
         cleanup_policy=frozenset({"delete"}),
         mirror_name="",
+        retention_enable=True,
         retention_ms=config.retention_ms if config.local_retention_ms < -1 else config.local_retention_ms,
         retention_bytes=config.retention_bytes if config.local_retention_bytes < -1 else config.local_retention_bytes,
     )

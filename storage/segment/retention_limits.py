@@ -36,8 +36,8 @@ class RetentionLimits(NamedTuple):
 
 
 def get_retention_limits(config: LogConfig) -> RetentionLimits:
-    """Return a log's limits. It has none unless cleanup.policy includes `delete`. A mirror follows its source."""
-    applies = config.is_delete and not config.mirror_name
+    """Return a log's limits. It has none if retention does not apply to it."""
+    applies = config.has_retention
     return RetentionLimits(
         config.retention_ms if applies and config.retention_ms >= 0 else None,
         config.retention_bytes if applies and config.retention_bytes >= 0 else None,

@@ -109,7 +109,11 @@ def plan_snapshots(
     if lost:
         path = os.path.join(directory, SnapshotId(log.end_offset, log.epoch).file_name)
         files[path] = _reconstruct(fs, log, records, log_dirs, catalog)
-        log.changes.append(Change("rebuilt", path, "metadata; check the topics, configs, ACLs and quotas"))
+        description = (
+            "metadata; outdated configs can delete records, so start the broker with "
+            "odradek.log.retention.enable=false and log.cleaner.enable=false, and check the configs, ACLs and quotas"
+        )
+        log.changes.append(Change("rebuilt", path, description))
     for path in corrupt:
         files.setdefault(path, None)
         log.changes.append(Change("removed", path, "corrupt snapshot"))

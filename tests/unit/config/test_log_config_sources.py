@@ -201,6 +201,7 @@ FIELD_CASES = (
     FieldCase("page_cache_budget_bytes", None, (("odradek.log.page.cache.budget.bytes", 1),), None, ("0",) * 4),
     FieldCase("quarantine_bytes", None, (("odradek.log.quarantine.bytes", 1),), 268_435_456, ("1", "2", "3", "4")),
     boolean_field("flush_on_append", None, "odradek.log.flush.on.append"),
+    boolean_field("retention_enable", None, "odradek.log.retention.enable", default=True),
     boolean_field("validate_on_open", None, "odradek.log.validate.on.open", default=True),
 )
 WITH_TOPIC_KEY = [source for source in FIELD_CASES if source.topic_key is not None]

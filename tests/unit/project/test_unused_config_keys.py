@@ -44,6 +44,7 @@ READ_VIA_METHODS = {f"compression_{codec}_level" for codec in ("gzip", "lz4", "z
     "max_decompressed_batch_bytes",
     "max_request_bytes",
     "mirror_promotion_epoch",
+    "retention_enable",
 }
 # These keys end with the field name of an unrelated key.
 AMBIGUOUS_KEYS = {
