@@ -85,6 +85,7 @@ def test_commands_work_with_bootstrap_controller(combined: CombinedNode) -> None
     assert "message.max.bytes=12345" in cli.run("configs", option, "--describe", "--entity-type=brokers")
     assert "--bootstrap-server" in cli.run_expecting_error("configs", option, "--describe", "--entity-type=topics")
     assert "metadata.version" in cli.run("features", option, "describe")
+    assert "only one" in cli.run_expecting_error("features", option, "--bootstrap-server=other:9092", "describe")
     assert "LeaderId" in cli.run("metadata-quorum", option, "describe", "--status")
     assert "authorizer" in cli.run_expecting_error("acls", option, "--list").lower()
 

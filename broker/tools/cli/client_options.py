@@ -109,6 +109,8 @@ def open_client(
 
             config = with_security(config, properties, find_jaas_file(os.environ))
         controller = getattr(options, "bootstrap_controller", None)
+        if controller and options.bootstrap_server:
+            raise CommandError("Use only one of --bootstrap-server and --bootstrap-controller")
         client_type = ControllerClient if controller else ClusterClient
         with client_type(controller or _resolve_bootstrap_server(options, properties), config) as client:
             if os.environ.get(WAIT_VARIABLE) == "1":
