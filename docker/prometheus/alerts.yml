@@ -122,6 +122,14 @@ groups:
           summary: "Mirror {{ $labels.mirror }} on {{ $labels.instance }} cannot copy {{ $value }} partitions"
           description: "The source is unreachable or rejects the mirror's requests, or the broker cannot write."
           runbook: docs/how-to/alerts.md#odradekmirrorfetchfailing
+      - alert: OdradekMirrorSyncFailing
+        expr: odradek_mirror_sync_errors{job="odradek"} > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "Mirror {{ $labels.mirror }} on {{ $labels.instance }} keeps failing to synchronise"
+          description: "New topics and partitions, topic configs, group offsets or ACLs are not being copied."
+          runbook: docs/how-to/alerts.md#odradekmirrorsyncfailing
 
   - name: odradek-tiered-storage
     rules:

@@ -399,14 +399,6 @@ groups:
           summary: "Mirror {{ $labels.mirror }} on {{ $labels.instance }} is {{ $value | humanizeDuration }} behind"
           description: "A forced promotion would lose the records of that period."
           runbook: docs/how-to/alerts.md#optional-alerts
-      - alert: OdradekMirrorSyncFailing
-        expr: odradek_mirror_sync_errors{job="odradek"} > 0
-        for: 10m
-        labels: {severity: warning}
-        annotations:
-          summary: "Mirror {{ $labels.mirror }} on {{ $labels.instance }} keeps failing to synchronise"
-          description: "New topics and partitions, topic configs, group offsets or ACLs are not being copied."
-          runbook: docs/how-to/alerts.md#optional-alerts
       - alert: OdradekMirrorPromotionStuck
         expr: sum without (state) (odradek_mirror_partitions{job="odradek", state=~"DRAINING|STOPPING"}) > 0
         for: 10m

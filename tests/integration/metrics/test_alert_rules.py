@@ -47,6 +47,7 @@ def test_rule_has_severity_and_runbook(alert: str) -> None:
     block = BLOCKS[alert]
     assert re.search(r"labels: \{severity: (critical|warning)\}", block)
     assert "summary: " in block and "description: " in block
+    assert re.search(rf"\b(Odradek)?{alert.removeprefix('Odradek')}\b", RUNBOOK)
     anchor = alert.lower() if f"\n### {alert}\n" in RUNBOOK else "optional-alerts"
     assert f"runbook: docs/how-to/alerts.md#{anchor}\n" in block
 
