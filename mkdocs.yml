@@ -86,6 +86,7 @@ nav:
       - reference/limitations.md
       - reference/platforms.md
       - reference/cli.md
+      - reference/fixtures.md
       - reference/config.md
       - reference/config-no-effect.md
       - reference/cluster.md

@@ -60,9 +60,14 @@ sasl.username=alice
 sasl.password=secret
 ```
 
-`sasl.jaas.config`, `ssl.keystore.*` and `sasl.oauthbearer.*` work as in Java. For a schema registry, set
+`sasl.jaas.config`, `ssl.keystore.*` and a JAAS file in `KAFKA_OPTS` work as in Java. For OAUTHBEARER,
+`sasl.oauthbearer.token.endpoint.url` names a token in a `file:`, or an endpoint that accepts client credentials.
+JWT assertions and unsecured tokens are not supported.
+
+For a schema registry, set
 `basic.auth.user.info` to `user:password`, and `schema.registry.ssl.ca.location` to a PEM file.
 `bearer.auth.token`, `schema.registry.ssl.keystore.*` and `schema.registry.ssl.truststore.*` also work.
+Given several comma-separated URLs, `--schema-registry` uses the first registry that responds.
 
 ## Connection options
 

@@ -60,7 +60,7 @@ def _build_parser() -> CommandParser:
     parser = CommandParser("schemas", "List, describe, register, check and delete the schemas of a schema registry.")
     add = parser.add_argument
     add_registry_option(parser, "registry to connect to", DEFAULT_URL)
-    add("--command-config", metavar="FILE", help="basic.auth.user.info, bearer.auth.token, schema.registry.ssl.*")
+    add("--command-config", metavar="FILE", help="properties file with the registry's login and TLS settings")
     add_property_option(parser)
     add("--json", action="store_true", help="print output as JSON")
     add("--list", action="store_true", help="list the subjects")

@@ -1,4 +1,4 @@
-"""Every `odradek` command line, config key and metric name in the documentation exists."""
+"""Every `odradek` command line, config key and metric name in the documentation exists, as does every linked page."""
 
 from __future__ import annotations
 
@@ -13,13 +13,14 @@ from itertools import takewhile
 from pathlib import Path
 
 import pytest
+from markdown.extensions.toc import slugify
 
 from odradek.broker.monitoring.collectors.docs import render_metrics
 from odradek.broker.tools.cli import client_options
 from odradek.broker.tools.cli.options import CommandParser
 from odradek.config.keys import CLIENT_METRICS_KEYS, GROUP_KEYS, TOPIC_KEYS, find_broker_key
 from odradek.config.mirror import MIRROR_KEYS
-from odradek.testing import pytest_plugin
+from odradek.testing import EmbeddedBroker, EmbeddedCluster, pytest_plugin
 from tests.support.brokers.process import ROOT
 from tests.support.checkers.guides import CLIENT_COMMANDS, parse_blocks
 from tests.support.clients import cli
@@ -166,3 +167,44 @@ def test_index_lists_every_guide():
     index = (ROOT / "docs/index.md").read_text()
     guides = [f"{page.parent.name}/{page.name}" for page in PAGES if page.parent.name in ("tutorial", "how-to")]
     assert not [guide for guide in guides if f"({guide})" not in index]
+
+
+@cache
+def anchors(page: Path) -> set[str]:
+    prose = re.sub(r"```.*?```", "", page.read_text(), flags=re.DOTALL)
+    headings = re.findall(r"^#+ (.+)", prose, re.MULTILINE)
+    return {"", *(slugify(heading, "-") for heading in headings), *re.findall(r'<a id="(.+?)"', prose)}
+
+
+def broken_references(text: str) -> Iterator[str]:
+    """Check paths with their anchors or quoted headings, and the titles of guides that the console quotes."""
+    for heading, path, fragment in re.findall(r'(?:"([\w ]+)" in )?\b(docs/[\w/-]+\.md)(?:#([\w.-]*\w))?', text):
+        anchor = fragment or slugify(heading, "-")
+        if not (ROOT / path).exists() or anchor not in anchors(ROOT / path):
+            yield f"{path}#{anchor}"
+    for title in re.findall(r"guide “(.+?)”", text):
+        if not any(slugify(title, "-") in anchors(page) for page in PAGES):
+            yield title
+
+
+def test_references_to_the_documentation_exist():
+    """MkDocs checks only the links between its own pages."""
+    directories = ("broker", "config", "protocol", "storage", "src", "docker", "examples", "scripts", ".github")
+    paths = [*ROOT.glob("*"), *(path for name in directories for path in (ROOT / name).rglob("*"))]
+    faults = [
+        f"{path.relative_to(ROOT)}: {fault}"
+        for path in paths
+        if path.is_file() and path.suffix not in (".pyc", ".so") and "node_modules" not in path.parts
+        for fault in broken_references(path.read_text(errors="replace"))
+    ]
+    assert not faults, "\n".join(faults)
+
+
+@pytest.mark.parametrize("text", ["docs/gone.md", "docs/index.md#gone", '"Gone" in docs/index.md', "the guide “Gone”"])
+def test_broken_reference_is_found(text: str):
+    assert len(list(broken_references(text))) == 1
+
+
+def test_fixture_reference_lists_every_member():
+    listed = set(re.findall(r"`(\w+)", (ROOT / "docs/reference/fixtures.md").read_text()))
+    assert {name for name in dir(EmbeddedBroker) + dir(EmbeddedCluster) if not name.startswith("_")} <= listed
