@@ -10,8 +10,9 @@ Compare Kafka's StripedReplicaPlacer.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Container, Sequence
+from collections.abc import Container, Iterable, Sequence
 from functools import cached_property
+from itertools import zip_longest
 
 from odradek.broker.metadata.controller.partitions import NO_USABLE_BROKERS, ReplicaPlacer, ReplicaPolicy
 from odradek.broker.metadata.errors import ControllerUnavailable, InvalidReplicationFactor
@@ -31,10 +32,20 @@ class SharedReplicaPolicy(ReplicaPolicy):
         return _BalancingPlacer(image, cordoned_brokers).place
 
 
+def _alternate_racks(brokers: Iterable[BrokerImage]) -> list[BrokerImage]:
+    """Take one broker from each rack in turn, which spreads replicas evenly over racks of equal size."""
+    racks: dict[str | None, list[BrokerImage]] = {}
+    for broker in brokers:
+        racks.setdefault(broker.rack, []).append(broker)
+    return [broker for turn in zip_longest(*racks.values()) for broker in turn if broker is not None]
+
+
 class _BalancingPlacer:
     def __init__(self, image: MetadataImage, cordoned_brokers: Container[int]) -> None:
         self._image = image
-        self._brokers = [broker for node_id, broker in sorted(image.brokers.items()) if node_id not in cordoned_brokers]
+        self._brokers = _alternate_racks(
+            broker for node_id, broker in sorted(image.brokers.items()) if node_id not in cordoned_brokers
+        )
 
     @cached_property
     def _totals(self) -> Counter[int]:

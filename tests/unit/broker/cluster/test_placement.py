@@ -52,6 +52,13 @@ def test_replicas_span_the_racks_and_leaders_are_balanced(racks: str, factor: in
         assert len({racks[id - 1] for id in replicas}) == min(factor, len(set(racks)))
 
 
+@pytest.mark.parametrize(("racks", "factor"), [("abbacc", 3), ("aabbcc", 2), ("aaabbb", 3)])
+def test_equal_racks_get_equal_shares_of_a_small_topic(racks: str, factor: int) -> None:
+    assignments = POLICY.new_placer(cluster(racks), ())(len(racks), factor, ())
+    assert set(Counter(id for replicas in assignments for id in replicas).values()) == {factor}
+    assert {racks[replicas[0] - 1] for replicas in assignments[:3]} == set(racks)
+
+
 def test_the_partitions_of_one_leader_have_different_successors() -> None:
     assignments = POLICY.new_placer(cluster("aaaa"), ())(24, 2, ())
     assert Counter(second for first, second in assignments if first == 1) == {2: 2, 3: 2, 4: 2}
