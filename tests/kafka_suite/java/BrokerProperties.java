@@ -108,7 +108,14 @@ class BrokerProperties {
         append("listener.security.protocol.map", name + ":" + protocol);
     }
 
-    private void advertise(String name) { append("advertised.listeners", name + "://localhost:" + ports.get(name)); }
+    /** Keeps the address that the test advertises, unless clients must connect to a proxy. */
+    private void advertise(String name) {
+        String configured = format(Objects.requireNonNullElse(broker.config().originals().get("advertised.listeners"), ""));
+        append("advertised.listeners", Arrays.stream(configured.split(", *"))
+            .filter(listener -> proxies.isEmpty() && listener.startsWith(name + "://"))
+            .findAny().orElse(name + "://localhost:" + ports.get(name)));
+    }
+
     private void append(String key, String item) { values.merge(key, item, (items, last) -> items + "," + last); }
     private int reservePort(String name) { return SuiteRunner.call("reserve_port", broker.clusterId(), broker.nodeId + " " + name).asInt(); }
 }

@@ -13,6 +13,7 @@ import org.apache.kafka.metadata.bootstrap.BootstrapMetadata;
 
 /** A super user's connection to one broker. Kafka's Admin would choose the broker itself, and add threads and metrics. */
 class HarnessClient {
+    volatile MetadataResponseData lastMetadata;
     private final int port;
     private Socket socket;
 
@@ -58,12 +59,14 @@ class HarnessClient {
     }
 
     MetadataResponseData metadata() {
-        return send(new MetadataRequestData().setTopics(null).setAllowAutoTopicCreation(false));
+        return lastMetadata = send(new MetadataRequestData().setTopics(null).setAllowAutoTopicCreation(false));
     }
 
-    long metadataEndOffset() {
+    long metadataEndOffset() { return quorum().highWatermark(); }
+
+    DescribeQuorumResponseData.PartitionData quorum() {
         DescribeQuorumResponseData response = send(DescribeQuorumRequest.singletonRequest(Topic.CLUSTER_METADATA_TOPIC_PARTITION));
-        return response.topics().get(0).partitions().get(0).highWatermark();
+        return response.topics().get(0).partitions().get(0);
     }
 
     List<DescribeConfigsResponseData.DescribeConfigsResourceResult> describeConfigs(ConfigResource.Type type, String name) {

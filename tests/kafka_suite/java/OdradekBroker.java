@@ -9,6 +9,7 @@ import org.apache.kafka.common.network.ListenerName;
 import org.apache.kafka.common.utils.Utils;
 import org.apache.kafka.metadata.BrokerState;
 import org.apache.kafka.metadata.util.BatchFileWriter;
+import org.apache.kafka.raft.LeaderAndEpoch;
 import org.apache.kafka.server.ServerSocketFactory;
 import org.apache.kafka.server.authorizer.Authorizer;
 import scala.Option;
@@ -20,7 +21,7 @@ public class OdradekBroker {
     volatile HarnessClient client;
     private final SharedServer shared;
     private volatile BrokerProperties properties;
-    private volatile boolean isStarted;
+    volatile boolean isStarted;
 
     public OdradekBroker(SharedServer shared) {
         this.shared = shared;
@@ -51,7 +52,9 @@ public class OdradekBroker {
 
     /** Gives a single node the bootstrap records of the test's controller. A cluster keeps its metadata in PostgreSQL. */
     private void format() throws Exception {
-        Utils.delete(new File(config().metadataLogDir(), "__cluster_metadata-0"));
+        File metadataLog = new File(config().metadataLogDir(), "__cluster_metadata-0");
+        boolean hasRunBefore = new File(metadataLog, "00000000000000000000.log").length() > 0;
+        if (!hasRunBefore) Utils.delete(metadataLog);
         Path checkpoint = Path.of(config().metadataLogDir(), "bootstrap.checkpoint");
         Files.deleteIfExists(checkpoint);
         if (deployment.isCluster()) {
@@ -105,6 +108,13 @@ public class OdradekBroker {
             Object metaPropsEnsemble() { return shared.metaPropsEnsemble(); }
             Object loader() { return isShutdown() ? null : this; }
             long lastAppliedOffset() { return client.metadataEndOffset() - 1; }
+            Object raftManager() { return this; }
+            Object client() { return this; }
+
+            Object leaderAndEpoch() {
+                var quorum = client.quorum();
+                return new LeaderAndEpoch(quorum.leaderId() < 0 ? OptionalInt.empty() : OptionalInt.of(quorum.leaderId()), quorum.leaderEpoch());
+            }
         };
     }
 

@@ -48,6 +48,7 @@ public class OdradekController {
     Object sharedServer() {
         return new Object() {
             Object metaPropsEnsemble() { return shared.metaPropsEnsemble(); }
+            Object raftManager() { return OdradekController.this.raftManager(); }
         };
     }
 

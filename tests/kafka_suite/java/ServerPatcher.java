@@ -8,10 +8,18 @@ public class ServerPatcher {
     private static final Set<CtClass> PATCHED = new LinkedHashSet<>();
     private static final String METADATA_VERSION = "org.apache.kafka.server.common.MetadataVersion";
     private static final String CLUSTER_CONFIG = "org.apache.kafka.common.test.api.ClusterConfig";
+    private static final String CLUSTER_TYPE = "org.apache.kafka.common.test.api.Type";
 
     static void apply() throws Exception {
         replace("kafka.server.BrokerServer", "new OdradekBroker($1)");
         replace("kafka.server.ControllerServer", "new OdradekController($1, $3)");
+
+        // A stand-in is a subclass.
+        for (String name : List.of("raft.KafkaRaftClient", "image.MetadataImage", "image.ClusterImage")) {
+            CtClass type = POOL.get("org.apache.kafka." + name);
+            type.setModifiers(Modifier.clear(type.getModifiers(), Modifier.FINAL));
+            PATCHED.add(type);
+        }
 
         // This harness starts each broker before it creates the next, but the first must know whether it is in a cluster.
         method("kafka.integration.KafkaServerTestHarness", "createBrokers")
@@ -25,7 +33,14 @@ public class ServerPatcher {
         method(CLUSTER_CONFIG, "metadataVersion").insertAfter("if (!$_.isProduction()) $_ = " + METADATA_VERSION + ".latestProduction();");
         // Odradek has no separate controllers, so a test that runs with and without them needs to run only once.
         method(CLUSTER_CONFIG, "clusterTypes")
-            .insertAfter("if ($_.size() > 1) $_ = java.util.Collections.singleton(org.apache.kafka.common.test.api.Type.CO_KRAFT);");
+            .insertAfter("if ($_.size() > 1) $_ = java.util.Collections.singleton(" + CLUSTER_TYPE + ".CO_KRAFT);");
+        method("org.apache.kafka.common.test.junit.ClusterTestExtensions", "processClusterTestInternal").instrument(new ExprEditor() {
+            @Override
+            public void edit(MethodCall call) throws CannotCompileException {
+                if (!call.getMethodName().equals("types")) return;
+                call.replace("{ $_ = $proceed(); if ($_.length > 1) $_ = new %1$s[] {%1$s.CO_KRAFT}; }".formatted(CLUSTER_TYPE));
+            }
+        });
 
         // The broker's threads are in another process, and the clients of one failed test must not fail the next.
         method("org.apache.kafka.common.test.junit.ClusterTestExtensions", "afterEach").setBody("{}");
