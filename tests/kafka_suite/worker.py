@@ -56,7 +56,7 @@ class _Broker(BrokerProcess):
     should_fork = True
 
     def default_properties(self) -> dict[str, str]:
-        return {"odradek.http.listener": f"{self.host}:{self.http_port}"}
+        return {"odradek.http.listener": f"{self.host}:{self.http_port}", "odradek.http.metrics.access": "open"}
 
 
 @dataclass
@@ -197,6 +197,11 @@ class Worker:
     def read_log(self, cluster_id: str, node_id: int) -> str:
         """Return the last line that a broker has logged."""
         return self._deployments[cluster_id].brokers[node_id].log_tail(1)
+
+    def get_metrics_url(self, cluster_id: str, node_id: int) -> str:
+        """Return the URL of a broker's Prometheus metrics."""
+        broker = self._deployments[cluster_id].brokers[node_id]
+        return f"http://{broker.host}:{broker.http_port}/metrics"
 
     def stop_broker(self, cluster_id: str, node_id: int, is_crash: bool) -> None:
         """Signal a broker without waiting for it."""

@@ -1,11 +1,13 @@
 import java.net.InetAddress;
 import java.util.*;
+import java.util.function.Supplier;
 import java.util.stream.Collectors;
 import kafka.server.KafkaConfig;
 import org.apache.kafka.common.Endpoint;
 import org.apache.kafka.common.config.types.Password;
 import org.apache.kafka.common.security.auth.*;
 import org.apache.kafka.common.utils.Utils;
+import org.apache.kafka.metadata.authorizer.StandardAuthorizer;
 import scala.jdk.javaapi.CollectionConverters;
 
 /** The properties of an Odradek process: those of the test's broker and controller, and a listener for the stand-ins. */
@@ -13,6 +15,8 @@ class BrokerProperties {
     static final String HARNESS_LISTENER = "HARNESS";
     static final String HARNESS_USER = "harness";
     static final String PASSWORD = "harness-secret";
+    /** The principal builders of the quota tests switch to these users during a test. */
+    private static final List<String> QUOTA_USERS = List.of("ThrottledPrincipal", "UnboundedPrincipal", "Unauthorized");
 
     final Map<String, String> values = new TreeMap<>();
     /** The port to which clients connect, by listener name. */
@@ -33,6 +37,10 @@ class BrokerProperties {
         values.put("process.roles", "broker,controller");
         values.put("log.dirs", String.join(",", broker.config().logDirs()));
         values.put("metadata.log.dir", broker.config().metadataLogDir());
+        // This authorizer allows one of its test's two users everything and the other nothing, which needs no plugin.
+        if (values.replace("authorizer.class.name", "kafka.server.RequestQuotaTest$KraftTestAuthorizer", StandardAuthorizer.class.getName())) {
+            values.put("super.users", "User:ANONYMOUS");
+        }
         values.merge("super.users", "User:" + HARNESS_USER, (users, user) -> users + ";" + user);
         String jaasFile = System.getProperty("java.security.auth.login.config");
         if (jaasFile != null && new java.io.File(jaasFile).exists()) values.put("odradek.sasl.jaas.file", jaasFile);
@@ -78,8 +86,9 @@ class BrokerProperties {
                 addListener(name, port, endpoint.securityProtocol());
             } else {
                 AuthenticationContext context = new PlaintextAuthenticationContext(InetAddress.getLoopbackAddress(), name);
-                String user = Utils.newInstance(builder, KafkaPrincipalBuilder.class).build(context).getName();
-                proxies.add(new LoginProxy(port, addSaslListener(name, user), user));
+                KafkaPrincipalBuilder principals = Utils.newInstance(builder, KafkaPrincipalBuilder.class);
+                Supplier<String> user = () -> principals.build(context).getName();
+                proxies.add(new LoginProxy(port, addSaslListener(name, user.get()), user));
             }
             if (!controllerListeners.contains(name)) advertise(name);
         }
@@ -99,6 +108,7 @@ class BrokerProperties {
         values.put(prefix + ".sasl.enabled.mechanisms", "PLAIN");
         values.put(prefix + ".plain.connections.max.reauth.ms", "0");
         values.put(prefix + ".plain.sasl.jaas.config", "org.apache.kafka.common.security.plain.PlainLoginModule required "
+            + QUOTA_USERS.stream().map(other -> "user_%s=\"%s\" ".formatted(other, PASSWORD)).collect(Collectors.joining())
             + "username=\"%1$s\" password=\"%2$s\" user_%1$s=\"%2$s\";".formatted(user, PASSWORD));
         return port;
     }

@@ -31,7 +31,8 @@ class HarnessClient {
 
     private static ApiMessage exchange(Socket socket, ApiMessage request) throws IOException {
         ApiKeys api = ApiKeys.forId(request.apiKey());
-        RequestHeader header = new RequestHeader(api, api.latestVersion(false), "harness", 1);
+        // Without a client id, a test's default quota for client ids does not throttle this connection.
+        RequestHeader header = new RequestHeader(api, api.latestVersion(false), "", 1);
         ByteBuffer body = RequestUtils.serialize(header.data(), header.headerVersion(), request, header.apiVersion());
         socket.getOutputStream().write(ByteBuffer.allocate(4 + body.remaining()).putInt(body.remaining()).put(body).array());
         DataInputStream input = new DataInputStream(socket.getInputStream());
@@ -73,6 +74,20 @@ class HarnessClient {
         DescribeConfigsResponseData response = send(new DescribeConfigsRequestData().setResources(List.of(
             new DescribeConfigsRequestData.DescribeConfigsResource().setResourceType(type.id()).setResourceName(name).setConfigurationKeys(null))));
         return response.results().get(0).configs();
+    }
+
+    String brokerConfig(int nodeId, String key) {
+        return describeConfigs(ConfigResource.Type.BROKER, "" + nodeId).stream().filter(entry -> entry.name().equals(key)).findAny().orElseThrow().value();
+    }
+
+    /** Returns the configs that were set with a request, except for the sensitive ones. */
+    Map<String, String> dynamicConfigs(ConfigResource.Type type, String name) {
+        Map<String, String> values = new HashMap<>();
+        for (var entry : describeConfigs(type, name)) {
+            boolean isDynamic = DescribeConfigsResponse.ConfigSource.forId(entry.configSource()).source().name().startsWith("DYNAMIC");
+            if (isDynamic && entry.value() != null) values.put(entry.name(), entry.value());
+        }
+        return values;
     }
 
     ApiVersionsResponseData.FinalizedFeatureKeyCollection features() {

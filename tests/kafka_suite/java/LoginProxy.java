@@ -1,17 +1,18 @@
 import java.io.IOException;
 import java.net.*;
+import java.util.function.Supplier;
 
-/** Accepts plaintext connections, and forwards each to a SASL listener after logging in as one user. */
+/** Accepts plaintext connections, and forwards each to a SASL listener after logging in as the current user. */
 class LoginProxy {
     private final ServerSocket server;
 
-    LoginProxy(int port, int brokerPort, String user) throws IOException {
+    LoginProxy(int port, int brokerPort, Supplier<String> user) throws IOException {
         server = new ServerSocket(port, 100, InetAddress.getLoopbackAddress());
         new Thread(() -> {
             try {
                 while (true) {
                     Socket client = server.accept();
-                    new Thread(() -> forward(client, brokerPort, user)).start();
+                    new Thread(() -> forward(client, brokerPort, user.get())).start();
                 }
             } catch (IOException closed) {
                 // The broker has stopped.

@@ -4,9 +4,11 @@ import java.time.Duration;
 import java.util.*;
 import kafka.server.KafkaConfig;
 import kafka.server.SharedServer;
+import org.apache.kafka.common.config.ConfigResource;
 import org.apache.kafka.common.internals.Plugin;
 import org.apache.kafka.common.network.ListenerName;
 import org.apache.kafka.common.utils.Utils;
+import org.apache.kafka.coordinator.group.GroupConfig;
 import org.apache.kafka.metadata.BrokerState;
 import org.apache.kafka.metadata.util.BatchFileWriter;
 import org.apache.kafka.raft.LeaderAndEpoch;
@@ -20,11 +22,28 @@ public class OdradekBroker {
     final Deployment deployment;
     volatile HarnessClient client;
     private final SharedServer shared;
+    private final KafkaConfig config;
+    private volatile MetricsView metrics;
     private volatile BrokerProperties properties;
     volatile boolean isStarted;
 
     public OdradekBroker(SharedServer shared) {
         this.shared = shared;
+        config = new KafkaConfig(shared.brokerConfig().originals(), false) {
+            /** As in Kafka, this includes the dynamic configs while the broker runs. */
+            @Override
+            public Map<String, Object> originals() {
+                Map<String, Object> values = super.originals();
+                if (!isShutdown()) values.putAll(client.dynamicConfigs(ConfigResource.Type.BROKER, "" + nodeId()));
+                return values;
+            }
+
+            /** The harnesses read other configs too often for a request, so those keep their static values. */
+            @Override
+            public Integer getInt(String key) {
+                return key.startsWith("log.") && !isShutdown() ? Integer.valueOf(client.brokerConfig(nodeId(), key)) : super.getInt(key);
+            }
+        };
         nodeId = config().nodeId();
         deployment = Deployment.of(shared.clusterId());
         deployment.brokers.put(nodeId, this);
@@ -38,6 +57,7 @@ public class OdradekBroker {
         properties = new BrokerProperties(this);
         client = new HarnessClient(properties.ports.get(BrokerProperties.HARNESS_LISTENER));
         SuiteRunner.call("start_broker", clusterId(), nodeId, properties.values, deployment.isCluster());
+        metrics = new MetricsView(this);
         isStarted = true;
         while (processState().equals("starting")) Thread.sleep(20);
         if (!processState().equals("running")) {
@@ -83,12 +103,17 @@ public class OdradekBroker {
     synchronized void awaitShutdown() {}
     boolean isShutdown() { return !isStarted || !processState().equals("running"); }
     BrokerState brokerState() { return isShutdown() ? BrokerState.NOT_RUNNING : BrokerState.RUNNING; }
-    KafkaConfig config() { return shared.brokerConfig(); }
+    KafkaConfig config() { return config; }
     String clusterId() { return deployment.clusterId; }
     int brokerId() { return nodeId; }
     int boundPort(ListenerName listener) { return properties.ports.get(listener.value()); }
     Object socketServer() { return this; }
     Object dataPlaneRequestProcessor() { return this; }
+    Object metrics() throws Exception { return metrics.toMetrics(); }
+    int connectionCount(Object loopbackAddress) { return metrics.connectionCount(); }
+    QuotasView connectionQuotas() { return new QuotasView(client, nodeId); }
+    Object quotaManagers() { return connectionQuotas().managers(); }
+    Object quotas() { return quotaManagers(); }
     MetadataView metadataCache() { return new MetadataView(this); }
     Object logManager() { return new LogsView(this); }
     Object replicaManager() { return new LogsView(this); }
@@ -120,6 +145,10 @@ public class OdradekBroker {
 
     Object groupCoordinator() {
         return new Object() {
+            Object groupConfig(String group) {
+                return Optional.of(client.dynamicConfigs(ConfigResource.Type.GROUP, group)).filter(values -> !values.isEmpty()).map(GroupConfig::new);
+            }
+
             /** The harness creates the offsets topic itself, with these configs. */
             Object groupMetadataTopicConfigs() {
                 return Map.of("cleanup.policy", "compact", "compression.type", "producer",

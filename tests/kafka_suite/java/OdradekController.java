@@ -39,6 +39,8 @@ public class OdradekController {
     String clusterId() { return deployment.clusterId; }
     BootstrapMetadata bootstrapMetadata() { return bootstrapMetadata; }
     Object socketServer() { return broker().socketServer(); }
+    Object metrics() throws Exception { return broker().metrics(); }
+    Object quotaManagers() { return broker().quotaManagers(); }
     Object authorizerPlugin() { return broker().authorizerPlugin(); }
     Object metadataCache() { return broker().metadataCache(); }
 

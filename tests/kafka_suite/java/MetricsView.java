@@ -1,0 +1,91 @@
+import java.io.*;
+import java.net.*;
+import java.nio.charset.StandardCharsets;
+import java.util.*;
+import java.util.concurrent.*;
+import java.util.stream.DoubleStream;
+import org.apache.kafka.common.MetricName;
+import org.apache.kafka.common.metrics.*;
+import org.apache.kafka.common.utils.*;
+import org.apache.kafka.server.metrics.KafkaYammerMetrics;
+
+/** Stands in for the quota metrics in Kafka's Metrics, with one broker's Prometheus metrics. */
+class MetricsView {
+    /** Tests poll a metric in a loop without a pause, and so many scrapes would starve the broker. */
+    private static final long POLL_INTERVAL_NS = TimeUnit.MILLISECONDS.toNanos(200);
+    private final OdradekBroker broker;
+    private final String url;
+    private final ThreadLocal<MetricName> previousName = new ThreadLocal<>();
+    private volatile List<String> lines;
+    private long scrapedAtNs;
+
+    MetricsView(OdradekBroker broker) {
+        this.broker = broker;
+        url = SuiteRunner.call("get_metrics_url", broker.clusterId(), broker.nodeId).asText();
+    }
+
+    /** Metrics is a final class, so this replaces the map in which it looks up a metric. */
+    Metrics toMetrics() throws ReflectiveOperationException {
+        Metrics metrics = new Metrics();
+        var field = Metrics.class.getDeclaredField("metrics");
+        field.setAccessible(true);
+        field.set(metrics, StandIn.of(Registry.class, this));
+        return metrics;
+    }
+
+    public interface Registry extends ConcurrentMap<MetricName, KafkaMetric> {}
+
+    int connectionCount() {
+        scrapeIfOlderThan(System.nanoTime());
+        return (int) values("kafka_server_socketservermetrics_connection_count{").sum();
+    }
+
+    /** Returns null if the broker does not track the client's usage. */
+    KafkaMetric get(MetricName name) {
+        if (!Set.of("throttle-time", "request-time", "tokens").contains(name.name())) throw new StandIn.BrokerInternalsError("Metrics." + name.name());
+        boolean isPolling = name.equals(previousName.get());
+        previousName.set(name);
+        if (isPolling) Utils.sleep(1);
+        scrapeIfOlderThan(System.nanoTime() - (isPolling ? POLL_INTERVAL_NS : 0));
+
+        String kind = name.group().replace("Mutation", "_mutation").toLowerCase(Locale.ROOT);
+        String user = URLDecoder.decode(name.tags().get("user"), StandardCharsets.UTF_8);
+        String labels = "{kind=\"%s\",user=\"%s\",client_id=\"%s\"}".formatted(kind, user, name.tags().get("client-id"));
+        OptionalDouble limit = values("odradek_quota_limit" + labels).findAny();
+        if (limit.isEmpty()) return null;
+        MetricConfig config = new MetricConfig().quota(Quota.upperBound(limit.getAsDouble()));
+        if (name.name().equals("tokens")) {
+            config.samples(Integer.parseInt(broker.client.brokerConfig(broker.nodeId, "controller.quota.window.num")));
+            config.timeWindow(Long.parseLong(broker.client.brokerConfig(broker.nodeId, "controller.quota.window.size.seconds")), TimeUnit.SECONDS);
+        }
+        // Kafka's throttle time is an average, which is NaN until a request is throttled.
+        double value = name.name().equals("throttle-time")
+            ? throttleMs(labels) / values("odradek_quota_throttled_total" + labels).sum()
+            : values("odradek_quota_level" + labels).sum();
+        return new KafkaMetric(new Object(), name, (Measurable) (unused, nowMs) -> value, config, Time.SYSTEM);
+    }
+
+    /** Threads that wait here together share the next scrape. */
+    private synchronized void scrapeIfOlderThan(long timeNs) {
+        if (lines != null && scrapedAtNs - timeNs >= 0) return;
+        scrapedAtNs = System.nanoTime();
+        try (InputStream body = URI.create(url).toURL().openStream()) {
+            lines = Utils.utf8(body.readAllBytes()).lines().toList();
+        } catch (IOException error) {
+            throw new UncheckedIOException(error);
+        }
+        // The tests check only whether these histograms have a value above zero, so each holds the total.
+        Map.of("Produce", "produce", "FetchConsumer", "fetch").forEach((request, kind) -> {
+            var name = KafkaYammerMetrics.getMetricName("kafka.network", "RequestMetrics", "ThrottleTimeMs", new LinkedHashMap<>(Map.of("request", request)));
+            var histogram = KafkaYammerMetrics.defaultRegistry().newHistogram(name, false);
+            histogram.clear();
+            histogram.update(Math.round(throttleMs("{kind=\"" + kind + "\"")));
+        });
+    }
+
+    private double throttleMs(String labels) { return 1000 * values("odradek_quota_throttle_seconds_total" + labels).sum(); }
+
+    private DoubleStream values(String prefix) {
+        return lines.stream().filter(line -> line.startsWith(prefix)).mapToDouble(line -> Double.parseDouble(line.substring(line.lastIndexOf(' '))));
+    }
+}
