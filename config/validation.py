@@ -118,8 +118,8 @@ _THREAD_COUNT_KEYS = (
 )
 """Thread pool sizes, which a single update may at most double or halve."""
 
-KRAFT_IMMUTABLE_KEYS = ("listeners", "listener.security.protocol.map")
-"""Keys that are declared dynamic but cannot be altered on a running KRaft broker."""
+RESTART_ONLY_KEYS = ("listeners", "listener.security.protocol.map")
+"""Keys that are dynamic in Kafka, but that a running Odradek broker cannot apply."""
 
 
 def log_dirs_key(resolver: ConfigResolver) -> str:
@@ -648,9 +648,9 @@ def _validate_reconfiguration(current: ConfigResolver, proposed: ConfigResolver)
     if get("cordoned.log.dirs") != current.get("cordoned.log.dirs"):
         check_cordoned_log_dirs(proposed)  # only on change, so that a removed log dir cannot block other updates
     _check_default_local_retention(proposed)  # as in Kafka, even without tiered storage
-    for name in KRAFT_IMMUTABLE_KEYS:
+    for name in RESTART_ONLY_KEYS:
         if get(name) != current.get(name):
-            raise InvalidConfig(f"{name} cannot be altered when using a Raft-based metadata quorum.")
+            raise InvalidConfig(f"{name} cannot be altered dynamically. Change it in the properties file and restart.")
     for name in _THREAD_COUNT_KEYS:
         _check_thread_count(name, current.get(name), get(name))
 

@@ -34,6 +34,7 @@ from odradek.broker.runtime.request_errors import RequestError
 from odradek.broker.runtime.slicing import SLICE_NS
 from odradek.broker.runtime.tasks import TaskOwner
 from odradek.broker.runtime.waiting import resolve
+from odradek.broker.security.acl import CLUSTER_ACTION
 from odradek.broker.security.authorizer import StandardAuthorizer
 from odradek.protocol.api_codec import ApiCodec
 from odradek.protocol.api_keys import ApiKey
@@ -165,7 +166,7 @@ class RequestDispatcher:
         quotas = self._quotas
         if quotas.is_active and quotas.has_quota(context.principal, context.client_id):
             context.request_quotas = quotas.create_request_quotas(context.principal, context.client_id, size, start_ns)
-            if entry.route.is_quota_exempt:
+            if entry.route.is_quota_exempt and context.is_authorized(CLUSTER_ACTION, audit=False):
                 context.request_quotas.exempt_from_request_quota()
         return entry.route.handler(request, context)
 

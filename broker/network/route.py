@@ -159,7 +159,7 @@ class Route:
         reject_below_version: Versions below this are rejected although they are advertised. -1 rejects none. Only
             Produce sets this, because librdkafka before 2.11.1 disables some compression codecs unless Produce v0 is
             advertised.
-        is_quota_exempt: True for inter-broker requests, which are never throttled.
+        is_quota_exempt: True for inter-broker requests, which are not throttled if the sender has CLUSTER_ACTION.
         is_pipelined: Whether a connection may process further requests of this API while a response is delayed.
         is_listing: Whether a small request can make the handler list state of any size, such as all groups. The
             dispatcher then limits how many requests of this API run at a time. A function decides per request.

@@ -269,7 +269,7 @@ class RequestQuotas:
             size = compute_response_size()
             was_idle = not sensor.stat.per_second(now_ms)
             sensor.stat.record(size, now_ms)
-            if not was_idle:
+            if not was_idle or self.is_throttled:
                 self._update_throttle(sensor.stat.throttle_ms(sensor.limit, now_ms), sensor)
             if self._throttle_ms:
                 sensor.stat.record(-size, now_ms)

@@ -23,7 +23,8 @@ KEYS: tuple[ConfigKey, ...] = (
         LIST,
         ("PLAINTEXT://:9092",),
         ListOf(allow_empty=False),
-        "Addresses to accept connections on, as NAME://host:port; an empty host or 0.0.0.0 means every interface.",
+        "Addresses to accept connections on, as NAME://host:port; an empty host or 0.0.0.0 means every interface. "
+        "Unlike in Kafka, a change needs a restart.",
         PER_BROKER,
     ),
     broker_key(

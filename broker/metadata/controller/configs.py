@@ -38,7 +38,7 @@ from odradek.config.errors import InvalidConfig
 from odradek.config.keys import GROUP_KEYS, TOPIC_KEYS, find_broker_key
 from odradek.config.resolver import ConfigResolver, ConfigSource
 from odradek.config.validation import (
-    KRAFT_IMMUTABLE_KEYS,
+    RESTART_ONLY_KEYS,
     InvalidClientMetricsConfig,
     check_sasl_keys_are_static,
     check_scheduled_topics,
@@ -339,7 +339,7 @@ def _alter_other_broker_configs(
     try:
         check_sasl_keys_are_static(changed, resolver)  # the brokers of a cluster use the same security protocols
         # The new values also stand in for the current ones, which skips the limits on how a value may change.
-        assumed = {key: text for key, text in changed.items() if key not in KRAFT_IMMUTABLE_KEYS}
+        assumed = {key: text for key, text in changed.items() if key not in RESTART_ONLY_KEYS}
         return values | validate_broker_configs(changed, ConfigResolver({}, assumed, defaults), is_default=False)
     except InvalidConfig as error:
         raise InvalidRequest(str(error)) from error

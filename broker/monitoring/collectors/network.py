@@ -156,6 +156,7 @@ acknowledgements.counter(
 
 class _Quota(NamedTuple):
     sensor: QuotaSensor[Any]
+    limit: float
     now_ms: int
 
 
@@ -165,7 +166,9 @@ def _list_quotas(broker: MonitoredComponents) -> Rows[_Quota]:
         sensors = manager.most_throttled(MAX_QUOTA_SERIES)
         yield None
         for key, sensor in sensors:
-            yield ((manager.name, key.user, key.client_id), _Quota(sensor, now_ms))
+            # The quota may have been changed or deleted since the client's last request.
+            if (quota := manager.get_quota(*key)) is not None and quota.sensor_key == key:
+                yield ((manager.name, key.user, key.client_id), _Quota(sensor, quota.limit, now_ms))
 
 
 quotas = METRICS.table(("kind", "user", "client_id"), _list_quotas)
@@ -174,9 +177,9 @@ quotas.gauge(
     "Current usage of the quota: bytes per second for produce and fetch quotas, and percent of broker time for "
     "request quotas. For controller mutation quotas, the number of partition mutations still allowed. Limited to the "
     "200 most throttled entities per quota type",
-    lambda quota: quota.sensor.stat.metric_value(quota.sensor.limit, quota.now_ms),
+    lambda quota: quota.sensor.stat.metric_value(quota.limit, quota.now_ms),
 )
-quotas.gauge("odradek_quota_limit", "Quota that applies to the user and client id", lambda quota: quota.sensor.limit)
+quotas.gauge("odradek_quota_limit", "Quota that applies to the user and client id", lambda quota: quota.limit)
 quotas.counter("odradek_quota_throttled", "Requests throttled by the quota", lambda quota: quota.sensor.throttled_count)
 quotas.counter(
     "odradek_quota_throttle_seconds",

@@ -1,9 +1,11 @@
 import java.io.File;
 import java.util.*;
+import java.util.stream.Collectors;
 import kafka.cluster.Partition;
 import org.apache.kafka.common.TopicPartition;
 import org.apache.kafka.common.config.ConfigResource;
 import org.apache.kafka.common.message.*;
+import org.apache.kafka.common.requests.DescribeConfigsResponse.ConfigSource;
 import org.apache.kafka.common.requests.ListOffsetsRequest;
 import org.apache.kafka.storage.internals.log.*;
 import scala.Option;
@@ -48,7 +50,8 @@ record LogsView(OdradekBroker broker) {
         LogConfig config() {
             Map<String, String> values = new HashMap<>();
             client.describeConfigs(ConfigResource.Type.TOPIC, topicPartition.topic()).forEach(entry -> values.put(entry.name(), entry.value()));
-            return new LogConfig(values);
+            return new LogConfig(values, client.describeConfigs(ConfigResource.Type.TOPIC, topicPartition.topic()).stream()
+                .filter(entry -> entry.configSource() == ConfigSource.TOPIC_CONFIG.id()).map(entry -> entry.name()).collect(Collectors.toSet()));
         }
 
         private long listOffset(long timestamp) {

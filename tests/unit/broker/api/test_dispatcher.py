@@ -21,6 +21,9 @@ from odradek.broker.quota.rates import QuotaWindows
 from odradek.broker.runtime.instruments import BrokerStats
 from odradek.broker.runtime.limits import MAX_LARGE_REQUESTS
 from odradek.broker.runtime.request_errors import RequestErrorLog
+from odradek.broker.security.audit import AuditLog
+from odradek.broker.security.authorizer import StandardAuthorizer
+from odradek.config.views import AuthorizerConfig
 from odradek.protocol.api_keys import ApiKey
 from odradek.protocol.codec.lazy import lazy_map
 from odradek.protocol.codec.primitives import BYTES_PER_ELEMENT
@@ -44,7 +47,7 @@ LIST_GROUPS_V0 = bytes.fromhex("0010 0000 0000002a 0003 617070")
 class DispatcherHarness:
     """A dispatcher with one handler for ListGroups and one for ApiVersions."""
 
-    def __init__(self, **route_options: Any) -> None:
+    def __init__(self, authorizer: StandardAuthorizer | None = None, **route_options: Any) -> None:
         self.stats = BrokerStats()
         self.context = RequestContext(3, LISTENER, "10.0.0.9")
         self.mutes: list[int] = []  # throttle times passed to the connection
@@ -61,7 +64,7 @@ class DispatcherHarness:
             ApiKey.WRITE_TXN_MARKERS: Route(ApiKey.WRITE_TXN_MARKERS, 1, 2, self._handle, (), is_quota_exempt=True),
         }
         self.dispatcher = RequestDispatcher(
-            routes, self.stats, self.quotas, lambda: next(ticks), lambda call, _: asyncio.to_thread(call)
+            routes, self.stats, self.quotas, lambda: next(ticks), lambda call, _: asyncio.to_thread(call), authorizer
         )
 
     async def _handle(self, request: Any, context: RequestContext) -> Any:
@@ -284,11 +287,14 @@ def test_pre_encoded_response_gets_throttle_time_if_supported(
     assert mutes == [1_000]
 
 
-def test_inter_broker_requests_are_not_throttled(harness: DispatcherHarness, mutes: list[int]) -> None:
+@pytest.mark.parametrize(("super_user", "expected"), [("User:ANONYMOUS", []), ("User:broker", [1_000])])
+def test_inter_broker_requests_are_throttled_only_if_unauthorized(super_user: str, expected: list[int]) -> None:
+    authorizer = StandardAuthorizer(AuthorizerConfig(frozenset({super_user}), False), AuditLog(lambda: 0))
+    harness = DispatcherHarness(authorizer)
     harness.quotas.update_quotas({DEFAULT_CLIENT: {"request_percentage": 0.001}})
     harness.make_response = lambda: WriteTxnMarkersResponse()
     assert harness.get_response(bytes.fromhex("001b 0001 0000002a 0003 617070 00 01 00"))
-    assert not mutes
+    assert harness.mutes == expected
 
 
 def test_a_client_without_a_quota_is_not_metered(harness: DispatcherHarness, mutes: list[int]) -> None:

@@ -205,6 +205,14 @@ def test_oversized_first_fetch_is_allowed_and_later_fetches_throttled(harness: Q
         harness.advance_ms(40_000)
 
 
+def test_first_fetch_over_both_quotas_gets_the_longer_throttle_time(harness: QuotaHarness) -> None:
+    harness.set_default_quotas(consumer_byte_rate=100, request_percentage=0.01)
+    request_quotas = harness.request_quotas()
+    harness.advance_ms(2)
+    assert not request_quotas.try_record_fetch(lambda: 5_000)
+    assert request_quotas.record_and_get_throttle_ms() == 40_000
+
+
 def test_request_time_quota_also_throttles_fetch(harness: QuotaHarness) -> None:
     harness.set_default_quotas(consumer_byte_rate=1_000_000, request_percentage=0.01)
     request_quotas = harness.request_quotas()

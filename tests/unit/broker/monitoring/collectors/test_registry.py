@@ -242,6 +242,12 @@ def test_quota_usage_and_throttle_time(exported: MetricsHarness) -> None:
     assert exported.value("odradek_connection_throttle_seconds_total", listener="PLAINTEXT", cause="listener") == 1
 
 
+def test_quota_series_follow_quota_changes_while_clients_are_idle(exported: MetricsHarness) -> None:
+    exported.quotas.clients.update_quotas({(("client-id", "a"),): {"producer_byte_rate": 500}})
+    (limits,) = (family for family in exported.registry.collect() if family.name == "odradek_quota_limit")
+    assert [(sample.labels["client_id"], sample.value) for sample in limits.samples] == [("a", 500)]
+
+
 def test_quota_series_limited_to_most_throttled(exported: MetricsHarness) -> None:
     for number in range(300):
         request_quotas = exported.quotas.clients.create_request_quotas("User:ann", f"c{number}", 1_000 + number, 0)
