@@ -3,6 +3,7 @@ import java.net.*;
 import java.nio.charset.StandardCharsets;
 import java.util.*;
 import java.util.concurrent.*;
+import java.util.concurrent.locks.*;
 import java.util.stream.DoubleStream;
 import org.apache.kafka.common.MetricName;
 import org.apache.kafka.common.metrics.*;
@@ -13,11 +14,14 @@ import org.apache.kafka.server.metrics.KafkaYammerMetrics;
 class MetricsView {
     /** Tests poll a metric in a loop without a pause, and so many scrapes would starve the broker. */
     private static final long POLL_INTERVAL_NS = TimeUnit.MILLISECONDS.toNanos(200);
+    private static final String CONNECTIONS = "kafka_server_socketservermetrics_connection_count{";
     private final OdradekBroker broker;
     private final String url;
     private final ThreadLocal<MetricName> previousName = new ThreadLocal<>();
     private volatile List<String> lines;
-    private long scrapedAtNs;
+    private final Lock lock = new ReentrantLock(true);
+    private volatile long finishedAtNs;
+    private long startedAtNs = System.nanoTime();
 
     MetricsView(OdradekBroker broker) {
         this.broker = broker;
@@ -36,8 +40,8 @@ class MetricsView {
     public interface Registry extends ConcurrentMap<MetricName, KafkaMetric> {}
 
     int connectionCount() {
-        scrapeIfOlderThan(System.nanoTime());
-        return (int) values("kafka_server_socketservermetrics_connection_count{").sum();
+        refresh();
+        return (int) values(CONNECTIONS).sum();
     }
 
     /** Returns null if the broker does not track the client's usage. */
@@ -46,7 +50,7 @@ class MetricsView {
         boolean isPolling = name.equals(previousName.get());
         previousName.set(name);
         if (isPolling) Utils.sleep(1);
-        scrapeIfOlderThan(System.nanoTime() - (isPolling ? POLL_INTERVAL_NS : 0));
+        if (!isPolling || System.nanoTime() - finishedAtNs > POLL_INTERVAL_NS) refresh();
 
         String kind = name.group().replace("Mutation", "_mutation").toLowerCase(Locale.ROOT);
         String user = URLDecoder.decode(name.tags().get("user"), StandardCharsets.UTF_8);
@@ -66,11 +70,21 @@ class MetricsView {
     }
 
     /** Threads that wait here together share the next scrape. */
-    private synchronized void scrapeIfOlderThan(long timeNs) {
-        if (lines != null && scrapedAtNs - timeNs >= 0) return;
-        scrapedAtNs = System.nanoTime();
+    private void refresh() {
+        long calledAtNs = System.nanoTime();
+        lock.lock();
+        try {
+            if (startedAtNs - calledAtNs <= 0) scrape();
+        } finally {
+            lock.unlock();
+        }
+    }
+
+    private void scrape() {
+        startedAtNs = System.nanoTime();
         try (InputStream body = URI.create(url).toURL().openStream()) {
-            lines = Utils.utf8(body.readAllBytes()).lines().toList();
+            lines = Utils.utf8(body.readAllBytes()).lines().filter(line -> line.startsWith("odradek_quota") || line.startsWith(CONNECTIONS)).toList();
+            finishedAtNs = System.nanoTime();
         } catch (IOException error) {
             throw new UncheckedIOException(error);
         }
