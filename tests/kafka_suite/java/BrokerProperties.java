@@ -7,7 +7,6 @@ import org.apache.kafka.common.Endpoint;
 import org.apache.kafka.common.config.types.Password;
 import org.apache.kafka.common.security.auth.*;
 import org.apache.kafka.common.utils.Utils;
-import org.apache.kafka.metadata.authorizer.StandardAuthorizer;
 import scala.jdk.javaapi.CollectionConverters;
 
 /** The properties of an Odradek process: those of the test's broker and controller, and a listener for the stand-ins. */
@@ -37,10 +36,6 @@ class BrokerProperties {
         values.put("process.roles", "broker,controller");
         values.put("log.dirs", String.join(",", broker.config().logDirs()));
         values.put("metadata.log.dir", broker.config().metadataLogDir());
-        // This authorizer allows one of its test's two users everything and the other nothing, which needs no plugin.
-        if (values.replace("authorizer.class.name", "kafka.server.RequestQuotaTest$KraftTestAuthorizer", StandardAuthorizer.class.getName())) {
-            values.put("super.users", "User:ANONYMOUS");
-        }
         values.merge("super.users", "User:" + HARNESS_USER, (users, user) -> users + ";" + user);
         String jaasFile = System.getProperty("java.security.auth.login.config");
         if (jaasFile != null && new java.io.File(jaasFile).exists()) values.put("odradek.sasl.jaas.file", jaasFile);

@@ -9,6 +9,7 @@ class PluginSettings {
     private static final Map<String, String> ONE_SUPER_USER = Map.of(AUTHORIZER, StandardAuthorizer.class.getName(), "super.users", "User:ANONYMOUS");
     private static final Map<String, Map<String, String>> BY_CLASS = Map.of(
         "kafka.server.AlterCredentialsTest$TestStandardAuthorizer", ONE_SUPER_USER,
+        "kafka.server.RequestQuotaTest$KraftTestAuthorizer", ONE_SUPER_USER,
         "kafka.api.SslAdminIntegrationTest$TestableStandardAuthorizer", Map.of(AUTHORIZER, StandardAuthorizer.class.getName()),
         "kafka.api.SslAdminIntegrationTest$TestPrincipalBuilder", Map.of("ssl.principal.mapping.rules", SERVER_RULES + "RULE:O=A .*,CN=client/client/,RULE:.+/ANONYMOUS/"),
         "kafka.api.SslEndToEndAuthorizationTest$TestPrincipalBuilder", Map.of("ssl.principal.mapping.rules", SERVER_RULES + "DEFAULT"));
