@@ -40,6 +40,8 @@ class BrokerProperties {
         String jaasFile = System.getProperty("java.security.auth.login.config");
         if (jaasFile != null && new java.io.File(jaasFile).exists()) values.put("odradek.sasl.jaas.file", jaasFile);
         if (deployment.isCluster()) {
+            // Tests name this empty plugin only because Kafka requires one. The cluster's object store takes its place.
+            values.remove("remote.log.storage.manager.class.name", "org.apache.kafka.server.log.remote.storage.NoOpRemoteStorageManager");
             values.put("odradek.cluster.id", deployment.clusterId);
             values.put("odradek.release.version", deployment.controller.bootstrapMetadata().metadataVersion().version());
             if (!deployment.scramArguments.isEmpty()) values.put("odradek.add.scram", String.join(" ", deployment.scramArguments));
