@@ -34,7 +34,8 @@ class BrokerProperties {
         values.remove("delegation.token.secret.key");
         values.keySet().removeIf(key -> key.matches("controller\\.quorum\\..*|unstable\\..*|broker\\.id|log\\.dir"));
         values.put("process.roles", "broker,controller");
-        values.put("log.dirs", String.join(",", broker.config().logDirs()));
+        // Some directories are relative to the working directory of the JVM, which Odradek does not share.
+        values.put("log.dirs", format(broker.config().logDirs().stream().map(path -> new java.io.File(path).getAbsolutePath()).toList()));
         values.put("metadata.log.dir", broker.config().metadataLogDir());
         values.merge("super.users", "User:" + HARNESS_USER, (users, user) -> users + ";" + user);
         String jaasFile = System.getProperty("java.security.auth.login.config");

@@ -44,6 +44,7 @@ record LogsView(OdradekBroker broker) {
 
     record Log(HarnessClient client, TopicPartition topicPartition, String parentDir, long size) {
         File dir() { return new File(parentDir, topicPartition.toString()); }
+        int numberOfSegments() { return dir().list((parent, name) -> name.endsWith(".log")).length; }
         long logStartOffset() { return listOffset(ListOffsetsRequest.EARLIEST_TIMESTAMP); }
         long logEndOffset() { return listOffset(ListOffsetsRequest.LATEST_TIMESTAMP); }
 
