@@ -61,6 +61,7 @@ nav:
           - how-to/sasl.md
           - how-to/acls.md
       - Operate:
+          - how-to/topics.md
           - how-to/console.md
           - how-to/reset-offsets.md
           - how-to/monitor.md

@@ -95,14 +95,24 @@ def test_quickstart_and_backup(terminal: Terminal, tmp_path: Path):
     assert "payload: hello" in terminal.follow("tutorial/quickstart", "Stop the broker")
     terminal.follow("how-to/inspect-files", "Dump a segment")
 
-    (tmp_path / "data").rename(tmp_path / "restored")
-    with terminal.serving(*code_blocks("how-to/backup-and-upgrade", heading="Restore")):
+    back_up, restore, serve, *_ = code_blocks("how-to/backup-and-upgrade")
+    terminal.run(back_up)
+    shutil.rmtree(tmp_path / "data")
+    terminal.run(restore)
+    with terminal.serving(serve):
         assert "greetings:0:1" in terminal.run("odradek get-offsets --bootstrap-server 127.0.0.1:19092")
 
     terminal.save("server.properties")
     terminal.follow("how-to/backup-and-upgrade", "Create a directory")
     with terminal.serving():
         assert "4.2-IV1" in terminal.follow("how-to/backup-and-upgrade", "Change feature levels")
+
+
+def test_topics(terminal: Terminal):
+    with terminal.serving():
+        output = terminal.follow("how-to/topics")
+        assert '\n{"total": 500}\n' in output and "retention.ms=2592000000" in output
+        assert "events" not in terminal.run("odradek topics list")
 
 
 def test_guides_that_change_configs(terminal: Terminal):
@@ -166,9 +176,10 @@ def test_schemas(terminal: Terminal):
         terminal.save(name, schema)
     consume, expected = code_blocks(records, heading="Consume records")[0].removeprefix("$ ").split("\n", 1)
     with terminal.serving("odradek serve --schema-registry"):
+        terminal.run(PRODUCE_ORDERS)  # the tutorials leave records without a schema
         assert terminal.run("python example.py") == "{'total': 10}\n"
         responses = terminal.follow(registry, "Change a schema", "Delete a subject", "Migrate")
-        assert '"is_compatible":false' in responses and '{"id":1042,' in responses and "error_code" not in responses
+        assert "version 2" in responses and '{"id":1042,' in responses and "error_code" not in responses
         terminal.follow(records, "Produce records", "Check a schema")
         assert terminal.run(f"{consume} --max-messages 1") == expected
         terminal.follow("how-to/enforce-schemas")
