@@ -2,6 +2,9 @@ site_name: Odradek
 site_description: A Kafka-compatible broker in Python
 
 markdown_extensions:
+  - pymdownx.highlight:
+      use_pygments: false  # the theme highlights code
+  - pymdownx.superfences  # fenced code inside lists
   - toc:
       permalink: "#"
 
