@@ -13,7 +13,8 @@ Produce:
 DeleteRecords commits the offset to the database before any consumer can see it. It also accepts the end offset of
 a damaged segment that keeps a partition offline, even for an internal topic.
 
-AlterReplicaLogDirs is rejected.
+AlterReplicaLogDirs cannot move a log. It accepts a log's current directory, which the rollback plan of
+kafka-reassign-partitions.sh names.
 
 WriteTxnMarkers rejects the delayed requests of other brokers; see `odradek.broker.cluster.peers.transactions`.
 """
@@ -54,6 +55,7 @@ from odradek.protocol.messages.describe_producers import PartitionResponse
 from odradek.protocol.messages.produce import ProduceRequest
 from odradek.protocol.messages.write_txn_markers import WritableTxnMarker, WriteTxnMarkersRequest
 from odradek.protocol.records.batch import HEADER, MAGIC_V2, header_from_fields
+from odradek.storage.dirs.manager import LogManager
 from odradek.storage.env.disk import Disk
 from odradek.storage.errors import OutOfOrderSequence, ProducerStateError, StorageFailure
 from odradek.storage.types import TopicPartition
@@ -145,9 +147,11 @@ def _to_ref(batch: ProduceBatch) -> PartitionRef:
     return batch.topic_name if batch.topic_id is None else batch.topic_id, batch.index
 
 
-async def reject_log_dir_move(tp: TopicPartition, path: str) -> None:
-    """Raise LogDirMoveUnsupported, in place of `AlterLogDirsManager.alter`."""
-    raise LogDirMoveUnsupported("The logs of a cluster member are a cache and cannot be moved.")
+async def reject_log_dir_move(log_manager: LogManager, tp: TopicPartition, path: str) -> None:
+    """Raise LogDirMoveUnsupported unless no log has to move, in place of `AlterLogDirsManager.alter`."""
+    current = log_manager.dir_for_partition(tp)
+    if all(log_dir.path != path for log_dir in (log_manager.dirs if current is None else [current])):
+        raise LogDirMoveUnsupported("The logs of a cluster member are a cache and cannot be moved.")
 
 
 class ClusteredDeleteRecordsApi(DeleteRecordsApi):

@@ -311,7 +311,7 @@ class ClusterMode:
             clustered.ClusteredPartitionTransactionsApi(
                 partitions, marker_appender, image, self._runtime.config.node_id
             ),
-            AlterLogDirsApi(clustered.reject_log_dir_move),
+            AlterLogDirsApi(partial(clustered.reject_log_dir_move, self.storage.logs)),
         )
 
     def start_background(self) -> None:

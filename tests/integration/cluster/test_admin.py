@@ -218,6 +218,10 @@ def test_kafka_tools_reassign_partitions_and_elect_leaders(cluster: Cluster, cli
     )
     run("leader-election", "--election-type", "preferred", "--topic", "tools", "--partition", 1)
     wait_for_leaders(cluster, "tools", [3, 2])
+    # The rollback plan names the log directories of the former leaders.
+    plan.write_text(next(line for line in proposal.splitlines() if line.startswith("{")))
+    assert "Successfully started moving" in run("reassign-partitions", "--execute", "--reassignment-json-file", plan)
+    wait_for_leaders(cluster, "tools", [1, 2])
     assert "LeaderId" in run("metadata-quorum", "describe", "--status")
 
 

@@ -308,7 +308,7 @@ def test_deleted_records_stay_deleted_after_a_move(cluster: Cluster) -> None:
 
 def test_log_directory_moves_are_rejected(cluster: Cluster) -> None:
     with create_on(cluster, "pinned", 1) as client:
-        dirs = [{"path": str(cluster[1].log_directories[0]), "topics": [{"name": "pinned", "partitions": [0]}]}]
+        dirs = [{"path": "/elsewhere", "topics": [{"name": "pinned", "partitions": [0]}]}]
         response = client.request("alter_replica_log_dirs", 2, dirs=dirs)
     assert response.results[0].partitions[0].error_code == ErrorCode.POLICY_VIOLATION
 
