@@ -18,6 +18,7 @@ record LogsView(OdradekBroker broker) {
     }
 
     Object logManager() { return this; }
+    Object cleaner() { return new CleanerView(broker.client, liveLogDirs()); }
     Object metadataCache() { return broker.metadataCache(); }
     List<File> liveLogDirs() { return directories().stream().filter(row -> row.errorCode() == 0).map(row -> new File(row.logDir())).toList(); }
     Option<UnifiedLog> localLog(TopicPartition partition) { return OptionConverters.toScala(getLog(partition)); }
@@ -45,6 +46,7 @@ record LogsView(OdradekBroker broker) {
     record Log(HarnessClient client, TopicPartition topicPartition, String parentDir, long size) {
         File dir() { return new File(parentDir, topicPartition.toString()); }
         int numberOfSegments() { return dir().list((parent, name) -> name.endsWith(".log")).length; }
+        void roll() throws InterruptedException { CleanerView.roll(client, topicPartition.topic()); }
         long logStartOffset() { return listOffset(ListOffsetsRequest.EARLIEST_TIMESTAMP); }
         long logEndOffset() { return listOffset(ListOffsetsRequest.LATEST_TIMESTAMP); }
 
