@@ -84,8 +84,7 @@ class ConsumerGroupApi:
     ) -> MaybeAwaitable[ConsumerGroupHeartbeatResponse]:
         """Process a member's heartbeat and return its epoch and any new assignment."""
         if not self._is_protocol_enabled or not self._is_group_version_enabled():
-            code = ErrorCode.UNSUPPORTED_VERSION
-            return ConsumerGroupHeartbeatResponse(error_code=code, error_message=code.text)
+            return ConsumerGroupHeartbeatResponse(error_code=ErrorCode.UNSUPPORTED_VERSION)
         if not context.is_authorized(GROUP_READ, request.group_id):
             return ConsumerGroupHeartbeatResponse(error_code=ErrorCode.GROUP_AUTHORIZATION_FAILED)
         if request.subscribed_topic_names and not may_describe_topics(request.subscribed_topic_names, context):
@@ -122,8 +121,7 @@ class ConsumerGroupApi:
         self, request: ConsumerGroupDescribeRequest, context: RequestContext, group_id: str
     ) -> DescribedGroup:
         if not self._is_group_version_enabled():
-            code = ErrorCode.UNSUPPORTED_VERSION
-            return DescribedGroup(group_id=group_id, error_code=code, error_message=code.text)
+            return DescribedGroup(group_id=group_id, error_code=ErrorCode.UNSUPPORTED_VERSION)
         if not context.is_authorized(GROUP_DESCRIBE, group_id):
             return DescribedGroup(group_id=group_id, error_code=ErrorCode.GROUP_AUTHORIZATION_FAILED)
         description = self._describe(group_id)

@@ -344,6 +344,11 @@ def _to_single_group_response(group: Any) -> OffsetFetchResponse:
     return OffsetFetchResponse(error_code=group.error_code, topics=group.topics)
 
 
+def _is_rejected(topic: Any) -> bool:
+    errors = (ErrorCode.UNKNOWN_TOPIC_ID, ErrorCode.TOPIC_AUTHORIZATION_FAILED)
+    return bool(topic.partitions) and topic.partitions[0].error_code in errors
+
+
 class _GroupReader:
     """Builds one group's part of an OffsetFetch response, with the topic and partition types of its version."""
 
@@ -368,10 +373,11 @@ class _GroupReader:
         return OffsetFetchResponseGroup(group_id=self._group.group_id, error_code=error, topics=topics)
 
     def read(self, offsets: OffsetMetadataManager) -> MaybeAwaitable[OffsetFetchResponseGroup]:
-        """Return the requested offsets in request order."""
+        """Return the requested offsets in request order, with the rejected topics last as in Kafka."""
         if self._group.topics is None:
             return self._read_all(offsets)
         topics = [self._read_topic(offsets, topic) for topic in self._group.topics]
+        topics.sort(key=_is_rejected)
         return OffsetFetchResponseGroup(group_id=self._group.group_id, topics=topics)
 
     async def _read_all(self, offsets: OffsetMetadataManager) -> OffsetFetchResponseGroup:

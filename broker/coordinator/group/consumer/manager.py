@@ -90,7 +90,7 @@ class ClassicMemberHandler:
         try:
             return self._join(group, request, respond)
         except CoordinatorError as error:
-            respond(JoinResult(error.error_code, request.member_id))
+            respond(JoinResult(error.error_code, ""))
             return CoordinatorResult(None)
 
     def _join(self, group: ConsumerGroup, request: JoinRequest, respond: JoinCallback) -> CoordinatorResult[None]:

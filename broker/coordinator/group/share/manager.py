@@ -182,7 +182,8 @@ class ShareGroupManager(MembershipHandler[ShareGroup]):
                 target_epoch, targets = result
                 target = targets[member_id]
 
-        if new.epoch != target_epoch or new.topic_names != old.topic_names:
+        # Unsubscribed and deleted topics are removed without waiting for the next target assignment.
+        if new.epoch != target_epoch or group_epoch > group.epoch:
             topic_ids = group.subscribed_topic_ids(new, image)
             assigned = with_epoch({topic_id: each for topic_id, each in target.items() if topic_id in topic_ids}, 0)
             if new.epoch != target_epoch:

@@ -136,7 +136,7 @@ async def test_unknown_topic_id_is_error_but_unknown_name_is_not() -> None:
     await harness.commit("g", 5)
     assert await fetch(harness, 10, {"ghost": [0], "t": [0]}) == (
         0,
-        [("ghost", [(0, -1, -1, "", E.UNKNOWN_TOPIC_ID)]), ("t", [(0, 5, 0, "m", 0)])],
+        [("t", [(0, 5, 0, "m", 0)]), ("ghost", [(0, -1, -1, "", E.UNKNOWN_TOPIC_ID)])],
     )
     assert await fetch(harness, 9, {"ghost": [0]}) == (0, [("ghost", [(0, -1, -1, "", 0)])])
 

@@ -129,6 +129,19 @@ async def test_partitions_are_assigned_once_they_have_state(monkeypatch, max_inl
     assert rig.log.batch_count() == batch_count
 
 
+async def test_deleted_topic_is_unassigned_before_the_next_assignment() -> None:
+    member = Member(rig := await start_rig())
+    await run_heartbeats(member)
+    await member.heartbeat(subscribed_topic_names=["t", "missing"])  # starts an assignment interval
+    epoch = member.epoch
+    assert member.partitions
+    del rig.topics["t"]
+    for shard in rig.coordinator.shards():
+        shard.on_topics_changed(frozenset("t"))
+    await member.heartbeat()
+    assert (member.epoch, member.partitions) == (epoch, [])
+
+
 async def test_assignment_of_an_empty_group_is_current() -> None:
     group = await describe_group(await empty_group())
     assert group.assignment_epoch == group.group_epoch
