@@ -31,6 +31,8 @@ public class ServerPatcher {
         // The harnesses default to the unreleased metadata version of the next release.
         method(METADATA_VERSION, "latestTesting").setBody("return latestProduction();");
         method(CLUSTER_CONFIG, "metadataVersion").insertAfter("if (!$_.isProduction()) $_ = " + METADATA_VERSION + ".latestProduction();");
+        // Odradek runs without unreleased API versions. Tests read this setting to choose the versions of their requests.
+        method("kafka.server.KafkaConfig", "unstableApiVersionsEnabled").setBody("return Boolean.FALSE;");
         // Odradek has no separate controllers, so a test that runs with and without them needs to run only once.
         method(CLUSTER_CONFIG, "clusterTypes")
             .insertAfter("if ($_.size() > 1) $_ = java.util.Collections.singleton(" + CLUSTER_TYPE + ".CO_KRAFT);");
