@@ -17,7 +17,8 @@ INTRODUCTION = """\
 
 **{passed:,} of the {total:,} integration test methods in these Apache Kafka {version} jars pass against Odradek:**
 {jars}.
-A method passes only if it passes with all of its parameters.
+A method passes only if it passes with all of its parameters, and no broker logs a traceback. An inherited method counts
+once for each class that runs it. Excluded methods are not run, and count as not passed.
 
 {summary}
 
@@ -25,13 +26,20 @@ A method passes only if it passes with all of its parameters.
 
 `make test-kafka` needs a JDK, Maven and PostgreSQL. It fails on any unexpected pass or failure, and retries nothing.
 
-- The tests are unmodified. Kafka's test harnesses are patched to start Odradek with each test's properties.
+- The test classes are unmodified. Kafka's test harnesses are patched to start Odradek with each test's properties.
 - A test that asks for several brokers gets a cluster on PostgreSQL, with a directory as its object store.
-- When a test reads a broker's topics, ACLs or log offsets directly, the harness asks Odradek over an additional listener.
-- When a test names its users with a Java class, a proxy logs in as those users. A few other test plugins are replaced
-  by equivalent standard settings, and the secret for delegation tokens is removed.
-- A test that runs with both separate and combined controllers runs only once. Unreleased API versions and thread leak
-  checks are turned off.
+- No separate controllers are started. The brokers get their properties and listeners, without the quorum settings.
+  A test that runs with both separate and combined controllers runs only once.
+- Many tests read objects inside the broker, such as its metadata, configs, ACLs, quotas and logs. Stand-ins answer from
+  Odradek's responses to an additional super user on an additional listener, and from its metrics and files.
+  Any call that they cannot answer fails the test.
+- The stand-ins themselves choose which stored quota applies to a client, and report every controller as active.
+  They take most static broker configs from the test's properties.
+- To roll and compact the offsets topic, the stand-ins change two configs and commit an offset.
+- When a test names its users with a Java class, a proxy logs in as those users, or TLS mapping rules name them.
+  The standard authorizer replaces three test authorizers. Kafka's empty remote storage plugin and the secret for
+  delegation tokens are removed.
+- Unreleased API and metadata versions and thread leak checks are turned off. TLS tests reuse their RSA keys.
 
 Kafka has more integration tests in its modules for clients, Streams and Connect. They are neither run nor counted here.
 """

@@ -25,6 +25,7 @@ _COMPILER_OPTIONS = [f"-XX:Tier4{counter}Threshold=1000000" for counter in ("Inv
 JVM_OPTIONS = ("-Xmx2g", "-XX:+UseSerialGC", *_COMPILER_OPTIONS, "--add-opens=java.base/java.lang=ALL-UNNAMED")
 SILENCE_TIMEOUT_S = 660.0
 """Longer than the timeout of any test. JUnit only interrupts a test, which the test can ignore."""
+_INCOMPLETE = "The JVM has exited or hung"
 _LIBRARY_FRAME = re.compile(r"^\s+at (org\.junit|java\.base|scala\.).*\n", re.MULTILINE)
 
 TestClass = tuple[str, list[str]]
@@ -96,28 +97,31 @@ class Worker:
         self._results: dict[str, Result] = {}
         self._reported_at = 0.0
         self._is_done = False
+        self._is_odradek = True
         self._jvm_log = tempfile.TemporaryFile("a+b", buffering=0)  # noqa: SIM115
 
     def run(self, broker: str) -> None:
         """Test `odradek` or `kafka` until no class is left."""
+        self._is_odradek = broker == "odradek"
         with self._jvm_log:
             while not self._is_done:
                 with tempfile.TemporaryDirectory(prefix="odradek-kafka-suite-") as temporary:
                     try:
                         self._serve_jvm(build_command(broker, f"-Djava.io.tmpdir={temporary}"), temporary)
                     finally:
-                        self._finish_class()
+                        self._abort_class()
 
     def _serve_jvm(self, command: list[str], directory: str) -> None:
-        pipe = subprocess.PIPE
+        pipe, has_started = subprocess.PIPE, False
         with subprocess.Popen(command, stdin=pipe, stdout=pipe, stderr=self._jvm_log, text=True, cwd=directory) as jvm:
             try:
                 while select.select([jvm.stdout], [], [], SILENCE_TIMEOUT_S)[0] and (line := jvm.stdout.readline()):
+                    has_started = True
                     method, arguments = json.loads(line)
                     print(json.dumps(getattr(self, method)(*arguments)), file=jvm.stdin, flush=True)
             finally:
                 jvm.kill()
-        assert self._pending or self._is_done, f"the JVM did not start:\n{self._take_jvm_log().decode()}"
+        assert has_started, f"the JVM did not start:\n{self._take_jvm_log().decode()}"
 
     def _take_jvm_log(self) -> bytes:
         self._jvm_log.seek(0)
@@ -125,18 +129,26 @@ class Worker:
         self._jvm_log.truncate(0)
         return log
 
-    def _finish_class(self) -> None:
+    def _abort_class(self) -> None:
+        if self._results:  # the latest method may have parameters that have not run
+            next(reversed(self._results.values())).failures.append(_INCOMPLETE)
+        self.finish_class()
+
+    def finish_class(self) -> None:
+        """Stop the brokers of the current class, and publish its results."""
         for cluster_id in list(self._deployments):
             self.close_deployment(cluster_id)
+        for result in self._results.values():
+            if self._is_odradek and not result.mode and not result.failures:
+                result.failures.append("The test has passed without a running broker")
         if self._pending:
             (self._class_directory / "jvm.log").write_bytes(self._take_jvm_log())
-            missing = Result(["The JVM has exited or hung"])
+            missing = Result([_INCOMPLETE])
             self._on_class_finished({name: self._results.get(name, missing) for name in self._pending})
         self._pending, self._results, self._closed_deployments = [], {}, []
 
     def next_class(self) -> TestClass | None:
-        """Finish the current class, and return the next one."""
-        self._finish_class()
+        """Return the next class, or None if no class is left."""
         if (test_class := next(self._classes, None)) is None:
             self._is_done = True
             return None

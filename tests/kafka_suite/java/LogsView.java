@@ -52,8 +52,11 @@ record LogsView(OdradekBroker broker) {
 
         LogConfig config() {
             Map<String, String> values = new HashMap<>();
-            client.describeConfigs(ConfigResource.Type.TOPIC, topicPartition.topic()).forEach(entry -> values.put(entry.name(), entry.value()));
-            return new LogConfig(values, client.describeConfigs(ConfigResource.Type.TOPIC, topicPartition.topic()).stream()
+            var entries = client.describeConfigs(ConfigResource.Type.TOPIC, topicPartition.topic());
+            // LogConfig would substitute Kafka's defaults.
+            if (entries.isEmpty()) throw new AssertionError("Odradek has described no configs of " + topicPartition.topic());
+            entries.forEach(entry -> values.put(entry.name(), entry.value()));
+            return new LogConfig(values, entries.stream()
                 .filter(entry -> entry.configSource() == ConfigSource.TOPIC_CONFIG.id()).map(entry -> entry.name()).collect(Collectors.toSet()));
         }
 

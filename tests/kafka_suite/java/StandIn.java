@@ -7,13 +7,17 @@ import org.objenesis.ObjenesisHelper;
 
 /**
  * Lets a delegate stand in for an object inside Kafka's broker. The delegate declares the methods that it can answer
- * from Odradek's responses. Every other method fails the test, so a test never passes on an invented value.
+ * from Odradek's responses. Every other method fails the test.
  */
 public class StandIn {
+    /** Fails a test that has caught the error, or that has caused it in another thread. */
+    static volatile BrokerInternalsError lastError;
+
     /** An Error, because Kafka's polling helpers would retry an exception until their timeout. */
     static class BrokerInternalsError extends Error {
         BrokerInternalsError(String member) {
             super(member);
+            lastError = this;
         }
     }
 

@@ -40,6 +40,7 @@ public class SuiteRunner implements TestExecutionListener {
             PostDiscoveryFilter filter = test -> FilterResult.includedIf(
                 !(test.getSource().orElse(null) instanceof MethodSource source) || methods.contains(source.getMethodName()));
             LAUNCHER.execute(request(List.of(DiscoverySelectors.selectClass(next.get(0).asText()))).filters(filter).build(), new SuiteRunner());
+            call("finish_class");
         } while (Thread.getAllStackTraces().keySet().stream().noneMatch(thread -> thread.getName().matches("(kafka-(admin|producer|coordinator)|consumer_).*")));
         System.exit(0);
     }
@@ -107,6 +108,7 @@ public class SuiteRunner implements TestExecutionListener {
 
     @Override
     public void executionStarted(TestIdentifier node) {
+        StandIn.lastError = null;
         System.err.println("=== " + node.getDisplayName());
     }
 
@@ -120,7 +122,7 @@ public class SuiteRunner implements TestExecutionListener {
     public void executionFinished(TestIdentifier node, TestExecutionResult result) {
         KeyPool.releaseAll();
         StringWriter failure = new StringWriter();
-        result.getThrowable().ifPresent(error -> error.printStackTrace(new PrintWriter(failure)));
+        result.getThrowable().or(() -> Optional.ofNullable(StandIn.lastError)).ifPresent(error -> error.printStackTrace(new PrintWriter(failure)));
         if (node.isTest() || result.getThrowable().isPresent()) {
             for (MethodSource test : methodsOf(plan, node)) call("report", nameOf(test), failure.toString());
         }
