@@ -39,7 +39,8 @@ record LogsView(OdradekBroker broker) {
             .map(row -> StandIn.of(Partition.class, new Object() {
                 int getLeaderEpoch() { return row.leaderEpoch(); }
                 Object leaderReplicaIdOpt() { return Option.apply(row.leaderId()); }
-                Object leaderLogIfLocal() { return row.leaderId() == broker.nodeId ? localLog(partition) : Option.empty(); }
+                // A new leader lists the log before it has opened the partition, but returns offsets only afterwards.
+                Object leaderLogIfLocal() { return localLog(partition).filter(log -> row.leaderId() == broker.nodeId && log.logEndOffset() >= 0); }
             })));
     }
 
