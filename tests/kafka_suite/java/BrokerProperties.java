@@ -88,7 +88,7 @@ class BrokerProperties {
                 Supplier<String> user = () -> principals.build(context).getName();
                 proxies.add(new LoginProxy(port, addSaslListener(name, user.get()), user));
             }
-            if (!controllerListeners.contains(name)) advertise(name);
+            if (builder != null || !controllerListeners.contains(name)) advertise(name);
         }
         ports.put(HARNESS_LISTENER, addSaslListener(HARNESS_LISTENER, HARNESS_USER));
         advertise(HARNESS_LISTENER);

@@ -10,11 +10,12 @@ import org.apache.kafka.common.metrics.*;
 import org.apache.kafka.common.utils.*;
 import org.apache.kafka.server.metrics.KafkaYammerMetrics;
 
-/** Stands in for the quota metrics in Kafka's Metrics, with one broker's Prometheus metrics. */
+/** Stands in for the quota and login metrics in Kafka's Metrics, with one broker's Prometheus metrics. */
 class MetricsView {
     /** Tests poll a metric in a loop without a pause, and so many scrapes would starve the broker. */
     private static final long POLL_INTERVAL_NS = TimeUnit.MILLISECONDS.toNanos(200);
     private static final String CONNECTIONS = "kafka_server_socketservermetrics_connection_count{";
+    private static final String EXPIRED_SESSIONS = "expired-connections-killed-count";
     private final OdradekBroker broker;
     private final String url;
     private final ThreadLocal<MetricName> previousName = new ThreadLocal<>();
@@ -44,8 +45,30 @@ class MetricsView {
         return (int) values(CONNECTIONS).sum();
     }
 
+    /** Returns a counter of SASL logins or sessions, summed over the test's listeners. */
+    private double sessionCount(String name) {
+        refresh();
+        String exported = name.equals(EXPIRED_SESSIONS)
+            ? "kafka_network_socketserver_expiredconnectionskilledcount" : "kafka_server_socketservermetrics_" + name.replace('-', '_');
+        if (values(exported).findAny().isEmpty()) throw new StandIn.BrokerInternalsError("Metrics." + name);
+        return values(exported).sum() - values(exported + "{listener=\"" + BrokerProperties.HARNESS_LISTENER).sum();
+    }
+
+    /** As in Kafka, the brokers of a JVM share this gauge, and it shows the value of one of them. */
+    void registerExpiredSessions() {
+        var name = KafkaYammerMetrics.getMetricName("kafka.network", "SocketServer", "ExpiredConnectionsKilledCount");
+        KafkaYammerMetrics.defaultRegistry().removeMetric(name);
+        KafkaYammerMetrics.defaultRegistry().newGauge(name, new com.yammer.metrics.core.Gauge<Double>() {
+            @Override
+            public Double value() { return sessionCount(EXPIRED_SESSIONS); }
+        });
+    }
+
     /** Returns null if the broker does not track the client's usage. */
     KafkaMetric get(MetricName name) {
+        if (name.group().equals("total")) {
+            return new KafkaMetric(new Object(), name, (Measurable) (unused, nowMs) -> sessionCount(name.name()), new MetricConfig(), Time.SYSTEM);
+        }
         if (!Set.of("throttle-time", "request-time", "tokens").contains(name.name())) throw new StandIn.BrokerInternalsError("Metrics." + name.name());
         boolean isPolling = name.equals(previousName.get());
         previousName.set(name);
@@ -83,7 +106,7 @@ class MetricsView {
     private void scrape() {
         startedAtNs = System.nanoTime();
         try (InputStream body = URI.create(url).toURL().openStream()) {
-            lines = Utils.utf8(body.readAllBytes()).lines().filter(line -> line.startsWith("odradek_quota") || line.startsWith(CONNECTIONS)).toList();
+            lines = Utils.utf8(body.readAllBytes()).lines().filter(line -> line.startsWith("odradek_quota") || line.contains("_socketserver")).toList();
             finishedAtNs = System.nanoTime();
         } catch (IOException error) {
             throw new UncheckedIOException(error);

@@ -58,6 +58,7 @@ public class OdradekBroker {
         client = new HarnessClient(properties.ports.get(BrokerProperties.HARNESS_LISTENER));
         SuiteRunner.call("start_broker", clusterId(), nodeId, properties.values, deployment.isCluster());
         metrics = new MetricsView(this);
+        if (properties.values.containsKey("connections.max.reauth.ms")) metrics.registerExpiredSessions();
         isStarted = true;
         while (processState().equals("starting")) Thread.sleep(20);
         if (!processState().equals("running")) {

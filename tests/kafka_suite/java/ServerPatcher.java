@@ -48,6 +48,10 @@ public class ServerPatcher {
         method("org.apache.kafka.common.test.junit.ClusterTestExtensions", "afterEach").setBody("{}");
         method("kafka.server.QuorumTestHarness$", "verifyNoUnexpectedThreads").setBody("{}");
 
+        // This helper would return 0 for a metric that MetricsView lacks. A lookup by name fails instead.
+        method("kafka.utils.TestUtils$", "totalMetricValue").setBody(
+            "return ((Double) $1.metrics().metric($1.metrics().metricName($2, \"total\")).metricValue()).longValue();");
+
         // Every SASL test loads the class of the Kerberos server, which would need Apache Directory Server.
         CtClass kerberos = POOL.makeClass("org.apache.kafka.security.minikdc.MiniKdc");
         kerberos.addMethod(CtMethod.make("public static java.util.Properties createConfig() { return null; }", kerberos));
