@@ -35,10 +35,10 @@ def run_seeds(seeds: Sequence[int], options: Options, job_count: int) -> Iterato
             for pipe in wait(busy):
                 if isinstance(result := pipe.recv(), str):
                     sys.exit(result)
+                yield result
                 pipe.send(seed := next(remaining, None))
                 if seed is None:
                     busy.remove(pipe)
-                yield result
     except BaseException:
         for pipe, worker in workers.items():
             worker.terminate()

@@ -50,6 +50,7 @@ class LogModel:
 
     Attributes:
         entries: By offset, including the records that may have been removed.
+        empty_batches: By offset, the batches that were read after compaction had removed their content.
         deleted_offset: The highest offset of DeleteRecords.
         end_offset: The highest known end. A restarted coordinator may repeat a marker at any time.
         leader_epoch: The highest known epoch.
@@ -58,6 +59,7 @@ class LogModel:
     def __init__(self, simulation: Simulation, partition: Partition, configs: Mapping[str, object]) -> None:
         self.partition = partition
         self.entries: dict[int, Entry] = {}
+        self.empty_batches: dict[int, Batch] = {}
         self.deleted_offset = self.end_offset = self.leader_epoch = 0
         self.is_compacted = "compact" in configs.get("cleanup.policy", "")
         self._simulation = simulation
@@ -142,6 +144,8 @@ class LogModel:
 
     def _check_batch(self, batch: Batch) -> None:
         entries = self.select(batch.base_offset, batch.next_offset)
+        if not batch.count:
+            self.empty_batches[batch.base_offset] = batch
         if batch.attributes & batches.CONTROL:
             self.require(not entries, "no marker replaces a record", entries)
             own = [each for each in self.select(0, batch.base_offset) if each.batch.producer_id == batch.producer_id]

@@ -79,6 +79,10 @@ class LogReader:
         visible = {record.key: record for record in written if record.offset in returned}
         return {record.offset for key, record in visible.items() if record.value is not None and record != latest[key]}
 
+    async def _list_empty_batches(self) -> list[batches.Batch]:
+        await self._find_revived(is_committed=False)
+        return list(self._log.empty_batches.values())
+
     async def _seek(self) -> None:
         log, rng = self._log, self._rng
         edge = rng.choice((log.deleted_offset - 1, log.deleted_offset, log.end_offset, log.end_offset + 1))
@@ -135,6 +139,8 @@ class LogReader:
         # As in Kafka, MAX_TIMESTAMP may return a deleted record of the first segment.
         kept = [each for each in log.select(start_offset, log.end_offset) if not log.is_removable(each)]
         timestamp = max([newest.timestamp, *(entry.record.timestamp for entry in kept)])
+        if newest.offset < 0 and any(each.max_timestamp >= timestamp for each in await self._list_empty_batches()):
+            return  # an empty batch keeps its timestamp, and the lookup searches only that batch's segment
         log.check_search(timestamp, newest, start_offset, is_committed=False)
 
     async def _find_epoch_end(self) -> None:
@@ -150,6 +156,10 @@ class LogReader:
         entries = log.select(await self._list_range(), log.end_offset)
         for producer_id, last in {entry.batch.producer_id: entry for entry in entries}.items():
             state, batch = states.get(producer_id), last.batch
+            if not (state and state.producer_epoch >= batch.producer_epoch) and log.is_removable(last):
+                later = [each for each in await self._list_empty_batches() if each.base_offset > batch.base_offset]
+                if any(each.producer_id == producer_id for each in later):
+                    continue  # a replay of the log restores no state from an empty marker
             log.require(state and state.producer_epoch >= batch.producer_epoch, "the producer is known", state, batch)
             if state.producer_epoch == batch.producer_epoch:  # a marker can have a later epoch
                 sequence = batch.base_sequence + batch.last_offset_delta

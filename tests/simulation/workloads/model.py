@@ -14,7 +14,7 @@ from tests.simulation.client import (
     Retriable,
     check_error,
 )
-from tests.simulation.focus import TIERED
+from tests.simulation.focus import COMPACTED, TIERED
 from tests.simulation.model.log import NO_TRANSACTION, LogModel, Transaction
 from tests.simulation.model.offsets import GroupModel
 from tests.simulation.model.reads import LogReader, SessionReader
@@ -164,8 +164,8 @@ class ModelWorkload(CoordinatorWorkload):
 
         offset = await self._client.retry(attempt)
         # As in Kafka, the producer snapshot of a single node has only the last batch. A restart loads it, and so does
-        # the move of a tiered log to another directory.
-        is_movable = self.scenario.topology.dir_count > 1 and self.scenario.focus.topic_configs == TIERED
+        # the move of a tiered log to another directory. The move of a compacted log replays the remaining batches.
+        is_movable = self.scenario.topology.dir_count > 1 and self.scenario.focus.topic_configs in (TIERED, COMPACTED)
         may_be_reloaded = is_movable or sent_ms[batch] <= self.simulation.nodes[0].started_ms
         has_window = self.simulation.is_cluster or not may_be_reloaded
         is_known = (
