@@ -70,10 +70,8 @@ class MetricsView {
             return new KafkaMetric(new Object(), name, (Measurable) (unused, nowMs) -> sessionCount(name.name()), new MetricConfig(), Time.SYSTEM);
         }
         if (!Set.of("throttle-time", "request-time", "tokens").contains(name.name())) throw new StandIn.BrokerInternalsError("Metrics." + name.name());
-        boolean isPolling = name.equals(previousName.get());
+        if (!name.equals(previousName.get()) || isStale()) refresh();
         previousName.set(name);
-        if (isPolling) Utils.sleep(1);
-        if (!isPolling || System.nanoTime() - finishedAtNs > POLL_INTERVAL_NS) refresh();
 
         String kind = name.group().replace("Mutation", "_mutation").toLowerCase(Locale.ROOT);
         String user = URLDecoder.decode(name.tags().get("user"), StandardCharsets.UTF_8);
@@ -85,12 +83,18 @@ class MetricsView {
             config.samples(Integer.parseInt(broker.client.brokerConfig(broker.nodeId, "controller.quota.window.num")));
             config.timeWindow(Long.parseLong(broker.client.brokerConfig(broker.nodeId, "controller.quota.window.size.seconds")), TimeUnit.SECONDS);
         }
-        // Kafka's throttle time is an average, which is NaN until a request is throttled.
-        double value = name.name().equals("throttle-time")
-            ? throttleMs(labels) / values("odradek_quota_throttled_total" + labels).sum()
-            : values("odradek_quota_level" + labels).sum();
-        return new KafkaMetric(new Object(), name, (Measurable) (unused, nowMs) -> value, config, Time.SYSTEM);
+        return new KafkaMetric(new Object(), name, (Measurable) (unused, nowMs) -> measure(name.name(), labels), config, Time.SYSTEM);
     }
+
+    private double measure(String name, String labels) {
+        Utils.sleep(1);
+        if (isStale()) refresh();
+        if (!name.equals("throttle-time")) return values("odradek_quota_level" + labels).sum();
+        // Kafka's throttle time is an average, which is NaN until a request is throttled.
+        return throttleMs(labels) / values("odradek_quota_throttled_total" + labels).sum();
+    }
+
+    private boolean isStale() { return System.nanoTime() - finishedAtNs > POLL_INTERVAL_NS; }
 
     /** Threads that wait here together share the next scrape. */
     private void refresh() {
