@@ -24,6 +24,7 @@ from odradek.broker.network.prefetch import PageCacheLoader
 from odradek.broker.network.route import RequestContext
 from odradek.broker.network.transport import SYSTEM_SOCKETS, PlaintextTransport, Sockets
 from odradek.broker.quota.connections import ConnectionRateQuotas
+from odradek.broker.runtime.addresses import resolve
 from odradek.broker.runtime.errors import is_descriptor_shortage
 from odradek.broker.runtime.limits import ResourceLimits
 from odradek.broker.runtime.resource_limit import ResourceLimit
@@ -67,6 +68,16 @@ class LoginPolicy(NamedTuple):
 
     create_gate: Callable[[RequestContext], RequestGate]
     max_frame_bytes: int
+
+
+async def _add_resolved_addresses(limits_per_host: dict[str, int]) -> None:
+    """Apply the limit of each host name to those of its IP addresses that have no limit of their own."""
+    for host, limit in list(limits_per_host.items()):
+        try:
+            for address in await resolve(host.strip("[] "), 0):
+                limits_per_host.setdefault(address, limit)
+        except (OSError, UnicodeError) as failure:
+            logger.warning("ignoring connection limit for unresolvable host host=%s reason=%s", host, failure)
 
 
 class SocketServer:
@@ -125,6 +136,8 @@ class SocketServer:
         )
         self._max_connection_fds = max_sockets - self._throttled_sockets.limit.maximum
         self._admission_queues: dict[str, RoundRobinQueue[_AcceptedSocket]] = {}  # of the listeners that are throttled
+        self._limits = ConnectionLimits()
+        self._limits_per_host: dict[str, int] = {}
         self.update_limits(config.limits)
         self._accepted_count = 0
         self._in_process_count = 0  # these connections have negative ids
@@ -147,10 +160,12 @@ class SocketServer:
 
     def update_limits(self, limits: ConnectionLimits) -> None:
         """Apply `limits` to new connections. Open connections are unaffected."""
-        self._limits = limits
+        previous, self._limits = self._limits, limits
         self._resource_limits.connections.resize(min(limits.max_connections, self._max_connection_fds))
-        self._limits_per_host = dict(limits.max_connections_per_ip_overrides)
         self._rate_quotas.update_limits(limits)
+        if limits.max_connections_per_ip_overrides != previous.max_connections_per_ip_overrides:
+            self._limits_per_host = dict(limits.max_connections_per_ip_overrides)
+            self.tasks.spawn("resolve", _add_resolved_addresses(self._limits_per_host))
 
     def bind(self) -> tuple[ListenerConfig, ...]:
         """Bind all listeners without accepting connections yet.

@@ -248,6 +248,15 @@ async def test_updated_limits_apply_only_to_new_connections(harness: ServerHarne
     assert await harness.round_trip(first, b"hello") == frame(b"hello")
 
 
+async def test_per_ip_limit_override_may_name_a_host(harness: ServerHarness) -> None:
+    overrides = (("not..valid", 5), ("localhost", 1))
+    limits = ConnectionLimits(max_connections_per_ip=0, max_connections_per_ip_overrides=overrides)
+    (bound,) = harness.open(limits=limits)
+    await harness.server.tasks.join()
+    assert await harness.round_trip(await harness.connect(bound), b"hello") == frame(b"hello")
+    assert await harness.is_closed(await harness.connect(bound))
+
+
 @pytest.mark.linux
 async def test_per_ip_limit_overrides(harness: ServerHarness) -> None:
     (bound,) = harness.open(
