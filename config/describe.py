@@ -11,7 +11,14 @@ from typing import NamedTuple
 
 from odradek.config.constants import MIRROR_PROMOTION_EPOCH_CONFIG
 from odradek.config.definition import ConfigKey
-from odradek.config.keys import BROKER_KEYS, CLIENT_METRICS_KEYS, GROUP_KEYS, TOPIC_KEYS, find_broker_key
+from odradek.config.keys import (
+    BROKER_KEYS,
+    CLIENT_METRICS_KEYS,
+    GROUP_KEYS,
+    LISTENER_PREFIX,
+    TOPIC_KEYS,
+    find_broker_key,
+)
 from odradek.config.keys.security import AUTHORIZER_KEYS
 from odradek.config.resolver import ConfigResolver, ConfigSource, ConfigSynonym, EffectiveValue
 
@@ -160,10 +167,12 @@ def _build_entry(effective: EffectiveValue, config_key: ConfigKey | None, is_bro
     is_sensitive = config_key is None or config_key.is_sensitive
     if is_sensitive:
         synonyms = tuple(synonym._replace(text=None) for synonym in synonyms)
+    # Kafka reports every key with a listener prefix as read-only, including those that can be altered.
+    is_read_only = config_key is None or config_key.is_read_only or effective.name.startswith(LISTENER_PREFIX)
     return ConfigEntry(
         name=effective.name,
         value=None if is_sensitive else effective.text,
-        read_only=is_broker and (config_key is None or config_key.is_read_only),
+        read_only=is_broker and is_read_only,
         source=effective.source,
         is_sensitive=is_sensitive,
         synonyms=synonyms,

@@ -45,6 +45,7 @@ def test_broker_description():
     assert entries["num.partitions"].value == "4" and entries["num.partitions"].read_only
     assert entries["num.partitions"].source is ConfigSource.STATIC_BROKER
     assert not entries["log.retention.ms"].read_only and entries["log.retention.ms"].value is None
+    assert entries["listener.name.a.ssl.key.password"].read_only and not entries["ssl.key.password"].read_only
     for secret in ("ssl.key.password", "strange.key", "listener.name.a.ssl.key.password"):
         assert entries[secret].is_sensitive and entries[secret].value is None
         assert all(synonym.text is None for synonym in entries[secret].synonyms)
