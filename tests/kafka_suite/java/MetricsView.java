@@ -70,12 +70,12 @@ class MetricsView {
             return new KafkaMetric(new Object(), name, (Measurable) (unused, nowMs) -> sessionCount(name.name()), new MetricConfig(), Time.SYSTEM);
         }
         if (!Set.of("throttle-time", "request-time", "tokens").contains(name.name())) throw new StandIn.BrokerInternalsError("Metrics." + name.name());
-        if (!name.equals(previousName.get()) || isStale()) refresh();
-        previousName.set(name);
-
         String kind = name.group().replace("Mutation", "_mutation").toLowerCase(Locale.ROOT);
         String user = URLDecoder.decode(name.tags().get("user"), StandardCharsets.UTF_8);
         String labels = "{kind=\"%s\",user=\"%s\",client_id=\"%s\"}".formatted(kind, user, name.tags().get("client-id"));
+        boolean isPolling = name.equals(previousName.get()) && values("odradek_quota_limit" + labels).count() > 0;
+        if (!isPolling || isStale()) refresh();
+        previousName.set(name);
         OptionalDouble limit = values("odradek_quota_limit" + labels).findAny();
         if (limit.isEmpty()) return null;
         MetricConfig config = new MetricConfig().quota(Quota.upperBound(limit.getAsDouble()));
