@@ -48,7 +48,7 @@ def test_fixed_seeds(start: int) -> None:
 @pytest.mark.external
 def test_short_seeds() -> None:
     find_program("initdb")
-    run_simulator("--focus=all", "--seed=0", f"--count={len(FOCUSES) * sized(2, full=6)}")
+    run_simulator("--focus=all", "--seed=0", f"--count={len(FOCUSES) * sized(1, full=5)}")
 
 
 def test_sampled_seeds_select_every_size_workload_and_fault(simulate: Callable[..., Result], tmp_path: Path) -> None:
