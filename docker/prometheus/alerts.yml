@@ -65,9 +65,10 @@ groups:
   - name: odradek-coordinators
     rules:
       - alert: OdradekGroupLosesRecords
+        # A group that has read everything can be one offset behind, because a transaction ends with a marker.
         expr: |
           count by (instance, consumergroup, topic) (
-            (kafka_consumergroup_current_offset{job="odradek"} >= 0)
+            (kafka_consumergroup_current_offset{job="odradek"} >= 0) + 1
             < on (instance, topic, partition) group_left ()
               (kafka_topic_partition_oldest_offset{job="odradek"} or odradek_cluster_peer_log_start_offset{job="odradek"}))
           and on (instance, consumergroup)

@@ -176,7 +176,7 @@ HEALTHY: Mapping[str, str] = {
     **group(
         ABANDONED_GROUP,
         lag=growing(60),
-        committed=constant(5),
+        committed=constant(4),
         members=0,
         lag_seconds=growing(60),
         last_commit=constant(-90_000),
@@ -274,6 +274,15 @@ CASES = (
     Case("OdradekShareGroupStuck", 45, {SHARE_START: "0+10x19 200x99"}),
     Case("OdradekGroupLosesRecords", 11, {OLDEST: step_change(10, 0, 1e9)}),
     Case("OdradekGroupLosesRecords", 11, {OLDEST: "0 stale", PEER_LOG_START: step_change(10, 0, 1e9)}),
+    # At first, only the transaction marker after the group's last record has been deleted.
+    Case(
+        "OdradekGroupLosesRecords",
+        11,
+        {
+            series("kafka_consumergroup_current_offset", f'{GROUP}, topic="t", partition="0"'): constant(6),
+            OLDEST: step_change(10, 7, 8),
+        },
+    ),
     Case("OdradekGroupRebalances", 29, {series("odradek_consumer_group_epoch", GROUP): f"3x9 4+1x{DURATION_MINUTES}"}),
     Case(
         "OdradekStreamsGroupNotReady",
