@@ -56,12 +56,14 @@ def render(names: Sequence[str], results: Mapping[str, Result], expectations: Se
             by_reason[entry.kind, entry.reason].append(name)
 
     pom = Path(__file__).with_name("pom.xml").read_text()
+    jars = re.findall(r"<artifactId>(.*?)<.*<classifier>test<", pom)
+    jars.remove("kafka-clients")  # it has no integration tests
     lines = [
         INTRODUCTION.format(
             passed=len(by_kind["Passed"]),
             total=len(names),
             version=re.findall(r"<kafka.version>(.*?)<", pom)[0],
-            jars=", ".join(f"`{jar}`" for jar in re.findall(r"<artifactId>(.*?)<.*<classifier>test<", pom)),
+            jars=", ".join(f"`{jar}`" for jar in jars),
             summary="\n".join(_render_summary({**by_kind, "Total": names}, results)),
         )
     ]
