@@ -32,7 +32,7 @@ once for each class that runs it. Excluded methods are not run, and count as not
   A test that runs with both separate and combined controllers runs only once.
 - Many tests read objects inside the broker, such as its metadata, configs, ACLs, quotas and logs. Stand-ins answer from
   Odradek's responses to an additional super user on an additional listener, and from its metrics and files.
-  Any call that they cannot answer fails the test.
+  Any call that they cannot answer fails the test. Odradek's quota and login metrics are translated to Kafka's.
 - The stand-ins themselves choose which stored quota applies to a client, and report every controller as active.
   They take most static broker configs from the test's properties.
 - To roll and compact the offsets topic, the stand-ins change two configs and commit an offset.
