@@ -12,7 +12,7 @@ from pathlib import Path
 KINDS = {
     "difference": "Odradek behaves differently",
     "feature": "Needs a feature that Odradek does not have",
-    "harness": "Needs Kafka's internals or cannot run here",
+    "harness": "Does not apply to another broker",
 }
 
 
@@ -38,8 +38,7 @@ class Expectation:
 
 def load() -> list[Expectation]:
     """Read expectations.toml."""
-    paths = sorted(Path(__file__).parent.glob("expectations*.toml"))
-    return [Expectation(**entry) for path in paths for entry in tomllib.loads(path.read_text()).get("expect", [])]
+    return [Expectation(**entry) for entry in tomllib.loads(Path(__file__).with_suffix(".toml").read_text())["expect"]]
 
 
 def find(name: str, expectations: Sequence[Expectation]) -> Expectation | None:
