@@ -272,7 +272,6 @@ class Partition:
         previous, self.log = self.log, log
         assert self.durability.is_replacing_log and log.log_end_offset == previous.log_end_offset, (previous, log)
         log.config = previous.config
-        log.transactions.inherit_from(previous.transactions)
         log.advance_high_watermark(previous.high_watermark)
         log.increment_log_start_offset(previous.log_start_offset)
         log.inherit_from(previous)

@@ -808,14 +808,15 @@ class PartitionLog:
             self._state.recopy_from_offset = offset
 
     def inherit_from(self, previous: PartitionLog) -> None:
-        """Inherit the remote log, delivery watermark and producer times of a log that has the same records.
+        """Inherit the remote log, delivery watermark and producer state of a log that has the same records.
 
         Args:
             previous: The log that this one replaces in a log directory move.
         """
         self._state.remote = previous.remote
         self._state.inherit_delivery_state(previous._state)
-        self._state.producers.times = previous.producer_state.times
+        self._state.producers.inherit_from(previous.producer_state)
+        self._offsets.update_last_stable_offset(self._state.producers.first_unstable_offset)
 
     def flush(self) -> None:
         """Flush the log synchronously.

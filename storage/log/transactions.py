@@ -76,14 +76,6 @@ class LogTransactions:
         """
         self._state.producers.check_marker_epoch(producer_id, producer_epoch, transaction_version)
 
-    def inherit_from(self, previous: LogTransactions) -> None:
-        """Inherit the verifications in progress from the log that this one replaces.
-
-        Args:
-            previous: The transaction state of the log that is replaced in a log directory move.
-        """
-        self._state.producers.verifications.inherit_from(previous._state.producers.verifications)
-
     # --- open transactions ---
 
     @property

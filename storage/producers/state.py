@@ -665,6 +665,17 @@ class ProducerStateManager:
         self.map_end_offset = offset
         self.last_snapshot_offset = 0
 
+    def inherit_from(self, previous: "ProducerStateManager") -> None:
+        """Take over the producers of the log that this one replaces in a log directory move.
+
+        The copy lacks the batches that compaction or retention has removed. Unless their retries are still recognized,
+        clients send them again with a new epoch, which duplicates the records.
+        """
+        self.producers, self._generation = previous.producers, previous._generation
+        self._ongoing_txns = previous._ongoing_txns
+        self.times, self._needs_time_sample = previous.times, previous._needs_time_sample
+        self.verifications.inherit_from(previous.verifications)
+
     def begin_loading(self, now_ms: int) -> None:
         """Remove expired producers during the replay, because one segment can have more than fit into memory."""
         self._load_time_ms, self._prune_count = now_ms, MANY_PRODUCERS

@@ -46,6 +46,22 @@ async def test_move_preserves_data_and_offsets(harness: LogDirMoveHarness, paths
     assert cleaner_pause_count(harness, "t") == 0
 
 
+async def test_move_recognizes_retries_of_uncopied_batches(harness: LogDirMoveHarness, paths: list[Path]) -> None:
+    partition = harness.create("t", paths[0], batches=0)
+
+    def send(sequence: int) -> int:
+        batch = build_batch([(b"k", b"v")], timestamp=NOW_MS, producer_id=7, producer_epoch=0, base_sequence=sequence)
+        return partition.append(batch).base_offset
+
+    offsets = [send(sequence) for sequence in range(5)]
+    partition.log.increment_log_start_offset(4)
+    await harness.moves.start()
+    await harness.moves.alter(partition.tp, str(paths[1]))
+    await harness.run_until(lambda: not harness.moves.active_moves())
+    assert harness.log_dir_name(partition) == "b"
+    assert [send(sequence) for sequence in range(6)] == [*offsets, 5]
+
+
 async def test_move_updates_checkpoints_of_both_directories(harness: LogDirMoveHarness, paths: list[Path]) -> None:
     partition = harness.create("t", paths[0], batches=20, config=LogConfig(cleanup_policy=frozenset({"delete"})))
     partition.log.increment_log_start_offset(5)
