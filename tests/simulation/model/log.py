@@ -51,6 +51,7 @@ class LogModel:
     Attributes:
         entries: By offset, including the records that may have been removed.
         empty_batches: By offset, the batches that were read after compaction had removed their content.
+        empty_marker_offsets: By producer id, the last empty marker that was read, even if it has been removed since.
         deleted_offset: The highest offset of DeleteRecords.
         end_offset: The highest known end. A restarted coordinator may repeat a marker at any time.
         leader_epoch: The highest known epoch.
@@ -60,6 +61,7 @@ class LogModel:
         self.partition = partition
         self.entries: dict[int, Entry] = {}
         self.empty_batches: dict[int, Batch] = {}
+        self.empty_marker_offsets: dict[int, int] = {}
         self.deleted_offset = self.end_offset = self.leader_epoch = 0
         self.is_compacted = "compact" in configs.get("cleanup.policy", "")
         self._simulation = simulation
@@ -149,7 +151,10 @@ class LogModel:
         if batch.attributes & batches.CONTROL:
             self.require(not entries, "no marker replaces a record", entries)
             own = [each for each in self.select(0, batch.base_offset) if each.batch.producer_id == batch.producer_id]
-            if own and batch.count:
+            if not batch.count:
+                offset = self.empty_marker_offsets.get(batch.producer_id, -1)
+                self.empty_marker_offsets[batch.producer_id] = max(offset, batch.base_offset)
+            elif own:
                 self.require(is_abort(batch) == own[-1].transaction.is_aborted, "the marker has the outcome", batch)
             return
         self.require(entries, "the batch was written", batch)
@@ -170,9 +175,10 @@ class LogModel:
             is_match = row.offset < end_offset and row.timestamp >= timestamp
             self.require(is_match, f"{what} returns a visible match", row)
             end_offset = row.offset
-        if row.offset >= start_offset and (entry := self.entries.get(row.offset)):
+        if entry := self.entries.get(row.offset):
             self.require(row.timestamp == entry.record.timestamp, f"{what} returns the record's timestamp", row, entry)
-            self.observe_epoch(entry, row.leader_epoch)
+            if row.offset >= start_offset:
+                self.observe_epoch(entry, row.leader_epoch)
         for entry in self.select(start_offset, end_offset):
             is_skippable = entry.record.timestamp < timestamp or self.is_removable(entry)
             self.require(is_skippable, f"{what} skips no match", row, entry)

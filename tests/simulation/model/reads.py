@@ -80,6 +80,7 @@ class LogReader:
         return {record.offset for key, record in visible.items() if record.value is not None and record != latest[key]}
 
     async def _list_empty_batches(self) -> list[batches.Batch]:
+        self._log.empty_batches.clear()
         await self._find_revived(is_committed=False)
         return list(self._log.empty_batches.values())
 
@@ -132,16 +133,27 @@ class LogReader:
         written = [entry.record.timestamp for entry in log.select(log.deleted_offset - 3, log.end_offset)]
         timestamps = [each + rng.choice((0, 0, 1)) for each in rng.choices([0, *written], k=4)]
         rows = [await self._list_offset(each, is_committed=is_committed) for each in timestamps]
-        newest, start_offset = await self._list_offset(MAX_TIMESTAMP), await self._list_range()
+        start_offset = await self._list_range()
         for timestamp, row in zip(timestamps, rows, strict=True):
             log.require(not 0 <= row.offset < log.deleted_offset, "a lookup finds no deleted record", row)
             log.check_search(timestamp, row, start_offset, is_committed=is_committed)
-        # As in Kafka, MAX_TIMESTAMP may return a deleted record of the first segment.
+        await self._search_newest()
+
+    async def _search_newest(self) -> None:
+        """Check MAX_TIMESTAMP.
+
+        Kafka's UnifiedLog.fetchOffsetByTimestamp reads only the batch with the largest timestamp. It ignores the log
+        start offset, and returns no offset if compaction has emptied that batch.
+        """
+        log, newest, empty_batches = self._log, await self._list_offset(MAX_TIMESTAMP), []
+        if newest.offset < 0 and log.is_compacted:
+            empty_batches = await self._list_empty_batches()
+            newest = await self._list_offset(MAX_TIMESTAMP)  # compaction may have removed the batch before the scan
+        start_offset = await self._list_range()
         kept = [each for each in log.select(start_offset, log.end_offset) if not log.is_removable(each)]
         timestamp = max([newest.timestamp, *(entry.record.timestamp for entry in kept)])
-        if newest.offset < 0 and any(each.max_timestamp >= timestamp for each in await self._list_empty_batches()):
-            return  # an empty batch keeps its timestamp, and the lookup searches only that batch's segment
-        log.check_search(timestamp, newest, start_offset, is_committed=False)
+        if newest.offset >= 0 or all(each.max_timestamp < timestamp for each in empty_batches):
+            log.check_search(timestamp, newest, start_offset, is_committed=False)
 
     async def _find_epoch_end(self) -> None:
         (name, index), epoch = self._log.partition, self._rng.randint(0, self._log.leader_epoch)
@@ -157,9 +169,9 @@ class LogReader:
         for producer_id, last in {entry.batch.producer_id: entry for entry in entries}.items():
             state, batch = states.get(producer_id), last.batch
             if not (state and state.producer_epoch >= batch.producer_epoch) and log.is_removable(last):
-                later = [each for each in await self._list_empty_batches() if each.base_offset > batch.base_offset]
-                if any(each.producer_id == producer_id for each in later):
-                    continue  # a replay of the log restores no state from an empty marker
+                await self._list_empty_batches()
+                if log.empty_marker_offsets.get(producer_id, -1) > batch.base_offset:
+                    continue  # Kafka's ProducerAppendInfo.append also restores no epoch from an empty marker
             log.require(state and state.producer_epoch >= batch.producer_epoch, "the producer is known", state, batch)
             if state.producer_epoch == batch.producer_epoch:  # a marker can have a later epoch
                 sequence = batch.base_sequence + batch.last_offset_delta

@@ -14,7 +14,6 @@ from tests.simulation.client import (
     Retriable,
     check_error,
 )
-from tests.simulation.focus import COMPACTED, TIERED
 from tests.simulation.model.log import NO_TRANSACTION, LogModel, Transaction
 from tests.simulation.model.offsets import GroupModel
 from tests.simulation.model.reads import LogReader, SessionReader
@@ -163,11 +162,9 @@ class ModelWorkload(CoordinatorWorkload):
             return -1 if check_error(row.error_code, LEADER_ERRORS, "Produce", expected=rejections) else row.base_offset
 
         offset = await self._client.retry(attempt)
-        # As in Kafka, the producer snapshot of a single node has only the last batch. A restart loads it, and so does
-        # the move of a tiered log to another directory. The move of a compacted log replays the remaining batches.
-        is_movable = self.scenario.topology.dir_count > 1 and self.scenario.focus.topic_configs in (TIERED, COMPACTED)
-        may_be_reloaded = is_movable or sent_ms[batch] <= self.simulation.nodes[0].started_ms
-        has_window = self.simulation.is_cluster or not may_be_reloaded
+        # A restarted single node loads only the last batch, which is all that Kafka's
+        # ProducerStateManager.writeSnapshot stores.
+        has_window = self.simulation.is_cluster or sent_ms[batch] > self.simulation.nodes[0].started_ms
         is_known = (
             batch.producer_epoch == recent[0].producer_epoch and batch in recent[: MAX_IN_FLIGHT if has_window else 1]
         )
