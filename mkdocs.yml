@@ -87,6 +87,7 @@ nav:
           - how-to/unblock-scheduled-partition.md
   - Reference:
       - reference/compatibility.md
+      - reference/kafka-tests.md
       - reference/limitations.md
       - reference/platforms.md
       - reference/cli.md
