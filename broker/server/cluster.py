@@ -49,6 +49,7 @@ from odradek.broker.cluster.startup import (
 )
 from odradek.broker.cluster.wal.log import WriteAheadLog
 from odradek.broker.cluster.writer import Writer
+from odradek.broker.metadata.access import AccessImageBuilder
 from odradek.broker.metadata.loader import METADATA_LOG_KIND
 from odradek.broker.metadata.takeover import check_can_serve
 from odradek.broker.monitoring.cluster import ClusterMonitor
@@ -269,6 +270,10 @@ class ClusterMode:
         runtime = self._runtime
         name = build_network_config(runtime.static_resolver).inter_broker_listener_name
         listener = next((listener for listener in network.listeners if listener.name == name), network.listeners[0])
+        access = AccessImageBuilder(self.controller.image.access)
+        if not self.controller.image.features:  # a new cluster stores its first users when this broker registers
+            for record in runtime.bootstrap_records:
+                access.replay(record)
         self.peers = PeerClient(
             node_id=runtime.config.node_id,
             listener_name=listener.name,
@@ -276,7 +281,7 @@ class ClusterMode:
                 listener,
                 sasl=network.sasl,
                 tls=network.tls_listeners,
-                scram_credentials=self.controller.image.access.credentials,
+                scram_credentials=access.build().credentials,
                 run_in_executor=partial(runtime.executors.run, Pool.CPU),
             ),
             image=self.controller.get_image,

@@ -59,7 +59,7 @@ async def load_peer_security(
 def _check_scram_password(name: str, user: str, password: str, credentials: ScramCredentials) -> None:
     mechanism = SCRAM_MECHANISMS[name]
     stored = credentials.get((user, mechanism.code))
-    if stored is None:  # in a new cluster, it can only be created once a broker is running
+    if stored is None:  # without odradek.add.scram, it can only be created once a broker is running
         logger.warning(
             "transactions need a SCRAM credential for the inter-broker user user=%s mechanism=%s", user, name
         )

@@ -14,6 +14,7 @@ from confluent_kafka import Consumer, Message, Producer, TopicPartition
 from odradek.protocol.errors import ErrorCode
 from odradek.testing.certificates import CertificateAuthority
 from tests.support.brokers.cluster import TIMEOUT_S, Cluster, ClusterFactory, open_cluster_factory
+from tests.support.brokers.process import BrokerStartupError
 from tests.support.clients.raw_client import eventually
 from tests.support.clients.sasl import plain_jaas_config
 from tests.support.clients.stock.librdkafka import read_partitions
@@ -196,6 +197,26 @@ def test_consume_transform_produce_survives_the_loss_of_a_coordinator(
         committed = consumer.committed([TopicPartition(source, index) for index in range(PARTITIONS)], TIMEOUT_S)
     assert [partition.offset for partition in committed] == [10] * PARTITIONS
     eventually(lambda: read_committed(config, sink) == list(range(30)), timeout_s=TIMEOUT_S)
+
+
+def test_a_new_cluster_checks_the_inter_broker_password_against_its_first_users(
+    cluster_factory: ClusterFactory,
+) -> None:
+    module = "org.apache.kafka.common.security.scram.ScramLoginModule"
+    properties = {
+        "listener.security.protocol.map": "PLAINTEXT:SASL_PLAINTEXT",
+        "inter.broker.listener.name": "PLAINTEXT",
+        "sasl.enabled.mechanisms": "SCRAM-SHA-256",
+        "sasl.mechanism.inter.broker.protocol": "SCRAM-SHA-256",
+        "listener.name.plaintext.scram-sha-256.sasl.jaas.config": f'{module} required username="b" password="right";',
+        "odradek.add.scram": "SCRAM-SHA-256=[name=b,password=wrong]",
+    }
+    broker = cluster_factory(properties, size=1, start=False)[1]
+    with pytest.raises(BrokerStartupError, match="inter-broker password"):
+        broker.start()
+    broker.properties["odradek.add.scram"] = "SCRAM-SHA-256=[name=b,password=right]"
+    broker.start()
+    assert "need a SCRAM credential" not in broker.log_text()
 
 
 def test_brokers_authenticate_and_authorize_each_other(cluster_factory: ClusterFactory, tmp_path: Path) -> None:
