@@ -41,8 +41,8 @@ FOREIGN_NAME = re.compile(
     | config.providers\..+
     # Configs of Kafka Connect
     | \w+.storage.topic | value.converter.schemas.enable
-    # Values of the Helm chart, names in PostgreSQL, another program, and file names
-    | cluster.cache.size | odradek.wal | odradek_test_ | kafka_exporter
+    # Values of the Helm chart, names in PostgreSQL, other programs, and file names
+    | cluster.cache.size | odradek.wal | odradek_test_ | kafka_exporter | kafka_2
     | .+\.(json|md|properties|py|ya?ml) | kafka_cleanshutdown
     """,
     re.VERBOSE,
