@@ -39,6 +39,7 @@ once for each class that runs it. Excluded methods are not run, and count as not
 - When a test names its users with a Java class, a proxy logs in as those users, or TLS mapping rules name them.
   The standard authorizer replaces three test authorizers. Kafka's empty remote storage plugin and the secret for
   delegation tokens are removed.
+- A race in Kafka's admin client is patched. It can drop a request that a test submits just before closing the client.
 - Unreleased API and metadata versions and thread leak checks are turned off. TLS tests reuse their RSA keys.
 
 Kafka has more integration tests in its modules for clients, Streams and Connect. They are neither run nor counted here.

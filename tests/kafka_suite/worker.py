@@ -98,7 +98,7 @@ class Worker:
         self._reported_at = 0.0
         self._is_done = False
         self._is_odradek = True
-        self._jvm_log = tempfile.TemporaryFile("a+b", buffering=0)  # noqa: SIM115
+        self._jvm_log = tempfile.TemporaryFile(buffering=0)  # noqa: SIM115
 
     def run(self, broker: str) -> None:
         """Test `odradek` or `kafka` until no class is left."""
@@ -126,7 +126,8 @@ class Worker:
     def _take_jvm_log(self) -> bytes:
         self._jvm_log.seek(0)
         log = self._jvm_log.read()
-        self._jvm_log.truncate(0)
+        self._jvm_log.seek(0)
+        self._jvm_log.truncate()
         return log
 
     def _abort_class(self) -> None:

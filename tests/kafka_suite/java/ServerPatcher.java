@@ -52,6 +52,9 @@ public class ServerPatcher {
         method("kafka.utils.TestUtils$", "totalMetricValue").setBody(
             "return ((Double) $1.metrics().metric($1.metrics().metricName($2, \"total\")).metricValue()).longValue();");
 
+        // Many tests close an Admin without awaiting their request. Its thread can then exit before it has seen the request.
+        method("org.apache.kafka.clients.admin.KafkaAdminClient$AdminClientRunnable", "threadShouldExit").insertBefore("drainNewCalls();");
+
         // Every SASL test loads the class of the Kerberos server, which would need Apache Directory Server.
         CtClass kerberos = POOL.makeClass("org.apache.kafka.security.minikdc.MiniKdc");
         kerberos.addMethod(CtMethod.make("public static java.util.Properties createConfig() { return null; }", kerberos));
