@@ -13,7 +13,6 @@ from itertools import takewhile
 from pathlib import Path
 
 import pytest
-from markdown.extensions.toc import slugify
 
 from odradek.broker.monitoring.collectors.docs import render_metrics
 from odradek.broker.tools.cli import client_options
@@ -169,21 +168,25 @@ def test_index_lists_every_guide():
     assert not [guide for guide in guides if f"({guide})" not in index]
 
 
+def to_anchor(heading: str) -> str:
+    return "-".join(re.sub(r"[^\w\s-]", "", heading).lower().split())
+
+
 @cache
 def anchors(page: Path) -> set[str]:
     prose = re.sub(r"```.*?```", "", page.read_text(), flags=re.DOTALL)
     headings = re.findall(r"^#+ (.+)", prose, re.MULTILINE)
-    return {"", *(slugify(heading, "-") for heading in headings), *re.findall(r'<a id="(.+?)"', prose)}
+    return {"", *(to_anchor(heading) for heading in headings), *re.findall(r'<a id="(.+?)"', prose)}
 
 
 def broken_references(text: str) -> Iterator[str]:
     """Check paths with their anchors or quoted headings, and the titles of guides that the console quotes."""
     for heading, path, fragment in re.findall(r'(?:"([\w ]+)" in )?\b(docs/[\w/-]+\.md)(?:#([\w.-]*\w))?', text):
-        anchor = fragment or slugify(heading, "-")
+        anchor = fragment or to_anchor(heading)
         if not (ROOT / path).exists() or anchor not in anchors(ROOT / path):
             yield f"{path}#{anchor}"
     for title in re.findall(r"guide “(.+?)”", text):
-        if not any(slugify(title, "-") in anchors(page) for page in PAGES):
+        if not any(to_anchor(title) in anchors(page) for page in PAGES):
             yield title
 
 
