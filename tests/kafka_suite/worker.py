@@ -193,7 +193,8 @@ class Worker:
             properties["odradek.cluster.postgres.url"] = self._postgres.url(deployment.database)
             properties["odradek.object.store.url"] = store.as_uri()
         escaped = {key: value.replace("\\", "\\\\").replace("\n", "\\n") for key, value in properties.items()}
-        self._kill(deployment.brokers.get(node_id))
+        if node_id in deployment.brokers:
+            deployment.brokers[node_id].kill()
         deployment.brokers[node_id] = _Broker(deployment.directory / str(node_id), escaped)
         deployment.brokers[node_id].launch()
 
@@ -226,15 +227,10 @@ class Worker:
         if (deployment := self._deployments.pop(cluster_id, None)) is None:
             return
         for broker in deployment.brokers.values():
-            self._kill(broker)
+            broker.kill()
             release_ports(broker.port, broker.http_port)
         release_ports(*deployment.ports.values())
         if deployment.database:
             self._postgres.query(f"DROP DATABASE {deployment.database} WITH (FORCE)")
             shutil.rmtree(deployment.directory / "store")
         self._closed_deployments.append(deployment)
-
-    @staticmethod
-    def _kill(broker: _Broker | None) -> None:
-        if broker is not None:
-            broker.kill()

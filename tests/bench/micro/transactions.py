@@ -11,13 +11,16 @@ from tests.bench.harness.connection_pool import ConnectionPool, open_pool
 from tests.bench.harness.process import CpuMeter
 from tests.bench.harness.requests import decode_response, frame, now_ms
 from tests.support.clients.raw_client import RawClient, produce_values
-from tests.support.clients.transactional_producer import find_transaction_coordinator, init_producer_id
+from tests.support.clients.transactional_producer import (
+    CONCURRENT_TRANSACTIONS,
+    find_transaction_coordinator,
+    init_producer_id,
+)
 from tests.support.formats import batches
 
 PRODUCE_VERSION, END_TXN_VERSION = 12, 5
 """KIP-890 versions: partitions are added implicitly, and every transaction bumps the epoch."""
 
-CONCURRENT_TRANSACTIONS = 51
 SECONDS = 5.0
 
 

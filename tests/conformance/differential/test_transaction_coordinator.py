@@ -11,13 +11,12 @@ from odradek.broker.coordinator.transaction.records import parse_key, parse_valu
 from tests.support.brokers.pair import BrokerPair
 from tests.support.brokers.process import BrokerProcess
 from tests.support.clients.raw_client import RawClient, eventually
-from tests.support.clients.transactional_producer import RETRIABLE_TXN_ERRORS, RawProducer
+from tests.support.clients.transactional_producer import CONCURRENT_TRANSACTIONS, RETRIABLE_TXN_ERRORS, RawProducer
 from tests.support.clients.wire import Struct
 from tests.support.formats.segment_files import stored_batches
 
 pytestmark = pytest.mark.jvm
 
-CONCURRENT_TRANSACTIONS = 51
 STATE_TOPIC = "__transaction_state"
 
 
