@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from confluent_kafka import Consumer, Message, Producer, TopicPartition
+from confluent_kafka import Consumer, KafkaException, Message, Producer, TopicPartition
 
 from odradek.protocol.errors import ErrorCode
 from odradek.testing.certificates import CertificateAuthority
@@ -61,6 +61,17 @@ def find_coordinator(cluster: Cluster, key: str, key_type: int) -> int:
         return int(node_id)
 
     return eventually(find, timeout_s=TIMEOUT_S)
+
+
+def fetch_offsets(consumer: Consumer, topic: str) -> list[int] | None:
+    """Return the committed offsets, or None if the coordinator has moved, which librdkafka can report as an error."""
+    try:
+        committed = consumer.committed([TopicPartition(topic, index) for index in range(PARTITIONS)], TIMEOUT_S)
+    except KafkaException as error:
+        if error.args[0].code() != ErrorCode.NOT_COORDINATOR:
+            raise
+        return None
+    return [partition.offset for partition in committed]
 
 
 def read_committed(config: dict[str, Any], topic: str) -> list[int]:
@@ -194,8 +205,8 @@ def test_consume_transform_produce_survives_the_loss_of_a_coordinator(
                 cluster.kill(find_coordinator(cluster, name, key_type), wipe=True)
             producer.commit_transaction(TIMEOUT_S)
         cluster.start()
-        committed = consumer.committed([TopicPartition(source, index) for index in range(PARTITIONS)], TIMEOUT_S)
-    assert [partition.offset for partition in committed] == [10] * PARTITIONS
+        committed = eventually(lambda: fetch_offsets(consumer, source), timeout_s=TIMEOUT_S)
+    assert committed == [10] * PARTITIONS
     eventually(lambda: read_committed(config, sink) == list(range(30)), timeout_s=TIMEOUT_S)
 
 
