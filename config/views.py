@@ -130,10 +130,14 @@ class LogConfig:
     tail_cache_bytes: int = _log_key("odradek.log.tail.cache.bytes")
     writeback_window_bytes: int = _log_key("odradek.log.writeback.window.bytes")
     page_cache_budget_bytes: int | None = _log_key("odradek.log.page.cache.budget.bytes")
+    # Derived from other fields once, because every compressed batch needs it.
+    max_decompressed_size: int = field(init=False)
 
-    @property
-    def max_decompressed_size(self) -> int:
-        """The maximum decompressed size of one batch's records in bytes.
+    def __post_init__(self) -> None:
+        object.__setattr__(self, "max_decompressed_size", self._compute_max_decompressed_size())
+
+    def _compute_max_decompressed_size(self) -> int:
+        """Return the maximum decompressed size of one batch's records in bytes.
 
         Clients control topic configs, so these can raise the limit only to what they could send uncompressed.
         """

@@ -237,7 +237,7 @@ def resolve_field(source: FieldCase, values: ConfigResolver, overrides: dict[str
 
 def test_cases_cover_every_field_and_topic_key() -> None:
     assert [source.field for source in FIELD_CASES if source.field not in {f.name for f in fields(LogConfig)}] == []
-    derived = {"is_cache", "is_batch_size_capped"}
+    derived = {"is_cache", "is_batch_size_capped", "max_decompressed_size"}
     assert {source.field for source in FIELD_CASES} == {field.name for field in fields(LogConfig)} - derived
     # These have no LogConfig field: replica throttles, dead letters, and the test-only override of segment.bytes.
     others = {
