@@ -38,6 +38,7 @@ from odradek.broker.api.produce.validation import (
     ExecutorValidator,
     is_worth_cpu_pool,
     try_validate,
+    validate_inline,
 )
 from odradek.broker.metadata.image import MetadataImage
 from odradek.broker.metadata.topic_names import REMOTE_LOG_METADATA
@@ -56,7 +57,6 @@ from odradek.broker.partition.transactions import TransactionVerifier
 from odradek.broker.runtime.executors import Executors
 from odradek.broker.runtime.fair_semaphore import FairSemaphore
 from odradek.broker.runtime.resource_limit import ResourceLimit
-from odradek.broker.runtime.slicing import TimeSlice
 from odradek.broker.runtime.state_budget import StateBudgetExceeded
 from odradek.broker.runtime.timeouts import loop_time_s
 from odradek.broker.runtime.waiting import MaybeAwaitable
@@ -172,7 +172,9 @@ class ProduceApi:
         """Validate and append batches until none is left, one has to wait, or the connection's time slice has ended."""
         appends, context = call.appends, call.context
         for index in range(call.done_count, len(appends)):
-            if not (is_first_ready or self._try_prepare(appends[index], context)):
+            if appends[index].validation is None:
+                validate_inline(appends, index, context, self._clock)
+            if not (is_first_ready or self._is_ready(appends[index], context)):
                 break
             self._append(call, appends[index])
             call.done_count += 1
@@ -180,10 +182,8 @@ class ProduceApi:
             if call.done_count < len(appends) and self._clock.monotonic_ns() >= context.time_slice_end_ns:
                 break
 
-    def _try_prepare(self, append: Append, context: RequestContext) -> bool:
-        """Validate a batch if that is cheap. Return whether it needs none of the waits in `_wait_and_append`."""
-        if append.validation is None:
-            try_validate(append, context.api_version, self._clock.now_ms(), inline=True)
+    def _is_ready(self, append: Append, context: RequestContext) -> bool:
+        """Return whether a batch needs none of the waits in `_wait_and_append`."""
         validation = append.validation
         if not isinstance(validation, ValidatedBatch):
             return validation is not None
@@ -196,13 +196,13 @@ class ProduceApi:
         """Finish a request that has to wait. This is the only place where the handler suspends."""
         context, size_bytes = call.context, sum([len(append.records) for append in call.appends])
         validator = ExecutorValidator(self._executors, self._recompression_slots, self._clock, context)
-        time_slice = TimeSlice()
         registry_deadline_s = 0.0
         try:
             if verification is not None:
                 await verification
             while call.done_count < len(call.appends):
-                await time_slice.maybe_yield()
+                if call.done_count > 0:  # other connections get a turn between time slices
+                    await asyncio.sleep(0)
                 append = call.appends[call.done_count]
                 # 1. Validation.
                 if append.validation is None and not is_worth_cpu_pool(append):

@@ -54,6 +54,24 @@ def try_validate(append: Append, version: int, now_ms: int, *, inline: bool = Fa
         append.validation = failure.with_traceback(None)
 
 
+def validate_inline(appends: list[Append], start: int, context: RequestContext, clock: Clock) -> None:
+    """Validate the batch at `start` and the small ones after it, until one needs an executor or the time slice ends.
+
+    Alternating between validation and a write for each batch is slower, because each evicts the other's code from the
+    processor's caches.
+    """
+    now_ms = clock.now_ms()
+    for index in range(start, len(appends)):
+        append = appends[index]
+        if index > start and (
+            len(append.records) >= MIN_CPU_POOL_BYTES or clock.monotonic_ns() >= context.time_slice_end_ns
+        ):
+            return
+        try_validate(append, context.api_version, now_ms, inline=True)
+        if append.validation is None:
+            return
+
+
 def is_worth_cpu_pool(append: Append) -> bool:
     """Return whether a request that is suspended anyway should decompress a batch on another core."""
     return len(append.records) >= MIN_CPU_POOL_BYTES and _get_codec(append) != 0

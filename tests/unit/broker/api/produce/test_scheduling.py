@@ -42,8 +42,8 @@ def cpu(server) -> CpuPool:
     return pool
 
 
-@pytest.mark.parametrize(("batches_per_request", "expected"), [(1, range(0, 41, 4)), (40, [0, 20, 36, 40])])
-async def test_bulk_producer_yields_after_each_time_slice(server, peer, batches_per_request, expected):
+@pytest.mark.parametrize("batches_per_request", [1, 40])
+async def test_bulk_producer_yields_after_each_time_slice(server, peer, batches_per_request):
     server.append_ns = TIME_SLICE_NS // 4
     log = server.host.manager.get("plain", 0).log
     peer.queue(*[produce(*["plain"] * batches_per_request)] * (40 // batches_per_request))
@@ -52,7 +52,7 @@ async def test_bulk_producer_yields_after_each_time_slice(server, peer, batches_
     for _ in range(50):
         await asyncio.sleep(0)
         end_offsets.add(log.log_end_offset)
-    assert end_offsets == set(expected)
+    assert end_offsets == set(range(0, 41, 4))
     await peer.exchange()
     assert peer.results == [(0, offset) for offset in range(40)]
 
