@@ -100,11 +100,13 @@ def test_only_unimplemented_log_config_fields_are_unread() -> None:
 
 
 def methods_that_read(field: str) -> set[str]:
-    """Return the LogConfig properties and methods that read a field, directly or indirectly."""
+    """Return the LogConfig properties, methods and derived fields that read a field, directly or indirectly."""
     (view,) = ast.parse(inspect.getsource(views.LogConfig)).body
     assert isinstance(view, ast.ClassDef)
     reads = {
-        method.name: {node.attr for node in ast.walk(method) if isinstance(node, ast.Attribute)}
+        method.name.removeprefix("_compute_"): {
+            node.attr for node in ast.walk(method) if isinstance(node, ast.Attribute)
+        }
         for method in view.body
         if isinstance(method, ast.FunctionDef)
     }

@@ -25,7 +25,7 @@ from tests.support.sim.logs import (
 APPEND_TIME = {"message_timestamp_type": "LogAppendTime"}
 
 
-@pytest.mark.parametrize("field", [field.name for field in fields(LogConfig)])
+@pytest.mark.parametrize("field", [field.name for field in fields(LogConfig) if field.init])
 def test_config_equality_covers_every_field(field):
     other = {bool: True, int: 7, float: 0.25, str: "other", frozenset: frozenset({"compact"}), type(None): 5}
     default = getattr(LogConfig(), field)
