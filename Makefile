@@ -72,6 +72,8 @@ VERSION = $(shell sed -n 's/^version = "\(.*\)"/\1/p' pyproject.toml)
 
 # Cache bytecode: the tests start hundreds of processes.
 unexport PYTHONDONTWRITEBYTECODE
+# Maven exits before the optimising JIT compiler pays off.
+export MAVEN_OPTS ?= -XX:TieredStopAtLevel=1
 
 ifdef PURE
 export ODRADEK_PURE := 1
@@ -79,7 +81,7 @@ endif
 
 .PHONY: help run demo setup dev compile fmt lint lint-workflows test test-one test-extended test-all soak coverage jvm bench \
 	simulate fuzz soak-resources soak-cluster loadgen rdkafka-produce matplotlib run-cluster test-cluster seaweedfs docs image clean \
-	test-kafka test-upgrade record-migrations test-lowest lock compare-kafka helm kubernetes arm64-python node dist
+	test-kafka test-upgrade record-migrations test-lowest lock compare-kafka helm kubernetes arm64-python node dist classpaths
 
 define HELP
 make run [ARGS=...]     start the broker on 127.0.0.1:9092, with its data in ./data
@@ -328,8 +330,10 @@ compare-kafka: $(if $(KAFKA),build/kafka-$(KAFKA)-classpath.txt,$(CLASSPATH)) de
 $(JVM_CLASSES): $(CLASSPATH) $(DEV_STAMP)
 	@$(BIN)/python -m tests.support.services.java_archive >/dev/null 2>&1 || true
 
-jvm: $(CLASSPATH) $(PREVIOUS_CLASSPATH) $(REGISTRY_CLASSPATH) $(FLINK_CLASSPATH) $(ZOOKEEPER_CLASSPATH) $(KAFKA_SUITE_CLASSPATH) \
-	$(JVM_CLASSES)
+classpaths: $(CLASSPATH) $(PREVIOUS_CLASSPATH) $(REGISTRY_CLASSPATH) $(FLINK_CLASSPATH) $(ZOOKEEPER_CLASSPATH) \
+	$(KAFKA_SUITE_CLASSPATH)
+
+jvm: classpaths $(JVM_CLASSES)
 
 $(SEAWEEDFS_STAMP): CONDA_PACKAGES = seaweedfs=$(SEAWEEDFS_VERSION)
 $(HELM_STAMP): CONDA_PACKAGES = kubernetes-helm=$(HELM_VERSION)

@@ -251,7 +251,7 @@ def kcat() -> str:
 @pytest.fixture(scope="session")
 def postgres() -> Iterator[Postgres]:
     """A shared PostgreSQL server. If it is not installed, the test is skipped locally and fails on CI."""
-    server = Postgres()
+    server = Postgres({"autovacuum": "off"})  # it would visit the database of every finished test once a minute
     try:
         server.start()
         yield server
