@@ -85,6 +85,27 @@ async def test_suspended_request_keeps_its_records(server, peer, cpu, size, disc
     assert read_values(partition.log) == [value] * count
 
 
+@pytest.mark.parametrize(("tick_ns", "expected"), [(0, [0]), (TIME_SLICE_NS, [0, 1, 2])])
+async def test_small_batches_are_validated_together_until_the_time_slice_ends(server, peer, tick_ns, expected):
+    log, end_offsets_at_validation = server.host.manager.get("plain", 0).log, []
+    server.tick_ns = tick_ns
+    server.now_ms = lambda: end_offsets_at_validation.append(log.log_end_offset) or server.host.clock.now_ms()
+    await peer.exchange(produce("plain", "plain", "plain"))
+    assert (end_offsets_at_validation, log.log_end_offset) == (expected, 3)
+
+
+async def test_log_append_time_is_not_assigned_while_an_earlier_batch_waits(server, peer):
+    server.host.create("t", config=LogConfig(message_timestamp_type="LogAppendTime"))
+    durability = server.host.manager.get("plain", 0).durability
+    durability.pause_appends()
+    await peer.exchange(produce("plain", "t"))
+    resumed_ms = server.now_ms() + 1000
+    server.now_ms = lambda: resumed_ms
+    durability.resume_appends()
+    await peer.exchange()
+    assert peer.messages[0].responses[-1].partition_responses[0].log_append_time_ms == resumed_ms
+
+
 async def test_later_request_does_not_overtake_one_in_the_executor(server, peer, cpu):
     partition = server.host.create("t", config=LogConfig(compression_type="lz4", flush_messages=1))
     values = [b"first", bytes(50_000), b"last"]
