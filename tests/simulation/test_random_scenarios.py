@@ -42,7 +42,7 @@ def test_single_node() -> None:
 @pytest.mark.parametrize("start", range(0, len(SEEDS), SEEDS_PER_TEST))
 def test_fixed_seeds(start: int) -> None:
     find_program("initdb")
-    run_simulator(f"--duration={sized(30, full=90)}", "--seed", *SEEDS[start : start + SEEDS_PER_TEST])
+    run_simulator(f"--duration={sized(45, full=90)}", "--seed", *SEEDS[start : start + SEEDS_PER_TEST])
 
 
 @pytest.mark.external
