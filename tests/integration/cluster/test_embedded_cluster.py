@@ -18,8 +18,9 @@ from confluent_kafka.admin import AdminClient
 from kafka import KafkaProducer
 from kafka.errors import InvalidRecordError
 
+from odradek.protocol.errors import ErrorCode
 from odradek.testing import BrokerFailed, EmbeddedCluster, Record, Topic, _client, _database
-from tests.support.clients.raw_client import eventually
+from tests.support.clients.raw_client import RawClient, eventually
 from tests.support.services.postgres import Postgres
 
 pytestmark = [pytest.mark.external, pytest.mark.timeout(400)]
@@ -64,7 +65,13 @@ async def test_clients_follow_their_coordinators(embedded: EmbeddedCluster, uniq
     producer.produce(unique, b"a")
     assert (producer.flush(TIMEOUT_S), fault.count) == (0, 0)
     assert await aio.move_coordinator(transactional_id=unique) != old
-    with embedded.faults.delay("EndTxn", 0, nth=2):  # the first reaches the old coordinator
+    host, port = servers.split(",")[old - 1].split(":")
+    with embedded.faults.delay("EndTxn", 0, nth=2), RawClient((host, int(port))) as client:
+        # The producer may skip the old coordinator, because librdkafka also looks up its coordinator on a timer.
+        response = client.request(
+            "end_txn", 3, transactional_id=unique, producer_id=0, producer_epoch=0, committed=True
+        )
+        assert response.error_code == ErrorCode.NOT_COORDINATOR
         producer.commit_transaction(TIMEOUT_S)
     await aio.coordinator(group=unique)
     options = {"group_id": unique, "auto_offset_reset": "earliest", "isolation_level": "read_committed"}
