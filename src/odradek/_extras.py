@@ -8,21 +8,21 @@ import sys
 from functools import cache
 
 EXTRAS = {
-    "cluster": {"asyncpg": "asyncpg>=0.32", "msgspec": "msgspec>=0.23"},
+    "cluster": {"asyncpg": "asyncpg>=0.32,<0.33", "msgspec": "msgspec>=0.23"},
     "schemas": {
-        "avro": "avro>=1.12.2",
-        "fastavro": "fastavro>=1.14",
+        "avro": "avro>=1.12.2,<1.13",
+        "fastavro": "fastavro>=1.14,<2",
         "google.type": "googleapis-common-protos>=1.76",
-        "grpc_tools": "grpcio-tools>=1.81.2",
-        "jsonschema": "jsonschema>=4.26",
+        "grpc_tools": "grpcio-tools>=1.81.2,<2",
+        "jsonschema": "jsonschema>=4.26,<5",
         "google.protobuf": "protobuf>=6.33.5",
         "referencing": "referencing>=0.37",
     },
     "security": {
-        "cryptography": "cryptography>=50.0.2",
+        "cryptography": "cryptography>=50.0.2,<52",
         "jks": "purejks==1.0.0",
         "pyasn1": "pyasn1>=0.6.5",
-        "jwt": "pyjwt>=2.15.1",
+        "jwt": "pyjwt>=2.15.1,<3",
         "OpenSSL": "pyopenssl>=26.5.1,<27",
     },
     "telemetry": {"opentelemetry.proto": "opentelemetry-proto>=1.39", "google.protobuf": "protobuf>=6.33.5"},
