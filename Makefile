@@ -33,6 +33,8 @@ ACTIONLINT_VERSION := 1.7.12
 ACTIONLINT_STAMP := build/actionlint/.installed-$(ACTIONLINT_VERSION)
 ARM64_PYTHON_VERSION := 3.11
 ARM64_PYTHON_STAMP := build/arm64-python/.installed-$(ARM64_PYTHON_VERSION)
+NEWEST_PYTHON_VERSION := 3.15
+NEWEST_PYTHON_STAMP := build/newest-python/.installed-$(NEWEST_PYTHON_VERSION)
 NODE_VERSION := 24
 NODE_STAMP := build/node/.installed-$(NODE_VERSION)
 UV_VERSION := 0.13.15
@@ -40,12 +42,16 @@ UV := build/uv-$(UV_VERSION)/bin/uv
 LOWEST_VENV := build/lowest
 LOWEST_STAMP := $(LOWEST_VENV)/.installed
 
-# The first supported interpreter on PATH. Override with `make PYTHON=/path/to/python3.12 setup`.
-PYTHON ?= $(shell for p in python3 python3.14 python3.13 python3.12 python3.11; do \
-	$$p -c 'import sys; sys.exit(sys.version_info < (3, 11))' >/dev/null 2>&1 && { echo $$p; break; }; done)
+# Prefer an interpreter that has the venv package and wheels of all required dependencies (docs/reference/platforms.md).
+# Otherwise, use the first supported one on PATH. Override with `make PYTHON=/path/to/python3.12 setup`.
+IS_SUPPORTED := sys.version_info >= (3, 11) and sys.implementation.name == "cpython"
+HAS_WHEELS := sys.version_info < (3, 15) and "t" not in sys.abiflags
+HAS_VENV := __import__("ensurepip")
+PYTHON ?= $(shell for condition in '$(HAS_WHEELS) and $(HAS_VENV)' '$(HAS_VENV)' True; do \
+	for p in python3 python3.15 python3.14 python3.13 python3.12 python3.11; do \
+	$$p -c 'import sys; sys.exit(not ($(IS_SUPPORTED) and '"$$condition))" >/dev/null 2>&1 && { echo $$p; exit; }; done; done)
 PIP := $(BIN)/python -m pip --disable-pip-version-check
-# Most modules of the dependencies are never imported, so their bytecode is created on demand.
-PIP_INSTALL := $(PIP) install --quiet --no-deps --no-compile
+INSTALL := $(BIN)/python scripts/install_requirements.py
 # The hash seed determines the order of sets of strings, and so the order of events in a simulation.
 PYTEST := PYTHONHASHSEED=$${SEED:-0} $(BIN)/python -m pytest
 T ?= tests
@@ -81,7 +87,7 @@ endif
 
 .PHONY: help run demo setup dev compile fmt lint lint-workflows test test-one test-extended test-all soak coverage jvm bench \
 	simulate fuzz soak-resources soak-cluster loadgen rdkafka-produce matplotlib run-cluster test-cluster seaweedfs docs image clean \
-	test-kafka test-upgrade record-migrations test-lowest lock compare-kafka helm kubernetes arm64-python node dist classpaths
+	test-kafka test-upgrade test-first-run record-migrations test-lowest lock compare-kafka helm kubernetes arm64-python node dist classpaths
 
 define HELP
 make run [ARGS=...]     start the broker on 127.0.0.1:9092, with its data in ./data
@@ -105,13 +111,14 @@ More tests (docs/contributing/testing.md)
   test-kafka            Apache Kafka's own integration tests; ARGS=--help shows how to select some
   test-cluster          the stock-client conformance tests against three brokers
   test-upgrade          upgrade three brokers of the previous release under load
+  test-first-run        the README's commands in a fresh clone, with the newest Python from conda-forge
   test-lowest           a sample, or T=..., with the lowest allowed dependency versions
   simulate, soak, fuzz  search for faults with new random seeds
   soak-resources        check a broker for leaks
   soak-cluster          check a cluster for anomalies under faults
   coverage              measure branch coverage
 Maintenance (docs/contributing/maintenance.md)
-  lock                  regenerate the image's lock files after changing a dependency
+  lock                  regenerate the image's lock files and the table of wheels after changing a dependency
   lint-workflows        check .github/workflows with actionlint from conda-forge
   compare-kafka         list the differences from a Kafka release; KAFKA=... sets its version
   record-migrations     record the checksums of the cluster's schema migrations
@@ -134,8 +141,9 @@ $(DEV_STAMP): $(BUILD_STAMP) $(TEST_STAMP)
 # A make in another terminal may be installing too. Take a lock, and then check again whether the stamp is out of date.
 ifndef HOLDS_VENV_LOCK
 $(RUNTIME_STAMP) $(PROJECT_STAMP) $(TOOL_STAMPS):
-	@test -n "$(PYTHON)" || { echo "Python 3.11 or newer not found; use make PYTHON=/path/to/python3" >&2; exit 1; }
-	@$(PYTHON) scripts/with_lock.py build/venv.lock $(MAKE) --silent HOLDS_VENV_LOCK=1 $@
+	@python="$(PYTHON)"; \
+	test -n "$$python" || { echo "Python 3.11 or newer not found; use make PYTHON=/path/to/python3" >&2; exit 1; }; \
+	exec $$python scripts/with_lock.py build/venv.lock $(MAKE) --silent HOLDS_VENV_LOCK=1 PYTHON="$$python" $@
 # After Ctrl-C, make would otherwise delete a stamp that the other make has created meanwhile.
 .PRECIOUS: $(RUNTIME_STAMP) $(PROJECT_STAMP) $(TOOL_STAMPS)
 else
@@ -149,20 +157,21 @@ $(RUNTIME_STAMP):
 		rm -rf $(VENV); \
 		echo "$(PYTHON) cannot create a virtual environment with pip:" \
 			"install its venv package (Debian: python3-venv)" >&2; exit 1; }
-	@$(BIN)/python -m compileall -q $(PACKAGES) & $(PIP_INSTALL) -r requirements/runtime.lock && wait
+	@$(BIN)/python -m compileall -q $(PACKAGES) & $(INSTALL) requirements/runtime.lock && wait
 	@touch $@
 
 # editable_mode=compat installs a .pth file instead of an import hook, which would slow down startup.
 # The imports cache the bytecode that every broker needs, in case it is later started with PYTHONDONTWRITEBYTECODE.
 $(PROJECT_STAMP):
-	@ODRADEK_PURE=1 PYTHONWARNINGS=ignore $(PIP_INSTALL) --no-build-isolation --config-settings editable_mode=compat --editable .
+	@ODRADEK_PURE=1 PYTHONWARNINGS=ignore $(PIP) install --quiet --no-deps --no-compile --no-build-isolation \
+		--config-settings editable_mode=compat --editable .
 	@$(BIN)/python -c 'import odradek.broker.server.main, jinja2, prometheus_client, tornado.web'
 	@touch $@
 
 # --ignore-installed replaces a package that an interrupted installation has left incomplete.
 $(TOOL_STAMPS): $(VENV)/.%-installed:
 	@echo "odradek: installing the $* dependencies in $(VENV)"
-	@$(PIP_INSTALL) --ignore-installed -r requirements/$*.lock
+	@$(INSTALL) requirements/$*.lock --ignore-installed
 	@touch $@
 endif
 
@@ -194,6 +203,7 @@ COMPILE_LOCK = $(UV) pip compile - --quiet --universal --python-version 3.11 \
 lock: $(UV)
 	$(runtime_requirements) | $(COMPILE_LOCK) --output-file docker/requirements.lock
 	$(call read_pyproject,build-system requires) | $(COMPILE_LOCK) --output-file docker/requirements-build.lock
+	$(BIN)/python scripts/update_wheel_table.py $(UV)
 
 # New tools or a new build script can generate different code from the same sources.
 $(TOOLCHAIN_STAMP): $(BUILD_STAMP) setup.py
@@ -256,6 +266,9 @@ test-kafka: setup dev $(KAFKA_SUITE_CLASSPATH)
 
 test-upgrade: dev jvm
 	FULL=1 $(PYTEST) tests/integration/cluster/test_upgrade.py
+
+test-first-run: $(NEWEST_PYTHON_STAMP)
+	PYTHON=$(CURDIR)/$(<D)/bin/python3 scripts/check_first_run.sh
 
 test-lowest: T = $(LOWEST_SAMPLE)
 test-lowest: $(LOWEST_STAMP)
@@ -340,8 +353,10 @@ $(HELM_STAMP): CONDA_PACKAGES = kubernetes-helm=$(HELM_VERSION)
 $(KUBERNETES_STAMP): CONDA_PACKAGES = kubernetes-server=$(KUBERNETES_VERSION) kubernetes-client etcd
 $(ACTIONLINT_STAMP): CONDA_PACKAGES = actionlint=$(ACTIONLINT_VERSION)
 $(ARM64_PYTHON_STAMP): CONDA_PACKAGES = --platform linux-aarch64 python=$(ARM64_PYTHON_VERSION)
+$(NEWEST_PYTHON_STAMP): CONDA_PACKAGES = python=$(NEWEST_PYTHON_VERSION)
 $(NODE_STAMP): CONDA_PACKAGES = nodejs=$(NODE_VERSION)
-$(SEAWEEDFS_STAMP) $(HELM_STAMP) $(KUBERNETES_STAMP) $(ACTIONLINT_STAMP) $(ARM64_PYTHON_STAMP) $(NODE_STAMP):
+$(SEAWEEDFS_STAMP) $(HELM_STAMP) $(KUBERNETES_STAMP) $(ACTIONLINT_STAMP) $(ARM64_PYTHON_STAMP) \
+		$(NEWEST_PYTHON_STAMP) $(NODE_STAMP):
 	@conda=$$(command -v micromamba || command -v mamba || command -v conda) || { \
 		echo "micromamba, mamba or conda is needed to install $(CONDA_PACKAGES); or put the programs on PATH" >&2; exit 1; }; \
 	rm -rf $(@D); \

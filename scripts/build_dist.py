@@ -46,7 +46,7 @@ def create_environment(directory: Path, python: str, *requirements: str | Path) 
     """Create a virtual environment with only `requirements`, and return its interpreter."""
     run(directory.parent, python, "-m", "venv", directory)  # with its own pip: ours may be too old for this Python
     interpreter = directory / "bin/python"
-    options = ("--quiet", "--disable-pip-version-check", "--no-compile", "--only-binary=:all:")
+    options = ("--quiet", "--disable-pip-version-check", "--no-compile", "--prefer-binary")
     run(directory, interpreter, "-m", "pip", "install", *options, *requirements)
     return interpreter
 

@@ -22,11 +22,12 @@ jobs:
       fail-fast: false
       matrix:
         runner: [macos-15, ubuntu-24.04-arm]
+        python: ["3.13", "3.15"]
     runs-on: ${{ matrix.runner }}
     timeout-minutes: 20
     steps:
       - uses: actions/checkout@v6
         with: { persist-credentials: false }
       - uses: actions/setup-python@v6
-        with: { python-version: "3.13" }
-      - run: make test
+        with: { python-version: "${{ matrix.python }}" }
+      - run: make test PYTHON=python${{ matrix.python }}

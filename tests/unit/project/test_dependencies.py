@@ -5,12 +5,13 @@ import runpy
 import shlex
 import sys
 import tomllib
-from importlib.metadata import files
+from importlib.metadata import files, requires
 from pathlib import Path
 
 import pytest
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
+from scripts.install_requirements import read_lock
 
 from odradek._extras import EXTRAS, describe_missing_extras
 
@@ -49,6 +50,27 @@ def test_dependencies_have_lower_bounds_that_the_pins_satisfy(path: str) -> None
     for requirement in map(Requirement, IMAGE_LOCKS[path]):
         assert {specifier.operator for specifier in requirement.specifier} & {">=", "=="}, requirement
         assert pins[canonicalize_name(requirement.name)] in requirement.specifier, requirement
+
+
+def find_closure(lines: list[str]) -> set[str]:
+    """Return the names of some installed distributions and of all their dependencies."""
+    names = set()
+    for requirement in map(Requirement, lines):
+        if requirement.name == "odradek":
+            names.update(*(find_closure(PROJECT["optional-dependencies"][extra]) for extra in requirement.extras))
+        elif not requirement.marker or requirement.marker.evaluate({"extra": ""}):
+            names |= {canonicalize_name(requirement.name), *find_closure(requires(requirement.name) or [])}
+    return names
+
+
+def test_lock_names_the_extras_of_each_optional_pin() -> None:
+    pins, extras = read_lock(ROOT / "requirements/runtime.lock")
+    required = {Requirement(pin).name for pin in pins}
+    # The editable install needs setuptools. Which extras need typing-extensions depends on the Python version.
+    assert required == find_closure(PROJECT["dependencies"]) | {"setuptools", "typing-extensions"}
+    assert {extra: {Requirement(pin).name for pin in pins} for extra, pins in extras.items()} == {
+        extra: find_closure([f"odradek[{extra}]"]) - required for extra in EXTRAS
+    }
 
 
 def list_modules(requirements: list[str]) -> set[str]:
