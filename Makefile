@@ -87,7 +87,8 @@ endif
 
 .PHONY: help run demo setup dev compile fmt lint lint-workflows test test-one test-extended test-all soak coverage jvm bench \
 	simulate fuzz soak-resources soak-cluster loadgen rdkafka-produce matplotlib run-cluster test-cluster seaweedfs docs image clean \
-	test-kafka test-upgrade test-first-run record-migrations test-lowest lock compare-kafka helm kubernetes arm64-python node dist classpaths
+	test-kafka test-upgrade record-migrations test-lowest lock compare-kafka helm kubernetes arm64-python node dist classpaths \
+	test-first-run newest-python
 
 define HELP
 make run [ARGS=...]     start the broker on 127.0.0.1:9092, with its data in ./data
@@ -267,8 +268,8 @@ test-kafka: setup dev $(KAFKA_SUITE_CLASSPATH)
 test-upgrade: dev jvm
 	FULL=1 $(PYTEST) tests/integration/cluster/test_upgrade.py
 
-test-first-run: $(NEWEST_PYTHON_STAMP)
-	PYTHON=$(CURDIR)/$(<D)/bin/python3 scripts/check_first_run.sh
+test-first-run: newest-python
+	PYTHON=$(CURDIR)/build/newest-python/bin/python3 scripts/check_first_run.sh
 
 test-lowest: T = $(LOWEST_SAMPLE)
 test-lowest: $(LOWEST_STAMP)
@@ -367,6 +368,7 @@ seaweedfs: $(SEAWEEDFS_STAMP)
 helm: $(HELM_STAMP)
 kubernetes: $(KUBERNETES_STAMP)
 arm64-python: $(ARM64_PYTHON_STAMP)
+newest-python: $(NEWEST_PYTHON_STAMP)
 node: $(NODE_STAMP)
 
 # The suites and their prerequisites are listed in tests/bench/__main__.py.

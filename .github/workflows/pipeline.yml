@@ -27,6 +27,7 @@ jobs:
         with: { persist-credentials: false, fetch-depth: 0 } # the upgrade test builds the previous release
       - run: |
           git config --global --add safe.directory "$PWD"
+          git config --global --add safe.directory "$PWD/.git" # for local clones
           apt-get update -qq && apt-get install -y -qq bzip2
       - uses: mamba-org/setup-micromamba@v2
         with: { micromamba-binary-path: /usr/local/bin/micromamba, init-shell: none }
