@@ -2,7 +2,8 @@
 
 A leader append runs these steps in order:
 
-1. Validate, so that a rejected batch changes nothing.
+1. Validate, so that a rejected batch changes nothing. Then assign the log append time, if the topic uses it. The time
+   of an earlier validation would not do, because other batches may have been appended since.
 2. Check the size against segment.bytes, so that an oversized batch does not cause a roll.
 3. On a topic with scheduled delivery, a batch's max timestamp is the time at which consumers may read it. Check
    that timestamp for a client batch, also before any roll. A duplicate is acknowledged regardless of its timestamp.
@@ -43,6 +44,7 @@ from odradek.protocol.records.batch import (
     iter_batches,
     parse_prefix,
     patch_offset_and_epoch,
+    patch_timestamps,
 )
 from odradek.protocol.records.control import EndTxnMarker
 from odradek.protocol.records.crc import crc32c
@@ -338,6 +340,13 @@ class LogAppender:
             validated = validate(records, config=config, now_ms=state.clock.now_ms(), origin=origin)
         header, rewritten = validated.header, validated.buffer
         batch = records if rewritten is None else rewritten
+        if isinstance(batch, bytes) or (not isinstance(batch, bytearray) and batch.readonly):
+            batch = bytearray(batch)
+        append_time_ms = NO_TIMESTAMP
+        if header.attributes & LOG_APPEND_TIME_BIT:
+            append_time_ms = state.clock.now_ms()
+            if append_time_ms != header.max_timestamp:
+                header = patch_timestamps(batch, 0, header, header.attributes, append_time_ms)
         size, segment_bytes = len(batch), config.segment_bytes
         if size > segment_bytes:
             raise RecordListTooLarge(size, segment_bytes)
@@ -380,8 +389,6 @@ class LogAppender:
         if has_producer and (duplicate := state.producers.check(header, origin, marker)) is not None:
             return self._on_duplicate(header, duplicate)
 
-        if isinstance(batch, bytes) or (not isinstance(batch, bytearray) and batch.readonly):
-            batch = bytearray(batch)
         _pack_offset_length_epoch_into(batch, 0, base_offset, header.batch_length, leader_epoch)
         epochs = state.epochs
         if leader_epoch != epochs.latest_epoch:
@@ -406,9 +413,8 @@ class LogAppender:
         state.stats.appended_batches += 1
         if segment_size + size >= segment.writeback_threshold:
             state.on_writeback_due()
-        append_time = max_timestamp if header.attributes & LOG_APPEND_TIME_BIT else NO_TIMESTAMP
         return AppendResult(
-            base_offset, last_offset, append_time, offsets.log_start_offset, is_duplicate=False, batch=batch
+            base_offset, last_offset, append_time_ms, offsets.log_start_offset, is_duplicate=False, batch=batch
         )
 
     def append_batches(self, records: Buffer, *, leader_epoch: int, origin: AppendOrigin) -> AppendResult:

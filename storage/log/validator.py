@@ -13,7 +13,8 @@ The checks run in Kafka's order, which determines the error for a batch with sev
 5. The records: structure, consecutive offsets, presence of schema ids, keys on compacted topics and timestamp range.
 6. Conversion of the timestamp type, max timestamp and codec, then the size again if the batch changed.
 
-The append assigns the base offset and leader epoch, which the CRC does not cover.
+The append assigns the base offset, the leader epoch and the log append time. Until then, a batch with that timestamp
+type carries the time of its validation.
 
 Source: Kafka's UnifiedLog.analyzeAndValidateRecords, LogValidator; KIP-467 for per-record errors.
 """
@@ -101,7 +102,7 @@ class ValidatedBatch:
     """A valid batch.
 
     Args:
-        header: The header as it will be stored, except for base offset and leader epoch.
+        header: The header as it will be stored, except for the fields that the append assigns.
         buffer: The re-encoded batch, or None if the caller's bytes are to be stored (perhaps patched in place).
 
     Attributes:

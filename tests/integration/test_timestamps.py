@@ -1,6 +1,8 @@
 """Timestamp validation, CreateTime and LogAppendTime."""
 
+import random
 import time
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
@@ -87,6 +89,23 @@ def test_log_append_time_is_returned_stored_and_indexed(
         assert (found.error_code, found.offset, found.timestamp) == (0, 0, appended), timestamp
     assert client.list_offset(topic, appended + 1).offset == -1
     assert _consume_timestamps(broker.bootstrap, topic) == [(appended, TYPE_LOG_APPEND_TIME)] * 9
+
+
+def test_log_append_time_never_falls_when_small_batches_overtake_large_ones(
+    broker: BrokerProcess, client: RawClient, make_name
+) -> None:
+    topic, rng = make_name(), random.Random(0)
+    client.create_topic(topic, message_timestamp_type="LogAppendTime")
+    large = batches.from_values(*(rng.randbytes(40) * 4 for _ in range(14_000)), codec=batches.LZ4)
+    with broker.connect() as bulk_client, ThreadPoolExecutor(1) as executor:
+        bulk = executor.submit(lambda: [bulk_client.append(topic, large) for _ in range(10)])
+        while not bulk.done():
+            client.append(topic, batches.from_values(b"small"))
+        bulk.result()
+    stored = batches.parse(client.fetch_all(topic))
+    timestamps = [batch.max_timestamp for batch in stored]
+    assert timestamps == sorted(timestamps)
+    assert all(batch.has_valid_crc for batch in stored)
 
 
 @pytest.mark.parametrize("codec", [batches.NONE, batches.GZIP], ids=["uncompressed", "gzip"])

@@ -63,11 +63,8 @@ def validate_inline(appends: list[Append], start: int, context: RequestContext, 
     now_ms = clock.now_ms()
     for index in range(start, len(appends)):
         append = appends[index]
-        if index > start and (
-            len(append.records) >= MIN_CPU_POOL_BYTES
-            or append.config.message_timestamp_type != "CreateTime"  # validation assigns the log append time
-            or clock.monotonic_ns() >= context.time_slice_end_ns
-        ):
+        is_large = len(append.records) >= MIN_CPU_POOL_BYTES
+        if index > start and (is_large or clock.monotonic_ns() >= context.time_slice_end_ns):
             return
         try_validate(append, context.api_version, now_ms, inline=True)
         if append.validation is None:

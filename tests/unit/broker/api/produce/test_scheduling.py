@@ -94,16 +94,19 @@ async def test_small_batches_are_validated_together_until_the_time_slice_ends(se
     assert (end_offsets_at_validation, log.log_end_offset) == (expected, 3)
 
 
-async def test_log_append_time_is_not_assigned_while_an_earlier_batch_waits(server, peer):
-    server.host.create("t", config=LogConfig(message_timestamp_type="LogAppendTime"))
-    durability = server.host.manager.get("plain", 0).durability
+@pytest.mark.parametrize("topics", [["t"], ["plain", "t"]], ids=["the batch waits", "an earlier batch waits"])
+@pytest.mark.parametrize("compression_type", ["producer", "lz4"])
+async def test_log_append_time_is_assigned_after_any_wait(server, peer, topics, compression_type):
+    config = LogConfig(message_timestamp_type="LogAppendTime", compression_type=compression_type)
+    log, clock = server.host.create("t", config=config).log, server.host.clock
+    durability = server.host.manager.get(topics[0], 0).durability
     durability.pause_appends()
-    await peer.exchange(produce("plain", "t"))
-    resumed_ms = server.now_ms() + 1000
-    server.now_ms = lambda: resumed_ms
+    await peer.exchange(produce(*topics))
+    clock.wall_ms += 1000
     durability.resume_appends()
     await peer.exchange()
-    assert peer.messages[0].responses[-1].partition_responses[0].log_append_time_ms == resumed_ms
+    assert peer.messages[0].responses[-1].partition_responses[0].log_append_time_ms == clock.now_ms()
+    assert log.active_segment.retention_timestamp() == clock.now_ms()
 
 
 async def test_later_request_does_not_overtake_one_in_the_executor(server, peer, cpu):
