@@ -67,6 +67,7 @@ from odradek.protocol.messages.fetch import (
     DEBUGGING_REPLICA_ID,
     EpochEndOffset,
     FetchableTopicResponse,
+    FetchPartition,
     FetchRequest,
     FetchResponse,
     LeaderIdAndEpoch,
@@ -83,6 +84,7 @@ from odradek.storage.errors import (
     StorageError,
     StorageFailure,
 )
+from odradek.storage.log.reader import FetchDataInfo
 from odradek.storage.segment.region import MemoryRegion
 
 if TYPE_CHECKING:
@@ -308,7 +310,7 @@ class DelayedFetch(DelayedOperation):
         return True
 
     def _wants_more_data(self) -> bool:
-        return self._may_wait and self._reader.bytes_read < self._reader.min_bytes and not self._api.is_stopping
+        return self._may_wait and self._reader.wants_more_data() and not self._api.is_stopping
 
     def _try_reserve_memory(self) -> bool:
         """Return whether there is memory to wait. The session cache accounts for the partitions of its sessions."""
@@ -399,7 +401,8 @@ class _FetchReader:
         self.checked_topic: TopicKey | None = None  # the last topic that was authorized, and the decision
         self._is_checked_topic_allowed = False
         self._max_bytes = max_bytes
-        self.min_bytes = min(request.min_bytes, max_bytes)  # set to 0 by an error or a diverging epoch
+        self._min_bytes = min(request.min_bytes, max_bytes)
+        self._must_respond = False  # regardless of min_bytes
         self._has_busy_read = False
         self._has_error = False  # other than a transient one
         self._has_lease = True
@@ -417,6 +420,10 @@ class _FetchReader:
         self._size_limited: dict[CachedPartition, None] = {}  # their unused size limit was deducted from min_bytes
         self.leader_ids: dict[int, None] = {}  # the leaders named in error results
         self.withheld: dict[CachedPartition, None] = {}  # their records may become readable without a notification
+
+    def wants_more_data(self) -> bool:
+        """Return whether the results are smaller than min_bytes, and nothing else requires a response."""
+        return self.bytes_read < self._min_bytes and not self._must_respond
 
     def storage_wait_ms(self) -> int:
         """Return how long to wait if the response is empty only because of a disk, a segment check or a download."""
@@ -442,7 +449,7 @@ class _FetchReader:
         try:
             if partition is None:
                 if self._context.authorizer is not None and not cached.is_authorized and not self._authorize(cached):
-                    self.min_bytes = 0
+                    self._must_respond = True
                     result.error_code = ErrorCode.TOPIC_AUTHORIZATION_FAILED.value
                     result.aborted_transactions = []
                     return
@@ -504,44 +511,69 @@ class _FetchReader:
 
     def _read_log(self, partition: Partition, cached: CachedPartition, result: PartitionData) -> None:
         params, log = cached.params, partition.log
+        # 1. Check that this broker may serve the client.
         partition.ensure_leader(params.current_leader_epoch)
         if self._is_from_follower:  # there are no followers, so this is Kafka's response to an unknown replica
             if params.current_leader_epoch >= 0:
                 raise UnknownLeaderEpoch(str(partition.tp))
             raise NotLeader(partition.leader_id, partition.leader_epoch)
-        offsets = log.offsets
+        # 2. Report the log's offsets. A client outside them will act on them, so they must then be current.
+        offset, offsets = params.fetch_offset, log.offsets
         result.high_watermark = offsets.high_watermark
         result.last_stable_offset = offsets.last_stable_offset
         result.log_start_offset = offsets.log_start_offset
         max_offset = offsets.last_stable_offset if self._is_read_committed else offsets.high_watermark
-        if not self._has_lease and not offsets.log_start_offset <= params.fetch_offset < max_offset:
+        if not self._has_lease and not offsets.log_start_offset <= offset < max_offset:
             raise LeaseExpired
-        if params.fetch_offset >= max_offset:
+        if offset >= max_offset:
             partition.ensure_current_high_watermark()
-        if params.last_fetched_epoch >= 0:
-            epoch, end_offset = log.end_offset_for_epoch(params.last_fetched_epoch)
-            if not self._has_lease and (epoch < params.last_fetched_epoch or end_offset < params.fetch_offset):
-                raise LeaseExpired
-            if epoch < 0:
-                raise OffsetOutOfRange(params.fetch_offset, offsets.log_start_offset, offsets.log_end_offset)
-            if epoch < params.last_fetched_epoch or end_offset < params.fetch_offset:
-                result.diverging_epoch = EpochEndOffset(epoch=epoch, end_offset=end_offset)
-                self.min_bytes = 0
+        # 3. A client that has read records which the log no longer has must truncate first (KIP-595).
+        if params.last_fetched_epoch >= 0 and (diverging_epoch := self._find_diverging_epoch(partition, params)):
+            result.diverging_epoch = diverging_epoch
+            self._must_respond = True
+            return
+        # 4. Read, from the remote tier if the local log starts after the offset.
+        max_offset = self._limit_max_offset(partition, cached, max_offset)
+        max_bytes = max(0, min(params.partition_max_bytes, self._max_bytes - self.bytes_read))
+        try:
+            records = self._read_local(partition, offset, max_bytes, max_offset, result)
+        except OffsetInRemoteTier:
+            local_offset = self._read_remote(partition, offset, max_bytes, max_offset, result)
+            if local_offset < 0:
                 return
+            records = self._read_local(partition, local_offset, max_bytes, max_offset, result)
+        # 5. Do not wait for bytes that another read of this partition could not add.
+        if 0 < self.bytes_read < self._min_bytes and offset < max_offset and records is not None:
+            self._limit_wait(partition, cached, records, max_bytes)
+
+    def _find_diverging_epoch(self, partition: Partition, params: FetchPartition) -> EpochEndOffset | None:
+        """Return the last epoch that the log and the client share, or None if the client has not diverged."""
+        log = partition.log
+        epoch, end_offset = log.end_offset_for_epoch(params.last_fetched_epoch)
+        if epoch >= params.last_fetched_epoch and end_offset >= params.fetch_offset:
+            return None
+        if not self._has_lease:
+            raise LeaseExpired
+        if epoch < 0:
+            raise OffsetOutOfRange(params.fetch_offset, log.log_start_offset, log.log_end_offset)
+        return EpochEndOffset(epoch=epoch, end_offset=end_offset)
+
+    def _limit_max_offset(self, partition: Partition, cached: CachedPartition, max_offset: int) -> int:
+        """Exclude the records that are not due or cannot be read now. The client gets them with a later fetch."""
+        offset, log = cached.params.fetch_offset, partition.log
         if log.delivery is not None and not self._may_read_pending(partition):
             self.withheld[cached] = None
             max_offset = partition.visible_end_offset(max_offset, self._scan_budget)
-        if params.fetch_offset < max_offset and (log.disk.is_stalled or not self._may_pin_file(cached)):
-            max_offset = params.fetch_offset  # the client gets these records with a later fetch
-        max_bytes = max(0, min(params.partition_max_bytes, self._max_bytes - self.bytes_read))
-        offset, min_one_batch = params.fetch_offset, not self.bytes_read
-        try:
-            records = log.read(offset, max_bytes=max_bytes, max_offset=max_offset, min_one_batch=min_one_batch)
-        except OffsetInRemoteTier:
-            offset = self._read_remote(partition, offset, max_bytes, max_offset, result)
-            if offset < 0:
-                return
-            records = log.read(offset, max_bytes=max_bytes, max_offset=max_offset, min_one_batch=min_one_batch)
+        if offset < max_offset and (log.disk.is_stalled or not self._may_pin_file(cached)):
+            return offset
+        return max_offset
+
+    def _read_local(
+        self, partition: Partition, offset: int, max_bytes: int, max_offset: int, result: PartitionData
+    ) -> FetchDataInfo | None:
+        """Read from the local log into `result`. Return None if the aborted transactions are not known yet."""
+        log = partition.log
+        records = log.read(offset, max_bytes=max_bytes, max_offset=max_offset, min_one_batch=not self.bytes_read)
         if records.size:
             result.records = records.region
         if self._includes_aborted:
@@ -552,16 +584,21 @@ class _FetchReader:
                 except CheckPending:
                     self._has_busy_read = True
                     release_records(result)
-                    return
+                    return None
         self.bytes_read += records.size
-        if 0 < self.bytes_read < self.min_bytes and params.fetch_offset < max_offset:
-            if records.size and records.segment_base_offset < log.durability.sealed_end_offset:
-                self.min_bytes = 0  # a read covers one segment, so waiting would not extend it
-            elif self.bytes_read > REDUCED_FETCH_BYTES and isinstance(records.region, MemoryRegion):
-                self.min_bytes = 0
-            elif (records.is_size_limited or not records.size) and cached not in self._size_limited:
-                self._size_limited[cached] = None
-                self.min_bytes -= max(0, max_bytes - records.size)  # Kafka counts the partial batch that it sends
+        return records
+
+    def _limit_wait(
+        self, partition: Partition, cached: CachedPartition, records: FetchDataInfo, max_bytes: int
+    ) -> None:
+        # A read covers one segment, so waiting cannot extend the read of a sealed one.
+        is_sealed = records.size > 0 and records.segment_base_offset < partition.log.durability.sealed_end_offset
+        holds_too_much_memory = self.bytes_read > REDUCED_FETCH_BYTES and isinstance(records.region, MemoryRegion)
+        if is_sealed or holds_too_much_memory:
+            self._must_respond = True
+        elif (records.is_size_limited or not records.size) and cached not in self._size_limited:
+            self._size_limited[cached] = None
+            self._min_bytes -= max(0, max_bytes - records.size)  # Kafka counts the partial batch that it sends
 
     def _may_read_pending(self, partition: Partition) -> bool:
         """Return whether this fetch may read past the delivery watermark."""
@@ -572,7 +609,7 @@ class _FetchReader:
     ) -> int:
         """Read from the remote tier into `result`. Return -1, or the offset at which to read the local log instead."""
         is_first_partition = not self._remote_wait_ms
-        self.min_bytes = min(self.min_bytes, 1)  # a read covers one chunk, so waiting would not extend it
+        self._min_bytes = min(self._min_bytes, 1)  # a read covers one chunk, so waiting would not extend it
         self._remote_wait_ms = DISK_WAIT_MS  # delays the error if there is no reader
         reader = require_remote_reader(self._api.remote_reader)
         self._remote_wait_ms = reader.config().fetch_max_wait_ms
@@ -598,7 +635,7 @@ class _FetchReader:
         if self._api.may_pin_file(self._context, not self.bytes_read):
             return True
         if self.bytes_read:
-            self.min_bytes = 0
+            self._must_respond = True
         else:
             self.withheld[cached] = None
         return False
@@ -606,7 +643,7 @@ class _FetchReader:
     def _handle_error(self, cached: CachedPartition, partition: Partition | None, failure: Exception) -> PartitionData:
         api, topic = self._api, partition.tp.topic if partition is not None else None
         if not isinstance(failure, _TRANSIENT_ERRORS):
-            self.min_bytes, self._has_error = 0, True
+            self._must_respond = self._has_error = True
         api.partitions.topic_stats.record_fetch_error(topic, failure)
         if isinstance(failure, StorageFailure):
             api.partitions.handle_storage_failure(failure)
