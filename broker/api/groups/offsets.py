@@ -240,24 +240,10 @@ class GroupOffsetsApi:
     def _fetch_group(
         self, group: OffsetFetchRequestGroup, require_stable: bool, context: RequestContext
     ) -> MaybeAwaitable[OffsetFetchResponseGroup]:
-        reader = _GroupReader(group, require_stable, self._image, context)
+        reader = _GroupReader(self._coordinator, group, require_stable, self._image, context)
         if not context.is_authorized(GROUP_DESCRIBE, group.group_id):
             return reader.reject(ErrorCode.GROUP_AUTHORIZATION_FAILED)
-        return catch(
-            CoordinatorError,
-            lambda: then(
-                self._coordinator.fetch_offsets(
-                    group.group_id,
-                    require_stable=require_stable,
-                    member_id=group.member_id,
-                    member_epoch=group.member_epoch,
-                    principal=context.principal,
-                    request=group,
-                ),
-                reader.read,
-            ),
-            lambda error: reader.reject(error.error_code),
-        )
+        return catch(CoordinatorError, reader.fetch, lambda error: reader.reject(error.error_code))
 
     # -- delete -----------------------------------------------------------------------------------------------------
 
@@ -354,11 +340,13 @@ class _GroupReader:
 
     def __init__(
         self,
+        coordinator: GroupCoordinator,
         group: OffsetFetchRequestGroup,
         require_stable: bool,
         image: Callable[[], MetadataImage],
         context: RequestContext,
     ) -> None:
+        self._coordinator = coordinator
         self._group = group
         self._require_stable = require_stable
         self._image = image
@@ -372,7 +360,20 @@ class _GroupReader:
         topics = [] if has_field else [self._reject_topic(topic, error) for topic in self._group.topics or ()]
         return OffsetFetchResponseGroup(group_id=self._group.group_id, error_code=error, topics=topics)
 
-    def read(self, offsets: OffsetMetadataManager) -> MaybeAwaitable[OffsetFetchResponseGroup]:
+    def fetch(self) -> MaybeAwaitable[OffsetFetchResponseGroup]:
+        """Return the group's offsets, or raise CoordinatorError."""
+        group = self._group
+        offsets = self._coordinator.fetch_offsets(
+            group.group_id,
+            require_stable=self._require_stable,
+            member_id=group.member_id,
+            member_epoch=group.member_epoch,
+            principal=self._context.principal,
+            request=group,
+        )
+        return then(offsets, self._read)
+
+    def _read(self, offsets: OffsetMetadataManager) -> MaybeAwaitable[OffsetFetchResponseGroup]:
         """Return the requested offsets in request order, with the rejected topics last as in Kafka."""
         if self._group.topics is None:
             return self._read_all(offsets)

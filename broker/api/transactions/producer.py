@@ -128,16 +128,14 @@ class TransactionsApi:
         is_from_peer = is_from_broker and context.listener.name == self._peer_listener
         principal = transaction.client_principal if is_from_peer and transaction.client_principal else context.principal
         version = TRANSACTION_VERSION_2 if is_from_broker else 0
-        return catch(
+        error_code: MaybeAwaitable[ErrorCode | None] = catch(
             CoordinatorError,
-            lambda: then(
-                self._coordinator.add_partitions(
-                    transactional_id, producer, partitions, client_transaction_version=version, principal=principal
-                ),
-                lambda _: dict.fromkeys(partitions, ErrorCode.NONE),
+            lambda: self._coordinator.add_partitions(
+                transactional_id, producer, partitions, client_transaction_version=version, principal=principal
             ),
-            lambda error: dict.fromkeys(partitions, _to_code(error, context)),
+            lambda error: _to_code(error, context),
         )
+        return then(error_code, lambda code: dict.fromkeys(partitions, code or ErrorCode.NONE))
 
     def _find_partition_errors(
         self, partitions: Iterable[TopicPartition], denied_topics: set[str]
@@ -160,21 +158,23 @@ class TransactionsApi:
             return AddOffsetsToTxnResponse(error_code=ErrorCode.TRANSACTIONAL_ID_AUTHORIZATION_FAILED)
         if not context.is_authorized(GROUP_READ, request.group_id):
             return AddOffsetsToTxnResponse(error_code=ErrorCode.GROUP_AUTHORIZATION_FAILED)
-        groups = self._group_coordinator
+        has_coordinator = self._group_coordinator.find_coordinator(request.group_id) != NO_LEADER
         return catch(
             CoordinatorError,
-            lambda: then(
-                groups.find_coordinator(request.group_id) != NO_LEADER or groups.ensure_topic(),
-                lambda has_topic: self._add_offsets(request, context, has_topic),
-            ),
+            partial(self._add_offsets if has_coordinator else self._create_topic_and_add_offsets, request, context),
             lambda error: AddOffsetsToTxnResponse(error_code=_to_code(error, context)),
         )
 
-    def _add_offsets(
-        self, request: AddOffsetsToTxnRequest, context: RequestContext, has_topic: bool
-    ) -> MaybeAwaitable[AddOffsetsToTxnResponse]:
-        if not has_topic:
+    async def _create_topic_and_add_offsets(
+        self, request: AddOffsetsToTxnRequest, context: RequestContext
+    ) -> AddOffsetsToTxnResponse:
+        if not await self._group_coordinator.ensure_topic():
             raise CoordinatorNotAvailable
+        return await resolve(self._add_offsets(request, context))
+
+    def _add_offsets(
+        self, request: AddOffsetsToTxnRequest, context: RequestContext
+    ) -> MaybeAwaitable[AddOffsetsToTxnResponse]:
         partition = TopicPartition(CONSUMER_OFFSETS_TOPIC, self._group_coordinator.partition_for(request.group_id))
         producer = ProducerIdAndEpoch(request.producer_id, request.producer_epoch)
         added = self._coordinator.add_partitions(

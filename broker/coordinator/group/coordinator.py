@@ -433,14 +433,8 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
         Raises:
             CoordinatorError: The heartbeat is rejected; see `ConsumerMembershipHandler.heartbeat`.
         """
-        return then(
-            self._prepare_heartbeat(request, request.topic_names),
-            lambda partition: self._runtime.schedule(
-                partition,
-                lambda shard: shard.consumer_group_heartbeat(request),
-                tenant=request.principal,
-                request=request,
-            ),
+        return self._schedule_heartbeat(
+            request, request.topic_names, lambda shard: shard.consumer_group_heartbeat(request), request
         )
 
     def share_group_heartbeat(self, request: ConsumerHeartbeatRequest) -> MaybeAwaitable[ConsumerHeartbeatResult]:
@@ -471,15 +465,21 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
         Raises:
             CoordinatorError: The heartbeat is rejected; see `StreamsGroupManager.heartbeat`.
         """
-        common, topology = request.common, request.topology
+        topic_names = None if request.topology is None else request.topology.required_topics
+        return self._schedule_heartbeat(
+            request.common, topic_names, lambda shard: shard.streams_manager.heartbeat(request), request
+        )
+
+    def _schedule_heartbeat(
+        self,
+        heartbeat: ConsumerHeartbeatRequest,
+        topic_names: frozenset[str] | None,
+        operation: Callable[[GroupCoordinatorShard], CoordinatorResult[R]],
+        request: object,
+    ) -> MaybeAwaitable[R]:
         return then(
-            self._prepare_heartbeat(common, None if topology is None else topology.required_topics),
-            lambda partition: self._runtime.schedule(
-                partition,
-                lambda shard: shard.streams_manager.heartbeat(request),
-                tenant=common.principal,
-                request=request,
-            ),
+            self._prepare_heartbeat(heartbeat, topic_names),
+            lambda partition: self._runtime.schedule(partition, operation, tenant=heartbeat.principal, request=request),
         )
 
     def _prepare_heartbeat(
@@ -606,11 +606,8 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
         Raises:
             NotLeader: The partition has no active shard on this broker.
         """
-        return catch(
-            CoordinatorError,
-            lambda: self._runtime.schedule(partition, lambda shard: CoordinatorResult(None), transaction=marker),
-            _raise_not_leader,
-        )
+        write_marker = partial(self._runtime.schedule, partition, _create_empty_result, transaction=marker)
+        return catch(CoordinatorError, write_marker, _raise_not_leader)
 
     def fetch_offsets(
         self,
@@ -799,6 +796,10 @@ class GroupCoordinator(Coordinator[GroupCoordinatorShard]):
                 except CoordinatorError as error:
                     codes[group_id] = error.error_code
         return codes
+
+
+def _create_empty_result(shard: GroupCoordinatorShard) -> CoordinatorResult[None]:
+    return CoordinatorResult(None)
 
 
 def _raise_not_leader(error: CoordinatorError) -> None:

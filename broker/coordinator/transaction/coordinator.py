@@ -351,7 +351,13 @@ class TransactionCoordinator(Coordinator[TransactionShard]):
         )
         if self._has_remote_leaders:
             return then(next_producer, partial(self._wait_for_completion, transactional_id, producer))
-        return then(next_producer, lambda new: new if is_commit or new != producer else self._flush(partition, new))
+        return then(next_producer, lambda new: self._flush_if_required(partition, producer, new, is_commit=is_commit))
+
+    def _flush_if_required(
+        self, partition: int, producer: ProducerIdAndEpoch, next_producer: ProducerIdAndEpoch, *, is_commit: bool
+    ) -> MaybeAwaitable[ProducerIdAndEpoch]:
+        is_abort_without_epoch_bump = not is_commit and next_producer == producer
+        return self._flush(partition, next_producer) if is_abort_without_epoch_bump else next_producer
 
     async def _flush(self, partition: int, response: R) -> R:
         try:
@@ -375,22 +381,26 @@ class TransactionCoordinator(Coordinator[TransactionShard]):
         transactional_id: str,
         operation: Callable[[TransactionShard, int | None], CoordinatorResult[R]],
         tenant: str = UNKNOWN_TENANT,
-        new_producer_id: int | None = None,
+        new_id: int | None = None,
     ) -> MaybeAwaitable[R]:
-        """Run `operation(shard, new_producer_id)`, write its records and return its response.
+        """Run `operation(shard, new_id)`, write its records and return its response.
 
         The first attempt passes None. If it raises ProducerIdNeeded, allocate a producer id and try again with that id.
         """
+        attempt = partial(self._schedule, partition, transactional_id, lambda shard: operation(shard, new_id), tenant)
         return catch(
-            ProducerIdNeeded,
-            lambda: self._schedule(
-                partition, transactional_id, lambda shard: operation(shard, new_producer_id), tenant
-            ),
-            lambda _: then(
-                self._producer_ids.generate_producer_id(),
-                lambda new_id: self._schedule_with_producer_id(partition, transactional_id, operation, tenant, new_id),
-            ),
+            ProducerIdNeeded, attempt, lambda _: self._retry_with_new_id(partition, transactional_id, operation, tenant)
         )
+
+    def _retry_with_new_id(
+        self,
+        partition: int,
+        transactional_id: str,
+        operation: Callable[[TransactionShard, int | None], CoordinatorResult[R]],
+        tenant: str,
+    ) -> MaybeAwaitable[R]:
+        retry = partial(self._schedule_with_producer_id, partition, transactional_id, operation, tenant)
+        return then(self._producer_ids.generate_producer_id(), retry)
 
     def _schedule(
         self,
