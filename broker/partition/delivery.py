@@ -2,8 +2,7 @@
 
 In a scheduled topic (`delivery.mode=scheduled`), a batch's due time is its largest timestamp plus the assumed maximum
 clock error. Consumers read only below the delivery watermark, which is the offset of the first batch that is not yet
-due. A batch is released when the watermark advances past it. Its lateness, the release time minus the due time, is
-measured only for a metric.
+due. A batch is released when the watermark advances past it.
 
 The timer only serves to wake delayed fetches. Every fetch checks the clock itself, so correctness does not depend on
 the timer. Due times use the wall clock and the timer uses the monotonic clock. The timer fires at least once per second
@@ -33,7 +32,7 @@ from odradek.broker.runtime.stalls import unless_stalled
 from odradek.broker.runtime.tasks import TaskOwner, start_inline
 from odradek.config.constants import LONG_MAX
 from odradek.storage.env.clock import Clock, monotonic_ms
-from odradek.storage.errors import LogClosed, StorageError, StorageFailure
+from odradek.storage.errors import LogClosed, StorageFailure
 
 MAX_CONCURRENT_SEARCHES = 2
 MAX_SEARCH_ATTEMPTS = 4
@@ -58,9 +57,6 @@ class DeliverySearcher:
     """Searches logs for their delivery watermark in I/O executors. Partitions with waiting requests go first.
 
     The watermark advances as soon as a search returns, and a log that changed during its search is searched again.
-
-    The watermark can advance past batches without reading them. When no search is queued, the searcher reads those
-    batches to measure their lateness.
     """
 
     def __init__(
@@ -68,19 +64,16 @@ class DeliverySearcher:
         executors: Executors,
         clock: Clock,
         tasks: TaskOwner,
-        stats: DeliveryStats,
         on_caught_up: Callable[[Partition], None],
         on_stalled: Callable[[Partition], None],
     ) -> None:
         self._executors = executors
         self._clock = clock
         self._tasks = tasks
-        self._stats = stats
         self._on_caught_up = on_caught_up  # called when the watermark is up to date
         self._on_stalled = on_stalled  # called when a search gives up
         self._waiters: dict[Partition, list[asyncio.Future[bool]]] = {}  # has an entry per queued or running search
         self._search_queue: deque[Partition] = deque()  # searches that have not started
-        self._lateness_queue: dict[Partition, None] = {}  # used as an ordered set
         self._worker_count = 0
 
     def __contains__(self, partition: Partition) -> bool:
@@ -92,15 +85,6 @@ class DeliverySearcher:
             return
         self._waiters[partition] = []
         self._search_queue.append(partition)
-        self._maybe_start_worker()
-
-    def request_lateness_scan(self, partition: Partition) -> None:
-        """Queue a low-priority scan that measures the lateness of released records."""
-        if partition not in self._lateness_queue:
-            self._lateness_queue[partition] = None
-            self._maybe_start_worker()
-
-    def _maybe_start_worker(self) -> None:
         if self._worker_count < MAX_CONCURRENT_SEARCHES:
             self._worker_count += 1
             self._tasks.spawn("searches", self._run_worker())
@@ -128,13 +112,8 @@ class DeliverySearcher:
 
     async def _run_worker(self) -> None:
         try:
-            while self._search_queue or self._lateness_queue:
-                if self._search_queue:
-                    await self._run_search(self._search_queue.popleft())
-                else:
-                    partition = next(iter(self._lateness_queue))
-                    del self._lateness_queue[partition]
-                    await self._scan_lateness(partition)
+            while self._search_queue:
+                await self._run_search(self._search_queue.popleft())
         finally:
             self._worker_count -= 1
 
@@ -177,30 +156,9 @@ class DeliverySearcher:
                 return False  # the failure has already been logged
         return False
 
-    async def _scan_lateness(self, partition: Partition) -> None:
-        """Measure lateness for one chunk of released records, skipping data that is no longer readable."""
-        log, delivery = partition.log, partition.delivery
-        scan = None if delivery is None else delivery.plan_lateness_scan()
-        if delivery is None or scan is None:
-            return
-        scan_stats = DeliveryStats()
-        try:
-            run = partial(scan.run, scan_stats.observe_many)
-            remainder = await unless_stalled(partial(self._executors.run, Pool.READ, run, disk=log.disk), log.disk)
-            if remainder is not None:
-                delivery.requeue_lateness_scan(remainder)
-        except StorageError:
-            pass
-        except Exception as failure:
-            self._tasks.report_failure(str(partition.tp), failure)
-        self._stats.lateness.add(scan_stats.lateness)
-        if delivery.has_pending_lateness_scan:
-            self._lateness_queue[partition] = None
-
     async def close(self) -> None:
         """Cancel running searches and wake all waiters."""
         self._search_queue.clear()
-        self._lateness_queue.clear()
         await self._tasks.close()
         for waiters in self._waiters.values():
             _notify_waiters(waiters, True)
@@ -256,7 +214,7 @@ class DeliveryScheduler:
         self._timer_deadline_ms = 0  # monotonic time
         self._timer_started_ms = (0, 0)  # (wall, monotonic) time at the start of the current sleep
         self._tasks = TaskOwner("delivery")
-        self._searcher = DeliverySearcher(executors, clock, self._tasks, stats, self.reschedule, self._schedule_retry)
+        self._searcher = DeliverySearcher(executors, clock, self._tasks, self.reschedule, self._schedule_retry)
         self._stalled: dict[Partition, None] = {}  # partitions whose last search failed
         self._is_closed = False
 
@@ -286,8 +244,6 @@ class DeliveryScheduler:
                 if not self._next_check_ms:
                     self._stop_timer()
             return
-        if delivery.has_pending_lateness_scan:
-            self._searcher.request_lateness_scan(partition)
         if not delivery.is_lagging:
             self._stalled.pop(partition, None)
             due_ms = delivery.due_ms

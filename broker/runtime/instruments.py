@@ -45,24 +45,15 @@ class Histogram:
         """The total number of observations."""
         return sum(self.counts)
 
-    def observe(self, value: float, count: int = 1) -> None:
-        """Record `count` observations of a value in the unit of the bucket bounds."""
+    def observe(self, value: float) -> None:
+        """Record a value in the unit of the bucket bounds."""
         bucket = 0
         for bound in self.bounds:  # compiled, this is faster than calling bisect
             if value <= bound:
                 break
             bucket += 1
-        self.counts[bucket] = self.counts[bucket] + count  # `+=` would compile to a generic call
-        self.total += value * count
-
-    def add(self, other: Histogram) -> None:
-        """Add the observations of another histogram to this one.
-
-        Args:
-            other: A histogram with the same bucket bounds.
-        """
-        self.counts = [count + other_count for count, other_count in zip(self.counts, other.counts, strict=True)]
-        self.total += other.total
+        self.counts[bucket] = self.counts[bucket] + 1  # `+=` would compile to a generic call
+        self.total += value
 
 
 class DelayedRequestStats:
@@ -170,7 +161,7 @@ class DeliveryStats:
     """Statistics of topics with `delivery.mode=scheduled`, which hide each batch until its due time.
 
     The due time is derived from the batch's timestamp. `lateness` is the time in seconds from the due time until the
-    batch becomes visible to consumers.
+    batch becomes visible to consumers. It samples only the first batches of a large release.
     """
 
     __slots__ = ("lateness", "wakeups")
@@ -186,14 +177,6 @@ class DeliveryStats:
             lateness_ms: Time since the batch became due.
         """
         self.lateness.observe(lateness_ms / 1000)
-
-    def observe_many(self, lateness_ms: int, count: int) -> None:
-        """Record that several batches with the same due time have become visible.
-
-        Args:
-            lateness_ms: Time since the batches became due.
-        """
-        self.lateness.observe(lateness_ms / 1000, count)
 
 
 class BlockedDeadLetters(NamedTuple):

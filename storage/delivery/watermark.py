@@ -11,8 +11,8 @@ another thread. The watermark can therefore be too low but never too high. Only 
 does not.
 
 The tracker also feeds the lateness metric, which is the time at which a batch was released minus the time at which it
-was due. Skipped batches are released without being read, so their lateness is not known yet. Their offset ranges are
-queued, and a background `LatenessScan` measures them later. Lateness has no effect on delivery.
+was due. The metric is a sample: it covers the pending batch that held the watermark, and the following batches of its
+segment within `INLINE_LATENESS_STEPS`. Lateness has no effect on delivery.
 """
 
 from __future__ import annotations
@@ -22,9 +22,7 @@ from contextlib import suppress
 from time import gmtime, strftime
 from typing import Final
 
-from odradek.config.constants import LONG_MAX
 from odradek.protocol.records.errors import CorruptBatch
-from odradek.storage.delivery.lateness import LatenessScan, ReleasedRange
 from odradek.storage.delivery.search import PendingBatchSearch, PendingSearchResult
 from odradek.storage.delivery.timestamp_scan import (
     STEPS_PER_READ,
@@ -49,13 +47,10 @@ MAX_STEPS: Final = 512
 INLINE_LATENESS_STEPS: Final = 256
 """How many steps `advance` spends measuring lateness batch by batch after a pending batch has become due.
 
-After that, `advance` skips ahead, and a `LatenessScan` measures the skipped batches later.
+After that, `advance` skips ahead, and the skipped batches are not measured.
 """
-MAX_UNMEASURED_RANGES: Final = 1024
-"""Maximum released ranges per log queued for a lateness scan. Further ranges are not measured."""
 EXPIRED_BATCH_WARNING_INTERVAL_MS: Final = 3_600_000
 """Minimum interval per partition between warnings about batches that are already past retention."""
-_NO_PREVIOUS_CUTOFF: Final = LONG_MAX
 MIN_STEPS: Final = 16
 """The minimum work limit of an advance, even if its `ScanBudget` is used up: one read and a few headers."""
 # Headers to scan before consulting the time index, since the next pending batch is usually close.
@@ -93,11 +88,8 @@ class DeliveryTracker:
         "_cursor",
         "_expired_batch_log",
         "_largest_timestamp",
-        "_lateness_scan_ranges",
         "_log",
-        "_measured_offset",
         "_pending_since_ms",
-        "_previous_cutoff_ms",
         "has_read_error",
         "pending_timestamp",
         "watermark",
@@ -111,12 +103,6 @@ class DeliveryTracker:
         self.pending_timestamp: int | None = None
         self._cursor: tuple[LogSegment, int] | None = None  # segment and position of the first unreleased batch
         self._pending_since_ms = 0  # when the watermark last stopped at a pending batch
-        # The largest timestamp that was due when the watermark last stopped at a pending batch. Only batches with
-        # larger timestamps had to wait, so only they count in the lateness metric. Reset once the watermark reaches the
-        # next pending batch or the log end.
-        self._previous_cutoff_ms = _NO_PREVIOUS_CUTOFF
-        self._measured_offset = 0  # the current advance has reported lateness below this offset
-        self._lateness_scan_ranges: list[ReleasedRange] = []  # released without reading each batch
         self._largest_timestamp: int | None = None  # The largest timestamp in the log; None until computed.
         self._expired_batch_log = LogRateLimiter(EXPIRED_BATCH_WARNING_INTERVAL_MS)
         # set by a failed scan and cleared by a successful one, so that the error is logged only once
@@ -182,12 +168,10 @@ class DeliveryTracker:
         return now_ms - self._log.config.delivery_clock_uncertainty_ms
 
     def _advance(self, now_ms: int, cutoff_ms: int, budget: ScanBudget) -> bool:
-        previous_watermark = self._measured_offset = self.watermark
+        previous_watermark = self.watermark
         steps = max(budget.remaining_steps, min(MIN_STEPS, MAX_STEPS))
         budget.remaining_steps -= steps  # unused steps are refunded below
-        released_timestamps: list[int] | None = None
-        if self._clear_pending():
-            released_timestamps, self._previous_cutoff_ms = [], self._cutoff_ms(self._pending_since_ms)
+        released_timestamps: list[int] | None = [] if self._clear_pending() else None
         try:
             budget.remaining_steps += self._release_due_batches(cutoff_ms, steps, released_timestamps)
         except DiskBusy:
@@ -198,21 +182,9 @@ class DeliveryTracker:
             self.has_read_error = False
         if released_timestamps:
             self._report_lateness(cutoff_ms, released_timestamps)
-        self._queue_lateness_scan(self._measured_offset, cutoff_ms)
         if self.pending_timestamp is not None:
             self._pending_since_ms = now_ms
         return self.watermark > previous_watermark
-
-    def _queue_lateness_scan(self, start_offset: int, cutoff_ms: int) -> None:
-        """Queue [start_offset, watermark) for a lateness scan if a pending batch had been blocking that range."""
-        if self._previous_cutoff_ms == _NO_PREVIOUS_CUTOFF:
-            return
-        if start_offset < self.watermark and len(self._lateness_scan_ranges) < MAX_UNMEASURED_RANGES:
-            self._lateness_scan_ranges.append(
-                ReleasedRange(start_offset, self.watermark, self._previous_cutoff_ms, cutoff_ms)
-            )
-        if not self.is_lagging:
-            self._previous_cutoff_ms = _NO_PREVIOUS_CUTOFF  # reached the next pending batch or the log end
 
     def _clear_pending(self) -> bool:
         """Clear `pending_timestamp` and return whether it was set.
@@ -230,7 +202,6 @@ class DeliveryTracker:
         if released_timestamps is not None and self._cursor is not None:
             measured_steps = min(steps, INLINE_LATENESS_STEPS)
             steps += self._scan(cutoff_ms, measured_steps, released_timestamps).remaining_steps - measured_steps
-            self._measured_offset = self.watermark
         while self._cursor is not None and self.pending_timestamp is None and steps > 0:
             segment, position = self._cursor
             if position < segment.log.size:
@@ -322,8 +293,10 @@ class DeliveryTracker:
             self._log.cache_position(self.watermark, *self._cursor)
 
     def _report_lateness(self, cutoff_ms: int, released_timestamps: list[int]) -> None:
+        """Report the batches that were not yet due when the watermark last stopped."""
+        previous_cutoff_ms = self._cutoff_ms(self._pending_since_ms)
         for timestamp in released_timestamps:
-            if timestamp > self._previous_cutoff_ms:
+            if timestamp > previous_cutoff_ms:
                 self._log.stats.observe_delivery_lateness(cutoff_ms - timestamp)
 
     def _record_failure(self, reason: str) -> None:
@@ -336,7 +309,7 @@ class DeliveryTracker:
                 reason,
             )
 
-    # --- background scans ---
+    # --- background searches ---
 
     def plan_search(self, now_ms: int) -> PendingBatchSearch | None:
         """Create a background search for the next pending batch.
@@ -374,35 +347,7 @@ class DeliveryTracker:
                 self.has_read_error = False
             else:
                 self._record_failure(result.error_message)
-            self._queue_lateness_scan(previous_watermark, self._cutoff_ms(search.now_ms))
         return self.watermark > previous_watermark
-
-    @property
-    def has_pending_lateness_scan(self) -> bool:
-        """Whether any released ranges are waiting for a lateness scan."""
-        return bool(self._lateness_scan_ranges)
-
-    def plan_lateness_scan(self) -> LatenessScan | None:
-        """Remove the oldest unmeasured range from the queue and create a lateness scan for it.
-
-        Returns:
-            A scan that may run in any thread, or None if no range is queued or the log is closed.
-        """
-        log = self._log
-        while self._lateness_scan_ranges and not log.is_closed:
-            released_range = self._lateness_scan_ranges.pop(0)
-            first_offset = max(released_range.first_offset, log.local_log_start_offset)
-            if first_offset < released_range.end_offset:
-                return LatenessScan(log, released_range._replace(first_offset=first_offset))
-        return None
-
-    def requeue_lateness_scan(self, released_range: ReleasedRange) -> None:
-        """Put the remainder of a lateness scan back at the front of the queue.
-
-        Args:
-            released_range: The unscanned range that `LatenessScan.run` returned.
-        """
-        self._lateness_scan_ranges.insert(0, released_range)
 
     # --- appends ---
 
@@ -510,11 +455,6 @@ class DeliveryTracker:
             offset: The log end offset after the truncation.
         """
         self.watermark = min(self.watermark, offset)
-        self._lateness_scan_ranges = [
-            released_range._replace(end_offset=min(released_range.end_offset, offset))
-            for released_range in self._lateness_scan_ranges
-            if released_range.first_offset < offset
-        ]
         self._clear_cached_state()
 
     def reset_to(self, offset: int) -> None:
@@ -542,11 +482,6 @@ class DeliveryTracker:
         self._clear_cached_state()
         self.watermark, self.pending_timestamp = previous.watermark, previous.pending_timestamp
         self._pending_since_ms, self._largest_timestamp = previous._pending_since_ms, previous._largest_timestamp
-        self._previous_cutoff_ms, self._lateness_scan_ranges = (
-            previous._previous_cutoff_ms,
-            previous._lateness_scan_ranges,
-        )
 
     def _clear_cached_state(self) -> None:
-        self._previous_cutoff_ms = _NO_PREVIOUS_CUTOFF
         self.pending_timestamp = self._cursor = self._largest_timestamp = None

@@ -261,7 +261,8 @@ scheduled.gauge(
 scheduler = METRICS.scalars(lambda broker: broker)
 scheduler.histogram(
     "odradek_delivery_activation_lateness_seconds",
-    "How long after it was due (its timestamp plus the clock uncertainty) a scheduled batch was released",
+    "How long after it was due (its timestamp plus the clock uncertainty) a scheduled batch was released. "
+    "Samples at most the first 256 batches that a partition releases together",
     lambda broker: broker.stats.deliveries.lateness,
 )
 scheduler.counter(

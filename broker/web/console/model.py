@@ -299,7 +299,7 @@ class DeliverySummary(NamedTuple):
     """The number of partitions with pending records."""
     pending_count: int
     next_due_ms: int | None
-    released_batch_count: int
+    sampled_batch_count: int
     """The number of pending batches that have become visible to consumers since startup."""
     mean_lateness_seconds: float | None
 

@@ -26,7 +26,6 @@ class FakeScheduledPartition:
         self.next_due_ms: int | None = None  # due time after the next release
         self.is_lagging = False
         self.keeps_lagging = False  # if set, searches never bring the delivery watermark up to date
-        self.has_pending_lateness_scan = False
         self.has_read_error = False
         self.log = self
         self.delivery: FakeScheduledPartition | None = self

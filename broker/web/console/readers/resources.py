@@ -67,14 +67,14 @@ class DeliverySummaryBuilder:
         """Return the totals, or None if no partition uses scheduled delivery."""
         if not self._partition_count:
             return None
-        released_batch_count = stats.lateness.count
-        mean_lateness_seconds = stats.lateness.total / released_batch_count if released_batch_count else None
+        sampled_batch_count = stats.lateness.count
+        mean_lateness_seconds = stats.lateness.total / sampled_batch_count if sampled_batch_count else None
         return DeliverySummary(
             partition_count=self._partition_count,
             pending_partition_count=self._pending_partition_count,
             pending_count=self._pending_count,
             next_due_ms=self._next_due_ms,
-            released_batch_count=released_batch_count,
+            sampled_batch_count=sampled_batch_count,
             mean_lateness_seconds=mean_lateness_seconds,
         )
 

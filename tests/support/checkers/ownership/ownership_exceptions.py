@@ -100,8 +100,6 @@ EXCLUSIVE_ACCESS = {
     "SegmentHydration.add_index": _ONE_SEGMENT,
     "SegmentHydration.discard": _ONE_SEGMENT,
     "SegmentHydration.finish": _ONE_SEGMENT,
-    # It has a histogram of its own.
-    "LatenessScan.run": ("odradek.broker.runtime.instruments.Histogram",),
     # Guarded by a lock.
     "FsyncMetrics.run": ("odradek.broker.runtime.instruments.Histogram",),
     # Counts with single increments and decrements.

@@ -144,6 +144,17 @@ def test_lateness_is_reported_for_batches_observed_as_pending(open_scheduled_log
     assert lateness_samples == [0]
 
 
+def test_lateness_is_not_reported_for_batches_due_at_startup(open_scheduled_log):
+    log = open_scheduled_log()
+    append(log, timestamp=NOW + 1000)
+    log.close()
+    log = open_scheduled_log(clean=True, high_watermark=1)
+    lateness_samples: list[int] = []
+    log._state.stats.observe_delivery_lateness = lateness_samples.append
+    log.delivery.advance(NOW + 5000)
+    assert (log.delivery.watermark, lateness_samples) == (1, [])
+
+
 def test_lateness_is_not_reported_for_markers(open_scheduled_log):
     log = open_scheduled_log()
     lateness_samples: list[int] = []

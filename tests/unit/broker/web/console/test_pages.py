@@ -269,9 +269,7 @@ async def test_pending_records_appear_in_html_and_json(harness: StatusHarness) -
         later.append(build_batch([(None, b"x")] * 600, timestamp=timestamp_ms))
     harness.host.timers.advance_ms(2_000)
     document = await get_page(harness, "/")
-    expected = (
-        "Scheduled delivery: 600 records pending in 1 of 2 partitions. Next due in 1 min 28 s. 1 batch released, "
-    )
+    expected = "Scheduled delivery: 600 records pending in 1 of 2 partitions. Next due in 1 min 28 s. 1 batch sampled, "
     assert expected in document.text
     assert "600 pending" in document.text and "600 pending" in (await get_page(harness, "/topics")).text
     assert "Log end Pending Next due in Segments" in " ".join((await get_page(harness, "/topics/later")).text.split())
