@@ -54,8 +54,6 @@ class Synonym(NamedTuple):
     unit_multiplier: int = 1
     floor: int | None = None
     """Lower bound for the converted value, if any. Retention uses -1, so any negative value becomes -1 (unlimited)."""
-    is_deprecated: bool = False
-    """Whether this is a former name of the key. It needs no definition of its own, and setting it causes a warning."""
 
     def convert(self, value: Any) -> Any:
         """Convert the broker key's value to the unit of the key that inherits it, such as hours to milliseconds."""

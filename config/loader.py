@@ -15,8 +15,7 @@ from typing import NamedTuple
 from odradek.config.builders import build_authorizer_config, build_broker_config, build_network_config
 from odradek.config.definition import HIDDEN, ConfigKey
 from odradek.config.errors import InvalidConfig, invalid_value
-from odradek.config.keys import BROKER_KEYS, RENAMED_KEYS, TOPIC_KEYS, find_broker_key
-from odradek.config.keys.extensions import REMOVED_KEYS
+from odradek.config.keys import BROKER_KEYS, TOPIC_KEYS, find_broker_key
 from odradek.config.object_store import check_tiered_storage
 from odradek.config.providers import resolve_variables
 from odradek.config.resolver import ConfigResolver
@@ -112,8 +111,6 @@ def validate_static_config(
         config_key = find_broker_key(name)
         if config_key is not None:
             _check_value(name, config_key, value)
-        elif name in REMOVED_KEYS:
-            warnings.append(f"{name} was removed and is ignored; {REMOVED_KEYS[name]} replaces it ({value.origin})")
         elif name == "zookeeper.connect":
             warnings.append(f"{name} is ignored, because ZooKeeper is not used; {_CLUSTER_HINT} ({value.origin})")
         elif not _PLAUSIBLE_KEY.fullmatch(name):
@@ -121,9 +118,6 @@ def validate_static_config(
             del resolved[name]
         elif not name.startswith(_PLUGIN_PREFIXES):
             warnings.append(f"Unknown configuration key {name} is ignored ({value.origin}){_suggest_key(name)}")
-        if replacement := RENAMED_KEYS.get(name):
-            advice = "it is overridden by" if replacement.name in resolved else "rename it to"
-            warnings.append(f"{name} is deprecated; {advice} {replacement.name} ({value.origin})")
         if name in _DYNAMIC_ONLY_KEYS:
             warnings.append(f"{name} can only be set dynamically and is ignored ({value.origin})")
     defaults = {name: value for name, value in resolved.items() if name not in configured}

@@ -28,7 +28,6 @@ from odradek.config.keys import (
     TOPIC_KEYS,
     find_broker_key,
 )
-from odradek.config.keys.extensions import REMOVED_KEYS
 from odradek.config.keys.security import KEYS as SECURITY_KEYS
 from odradek.config.keys.security import SASL_KEYS
 from odradek.config.listeners import LOOPBACK_NAME, parse_listeners
@@ -574,8 +573,6 @@ def filter_valid_configs(stored: Mapping[str, str], *, is_default: bool) -> dict
     result = {}
     for name, text in stored.items():
         config_key = BROKER_KEYS.get(name)
-        if name in REMOVED_KEYS:  # it stays in the result, so that tools can list and delete it
-            _logger.warning("ignoring removed broker config name=%s replacement=%s", name, REMOVED_KEYS[name])
         try:
             if config_key is not None and (config_key.is_read_only or name in _PER_LISTENER_SECURITY_KEYS):
                 raise InvalidConfig(f"{name} cannot be updated dynamically")

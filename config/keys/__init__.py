@@ -35,20 +35,7 @@ def build_key_table(key_groups: tuple[tuple[ConfigKey, ...], ...]) -> dict[str, 
     return table
 
 
-RENAMED_KEYS = {synonym.name: key for key in extensions.KEYS for synonym in key.synonyms if synonym.is_deprecated}
-"""Maps each deprecated name to the key that replaces it."""
-
-_DEPRECATED_KEYS = tuple(
-    key._replace(
-        name=name,
-        default=None,
-        synonyms=(),
-        internal=True,
-        doc=f"Deprecated synonym for {key.name}, which takes precedence.",
-    )
-    for name, key in RENAMED_KEYS.items()
-)
-_TABLE = build_key_table((*(module.KEYS for module in _KEY_MODULES), _DEPRECATED_KEYS))
+_TABLE = build_key_table(tuple(module.KEYS for module in _KEY_MODULES))
 BROKER_KEYS = _TABLE["broker"]
 TOPIC_KEYS = _TABLE["topic"]
 GROUP_KEYS = _TABLE["group"]

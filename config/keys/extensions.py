@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from odradek.config.constants import COMPATIBILITY_LEVELS
-from odradek.config.definition import ConfigKey, ListOf, OneOf, PatternValidator, Range, Synonym
+from odradek.config.definition import ConfigKey, ListOf, OneOf, PatternValidator, Range
 from odradek.config.keys.helpers import (
     BOOLEAN,
     CLUSTER_WIDE,
@@ -18,26 +18,6 @@ from odradek.config.keys.helpers import (
 )
 
 METRIC_FAMILIES = ("odradek", "jmx", "kafka_exporter")
-
-REMOVED_KEYS = {
-    "odradek.groups.max.bytes": "odradek.state.memory.bytes",
-    "odradek.group.members.max.bytes": "odradek.state.memory.bytes",
-    "odradek.group.offsets.max.bytes": "odradek.state.memory.bytes",
-    "odradek.transactional.ids.max.bytes": "odradek.state.memory.bytes",
-    "odradek.open.transactions.max.bytes": "odradek.state.memory.bytes",
-    "odradek.max.producer.ids": "odradek.state.memory.bytes",
-    "odradek.max.small.segments": "odradek.state.memory.bytes",
-    "odradek.metadata.max.bytes": "odradek.state.memory.bytes",
-    "odradek.schema.registry.max.bytes": "odradek.state.memory.bytes",
-    "odradek.tenant.share.percent": "odradek.state.memory.bytes",
-    "odradek.tenant.share.percent.overrides": "odradek.state.memory.bytes",
-    "odradek.tenant.retention.ms.overrides": "odradek.state.memory.bytes",
-    "odradek.queued.max.response.bytes": "odradek.request.memory.bytes",
-    "odradek.fetch.sessions.max.partitions": "odradek.request.memory.bytes",
-    "odradek.coordinator.queued.max.bytes": "odradek.request.memory.bytes",
-    "odradek.log.tail.caches.max.bytes": "odradek.request.memory.bytes",
-}
-"""Maps each key that no longer has an effect to its replacement."""
 
 UNSUPPORTED_FEATURES = {
     "other-brokers": "there is no replication, so records that only other brokers hold are unavailable",
@@ -183,7 +163,6 @@ KEYS: tuple[ConfigKey, ...] = (
         30_000,
         Range(1),
         "Maximum interval between offloads, which move new records from the write-ahead log to the object store.",
-        synonyms=(Synonym("odradek.cluster.checkpoint.interval.ms", is_deprecated=True),),
     ),
     broker_key(
         "odradek.cluster.offload.bytes",
@@ -191,7 +170,6 @@ KEYS: tuple[ConfigKey, ...] = (
         67_108_864,
         Range(1024),
         "Size of the write-ahead log that starts an offload. At four times this size, producers wait.",
-        synonyms=(Synonym("odradek.cluster.checkpoint.bytes", is_deprecated=True),),
     ),
     broker_key(
         "odradek.cluster.maintenance.interval.ms",

@@ -38,7 +38,8 @@ from tests.support.services.seaweedfs import S3Location
 
 PREVIOUS_RELEASE = "cd47170e"
 PROPERTIES = {
-    # The previous release knows only the deprecated names.
+    **PRODUCTION_PROPERTIES,
+    # The previous release has other names for the offload keys. Each release ignores the names that it does not know.
     **{name.replace(".offload.", ".checkpoint."): value for name, value in PRODUCTION_PROPERTIES.items()},
     "odradek.cluster.wal.inline.bytes.per.second": "0",
     "odradek.cluster.maintenance.interval.ms": "2000",

@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-from pathlib import Path
-
 import pytest
 
-from odradek.config.builders import build_broker_config, build_cluster_config
+from odradek.config.builders import build_broker_config
 from odradek.config.errors import InvalidConfig
 from odradek.config.loader import load_config
 from odradek.config.validation import validate_topic_configs
@@ -54,20 +52,3 @@ def test_an_imported_tiered_topic_can_be_altered() -> None:
     existing = {"remote.storage.enable": "true"}
     configs = {**existing, "retention.ms": "-1"}
     assert validate_topic_configs(configs, load_config(None, {}, CLUSTER).resolver, existing) == configs
-
-
-@pytest.mark.parametrize("suffix", ["interval.ms", "bytes"])
-def test_checkpoint_keys_are_deprecated_synonyms_of_offload_keys(suffix: str, tmp_path: Path) -> None:
-    old, new = f"odradek.cluster.checkpoint.{suffix}", f"odradek.cluster.offload.{suffix}"
-    path = tmp_path / "server.properties"
-    path.write_text(f"{old}=5000")
-    for resolver, (warning,) in (
-        load_config(str(path), {}, CLUSTER),
-        load_config(None, {"KAFKA_" + old.upper().replace(".", "_"): "5000"}, CLUSTER),
-        load_config(None, {}, [*CLUSTER, f"{new}=5000", f"{old}=7000"]),
-    ):
-        assert getattr(build_cluster_config(resolver), "offload_" + suffix.replace(".", "_")) == 5000
-        assert old in warning and new in warning and "deprecated" in warning
-    assert not load_config(None, {}, [*CLUSTER, f"{new}=5000"]).warnings
-    with pytest.raises(InvalidConfig, match=old):
-        load_config(None, {}, [*CLUSTER, f"{old}=0"])
