@@ -101,7 +101,8 @@ def lock_file(fd: int) -> None:
     """Lock a file exclusively until the descriptor is closed, even against other descriptors of this process.
 
     The lock must also keep out Apache Kafka, which uses an `fcntl` lock. On macOS, `flock` is enough, because the two
-    kinds of lock conflict. On Linux they are independent, so this function also takes an `fcntl` lock (F_OFD_SETLK).
+    kinds of lock conflict. On Linux they are independent, so this function takes an `fcntl` lock (F_OFD_SETLK) instead.
+    It must not take both: SMB implements `flock` with a byte-range lock, which conflicts with the second lock.
 
     Args:
         fd: A descriptor open for writing. The caller must close it on failure.
@@ -109,13 +110,16 @@ def lock_file(fd: int) -> None:
     Raises:
         BlockingIOError: Odradek or Kafka holds the lock.
     """
-    fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
     if sys.platform == "linux":
         try:
             fcntl.fcntl(fd, _F_OFD_SETLK, _WHOLE_FILE_LOCK)
+            return
         except OSError as error:
+            if error.errno == errno.EACCES:  # POSIX allows this code for a conflict, and SMB uses it
+                raise BlockingIOError(errno.EAGAIN, os.strerror(errno.EAGAIN)) from error
             if error.errno != errno.EINVAL:  # unsupported by the kernel
                 raise
+    fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
 
 
 def is_file_locked(path: str) -> bool:

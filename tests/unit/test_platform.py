@@ -102,6 +102,23 @@ def test_lock_excludes_the_same_process_until_closed(request, file, is_simulated
     assert not platform.is_file_locked(file.name)
 
 
+def test_lock_works_on_smb_where_any_second_lock_is_denied(file, monkeypatch):
+    take_lock = Mock(side_effect=[None, OSError(errno.EACCES, "denied")])
+    monkeypatch.setattr(sys, "platform", "linux")
+    monkeypatch.setattr(fcntl, "flock", take_lock)
+    monkeypatch.setattr(fcntl, "fcntl", take_lock)
+    _platform.lock_file(file.fileno())
+    with open(file.name, "r+b") as second, pytest.raises(BlockingIOError):
+        _platform.lock_file(second.fileno())
+
+
+def test_lock_works_on_a_kernel_without_open_file_description_locks(file, monkeypatch):
+    monkeypatch.setattr(fcntl, "fcntl", Mock(side_effect=OSError(errno.EINVAL, "unsupported")))
+    _platform.lock_file(file.fileno())
+    with open(file.name, "r+b") as second, pytest.raises(BlockingIOError):
+        _platform.lock_file(second.fileno())
+
+
 def test_lock_excludes_kafka_even_after_another_descriptor_is_closed(file):
     _platform.lock_file(file.fileno())
     open(file.name).close()
