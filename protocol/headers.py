@@ -49,7 +49,9 @@ class UnsupportedVersion(ProtocolError):
     """
 
     def __init__(self, api_key: int, api_version: int, correlation_id: int) -> None:
-        super().__init__(f"api key {api_key} version {api_version} is not supported")
+        api_name = ApiKey(api_key).name if api_key in _VERSIONS_BY_KEY else f"UNKNOWN({api_key})"
+        super().__init__(f"{api_name} version {api_version} is not supported")
+        self.api_name = api_name
         self.api_key = api_key
         self.api_version = api_version
         self.correlation_id = correlation_id
@@ -94,6 +96,16 @@ class RequestHeader:
         self.correlation_id = correlation_id
         self.client_id: str | None = client_id
         self.body_position: int = position
+
+
+def guess_client_id(frame: memoryview) -> str:
+    """Return the client ID of an unsupported request for diagnostics, or "" if its header has another layout."""
+    if len(frame) < _CLIENT_ID_POSITION:
+        return ""
+    length: int = _HEADER_THROUGH_CLIENT_ID_LENGTH.unpack_from(frame)[-1]
+    if not 0 <= length <= len(frame) - _CLIENT_ID_POSITION:
+        return ""
+    return frame[_CLIENT_ID_POSITION : _CLIENT_ID_POSITION + length].tobytes().decode(errors="replace")
 
 
 def encode_request_header(api_key: int, version: int, correlation_id: int, client_id: str) -> bytes:

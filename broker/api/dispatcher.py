@@ -40,8 +40,9 @@ from odradek.protocol.api_codec import ApiCodec
 from odradek.protocol.api_keys import ApiKey
 from odradek.protocol.codec.writer import Writer
 from odradek.protocol.errors import ErrorCode, MessageTooLarge, ProtocolError
-from odradek.protocol.headers import RequestHeader, UnsupportedVersion, encode_response_frame
+from odradek.protocol.headers import RequestHeader, UnsupportedVersion, encode_response_frame, guess_client_id
 from odradek.protocol.messages.api_versions import ApiVersion, ApiVersionsResponse
+from odradek.storage.env.log_rate_limiter import LogRateLimiter
 
 logger: Final = logging.getLogger(__name__)
 
@@ -55,6 +56,7 @@ SMALL_RESPONSE_BYTES: Final = 64 * 1024
 ABANDONED_REQUEST_BYTES: Final = 16 * 1024
 """The estimated memory of a handler that outlives its connection, and that `max.connections` thus does not limit."""
 _DRAIN_POLL_INTERVAL_S: Final = 0.01
+_UNSUPPORTED_WARNING_INTERVAL_S: Final = 60.0
 _STEPS_PER_CLOCK_READ: Final = 8
 _MALFORMED: Final = "malformed request"
 _TOO_LARGE: Final = object()
@@ -97,6 +99,7 @@ class RequestDispatcher:
         api_versions_route = routes[ApiKey.API_VERSIONS]
         self._api_versions_range = api_versions_route.min_version, api_versions_route.max_version
         self._routes = {int(key): _RouteEntry(route, stats) for key, route in routes.items()}
+        self._unsupported_log = LogRateLimiter(_UNSUPPORTED_WARNING_INTERVAL_S)
 
     def execute(self, frame: memoryview, context: RequestContext) -> list[Any] | PendingRequest:
         """Handle one request. See `Dispatcher.execute`."""
@@ -104,7 +107,7 @@ class RequestDispatcher:
         try:
             entry, position = self._route(frame, context)
         except UnsupportedVersion as unsupported:
-            return self._handle_unsupported_version(unsupported, context)
+            return self._handle_unsupported_version(unsupported, frame, context)
         try:
             codec = entry.codecs.get(context.api_version)
             if codec is None:
@@ -192,14 +195,27 @@ class RequestDispatcher:
             reason = "not a Kafka request, or larger than socket.request.max.bytes"
         _record_unread_request(self._stats, context, -1, reason)
 
-    def _handle_unsupported_version(self, unsupported: UnsupportedVersion, context: RequestContext) -> list[Any]:
+    def _handle_unsupported_version(
+        self, unsupported: UnsupportedVersion, frame: memoryview, context: RequestContext
+    ) -> list[Any]:
         """Return a v0 error response if the API is ApiVersions. For any other API, raise CloseConnection."""
         self._stats.rejected_frames += 1
         if unsupported.api_key != ApiKey.API_VERSIONS:
             _record_unread_request(
                 self._stats, context, unsupported.api_key, f"unsupported version {unsupported.api_version}"
             )
-            raise CloseConnection(f"api key {unsupported.api_key} version {unsupported.api_version} is not supported")
+            served_key = unsupported.api_key if unsupported.api_key in self._routes else None
+            if self._unsupported_log.allow(self.monotonic_ns() / 1e9, served_key):
+                logger.warning(
+                    "closing connection after an unsupported request "
+                    "api=%s version=%d client_id=%.200r peer=%s listener=%s",
+                    unsupported.api_name,
+                    unsupported.api_version,
+                    guess_client_id(frame),
+                    context.client_host,
+                    context.listener.name,
+                )
+            raise CloseConnection(str(unsupported))
         self._stats.for_api(ApiKey.API_VERSIONS.name.lower()).count_errors([ErrorCode.UNSUPPORTED_VERSION])
         response = ApiVersionsResponse(
             error_code=ErrorCode.UNSUPPORTED_VERSION,

@@ -158,8 +158,8 @@ class SaslServerAuthenticator:
             if self._has_raw_tokens:
                 return await self._receive_raw_token(bytes(frame))
             return await self._receive_authenticate(memoryview(frame))
-        except ProtocolError:
-            self.record_failure("malformed or unsupported request")
+        except ProtocolError as error:
+            self.record_failure(str(error) if isinstance(error, UnsupportedVersion) else "malformed request")
             return []
         except _Failure as failure:
             self.record_failure(str(failure))

@@ -173,6 +173,36 @@ def test_unsupported_key_or_version_closes_connection(harness: DispatcherHarness
     assert not harness.requests
 
 
+@pytest.mark.parametrize(
+    ("header", "expected"),
+    [
+        ("0013 0000 0000002a 0003 617070", "api=CREATE_TOPICS version=0 client_id='app'"),
+        ("0010 0005 0000002a 0003 617070 00", "api=LIST_GROUPS version=5 client_id='app'"),
+        ("0010 0063 0000002a 0002 0aff", "api=LIST_GROUPS version=99 client_id='\\n\ufffd'"),
+        ("0003 0000 0000002a ffff", "api=METADATA version=0 client_id=''"),
+        ("0007 0000 0000002a", "api=UNKNOWN(7) version=0 client_id=''"),
+        ("7fff 0000 0000002a 0009 61", "api=UNKNOWN(32767) version=0 client_id=''"),
+    ],
+)
+def test_repeated_unsupported_request_is_logged_once(
+    harness: DispatcherHarness, header: str, expected: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    for _ in range(3):
+        with pytest.raises(CloseConnection):
+            harness.run(bytes.fromhex(header))
+    [record] = caplog.records
+    assert record.levelname == "WARNING" and f"{expected} peer=10.0.0.9" in record.message
+
+
+def test_unknown_apis_share_a_log_limit_that_does_not_hide_served_apis(
+    harness: DispatcherHarness, caplog: pytest.LogCaptureFixture
+) -> None:
+    for api_key in (*range(1000, 1100), ApiKey.LIST_GROUPS):
+        with pytest.raises(CloseConnection):
+            harness.run(api_key.to_bytes(2) + bytes.fromhex("0063 0000002a ffff"))
+    assert len(caplog.messages) == 2 and "api=LIST_GROUPS" in caplog.messages[1]
+
+
 def test_unsupported_api_versions_request_gets_v0_response(harness: DispatcherHarness) -> None:
     encoded = harness.get_response(bytes.fromhex("0012 0063 0000002a ffff"))
     assert encoded[4:8] == bytes.fromhex("0000002a")
