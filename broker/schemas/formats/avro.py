@@ -142,6 +142,17 @@ def _flatten(document: Any, definitions: dict[str, Any]) -> list[Any]:
     return [to_name(document), *map(replace_children, nodes)]  # the list grows during the iteration
 
 
+def _to_comparable(definition: dict[str, Any]) -> dict[str, Any]:
+    """Reduce a named type to the attributes that Java's Schema.equals compares, with names for its nested types."""
+    ignored = {"doc": None, "aliases": None}
+    _, node = _flatten(definition["name"], {definition["name"]: definition})
+    if node["type"] == "record":
+        node["fields"] = [field | ignored for field in node["fields"]]
+    elif node["type"] == "enum":
+        node["default"] = None
+    return {**node, **ignored}
+
+
 def _qualify(name: str, namespace: str) -> str:
     return (name if "." in name else f"{namespace}.{name}").removeprefix(".")
 
@@ -186,7 +197,9 @@ class _Formatter:
         if not isinstance(kind, str):
             raise InvalidSchema(f"expected a type, but found {dump_json(kind)}")
         if kind in NAMED_TYPES and len(node) > 1:
-            self._format_definition(node, namespace)
+            name = self._format_definition(node, namespace)
+            if self.definitions[name] is not node:
+                return self._format_redefinition(name, node, namespace)
             if kind == "enum" and self._is_for_parser:
                 # The library rejects some symbols that Java accepts, so `_parse` sets them afterwards.
                 return {"type": kind, "name": node["name"], "symbols": [], "aliases": node.get("aliases", [])}
@@ -210,7 +223,14 @@ class _Formatter:
         is_reserved = name in (*PRIMITIVE_TYPES, "array", "map")
         return name if namespace == enclosing and not is_reserved else f"{namespace}.{name}"
 
-    def _format_definition(self, node: dict[str, Any], enclosing: str) -> None:
+    def _format_redefinition(self, full_name: str, node: dict[str, Any], enclosing: str) -> str:
+        """Return a reference to the first definition of a type. Since Avro 1.12, Java accepts an equal second one."""
+        if self._is_for_parser and _to_comparable(node) != _to_comparable(self.definitions[full_name]):
+            raise InvalidSchema(f"the type {full_name} has two different definitions")
+        return self._abbreviate(full_name, enclosing) if _qualify(full_name, enclosing) in self._known else full_name
+
+    def _format_definition(self, node: dict[str, Any], enclosing: str) -> str:
+        """Rewrite the definition of a named type in place, and return its full name."""
         name, namespace = node.get("name"), node.pop("namespace", None)
         if not isinstance(name, str) or not isinstance(namespace, str | None):
             raise InvalidSchema(f"the name and the namespace of each {node['type']} must be strings")
@@ -218,9 +238,7 @@ class _Formatter:
         namespace, _, name = full_name.rpartition(".")
         if not self._is_valid_name(name) or full_name.startswith("."):  # existing namespaces often contain hyphens
             raise InvalidSchema(f"{full_name!r} is not a valid type name")
-        if full_name in self.definitions:
-            raise InvalidSchema(f"the type {full_name} is defined twice")
-        self.definitions[full_name] = node
+        self.definitions.setdefault(full_name, node)
         self._known.add(full_name)
         if self._is_for_parser:
             node.update(name=full_name, type="record" if node["type"] == "error" else node["type"])
@@ -238,6 +256,7 @@ class _Formatter:
                 raise InvalidSchema(f"the default of {full_name} is not one of its symbols")
         elif node["type"] != "fixed":
             node["fields"] = [self._format_field(field, namespace) for field in _get_list(node, "fields", dict)]
+        return full_name
 
     def _format_field(self, field: dict[str, Any], namespace: str) -> dict[str, Any]:
         if not self._is_valid_name(name := field.get("name")):

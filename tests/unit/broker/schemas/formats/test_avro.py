@@ -76,6 +76,46 @@ def test_canonical_text(schema, expected):
     assert parse(schema).canonical_text == parse(expected).canonical_text == text
 
 
+NESTED = record(field(array(["null", enum("AB"), "S"])), name="S")
+
+
+@pytest.mark.parametrize(
+    ("first", "changes"),
+    [
+        (enum("AB"), {}),
+        (enum("AB", default="B"), {"default": "A", "doc": "d", "aliases": ["Z"], "name": "n.E"}),
+        (enum("AB", namespace=""), {}),
+        (enum("AB", name="other.E"), {}),
+        (fixed(4), {}),
+        (NESTED, {}),
+        (record(field("int"), name="S"), {"fields": [field({"type": "int"}, doc="d", aliases=["z"])]}),
+    ],
+)
+def test_equal_redefinition_becomes_a_reference(first, changes):
+    repeated, referenced = (
+        parse(record(field(first), field(["null", second], "b"), namespace="n"))
+        for second in (first | changes, first["name"])
+    )
+    assert (repeated.canonical_text, repeated.lookup_text) == (referenced.canonical_text, referenced.lookup_text)
+    assert not repeated.find_incompatibilities(referenced)
+
+
+@pytest.mark.parametrize(
+    ("first", "second"),
+    [
+        (enum("AB"), enum("BA")),
+        (enum("AB"), enum("AB", x=1)),
+        (enum("AB"), fixed(4) | {"name": "E"}),
+        (fixed(4), fixed(5)),
+        (NESTED, record(field(array(["null", enum("A"), "S"])), name="S")),
+        (record(field("int"), name="S"), record(field("int", default=1), name="S")),
+    ],
+)
+def test_different_redefinition_is_invalid(first, second):
+    with pytest.raises(InvalidSchema):
+        parse(record(field(first), field(second, "b")))
+
+
 def test_comments_are_ignored():
     plain = record(field("E"), doc='" // /* kept */')
     text = f"/* The owner's \"licence\n */ // more\n{json.dumps(plain)} // end"
@@ -119,6 +159,7 @@ def test_references_are_resolved_but_not_inlined(schema):
         ["int", "int"],
         [["int"]],
         [record(), "R"],
+        [enum("A"), enum("A")],
         record(field(record())),
         record(field("int"), field("int")),
         record(name="1" * 9999),
