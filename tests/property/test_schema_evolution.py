@@ -132,6 +132,7 @@ CONSTANTS = {
     "type": ["integer", "number", "string", "array", "object", ["null", "string"], ["boolean", "object"]],
     "enum": [[1], [True], [1, "a"], [1, "a", {}]],
     "pattern": ["a", "b"],
+    "minContains": [0, 1, 2],
     "uniqueItems": [True, False],
     "required": [["a"], ["b"], ["a", "b"]],
     "dependencies": [{"a": ["b"]}, {"b": ["a"]}, {"a": {"maxProperties": 1}}],
@@ -147,8 +148,8 @@ GROUPS = [
     "properties patternProperties additionalProperties",
     "properties required dependencies propertyNames minProperties",
     "properties allOf unevaluatedProperties",
-    "items prefixItems additionalItems maxItems",
-    "contains maxContains uniqueItems minItems unevaluatedItems",
+    "items prefixItems additionalItems maxItems unevaluatedItems",
+    "contains minContains maxContains uniqueItems minItems unevaluatedItems",
     "type anyOf allOf oneOf not",
     "if then else",
 ]

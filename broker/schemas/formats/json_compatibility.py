@@ -139,8 +139,11 @@ class _Comparison:
                 excluded = _flatten([reader["not"]])
                 if all(self.compare(node, excluded, f"{path}/not") for node in _collect(writers, "not")):
                     yield f"{path}/not: the reader excludes values that the writer may allow"
+            if "if" in reader:
+                yield from self._compare_conditional(reader, writers, path)
             if "array" in types:
                 yield from self._compare_items(reader, writers, path)
+                yield from self._compare_contains(reader, writers, path)
             if "object" in types:
                 yield from self._compare_properties(reader, writers, path)
                 yield from self._compare_requirements(reader, writers, path)
@@ -154,6 +157,30 @@ class _Comparison:
                     return []
                 failures.append(reasons)
         return min(failures, key=len, default=[f"{path}: the reader has no branch for the writer's type {type_name}"])
+
+    def _compare_conditional(self, reader: Node, writers: list[Node], path: str) -> Iterator[str]:
+        same_condition = [writer for writer in writers if _is_equal(reader["if"], writer.get("if"))]
+        for keyword in ("then", "else"):
+            written = _flatten(_collect(same_condition, keyword))
+            yield from self.compare(reader.get(keyword, ANYTHING), writers + written, f"{path}/{keyword}")
+
+    def _compare_contains(self, reader: Node, writers: list[Node], path: str) -> Iterator[str]:
+        """A wider `contains` counts more items, so it keeps the writer's minimum. A narrower one keeps the maximum."""
+        if "contains" not in reader:
+            return
+        location = f"{path}/contains"
+        minimums, maximums = [0], _collect(writers, "maxItems")
+        for writer in (writer for writer in writers if "contains" in writer):
+            if not self.compare(reader["contains"], _flatten([writer["contains"]]), location):
+                minimums.append(writer.get("minContains", 1))
+            if "maxContains" in writer and not self.compare(
+                writer["contains"], _flatten([reader["contains"]]), location
+            ):
+                maximums.append(writer["maxContains"])
+        if (minimum := reader.get("minContains", 1)) > max(minimums):
+            yield f"{location}: the writer does not guarantee the reader's minContains {minimum}"
+        if "maxContains" in reader and all(bound > reader["maxContains"] for bound in maximums):
+            yield f"{location}: the writer does not guarantee the reader's maxContains {reader['maxContains']}"
 
     def _compare_items(self, reader: Node, writers: list[Node], path: str) -> Iterator[str]:
         prefix_length = max(map(len, _collect([reader, *writers], "prefixItems")), default=0)
@@ -201,16 +228,9 @@ class _Comparison:
 def _find_stricter_keywords(reader: Node, writers: list[Node], types: set[str]) -> Iterator[str]:
     """Check the keywords that need no recursive comparison."""
     yield from (keyword for keyword in ("enum", "const", *_UNEVALUATED) if keyword in reader)
-    for is_relevant, group in (
-        (True, ("if", "then", "else")),
-        ("string" in types, ("pattern",)),
-        ("array" in types, ("contains", "minContains", "maxContains")),
-        ("array" in types and reader.get("uniqueItems"), ("uniqueItems",)),
-    ):
-        if is_relevant and group[0] in reader:
-            expected = [reader.get(keyword) for keyword in group]
-            if not any(_is_equal(expected, [writer.get(keyword) for keyword in group]) for writer in writers):
-                yield group[0]
+    for type_name, keyword in (("string", "pattern"), ("array", "uniqueItems")):
+        if type_name in types and reader.get(keyword) and reader[keyword] not in _collect(writers, keyword):
+            yield keyword
     for suffix in (suffix for name, suffix in _SIZE_SUFFIXES.items() if name in types):
         lower, upper = f"min{suffix}", f"max{suffix}"
         if reader.get(lower, 0) > max(_collect(writers, lower), default=0):

@@ -148,8 +148,11 @@ def _upgrade(schema: dict[str, Any], draft: Any) -> dict[str, Any]:
     for name, dependency in node.pop("dependencies", {}).items():
         keyword = "dependentRequired" if isinstance(dependency, list) else "dependentSchemas"
         node.setdefault(keyword, {})[name] = dependency
-    if "unevaluatedProperties" in node and not node.keys() & {"$ref", "$dynamicRef", *_IN_PLACE_KEYWORDS}:
-        node.setdefault("additionalProperties", node.pop("unevaluatedProperties"))
+    if not node.keys() & {"$ref", "$dynamicRef", "$recursiveRef", *_IN_PLACE_KEYWORDS}:
+        if "unevaluatedProperties" in node:
+            node.setdefault("additionalProperties", node.pop("unevaluatedProperties"))
+        if "unevaluatedItems" in node and "contains" not in node:
+            node.setdefault("items", node.pop("unevaluatedItems"))
     return node
 
 

@@ -27,6 +27,10 @@ def closed(**properties):
     return opened(**properties) | {"additionalProperties": False}
 
 
+def contains(schema, **bounds):
+    return DRAFT_2020 | {"contains": schema} | bounds
+
+
 def ref(target):
     return {"$ref": target}
 
@@ -155,6 +159,15 @@ def test_dependency_keeps_its_draft():
         ({"items": [STRING], "additionalItems": False}, {"items": [STRING, NULL], "additionalItems": False}),
         ({"uniqueItems": True}, {"uniqueItems": False}),
         ({"contains": STRING}, {}),
+        (contains(STRING, minContains=3), contains(STRING, minContains=2)),
+        (contains(STRING, minContains=2), contains(STRING)),
+        (contains(STRING), contains(STRING, minContains=0)),
+        (contains(STRING, maxContains=1), contains(STRING, maxContains=2)),
+        (contains(STRING, maxContains=1), contains(STRING)),
+        (contains(INTEGER), contains(NUMBER)),
+        (contains(NUMBER, minContains=0, maxContains=1), contains(INTEGER, minContains=0, maxContains=1)),
+        ({"if": STRING, "then": {"minLength": 2}}, {"if": STRING, "then": {"minLength": 1}}),
+        ({"if": STRING, "else": INTEGER}, {"if": STRING, "else": NUMBER}),
         ({"if": STRING, "then": {"minLength": 1}}, {}),
         ({"not": NUMBER}, {"not": INTEGER}),
         ({"allOf": [opened(a=STRING), REQUIRED]}, {"allOf": [REQUIRED]}),
@@ -163,6 +176,8 @@ def test_dependency_keeps_its_draft():
         (closed(a=ref("#"), b=INTEGER), closed(a=ref("#"), b=NUMBER)),
         (DRAFT_2020 | {"unevaluatedProperties": False}, DRAFT_2020 | {"unevaluatedProperties": STRING}),
         (DRAFT_2020 | {"unevaluatedItems": False}, {}),
+        (DRAFT_2020 | {"unevaluatedItems": INTEGER}, DRAFT_2020 | {"unevaluatedItems": NUMBER}),
+        (DRAFT_2020 | {"unevaluatedItems": False}, DRAFT_2020 | {"prefixItems": [NULL], "unevaluatedItems": False}),
     ],
 )
 def test_compatible_in_one_direction(narrow, wide):
@@ -179,6 +194,9 @@ def test_compatible_in_one_direction(narrow, wide):
         ({"type": ["null", "string"]}, {"anyOf": [STRING, NULL]}, True),
         (STRING, ref("#/$defs/s") | {"$defs": {"s": STRING}, "maxLength": 1}, True),
         ({"items": [STRING]}, DRAFT_2020 | {"prefixItems": [STRING]}, True),
+        (contains(STRING), contains(STRING, minContains=1), True),
+        (contains(INTEGER, maxContains=1), contains(NUMBER, maxContains=1), False),
+        ({"if": STRING, "then": False}, {"if": NULL, "then": False}, False),
         ({"const": 1}, {"const": True}, False),
         ({"pattern": "a"}, {"pattern": "b"}, False),
         (closed(), closed(a=STRING) | REQUIRED, False),
