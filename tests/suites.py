@@ -26,8 +26,14 @@ FEATURE_TESTS = {
     "test fixtures": "conformance/test_doc_examples integration/test_embedded_controls",
 }
 """The files that check each feature on a real broker."""
-UNIT_TESTS = ("config", "project", "protocol", "storage", "broker/cluster", "broker/coordinator", "broker/web")
-"""The lower layers, and the features whose other tests need PostgreSQL, Kafka Streams or a browser."""
+UNIT_TESTS = (
+    *("config", "project", "protocol", "storage"),
+    *("broker/api/produce", "broker/cluster", "broker/coordinator", "broker/web"),
+)
+"""The lower layers, Produce, and the features whose other tests need PostgreSQL, Kafka Streams or a browser.
+
+Only the unit tests of Produce can delay a flush, and thus notice an early acknowledgement.
+"""
 QUICK_PATHS = (
     *(f"tests/{name}.py" for names in FEATURE_TESTS.values() for name in names.split()),
     *(f"tests/unit/{directory}/" for directory in UNIT_TESTS),

@@ -29,6 +29,7 @@ from tests.support.harnesses.clocks import NOW_MS
 from tests.support.harnesses.handlers import call_handler
 from tests.support.harnesses.partition_host import NODE_ID, OTHER_ID, PartitionHost, request_context, topic_id_for
 from tests.support.harnesses.transaction_verifier import ScriptedVerifier
+from tests.unit.broker.security.test_authorizer import ALICE, create_authorizer
 
 TOPIC_NAME_VERSION = 12
 TOPIC_ID_VERSION = 13
@@ -60,6 +61,7 @@ class Producer:
         version: int = TOPIC_NAME_VERSION,
         transactional_id: str | None = None,
         client_id: str = "test",
+        acls: str | None = None,
     ) -> ProduceResponse | None:
         topics = [
             TopicProduceData(
@@ -73,6 +75,9 @@ class Producer:
         ]
         request = ProduceRequest(acks=acks, timeout_ms=100, transactional_id=transactional_id, topic_data=topics)
         self.context = request_context(ApiKey.PRODUCE, version, client_id=client_id)
+        if acls is not None:
+            self.context.principal = ALICE
+            self.context.authorizer, _ = create_authorizer(acls)
         return await call_handler(self.api, request, self.context)
 
     async def send_all(self, *batches: tuple[str, int, bytes | None], **options: Any) -> list[PartitionProduceResponse]:
@@ -266,3 +271,14 @@ async def test_batches_survive_buffer_reuse_during_executor_validation(
     assert [topic.partition_responses[0].error_code for topic in response.responses] == [0, 0]
     assert values_in(plain) == [b"precious"]
     assert len(values_in(compressed)) == 50
+
+
+@pytest.mark.parametrize("version", [TOPIC_NAME_VERSION, TOPIC_ID_VERSION])
+@pytest.mark.parametrize("denied", ["a", "b", "c"])
+async def test_each_topic_of_a_request_is_authorized(producer: Producer, version: int, denied: str) -> None:
+    partitions = {name: producer.hosted.create(name) for name in "abc"}
+    batches = [(name, 0, batch(b"v")) for name in partitions]
+    results = await producer.send_all(*batches, version=version, acls=f"allow write *; deny write {denied}")
+    for (name, partition), result in zip(partitions.items(), results, strict=True):
+        expected = (ErrorCode.TOPIC_AUTHORIZATION_FAILED, 0) if name == denied else (ErrorCode.NONE, 1)
+        assert (result.error_code, partition.log.log_end_offset) == expected
