@@ -39,30 +39,15 @@ class Suite(NamedTuple):
 SUITES = {
     "ratios": Suite("ratios", "throughput relative to the recorded ratios (1 minute)", rounds=5, is_pinned=True),
     "compare": Suite("compare", "this checkout against another one (4 minutes)", rounds=7, is_pinned=True),
-    "micro": Suite("micro.suite", "single features, such as recovery and rebalances", rounds=5, is_pinned=True),
-    "scheduled": Suite("scheduled.suite", "scheduled delivery", rounds=5, is_pinned=True),
-    "console": Suite("console", "record searches and page times (3 minutes)", rounds=3, is_pinned=True),
-    "schemas": Suite("schemas", "the schema registry and schema validation (2 minutes)", rounds=7, is_pinned=True),
+    "scheduled": Suite("scheduled.suite", "scheduled delivery", is_pinned=True),
     "isolation": Suite("isolation.suite", "the effect of hostile loads on another client", is_scalable=False),
     "disks": Suite("disks", "the cost of disk isolation", "loadgen rdkafka-produce", rounds=7),
-    "retention": Suite(
-        "retention", "the disk budget and strict retention (30 minutes, 35 GiB)", "loadgen rdkafka-produce", rounds=5
-    ),
     "kafka": Suite("kafka.suite", "against Apache Kafka (1 hour)", "jvm loadgen rdkafka-produce matplotlib", rounds=5),
     "security": Suite("security", "the cost of TLS and ACLs (10 minutes)", "jvm loadgen rdkafka-produce", rounds=11),
-    "share": Suite("share", "share groups against Apache Kafka (6 minutes)", "jvm loadgen", rounds=3),
     "streams": Suite("streams", "streams group rebalances against Apache Kafka (2 minutes)", "jvm", rounds=7),
-    "mirror": Suite("mirror", "mirroring against MirrorMaker 2 (4 minutes, 8 GiB)", "jvm loadgen", rounds=3),
     "tiered": Suite("tiered", "tiered storage on SeaweedFS (10 minutes, 12 GiB)", "seaweedfs loadgen", rounds=3),
     "cluster": Suite("cluster", "against three Kafka nodes (20 minutes, 30 GiB)", "jvm seaweedfs loadgen", rounds=2),
     "cluster-scale": Suite("cluster_scale", "failovers with 100,000 partitions and a large catalog (7 minutes)"),
-    "snapshots": Suite(
-        "snapshots",
-        "cluster snapshots and restore (6 minutes, 20 GiB)",
-        "seaweedfs loadgen",
-        rounds=8,
-        is_scalable=False,
-    ),
     "soak-resources": Suite("soak", "memory and descriptor leaks under churn (30 minutes)", is_scalable=False),
     "soak-cluster": Suite("soak_cluster", "a cluster under 500 faults", "seaweedfs", is_scalable=False),
 }

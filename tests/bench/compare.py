@@ -12,22 +12,23 @@ import argparse
 import contextlib
 import re
 import subprocess
+import time
 from collections.abc import Mapping, Sequence
 from functools import partial
 from pathlib import Path
 
 from tests.bench.harness import machine, process, requests, workloads
 from tests.bench.harness.bench import Bench, Turn, take_turns
-from tests.bench.harness.brokers import START_TIMEOUT_S, Broker, prepare_checkout
+from tests.bench.harness.brokers import START_TIMEOUT_S, Broker, prepare_checkout, time_first_record
 from tests.bench.harness.report import log
 from tests.bench.harness.services import run_postgres
 from tests.bench.harness.workloads import FULL_BATCH, SINGLE_RECORD, Preparation, Workload, produce_load
-from tests.bench.micro.footprint import start_and_idle
 from tests.support.brokers.cluster import Cluster
 from tests.support.clients.raw_client import RawClient, fetch_row, fetch_values, produce_values
 from tests.support.formats import batches
 
 PAIRS_PER_ROUND = 2
+IDLE_S = 1.0
 SAMPLES = 5
 REQUESTS_PER_SAMPLE = 3_000
 
@@ -84,7 +85,9 @@ def run_cluster(bench: Bench) -> None:
 def run_startup(bench: Bench) -> None:
     def measure(checkout: Path | None) -> tuple[float, float]:
         with bench.open_broker(checkout=checkout) as broker:
-            return start_and_idle(broker)
+            startup_s = time_first_record(broker)
+            time.sleep(IDLE_S)  # until the background work of startup has ended
+            return startup_s, process.resident_megabytes(broker.pid)
 
     turns = take_turns([None, bench.options.baseline], 1 + PAIRS_PER_ROUND * bench.rounds, measure)
     for ours, theirs in list(zip(*turns, strict=True))[1:]:  # the first start writes the bytecode

@@ -6,7 +6,6 @@ import re
 import shutil
 import subprocess
 import time
-import urllib.request
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -178,12 +177,3 @@ def read_logged_startup_s(broker: BrokerProcess) -> float:
 def read_metric(broker: BrokerProcess, name: str) -> float:
     """Return the sum of all series of a metric."""
     return sum(scrape(broker)[name].values())
-
-
-def time_http_get(broker: BrokerProcess, path: str, headers: Mapping[str, str] = {}) -> tuple[float, bytes]:
-    """Return the milliseconds that a request took, and the response body."""
-    request = urllib.request.Request(f"http://{broker.host}:{broker.http_port}{path}", headers=dict(headers))
-    start = time.perf_counter()
-    with urllib.request.urlopen(request, timeout=60) as response:
-        body = response.read()
-    return 1000 * (time.perf_counter() - start), body

@@ -1,7 +1,6 @@
 """A load generator that drives many connections from one epoll loop with pre-encoded frames."""
 
 import contextlib
-import heapq
 import select
 import socket
 import struct
@@ -120,34 +119,6 @@ class ConnectionPool:
                 touched.add(index)
             for index in touched:
                 outstanding += refill(index)
-        return latencies
-
-    def send_periodically(
-        self, frames: Sequence[bytes], interval_s: float, duration_s: float, check: Callable[[bytes], None]
-    ) -> list[float]:
-        """Send each frame once per interval, evenly staggered. Return latencies in ms from the scheduled times."""
-        started = time.perf_counter()
-        schedule = [(started + interval_s * index / len(frames), index) for index in range(len(frames))]
-        heapq.heapify(schedule)
-        due: list[float] = [0.0] * len(frames)
-        latencies: list[float] = []
-        outstanding = 0
-        while schedule or outstanding:
-            now = time.perf_counter()
-            while schedule and schedule[0][0] <= now:
-                due_at, index = heapq.heappop(schedule)
-                assert not due[index], "no heartbeat response within the interval"
-                due[index] = due_at
-                self.send(index, frames[index])
-                outstanding += 1
-                if due_at + interval_s < started + duration_s:
-                    heapq.heappush(schedule, (due_at + interval_s, index))
-            wait_s = max(schedule[0][0] - time.perf_counter(), 0) if schedule else TIMEOUT_S
-            for index, response in self.poll_responses(wait_s):
-                check(response)
-                latencies.append((time.perf_counter() - due[index]) * 1e3)
-                due[index] = 0.0
-                outstanding -= 1
         return latencies
 
 

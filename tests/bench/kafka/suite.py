@@ -20,12 +20,11 @@ from tests.bench.harness import generators, machine, saturation
 from tests.bench.harness.bench import Bench, alternate
 from tests.bench.harness.brokers import BASELINE, KAFKA, ODRADEK, SIDES, prepare_checkout
 from tests.bench.harness.report import log
-from tests.bench.kafka import produce, render, small_requests, traffic, workloads
+from tests.bench.kafka import produce, render, small_requests, throughput, traffic, workloads
 from tests.bench.kafka import results as stored
 from tests.bench.kafka.results import Measurement, Results
 from tests.bench.kafka.session import Session, open_session
 from tests.bench.kafka.workloads import BARE, PAIRED_SESSION_TYPES, SESSION_TYPES, SessionType, Workload
-from tests.bench.micro import throughput
 from tests.support.brokers.process import ROOT
 from tests.support.services import java
 

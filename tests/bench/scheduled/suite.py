@@ -1,4 +1,4 @@
-"""Measures scheduled delivery. Only the parts cost and lateness have rounds; lateness takes a minute per client.
+"""Measures scheduled delivery.
 
 On a topic with delivery.mode=scheduled, a batch is pending (hidden from consumers) until its timestamp plus a clock
 uncertainty margin has passed. It is then due, and the broker releases it, that is, makes it visible. The delivery
@@ -6,12 +6,6 @@ watermark is the offset of the first pending batch, and consumers cannot read pa
 becoming due until a consumer receives the batch.
 """
 
-from tests.bench.scheduled import cost, lateness, long_log, pending, polls
+from tests.bench.scheduled import pending
 
-PARTS = {
-    "pending": pending.run,
-    "polls": polls.run,
-    "long-log": long_log.run,
-    "cost": cost.run,
-    "lateness": lateness.run,
-}
+PARTS = {"pending": pending.run}

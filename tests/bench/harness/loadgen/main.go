@@ -38,8 +38,6 @@ var (
 	partitions  = flag.Int("partitions", 1, "fill, verify, catch-up: partitions of the topic")
 	rate        = flag.Int("rate", 1000, "paced: records per second")
 	reuseBuffer = flag.Bool("reuse-buffer", false, "catch-up: read all responses into one buffer, without franz-go")
-	shareGroup  = flag.String("group", "load", "share, share-raw: group id")
-	fetchBytes  = flag.Int("fetch-bytes", 50<<20, "share, share-raw: fetch.max.bytes")
 	caFile      = flag.String("ca", "", "PEM file of the trusted certificate; enables TLS")
 
 	ctx = context.Background()
@@ -57,7 +55,6 @@ func main() {
 		"replay": replay, "fetch": fetch, "probe": probe, "connect": connectAll,
 		"fill": fill, "verify": verify, "catch-up": catchUp, "relay": relay, "paced": paced,
 		"sarama": produceWithSarama, "sarama-reread": rereadWithSarama,
-		"share": share, "share-raw": shareRaw,
 		"store-proxy": storeProxy, "requests": requests,
 	}
 	if len(os.Args) < 2 || modes[os.Args[1]] == nil {

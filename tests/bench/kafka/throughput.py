@@ -1,4 +1,4 @@
-"""Measures small pipelined produce requests, and 16 KiB batches and 1 MiB fetches against the baseline server."""
+"""Measures 16 KiB batches and 1 MiB fetches against the baseline server."""
 
 import os
 from collections.abc import Iterator
@@ -6,12 +6,11 @@ from functools import partial
 
 from tests.bench.harness import records, workloads
 from tests.bench.harness.bench import Bench
-from tests.bench.harness.requests import MIB, build_record_batch, now_ms
+from tests.bench.harness.requests import MIB, now_ms
 from tests.bench.harness.workloads import BATCH_BYTES
 from tests.support.formats import batches
 from tests.support.formats.batches import Record
 
-SMALL_REQUESTS = 60_000
 LARGE_BYTES = 256 * MIB
 FETCHED_MIB, FETCH_PASSES = 256, 4
 
@@ -63,22 +62,3 @@ def compare_fetch(bench: Bench, rounds: int, **options: object) -> Iterator[Comp
         for name, max_in_flight in (("one in flight", 1), ("two in flight", 2)):
             workload = workloads.prepare_fetch(broker, client, "warm", max_in_flight=max_in_flight, **sizes)
             yield name, *workload.compare_with_baseline(client.address, rounds)
-
-
-def run_produce(bench: Bench) -> None:
-    sizes = {"count": SMALL_REQUESTS, "per_send": 50, "max_in_flight": 8}
-    with bench.run_broker() as (broker, client):
-        for number in range(bench.rounds):
-            topic = f"small-{number:02}"
-            workload = workloads.prepare_produce(bench, broker, client, topic=topic, batch=build_record_batch, **sizes)
-            rate = workload.records / workload.run(client.address)
-            bench.add("produce, 1 record of 100 B, pipelined", "req/s", rate, ">= 30,000")
-            client.delete_topic(topic)
-    for name, ours, theirs in compare_produce(bench, bench.rounds):
-        target = ">= 400, or ratio >= 0.6"
-        bench.add(f"produce, 16 KiB batches of {name} : baseline", "MB/s", ours, target, reference=theirs)
-
-
-def run_fetch(bench: Bench) -> None:
-    for name, ours, theirs in compare_fetch(bench, bench.rounds):
-        bench.add(f"fetch, 1 MiB, {name} : sendfile", "MB/s", ours, "ratio >= 0.7", reference=theirs)
