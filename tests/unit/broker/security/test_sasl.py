@@ -315,6 +315,12 @@ def test_size_limit_applies_to_reauthentication() -> None:
     assert session.send(request_frame("sasl_authenticate", 2, auth_bytes=plain_token("alice", "x" * 1000))) == b""
 
 
+def test_unsupported_version_before_login_is_named_in_the_audit_log(caplog: pytest.LogCaptureFixture) -> None:
+    with caplog.at_level("INFO"):
+        assert SaslSession(VERIFIER).send(bytes.fromhex("0011 0063 00000001 ffff")) == b""
+    assert "SASL_HANDSHAKE version 99" in caplog.text
+
+
 def test_rejected_api_versions_requests_are_limited() -> None:
     session = SaslSession(VERIFIER)
     responses = [session.send(b"\0\x12\0\x7f\0\0\0\1") for _ in range(MAX_API_VERSIONS_REQUESTS + 1)]
