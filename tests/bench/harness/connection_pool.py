@@ -5,8 +5,7 @@ import select
 import socket
 import struct
 import time
-from collections import deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 
 _SIZE = struct.Struct(">i")
 _RECEIVE_BYTES = 65536
@@ -88,38 +87,6 @@ class ConnectionPool:
                 responses[index] = response
                 outstanding -= 1
         return responses
-
-    def pipeline(
-        self, next_frame: Callable[[int], bytes | None], max_in_flight: int, check: Callable[[bytes], None]
-    ) -> list[float]:
-        """Pipeline requests on every connection until `next_frame` returns None. Return latencies in ms."""
-        in_flight: list[deque[int]] = [deque() for _ in self.connections]
-        latencies: list[float] = []
-        outstanding = 0
-
-        def refill(index: int) -> int:
-            sent = 0
-            frames: list[bytes] = []
-            while len(in_flight[index]) < max_in_flight and (frame := next_frame(index)) is not None:
-                frames.append(frame)
-                in_flight[index].append(time.perf_counter_ns())
-                sent += 1
-            if frames:
-                self.send(index, b"".join(frames))
-            return sent
-
-        for index in range(len(self.connections)):
-            outstanding += refill(index)
-        while outstanding:
-            touched: set[int] = set()
-            for index, response in self.poll_responses():
-                check(response)
-                latencies.append((time.perf_counter_ns() - in_flight[index].popleft()) / 1e6)
-                outstanding -= 1
-                touched.add(index)
-            for index in touched:
-                outstanding += refill(index)
-        return latencies
 
 
 @contextlib.contextmanager
