@@ -104,6 +104,8 @@ def lock_file(fd: int) -> None:
     kinds of lock conflict. On Linux they are independent, so this function takes an `fcntl` lock (F_OFD_SETLK) instead.
     It must not take both: SMB implements `flock` with a byte-range lock, which conflicts with the second lock.
 
+    Do not reopen a locked file. On SMB, closing the second descriptor can release the lock on the server.
+
     Args:
         fd: A descriptor open for writing. The caller must close it on failure.
 
@@ -116,7 +118,7 @@ def lock_file(fd: int) -> None:
             return
         except OSError as error:
             if error.errno == errno.EACCES:  # POSIX allows this code for a conflict, and SMB uses it
-                raise BlockingIOError(errno.EAGAIN, os.strerror(errno.EAGAIN)) from error
+                raise BlockingIOError(errno.EAGAIN, os.strerror(errno.EAGAIN)) from None
             if error.errno != errno.EINVAL:  # unsupported by the kernel
                 raise
     fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)

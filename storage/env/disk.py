@@ -12,13 +12,13 @@ import os
 import sys
 from collections.abc import Callable
 from concurrent.futures import Future
-from contextlib import closing, suppress
+from contextlib import suppress
 from functools import partial
 from typing import Any, Final
 
 from odradek.storage.env.io_queue import IoQueue
 from odradek.storage.env.io_tracker import IoTracker
-from odradek.storage.env.posix import PosixFileSystem
+from odradek.storage.env.posix import PosixFileSystem, PosixLock
 from odradek.storage.env.threads import SYSTEM_THREADS, Thread, Threads
 from odradek.storage.errors import SPACE_ERRNOS, DiskBusy, DiskFull, StorageFailure, SyncFailed
 
@@ -86,7 +86,8 @@ class Disk:
         self.budget: DiskBudget | None = None  # written by DiskBudgetManager
         self.is_overdue = False  # an operation has exceeded the stall timeout; written by the stall monitor
         self.is_stalled = False  # overdue and isolated, so that work fails or skips the disk instead of waiting
-        self.lock_path = ""  # this and `posix` are set once the directory is locked
+        self.lock_path = ""  # this, `dir_lock` and `posix` are set once the directory is locked
+        self.dir_lock: PosixLock | None = None
         self.posix: PosixFileSystem | None = None
         self.emergency_bytes = 0  # the target size; 0 during startup, which may use all of it
         self.waiting_bytes = 0  # size of the Produce requests that wait for this disk
@@ -236,9 +237,16 @@ class Disk:
         """Allocate `emergency_bytes` if the file system supports it. Blocks on disk I/O."""
         with suppress(OSError):
             if self.posix is not None and self.posix.allocated_bytes(self.lock_path) < self.emergency_bytes:
-                # Opening may wait for the event loop to free a descriptor, and the event loop may wait for the lock.
-                with closing(self.posix.open(self.lock_path)) as file, self._emergency_lock:
-                    file.reserve(self.emergency_bytes)
+                with self._emergency_lock:
+                    if self.dir_lock is not None:
+                        self.dir_lock.reserve(self.emergency_bytes)
+
+    def release(self) -> None:
+        """Release the directory's lock. Waits for a running allocation, which uses the lock's descriptor."""
+        with self._emergency_lock:
+            lock, self.dir_lock = self.dir_lock, None
+        if lock is not None:
+            lock.release()
 
 
 def _complete(future: Future[Any], call: Callable[[], Any], undo: Callable[[Any], None]) -> None:

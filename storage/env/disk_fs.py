@@ -176,10 +176,10 @@ class DiskFileSystem:
 
     def lock(self, path: str) -> DirLock:
         """Lock a log directory, whose emergency space may be used from then on."""
-        lock: DirLock = self._lock(path)
         disk = find_disk(self, path)
+        disk.dir_lock = self._lock(path)
         disk.lock_path, disk.posix = path, self.posix
-        return lock
+        return disk
 
     drop_cached = _route("drop_cached", is_read=True)
     exists = _route("exists", is_read=True)

@@ -217,6 +217,10 @@ class PosixLock:
     def __init__(self, fd: int) -> None:
         self._fd = fd
 
+    def reserve(self, size: int) -> None:
+        """Allocate disk blocks for the lock file, which must not be reopened (see `_platform.lock_file`)."""
+        _platform.reserve_blocks(self._fd, size)
+
     def release(self) -> None:
         """Release the lock without removing the file."""
         fd, self._fd = self._fd, -1

@@ -12,6 +12,7 @@ import os
 import random
 import shutil
 from collections.abc import Callable, Sequence
+from contextlib import closing
 from functools import partial
 from typing import Any
 
@@ -378,12 +379,17 @@ class SimulatedFileSystem(PosixFileSystem):
         if disk.lock_owner is not None and disk.lock_owner.is_alive:
             raise build_os_error(errno.EAGAIN)
         disk.lock_owner = self._process
-        return _FileLock(disk)
+        return _FileLock(disk, self, path)
 
 
 class _FileLock:
-    def __init__(self, disk: Disk) -> None:
+    def __init__(self, disk: Disk, fs: SimulatedFileSystem, path: str) -> None:
         self._disk: Disk | None = disk
+        self._fs, self._path = fs, path
+
+    def reserve(self, size: int) -> None:
+        with closing(self._fs.open(self._path)) as file:
+            file.reserve(size)
 
     def release(self) -> None:
         if self._disk is not None:

@@ -2,31 +2,29 @@
 
 from __future__ import annotations
 
-import errno
-from concurrent.futures import ThreadPoolExecutor, wait
+import os
 from pathlib import Path
-from typing import NoReturn
-from unittest.mock import Mock
+from unittest.mock import ANY, Mock
 
+import pytest
+
+from odradek import _platform
+from odradek.broker.runtime.resource_limit import ResourceLimit
 from odradek.storage.env.disk import Disk
+from odradek.storage.env.disk_fs import DiskFileSystem
 from odradek.storage.env.posix import PosixFileSystem
-from odradek.storage.errors import DiskFull
 
 
-def test_a_write_to_a_full_disk_does_not_wait_for_an_allocation_that_lacks_a_descriptor(tmp_path: Path) -> None:
-    write = Mock(side_effect=OSError(errno.ENOSPC, "No space left on device"))
-
-    class FileSystemWithoutDescriptors(PosixFileSystem):
-        def open(self, path: str, *, create: bool = False, writable: bool = True) -> NoReturn:
-            written = event_loop.submit(disk.run_with_emergency_space, write, "segment")
-            wait([written], timeout=5)
-            assert written.done()
-            assert isinstance(written.exception(), DiskFull)
-            raise OSError(errno.EMFILE, "Too many open files")
-
-    disk = Disk(str(tmp_path))
-    (tmp_path / ".lock").touch()
-    disk.lock_path, disk.posix, disk.emergency_bytes = str(tmp_path / ".lock"), FileSystemWithoutDescriptors(), 1 << 20
-    with ThreadPoolExecutor(1) as event_loop:
+def test_allocation_uses_the_descriptor_of_the_lock(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Opening another descriptor could wait for the event loop, and closing it would release the lock on SMB."""
+    disk, path = Disk(str(tmp_path)), str(tmp_path / ".lock")
+    disk.emergency_bytes = 1 << 20
+    lock = DiskFileSystem(PosixFileSystem(), [disk], ResourceLimit()).lock(path)
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "open", Mock(side_effect=AssertionError("the lock file was reopened")))
+        patch.setattr(_platform, "reserve_blocks", reserve_blocks := Mock())
         disk.allocate_emergency_space()
-    write.assert_called_once()
+        lock.release()
+        disk.allocate_emergency_space()
+    reserve_blocks.assert_called_once_with(ANY, 1 << 20)
+    assert not _platform.is_file_locked(path)
