@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from typing import Any
 
 from odradek.broker.api.dispatcher import RequestDispatcher
@@ -26,6 +25,7 @@ from tests.support.harnesses.clocks import NOW_MS
 from tests.support.harnesses.partition_host import PartitionHost
 from tests.support.harnesses.socket_peer import SocketPeer, create_resources
 from tests.support.harnesses.transaction_verifier import ScriptedVerifier
+from tests.support.runner.waiting import run_in_thread
 from tests.support.sim.logs import read_all
 
 VERSION = 8
@@ -95,7 +95,7 @@ class ProduceServer:
             self.stats,
             self.quotas,
             self.monotonic_ns,
-            lambda call, _: asyncio.to_thread(call),
+            run_in_thread,
         )
         self.resources = create_resources(dispatcher)
         self._peers: list[ProducePeer] = []

@@ -6,6 +6,7 @@ import asyncio
 import itertools
 import time
 from collections.abc import Callable
+from typing import Any
 
 EAGER_ITERATIONS = 1_000
 
@@ -14,6 +15,11 @@ async def settle(iterations: int = 20) -> None:
     """Run a fixed number of event loop iterations, by default enough for all ready tasks to finish or block."""
     for _ in range(iterations):
         await asyncio.sleep(0)
+
+
+async def run_in_thread(call: Callable[[], Any], tenant: object) -> Any:
+    """Stand in for a dispatcher's executor. This always suspends, whereas `to_thread` may not since Python 3.14."""
+    return await asyncio.create_task(asyncio.to_thread(call))
 
 
 async def wait_until(condition: Callable[[], object], *, timeout_s: float = 60) -> None:

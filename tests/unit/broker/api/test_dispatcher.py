@@ -38,7 +38,7 @@ from odradek.protocol.messages.write_txn_markers import WriteTxnMarkersResponse
 from tests.support.faults.large_requests import build_request, to_frame
 from tests.support.harnesses.partition_host import LISTENER
 from tests.support.harnesses.pending import wait_for_outcomes
-from tests.support.runner.waiting import settle, wait_until
+from tests.support.runner.waiting import run_in_thread, settle, wait_until
 
 LIST_GROUPS_V0 = bytes.fromhex("0010 0000 0000002a 0003 617070")
 """Key 16, version 0, correlation id 42, client id "app"."""
@@ -64,7 +64,7 @@ class DispatcherHarness:
             ApiKey.WRITE_TXN_MARKERS: Route(ApiKey.WRITE_TXN_MARKERS, 1, 2, self._handle, (), is_quota_exempt=True),
         }
         self.dispatcher = RequestDispatcher(
-            routes, self.stats, self.quotas, lambda: next(ticks), lambda call, _: asyncio.to_thread(call), authorizer
+            routes, self.stats, self.quotas, lambda: next(ticks), run_in_thread, authorizer
         )
 
     async def _handle(self, request: Any, context: RequestContext) -> Any:
@@ -615,9 +615,7 @@ async def test_large_rebalance_requests_do_not_wait_for_each_other(harness: Disp
         await rebalance.wait()
 
     routes = {key: replace(ROUTES[key], handler=join) for key in (api_key, ApiKey.API_VERSIONS)}
-    harness.dispatcher = RequestDispatcher(
-        routes, harness.stats, harness.quotas, lambda: 0, lambda call, _: asyncio.to_thread(call)
-    )
+    harness.dispatcher = RequestDispatcher(routes, harness.stats, harness.quotas, lambda: 0, run_in_thread)
     data = bytes(MAX_INLINE_ELEMENTS * BYTES_PER_ELEMENT)
     if api_key is ApiKey.JOIN_GROUP:
         request = build_request(JoinGroupRequest, {("protocols",): 1}, str, metadata=data)

@@ -1,6 +1,5 @@
 """Tests for a client that half-closes its connection while a Fetch is read in several time slices."""
 
-import asyncio
 import socket
 from itertools import count
 from time import monotonic_ns
@@ -23,6 +22,7 @@ from odradek.protocol.headers import encode_request_header
 from odradek.protocol.messages.fetch import FetchPartition, FetchRequest, FetchTopic
 from odradek.storage.env.threads import SYSTEM_THREADS
 from tests.support.harnesses.socket_peer import SocketPeer, create_resources
+from tests.support.runner.waiting import run_in_thread
 
 VERSION = 11
 PARTITION_COUNT = 5 * PARTITIONS_PER_STEP
@@ -43,11 +43,7 @@ async def test_half_close_cancels_only_a_fetch_that_may_wait(
         ApiKey.API_VERSIONS: Route(ApiKey.API_VERSIONS, 0, 4, lambda request, context: None, ()),
     }
     quotas = ClientQuotas(QuotaWindows(), QuotaWindows(), monotonic_ns)
-    peer = SocketPeer(
-        create_resources(
-            RequestDispatcher(routes, BrokerStats(), quotas, monotonic_ns, lambda call, _: asyncio.to_thread(call))
-        )
-    )
+    peer = SocketPeer(create_resources(RequestDispatcher(routes, BrokerStats(), quotas, monotonic_ns, run_in_thread)))
     topic = FetchTopic(topic="t", partitions=[FetchPartition(partition=index) for index in range(PARTITION_COUNT)])
     request = FetchRequest(max_wait_ms=max_wait_ms, min_bytes=min_bytes, topics=[topic])
     peer.queue(encode_request_header(ApiKey.FETCH, VERSION, 0, "test") + encode_bytes(request, VERSION))

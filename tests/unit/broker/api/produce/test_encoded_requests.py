@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import struct
 from collections.abc import AsyncIterator
 from itertools import groupby
@@ -38,6 +37,7 @@ from odradek.protocol.records.compression import CompressionType
 from tests.support.harnesses.clocks import NOW_MS
 from tests.support.harnesses.partition_host import LISTENER, NODE_ID, OTHER_ID, PartitionHost, topic_id_for
 from tests.support.harnesses.transaction_verifier import ScriptedVerifier
+from tests.support.runner.waiting import run_in_thread
 
 CLIENT = "test"
 
@@ -58,9 +58,7 @@ class FakeConnection:
             ApiKey.PRODUCE: route,
             ApiKey.API_VERSIONS: Route(ApiKey.API_VERSIONS, 0, 4, self.api.produce, ()),
         }
-        self.dispatcher = RequestDispatcher(
-            routes, self.stats, self.quotas, lambda: 0, lambda call, _: asyncio.to_thread(call)
-        )
+        self.dispatcher = RequestDispatcher(routes, self.stats, self.quotas, lambda: 0, run_in_thread)
         self.context = RequestContext(1, LISTENER, "127.0.0.1")
         self.context.time_slice_end_ns = hosted.clock.monotonic_ns() + 1
         self.mutes: list[int] = []
