@@ -6,18 +6,14 @@ ARG BASE=debian:trixie-20251117-slim
 
 # Python, for both of the following stages. The CA certificates verify JWKS endpoints and object stores.
 # Health checks that were written for other images use nc, and the tools that BusyBox provides.
-# Large unused modules are emptied. Deleting them would fail the installation of Debian's other Python packages.
-# Among them are the Python versions of datetime, decimal and io, whose C versions are always used.
-# The bytecode omits column numbers to save space. Tracebacks still have line numbers.
+# Precompile the bytecode, because the runtime user cannot write it. Use hashes, because layers do not preserve mtimes.
 FROM ${BASE} AS runtime
 RUN apt-get update -qq \
     && DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends \
-        busybox ca-certificates netcat-openbsd python3-minimal libpython3-stdlib >/dev/null \
-    && find /usr/lib/python3.*/pydoc_data /usr/lib/python3.*/test /usr/lib/python3.*/turtle.py \
-        /usr/lib/python3.*/_py[di]*.py /usr/lib/python3.*/lib-dynload/*test* -type f -exec truncate --size 0 {} + \
-    && python3 -X no_debug_ranges -m compileall -q --invalidation-mode unchecked-hash /usr/lib/python3.* \
-    && rm -rf /var/lib/apt/lists/* /var/cache/apt/*.bin /var/cache/apt/archives/*.deb /var/cache/debconf/*-old \
-        /var/log/apt /var/log/dpkg.log
+        busybox ca-certificates netcat-openbsd python3 >/dev/null \
+    && rm -rf /var/lib/apt/lists/* \
+    && apt-get clean \
+    && python3 -m compileall -q --invalidation-mode unchecked-hash /usr/lib/python3.*
 
 # Build stage. The compiler, pip and setuptools are not copied to the final image.
 FROM runtime AS build
@@ -25,7 +21,7 @@ FROM runtime AS build
 ARG PURE=
 RUN apt-get update -qq \
     && DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends \
-        binutils python3-venv $([ "$PURE" = 1 ] || echo gcc libc6-dev python3-dev) >/dev/null
+        python3-venv $([ "$PURE" = 1 ] || echo gcc libc6-dev python3-dev) >/dev/null
 WORKDIR /src
 COPY docker/requirements.lock docker/requirements-build.lock ./
 # Install only wheels, because building a source distribution would download tools without checking their hashes.
@@ -41,26 +37,10 @@ COPY config config
 COPY protocol protocol
 COPY storage storage
 COPY src src
-# Precompile the bytecode, because the runtime user cannot write it. Use hashes, because layers do not preserve mtimes.
-# Remove the libraries' own tests, and zstandard's CFFI backend, which only PyPy uses. Also remove the gRPC runtime,
-# which grpcio-tools requires although its protoc does not use it, and Cryptodome's public key algorithms: the JKS
-# reader uses only its ciphers and hashes, and only three of pyasn1_modules. Of CFFI, cryptography needs only the
-# extension module, and Cryptodome uses ctypes instead. Only an uninstaller would read the RECORD files.
 RUN ODRADEK_PURE=$PURE /opt/build/bin/pip wheel --no-cache-dir --quiet --no-index --no-deps --no-build-isolation . \
     && /opt/build/bin/pip --python /opt/odradek/bin/python install --no-cache-dir --quiet --no-compile --no-index \
         odradek-*.whl \
-    && cd /opt/odradek/lib/python3*/site-packages \
-    && rm -r Cryptodome/SelfTest asyncpg/_testbase avro/test jsonschema/benchmarks jsonschema/tests referencing/tests \
-        tornado/test zstandard/*_cffi.* grpc grpcio-*.dist-info Cryptodome/PublicKey Cryptodome/Signature \
-        Cryptodome/Math cffi pycparser pycparser-*.dist-info \
-    && rm ./*.dist-info/RECORD \
-    && find pyasn1_modules -name 'rfc*' ! -name rfc2251.py ! -name rfc2459.py ! -name rfc5208.py -delete \
-    && find /opt/odradek \( -name '*.pyi' -o -name '*.pyx' -o -name '*.px[di]' -o -name '*.[ch]' \) -delete \
-    && find /opt/odradek -name '*.so' -exec strip --strip-unneeded {} + \
-    && /opt/odradek/bin/python -X no_debug_ranges -m compileall -q --invalidation-mode unchecked-hash /opt/odradek/lib
-# Only ODRADEK_PURE=1 would use the bytecode of the compiled modules.
-RUN [ "$PURE" = 1 ] || /opt/odradek/bin/python -I -c 'import importlib.util as util, odradek._compiled as compiled; \
-    print(*(util.cache_from_source(compiled.source_path(module)) for module in compiled.MODULES))' | xargs rm
+    && /opt/odradek/bin/python -m compileall -q --invalidation-mode unchecked-hash /opt/odradek/lib
 # Wrappers named after Kafka's scripts, and the paths that tools expect in Confluent's images.
 RUN /opt/odradek/bin/python -m odradek.broker.tools.cli.scripts /opt/kafka/bin \
     && install -d /opt/kafka/config /etc/kafka/docker /etc/confluent/docker \

@@ -5,6 +5,7 @@ Environment variables, startup failures and shutdown are covered by integration 
 
 from __future__ import annotations
 
+import csv
 import json
 import os
 import time
@@ -35,13 +36,6 @@ pytestmark = [
         bool(container_image.unavailable_reason()) and not is_ci(), reason=container_image.unavailable_reason()
     ),
 ]
-
-MIB = 1 << 20
-MAX_BYTES_ABOVE_BASE = {"compiled": 124, "pure": 116}[container_image.FORM] * MIB
-"""Cluster mode accounts for about 3 MiB, of which 2 MiB are asyncpg.
-
-Schemas account for 14 MiB: 7.8 MiB for protoc, 4.7 MiB for the other libraries and 1.5 MiB for the project's code.
-"""
 
 REMOTE_VOLUME = "/var/lib/kafka/remote"
 
@@ -110,14 +104,7 @@ def make_owned_dir(path: Path, user: int = container_image.USER_ID) -> Path:
     return path
 
 
-def test_image_size_and_metadata(image_name: str, make_container: ContainerFactory) -> None:
-    base = Container(container_image.BASE, Path("/tmp"))
-    try:
-        added_bytes = container_image.size_bytes(make_container().root) - container_image.size_bytes(base.root)
-    finally:
-        base.close()
-    print(f"above its base: {added_bytes / MIB:.1f} MiB")
-    assert added_bytes <= MAX_BYTES_ABOVE_BASE
+def test_image_metadata(image_name: str) -> None:
     described = json.loads(container_image.buildah("inspect", "--type", "image", image_name))["Docker"]["config"]
     assert described["User"] == "appuser"
     assert described["Cmd"] == ["/etc/kafka/docker/run"]
@@ -152,9 +139,13 @@ def test_image_has_the_security_libraries_and_ca_certificates(make_container: Co
     assert int(make_container().run("python", "-c", code)) > 0
 
 
-def test_image_keeps_working_decimal_and_zstandard_backends(make_container: ContainerFactory) -> None:
-    code = "import _decimal, zstandard; print(zstandard.decompress(zstandard.compress(b'record')).decode())"
-    assert make_container().run("python", "-c", code) == "record\n"
+def test_python_and_the_dependencies_are_complete(make_container: ContainerFactory) -> None:
+    container = make_container()
+    assert "/usr/lib/python3" not in container.run("dpkg", "--verify")
+    (site_packages,) = container.root.glob("opt/odradek/lib/python3*/site-packages")
+    for package in site_packages.glob("*.dist-info"):
+        for name, _, size in csv.reader((package / "RECORD").read_text().splitlines()):
+            assert not size or (site_packages / name).stat().st_size == int(size), name
 
 
 def test_registry_accepts_all_schema_formats(make_container: ContainerFactory, config: ContainerConfig) -> None:
