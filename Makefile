@@ -37,6 +37,8 @@ NEWEST_PYTHON_VERSION := 3.15
 NEWEST_PYTHON_STAMP := build/newest-python/.installed-$(NEWEST_PYTHON_VERSION)
 NODE_VERSION := 24
 NODE_STAMP := build/node/.installed-$(NODE_VERSION)
+COMPOSE_VERSION := 5.5.1
+COMPOSE_STAMP := build/compose/.installed-$(COMPOSE_VERSION)
 UV_VERSION := 0.13.15
 UV := build/uv-$(UV_VERSION)/bin/uv
 LOWEST_VENV := build/lowest
@@ -88,7 +90,7 @@ endif
 .PHONY: help run demo setup dev compile fmt lint lint-workflows test test-one test-extended test-all soak coverage jvm bench \
 	simulate fuzz soak-resources soak-cluster loadgen rdkafka-produce matplotlib run-cluster test-cluster seaweedfs docs image clean \
 	test-kafka test-upgrade record-migrations test-lowest lock compare-kafka helm kubernetes arm64-python node dist classpaths \
-	test-first-run newest-python
+	test-first-run newest-python compose
 
 define HELP
 make run [ARGS=...]     start the broker on 127.0.0.1:9092, with its data in ./data
@@ -105,7 +107,7 @@ Set-up
   setup, compile        install the odradek command in $(VENV), and wait for the compiled modules
   dev                   install the development tools
   run-cluster           start PostgreSQL and three brokers, with their data in ./data-cluster
-  seaweedfs, helm       install these test tools from conda-forge; also kubernetes, arm64-python and node
+  seaweedfs, helm       install these test tools from conda-forge; also kubernetes, compose, arm64-python and node
 More tests (docs/contributing/testing.md)
   test-extended         the tests that make test omits; some need Java, Chromium, root or other tools
   test-all              every test, without sampling
@@ -279,7 +281,7 @@ record-migrations:
 	cd broker/cluster/migrations && $$(command -v sha256sum || echo shasum -a 256) *.sql \
 		> ../../../tests/unit/broker/cluster/migrations.sha256
 
-test-extended: setup dev jvm
+test-extended: setup dev jvm $(if $(FULL),compose)
 	ODRADEK_TEST_BROKER=cluster $(PYTEST) -n 3 $(CLUSTER_SAMPLE)
 	ODRADEK_PURE=1 $(PYTEST) --suite=extended -m pure $(PURE_FILES)
 	$(PYTEST) $(PARALLEL) --durations=40 --suite=extended -m "not pure" tests
@@ -351,13 +353,14 @@ jvm: classpaths $(JVM_CLASSES)
 
 $(SEAWEEDFS_STAMP): CONDA_PACKAGES = seaweedfs=$(SEAWEEDFS_VERSION)
 $(HELM_STAMP): CONDA_PACKAGES = kubernetes-helm=$(HELM_VERSION)
+$(COMPOSE_STAMP): CONDA_PACKAGES = docker-compose=$(COMPOSE_VERSION)
 $(KUBERNETES_STAMP): CONDA_PACKAGES = kubernetes-server=$(KUBERNETES_VERSION) kubernetes-client etcd
 $(ACTIONLINT_STAMP): CONDA_PACKAGES = actionlint=$(ACTIONLINT_VERSION)
 $(ARM64_PYTHON_STAMP): CONDA_PACKAGES = --platform linux-aarch64 python=$(ARM64_PYTHON_VERSION)
 $(NEWEST_PYTHON_STAMP): CONDA_PACKAGES = python=$(NEWEST_PYTHON_VERSION)
 $(NODE_STAMP): CONDA_PACKAGES = nodejs=$(NODE_VERSION)
 $(SEAWEEDFS_STAMP) $(HELM_STAMP) $(KUBERNETES_STAMP) $(ACTIONLINT_STAMP) $(ARM64_PYTHON_STAMP) \
-		$(NEWEST_PYTHON_STAMP) $(NODE_STAMP):
+		$(NEWEST_PYTHON_STAMP) $(NODE_STAMP) $(COMPOSE_STAMP):
 	@conda=$$(command -v micromamba || command -v mamba || command -v conda) || { \
 		echo "micromamba, mamba or conda is needed to install $(CONDA_PACKAGES); or put the programs on PATH" >&2; exit 1; }; \
 	rm -rf $(@D); \
@@ -366,6 +369,7 @@ $(SEAWEEDFS_STAMP) $(HELM_STAMP) $(KUBERNETES_STAMP) $(ACTIONLINT_STAMP) $(ARM64
 
 seaweedfs: $(SEAWEEDFS_STAMP)
 helm: $(HELM_STAMP)
+compose: $(COMPOSE_STAMP)
 kubernetes: $(KUBERNETES_STAMP)
 arm64-python: $(ARM64_PYTHON_STAMP)
 newest-python: $(NEWEST_PYTHON_STAMP)
@@ -424,7 +428,7 @@ dist: $(RUNTIME_STAMP)
 # `make image BUILDER=buildah` needs no container engine. Its default OCI format would drop the health check.
 image:
 	$(BUILDER) build $(if $(findstring buildah,$(BUILDER)),--format docker) --file docker/Dockerfile \
-		--build-arg VERSION=$(VERSION) --build-arg PURE=$(PURE) --tag odradek:dev $(IMAGE_OPTIONS) .
+		--build-arg VERSION=$(VERSION) --build-arg PURE=$(PURE) --tag odradek:$(VERSION) $(IMAGE_OPTIONS) .
 
 clean:
 	rm -rf $(VENV) build dist site src/odradek/_native src/*.egg-info .pytest_cache .mypy_cache .ruff_cache .hypothesis \

@@ -11,7 +11,7 @@ services:
     build:
       context: ../..
       dockerfile: docker/Dockerfile
-    image: odradek:dev
+    image: odradek:0.3.0
     ports:
       - "127.0.0.1:9092:9092"
       - "127.0.0.1:9404:9404"

@@ -47,7 +47,7 @@ def test_image_defaults_are_a_complete_config(tmp_path: Path) -> None:
 def test_compose_pins_images_and_mounts_existing_sources(path: str) -> None:
     compose = read(DOCKER / path)
     for name, service in compose["services"].items():
-        assert re.search(r":(dev|v?\d+\.\d+\.\d+)$|/seaweedfs:\d+\.\d+$", service["image"]), name
+        assert re.search(r":v?\d+\.\d+\.\d+$|/seaweedfs:\d+\.\d+$", service["image"]), name
         for mount in service.get("volumes", ()):
             source = mount.split(":")[0]
             exists = (DOCKER / source).exists() if source.startswith(".") else source in compose["volumes"]
