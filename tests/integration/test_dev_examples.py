@@ -90,7 +90,7 @@ def test_node(tmp_path: Path, node_command: list[str], control_url: str) -> None
 
 
 @pytest.mark.image
-def test_node_against_the_image_with_mapped_ports(tmp_path: Path, node_command: list[str]) -> None:
+def test_node_against_the_image_with_mapped_ports(node_command: list[str]) -> None:
     curl = require_program("curl", package="curl")
     with run_podman() as podman:
         ports = {"9092/tcp": ("127.0.0.1", 0), "9405/tcp": ("127.0.0.1", 0)}
@@ -104,9 +104,7 @@ def test_node_against_the_image_with_mapped_ports(tmp_path: Path, node_command: 
         eventually(is_ready, timeout_s=TIMEOUT_S, interval_s=0.5, what="odradek dev is ready")
         kafka, control = (f"localhost:{container.ports[port][0]['HostPort']}" for port in ports)
         podman.run(curl, "--fail-with-body", f"{control}/advertised-address", "-d", json.dumps({"address": kafka}))
-        # Node.js finds its libraries through /proc/self, which does not exist for the commands of `podman.run`.
-        command = ["nsenter", f"--target={podman.pid}", "--net", *node_command]
-        assert "# pass 2\n" in run(tmp_path, *command, ODRADEK_CONTROL_URL=f"http://{control}")
+        assert "# pass 2\n" in podman.run("env", f"ODRADEK_CONTROL_URL=http://{control}", *node_command).stdout
 
         assert container.exec_run("/etc/kafka/docker/healthcheck").exit_code == 0
         container.kill("SIGTERM")

@@ -21,6 +21,7 @@ import tempfile
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
+from odradek._version import VERSION
 from tests.support.brokers.process import POLL_INTERVAL_S, READY_LINE, ROOT
 from tests.support.clients.raw_client import eventually
 from tests.support.runner.sweeps import sized
@@ -31,6 +32,7 @@ FORM = sized("pure", full="compiled")
 BUILD_DIR = ROOT / "build" / "image"
 BASE = "localhost/odradek-test-base"
 REPOSITORY = "localhost/odradek-test"
+DOCUMENTED_NAME = f"odradek:{VERSION}"
 BUILD_TIMEOUT_S = 1800
 USER_ID = 1000
 SOURCE_SUFFIXES = {".py", ".css", ".html", ".js", ".sql", ".svg"}
@@ -91,6 +93,7 @@ def ensure_built() -> str:
             _build_base()
         if name not in images:
             _build(name)
+        buildah("tag", name, DOCUMENTED_NAME)  # a later build of other sources may have taken this name
     return name
 
 
@@ -233,16 +236,6 @@ class Container:
             os.killpg(self.process.pid, signal.SIGKILL)
             self.process.wait()
         buildah("rm", self.name)
-
-
-def size_bytes(root: Path) -> int:
-    """Return the total size of the files under a directory, counting hard links once."""
-    seen: dict[tuple[int, int], int] = {}
-    for directory, _, names in os.walk(root):
-        for name in names:
-            status = os.lstat(os.path.join(directory, name))
-            seen[status.st_dev, status.st_ino] = status.st_size
-    return sum(seen.values())
 
 
 def changed_files(root: Path, *, since: float) -> list[str]:

@@ -9,6 +9,7 @@ import contextlib
 import json
 import subprocess
 import tempfile
+import threading
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
@@ -63,11 +64,32 @@ class Podman:
     pid: int
 
     def run(self, *command: object, stdin: str = "", check: bool = True) -> subprocess.CompletedProcess[str]:
-        """Run a program of the host in the network of the containers."""
-        argv = ["nsenter", f"--target={self.pid}", "--net", "--mount", *map(str, command)]
+        """Run a program of the host in the network of the containers, with DOCKER_HOST set."""
+        namespaces = [f"--target={self.pid}", "--net", "--mount", f"--pid=/proc/{self.pid}/ns/pid_for_children"]
+        argv = ["nsenter", *namespaces, "env", f"DOCKER_HOST={self.url}", *map(str, command)]
         result = subprocess.run(argv, input=stdin, capture_output=True, text=True, timeout=TIMEOUT_S, check=False)
         assert not (check and result.returncode), result.stdout + result.stderr
         return result
+
+    @contextlib.contextmanager
+    def running_health_checks(self) -> Iterator[None]:
+        """Run the containers' health checks every second. Podman itself schedules them only with systemd."""
+        api, stopped = self.client.api, threading.Event()
+
+        def check_until_stopped() -> None:
+            while not stopped.wait(1):
+                with contextlib.suppress(docker.errors.APIError):  # a container was removed during the listing
+                    for container in api.containers():
+                        path = f"/v4.0.0/libpod/containers/{container['Id']}/healthcheck"
+                        api.get(api.base_url + path, timeout=TIMEOUT_S)
+
+        thread = threading.Thread(target=check_until_stopped)
+        thread.start()
+        try:
+            yield
+        finally:
+            stopped.set()
+            thread.join()
 
 
 @contextlib.contextmanager

@@ -1,0 +1,71 @@
+"""The guide's examples work with the real Docker Compose and Testcontainers, against Podman's Docker API."""
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.support.brokers.container_image import DOCUMENTED_NAME
+from tests.support.brokers.process import ROOT
+from tests.support.checkers.guides import code_blocks
+from tests.support.runner.prerequisites import find_program, require_program
+from tests.support.runner.sweeps import sized
+from tests.support.services.podman import run_podman
+
+pytestmark = pytest.mark.timeout(1200)
+
+GUIDE = "how-to/containers"
+EXAMPLE = ROOT / "examples" / "containers" / "test_kafka_container.py"
+NODE_PACKAGES = ("testcontainers@12.2.0", "@testcontainers/kafka@12.2.0")
+"""The versions must be equal. With testcontainers 12.2.2, this Kafka module does not wait for the broker."""
+TESTCONTAINERS_VARIABLES = (
+    "TESTCONTAINERS_RYUK_DISABLED=true",  # its image would have to be downloaded
+    "TESTCONTAINERS_CONNECTION_MODE=docker_host",  # even if these tests run in a container
+    "TESTCONTAINERS_HOST_OVERRIDE=127.0.0.1",
+)
+
+
+@pytest.mark.full
+@pytest.mark.image
+def test_compose_file_serves_the_app_and_the_host_and_keeps_its_records(tmp_path: Path, kcat: str) -> None:
+    program = find_program("docker-compose", target="compose")
+    require_program("/usr/lib/podman/aardvark-dns", "/usr/libexec/podman/aardvark-dns", package="aardvark-dns")
+    (tmp_path / "compose.yaml").write_text(code_blocks(GUIDE, "yaml")[0])
+    (tmp_path / "Dockerfile").write_text(f"FROM {DOCUMENTED_NAME}\n")
+    compose = ("env", "DOCKER_BUILDKIT=0", program, "--project-name=shop", f"--project-directory={tmp_path}")
+    produce = ("kafka-console-producer.sh", "--bootstrap-server", "broker:19092", "--topic", "orders")
+    with run_podman() as podman, podman.running_health_checks():
+        podman.run(*compose, "run", "--rm", "app", *produce, stdin="order-1\n")
+        podman.run(*compose, "down")
+        podman.run(*compose, "up", "--detach", "--wait", "broker")
+        assert podman.run(kcat, "-C", "-blocalhost:9092", "-torders", "-e").stdout == "order-1\n"
+
+
+@pytest.mark.full
+@pytest.mark.image
+def test_testcontainers_for_node(tmp_path: Path, kcat: str) -> None:
+    node = find_program("node", target="node")
+    install = ["npm", "install", f"--prefix={tmp_path}", "--ignore-scripts", "--no-audit", "--prefer-offline"]
+    path = os.pathsep.join([str(Path(node).parent), os.environ["PATH"]])
+    subprocess.run([*install, *NODE_PACKAGES], env=os.environ | {"PATH": path}, check=True)
+    script = tmp_path / "start.mjs"
+    script.write_text(code_blocks(GUIDE, "js")[0] + "console.log(bootstrapServers)\nprocess.exit()\n")
+    with run_podman() as podman, podman.running_health_checks():
+        address = podman.run("env", *TESTCONTAINERS_VARIABLES, node, script).stdout.strip()
+        podman.run(kcat, "-P", "-b", address, "-torders", stdin="order-1\n")
+        assert podman.run(kcat, "-C", "-b", address, "-torders", "-e").stdout == "order-1\n"
+
+
+@pytest.mark.image
+def test_testcontainers_for_python() -> None:
+    variables = (*TESTCONTAINERS_VARIABLES, "PYTEST_DISABLE_PLUGIN_AUTOLOAD=1")
+    command = (sys.executable, "-m", "pytest", "--noconftest", "-p", "no:cacheprovider", EXAMPLE)
+    with run_podman() as podman:
+        assert " passed" in podman.run("env", *variables, *command, "-k", sized("with_kraft", full="")).stdout
+
+
+def test_guide_shows_the_code_of_the_example() -> None:
+    for part in code_blocks(GUIDE, "python")[0].split("\n\n\n"):
+        assert part in EXAMPLE.read_text()
