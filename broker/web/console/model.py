@@ -300,7 +300,7 @@ class DeliverySummary(NamedTuple):
     pending_count: int
     next_due_ms: int | None
     sampled_batch_count: int
-    """The number of pending batches that have become visible to consumers since startup."""
+    """The number of released batches whose lateness has been measured since startup."""
     mean_lateness_seconds: float | None
 
 
