@@ -104,6 +104,7 @@ def test_deleted_partition_releases_its_objects_before_it_is_purged(hosted: Part
         hosted.create(name, count).append(batch())
         hosted.delete(name)
         gc.collect()
+        Counter(map(type, ()))  # its first isinstance check adds a cache entry to every subclass of Mapping
         return Counter(map(type, gc.get_objects()))
 
     before, after = create_and_delete("first"), create_and_delete("second")
