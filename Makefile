@@ -151,7 +151,7 @@ $(RUNTIME_STAMP) $(PROJECT_STAMP) $(TOOL_STAMPS):
 .PRECIOUS: $(RUNTIME_STAMP) $(PROJECT_STAMP) $(TOOL_STAMPS)
 else
 $(RUNTIME_STAMP):
-	@echo "odradek: installing the runtime dependencies in $(VENV), which can take a minute"
+	@echo "odradek: installing the runtime dependencies for $$($(PYTHON) --version) in $(VENV), which can take a minute"
 	@rm -rf $(VENV)
 	@$(PYTHON) -m venv $(VENV) >/dev/null 2>&1 || { \
 		rm -rf $(VENV); \

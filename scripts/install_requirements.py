@@ -61,7 +61,8 @@ def main(path: str, *options: str) -> None:
         sys.exit(f"odradek: cannot install {path} (see {LOG_PATH}): {describe_failure(output)}")
     for extra, pins in extras.items():
         if install(*options, *pins) is not None:
-            print(f"odradek: cannot install the {extra} extra; continuing without it (see {LOG_PATH})", file=sys.stderr)
+            advice = f"see {LOG_PATH}; `make clean run` tries again"
+            print(f"odradek: cannot install the {extra} extra; continuing without it ({advice})", file=sys.stderr)
 
 
 if __name__ == "__main__":
