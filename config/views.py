@@ -71,6 +71,7 @@ class LogConfig:
     # Durability.
     flush_messages: int = _log_key("flush.messages")
     flush_ms: int = _log_key("flush.ms")
+    journal_enable: bool = _log_key("journal.enable")
     flush_on_append: bool = _log_key("odradek.log.flush.on.append")
     validate_on_open: bool = _log_key("odradek.log.validate.on.open")
     quarantine_bytes: int = _log_key("odradek.log.quarantine.bytes")
@@ -611,6 +612,7 @@ _CACHE_FIELDS: dict[str, Any] = {
     "flush_messages": LONG_MAX,
     "flush_ms": LONG_MAX,
     "flush_on_append": False,
+    "journal_enable": False,
     "remote_storage_enable": False,
     "remote_log_copy_disable": False,
 }

@@ -13,7 +13,7 @@ from collections.abc import Callable
 from functools import partial
 
 from odradek.broker.background.dir_monitor import LOW_SPACE_BYTES
-from odradek.broker.background.durability import LogFlusher
+from odradek.broker.background.log_io import LogFlusher
 from odradek.broker.partition.manager import PartitionManager
 from odradek.broker.runtime.executors import Executors, Pool
 from odradek.broker.runtime.scheduler import Scheduler

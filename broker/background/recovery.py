@@ -103,6 +103,7 @@ class LogRecoveryManager:
             loader.stop()
 
     async def _load_dir(self, loader: LogDirLoader) -> None:
+        await self._run(loader, [loader.replay_journal])
         workers = [loader.add_worker() for _ in range(self.thread_count)]
         path = loader.log_dir.path
         await self._run(loader, [partial(loader.run_worker, worker) for worker in workers[: loader.log_count]])

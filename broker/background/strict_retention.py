@@ -116,7 +116,7 @@ class StrictRetention:
                 self._deleting.add(partition)
                 self._tasks.spawn("deletion", self._delete(partition))
             elif log.size_bytes - sum(segment.size for segment in log.log_segments(offset)) > MAX_BACKLOG_BYTES:
-                partition.durability.pause_for_retention()
+                partition.admission.pause_for_retention()
 
     def _schedule(self, tp: TopicPartition, due_ms: int) -> None:
         if due_ms < self._due_ms.get(tp, LONG_MAX):
@@ -218,4 +218,4 @@ class StrictRetention:
                 await self._retention.delete_old_segments(partition)
         finally:
             self._deleting.remove(partition)
-            partition.durability.resume_after_retention()
+            partition.admission.resume_after_retention()

@@ -247,6 +247,7 @@ def open_metadata_log(
         path,
         METADATA_PARTITION,
         LogConfig(
+            journal_enable=False,
             validate_on_open=False,  # every batch has just been checked
             segment_bytes=config.metadata_log_segment_bytes,
             segment_ms=config.metadata_log_segment_ms,

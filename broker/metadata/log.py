@@ -71,7 +71,7 @@ from odradek.storage.env.clock import Clock, monotonic_ms
 from odradek.storage.env.fs import FileSystem
 from odradek.storage.errors import CorruptCheckpoint, StorageFailure
 from odradek.storage.log.deletion_queue import unlink_files
-from odradek.storage.log.durability import FlushPlan
+from odradek.storage.log.flush import FlushPlan
 from odradek.storage.log.partition_log import PartitionLog
 from odradek.storage.log.retention import SegmentDeletion
 from odradek.storage.segment.damage import DamagedRange, iter_segment

@@ -309,7 +309,7 @@ class FetchLoop:
         end_offset = partition.end_offset
         await self._time_slice.maybe_yield()
         self._revalidate(partition)
-        if not partition.local.durability.has_append_capacity:
+        if not partition.local.admission.has_append_capacity:
             try:
                 async with timeout_at(self._capacity_deadline_s):
                     await self._owner.logs.wait_for_capacity(partition.local)

@@ -183,8 +183,8 @@ class MirrorLogs:
         Raises:
             StorageFailure: The disk is full or not responding. This error is transient.
         """
-        if not partition.durability.has_append_capacity:
-            await partition.durability.wait_to_produce(0)
+        if not partition.admission.has_append_capacity:
+            await partition.admission.wait_to_produce(0)
 
     def append(self, partition: Partition, data: memoryview, *, next_producer_id: int) -> int:
         """Append fetched batches unchanged. Even after an error, the next fetch must start at the log end offset.
@@ -277,8 +277,8 @@ class MirrorLogs:
                 end_offset = partition.log.log_end_offset
                 try:
                     if self._is_led(partition):
-                        await partition.durability.wait_until_durable(end_offset)
-                        await partition.durability.flush()
+                        await partition.acknowledgement.wait(end_offset)
+                        await partition.acknowledgement.sync()
                         end_offsets[partition] = end_offset
                 except (PartitionError, StorageError) as error:
                     logger.debug("mirror flush failed partition=%s reason=%s", partition.tp, error)

@@ -14,7 +14,7 @@ from odradek.broker.api.telemetry.store import ClientMetricsStore
 from odradek.broker.background.cleaner.log_cleaner import LogCleaner
 from odradek.broker.background.dir_monitor import LogDirMonitor
 from odradek.broker.background.disk_budget import DiskBudgetManager, EarlyDeletion
-from odradek.broker.background.durability import DurabilityManager, FsyncMetrics
+from odradek.broker.background.log_io import DurabilityManager, FsyncMetrics
 from odradek.broker.background.moves.manager import AlterLogDirsManager
 from odradek.broker.background.recovery import LogRecoveryManager
 from odradek.broker.background.retention import RetentionManager

@@ -1,330 +1,350 @@
-"""The three ways in which an append becomes visible and acknowledged.
+"""Decides which of a partition's appends may be acknowledged and read. `admission` decides when an append may start.
 
-- Inline: the append has written the batch to the page cache, so nothing is left to wait for.
-- Queued: the log is on an isolated disk, whose `IoQueue` writes the batch in another thread.
-- Write-ahead log (WAL): the batch must also be committed to the broker's WAL. The local log, which is written inline or
-  through a queue, is then only a cache.
+An append passes two stages:
 
-`PartitionDurability` adds the flushes and direct writes that a topic's config requires.
+1. It is written, so that it survives a process crash. This happens during the append, unless the log is on an isolated
+   disk or the write is deferred (direct I/O, or a very large batch).
+2. It is durable, so that it survives a power failure. Either a write-ahead log (WAL) commits it, or its segment is
+   flushed. The WAL is the log directory's journal on a single node, and the replicated WAL in a cluster.
+
+Every response waits for the first stage. This table shows what also waits for the second:
+
+| The append                                          | acks=1 | acks=all and the high watermark |
+|-----------------------------------------------------|--------|---------------------------------|
+| is in a cluster, or the flush settings apply to it  | yes    | yes                             |
+| is in a log with a journal                          | no     | yes                             |
+| otherwise                                           | no     | no                              |
+
+An `end_offset` is the offset after an append's last record.
 """
 
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable, Hashable
 from typing import Final, Generic, Protocol, TypeVar, cast
 
-from odradek.broker.partition.errors import NotEnoughReplicas
+from odradek.broker.partition.purgatory import PartitionWatcher
 from odradek.config.constants import LONG_MAX
+from odradek.storage.env.disk import Disk
 from odradek.storage.env.fs import Buffer
-from odradek.storage.env.io_queue import IoQueue
+from odradek.storage.log.partition_log import PartitionLog
 
-NO_HELD_OFFSET: Final = LONG_MAX
-
-
-class DurabilityListener(Protocol):
-    """The Partition methods that are called when its durability state changes."""
-
-    def update_fast_path_flags(self) -> None:
-        """Recompute the cached flag that lets an append skip the waits for flushes and direct writes."""
-
-    def wake_waiters(self) -> None:
-        """Retry the delayed fetches."""
-
-    def on_disk_write_completed(self) -> None:
-        """Expose and acknowledge the records whose flush or direct write has completed."""
-
-    def on_queued_write_completed(self) -> None:
-        """Expose and acknowledge the records that an isolated disk has written."""
+ACKS_ALL: Final = -1
+ACKS_ONE: Final = 1
+_NO_OFFSET: Final = -1
 
 
-class NoListener:
+class AcknowledgementListener(Protocol):
+    """The part of Partition that its Acknowledgement calls."""
+
+    def on_records_stored(self) -> None:
+        """Expose and acknowledge the records whose write, flush or commit has completed."""
+
+
+class _NoListener:
     """Ignores the disk operations that complete after their partition was closed."""
 
-    def update_fast_path_flags(self) -> None:
-        """Do nothing."""
-
-    def wake_waiters(self) -> None:
-        """Do nothing."""
-
-    def on_disk_write_completed(self) -> None:
-        """Do nothing."""
-
-    def on_queued_write_completed(self) -> None:
-        """Do nothing."""
+    def on_records_stored(self) -> None:
+        pass
 
 
-P_contra = TypeVar("P_contra", bound=DurabilityListener, contravariant=True)
+P_contra = TypeVar("P_contra", bound=AcknowledgementListener, contravariant=True)
 
 
 class PartitionWal(Protocol[P_contra]):
-    """Commits the appends of a cluster's partitions, and notifies their WalAcknowledgement with `on_committed`."""
+    """Commits the appends of many partitions together, and reports that to `Acknowledgement.on_committed`."""
 
-    @property
-    def is_paused(self) -> bool:
-        """Whether producers must call `wait_for_capacity` before they append."""
-
-    async def wait_for_capacity(self) -> None:
-        """Wait, for a limited time, until a producer may try to append. It must then do so without suspending."""
-
-    def accepts_append(self, is_from_client: bool) -> bool:
-        """Return whether there is capacity for another batch. Coordinators may use a reserve."""
-
-    def append(self, partition: P_contra, batch: Buffer, base_offset: int, end_offset: int) -> None:
-        """Queue a copy of a batch for the next possible commit.
+    def append(self, partition: P_contra, batch: Buffer, base_offset: int, end_offset: int) -> bool:
+        """Queue a copy of the batch that was just appended to a partition's log.
 
         Args:
-            partition: An attached partition.
-            batch: The batch as it was written to the local log. The caller may reuse the buffer afterwards.
-                A mirror may pass several batches, with gaps before and between them.
+            batch: The batch as it was written. The caller may reuse the buffer afterwards. A mirror may pass several
+                batches, with gaps before and between them.
             base_offset: The end offset of the partition's previous batch.
-            end_offset: The offset after its last record.
-        """
-
-
-class DurabilityBarrier:
-    """Keeps records invisible and unacknowledged until a required flush, direct write or commit completes.
-
-    Such records are called held. The high watermark cannot pass `first_held_offset`. Appends that arrive during one
-    disk operation are released together by the next.
-    """
-
-    __slots__ = ("_held_end_offset", "_waiters", "failure", "first_held_offset")
-
-    def __init__(self) -> None:
-        self.first_held_offset = NO_HELD_OFFSET
-        self._held_end_offset = 0  # end offset of the latest held append
-        self.failure: Exception | None = None  # set once the barrier has failed permanently
-        self._waiters: list[tuple[int, asyncio.Future[None]]] = []  # (end offset, future)
-
-    @property
-    def is_holding(self) -> bool:
-        """Whether any records are held back."""
-        return self.first_held_offset != NO_HELD_OFFSET
-
-    def hold(self, base_offset: int, end_offset: int) -> None:
-        """Hold back an append and all later ones."""
-        self.first_held_offset = min(self.first_held_offset, base_offset)
-        self._held_end_offset = end_offset
-
-    def release(self, offset: int) -> None:
-        """Release the records below `offset`, or all records if `offset` covers every append passed to `hold`."""
-        if not self.is_holding:
-            return
-        self.first_held_offset = (
-            NO_HELD_OFFSET if self._held_end_offset <= offset else max(self.first_held_offset, offset)
-        )
-        if not self._waiters:
-            return
-        still_waiting = []
-        for end_offset, future in self._waiters:
-            if end_offset > self.first_held_offset:
-                still_waiting.append((end_offset, future))
-            elif not future.done():
-                future.set_result(None)
-        self._waiters = still_waiting
-
-    async def wait(self, end_offset: int) -> None:
-        """Wait until the records below `end_offset` are released, or raise the error passed to `fail`."""
-        if end_offset <= self.first_held_offset:
-            return
-        loop = asyncio.get_running_loop()
-        try:
-            if self.failure is not None:
-                raise self.failure
-            future = loop.create_future()
-            self._waiters.append((end_offset, future))
-            await future
-        except Exception as failure:
-            # The partition keeps its failure, and the callers' frames refer to the partition. Break that reference
-            # cycle once the callers have handled the failure.
-            loop.call_soon(failure.with_traceback, None)
-            raise
-
-    def fail(self, reason: Exception) -> None:
-        """Fail all current and future waiters."""
-        self.failure = reason
-        waiters, self._waiters = self._waiters, []
-        for _, future in waiters:
-            if not future.done():
-                future.set_exception(reason)
-                future.exception()  # mark as retrieved, so that asyncio does not log it if the waiter is gone
-
-
-class Acknowledgement:
-    """Holds a partition's appends until they are stored. This base class acknowledges inline, and so holds nothing.
-
-    An `end_offset` is the offset after an append's last record.
-
-    Attributes:
-        is_replicated: Whether appends are committed to storage that outlives this broker. Such a commit replaces the
-            flush and the ISR, and still completes after a demotion.
-    """
-
-    def __init__(self, *, is_replicated: bool = False) -> None:
-        self.is_replicated = is_replicated
-
-    @property
-    def is_paused(self) -> bool:
-        """Whether producers must call `wait_for_capacity` before they append."""
-        return False
-
-    async def wait_for_capacity(self) -> None:
-        """Wait, for a limited time, while `is_paused`."""
-
-    def ensure_accepts_append(self, is_from_client: bool) -> None:
-        """Raise if a replicated batch would not be committed."""
-
-    def hold(self, batch: Buffer, base_offset: int, end_offset: int) -> bool:
-        """Start storing a batch that was appended to the log.
 
         Returns:
-            Whether the batch is held. If so, the partition is notified when it is released.
+            False if the batch must be flushed in its segment instead.
         """
-        return False
 
-    def is_holding(self, end_offset: int) -> bool:
-        """Return whether a record below `end_offset` is held."""
-        return False
-
-    def cap(self, offset: int) -> int:
-        """Cap a high watermark candidate at the first held record."""
-        return offset
-
-    async def wait(self, end_offset: int) -> None:
-        """Wait until no record below `end_offset` is held, or raise the error passed to `fail`."""
-
-    def is_committed(self, end_offset: int) -> bool:
-        """Return whether the records below `end_offset` survive the loss of this broker."""
-        return False
-
-    async def wait_until_committed(self, end_offset: int) -> None:
-        """Like `wait`, but only for the commit, if there is one."""
-
-    def fail(self, reason: Exception) -> None:
-        """Fail all current and future waits for held records."""
-
-    def detach(self) -> None:
-        """Stop notifying the partition, and drop the reference to it."""
+    def request_commit(self) -> None:
+        """Commit the queued batches without delay, because a response or a consumer depends on one."""
 
 
-INLINE: Final = Acknowledgement()
-"""Shared by all partitions, because it has no state."""
+class PartitionIo(Protocol[P_contra]):
+    """Performs a partition's disk I/O in the background."""
+
+    def get_journal(self, disk: Disk) -> PartitionWal[P_contra] | None:
+        """Return the journal of a log directory, or None if the broker keeps no journals."""
+
+    def request_flush(self, partition: P_contra, below: int) -> None:
+        """Request a flush of all records below an offset. `Acknowledgement.on_flushed` is called when it completes."""
+
+    def schedule_timed_flush(self, partition: P_contra) -> None:
+        """Schedule a flush according to flush.ms, unless one is already scheduled."""
+
+    def start_direct_write(self, partition: P_contra) -> None:
+        """Start writing the appends that a log holds in memory. Calls `Partition.on_written` per write."""
+
+    def start_writeback(self, partition: P_contra) -> None:
+        """Start syncing a full writeback window. Pauses appends while too many syncs are outstanding."""
 
 
-class QueuedAcknowledgement(Acknowledgement):
-    """Holds each append until the queue of an isolated disk has written it."""
+class _Wakeup:
+    """Lets a coroutine wait among the delayed produces."""
 
-    def __init__(self, partition: DurabilityListener, queue: IoQueue) -> None:
-        super().__init__()
-        self._partition = partition
-        self._queue = queue
-        self._barrier = DurabilityBarrier()
+    def __init__(self) -> None:
+        self.future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
-    def hold(self, batch: Buffer, base_offset: int, end_offset: int) -> bool:
-        """See `Acknowledgement`."""
-        self._barrier.hold(base_offset, end_offset)
-        self._queue.notify(self._on_written, end_offset)
-        return True
-
-    def _on_written(self, end_offset: int) -> None:
-        self._barrier.release(end_offset)
-        self._partition.on_queued_write_completed()
-
-    def is_holding(self, end_offset: int) -> bool:
-        """See `Acknowledgement`."""
-        return end_offset > self._barrier.first_held_offset
-
-    def cap(self, offset: int) -> int:
-        """See `Acknowledgement`."""
-        return min(offset, self._barrier.first_held_offset)
-
-    async def wait(self, end_offset: int) -> None:
-        """See `Acknowledgement`."""
-        await self._barrier.wait(end_offset)
-
-    def fail(self, reason: Exception) -> None:
-        """See `Acknowledgement`."""
-        self._barrier.fail(reason)
-
-    def detach(self) -> None:
-        """See `Acknowledgement`."""
-        self._partition = NoListener()
+    def wake(self, key: Hashable) -> None:
+        if not self.future.done():
+            self.future.set_result(None)
 
 
-class WalAcknowledgement(Acknowledgement, Generic[P_contra]):
-    """Holds each append until the write-ahead log has committed it and the local log has written it.
+class Acknowledgement(Generic[P_contra]):
+    """Tracks how far a partition's log is written and durable, and starts the I/O that its appends require.
 
     Args:
-        partition: The owner, which is notified of commits and passed to `wal`.
-        local: The acknowledgement of the local log.
-        committed_offset: The log end offset. The records below it count as committed.
+        partition: The owner, which is notified of progress and passed to `background_io`.
+        log: The partition's log. Call `attach` before the first append.
+
+    Attributes:
+        durable_offset: The records below it survive a power failure.
+        is_replicated: Whether commits outlive this broker. They then replace flushes and the ISR, and still complete
+            after a demotion.
+        waiters: The requests that are woken at any progress or failure. They add and remove themselves.
+        failure: Why the pending appends will never be acknowledged.
     """
 
-    def __init__(
-        self, partition: P_contra, local: Acknowledgement, wal: PartitionWal[P_contra], committed_offset: int
-    ) -> None:
-        super().__init__(is_replicated=True)
+    def __init__(self, partition: P_contra, log: PartitionLog, background_io: PartitionIo[P_contra]) -> None:
         self._partition = partition
-        self._local = local
-        self._wal = wal
-        self._barrier = DurabilityBarrier()  # holds every offset that the WAL has not committed
-        self._barrier.hold(committed_offset, NO_HELD_OFFSET)
+        self._log = log
+        self._background_io = background_io
+        self._wal: PartitionWal[P_contra] | None = None
+        self.is_replicated = False
+        self.waiters: dict[PartitionWatcher, None] = {}
+        self.failure: Exception | None = None
+        self.durable_offset = 0
+        self._first_queued_offset = _NO_OFFSET  # the first record that an isolated disk has yet to write
+        self._first_required_offset = _NO_OFFSET  # from here on, even acks=1 waits until ...
+        self._required_end_offset = 0  # ... the records below this offset are durable
+        self._requested_offset = _NO_OFFSET  # a commit or a flush has been requested for all records below it
+        self._committed_offset = 0
+        self._bypassed_end_offset = 0  # of the latest append that is not in the WAL; later commits depend on its flush
+        self._planned_flush_offset = 0  # records below it are durable or covered by the running flush
+        self._has_flush_policy = False
 
-    def on_committed(self, offset: int) -> None:
-        """Expose and acknowledge the records below `offset`, which the WAL has committed."""
-        self._barrier.release(offset)
-        self._partition.on_disk_write_completed()
+    def attach(self, log: PartitionLog) -> None:
+        """Use a log that has just been loaded, created or moved."""
+        self._log, self.failure, self._planned_flush_offset = log, None, 0
+        self.durable_offset = log.durability.synced_offset
+        # Replay creates no partition directories, so the first append to a new one is flushed.
+        self._requested_offset = self.durable_offset if log.durability.is_directory_durable else _NO_OFFSET
+        log.direct_writes.enable_deferred_writes()
+        log.durability.set_callbacks(on_rolled=self._on_rolled, on_writeback_due=self._on_writeback_due)
+        self.reconfigure()
 
-    @property
-    def is_paused(self) -> bool:
-        """True while the WAL is full."""
-        return self._wal.is_paused
+    def attach_replicated_wal(self, wal: PartitionWal[P_contra]) -> None:
+        """Treat the log's records as committed, and hold all later ones until `wal` has committed them."""
+        self._wal, self.is_replicated = wal, True
+        self.durable_offset = self._requested_offset = self._log.log_end_offset
 
-    async def wait_for_capacity(self) -> None:
-        """See `Acknowledgement`."""
-        if self._wal.is_paused:
-            await self._wal.wait_for_capacity()
-
-    def ensure_accepts_append(self, is_from_client: bool) -> None:
-        """See `Acknowledgement`."""
-        if self._barrier.failure is not None:
-            raise self._barrier.failure.with_traceback(None)
-        if not self._wal.accepts_append(is_from_client):
-            raise NotEnoughReplicas("The write-ahead log is full, because PostgreSQL or the object store is too slow.")
-
-    def hold(self, batch: Buffer, base_offset: int, end_offset: int) -> bool:
-        """See `Acknowledgement`."""
-        self._local.hold(batch, base_offset, end_offset)
-        self._wal.append(self._partition, batch, base_offset, end_offset)
-        return True
-
-    def is_holding(self, end_offset: int) -> bool:
-        """See `Acknowledgement`."""
-        return not self.is_committed(end_offset) or self._local.is_holding(end_offset)
-
-    def cap(self, offset: int) -> int:
-        """See `Acknowledgement`."""
-        return self._local.cap(min(offset, self._barrier.first_held_offset))
-
-    async def wait(self, end_offset: int) -> None:
-        """See `Acknowledgement`."""
-        await self._barrier.wait(end_offset)
-        await self._local.wait(end_offset)
-
-    def is_committed(self, end_offset: int) -> bool:
-        """See `Acknowledgement`."""
-        return end_offset <= self._barrier.first_held_offset
-
-    async def wait_until_committed(self, end_offset: int) -> None:
-        """See `Acknowledgement`."""
-        await self._barrier.wait(end_offset)
-
-    def fail(self, reason: Exception) -> None:
-        """Also reject all later appends."""
-        self._barrier.fail(reason)
-        self._local.fail(reason)
+    def reconfigure(self) -> None:
+        """Apply the log's current config."""
+        log = self._log
+        config = log.config
+        self._has_flush_policy = config.flush_on_append or min(config.flush_messages, config.flush_ms) < LONG_MAX
+        if not self.is_replicated:
+            journal = self._background_io.get_journal(log.disk) if config.journal_enable else None
+            if journal is not self._wal and self.durable_offset < log.log_end_offset:
+                self.flush_instead_of_commit(log.log_end_offset)
+            if journal is not None:
+                log.durability.require_roll_markers()
+            self._wal = journal
+        self._background_io.schedule_timed_flush(self._partition)
 
     def detach(self) -> None:
-        """See `Acknowledgement`."""
-        self._partition = cast(P_contra, NoListener())
-        self._local.detach()
+        """Drop the reference to a partition that gets no further appends, so that the two do not form a cycle."""
+        self._partition = cast(P_contra, _NoListener())
+
+    @property
+    def has_wal(self) -> bool:
+        """Whether every append becomes durable without a request for a flush."""
+        return self._wal is not None
+
+    @property
+    def may_hold_appends(self) -> bool:
+        """Whether `on_append` is needed even for an append that was not deferred."""
+        log = self._log
+        if self._wal is not None or log.disk.queue is not None or self._has_flush_policy:
+            return True
+        return self._first_required_offset != _NO_OFFSET or log.config.preallocate or log.direct_writes.has_unwritten
+
+    # --- appends ---
+
+    def on_append(self, batch: Buffer, base_offset: int, end_offset: int, *, is_urgent: bool) -> None:
+        """Start the I/O that an append requires. See `PartitionWal.append` for the arguments.
+
+        Args:
+            is_urgent: Whether a response or a consumer depends on its commit.
+        """
+        log, wal = self._log, self._wal
+        if (queue := log.disk.queue) is not None:
+            if self._first_queued_offset == _NO_OFFSET:
+                self._first_queued_offset = base_offset
+            queue.notify(self._on_queued_write, end_offset)
+        if log.write_queue.files:
+            self._background_io.start_direct_write(self._partition)
+        if wal is not None:
+            is_contiguous = base_offset == self._requested_offset or self.is_replicated  # which checks that itself
+            self._requested_offset = end_offset
+            if not is_contiguous or not wal.append(self._partition, batch, base_offset, end_offset):
+                self.flush_instead_of_commit(end_offset)
+            elif is_urgent or self._has_flush_policy:
+                wal.request_commit()
+        if self._has_flush_policy and not self.is_replicated:
+            if log.durability.is_flush_due(max(self.durable_offset, self._planned_flush_offset)):
+                self._require_sync(base_offset, end_offset)
+            elif log.config.flush_ms < LONG_MAX:
+                self._background_io.schedule_timed_flush(self._partition)
+
+    def on_duplicate(self, base_offset: int, end_offset: int) -> None:
+        """Start the flush that a retried batch still requires if the broker was killed after appending it."""
+        is_unsynced = end_offset > self.durable_offset and not self.is_pending(end_offset, ACKS_ONE)
+        if is_unsynced and self._log.durability.is_flush_due(self.durable_offset):
+            self._require_sync(base_offset, self._log.log_end_offset)
+
+    def _require_sync(self, base_offset: int, end_offset: int) -> None:
+        if not 0 <= self._first_required_offset <= base_offset:
+            self._first_required_offset = base_offset
+        self._required_end_offset = end_offset
+        self._request_sync(end_offset)
+
+    def _request_sync(self, end_offset: int) -> None:
+        if self._wal is not None and (end_offset <= self._requested_offset or self.is_replicated):
+            self._wal.request_commit()
+        else:
+            self._request_flush(end_offset)
+
+    def flush_instead_of_commit(self, end_offset: int) -> None:
+        """Make the records below `end_offset` durable with a flush, because the journal lacks some of them."""
+        self._bypassed_end_offset = max(self._bypassed_end_offset, end_offset)
+        self._request_flush(end_offset)
+
+    def _request_flush(self, end_offset: int) -> None:
+        if self.failure is None:
+            self._background_io.request_flush(self._partition, end_offset)
+
+    def _on_rolled(self) -> None:
+        self._request_flush(self._log.durability.sealed_end_offset)
+
+    def _on_writeback_due(self) -> None:
+        self._background_io.start_writeback(self._partition)
+
+    # --- progress ---
+
+    def _on_queued_write(self, end_offset: int) -> None:
+        self._first_queued_offset = end_offset if end_offset < self._log.log_end_offset else _NO_OFFSET
+        self._partition.on_records_stored()
+
+    def on_flush_started(self, offset: int) -> None:
+        """Record that a flush of the records below `offset` has begun. Only later ones count towards flush.messages."""
+        self._planned_flush_offset = offset
+
+    def on_flushed(self, offset: int) -> None:
+        """Record that the log is flushed below `offset`."""
+        if not self.is_replicated:
+            self._advance(max(offset, self.durable_offset))
+
+    def on_committed(self, offset: int) -> None:
+        """Record that the WAL has committed the batches that it has accepted below `offset`."""
+        self._committed_offset = max(self._committed_offset, offset)
+        self._advance(self.durable_offset)
+
+    def _advance(self, offset: int) -> None:
+        if self.failure is not None and not self.is_replicated:
+            return  # an fsync that succeeds after a failed one proves nothing
+        if self._bypassed_end_offset <= offset < self._committed_offset:
+            offset = self._committed_offset
+        self.durable_offset = offset
+        if 0 <= self._first_required_offset < offset:
+            self._first_required_offset = offset if offset < self._required_end_offset else _NO_OFFSET
+        self._partition.on_records_stored()
+
+    def fail(self, reason: Exception) -> None:
+        """Fail all current and future waits for pending records."""
+        self.failure = reason
+        self.wake_waiters()
+
+    def wake_waiters(self) -> None:
+        """Make the waiting requests check their records again."""
+        for waiter in self.waiters:
+            waiter.wake(self._partition)
+
+    # --- waits ---
+
+    def cap(self, offset: int, acks: int = ACKS_ALL) -> int:
+        """Cap an offset at the first record that may not be acknowledged yet."""
+        if self._wal is not None and (acks == ACKS_ALL or self.is_replicated) and self.durable_offset < offset:
+            offset = self.durable_offset
+        if 0 <= self._first_required_offset < offset:
+            offset = self._first_required_offset
+        if 0 <= self._first_queued_offset < offset:
+            offset = self._first_queued_offset
+        write_queue = self._log.write_queue
+        return min(offset, write_queue.written_end_offset) if write_queue.files else offset
+
+    def is_pending(self, end_offset: int, acks: int = ACKS_ALL) -> bool:
+        """Return whether the acknowledgement of an append still depends on a write, a flush or a commit."""
+        return self.cap(end_offset, acks) < end_offset
+
+    async def wait(self, end_offset: int, acks: int = ACKS_ALL) -> None:
+        """Wait until an append is no longer pending.
+
+        Raises:
+            PartitionOffline: The log directory failed meanwhile.
+            UnknownPartition: The topic was deleted meanwhile.
+            NotLeader: The broker was fenced or is shutting down. The records may still have been committed.
+        """
+        if self._wal is not None and acks == ACKS_ALL and self.durable_offset < end_offset:
+            self._request_sync(end_offset)
+        await self._wait_while(lambda: self.is_pending(end_offset, acks))
+
+    async def wait_until_written(self, end_offset: int) -> None:
+        """Wait for the deferred writes below an offset. Raises like `wait`."""
+        writes = self._log.direct_writes
+        await self._wait_while(lambda: writes.has_unwritten and writes.written_end_offset < end_offset)
+
+    async def sync(self, end_offset: int | None = None) -> None:
+        """Make records durable whatever the topic config, without holding back the high watermark.
+
+        On a full or hung disk, this waits until the disk recovers. It raises like `wait`.
+
+        Args:
+            end_offset: The end of the records, or None for the log end offset.
+        """
+        offset = self._log.log_end_offset if end_offset is None else end_offset
+        if self.durable_offset < offset:
+            self._request_sync(offset)
+            await self._wait_while(lambda: self.durable_offset < offset)
+
+    async def flush(self) -> None:
+        """Like `sync` on a single node, but flush the log's own files even if it has a journal."""
+        offset = self._log.log_end_offset
+        if self._log.recovery_point < offset:
+            self._request_flush(offset)
+            await self._wait_while(lambda: self._log.recovery_point < offset)
+
+    async def _wait_while(self, is_pending: Callable[[], bool]) -> None:
+        while is_pending():
+            if self.failure is not None:
+                # The partition keeps its failure, and the callers' frames refer to the partition. Break that reference
+                # cycle once the callers have handled the failure.
+                asyncio.get_running_loop().call_soon(self.failure.with_traceback, None)
+                raise self.failure
+            wakeup = _Wakeup()
+            self.waiters[wakeup] = None
+            try:
+                await wakeup.future
+            finally:
+                del self.waiters[wakeup]

@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import AsyncIterator, Callable
 from functools import partial
 
+from odradek.broker.partition.acknowledgement import ACKS_ALL, ACKS_ONE
 from odradek.broker.partition.errors import NotLeader, PartitionOffline
 from odradek.broker.partition.internal_scan import scan_partition
 from odradek.broker.partition.manager import PartitionManager, to_timeout_s
@@ -49,7 +50,7 @@ class InternalTopicLog:
                 if self.has_lease():
                     hosted_partition = self._partitions.get(*tp)
                     hosted_partition.ensure_leader()
-                    await hosted_partition.durability.wait_until_durable(hosted_partition.log.log_end_offset)
+                    await hosted_partition.acknowledgement.wait(hosted_partition.log.log_end_offset)
                     if not is_cancelled():
                         self._opened[partition] = hosted_partition, hosted_partition.leader_epoch
                     return
@@ -78,9 +79,9 @@ class InternalTopicLog:
         )
 
     def append(
-        self, partition: int, batch: bytearray, verification: VerificationGuard | None = None
+        self, partition: int, batch: bytearray, verification: VerificationGuard | None = None, needs_sync: bool = True
     ) -> MaybeAwaitable[int]:
-        """Append a batch. The result is available once the high watermark has passed it.
+        """Append a batch. The result is available once it may be acknowledged.
 
         Waits for any flush that the topic config requires, and while a log directory move replaces the log. Unlike a
         Produce request it is not paused when the disk falls behind, because coordinator writes are small and urgent.
@@ -88,6 +89,7 @@ class InternalTopicLog:
         Args:
             batch: One encoded record batch.
             verification: The KIP-890 guard, required for a transaction's first write to the partition.
+            needs_sync: Whether to wait for the journal, as acks=all does.
 
         Returns:
             The offset after the batch.
@@ -97,24 +99,25 @@ class InternalTopicLog:
             StorageError: The batch was rejected or the write failed.
         """
         hosted_partition = self._partitions.get(self._topic, partition)
-        if hosted_partition.durability.is_replacing_log:
-            return _retry_after_move(hosted_partition, partial(self.append, partition, batch, verification))
+        if hosted_partition.admission.is_replacing_log:
+            return _retry_after_move(hosted_partition, partial(self.append, partition, batch, verification, needs_sync))
         validated = try_skip_validation(batch, hosted_partition.log.config)
+        acks, origin = ACKS_ALL if needs_sync else ACKS_ONE, AppendOrigin.COORDINATOR
         if verification is None:
-            result = hosted_partition.append(batch, origin=AppendOrigin.COORDINATOR, validated=validated)
+            result = hosted_partition.append(batch, acks=acks, origin=origin, validated=validated)
         else:
             with hosted_partition.log.transactions.use_guard(verification):
-                result = hosted_partition.append(batch, origin=AppendOrigin.COORDINATOR, validated=validated)
+                result = hosted_partition.append(batch, acks=acks, origin=origin, validated=validated)
         end_offset = result.last_offset + 1
-        if hosted_partition.durability.is_awaiting_disk(end_offset):
-            return self._wait_for_outcome(hosted_partition, end_offset)
+        if hosted_partition.acknowledgement.is_pending(end_offset, acks):
+            return self._wait_for_outcome(hosted_partition, end_offset, acks)
         return end_offset
 
-    async def _wait_for_outcome(self, hosted_partition: Partition, end_offset: int) -> int:
+    async def _wait_for_outcome(self, hosted_partition: Partition, end_offset: int, acks: int = ACKS_ALL) -> int:
         index = hosted_partition.tp.partition
         opened = self._opened.get(index)
         try:
-            await hosted_partition.durability.wait_until_durable(end_offset)
+            await hosted_partition.acknowledgement.wait(end_offset, acks)
         except BaseException:  # The batch may still be committed, so the loaded state may lack its records.
             if self._opened.get(index) is opened:
                 self._opened.pop(index, None)
@@ -124,17 +127,17 @@ class InternalTopicLog:
     def append_marker(self, partition: int, marker: TransactionMarker) -> MaybeAwaitable[int]:
         """Append a transaction marker, and return the offset after it. Waits and raises like `append`."""
         hosted_partition = self._partitions.get(self._topic, partition)
-        if hosted_partition.durability.is_replacing_log:
+        if hosted_partition.admission.is_replacing_log:
             return _retry_after_move(hosted_partition, partial(self.append_marker, partition, marker))
         end_offset = hosted_partition.append_marker(marker).last_offset + 1
-        if hosted_partition.durability.is_awaiting_disk(end_offset):
+        if hosted_partition.acknowledgement.is_pending(end_offset):
             return self._wait_for_outcome(hosted_partition, end_offset)
         return end_offset
 
     async def flush(self, partition: int) -> None:
         """Flush the batches appended so far. Waits and raises like `append`."""
         hosted_partition = await get_writable_partition(self._partitions, TopicPartition(self._topic, partition))
-        await hosted_partition.durability.flush()
+        await hosted_partition.acknowledgement.sync()
 
     async def delete_records(self, partition: int, offset: int) -> None:
         """Advance the log start offset once the records that supersede the deleted ones would survive a power failure.
@@ -175,5 +178,5 @@ class InternalTopicLog:
 
 
 async def _retry_after_move(partition: Partition, append: Callable[[], MaybeAwaitable[int]]) -> int:
-    await partition.durability.wait_for_append_capacity()
+    await partition.admission.wait_for_append_capacity()
     return await resolve(append())

@@ -14,10 +14,9 @@ from odradek.broker.metadata.image import (
     MetadataImage,
     TopicImage,
 )
-from odradek.broker.partition.durability import PartitionIo
 from odradek.broker.partition.errors import LeaseExpired, NotLeader, PartitionError, PartitionOffline
 from odradek.broker.partition.log_budget import LogBudget
-from odradek.broker.partition.partition import DeliveryService, Partition
+from odradek.broker.partition.partition import BackgroundIo, DeliveryService, Partition
 from odradek.broker.partition.topic_stats import BrokerTopicStats
 from odradek.broker.runtime.state_budget import StateBudget
 from odradek.config.views import LogConfig
@@ -94,7 +93,7 @@ class PartitionManager:
         get_log_config: LogConfigProvider,
         now_ms: Callable[[], int],
         on_dir_failure: DirFailureCallback,
-        background_io: PartitionIo[Partition],
+        background_io: BackgroundIo,
         delivery_scheduler: DeliveryService,
         create_hosting: Callable[[PartitionManager], PartitionHosting],
         state_budget: StateBudget | None = None,
@@ -294,7 +293,7 @@ class PartitionManager:
                 log_dir = self._logs.dir_for_path(partition.log.path)
                 # At the end of a log directory move, both directories hold a complete copy of the log. The directory
                 # assignment in the metadata is valid whichever one it names, so do not override it.
-                if log_dir is not None and not partition.durability.is_replacing_log:
+                if log_dir is not None and not partition.admission.is_replacing_log:
                     self.failed_dirs[tp] = log_dir
                 self._offline.add(tp)
                 del self._hosted[tp]

@@ -1,11 +1,9 @@
 """A hosted partition: leadership, appends and read limits on top of its log.
 
 Invariant: log start offset <= last stable offset <= high watermark <= log end offset. While this broker is the only ISR
-member, the high watermark advances with each append. It does not pass an append that awaits a flush required by the
-topic config, or that is still in memory awaiting a direct I/O write (`preallocate=true`). With a write-ahead log it
-follows the commits instead, which continue after a demotion.
+member, the high watermark advances as far as `acknowledgement` allows. In a cluster it continues after a demotion.
 
-`append` never suspends. Producers must await `durability.wait_for_append_capacity` before it, and must not be
+`append` never suspends. Producers must await `admission.wait_to_produce` before it, and must not be
 acknowledged until `can_acknowledge` returns True.
 
 In a scheduled topic (`delivery.mode=scheduled`), a batch is pending until its timestamp, plus a margin for clock error,
@@ -15,27 +13,32 @@ Releasing records means advancing this watermark past them.
 
 from __future__ import annotations
 
+import asyncio
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
+from contextlib import suppress
 from typing import Final, NamedTuple, Protocol
 
-from odradek.broker.partition.acknowledgement import INLINE, PartitionWal, WalAcknowledgement
-from odradek.broker.partition.durability import PartitionDurability, PartitionIo
+from odradek.broker.partition.acknowledgement import ACKS_ALL as ACKS_ALL
+from odradek.broker.partition.acknowledgement import Acknowledgement, PartitionIo, PartitionWal
+from odradek.broker.partition.admission import Admission, DirectWriteCapacity, WalCapacity
 from odradek.broker.partition.errors import (
     DeleteRecordsPolicyViolation,
     FencedLeaderEpoch,
     HighWatermarkBehind,
     NotEnoughReplicas,
     NotLeader,
+    PartitionError,
     ReadOnlyTopic,
     UnknownLeaderEpoch,
 )
 from odradek.broker.partition.purgatory import PartitionWatcher
 from odradek.broker.runtime.instruments import TopicStats
-from odradek.config.constants import LONG_MAX
+from odradek.broker.runtime.timeouts import timeout
 from odradek.config.views import LogConfig
 from odradek.protocol.records.control import build_marker
 from odradek.storage.delivery.watermark import DeliveryTracker, ScanBudget
+from odradek.storage.env.disk import STALL_POLL_INTERVAL_S
 from odradek.storage.env.fs import Buffer
 from odradek.storage.errors import OffsetOutOfRange, StorageFailure
 from odradek.storage.log.append import AppendResult
@@ -49,7 +52,7 @@ logger: Final = logging.getLogger(__name__)
 
 READ_UNCOMMITTED: Final = 0
 READ_COMMITTED: Final = 1
-ACKS_ALL: Final = -1
+MAX_VISIBILITY_WAIT_S: Final = 1.0
 DELETE_TO_HIGH_WATERMARK: Final = -1  # special offset in a DeleteRecords request
 _CLIENT: Final = AppendOrigin.CLIENT  # members of an enum are slow to look up
 
@@ -105,6 +108,14 @@ class StrictRetentionService(Protocol):
         """Return why the latest check found that strict retention cannot be met, or None if it can."""
 
 
+class BackgroundIo(PartitionIo["Partition"], DirectWriteCapacity, Protocol):
+    """The part of DurabilityManager that partitions use."""
+
+
+class ReplicatedWal(PartitionWal["Partition"], WalCapacity, Protocol):
+    """The part of a cluster's write-ahead log that partitions use."""
+
+
 class Partition:
     """A partition with a replica on this broker.
 
@@ -117,17 +128,17 @@ class Partition:
 
     __slots__ = (
         "_append_advances_high_watermark",
-        "_delayed_produces",
         "_delivery_scheduler",
         "_is_mirrored",
         "_is_sole_isr_leader",
+        "_is_wakeup_scheduled",
         "_node_id",
         "_now_ms",
         "_on_failure",
         "_waiters",
         "acknowledged_offset",
-        "durability",
-        "failure",
+        "acknowledgement",
+        "admission",
         "is_deleted",
         "is_leader",
         "isr",
@@ -138,6 +149,7 @@ class Partition:
         "stats",
         "strict_retention",
         "tp",
+        "unawaited_end_offset",
     )
 
     def __init__(
@@ -148,7 +160,7 @@ class Partition:
         node_id: int,
         now_ms: Callable[[], int],
         on_failure: Callable[[StorageFailure], None],
-        background_io: PartitionIo[Partition],
+        background_io: BackgroundIo,
         delivery_scheduler: DeliveryService,
         stats: TopicStats,
     ) -> None:
@@ -169,12 +181,12 @@ class Partition:
         self._is_mirrored = bool(log.config.mirror_name)  # cached, because every append reads it
         self.is_deleted = False
         self.acknowledged_offset = 0  # end of the latest append that was acknowledged before its local write
-        self.failure: Exception | None = None  # why delayed appends will never be acknowledged
+        self.unawaited_end_offset = 0  # end of the latest append whose response does not wait for the journal
+        self._is_wakeup_scheduled = False
         self._append_advances_high_watermark = False  # appends need no ISR, flush or scheduled delivery checks
-        self.durability: PartitionDurability[Partition] = PartitionDurability(self, log, background_io)
-        # Created on first use, because they would be 5% of an idle partition's memory.
-        self._waiters: dict[PartitionWatcher, None] | None = None
-        self._delayed_produces: dict[PartitionWatcher, None] | None = None
+        self.admission = Admission(log, background_io)
+        self.acknowledgement: Acknowledgement[Partition] = Acknowledgement(self, log, background_io)
+        self._waiters: dict[PartitionWatcher, None] | None = None  # created on first use, to save memory
         self._attach_log()
         self._log_capped_configs(log.config)
 
@@ -208,11 +220,9 @@ class Partition:
         return self._waiters
 
     @property
-    def delayed_produces(self) -> dict[PartitionWatcher, None]:
-        """The ordered set of delayed produces, which add and remove themselves."""
-        if self._delayed_produces is None:
-            self._delayed_produces = {}
-        return self._delayed_produces
+    def failure(self) -> Exception | None:
+        """Why the pending appends will never be acknowledged, or None."""
+        return self.acknowledgement.failure
 
     @property
     def delivery(self) -> DeliveryTracker | None:
@@ -248,29 +258,27 @@ class Partition:
         self.isr = isr
         self.replica_count = replica_count
         self._is_sole_isr_leader = leader_id == self._node_id and isr == (leader_id,)
-        self.update_fast_path_flags()
-        self.maybe_increment_high_watermark()
-        self._wake_delayed_produces()
+        self.on_records_stored()
         self._delivery_scheduler.reschedule(self)
         self.wake_waiters()
 
     def _attach_log(self) -> None:
-        """Enable transaction verification (KIP-890) on the log, and connect the log to `durability`."""
+        """Enable transaction verification (KIP-890) on the log, and start tracking its appends."""
         self.log.transactions.require_verification()
-        self.durability.attach(self.log)
-        self.failure = None
+        self.acknowledgement.attach(self.log)
+        self.admission.log = self.log
         self.update_fast_path_flags()
 
     def replace_log(self, log: PartitionLog) -> None:
         """Replace the current log with the future log at the end of a log directory move.
 
-        Call after `durability.begin_log_replacement`, once no earlier append is waiting for the disk.
+        Call after `admission.begin_log_replacement`, once no earlier append is waiting for the disk.
 
         Args:
             log: A fully flushed log with the same records.
         """
         previous, self.log = self.log, log
-        assert self.durability.is_replacing_log and log.log_end_offset == previous.log_end_offset, (previous, log)
+        assert self.admission.is_replacing_log and log.log_end_offset == previous.log_end_offset, (previous, log)
         log.config = previous.config
         log.advance_high_watermark(previous.high_watermark)
         log.increment_log_start_offset(previous.log_start_offset)
@@ -278,7 +286,7 @@ class Partition:
         if self.is_leader:
             log.assign_epoch(self.leader_epoch)
         self._attach_log()
-        self.maybe_increment_high_watermark()
+        self.on_records_stored()
         self._delivery_scheduler.reschedule(self)
         self.wake_waiters()
 
@@ -291,8 +299,8 @@ class Partition:
         self.log.config = config
         if was_mirrored and self.is_leader:  # the epoch of a promotion may arrive before its config
             self.log.assign_epoch(self.leader_epoch)
-        self.update_fast_path_flags()
-        self.durability.schedule_timed_flush()
+        self.acknowledgement.reconfigure()
+        self.on_records_stored()  # the topic may have opted out of the journal
         self._delivery_scheduler.reschedule(self)
         if was_scheduled or self.log.delivery is not None:
             self.wake_waiters()
@@ -300,10 +308,7 @@ class Partition:
     def update_fast_path_flags(self) -> None:
         """Recompute the cached flag that lets an append skip the flush, ISR and scheduled delivery checks."""
         self._append_advances_high_watermark = (
-            not self.durability.appends_may_await_disk
-            and self._is_sole_isr_leader
-            and self.log.config.flush_ms == LONG_MAX
-            and self.log.delivery is None
+            not self.acknowledgement.may_hold_appends and self._is_sole_isr_leader and self.log.delivery is None
         )
 
     def ensure_leader(self, current_leader_epoch: int = -1) -> None:
@@ -339,7 +344,8 @@ class Partition:
 
         Args:
             records: One encoded record batch. See `PartitionLog.append` for the ownership of the buffer.
-            acks: The producer's acks. -1 enforces min.insync.replicas for client appends.
+            acks: The producer's acks. -1 enforces min.insync.replicas for client appends. With another value, the
+                journal may delay the commit of a coordinator's batch.
             origin: The source of the batch, which determines how it is validated.
             validated: The result of `validate`, or None to validate inline.
 
@@ -371,16 +377,18 @@ class Partition:
         end_offset = result.last_offset + 1
         self.stats.produce_requests += 1
         if result.is_duplicate:
-            self.durability.on_duplicate(result.base_offset, end_offset)
+            self.acknowledgement.on_duplicate(result.base_offset, end_offset)
             return result
         if (budget := log.disk.budget) is not None:
             budget.charge(len(result.batch))
             log.active_segment.appended_ms = self._now_ms()
         self.stats.bytes_in += len(records)
         self.stats.messages_in += end_offset - result.base_offset
-        is_written = self.durability.acknowledgement is INLINE and not log.write_queue.files
-        if not is_written or not self._append_advances_high_watermark:
-            self._after_append(result.batch, result.base_offset, end_offset)
+        if not self._append_advances_high_watermark or log.write_queue.files:
+            if acks != ACKS_ALL and self.acknowledgement.has_wal and not self.acknowledgement.is_replicated:
+                self.unawaited_end_offset = end_offset
+            is_urgent = acks == ACKS_ALL or origin is _CLIENT
+            self._after_append(result.batch, result.base_offset, end_offset, is_urgent=is_urgent)
         elif log.advance_high_watermark(end_offset) and self._waiters:
             self.wake_waiters()
         if self.strict_retention is not None and (
@@ -391,7 +399,7 @@ class Partition:
 
     def _ensure_available(self, *, is_from_client: bool, acks: int) -> None:
         """Raise a retriable error if the ISR, the disk or the write-ahead log cannot take a batch now."""
-        isr, disk, acknowledgement = self.isr, self.log.disk, self.durability.acknowledgement
+        isr, disk, wal = self.isr, self.log.disk, self.admission.wal
         if len(isr) < self.replica_count and is_from_client and acks == ACKS_ALL and len(isr) < self.effective_min_isr:
             raise NotEnoughReplicas(
                 f"The size of the current ISR Set({', '.join(map(str, isr))}) is insufficient to satisfy the "
@@ -402,8 +410,10 @@ class Partition:
             raise disk.unavailable_error()
         if disk.budget is not None and disk.budget.is_exhausted and is_from_client:
             raise disk.create_space_error("has reached its disk budget, and its remaining records are protected")
-        if acknowledgement.is_replicated:
-            acknowledgement.ensure_accepts_append(is_from_client)
+        if wal is not None and self.failure is not None:
+            raise self.failure.with_traceback(None)
+        if wal is not None and not wal.accepts_append(is_from_client):
+            raise NotEnoughReplicas("The write-ahead log is full, because PostgreSQL or the object store is too slow.")
 
     def append_copied(self, batches: Buffer) -> None:
         """Append to a mirror topic, keeping the offsets and leader epochs. Blocks and raises like `append`.
@@ -411,8 +421,8 @@ class Partition:
         Args:
             batches: Complete batches with checked headers, whose offsets fit into one segment.
         """
-        log, durability = self.log, self.durability
-        if not self.is_leader or self.failure is not None or durability.is_replacing_log or not self._is_mirrored:
+        log, admission = self.log, self.admission
+        if not self.is_leader or self.failure is not None or admission.is_replacing_log or not self._is_mirrored:
             raise NotLeader(self.leader_id, self.leader_epoch)
         self._ensure_available(is_from_client=True, acks=1)
         start_offset = log.log_end_offset  # the append includes any gap before its first batch
@@ -424,7 +434,7 @@ class Partition:
         if (budget := log.disk.budget) is not None:
             budget.charge(len(batches))
         self.stats.bytes_in += len(batches)
-        self._after_append(batches, start_offset, log.log_end_offset)
+        self._after_append(batches, start_offset, log.log_end_offset, is_urgent=True)
         self.release_due_records()
 
     def can_acknowledge(self, end_offset: int, acks: int) -> bool:
@@ -432,11 +442,11 @@ class Partition:
 
         Args:
             end_offset: The offset after the appended batch.
-            acks: 1 waits for a required flush, direct write or commit. -1 also waits for the high watermark.
+            acks: The producer's acks.
         """
         if acks == ACKS_ALL and self.log.high_watermark < end_offset:
             return False
-        return not self.durability.is_awaiting_disk(end_offset)
+        return not self.acknowledgement.is_pending(end_offset, acks)
 
     def ensure_current_high_watermark(self) -> None:
         """Raise HighWatermarkBehind if a client that reads to the high watermark would miss acknowledged records."""
@@ -496,9 +506,12 @@ class Partition:
             if self.strict_retention is not None:
                 self.strict_retention.reschedule(self)
 
-    def _after_append(self, batch: Buffer, base_offset: int, end_offset: int) -> None:
+    def _after_append(self, batch: Buffer, base_offset: int, end_offset: int, *, is_urgent: bool) -> None:
         log = self.log
-        if not self.durability.on_append(batch, base_offset, end_offset):
+        if log.write_queue.files:
+            self.admission.check_write_backlog()
+        self.acknowledgement.on_append(batch, base_offset, end_offset, is_urgent=is_urgent)
+        if not self.acknowledgement.has_wal and log.disk.queue is None:
             self.maybe_increment_high_watermark()
         if log.delivery is not None and log.delivery.watermark == base_offset:  # this is now the first pending batch
             self._delivery_scheduler.reschedule(self)
@@ -507,51 +520,46 @@ class Partition:
         """Advance the high watermark as far as the ISR and pending flushes allow, and wake delayed fetches."""
         log = self.log
         offset = log.log_end_offset
-        if not self.durability.acknowledgement.is_replicated:
+        if not self._is_sole_isr_leader and not self.acknowledgement.is_replicated:
             if not self.is_leader:
                 return
             offset = compute_high_watermark(self.isr, self._node_id, log.high_watermark, offset)
         last_stable_offset = log.last_stable_offset
-        if log.advance_high_watermark(self.durability.cap_at_pending_flush(offset)):
-            self._wake_delayed_produces()
+        if log.advance_high_watermark(self.acknowledgement.cap(offset)):
             delivery = log.delivery
             if delivery is None or delivery.watermark > last_stable_offset:
                 self.wake_waiters()  # only if more records became visible
 
-    def attach_wal(self, wal: PartitionWal[Partition]) -> WalAcknowledgement[Partition]:
-        """Treat the log's records as committed, and hold all later ones until `wal` has committed them.
+    def attach_wal(self, wal: ReplicatedWal) -> None:
+        """Treat the log's records as committed, and hold all later ones until a cluster's WAL has committed them."""
+        self.admission.wal = wal
+        self.acknowledgement.attach_replicated_wal(wal)
+        self.on_records_stored()
 
-        Returns:
-            The new acknowledgement, to which `wal` reports its commits.
-        """
-        acknowledgement = WalAcknowledgement(self, self.durability.acknowledgement, wal, self.log.log_end_offset)
-        self.durability.acknowledgement = acknowledgement
-        self.on_disk_write_completed()
-        return acknowledgement
-
-    def on_disk_write_completed(self) -> None:
-        """Expose and acknowledge the records whose flush, direct write or commit has completed."""
+    def on_records_stored(self) -> None:
+        """Expose and acknowledge the records whose write, flush or commit has completed."""
         self.update_fast_path_flags()
         self.maybe_increment_high_watermark()
-        self._wake_delayed_produces()  # acks=1 does not depend on the high watermark
+        self.acknowledgement.wake_waiters()
 
-    def on_queued_write_completed(self) -> None:
-        """Expose and acknowledge the records that an isolated disk has written."""
-        if not self._append_advances_high_watermark:
-            self.on_disk_write_completed()
-            return
-        if self.log.advance_high_watermark(self.durability.cap_at_pending_flush(self.log.log_end_offset)):
-            self.wake_waiters()
-        self._wake_delayed_produces()
-
-    def _wake_delayed_produces(self) -> None:
-        if self._delayed_produces:
-            for operation in self._delayed_produces:
-                operation.wake(self)
+    def on_written(self) -> None:
+        """Handle the completion of a deferred write."""
+        self.admission.check_write_backlog()
+        self.on_records_stored()
 
     def on_disk_state_changed(self) -> None:
         """Retry delayed produces and fetches, because the disk has become available or unavailable."""
-        self._wake_delayed_produces()
+        self.acknowledgement.wake_waiters()
+        self.wake_waiters()
+
+    def wake_when_disk_responds(self) -> None:
+        """Retry the delayed fetches after a read has raised DiskBusy."""
+        if not self._is_wakeup_scheduled:
+            self._is_wakeup_scheduled = True
+            asyncio.get_running_loop().call_later(STALL_POLL_INTERVAL_S, self._on_wakeup_timer)
+
+    def _on_wakeup_timer(self) -> None:
+        self._is_wakeup_scheduled = False
         self.wake_waiters()
 
     def fail_log_dir(self, failure: StorageFailure) -> None:
@@ -568,9 +576,8 @@ class Partition:
         Args:
             reason: The exception to raise in appends that are waiting for the disk.
         """
-        self.failure = reason
-        self.durability.fail_waiting_appends(reason)
-        self._wake_delayed_produces()
+        self.acknowledgement.fail(reason)
+        self.admission.release_all()
         self._delivery_scheduler.reschedule(self)
         self.wake_waiters()
 
@@ -581,7 +588,7 @@ class Partition:
             reason: The exception to raise in appends that are waiting for the disk.
         """
         self.fail_waiting_requests(reason)
-        self.durability.detach()
+        self.acknowledgement.detach()
 
     def wake_waiters(self) -> None:
         """Notify delayed fetches and idle fetch sessions. Required after any change that affects a fetch result."""
@@ -641,3 +648,13 @@ class Partition:
         delivery = self.log.delivery
         if delivery is not None and delivery.watermark < self.log.high_watermark:
             await self._delivery_scheduler.catch_up(self, deadline)
+
+
+async def wait_until_visible(partitions: Iterable[Partition | None]) -> None:
+    """Wait briefly for the journal, so that a client sees what it has written with acks=1, as on one Kafka node."""
+    pending = {p: p.unawaited_end_offset for p in partitions if p and p.log.high_watermark < p.unawaited_end_offset}
+    if pending:
+        with suppress(TimeoutError, PartitionError):  # the current high watermark is a valid result too
+            async with timeout(MAX_VISIBILITY_WAIT_S):
+                for partition, end_offset in pending.items():
+                    await partition.acknowledgement.wait(end_offset)

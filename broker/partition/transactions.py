@@ -45,8 +45,8 @@ async def get_writable_partition(partitions: PartitionManager, tp: TopicPartitio
         PartitionError: The partition is unknown or offline.
     """
     partition = partitions.get(*tp)
-    while partition.durability.is_replacing_log:
-        await partition.durability.wait_for_append_capacity()
+    while partition.admission.is_replacing_log:
+        await partition.admission.wait_for_append_capacity()
         partition = partitions.get(*tp)
     return partition
 
@@ -65,7 +65,7 @@ async def append_marker(partitions: PartitionManager, tp: TopicPartition, marker
     if partition.log.config.mirror_name:  # it has no local records, and may have copied ones with this producer id
         return partition.log.log_end_offset
     end_offset = partition.append_marker(marker).last_offset + 1
-    await partition.durability.wait_until_durable(end_offset)
+    await partition.acknowledgement.wait(end_offset)
     return end_offset
 
 
@@ -123,7 +123,7 @@ class LocalMarkerAppender:
             self._partitions.budget.on_marker_added_producer(log, producer_id)
         if not is_commit:  # outside the handler, so that the coordinator's other writes do not wait
             partition = await get_writable_partition(self._partitions, tp)
-            await partition.durability.flush()
+            await partition.acknowledgement.sync()
 
 
 class TransactionSupportedOperation(Enum):

@@ -416,6 +416,7 @@ class Broker:
 
     async def _close_logs(self) -> None:
         await self._monitoring.stop_lag_monitor()
+        await self._storage.background_io.close()  # again, because the coordinators have stopped since
         await self._storage.recovery.close()
         if self._storage.metadata_dir not in self._storage.logs.dirs:
             self._storage.metadata_dir.mark_clean_shutdown(-1)

@@ -18,7 +18,7 @@ from odradek.broker.background.checkpoints import CheckpointScheduler
 from odradek.broker.background.cleaner.log_cleaner import LogCleaner
 from odradek.broker.background.dir_monitor import DiskStallMonitor, LogDirMonitor
 from odradek.broker.background.disk_budget import DiskBudgetManager
-from odradek.broker.background.durability import DurabilityManager, FsyncMetrics
+from odradek.broker.background.log_io import DurabilityManager, FsyncMetrics
 from odradek.broker.background.moves.manager import AlterLogDirsManager
 from odradek.broker.background.recovery import LogRecoveryManager
 from odradek.broker.background.retention import RetentionManager

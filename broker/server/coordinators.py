@@ -86,6 +86,7 @@ class CoordinatorComponents:
             limits=runtime.limits,
             min_producer_id=min_producer_id,
             has_remote_leaders=is_distributed,
+            has_journal=runtime.static_resolver.get("odradek.log.journal.enable"),
             shards_move=is_distributed,
         )
         runtime.limits.state.sources += self.transactions.list_state_sources()
@@ -154,7 +155,7 @@ class CoordinatorComponents:
     def _find_local_partition(self, key: tuple[str, int]) -> Partition | None:
         """Return a hosted partition unless it is replicated, in which case consumers read only durable records."""
         partition = self._partitions.find(key)
-        return None if partition is None or partition.durability.acknowledgement.is_replicated else partition
+        return None if partition is None or partition.acknowledgement.is_replicated else partition
 
     async def update_usage(self) -> None:
         """Measure the stored state if the coordinators have finished loading since the previous call."""

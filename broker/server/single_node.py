@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -11,6 +12,7 @@ from odradek.broker.api.admin.partitions import DeleteRecordsApi
 from odradek.broker.api.produce.handler import ProduceApi
 from odradek.broker.api.transactions.admin import PartitionTransactionsApi
 from odradek.broker.background.dir_monitor import LogDirReporter
+from odradek.broker.background.journal import Journal
 from odradek.broker.client.peers import NoPeers
 from odradek.broker.metadata.controller.quorum_controller import QuorumController
 from odradek.broker.metadata.image import MetadataImage
@@ -30,6 +32,7 @@ from odradek.broker.server.components import (
 from odradek.broker.server.coordinators import CoordinatorComponents
 from odradek.broker.server.mode import SharedSteps, ShutdownControl
 from odradek.protocol.uuids import random_uuid
+from odradek.storage.dirs.log_dir import LogDir
 from odradek.storage.dirs.manager import LogManager
 from odradek.storage.errors import StorageFailure
 
@@ -56,10 +59,20 @@ class SingleNodeMode:
         self.storage = storage = StorageComponents(
             runtime=runtime,
             create_hosting=self._create_hosting,
-            on_dir_failure=lambda log_dir, failure: self._dir_reporter.on_dir_failure(log_dir, failure),
+            on_dir_failure=self._on_dir_failure,
             while_disk_blocked=while_disk_blocked,
             on_flushed=self._on_flushed,
         )
+        self._journals = storage.background_io.journals
+        for log_dir in storage.logs.dirs:
+            self._journals[log_dir.disk] = Journal(
+                fs=storage.fs,
+                log_dir=log_dir,
+                flusher=storage.background_io.flusher,
+                executors=runtime.executors,
+                first_generation=int.from_bytes(runtime.rng.random_bytes(7)),
+                on_failure=storage.partitions.handle_storage_failure,
+            )
         self.controller = controller = QuorumController(
             limits=runtime.limits,
             topic_policy=storage.topic_policy,
@@ -93,6 +106,11 @@ class SingleNodeMode:
     def _create_hosting(self, partitions: PartitionManager, logs: LogManager) -> SingleNodeHosting:
         self._hosting = SingleNodeHosting(partitions, logs=logs, node_id=self._runtime.config.node_id)
         return self._hosting
+
+    def _on_dir_failure(self, log_dir: LogDir, failure: StorageFailure) -> None:
+        if (journal := self._journals.get(log_dir.disk)) is not None:
+            journal.stop()
+        self._dir_reporter.on_dir_failure(log_dir, failure)
 
     def _on_flushed(self, partition: Partition) -> None:
         if self._remote is not None:
@@ -154,6 +172,9 @@ class SingleNodeMode:
     def start_background(self) -> None:
         """See `BrokerMode`."""
         self._runtime.scheduler.schedule_periodic("postponed logs", LOG_CREATION_RETRY_MS, self._create_postponed_logs)
+        interval_ms = self._runtime.static_resolver.get("log.flush.offset.checkpoint.interval.ms")
+        for journal in self._journals.values():
+            self._runtime.scheduler.schedule_periodic("journal", interval_ms, partial(_try_checkpoint, journal))
         if self._remote is not None:
             self._remote.start()
 
@@ -239,3 +260,9 @@ class SingleNodeMode:
         self.controller.subscribe(self._dir_reporter.on_metadata_update)
         if self._remote is not None:
             self.controller.subscribe(self._remote.on_metadata_update, self._remote.before_metadata_update)
+
+
+async def _try_checkpoint(journal: Journal) -> None:
+    """Keep deleted records from staying in the journal, and leave an idle broker without one."""
+    with suppress(StorageFailure):  # it has been handled, and the next run tries again
+        await journal.checkpoint()

@@ -162,7 +162,7 @@ class DeadLetterWriter:
                 batch = batch._replace(data=bytearray())  # the slot no longer covers it
                 if leader == self._node_id:  # otherwise a power failure could keep the archived state, but not these
                     async with timeout(WAIT_TIMEOUT_S):
-                        await self._partitions.get(topic.name, index).durability.flush()
+                        await self._partitions.get(topic.name, index).acknowledgement.sync()
                 return batch
             elif error.error_code in _SIZE_ERRORS and (batch.letter_count > 1 or batch.copy_count):
                 # The leader has a lower limit than this broker, or its compression has enlarged the batch.

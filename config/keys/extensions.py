@@ -417,6 +417,14 @@ KEYS: tuple[ConfigKey, ...] = (
         "process exits.",
     ),
     broker_key(
+        "odradek.log.journal.enable",
+        BOOLEAN,
+        True,
+        None,
+        "Whether a single node syncs a write-ahead journal, so that acks=all and transactions survive a power failure. "
+        "This is the default for the topic config journal.enable.",
+    ),
+    broker_key(
         "odradek.log.flush.on.append",
         BOOLEAN,
         False,

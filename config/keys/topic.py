@@ -322,6 +322,16 @@ KEYS: tuple[ConfigKey, ...] = (
         (Synonym("max.decompressed.message.bytes"),),
     ),
     topic_key(
+        "journal.enable",
+        BOOLEAN,
+        True,
+        None,
+        "Whether records are synced to the journal before consumers read them and acks=all acknowledges them. If "
+        "false, a power failure can lose about a minute of them. It has no effect in a cluster. "
+        "Odradek-specific: set it with kafka-configs.sh, because kafka-topics.sh does not recognize it.",
+        (Synonym("odradek.log.journal.enable"),),
+    ),
+    topic_key(
         "retention.strict",
         BOOLEAN,
         False,

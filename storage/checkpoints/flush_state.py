@@ -80,18 +80,23 @@ def parse_roll_markers(names: Iterable[str]) -> set[int]:
     return {int(name.removesuffix(UNFLUSHED_SUFFIX)) for name in names if _ROLL_MARKER.fullmatch(name)}
 
 
-def create_roll_marker(fs: FileSystem, directory: str, end_offset: int) -> None:
-    """Mark a rolled segment as not yet flushed. Does not fsync, and does nothing if the disk is full.
+def create_roll_marker(fs: FileSystem, directory: str, end_offset: int, *, is_required: bool = False) -> None:
+    """Mark a rolled segment as not yet flushed. Does not fsync.
 
     Args:
         directory: Path of the partition directory.
         end_offset: The offset after the segment's last batch, which names the marker.
+        is_required: Whether the journal's replay depends on it. Otherwise it is omitted if the disk is full.
 
     Raises:
-        OSError: The file could not be created for another reason.
+        OSError: The file could not be created.
     """
-    with suppress(DiskFull):  # the roll with which retention frees space must not depend on it
-        fs.write_file(os.path.join(directory, segment_file_name(end_offset, UNFLUSHED_SUFFIX)), b"", sync=False)
+    path = os.path.join(directory, segment_file_name(end_offset, UNFLUSHED_SUFFIX))
+    if is_required:
+        fs.open(path, create=True).close()
+    else:
+        with suppress(DiskFull):  # the roll with which retention frees space must not depend on it
+            fs.write_file(path, b"", sync=False)
 
 
 def remove_roll_markers(fs: FileSystem, directory: str, end_offsets: Iterable[int]) -> None:

@@ -24,7 +24,7 @@ from odradek.storage.dirs.offset_checkpoint import OffsetCheckpoint
 from odradek.storage.env.fs import FileSystem
 from odradek.storage.env.posix import RunSync
 from odradek.storage.log.deletion_queue import remove_log_files
-from odradek.storage.log.durability import FlushPlan, LogDurability
+from odradek.storage.log.flush import FlushPlan, LogDurability
 from odradek.storage.log.partition_log import PartitionLog
 from odradek.storage.log.state import LogState
 from odradek.storage.segment.local_log import LogOffsets

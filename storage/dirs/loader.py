@@ -4,7 +4,7 @@ Loading has four phases:
 
 1. `discover_logs` checks for the clean shutdown file, reads the checkpoints and lists the logs.
 2. `mark_in_use` runs once startup validation has passed. It writes `meta.properties` and removes the clean shutdown
-   file.
+   file. `replay_journal` then restores what a power failure has removed from the segments.
 3. `run_worker` loads logs from a queue in each worker thread. It needs no lock, because all operations on shared state
    are atomic.
 4. LogManager.finish_loading registers the logs on the event loop thread, in the order of their directory names.
@@ -37,6 +37,7 @@ from odradek.storage.errors import (
     StorageError,
     StorageFailure,
 )
+from odradek.storage.journal.replay import ReplayTarget
 from odradek.storage.log.loader import LoadParameters
 from odradek.storage.log.partition_log import PartitionLog
 from odradek.storage.segment.names import (
@@ -208,6 +209,21 @@ class LogDirLoader:
             self.failure = to_storage_failure("load", error, self.log_dir.path)
             self.is_stopped = True
 
+    def replay_journal(self) -> None:
+        """Replay the journal, even if it is now disabled. Blocks and fails like `mark_in_use`."""
+        if self.failure is not None:
+            return
+        targets = (
+            ReplayTarget(log.tp, log.path, self.recovery_points.get(log.tp, 0), self.cleaner_offsets.get(log.tp, 0))
+            for log in self.logs_to_load
+            if not log.is_future
+        )
+        try:
+            self.log_dir.journal_replay.run(targets, had_clean_shutdown=self.had_clean_shutdown)
+        except OSError as error:
+            self.failure = to_storage_failure("replay the journal of", error, self.log_dir.path)
+            self.is_stopped = True
+
     def discard_duplicate(self, log_to_load: LogToLoad) -> None:
         """Mark a duplicate log for deletion instead of loading it. Must be called before the workers start."""
         logger.warning("removing unused duplicate log partition=%s dir=%s", log_to_load.tp, log_to_load.path)
@@ -306,6 +322,8 @@ class LogDirLoader:
     def load(self, log_to_load: LogToLoad, progress: LoadProgress) -> None:
         """Load one log, counting in `progress`, and store the result or the error in `log_to_load`. Blocking."""
         try:
+            if log_to_load.tp in self.log_dir.journal_replay.postponed:
+                self._retry_replay(log_to_load.tp)
             log_to_load.log = self._open_log(log_to_load, self, progress)
         except CorruptRecord as corruption:
             log_to_load.corruption = corruption
@@ -321,9 +339,17 @@ class LogDirLoader:
             logger.error("log %s partition=%s reason=%s", event, log_to_load.tp, reason)
             with suppress(OSError, CorruptCheckpoint):
                 log_to_load.topic_id = read_partition_metadata(self._fs, log_to_load.path)
-            if isinstance(reason, NoSpaceForRecovery) and not log_to_load.is_future:
+            has_entries = log_to_load.tp in self.log_dir.journal_replay.postponed
+            if isinstance(reason, NoSpaceForRecovery) and not log_to_load.is_future and not has_entries:
                 with suppress(OSError):
                     log_to_load.is_unused = was_never_written(self._fs, log_to_load.path)
+
+    def _retry_replay(self, tp: TopicPartition) -> None:
+        replay = self.log_dir.journal_replay
+        if tp in self.log_dir.offline_logs:  # startup has ended, so no other thread is loading
+            replay.run(replay.postponed.values())
+        if tp in replay.postponed:
+            raise NoSpaceForRecovery("no space to replay the journal")
 
     def add_worker(self) -> LoadProgress:
         """Register a worker thread and return the progress tracker to pass to `run_worker`."""

@@ -33,6 +33,8 @@ from odradek.storage.env.clock import Rng
 from odradek.storage.env.disk_fs import DiskFileSystem, find_disk
 from odradek.storage.env.fs import DirHandle, DirLock, DiskSpace, FileSystem
 from odradek.storage.errors import CorruptCheckpoint, DirLocked, DiskFull, StorageFailure
+from odradek.storage.journal.files import delete_journal
+from odradek.storage.journal.replay import JournalReplay
 from odradek.storage.segment.names import (
     CLUSTER_CACHE_FILE,
     HIGH_WATERMARK_CHECKPOINT,
@@ -91,6 +93,7 @@ class LogDir:
         "had_clean_shutdown",
         "is_cluster_cache",
         "is_new",
+        "journal_replay",
         "offline_logs",
         "path",
         "properties",
@@ -112,6 +115,7 @@ class LogDir:
         self._opened_log_kinds: set[str] = set()  # loading has started, so their files may have changed
         self.offline_logs: dict[TopicPartition, OfflineLog] = {}  # written by LogManager
         self.first_flushes = FirstFlushJournal(fs, path, self.disk.threads.create_lock())
+        self.journal_replay = JournalReplay(fs, path)
         self.unreadable_checkpoints: set[str] = set()  # file names
         self._stored_checkpoints: dict[str, dict[TopicPartition, int]] = {}  # as read at startup or written since
         self._checkpoint_lock = self.disk.threads.create_lock()
@@ -423,7 +427,7 @@ class LogDir:
         )
 
     def mark_clean_shutdown(self, broker_epoch: int) -> None:
-        """Write the clean shutdown file, after all logs are closed and checkpointed.
+        """Delete the journal and write the clean shutdown file, after all logs are closed and checkpointed.
 
         The file is not written if some logs may still need recovery: their loading was interrupted, or it never began
         and the previous shutdown was unclean.
@@ -438,6 +442,7 @@ class LogDir:
             self._unloaded_log_kinds & self._opened_log_kinds if self.had_clean_shutdown else self._unloaded_log_kinds
         )
         if self.is_online and self._has_started_loading and not kinds_needing_recovery and not self.offline_logs:
+            self._write_or_raise_storage_failure(lambda: delete_journal(self._fs, self.path))
             self._write_or_raise_storage_failure(lambda: write_clean_shutdown(self._fs, self.path, broker_epoch))
 
     def release(self) -> None:

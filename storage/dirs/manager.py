@@ -243,6 +243,7 @@ class LogManager:
         self.resolve_duplicate_logs()
         for loader in self.loaders:
             loader.mark_in_use()
+            loader.replay_journal()
             loader.run_worker(loader.add_worker())
         self.finish_loading()
 

@@ -83,6 +83,7 @@ class Disk:
         self.is_full = False  # set by any thread, and cleared by the directory monitor
         self.is_low = False  # caches should shrink; written by the directory monitor
         self.spare_bytes = sys.maxsize  # the free space above the minimum; written by the directory monitor
+        self.journal_file_bytes = 0  # the size limit of a journal file; written by the directory monitor
         self.budget: DiskBudget | None = None  # written by DiskBudgetManager
         self.is_overdue = False  # an operation has exceeded the stall timeout; written by the stall monitor
         self.is_stalled = False  # overdue and isolated, so that work fails or skips the disk instead of waiting

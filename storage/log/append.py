@@ -301,13 +301,14 @@ def roll(state: LogState, new_base_offset: int, *, end_offset: int | None = None
 
 
 def _mark_unflushed(state: LogState, segment: LogSegment, end_offset: int) -> None:
-    """Create a roll marker if `segment` is mirrored or may hold a transaction marker, so recovery sees a lost tail."""
+    """Create a roll marker if `segment` is journaled or mirrored, or may hold a transaction marker."""
     entries = state.producers.producers.values()
     has_transactions = len(entries) > MANY_PRODUCERS or any(
         entry.has_ongoing_transaction or entry.coordinator_epoch >= 0 for entry in entries
     )
-    if segment.size and (has_transactions or segment.txn_index.size or state.config.mirror_name):
-        create_roll_marker(state.fs, state.path, end_offset)
+    is_journaled = state.has_journal and state.offsets.recovery_point < end_offset
+    if segment.size and (is_journaled or has_transactions or segment.txn_index.size or state.config.mirror_name):
+        create_roll_marker(state.fs, state.path, end_offset, is_required=is_journaled)
         state.roll_markers += (end_offset,)
 
 

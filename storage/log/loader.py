@@ -317,8 +317,10 @@ def _load(state: LogState, parameters: LoadParameters, progress: LoadProgress) -
     ):
         # The crashed process may not have fsynced its directory entries, so the next flush must.
         state.is_dir_dirty = state.is_parent_dir_dirty = True
-    if state.config.flushes_every_append and recovery_point < log_end_offset:
+        state.is_topic_id_unsynced = True
+    if (state.config.flushes_every_append or state.config.journal_enable) and recovery_point < log_end_offset:
         _sync_recovered_records(state, recovery_point)
+        state.synced_at_load_offset = log_end_offset
     state.producers.on_high_watermark_updated(state.offsets.high_watermark)
     state.offsets.update_last_stable_offset(state.producers.first_unstable_offset)
     for segment in state.segments:
@@ -326,7 +328,7 @@ def _load(state: LogState, parameters: LoadParameters, progress: LoadProgress) -
 
 
 def _sync_recovered_records(state: LogState, recovery_point: int) -> None:
-    """Fsync the records that a killed process was about to flush, because loading makes them visible to consumers."""
+    """Fsync the records that a killed process had not made durable, because loading makes them visible to consumers."""
     for segment in state.segments.from_offset(recovery_point):
         segment.log.open().sync()
         segment.release_files()

@@ -29,7 +29,7 @@ from odradek.storage.log.append import AppendResult, LogAppender, roll, should_r
 from odradek.storage.log.compaction import LogCompaction
 from odradek.storage.log.deletion_queue import FileDeletionQueue, remove_log_files
 from odradek.storage.log.direct_writes import LogDirectWrites
-from odradek.storage.log.durability import LogDurability
+from odradek.storage.log.flush import LogDurability
 from odradek.storage.log.integrity import SegmentCheck, ensure_trusted
 from odradek.storage.log.loader import LoadParameters, initialize_topic_id, load_log, write_topic_id
 from odradek.storage.log.next_record import NextRecordLookup
@@ -796,6 +796,8 @@ class PartitionLog:
         """Record that this future log has become the current log."""
         self._state.recopy_from_offset = None
         self._state.may_have_been_compacted = True  # the cleaner checkpoint was in the source directory
+        self._state.is_dir_dirty = self._state.is_parent_dir_dirty = True  # the directory has been renamed
+        self._state.synced_at_load_offset = 0  # the log may have been truncated since
 
     def mark_for_recopy_from(self, offset: int) -> None:
         """Record that a future log may differ from its source from `offset` on, so that `LogCopier` copies it again.

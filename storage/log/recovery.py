@@ -139,7 +139,8 @@ class SegmentRecovery:
         if rolled_offsets and not is_short and not was_damaged:
             return
         may_have_lost_txn_marker = self._may_have_lost_txn_marker()
-        if is_short and (may_have_lost_txn_marker or state.config.mirror_name) and not is_flushed:
+        must_be_contiguous = may_have_lost_txn_marker or state.config.mirror_name or state.config.journal_enable
+        if is_short and must_be_contiguous and not is_flushed:
             # Flushes are in offset order, so the later segments are unflushed too, as they are after a torn write.
             logger.warning("truncating log after lost writes path=%s %s", segment.log.path, gap.describe())
             quarantine_segments_after(state, segment.base_offset)

@@ -50,6 +50,7 @@ class LogState(LocalLog):
         "delivery",
         "epochs",
         "first_flushes",
+        "has_journal",
         "is_dir_dirty",
         "is_parent_dir_dirty",
         "is_topic_id_unsynced",
@@ -74,6 +75,7 @@ class LogState(LocalLog):
         "saved_delivery_watermark",
         "saved_producer_times",
         "skipped_roll_offset",
+        "synced_at_load_offset",
         "topic_id",
         "unsynced_files",
         "unsynced_index_offset",
@@ -105,6 +107,8 @@ class LogState(LocalLog):
         self.is_topic_id_unsynced = False  # the next flush must fsync partition.metadata
         self.unsynced_files: list[str] = []  # paths of additional files for the next flush to fsync
         self.unsynced_index_offset = LONG_MAX  # flushes have skipped the index entries from this offset on
+        self.has_journal = False  # stays set after the topic has opted out, because its entries remain
+        self.synced_at_load_offset = 0  # loading has synced the batches below it, but not their indexes
         # See odradek.storage.checkpoints.flush_state.
         self.recorded_flush_offset = 0
         self.roll_markers: tuple[int, ...] = ()

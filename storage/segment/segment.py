@@ -337,13 +337,11 @@ class LogSegment:
     def start_writeback_window(self) -> None:
         """Make the next background fsync (writeback) due after another `writeback_window_bytes` are appended.
 
-        Writeback is disabled if that setting is 0 or the log flushes on every append.
+        Writeback is disabled if that setting is 0 or every append flushes the segment.
         """
         config = self._config
-        window_bytes = config.writeback_window_bytes
-        self.writeback_threshold = (
-            self.log.size + window_bytes if window_bytes and not config.flush_on_append else LONG_MAX
-        )
+        window_bytes = 0 if config.flush_on_append and not config.journal_enable else config.writeback_window_bytes
+        self.writeback_threshold = self.log.size + window_bytes if window_bytes else LONG_MAX
 
     def seal(self) -> None:
         """Make the segment inactive: write the final time index entry and trim the files."""

@@ -39,7 +39,7 @@ async def test_power_failure_with_five_requests_in_flight(
     while (acknowledged := len(peer.results)) < len(VALUES):
         for value in VALUES[peer.request_count : acknowledged + 5]:
             await peer.exchange(produce("t", value=value, acks=acks))
-        assert len(partition.delayed_produces) == min(5, len(VALUES) - acknowledged)
+        assert len(partition.acknowledgement.waiters) == min(5, len(VALUES) - acknowledged)
         rng.shuffle(server.executors.waiting)
         server.executors.release()
         await peer.exchange()

@@ -47,7 +47,7 @@ from odradek.broker.metadata.topic_names import INTERNAL_TOPICS
 from odradek.broker.network.route import RequestContext
 from odradek.broker.partition.errors import InconsistentTopicIdRequested
 from odradek.broker.partition.manager import PartitionManager
-from odradek.broker.partition.partition import Partition
+from odradek.broker.partition.partition import Partition, wait_until_visible
 from odradek.broker.runtime.slicing import sliced
 from odradek.broker.security.acl import CLUSTER_ALTER, CLUSTER_DESCRIBE, TOPIC_DELETE
 from odradek.protocol.errors import ErrorCode
@@ -154,12 +154,13 @@ class DeleteRecordsApi:
         partition = self._partitions.get(topic, requested.partition_index)
         if topic in self._internal_topics:
             raise InvalidTopic(f"Cannot delete records of internal topic {topic}.")
+        await wait_until_visible([partition])
         await partition.wait_for_delivery_watermark(deadline)
         partition = self._partitions.get(topic, requested.partition_index)
         # The partition is being moved to another log directory, and its future log is about to replace the current log.
         # Wait until that is done, or the future log could keep the deleted records.
-        while partition.durability.is_replacing_log:
-            await partition.durability.wait_for_append_capacity()
+        while partition.admission.is_replacing_log:
+            await partition.admission.wait_for_append_capacity()
             partition = self._partitions.get(topic, requested.partition_index)
         self._partitions.ensure_lease()
         return partition

@@ -461,7 +461,7 @@ class _FetchReader:
             if partition is not None and isinstance(failure, StorageFailure) and isinstance(failure.os_error, DiskBusy):
                 self._has_busy_read = True
                 cached.watch(partition)
-                partition.durability.wake_when_disk_responds()
+                partition.wake_when_disk_responds()
             else:
                 self.results[cached] = self._handle_error(cached, partition, failure)
                 if isinstance(failure, PartitionOpening):

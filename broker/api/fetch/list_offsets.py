@@ -28,7 +28,7 @@ from odradek.broker.api.errors import to_error_code
 from odradek.broker.api.fetch.timestamps import MAX_CONCURRENT_REMOTE_SEARCHES, TimestampSearcher, needs_remote_search
 from odradek.broker.network.route import RequestContext
 from odradek.broker.partition.manager import PartitionManager
-from odradek.broker.partition.partition import Partition
+from odradek.broker.partition.partition import Partition, wait_until_visible
 from odradek.broker.runtime.executors import Executors
 from odradek.broker.runtime.resource_limit import UNKNOWN_TENANT
 from odradek.broker.runtime.slicing import sliced
@@ -155,6 +155,7 @@ class ListOffsetsApi:
         deadline = asyncio.get_running_loop().time() + timeout_ms / 1000
         keys = [(topic, entry.partition_index) for topic, entry, _ in pending]
         await self._partitions.hosting.wait_until_open(keys, timeout_ms)
+        await wait_until_visible(map(self._partitions.find, keys))
         local: list[_PendingLookup] = []
         remote: list[_PendingLookup] = []
         for topic, entry, row in pending:
@@ -283,8 +284,10 @@ def _find_duplicates(request: ListOffsetsRequest) -> set[tuple[str, int]]:
 
 
 def _is_in_memory(partition: Partition, timestamp: int) -> bool:
-    """Return whether a lookup needs no search, either for the timestamp or for the delivery watermark."""
-    return timestamp < 0 and timestamp != MAX_TIMESTAMP and (timestamp != LATEST or partition.log.delivery is None)
+    """Return whether a lookup needs neither a search nor a wait for the delivery watermark or the journal."""
+    if timestamp == LATEST:
+        return partition.log.delivery is None and partition.log.high_watermark >= partition.unawaited_end_offset
+    return timestamp < 0 and timestamp != MAX_TIMESTAMP
 
 
 def _get_max_offset(partition: Partition, request: ListOffsetsRequest) -> int:

@@ -53,7 +53,7 @@ class DelayedProduce(DelayedOperation):
         self._set_error = set_error
         purgatory.add(self, call.timeout_ms if call.acks == ACKS_ALL and call.timeout_ms > 0 else DEFAULT_TIMEOUT_MS)
         for partition in self._pending:
-            partition.delayed_produces[self] = None
+            partition.acknowledgement.waiters[self] = None
             if self._is_decided(partition):  # the handler may have suspended since the append
                 self.wake(partition)
 
@@ -75,7 +75,7 @@ class DelayedProduce(DelayedOperation):
         """Stop waiting without responding."""
         super().cancel()
         for partition in self._pending:
-            partition.delayed_produces.pop(self, None)
+            partition.acknowledgement.waiters.pop(self, None)
 
     def _is_decided(self, partition: Partition) -> bool:
         return (
@@ -87,7 +87,7 @@ class DelayedProduce(DelayedOperation):
 
     def _finish_partition(self, partition: Partition) -> None:
         appends = self._pending.pop(partition)
-        del partition.delayed_produces[self]
+        del partition.acknowledgement.waiters[self]
         failure = _find_failure(partition, appends.end_offset, self._call.acks)
         if failure is not None:
             for batch in appends.batches:
@@ -96,12 +96,12 @@ class DelayedProduce(DelayedOperation):
 
 def _is_lost_by_demotion(partition: Partition) -> bool:
     """Replicated appends still commit after a demotion. An error would make producers repeat them."""
-    return not partition.is_leader and not partition.durability.acknowledgement.is_replicated
+    return not partition.is_leader and not partition.acknowledgement.is_replicated
 
 
 def _find_failure(partition: Partition, end_offset: int, acks: int) -> Exception | None:
-    if partition.durability.acknowledgement.is_committed(end_offset):
-        if partition.durability.is_awaiting_disk(end_offset):
+    if partition.acknowledgement.is_replicated and end_offset <= partition.acknowledgement.durable_offset:
+        if partition.acknowledgement.is_pending(end_offset):
             partition.acknowledged_offset = max(partition.acknowledged_offset, end_offset)
         return None
     if partition.failure is not None:  # checked early: an fsync that succeeds after a failed one proves nothing

@@ -190,7 +190,7 @@ class ProduceApi:
         ids = validation.unverified_ids
         if ids is not None and not are_ids_cached(self._schema_verifier, append.batch.topic_name, ids, context):
             return False
-        return append.partition.durability.has_append_capacity and not _is_written_in_place(append)
+        return append.partition.admission.has_append_capacity and not _is_written_in_place(append)
 
     async def _wait_and_append(self, call: ProduceCall, verification: Awaitable[None] | None) -> ProduceResult:
         """Finish a request that has to wait. This is the only place where the handler suspends."""
@@ -217,10 +217,10 @@ class ProduceApi:
                         if error := await verify_ids(self._schema_verifier, topic, ids, context, registry_deadline_s):
                             self._invalidate(append, error, context)
                 # 3. Backpressure. It is last, because an admitted batch must be appended without suspending.
-                durability = append.partition.durability
-                if isinstance(append.validation, ValidatedBatch) and not durability.has_append_capacity:
+                admission = append.partition.admission
+                if isinstance(append.validation, ValidatedBatch) and not admission.has_append_capacity:
                     try:
-                        await durability.wait_to_produce(size_bytes)
+                        await admission.wait_to_produce(size_bytes)
                     except StorageError as failure:
                         self._invalidate(append, failure.with_traceback(None), context)
                 is_written_in_place = _is_written_in_place(append)
@@ -229,7 +229,7 @@ class ProduceApi:
                 # 4. The request keeps its memory and its slot for as long as the log uses its buffer.
                 if is_written_in_place and append.partition.log.direct_writes.has_unwritten:
                     with suppress(StorageError):  # the delayed response reports the failure
-                        await durability.wait_to_produce(0)
+                        await admission.wait_to_produce(0)
         finally:
             validator.close()
         return self._respond(call)

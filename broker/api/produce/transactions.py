@@ -9,7 +9,7 @@ from collections.abc import Awaitable
 from functools import partial
 
 from odradek.broker.api.produce.append import ProduceCall, reject_request, set_error
-from odradek.broker.partition.durability import wait_for_disk
+from odradek.broker.partition.admission import wait_for_disk
 from odradek.broker.partition.transactions import (
     TransactionalProducer,
     TransactionSupportedOperation,

@@ -492,7 +492,7 @@ class DelayedShareFetch(DelayedOperation):
         partitions, partition = self._api.fetch.partitions, share_partition.partition
         is_busy = isinstance(failure, StorageFailure) and isinstance(failure.os_error, DiskBusy)
         if share_partition.failure is None and (is_busy or isinstance(failure, CheckPending)):
-            partition.durability.wake_when_disk_responds()
+            partition.wake_when_disk_responds()
             return False
         self._errors[key] = failure.with_traceback(None)
         partitions.topic_stats.record_fetch_error(partition.tp.topic, failure)

@@ -16,13 +16,13 @@ from weakref import WeakValueDictionary
 
 from odradek.broker.background.checkpoints import CheckpointScheduler
 from odradek.broker.background.cleaner.log_cleaner import LogCleaner
-from odradek.broker.background.durability import DurabilityManager
+from odradek.broker.background.log_io import DurabilityManager
 from odradek.broker.background.moves.move import CopyStepRunner, LogDirMove
 from odradek.broker.background.moves.swap import AssignDirectories, FutureLogSwapper, LogDirSyncer
 from odradek.broker.background.moves.worker import MoveThrottle, MoveWorker, worker_index
 from odradek.broker.metadata.errors import MetadataError
 from odradek.broker.metadata.image import MetadataDelta, MetadataImage
-from odradek.broker.partition.durability import wait_for_disk_budget
+from odradek.broker.partition.admission import wait_for_disk_budget
 from odradek.broker.partition.errors import (
     FutureLogNameTooLong,
     LogDirCordoned,

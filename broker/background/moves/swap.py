@@ -27,12 +27,13 @@ from functools import partial
 
 from odradek.broker.background.checkpoints import CheckpointScheduler
 from odradek.broker.background.cleaner.log_cleaner import LogCleaner
-from odradek.broker.background.durability import DurabilityManager
+from odradek.broker.background.log_io import DurabilityManager
 from odradek.broker.background.moves.move import CopyStepRunner, LogDirMove
 from odradek.broker.partition.manager import PartitionManager
 from odradek.broker.runtime.batching import BatchingJob, CoalescingJob
 from odradek.broker.runtime.descriptors import retry_transient, retry_transient_io
 from odradek.broker.runtime.executors import Executors, Pool
+from odradek.broker.runtime.stalls import unless_stalled
 from odradek.storage.dirs.future_logs import RetiredLog
 from odradek.storage.dirs.log_dir import LogDir
 from odradek.storage.dirs.manager import LogManager
@@ -112,11 +113,14 @@ class FutureLogSwapper:
             PartitionError: The partition became unavailable.
             MetadataError: The assignment could not be committed.
         """
+        # If the log has been there before, the journal's entries refer to segments that no longer exist.
+        destination = move.destination.disk
+        await unless_stalled(partial(self._durability.checkpoint_journal, destination), destination)
         await self._catch_up(move, chunk_bytes)
         checkpointed_offset = await self._checkpoint_log_start_offset(move)
         partition = move.partition
         paused_since_ns = self._monotonic_ns()
-        partition.durability.begin_log_replacement()
+        partition.admission.begin_log_replacement()
         try:
             await self._copy_remaining(move, chunk_bytes)
             await self._checkpoint_log_start_offset(move, checkpointed_offset)
@@ -128,7 +132,7 @@ class FutureLogSwapper:
             finally:
                 move.is_committing = False
         finally:
-            partition.durability.end_log_replacement()
+            partition.admission.end_log_replacement()
         paused_ns = self._monotonic_ns() - paused_since_ns
         self._logs.deleted_logs.schedule_directory_fsync(move.destination)
         self._checkpoints.on_log_moved()
@@ -145,7 +149,7 @@ class FutureLogSwapper:
 
     async def _copy_remaining(self, move: LogDirMove, chunk_bytes: int) -> None:
         """Copy and flush the remaining data while appends are paused."""
-        await move.partition.durability.wait_until_durable(move.source_log.log_end_offset)
+        await move.partition.acknowledgement.wait(move.source_log.log_end_offset)
         while not move.is_stopped and not move.copier.is_complete:
             await self._step_runner.run(move, chunk_bytes, should_flush=True)
             if move.copier.is_caught_up:

@@ -137,7 +137,7 @@ class SegmentCopier:
         """Copy the segments that are below the last stable offset now."""
         log, started = partition.log, list[RemoteSegment]()
         stable_offset = min(log.last_stable_offset, log.durability.sealed_end_offset)
-        await partition.durability.flush()
+        await partition.acknowledgement.flush()
         is_behind = self._has_backlog(log)
 
         def upload_after(offset: int) -> asyncio.Task[UploadedIndexes | Exception | None]:

@@ -8,7 +8,7 @@ from array import array
 from collections.abc import Hashable
 from typing import Final
 
-from odradek.broker.partition.durability import AppendQueue
+from odradek.broker.partition.admission import AppendQueue
 
 logger: Final = logging.getLogger(__name__)
 

@@ -32,7 +32,6 @@ from odradek.broker.cluster.wal.limits import InlineBudget, WalCapacity
 from odradek.broker.cluster.writer import NewObject
 from odradek.broker.metadata.image import NO_LEADER
 from odradek.broker.metadata.topic_names import INTERNAL_TOPICS
-from odradek.broker.partition.acknowledgement import WalAcknowledgement
 from odradek.broker.partition.errors import NotLeader, PartitionError
 from odradek.broker.partition.partition import Partition
 from odradek.broker.runtime.instruments import Histogram
@@ -74,11 +73,8 @@ class _Stream:
         "stored",
     )
 
-    def __init__(
-        self, partition_id: TopicIdPartition, partition: Partition, acknowledgement: WalAcknowledgement[Partition]
-    ) -> None:
+    def __init__(self, partition_id: TopicIdPartition, partition: Partition) -> None:
         self.id = partition_id
-        self.acknowledgement = acknowledgement
         self.partition = partition
         self.is_internal = partition_id.topic in INTERNAL_TOPICS
         self.is_attached = True
@@ -194,7 +190,8 @@ class WriteAheadLog:
             partition_id: A partition that this writer owns.
             partition: Its log must be restored and replayed, because all its records count as committed.
         """
-        self._streams[partition] = _Stream(partition_id, partition, partition.attach_wal(self))
+        partition.attach_wal(self)
+        self._streams[partition] = _Stream(partition_id, partition)
         if self._is_closed:
             self.detach(partition)
 
@@ -215,7 +212,7 @@ class WriteAheadLog:
             PartitionError: The partition was detached, deleted or went offline first.
         """
         try:
-            await partition.durability.acknowledgement.wait_until_committed(end_offset)
+            await partition.acknowledgement.sync(end_offset)
         except PartitionError:
             if self._context.writer.failure is not None:
                 raise self._context.writer.failure from None
@@ -243,19 +240,26 @@ class WriteAheadLog:
 
     @property
     def is_paused(self) -> bool:
-        """See `PartitionWal`."""
+        """See `WalCapacity`."""
         return self.capacity.is_full and not self.capacity.is_rejecting
 
     async def wait_for_capacity(self) -> None:
-        """See `PartitionWal`."""
+        """See `WalCapacity`."""
         await self.capacity.wait()
 
     def accepts_append(self, is_from_client: bool) -> bool:
-        """See `PartitionWal`."""
+        """See `WalCapacity`."""
         return not self.capacity.is_rejecting if is_from_client else self.capacity.has_reserve
 
-    def append(self, partition: Partition, batch: Buffer, base_offset: int, end_offset: int) -> None:
-        """See `PartitionWal`."""
+    def request_commit(self) -> None:
+        """Do nothing, because every batch is committed as soon as possible."""
+
+    def append(self, partition: Partition, batch: Buffer, base_offset: int, end_offset: int) -> bool:
+        """See `PartitionWal`. A flush cannot replace a commit here, so the result is always True."""
+        self._add_batch(partition, batch, base_offset, end_offset)
+        return True
+
+    def _add_batch(self, partition: Partition, batch: Buffer, base_offset: int, end_offset: int) -> None:
         stream, size = self._streams[partition], len(batch)
         if base_offset != stream.end_offset:  # an append has failed halfway, so only another broker can continue
             self.detach(partition)
@@ -472,7 +476,7 @@ class WriteAheadLog:
                 if entry.stream.is_attached:
                     if entry.object is not None and entry.object.linkable_key is not None:
                         entry.stream.stored.append(_describe_entry(entry, entry.object.linkable_key))
-                    entry.stream.acknowledgement.on_committed(entry.end_offset)
+                    entry.stream.partition.acknowledgement.on_committed(entry.end_offset)
             self.capacity.add_row(size_bytes, batch_count)
             self._request_offload_if_due()
         for wal_object in sources:

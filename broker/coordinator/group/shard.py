@@ -482,7 +482,7 @@ class GroupCoordinatorShard:
         if len(accepted) > MAX_ATOMIC_OFFSETS:
             return bulk_result(codes, starmap(offset_record, accepted))
         records = [offset_record(key, committed) for key, committed in accepted]
-        return CoordinatorResult(codes, records, timestamp_ms=now_ms)
+        return CoordinatorResult(codes, records, timestamp_ms=now_ms, needs_sync=is_transactional)
 
     def _check_limits(self, request: CommitRequest, is_transactional: bool) -> list[ErrorCode]:
         """Return an error code per offset, and charge the state budget for the accepted ones."""

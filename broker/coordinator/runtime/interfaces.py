@@ -43,13 +43,14 @@ class CoordinatorLog(Protocol):
         """Return whether this broker knows which partitions it leads. Always True on a single node."""
 
     def append(
-        self, partition: int, batch: bytearray, verification: VerificationGuard | None = None
+        self, partition: int, batch: bytearray, verification: VerificationGuard | None = None, needs_sync: bool = True
     ) -> MaybeAwaitable[int]:
-        """Append a batch. The result is available once the high watermark has passed it.
+        """Append a batch. The result is available once it may be acknowledged.
 
         Args:
             partition: Partition of the internal topic.
             verification: Proof that the partition was added to the transaction (KIP-890), or None if not needed.
+            needs_sync: See `CoordinatorResult`.
 
         Returns:
             The offset after the last appended record.
@@ -108,6 +109,7 @@ class CoordinatorResult(Generic[R]):
         is_atomic: False if the records may be split across batches, as in bulk deletions.
         more_records: Produces further records on demand. No other operation on the shard runs in the meantime.
         timestamp_ms: The timestamp of the records if the operation has read the clock, otherwise 0.
+        needs_sync: False if the response need not wait for the journal, because losing the records only repeats work.
     """
 
     def __init__(
@@ -119,6 +121,7 @@ class CoordinatorResult(Generic[R]):
         is_atomic: bool = True,
         more_records: Iterator[CoordinatorRecord] | None = None,
         timestamp_ms: int = 0,
+        needs_sync: bool = True,
     ) -> None:
         self.response = response
         self.records = records
@@ -127,6 +130,7 @@ class CoordinatorResult(Generic[R]):
         self.is_atomic = is_atomic
         self.more_records = more_records
         self.timestamp_ms = timestamp_ms
+        self.needs_sync = needs_sync
 
 
 INLINE_BULK_RECORDS: Final = 64

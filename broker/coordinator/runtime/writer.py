@@ -2,7 +2,7 @@
 
 Every write has three steps:
 
-1. Append the records and let the high watermark pass them, so that only committed changes are acknowledged.
+1. Append the records and wait until they may be acknowledged.
 2. Replay them into the shard, unless the command updates the shard itself. A failed append is not replayed.
 3. Call the result's `on_written` callback, and then respond.
 
@@ -148,7 +148,7 @@ class CoordinatorWriter(Generic[S]):
                     is_transactional=transaction is not None,
                 )
                 end_offset = self._log.append(
-                    context.partition, batch, transaction.verification if transaction else None
+                    context.partition, batch, transaction.verification if transaction else None, result.needs_sync
                 )
         except Exception as error:
             return self._log_append_failure(context, transaction, error)
@@ -281,7 +281,8 @@ def _merge(results: list[CoordinatorResult[Any]]) -> CoordinatorResult[Any]:
     if len(results) == 1:
         return results[0]
     records = [record for result in results for record in result.records]
-    return CoordinatorResult(None, records, partial(_notify_all, results), results[0].replay_records)
+    on_written, needs_sync = partial(_notify_all, results), any(result.needs_sync for result in results)
+    return CoordinatorResult(None, records, on_written, results[0].replay_records, needs_sync=needs_sync)
 
 
 def _notify_all(results: list[CoordinatorResult[Any]], code: ErrorCode) -> None:

@@ -304,7 +304,7 @@ class SchemaStore:
         if self._next_offset < end_offset:
             # A client must never see an id that a power failure could free for another schema.
             await self._log.flush(0)
-            await self._partition.durability.wait_until_durable(end_offset)
+            await self._partition.acknowledgement.wait(end_offset)
             if self._partition.log.high_watermark < end_offset:
                 raise RegistryError(RegistryErrorCode.STORE_ERROR, f"{SCHEMAS_TOPIC} has uncommitted records.")
             time_slice = TimeSlice()

@@ -172,7 +172,7 @@ class ShareCoordinatorShard:
             self._admit_batches(key, state, batches, start_offset)
         entry.min_progress = start_offset, complete_count
         update = ShareState(0, state.leader_epoch, start_offset, complete_count, batches)
-        return CoordinatorResult(_EMPTY, [_update_record(key, entry, update)])
+        return CoordinatorResult(_EMPTY, [_update_record(key, entry, update)], needs_sync=False)
 
     def delete(self, key: SharePartitionKey, request: ShareState) -> CoordinatorResult[ShareState]:
         """Delete the state, if there is any."""

@@ -98,6 +98,7 @@ class TransactionCoordinator(Coordinator[TransactionShard]):
         min_producer_id: Producers with lower ids are fenced, because a restore may have lost their latest state. They
             could otherwise commit a part of a transaction.
         has_remote_leaders: Whether partition leaders may be other brokers. EndTxn then waits for the markers.
+        has_journal: Whether markers wait for a sync. EndTxn then waits for them too.
         shards_move: Whether shards move between brokers. Transaction timeouts then start again when a shard is loaded,
             because producers could not end their transactions before.
     """
@@ -123,9 +124,11 @@ class TransactionCoordinator(Coordinator[TransactionShard]):
         max_batch_bytes: int = 1_000_000,
         min_producer_id: int = 0,
         has_remote_leaders: bool = False,
+        has_journal: bool = False,
         shards_move: bool = False,
     ) -> None:
         self._has_remote_leaders = has_remote_leaders
+        self._has_journal = has_journal
         self._min_producer_id = min_producer_id
         self._shards_move = shards_move
         self._completions: dict[str, asyncio.Task[None]] = {}  # of prepared transactions, by transactional id
@@ -322,9 +325,9 @@ class TransactionCoordinator(Coordinator[TransactionShard]):
         An abort that does not bump the epoch is also flushed. If a power failure undid it, the producer would continue
         the old transaction, and commit the records that it has aborted.
 
-        In cluster mode, this also waits for the transaction to complete, so that the next one starts without a retry
-        backoff. Without an epoch bump it never succeeds earlier: a partition's leader cannot ask `is_ending` of another
-        broker, and would take the producer's next batch for a part of this transaction.
+        With a journal or in a cluster, this also waits for the transaction to complete, so that the next one starts
+        without a retry backoff. In a cluster, it never succeeds earlier without an epoch bump: a partition's leader
+        cannot ask `is_ending` of another broker, and would take the producer's next batch for a part of this one.
 
         Args:
             client_transaction_version: Transaction version (KIP-890) that the request's API version implies.
@@ -349,15 +352,16 @@ class TransactionCoordinator(Coordinator[TransactionShard]):
             ),
             tenant,
         )
-        if self._has_remote_leaders:
-            return then(next_producer, partial(self._wait_for_completion, transactional_id, producer))
+        if self._has_remote_leaders or self._has_journal:
+            next_producer = then(next_producer, partial(self._wait_for_completion, transactional_id, producer))
         return then(next_producer, lambda new: self._flush_if_required(partition, producer, new, is_commit=is_commit))
 
     def _flush_if_required(
         self, partition: int, producer: ProducerIdAndEpoch, next_producer: ProducerIdAndEpoch, *, is_commit: bool
     ) -> MaybeAwaitable[ProducerIdAndEpoch]:
         is_abort_without_epoch_bump = not is_commit and next_producer == producer
-        return self._flush(partition, next_producer) if is_abort_without_epoch_bump else next_producer
+        must_flush = is_abort_without_epoch_bump and not self._has_remote_leaders
+        return self._flush(partition, next_producer) if must_flush else next_producer
 
     async def _flush(self, partition: int, response: R) -> R:
         try:
@@ -371,7 +375,8 @@ class TransactionCoordinator(Coordinator[TransactionShard]):
     ) -> ProducerIdAndEpoch:
         if (completion := self._completions.get(transactional_id)) is not None:
             await asyncio.wait([completion], timeout=COMPLETION_WAIT_MS / 1000)
-        if next_producer == producer and self.describe(transactional_id).state in PREPARED_STATES:
+        must_be_complete = self._has_remote_leaders and next_producer == producer
+        if must_be_complete and self.describe(transactional_id).state in PREPARED_STATES:
             raise ConcurrentTransactions
         return next_producer
 

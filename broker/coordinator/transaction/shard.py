@@ -292,7 +292,11 @@ class TransactionShard:
         if transactional_id in self._ids_being_written:
             raise ConcurrentTransactions
         context = self._transition_context(transactional_id)
-        return self._begin_transition(transactional_id, prepare_complete(current, now_ms=context.now_ms), context, None)
+        completed = prepare_complete(current, now_ms=context.now_ms)
+        result = self._begin_transition(transactional_id, completed, context, None)
+        # If the record is lost, the markers are written again. The next transaction's first record syncs it.
+        result.needs_sync = False
+        return result
 
     def expire(self, transactional_ids: Iterable[str], used_before_ms: int) -> CoordinatorResult[int]:
         """Delete those of the ids that can still expire, responding with their number. Must not share a batch."""

@@ -167,8 +167,7 @@ async def test_acknowledgements_and_the_high_watermark_wait_for_the_commit_only(
     peers = [leader.send(request) for request in (idempotent, idempotent, produce("t"))]
     await wait_until(lambda: partition.stats.produce_requests == 3)
     waits = [
-        asyncio.ensure_future(wait)
-        for wait in (partition.durability.flush(), partition.durability.wait_until_durable(1))
+        asyncio.ensure_future(wait) for wait in (partition.acknowledgement.sync(), partition.acknowledgement.wait(1))
     ]
     partition.maybe_increment_high_watermark()
     for peer in peers:
@@ -321,7 +320,7 @@ async def test_producers_wait_for_an_offload(start: Start, monkeypatch: pytest.M
     peer = leader.send(*(produce("t", value=value) for value in values))
     await results(peer, 8)
     partition.append_marker(TransactionMarker(5, 0, False, 0, 1))
-    await partition.durability.flush()
+    await partition.acknowledgement.sync()
     await peer.exchange()
     assert (len(peer.results), partition.log.log_end_offset, len(requests)) == (8, 9, 1)
 
@@ -347,7 +346,7 @@ async def test_memory_is_bounded_while_the_database_is_down(start: Start, monkey
         partition.append(batches.of_size(1_000), origin=AppendOrigin.COORDINATOR)
 
     leader.proxy.heal()
-    await partition.durability.flush()
+    await partition.acknowledgement.sync()
     outcomes = await results(leader.send(second, first, second), 3)
     assert [code for code, _ in outcomes] == [ErrorCode.OUT_OF_ORDER_SEQUENCE_NUMBER, 0, 0]
     assert read_values(partition.log)[-2:] == [b"0", b"1"]
@@ -377,10 +376,10 @@ async def test_a_pending_upload_delays_only_its_own_partitions(start: Start) -> 
         partition.append(batches.from_values("v"))
         await wait_until(lambda count=count: len(leader.store.uploads) == count)
         internal.append(batches.from_values("v"))
-        await internal.durability.flush()
+        await internal.acknowledgement.sync()
         if count > 1:
             leader.store.uploads[-1].set_result(None)
-    await fast.durability.flush()
+    await fast.acknowledgement.sync()
     await wait_until(lambda: leader.wal.upload_seconds.count == 2)
     assert slow.log.high_watermark == 0 and leader.writer.object_floor == 0
     leader.store.uploads[0].set_result(None)
@@ -401,7 +400,7 @@ async def test_an_object_stays_open_while_the_store_is_busy(
     for partition in partitions:
         for each in (partition, internal):
             each.append(batches.from_values("v"))
-        await internal.durability.flush()  # the linger ends meanwhile
+        await internal.acknowledgement.sync()  # the linger ends meanwhile
     assert len(uploads) == 2
     if has_failed:
         uploads[0].set_exception(RemoteStorageError("injected"))
@@ -410,7 +409,7 @@ async def test_an_object_stays_open_while_the_store_is_busy(
         await wait_until(lambda: len(uploads) == 3)
         uploads[2].set_result(None)
     for partition in (partitions[0], *partitions[2:]):
-        await partition.durability.flush()
+        await partition.acknowledgement.sync()
     uploads[1].set_result(None)
     await leader.check_replay(*partitions)
     assert len(uploads) == (2 if has_failed else 3)
@@ -422,7 +421,7 @@ async def test_a_full_object_is_uploaded_at_once(start: Start, monkeypatch: pyte
     wanted, other = leader.create("wanted"), leader.create("other")
     for partition in (wanted, other) * 8:
         partition.append(batches.of_size(512 * 1024))
-    await wanted.durability.flush()
+    await wanted.acknowledgement.sync()
     leader.store.failing_read_count = 3
     assert await leader.replay({wanted: 0}) == {wanted: read_all(wanted.log)}
     assert [read.size for read in leader.store.reads] == [4 << 20]
@@ -442,7 +441,7 @@ async def test_a_failed_upload_falls_back_to_inline(
     await wait_until(lambda: leader.store.uploads)
     if not is_slow:
         leader.store.uploads[0].set_exception(RemoteStorageError("injected"))
-    await partition.durability.flush()
+    await partition.acknowledgement.sync()
     partition.append(batches.from_values("v"))
     await leader.check_replay(partition)
     assert (len(leader.store.uploads), leader.wal.object_bytes) == (1, 0)
@@ -481,7 +480,7 @@ async def test_damage_is_reported_for_its_partitions(start: Start, postgres: Pos
     damaged, intact = leader.create("damaged"), leader.create("intact")
     for partition in (damaged, intact, damaged):
         partition.append(batches.from_values("v"))
-        await partition.durability.flush()
+        await partition.acknowledgement.sync()
     path = leader.store_path / "wal" / f"{leader.writer.id:016x}" / "0"
     if damage == "object":
         path.write_bytes(b"\1" + path.read_bytes()[1:])  # the base offset, which the batch's own CRC does not cover

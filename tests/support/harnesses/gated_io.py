@@ -10,7 +10,7 @@ from typing import Any, TypeVar
 
 from odradek.broker.api.leader_hints import LeaderHints
 from odradek.broker.api.produce.handler import ProduceApi
-from odradek.broker.background.durability import DurabilityManager
+from odradek.broker.background.log_io import DurabilityManager
 from odradek.broker.runtime.executors import Executors, Pool
 from odradek.broker.runtime.fair_semaphore import FairSemaphore
 from odradek.protocol.api_keys import ApiKey

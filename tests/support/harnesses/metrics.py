@@ -11,7 +11,7 @@ from typing import Any, cast
 
 from odradek.broker.api.telemetry.otlp import DataPoint
 from odradek.broker.api.telemetry.store import ClientMetricsStore
-from odradek.broker.background.durability import FsyncMetrics
+from odradek.broker.background.log_io import FsyncMetrics
 from odradek.broker.background.recovery import LogRecoveryManager
 from odradek.broker.coordinator.runtime.metrics import CoordinatorRuntimeMetrics, GroupCoordinatorMetrics
 from odradek.broker.coordinator.schema.state import RegistryState

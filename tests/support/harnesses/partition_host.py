@@ -8,7 +8,7 @@ from hashlib import sha256
 from pathlib import Path
 from types import SimpleNamespace
 
-from odradek.broker.background.durability import DurabilityManager
+from odradek.broker.background.log_io import DurabilityManager
 from odradek.broker.metadata.image import (
     BROKER_RESOURCE,
     TOPIC_RESOURCE,
@@ -66,7 +66,7 @@ class RecordingDiskIo:
     def request_flush(self, partition: Partition, below: int) -> None:
         self.requests.append(("flush", partition.tp.partition, below))
         if self.completes_flushes:
-            asyncio.get_running_loop().call_soon(partition.durability.on_flushed, below)
+            asyncio.get_running_loop().call_soon(partition.acknowledgement.on_flushed, below)
 
     def schedule_timed_flush(self, partition: Partition) -> None:
         if partition.log.durability.ms_until_flush(NOW_MS) is not None:
@@ -74,6 +74,9 @@ class RecordingDiskIo:
 
     def start_direct_write(self, partition: Partition) -> None:
         self.requests.append(("write", partition.tp.partition, partition.log.log_end_offset))
+
+    def get_journal(self, disk: object) -> None:
+        return None
 
     def get_direct_write_queue(self, disk: object) -> None:
         return None

@@ -108,7 +108,7 @@ class MemoryLog:
         return self.lease.is_set()
 
     def append(
-        self, partition: int, batch: bytearray, verification: VerificationGuard | None = None
+        self, partition: int, batch: bytearray, verification: VerificationGuard | None = None, needs_sync: bool = True
     ) -> MaybeAwaitable[int]:
         self.verifications.append(verification)
         if self.stall is not None:

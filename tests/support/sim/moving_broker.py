@@ -105,7 +105,7 @@ class MovingBroker(LogDirMoveHarness):
     def produce(self, *, is_idempotent: bool = False, is_transactional: bool = False) -> None:
         """Append a batch of two records, unless appends are paused."""
         partition, history = self.partition, self.history
-        if not partition.durability.has_append_capacity:
+        if not partition.admission.has_append_capacity:
             return
         value = b"%d" % history.end
         fields: dict[str, Any] = {}
@@ -124,7 +124,7 @@ class MovingBroker(LogDirMoveHarness):
 
     def end_transaction(self, marker: bytes) -> None:
         """Append a control batch, unless appends are paused."""
-        if self.partition.durability.has_append_capacity:
+        if self.partition.admission.has_append_capacity:
             self.history.in_flight_value = b""
             result = self.partition.append(marker, origin=AppendOrigin.COORDINATOR)
             self._record_append(result.base_offset)
@@ -148,7 +148,7 @@ class MovingBroker(LogDirMoveHarness):
     async def delete_records(self, offset: int) -> None:
         """Durably delete the records below an offset."""
         await self.run_until(
-            lambda: self.partition.durability.has_append_capacity and self.partition.log.high_watermark >= offset
+            lambda: self.partition.admission.has_append_capacity and self.partition.log.high_watermark >= offset
         )
         self.history.requested_log_start = offset
         self.partition.delete_records(offset)
@@ -158,7 +158,7 @@ class MovingBroker(LogDirMoveHarness):
     async def apply_retention(self) -> None:
         """Delete the segments below the log start offset."""
         partition = self.partition
-        await self.run_until(lambda: partition.durability.has_append_capacity)
+        await self.run_until(lambda: partition.admission.has_append_capacity)
         while (deletion := partition.log.delete_old_segments(self.clock.now_ms())) is not None:
             deletion.rename()
             partition.log.complete_deletion(deletion)

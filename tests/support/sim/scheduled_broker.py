@@ -212,7 +212,7 @@ class ScheduledBroker(LogDirMoveHarness):
             self._append_to(topic)
 
     def _append_to(self, topic: TopicModel, *, is_transactional: bool = False) -> None:
-        if not topic.partition.durability.has_append_capacity:
+        if not topic.partition.admission.has_append_capacity:
             return
         timestamp = self.clock.now_ms() + self.rng.choice(DELAYS_MS)
         rows = [(b"k", bytes(self.rng.choice((5, 60))), (), timestamp - age_ms) for age_ms in range(3)]
@@ -240,7 +240,7 @@ class ScheduledBroker(LogDirMoveHarness):
             self._end_transaction(topic)
 
     def _end_transaction(self, topic: TopicModel) -> None:
-        if topic.open_txn_offset is None or not topic.partition.durability.has_append_capacity:
+        if topic.open_txn_offset is None or not topic.partition.admission.has_append_capacity:
             return
         now_ms = self.clock.now_ms()
         fields = {"producer_id": PRODUCER_ID, "producer_epoch": 0, "coordinator_epoch": 0}
@@ -278,14 +278,14 @@ class ScheduledBroker(LogDirMoveHarness):
 
     async def delete_records(self) -> None:
         topic = self.rng.choice(self.topics)
-        if topic.partition.durability.has_append_capacity:
+        if topic.partition.admission.has_append_capacity:
             self.update_releasable()
             topic.partition.delete_records(DELETE_TO_HIGH_WATERMARK)
 
     async def apply_retention(self) -> None:
         partition = self.rng.choice(self.topics).partition
         while (
-            partition.durability.has_append_capacity
+            partition.admission.has_append_capacity
             and (deletion := partition.log.delete_old_segments(self.clock.now_ms())) is not None
         ):
             deletion.rename()

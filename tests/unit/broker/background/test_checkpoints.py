@@ -18,7 +18,7 @@ from odradek.storage.dirs.log_dir import LogDir
 from odradek.storage.dirs.renames import LogPurge, PurgeResult
 from odradek.storage.env.posix import PosixFileSystem
 from odradek.storage.errors import StorageFailure
-from odradek.storage.log.durability import FlushPlan
+from odradek.storage.log.flush import FlushPlan
 from tests.support.harnesses.clocks import NOW_MS
 from tests.support.harnesses.partition_host import PartitionHost
 

@@ -165,13 +165,13 @@ async def append_with_direct_io(harness: DirFailureHarness) -> None:
     skip_if_in_memory(harness.bad_dir)
     harness.produce(harness.bad)
     with pytest.raises(PartitionOffline):
-        await harness.bad.durability.wait_until_durable(1)
+        await harness.bad.acknowledgement.wait(1)
 
 
 async def roll_with_direct_io(harness: DirFailureHarness) -> None:
     with harness.faults_disabled():
         harness.produce(harness.bad, 2)
-        await harness.bad.durability.wait_until_durable(2)
+        await harness.bad.acknowledgement.wait(2)
     await append(harness)
 
 

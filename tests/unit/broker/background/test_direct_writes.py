@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from odradek.broker.background import durability as background
-from odradek.broker.partition import durability
+from odradek.broker.background import log_io as background
+from odradek.broker.partition import admission
 from odradek.broker.partition.internal_log import InternalTopicLog
 from odradek.broker.partition.partition import READ_UNCOMMITTED
 from odradek.broker.runtime.executors import Pool
@@ -46,7 +46,7 @@ async def test_append_is_acknowledged_and_visible_after_write(gated: GatedProduc
     partition.waiters[waiter] = None
     produce = gated.send("t")
     await settle()
-    assert (produce.done(), partition.durability.is_awaiting_disk(1)) == (False, True)
+    assert (produce.done(), partition.acknowledgement.is_pending(1)) == (False, True)
     assert (partition.log.log_end_offset, partition.fetch_upper_bound(READ_UNCOMMITTED), waiter.changed) == (
         1,
         0,
@@ -55,7 +55,7 @@ async def test_append_is_acknowledged_and_visible_after_write(gated: GatedProduc
     gated.executors.release()
     assert await produce == [(0, 0)]
     assert (partition.fetch_upper_bound(READ_UNCOMMITTED), waiter.changed) == (1, {partition})
-    assert not partition.durability.is_awaiting_disk(1)
+    assert not partition.acknowledgement.is_pending(1)
     assert gated.executors.executed == [(Pool.WRITE, str(Path(partition.log.path).parent))]
 
 
@@ -92,7 +92,7 @@ async def test_roll_during_write_loses_no_data(gated: GatedProduceHarness) -> No
 async def test_acks_0_producer_blocks_at_unwritten_bytes_limit(
     gated: GatedProduceHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(durability, "MAX_UNWRITTEN_BYTES", 100)
+    monkeypatch.setattr(admission, "MAX_UNWRITTEN_BYTES", 100)
     partition = gated.host.create("t", config=DIRECT)
     assert [await gated.send("t", acks=0), await gated.send("t", acks=0)] == [[], []]
     third, fourth = gated.send("t", acks=0), gated.send("t", acks=0)
@@ -101,7 +101,7 @@ async def test_acks_0_producer_blocks_at_unwritten_bytes_limit(
     gated.executors.open()
     assert [await third, await fourth] == [[], []]
     await settle()
-    assert (partition.log.high_watermark, partition.durability.has_append_capacity) == (4, True)
+    assert (partition.log.high_watermark, partition.admission.has_append_capacity) == (4, True)
 
 
 @pytest.mark.parametrize(("name", "value"), [("MAX_UNWRITTEN_BYTES_PER_DIR", 100), ("MAX_WRITING_LOGS_PER_DIR", 1)])
@@ -120,7 +120,7 @@ async def test_backlog_of_a_directory_blocks_only_its_preallocated_logs(
     await produce
     await settle()
     assert all(partition.log.high_watermark == 1 for partition in partitions)
-    assert all(partition.durability.has_append_capacity for partition in partitions)
+    assert all(partition.admission.has_append_capacity for partition in partitions)
 
 
 async def test_least_recently_written_tail_caches_are_evicted(gated: GatedProduceHarness) -> None:
@@ -149,7 +149,7 @@ async def test_only_a_request_that_recompression_enlarges_keeps_a_slot_until_it_
     gated: GatedProduceHarness, target: str, grows: bool
 ) -> None:
     paused, other = (gated.host.create(topic, config=LogConfig(compression_type=target)) for topic in "ab")
-    paused.durability.pause_appends()
+    paused.admission.pause_appends()
     value = bytes(range(256)) + bytes(100_000)
     batch = build_batch([(b"k", value)], timestamp=NOW_MS, codec=CompressionType.ZSTD)
 
@@ -160,7 +160,7 @@ async def test_only_a_request_that_recompression_enlarges_keeps_a_slot_until_it_
     first, second = gated.send("a", batch=batch), gated.send("b", batch=batch)
     await settle()
     assert (gated.recompressions.used, other.log.log_end_offset) == ((1, 0) if grows else (0, 1))
-    paused.durability.resume_appends()
+    paused.admission.resume_appends()
     assert (await first, await second, gated.recompressions.used) == ([(0, 0)], [(0, 0)], 0)
 
 
@@ -261,7 +261,7 @@ async def test_topic_deletion_during_write_fails_waiters_and_keeps_directory_onl
 async def test_preallocate_can_be_toggled_under_load(gated: GatedProduceHarness) -> None:
     partition = gated.host.create("t", config=LogConfig(segment_bytes=1 << 20))
     assert await gated.send("t") == [(0, 0)]
-    assert not partition.durability.appends_may_await_disk
+    assert not partition.acknowledgement.may_hold_appends
     gated.host.configure("t", DIRECT)
     blocked = gated.send("t")
     await settle()
@@ -269,11 +269,11 @@ async def test_preallocate_can_be_toggled_under_load(gated: GatedProduceHarness)
     gated.host.configure("t", LogConfig(segment_bytes=1 << 20))
     subsequent = gated.send("t")
     await settle()
-    assert (subsequent.done(), partition.durability.appends_may_await_disk) == (False, True)
+    assert (subsequent.done(), partition.acknowledgement.may_hold_appends) == (False, True)
     gated.executors.open()
     assert [await blocked, await subsequent] == [[(0, 1)], [(0, 2)]]
     await settle()
-    assert not partition.durability.appends_may_await_disk
+    assert not partition.acknowledgement.may_hold_appends
     assert await gated.send("t") == [(0, 3)]
     assert [header.base_offset for header in batch_headers(read_all(partition.log))] == [0, 1, 2, 3]
 

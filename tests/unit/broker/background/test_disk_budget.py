@@ -16,7 +16,7 @@ from odradek.broker.background.checkpoints import CheckpointScheduler
 from odradek.broker.background.cleaner.log_cleaner import LogCleaner
 from odradek.broker.background.disk_budget import DiskBudgetManager
 from odradek.broker.background.retention import RetentionManager
-from odradek.broker.partition.durability import wait_for_disk_budget
+from odradek.broker.partition.admission import wait_for_disk_budget
 from odradek.broker.partition.partition import Partition
 from odradek.broker.runtime.executors import Executors
 from odradek.broker.runtime.scheduler import Scheduler

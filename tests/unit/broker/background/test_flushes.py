@@ -19,7 +19,7 @@ from odradek.config.views import LogConfig
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.records.builder import build_batch
 from odradek.storage.errors import StorageFailure
-from odradek.storage.log.durability import FlushPlan
+from odradek.storage.log.flush import FlushPlan
 from tests.support.harnesses.clocks import NOW_MS
 from tests.support.harnesses.gated_io import GatedProduceHarness
 from tests.support.harnesses.recording_watcher import RecordingWatcher
@@ -92,7 +92,7 @@ async def test_large_batch_triggers_single_flush(gated: GatedProduceHarness) -> 
     partition = gated.host.create("t", config=flush_messages_config(3))
     partition.append(build_batch([(b"k", b"v")] * 10, timestamp=NOW_MS))
     gated.executors.open()
-    await partition.durability.wait_until_durable(10)
+    await partition.acknowledgement.wait(10)
     assert (partition.log.recovery_point, len(gated.executors.executed)) == (10, 1)
 
 
@@ -226,7 +226,7 @@ async def test_config_change_applies_to_next_append(gated: GatedProduceHarness) 
     gated.executors.release()
     assert [await blocked, await subsequent] == [[(0, 1)], [(0, 2)]]
     assert await gated.send("t") == [(0, 3)]
-    assert not partition.durability.appends_may_await_disk
+    assert not partition.acknowledgement.may_hold_appends
 
 
 async def test_flush_ms_batches_appends_without_blocking_producers(gated: GatedProduceHarness) -> None:

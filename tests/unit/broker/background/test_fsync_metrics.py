@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from odradek import _platform
-from odradek.broker.background.durability import FsyncMetrics
+from odradek.broker.background.log_io import FsyncMetrics
 from odradek.storage.env.posix import PosixFileSystem
 
 

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from odradek.broker.background import durability as background
+from odradek.broker.background import log_io as background
 from odradek.broker.runtime.executors import Pool
 from odradek.config.views import LogConfig
 from odradek.protocol.errors import ErrorCode
@@ -121,7 +121,7 @@ async def test_batch_is_neither_copied_nor_retained(gated: GatedProduceHarness, 
     tracemalloc.start()
     try:
         partition.append(assemble_batch(parse_header(source), memoryview(source)[HEADER_SIZE:]))
-        await partition.durability.wait_until_written(1)
+        await partition.acknowledgement.wait_until_written(1)
         await gated.disk.drain(partition)
         retained_bytes, peak_bytes = tracemalloc.get_traced_memory()
     finally:

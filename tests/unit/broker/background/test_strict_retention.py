@@ -94,7 +94,7 @@ async def test_producers_wait_for_deletions_which_free_a_low_volume(
     harness.create(retention_bytes=MIB)
     for _ in range(8):
         harness.write(1_000_000)
-    await asyncio.wait_for(harness.partition.durability.wait_for_append_capacity(), 60)
+    await asyncio.wait_for(harness.partition.admission.wait_for_append_capacity(), 60)
     assert harness.log.segment_count == 2
     assert any(entry.name.endswith(".deleted") for entry in harness.log.fs.list_dir(harness.log.path)) != is_low
 

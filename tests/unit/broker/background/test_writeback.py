@@ -18,7 +18,7 @@ from odradek.config.views import LogConfig
 from odradek.protocol.errors import ErrorCode
 from odradek.protocol.records.builder import build_batch
 from odradek.storage.errors import StorageFailure
-from odradek.storage.log.durability import WritebackPlan
+from odradek.storage.log.flush import WritebackPlan
 from tests.support.harnesses.clocks import NOW_MS
 from tests.support.harnesses.gated_io import GatedProduceHarness
 from tests.support.runner.waiting import settle

@@ -95,14 +95,14 @@ async def test_a_blocked_partition_delays_no_other_and_is_revalidated(tmp_path: 
         fetcher = create_fetcher(host, fake, free.local.leader_id)
         try:
             for each in (paused, blocked):
-                each.local.durability.pause_appends()
+                each.local.admission.pause_appends()
             fetcher.update(topics)
             await asyncio.to_thread(eventually, lambda: free.end_offset == 3)
             assert blocked.end_offset == 0
             topics["paused"] = paused.topic._replace(state=MirrorState.PAUSED)
             fetcher.update(topics)
             for each in (paused, blocked):
-                each.local.durability.resume_appends()
+                each.local.admission.resume_appends()
             await asyncio.to_thread(eventually, lambda: blocked.end_offset == 3)
             assert paused.end_offset == 0
         finally:

@@ -34,7 +34,7 @@ async def test_new_leader_epoch_needs_another_open_that_waits_for_earlier_append
     opening = asyncio.create_task(log.open(0, lambda: False))
     await settle()
     assert not opening.done()
-    hosted.manager.get("t", 0).durability.on_flushed(1)
+    hosted.manager.get("t", 0).acknowledgement.on_flushed(1)
     await asyncio.gather(append, opening)
     assert log.is_current(0) and log.leader_epoch(0) == 2
 
@@ -43,7 +43,7 @@ async def test_append_with_unknown_outcome_makes_the_state_stale(hosted: Partiti
     log = await open_log(hosted)
     append = asyncio.create_task(log.append(0, build_batch([(b"k", b"v")], timestamp=NOW_MS)))
     await settle()
-    hosted.manager.get("t", 0).durability.fail_waiting_appends(NotLeader(-1, 0))
+    hosted.manager.get("t", 0).acknowledgement.fail(NotLeader(-1, 0))
     with pytest.raises(NotLeader):
         await append
     assert not log.is_current(0)

@@ -140,11 +140,11 @@ async def test_only_the_leader_of_an_existing_partition_writes_markers(hosted: P
 async def test_a_marker_waits_for_a_log_that_is_being_replaced(hosted: PartitionHost) -> None:
     partition, appender = hosted.create("t"), LocalMarkerAppender(hosted.manager)
     append(partition, b"a")
-    partition.durability.begin_log_replacement()
+    partition.admission.begin_log_replacement()
     task = asyncio.create_task(end_transaction(appender))
     await settle(3)
     assert not task.done() and partition.log.log_end_offset == 1
-    partition.durability.end_log_replacement()
+    partition.admission.end_log_replacement()
     await task
     assert lso_and_high_watermark(partition) == (2, 2)
 
@@ -195,10 +195,10 @@ async def test_abort_is_visible_immediately_but_acknowledged_after_a_flush(
     append(partition, b"open", producer_id=8)
     assert hosted.recording_disk.requests == [("flush", 0, 4)]
     assert lso_and_high_watermark(partition) == (4, 5) and partition.can_acknowledge(5, acks=-1)
-    partition.durability.on_flushed(3)
+    partition.acknowledgement.on_flushed(3)
     await settle()
     assert not abort.done()
-    partition.durability.on_flushed(4)
+    partition.acknowledgement.on_flushed(4)
     await abort
 
 
@@ -207,7 +207,7 @@ async def test_abort_stops_waiting_for_its_flush_when_the_log_is_moved_or_delete
     partition, appender = hosted.create("t"), LocalMarkerAppender(hosted.manager)
     abort = asyncio.create_task(end_transaction(appender, commit=False))
     await settle()
-    partition.durability.attach(partition.log)
+    partition.acknowledgement.attach(partition.log)
     await asyncio.wait_for(abort, 30)
     abort = asyncio.create_task(end_transaction(appender, commit=False))
     await settle()

@@ -133,32 +133,32 @@ def test_failed_append_takes_directory_offline(hosted: PartitionHost, monkeypatc
 
 async def test_backpressure_and_log_replacement_pause_appends_independently(hosted: PartitionHost) -> None:
     partition = hosted.create("t")
-    partition.durability.begin_log_replacement()
-    partition.durability.pause_appends()
-    waiting = asyncio.ensure_future(partition.durability.wait_for_append_capacity())
+    partition.admission.begin_log_replacement()
+    partition.admission.pause_appends()
+    waiting = asyncio.ensure_future(partition.admission.wait_for_append_capacity())
     await asyncio.sleep(0)
-    partition.durability.resume_appends()
+    partition.admission.resume_appends()
     await asyncio.sleep(0)
-    assert partition.durability.is_replacing_log and not waiting.done() and not partition.durability.has_append_capacity
-    partition.durability.pause_appends()
-    partition.durability.end_log_replacement()
+    assert partition.admission.is_replacing_log and not waiting.done() and not partition.admission.has_append_capacity
+    partition.admission.pause_appends()
+    partition.admission.end_log_replacement()
     await asyncio.sleep(0)
-    assert not partition.durability.is_replacing_log and not waiting.done()
-    partition.durability.resume_appends()
+    assert not partition.admission.is_replacing_log and not waiting.done()
+    partition.admission.resume_appends()
     await waiting
     await asyncio.sleep(0)
-    assert partition.durability.has_append_capacity
+    assert partition.admission.has_append_capacity
 
 
 async def test_deleting_paused_partition_releases_waiters(hosted: PartitionHost) -> None:
     partition = hosted.create("t")
-    partition.durability.begin_log_replacement()
-    waiting = asyncio.ensure_future(partition.durability.wait_for_append_capacity())
+    partition.admission.begin_log_replacement()
+    waiting = asyncio.ensure_future(partition.admission.wait_for_append_capacity())
     await asyncio.sleep(0)
     hosted.delete("t")
     await waiting
-    partition.durability.end_log_replacement()
-    assert not partition.durability.is_replacing_log
+    partition.admission.end_log_replacement()
+    assert not partition.admission.is_replacing_log
 
 
 @pytest.mark.parametrize(

@@ -59,7 +59,7 @@ async def test_later_requests_are_appended_during_a_flush_and_share_the_next(ser
         await peer.exchange()
         assert peer.results == accepted(*range(flushed_count))
     assert read_values(partition.log) == values
-    assert not partition.delayed_produces and not peer.connection.is_busy()
+    assert not partition.acknowledgement.waiters and not peer.connection.is_busy()
 
 
 async def test_completed_requests_wait_for_earlier_responses(server, peer, partition):
@@ -85,7 +85,7 @@ async def test_other_api_waits_and_blocks_later_produce_requests(server, peer, p
 @pytest.mark.parametrize(("size", "limit"), [(1, MAX_PIPELINED_REQUESTS), (MAX_PIPELINED_BYTES // 32, 32)])
 async def test_pipeline_is_bounded_by_requests_and_bytes(server, peer, partition, size, limit):
     await peer.exchange(*[produce("t", value=bytes(size))] * (limit + 3))
-    assert partition.log.log_end_offset == limit and partition.durability.has_append_capacity
+    assert partition.log.log_end_offset == limit and partition.admission.has_append_capacity
     await finish_flushes(server, peer)
     assert peer.results == accepted(*range(limit + 3))
 
@@ -170,10 +170,10 @@ async def test_connection_reset_cancels_the_waits_but_keeps_the_batches(server, 
     peer.queue(produce("plain"), produce("t"), produce("t"))
     peer.write()
     await settle()
-    assert len(partition.delayed_produces) == 2
+    assert len(partition.acknowledgement.waiters) == 2
     peer.socket.close()  # the unread response makes this a reset
     await settle()
-    assert peer.connection.closed and not partition.delayed_produces
+    assert peer.connection.closed and not partition.acknowledgement.waiters
     await finish_flushes(server, server.connect())
     assert partition.log.high_watermark == 2
 
@@ -207,7 +207,7 @@ async def test_log_directory_move_keeps_append_and_response_order(tmp_path: Path
     harness.executors.is_blocked = lambda pool: False
     await harness.moves.start()
     await harness.moves.alter(partition.tp, str(target))
-    await harness.run_until(lambda: partition.durability.is_replacing_log)
+    await harness.run_until(lambda: partition.admission.is_replacing_log)
     await peer.exchange(produce("t", value=b"2"), produce("t", value=b"3"))
     assert (partition.log.log_end_offset, peer.results) == (2, [])
     harness.executors.release()
@@ -290,7 +290,7 @@ async def test_timeout_fails_only_waiting_batches_and_keeps_them(server, peer, p
     assert peer.results == [(0, 0), (ErrorCode.REQUEST_TIMED_OUT, -1)]
     assert server.stats.for_api("produce").errors == {ErrorCode.REQUEST_TIMED_OUT: 1}
     await finish_flushes(server, peer)
-    assert peer.results[2:] == [(0, 1)] and not partition.delayed_produces
+    assert peer.results[2:] == [(0, 1)] and not partition.acknowledgement.waiters
 
 
 async def test_scheduled_batch_waits_for_its_flush_but_not_for_delivery(server, peer):
@@ -302,7 +302,7 @@ async def test_scheduled_batch_waits_for_its_flush_but_not_for_delivery(server, 
 
 
 async def test_flush_that_completes_while_the_handler_is_suspended_is_noticed(server, peer, partition):
-    paused = server.host.manager.get("plain", 0).durability
+    paused = server.host.manager.get("plain", 0).admission
     paused.pause_appends()
     await peer.exchange(produce("t", "plain"))
     await finish_flushes(server, peer)

@@ -65,7 +65,7 @@ async def test_suspended_request_keeps_its_records(server, peer, cpu, size, disc
     server.append_ns = TIME_SLICE_NS if reason == "time slice" else 0
     cpu.gate.clear()
     if reason == "backpressure":
-        partition.durability.pause_appends()
+        partition.admission.pause_appends()
     count, value = 12, b"a" * size
     other = server.connect()
     other.queue(produce(*["plain"] * count, value=b"b" * size))
@@ -80,7 +80,7 @@ async def test_suspended_request_keeps_its_records(server, peer, cpu, size, disc
     await other.exchange()
     assert len(other.results) == count
     cpu.gate.set()
-    partition.durability.resume_appends()
+    partition.admission.resume_appends()
     await peer.exchange()
     assert read_values(partition.log) == [value] * count
 
@@ -99,11 +99,11 @@ async def test_small_batches_are_validated_together_until_the_time_slice_ends(se
 async def test_log_append_time_is_assigned_after_any_wait(server, peer, topics, compression_type):
     config = LogConfig(message_timestamp_type="LogAppendTime", compression_type=compression_type)
     log, clock = server.host.create("t", config=config).log, server.host.clock
-    durability = server.host.manager.get(topics[0], 0).durability
-    durability.pause_appends()
+    admission = server.host.manager.get(topics[0], 0).admission
+    admission.pause_appends()
     await peer.exchange(produce(*topics))
     clock.wall_ms += 1000
-    durability.resume_appends()
+    admission.resume_appends()
     await peer.exchange()
     assert peer.messages[0].responses[-1].partition_responses[0].log_append_time_ms == clock.now_ms()
     assert log.active_segment.retention_timestamp() == clock.now_ms()
@@ -203,11 +203,11 @@ async def test_new_producer_cannot_skip_a_batch_that_the_disk_rejected(server, p
     partition = server.host.create("t")
     first, second = (produce("t", producer_id=7, producer_epoch=0, base_sequence=sequence) for sequence in (0, 1))
     if is_queued:
-        partition.durability.pause_appends()
+        partition.admission.pause_appends()
     setattr(partition.log.disk, state, True)
     await peer.exchange(first)
     setattr(partition.log.disk, state, False)
-    partition.durability.resume_appends()
+    partition.admission.resume_appends()
     await peer.exchange(second, first, second)
     errors = [(ErrorCode.KAFKA_STORAGE_ERROR, -1), (ErrorCode.OUT_OF_ORDER_SEQUENCE_NUMBER, -1)]
     assert peer.results == [*errors, (0, 0), (0, 1)]

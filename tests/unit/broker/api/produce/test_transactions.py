@@ -217,9 +217,9 @@ async def test_log_directory_move_during_verification_keeps_batch(producer: Prod
     sending = asyncio.create_task(producer.send())
     await asyncio.sleep(0)
     future_log = producer.hosted.manager.get("t", 2).log  # also empty
-    partition.durability.begin_log_replacement()
+    partition.admission.begin_log_replacement()
     partition.replace_log(future_log)
-    partition.durability.end_log_replacement()
+    partition.admission.end_log_replacement()
     producer.coordinator.stall.set()
     assert await sending == 0
     assert future_log.log_end_offset == 1 and future_log.last_stable_offset == 0

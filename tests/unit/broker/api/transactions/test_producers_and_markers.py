@@ -278,7 +278,7 @@ async def test_markers_are_all_appended_before_any_is_awaited(harness: Transacti
     partitions = list(harness.hosted.manager)
     assert [partition.log.log_end_offset for partition in partitions] == [1, 1] and not response.done()
     for partition in partitions:
-        partition.durability.on_flushed(1)
+        partition.acknowledgement.on_flushed(1)
     assert await response == {PRODUCER_ID: {"t": {0: 0, 1: 0}}}
 
 

@@ -42,7 +42,7 @@ async def test_move_preserves_data_and_offsets(harness: LogDirMoveHarness, paths
     assert normalized_dir_names(paths[1]) == ["t-0"]
     assert harness.assigned == [(partition.tp, harness.logs.dirs[1].directory_id)]
     assert (harness.moves.completed_count, harness.moves.copied_bytes) == (1, len(before))
-    assert partition.durability.has_append_capacity
+    assert partition.admission.has_append_capacity
     assert cleaner_pause_count(harness, "t") == 0
 
 
@@ -89,7 +89,7 @@ async def test_appends_continue_during_copy(harness: LogDirMoveHarness, paths: l
     appended = 50
     while harness.moves.active_moves():
         await settle(5)
-        if partition.durability.has_append_capacity:
+        if partition.admission.has_append_capacity:
             assert harness.append(partition) == appended
             appended += 1
             assert partition.log is harness.logs.logs[partition.tp]
@@ -106,14 +106,14 @@ async def test_append_paused_by_swap_goes_to_new_directory(harness: LogDirMoveHa
     order = []
 
     def on_assign() -> None:
-        assert not partition.durability.has_append_capacity and partition.durability.is_replacing_log
+        assert not partition.admission.has_append_capacity and partition.admission.is_replacing_log
         order.append("swap")
 
     harness.before_assigned = on_assign
     await harness.moves.start()
     await harness.moves.alter(partition.tp, str(paths[1]))
-    await harness.run_until(lambda: partition.durability.is_replacing_log)
-    await partition.durability.wait_for_append_capacity()
+    await harness.run_until(lambda: partition.admission.is_replacing_log)
+    await partition.admission.wait_for_append_capacity()
     order.append("append")
     assert harness.append(partition) == 10
     assert (order, harness.log_dir_name(partition)) == (["swap", "append"], "b")
@@ -126,7 +126,7 @@ async def test_swap_waits_for_appends_awaiting_flush(harness: LogDirMoveHarness,
     await harness.moves.alter(partition.tp, str(paths[1]))
     harness.executors.is_blocked = lambda pool: pool.kind is Pool.WRITE and pool.path == paths[0]
     harness.append(partition)
-    acknowledged = asyncio.ensure_future(partition.durability.wait_until_durable(11))
+    acknowledged = asyncio.ensure_future(partition.acknowledgement.wait(11))
     await harness.moves.start()
     await settle(500)
     assert harness.assigned == [] and not acknowledged.done()
@@ -135,7 +135,7 @@ async def test_swap_waits_for_appends_awaiting_flush(harness: LogDirMoveHarness,
     await harness.run_until(lambda: not harness.moves.active_moves())
     assert acknowledged.done() and partition.log.high_watermark == 11
     harness.append(partition)
-    await partition.durability.wait_until_durable(12)
+    await partition.acknowledgement.wait(12)
     assert partition.log.recovery_point == 12
 
 

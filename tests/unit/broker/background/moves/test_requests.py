@@ -143,9 +143,9 @@ async def test_cancellation_before_assignment_leaves_partition_unchanged(
     harness.executors.is_blocked = lambda pool: pool.is_move
     await harness.moves.start()
     await harness.moves.alter(partition.tp, str(paths[1]))
-    while not partition.durability.is_replacing_log:
-        await harness.run_until(lambda: harness.executors.waiting or partition.durability.is_replacing_log)
-        if not partition.durability.is_replacing_log:
+    while not partition.admission.is_replacing_log:
+        await harness.run_until(lambda: harness.executors.waiting or partition.admission.is_replacing_log)
+        if not partition.admission.is_replacing_log:
             harness.append(partition)  # so that there is something left to be copied
             harness.executors.release()
     end = partition.log.log_end_offset
@@ -154,7 +154,7 @@ async def test_cancellation_before_assignment_leaves_partition_unchanged(
     harness.executors.is_blocked = lambda pool: False
     harness.executors.release(len(harness.executors.waiting))
     await request
-    assert harness.assigned == [] and partition.durability.has_append_capacity and not harness.logs.future_logs
+    assert harness.assigned == [] and partition.admission.has_append_capacity and not harness.logs.future_logs
     assert harness.append(partition) == end
 
 

@@ -229,9 +229,9 @@ async def test_assignment_that_exceeds_one_batch_is_written_in_several(monkeypat
     rig = await start_rig()
     append = rig.log.append
 
-    async def append_small_batch(partition: int, batch: bytearray, verification: Any = None) -> int:
+    async def append_small_batch(partition: int, batch: bytearray, *options: Any) -> int:
         assert len(batch) <= 1024 * 1024
-        return await resolve(append(partition, batch, verification))
+        return await resolve(append(partition, batch, *options))
 
     monkeypatch.setattr(rig.log, "append", append_small_batch)
     members = [Member(rig, f"{index:030000}") for index in range(40)]

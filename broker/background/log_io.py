@@ -1,6 +1,6 @@
 """Background disk I/O that makes partition data durable.
 
-DurabilityManager is the entry point. It combines four operations:
+DurabilityManager is the entry point. It holds each log directory's journal, and combines four other operations:
 
 - A flush fsyncs a log's files and advances its recovery point.
 - A direct write uses O_DIRECT to write the appends that a preallocated log still holds in memory. The write
@@ -27,7 +27,8 @@ from contextlib import nullcontext, suppress
 from functools import partial
 from typing import NamedTuple, Protocol
 
-from odradek.broker.partition.durability import AppendQueue
+from odradek.broker.background.journal import Journal
+from odradek.broker.partition.admission import AppendQueue
 from odradek.broker.partition.partition import Partition
 from odradek.broker.runtime.descriptors import retry_transient
 from odradek.broker.runtime.executors import Executors, Pool
@@ -39,7 +40,7 @@ from odradek.storage.env.disk import Disk
 from odradek.storage.env.disk_fs import find_disk
 from odradek.storage.env.fs import FileSystem
 from odradek.storage.errors import StorageFailure
-from odradek.storage.log.durability import FlushPlan, WritebackPlan
+from odradek.storage.log.flush import FlushPlan, WritebackPlan
 from odradek.storage.log.page_cache import PageCacheBudget, PageEviction
 from odradek.storage.log.partition_log import PartitionLog
 from odradek.storage.segment.direct_io import TailCacheLimit
@@ -179,7 +180,7 @@ class DirectWriteScheduler:
                 if plan.file.direct_appender is not None and not self._is_closing:
                     self._tail_caches.update(plan.file.direct_appender)
                 self._update_backlog(partition, is_writing=True)
-                partition.durability.on_written()
+                partition.on_written()
         except Exception as failure:  # The write will never complete, so fail the requests that are waiting for it.
             partition.fail_waiting_requests(failure)
             raise
@@ -200,10 +201,11 @@ class DirectWriteScheduler:
 class _PendingFlush:
     """The requests that the next flush of one log must satisfy."""
 
-    __slots__ = ("target_offset", "waiters")
+    __slots__ = ("includes_indexes", "target_offset", "waiters")
 
     def __init__(self) -> None:
         self.target_offset = NO_FLUSH_REQUESTED  # highest requested offset; reset when the flush is planned
+        self.includes_indexes = False
         self.waiters: list[asyncio.Future[None]] = []  # completed when the next flush succeeds or fails
 
 
@@ -271,15 +273,16 @@ class LogFlusher:
             self._tasks.spawn(str(partition.tp), self._run(partition, pending))
         pending.target_offset = max(pending.target_offset, target_offset)
 
-    async def flush(self, partition: Partition) -> None:
-        """Flush all batches and indexes, and wait until the flush succeeds or fails."""
+    async def flush(self, partition: Partition, *, includes_indexes: bool = True) -> None:
+        """Flush all batches, and wait until the flush succeeds or fails."""
         self.request_flush(partition, partition.log.log_end_offset)
         waiter: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._pending[partition].waiters.append(waiter)
+        self._pending[partition].includes_indexes |= includes_indexes
         await waiter
 
     def schedule_timed_flush(self, partition: Partition) -> None:
-        """Start the flush.ms timer, unless it is running, a flush is pending or all data is flushed.
+        """Start the flush.ms timer, unless it is running, a flush is pending or the log needs no flush.
 
         Args:
             partition: Owner of the log. A running timer is restarted if the log's flush.ms has changed.
@@ -290,7 +293,7 @@ class LogFlusher:
                 return
             timer.handle.cancel()
             del self._timers[partition]
-        if partition in self._pending or partition in self._retrying:
+        if partition in self._pending or partition in self._retrying or partition.acknowledgement.has_wal:
             return
         delay_ms = partition.log.durability.ms_until_flush(self._now_ms())
         if delay_ms is not None:
@@ -311,7 +314,11 @@ class LogFlusher:
 
     def _flush_if_due(self, partition: Partition) -> None:
         log = partition.log
-        if not log.is_closed and log.durability.ms_until_flush(self._now_ms()) == 0:
+        if (
+            not log.is_closed
+            and not partition.acknowledgement.has_wal
+            and log.durability.ms_until_flush(self._now_ms()) == 0
+        ):
             self.request_flush(partition, log.log_end_offset)
 
     def poll_sealed_segments_flushed(self) -> bool:
@@ -338,8 +345,9 @@ class LogFlusher:
             while pending.target_offset != NO_FLUSH_REQUESTED:
                 target_offset, pending.target_offset = pending.target_offset, NO_FLUSH_REQUESTED
                 waiters, pending.waiters = pending.waiters, []
+                includes_indexes, pending.includes_indexes = pending.includes_indexes, False
                 try:
-                    await self._flush(partition, target_offset, may_skip_indexes=not waiters)
+                    await self._flush(partition, target_offset, may_skip_indexes=not includes_indexes)
                 finally:
                     _complete_waiters(waiters)
                 self._on_flushed(partition)
@@ -355,7 +363,7 @@ class LogFlusher:
     async def _flush(self, partition: Partition, target_offset: int, *, may_skip_indexes: bool) -> None:
         log = partition.log
         with suppress(Exception):  # raised if the partition is no longer online; its log is then closed
-            await partition.durability.wait_until_written(target_offset)
+            await partition.acknowledgement.wait_until_written(target_offset)
         async with self._slots_by_dir[os.path.dirname(log.path)]:
             await self._plan_and_run(
                 partition, log, partial(log.durability.plan_flush, target_offset, may_skip_indexes=may_skip_indexes)
@@ -372,13 +380,13 @@ class LogFlusher:
         if log.is_closed:
             return
         if plan is None:
-            partition.durability.on_flushed(log.recovery_point)
+            partition.acknowledgement.on_flushed(log.recovery_point)
             return
-        partition.durability.on_flush_started(plan.target_offset)
+        partition.acknowledgement.on_flush_started(plan.target_offset)
         if await self._runner.run(partition, log, plan, self.latency_seconds):
             log.durability.on_flush_completed(plan)
             self._has_flushed_sealed_segments |= plan.has_sealed_segments
-            partition.durability.on_flushed(plan.target_offset)
+            partition.acknowledgement.on_flushed(plan.target_offset)
             self._on_synced()
         else:
             log.durability.on_flush_failed(plan)
@@ -474,7 +482,7 @@ class WritebackScheduler:
         if self._outstanding_counts.get(partition, 0) >= MAX_OUTSTANDING_WRITEBACKS:
             self._paused_since_ns[partition] = self._monotonic_ns()
             self.append_pause_count += 1
-            partition.durability.pause_appends()
+            partition.admission.pause_appends()
             return
         log = partition.log
         try:
@@ -509,7 +517,7 @@ class WritebackScheduler:
         self.append_pause_seconds += (self._monotonic_ns() - since_ns) / 1e9
         if not partition.log.is_closed:
             self.start(partition)
-        partition.durability.resume_appends()
+        partition.admission.resume_appends()
 
     async def drain(self, partition: Partition) -> bool:
         """Wait for the partition's in-flight writebacks and return whether there were any."""
@@ -521,7 +529,7 @@ class WritebackScheduler:
 
 
 class DurabilityManager:
-    """Runs direct writes, flushes, writebacks and page cache evictions for all partitions. Implements `PartitionIo`.
+    """Runs direct writes, flushes, writebacks and page cache evictions for all partitions. Implements `BackgroundIo`.
 
     Args:
         page_cache: Broker-wide limit on written data kept in the page cache.
@@ -540,6 +548,8 @@ class DurabilityManager:
     ) -> None:
         runner = IoPlanRunner(executors, clock.monotonic_ns)
         self.page_cache = page_cache
+        self.journals: dict[Disk, Journal] = {}  # filled by a single node
+        self.get_journal = self.journals.get
         self._evictor = PageCacheEvictor(page_cache, executors, fs)
         self.flusher = LogFlusher(runner, clock.now_ms, self._evictor.start_eviction, on_flushed)
         self.writeback_scheduler = WritebackScheduler(runner, clock.monotonic_ns, self._evictor.start_eviction)
@@ -550,8 +560,13 @@ class DurabilityManager:
         self.start_writeback = self.writeback_scheduler.start
 
     def get_direct_write_queue(self, disk: Disk) -> AppendQueue | None:
-        """See `PartitionIo`."""
+        """See `DirectWriteCapacity`."""
         return self.direct_writes.append_queues.get(disk)
+
+    async def checkpoint_journal(self, disk: Disk) -> None:
+        """Call `Journal.checkpoint` if a log directory has a journal."""
+        if disk in self.journals:
+            await self.journals[disk].checkpoint()
 
     async def drain(self, partition: Partition) -> None:
         """Wait until a log has no direct write, writeback or flush in flight."""
@@ -565,6 +580,8 @@ class DurabilityManager:
 
     async def close(self) -> None:
         """Wait for all in-flight I/O; an fsync cannot be cancelled."""
+        for journal in self.journals.values():
+            await journal.close()
         await self.direct_writes.close()
         await self.writeback_scheduler.close()
         await self.flusher.close()

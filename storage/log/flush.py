@@ -227,6 +227,20 @@ class LogDurability:
         """Leave evidence of flushed records outside the partition directory."""
         self._state.first_flushes = journal
 
+    def require_roll_markers(self) -> None:
+        """Mark every segment that rolls before it is flushed, because a journal is replayed only into those."""
+        self._state.has_journal = True
+
+    @property
+    def synced_offset(self) -> int:
+        """The offset below which the batches are durable in their segments."""
+        return max(self._state.offsets.recovery_point, self._state.synced_at_load_offset)
+
+    @property
+    def is_directory_durable(self) -> bool:
+        """Whether the directory's name and topic ID survive a power failure. Valid only while no flush is running."""
+        return not self._state.is_parent_dir_dirty and not self._state.is_topic_id_unsynced
+
     @property
     def fully_flushed_offset(self) -> int:
         """The offset below which both the batches and their index entries are durable."""

@@ -1,0 +1,303 @@
+"""Group commit: one sync of a log directory's journal makes the appends to all its partitions durable.
+
+The event loop copies each append into a buffer, and a thread writes one buffer at a time. The appends that arrive
+meanwhile form the next write. When a file is full, a checkpoint flushes the logs that it covers, while the writes
+continue in a second file.
+
+An append that the journal cannot take is flushed in its own segment instead. That one rule covers a very large batch, a
+full buffer, a full journal and a full disk. It also applies backpressure, because such a flush is slower.
+
+See docs/design/adr/0045-journal.md.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from typing import Final, Protocol
+
+from odradek.broker.partition.partition import Partition
+from odradek.broker.runtime.descriptors import retry_transient_io
+from odradek.broker.runtime.executors import Executors, Pool
+from odradek.broker.runtime.instruments import Histogram
+from odradek.broker.runtime.tasks import TaskOwner
+from odradek.broker.runtime.waiting import gather_inline
+from odradek.storage.dirs.log_dir import LogDir
+from odradek.storage.env.disk import STALL_POLL_INTERVAL_S
+from odradek.storage.env.fs import Buffer, FileSystem
+from odradek.storage.env.threads import BlockingQueue
+from odradek.storage.errors import StorageFailure
+from odradek.storage.journal.files import ENTRY_HEADER, JournalFile, get_frame_bytes
+
+MAX_BATCH_BYTES: Final = 256 * 1024
+"""Writing a larger batch twice costs more than a sync of its own."""
+MAX_BUFFER_BYTES: Final = 8 * 1024 * 1024
+MAX_DELAY_S: Final = 0.05
+"""How long an append stays in the buffer if neither a response nor a consumer depends on it."""
+CHECKPOINT_CONCURRENCY: Final = 4
+SLOW_SYNC_S: Final = 0.02
+SLOW_SYNC_COUNT: Final = 100
+"""The warning is logged once, when the slow syncs of some period outnumber the fast ones by this count."""
+
+_pack_entry_header: Final = ENTRY_HEADER.pack
+
+logger: Final = logging.getLogger(__name__)
+
+
+class Flusher(Protocol):
+    """The part of LogFlusher that a checkpoint uses."""
+
+    async def flush(self, partition: Partition, *, includes_indexes: bool = True) -> None:
+        """Flush a log, and wait until the flush succeeds or fails."""
+
+
+class _Generation:
+    """A journal file, and the end offset of each partition's entries in it."""
+
+    def __init__(self, file: JournalFile) -> None:
+        self.file = file
+        self.position = 0
+        self.end_offsets: dict[Partition, int] = {}
+
+
+class Journal:
+    """The journal of one log directory. Implements `PartitionWal`. The first write creates its thread and its file.
+
+    Args:
+        first_generation: A random number below 2**62.
+        on_failure: Takes the directory offline, unless the failure is transient.
+
+    Attributes:
+        sync_seconds: The duration of each write, including its sync.
+    """
+
+    def __init__(
+        self,
+        *,
+        fs: FileSystem,
+        log_dir: LogDir,
+        flusher: Flusher,
+        executors: Executors,
+        first_generation: int,
+        on_failure: Callable[[StorageFailure], None],
+    ) -> None:
+        self._fs = fs
+        self._log_dir = log_dir
+        self._disk = log_dir.disk
+        self._flusher = flusher
+        self._executors = executors
+        self._on_failure = on_failure
+        self._next_generation = first_generation
+        self._sequence = 0
+        self._buffer = bytearray()
+        self._end_offsets: dict[Partition, int] = {}  # of the entries in the buffer
+        self._is_commit_requested = False
+        self._timer: asyncio.TimerHandle | None = None
+        self._writes: BlockingQueue[Callable[[], None] | None] | None = None
+        self._writing: _Generation | None = None  # has a write in flight
+        self._active: _Generation | None = None
+        self._sealed: _Generation | None = None  # its logs have yet to be flushed
+        self._reusable: JournalFile | None = None
+        self._checkpoint_lock = asyncio.Lock()
+        self._tasks = TaskOwner("journal")
+        self._is_recycling = self._is_closed = False
+        self._slow_sync_count = 0
+        self.sync_seconds = Histogram()
+
+    # --- writes ---
+
+    def append(self, partition: Partition, batch: Buffer, base_offset: int, end_offset: int) -> bool:
+        """See `PartitionWal`."""
+        buffer, size = self._buffer, len(batch)
+        if size > MAX_BATCH_BYTES or len(buffer) > MAX_BUFFER_BYTES or self._is_closed:
+            return False
+        segment = partition.log.active_segment
+        buffer += _pack_entry_header(
+            partition.topic_id, partition.tp.partition, base_offset, segment.base_offset, segment.log.size - size, size
+        )
+        buffer += batch
+        self._end_offsets[partition] = end_offset
+        if self._timer is None:
+            self._timer = asyncio.get_running_loop().call_later(MAX_DELAY_S, self._on_timer)
+        return True
+
+    def _on_timer(self) -> None:
+        self._timer = None
+        self.request_commit()
+
+    def request_commit(self) -> None:
+        """See `PartitionWal`."""
+        if not self._is_commit_requested and self._end_offsets:
+            self._is_commit_requested = True
+            if self._writing is None:  # the other requests of this event loop iteration share the write
+                asyncio.get_running_loop().call_soon(self._start_write)
+
+    def _start_write(self) -> None:
+        payload, end_offsets = self._buffer, self._end_offsets
+        self._buffer, self._end_offsets, self._is_commit_requested = bytearray(), {}, False
+        generation = self._writing = self._find_space(get_frame_bytes(len(payload)))
+        if generation is None:
+            _flush_instead(end_offsets)
+            return
+        generation.end_offsets.update(end_offsets)
+        if self._writes is None:
+            self._writes = self._disk.threads.create_queue()
+            self._disk.threads.start("journal", partial(_run_calls, self._writes))
+        write = partial(generation.file.write, payload, generation.position, self._sequence)
+        on_done = partial(self._on_written, generation, len(payload), end_offsets)
+        self._writes.put(partial(self._write, write, asyncio.get_running_loop(), on_done))
+
+    def _find_space(self, frame_bytes: int) -> _Generation | None:
+        """Return the file for the next frame, or None if the journal is full or unavailable."""
+        log_dir, max_bytes, active = self._log_dir, self._disk.journal_file_bytes, self._active
+        if frame_bytes > max_bytes or self._is_closed or not log_dir.is_online or log_dir.journal_replay.postponed:
+            return None
+        if active is not None:
+            if active.position + frame_bytes <= max_bytes:
+                return active
+            if not self._is_recycling:
+                self._is_recycling = True
+                self._tasks.spawn("checkpoint", self._recycle())
+            if self._sealed is not None:
+                return None
+            self._sealed = active
+        self._active = _Generation(JournalFile(self._fs, log_dir.path, self._next_generation, self._reusable))
+        self._next_generation += 1
+        self._reusable = None
+        return self._active
+
+    def _write(
+        self,
+        write: Callable[[], None],
+        loop: asyncio.AbstractEventLoop,
+        on_done: Callable[[StorageFailure | None, float], None],
+    ) -> None:
+        """Run in the journal's thread."""
+        failure, started_s = None, self._disk.threads.monotonic_s()
+        try:
+            write()
+        except Exception as error:
+            failure = error if isinstance(error, StorageFailure) else StorageFailure(repr(error), self._disk.path)
+        with suppress(RuntimeError):  # the event loop was closed while the disk hung
+            loop.call_soon_threadsafe(on_done, failure, self._disk.threads.monotonic_s() - started_s)
+
+    def _on_written(
+        self,
+        generation: _Generation,
+        payload_bytes: int,
+        end_offsets: dict[Partition, int],
+        failure: StorageFailure | None,
+        seconds: float,
+    ) -> None:
+        self._writing = None
+        if failure is None:
+            generation.position += get_frame_bytes(payload_bytes)
+            self._sequence += 1
+            self._observe(seconds)
+        else:
+            self._on_failure(failure)
+            _flush_instead(end_offsets)
+        if self._is_commit_requested:
+            self._start_write()
+        if failure is None:
+            for partition, end_offset in end_offsets.items():
+                partition.acknowledgement.on_committed(end_offset)
+
+    def _observe(self, seconds: float) -> None:
+        self.sync_seconds.observe(seconds)
+        if self._slow_sync_count < SLOW_SYNC_COUNT:
+            self._slow_sync_count = max(0, self._slow_sync_count + (1 if seconds > SLOW_SYNC_S else -1))
+            if self._slow_sync_count == SLOW_SYNC_COUNT:
+                logger.warning(
+                    "disk syncs slowly, which delays acks=all and transactions; use a faster disk or larger batches, "
+                    "or accept losses in a power failure with acks=1, the topic config journal.enable=false or "
+                    "odradek.log.journal.enable=false dir=%s sync_ms=%.0f",
+                    self._disk.path,
+                    seconds * 1000,
+                )
+
+    # --- checkpoints ---
+
+    async def checkpoint(self) -> None:
+        """Flush the logs that have entries, and delete the files that were written before this call.
+
+        Raises:
+            StorageFailure: The disk is full, stalled or offline. The directory has been taken offline if necessary.
+        """
+        async with self._checkpoint_lock:
+            await self._flush_sealed()
+            self._sealed, self._active = self._active, None
+            await self._delete_reusable()
+            await self._flush_sealed()
+            await self._delete_reusable()
+
+    async def _delete_reusable(self) -> None:
+        file, self._reusable = self._reusable, None
+        if file is not None:
+            try:
+                await retry_transient_io(partial(self._executors.run, Pool.METADATA, file.delete, disk=self._disk))
+            except StorageFailure as failure:
+                self._on_failure(failure)
+                raise
+
+    async def _recycle(self) -> None:
+        async with self._checkpoint_lock:
+            with suppress(StorageFailure):  # the next write that finds no space tries again
+                await self._flush_sealed()
+            self._is_recycling = False
+
+    async def _flush_sealed(self) -> None:
+        """Make the sealed file reusable. It needs no change, because replaying it again would be harmless."""
+        sealed = self._sealed
+        if sealed is None:
+            return
+        flushes = map(self._flush_log, sealed.end_offsets.keys(), sealed.end_offsets.values())
+        is_flushed = all(await gather_inline(flushes, max_suspended=CHECKPOINT_CONCURRENCY))
+        while self._writing is sealed and self._is_responding():  # noqa: ASYNC110 - a stall sets no event
+            await asyncio.sleep(STALL_POLL_INTERVAL_S)
+        if not is_flushed or not self._is_responding():
+            raise self._disk.unavailable_error()
+        self._reusable, self._sealed = sealed.file, None
+
+    async def _flush_log(self, partition: Partition, end_offset: int) -> bool:
+        """Return whether a log no longer needs its entries, because it is flushed, deleted or moved."""
+        log = partition.log
+        if log.disk is self._disk and not log.is_closed and log.recovery_point < end_offset:
+            await self._flusher.flush(partition, includes_indexes=False)
+        return log.is_closed or log.recovery_point >= end_offset
+
+    def _is_responding(self) -> bool:
+        return self._log_dir.is_online and not self._disk.is_stalled
+
+    async def close(self) -> None:
+        """Commit the buffer and stop. The files are deleted once the logs are closed."""
+        self.request_commit()
+        while (self._writing is not None or self._is_commit_requested) and self._is_responding():  # noqa: ASYNC110
+            await asyncio.sleep(STALL_POLL_INTERVAL_S)
+        self.stop()
+        await self._tasks.close()
+
+    def stop(self) -> None:
+        """Reject later appends, and close the files without waiting for the disk."""
+        if self._timer is not None:
+            self._timer.cancel()
+        if self._writes is not None and not self._is_closed:
+            for file in [self._reusable, *[each.file for each in (self._sealed, self._active) if each is not None]]:
+                if file is not None:
+                    self._writes.put(file.close)
+            self._writes.put(None)
+        self._is_closed = True
+
+
+def _flush_instead(end_offsets: dict[Partition, int]) -> None:
+    for partition, end_offset in end_offsets.items():
+        partition.acknowledgement.flush_instead_of_commit(end_offset)
+
+
+def _run_calls(calls: BlockingQueue[Callable[[], None] | None]) -> None:
+    while (call := calls.get()) is not None:
+        call()
+        call = None  # frees the payload while the thread is idle

@@ -1,0 +1,177 @@
+"""The format of a journal file, and its writer and reader.
+
+A file is named `<generation>.journal`, and holds one frame per sync. A frame has a checksum, and starts on a block
+boundary, so that a torn write cannot damage an earlier frame. Its payload is a sequence of entries. An entry repeats
+the bytes of one append, with their location in a segment.
+
+Overwriting a file syncs faster than extending it, so an obsolete file is renamed and reused. Its old frames are then
+invalid, because each frame repeats the generation. Generations start at a random number, so that a client cannot embed
+a valid frame in a record.
+"""
+
+from __future__ import annotations
+
+import os.path
+import re
+from collections.abc import Iterator
+from contextlib import closing, suppress
+from struct import Struct
+from typing import Final, NamedTuple
+
+from odradek.protocol.records.crc import crc32c
+from odradek.storage.env.fs import File, FileSystem
+from odradek.storage.errors import StorageFailure
+
+BLOCK_BYTES: Final = 4096
+PREWRITE_BYTES: Final = 256 * 1024
+"""A smaller frame that extends a file adds this many zeros, so that the next frames overwrite allocated blocks."""
+
+ENTRY_HEADER: Final = Struct(">16siqqqi")
+"""The fields of `JournalEntry`, with the size in place of the data."""
+_FRAME_FIELDS: Final = Struct(">QQI")  # generation, sequence number, payload size
+_CRC_BYTES: Final = 4  # precede the fields, and cover them and the payload
+_FRAME_HEADER_BYTES: Final = _CRC_BYTES + _FRAME_FIELDS.size
+_SUFFIX: Final = ".journal"
+_NAME: Final = re.compile(r"\d{20}" + re.escape(_SUFFIX))
+
+
+class JournalEntry(NamedTuple):
+    """One append to a log."""
+
+    topic_id: bytes
+    partition: int
+    start_offset: int
+    """The log end offset before the append."""
+    segment_base_offset: int
+    position: int
+    data: memoryview
+
+
+def is_journal_file(name: str) -> bool:
+    """Return whether a file in a log directory is a part of its journal."""
+    return _NAME.fullmatch(name) is not None
+
+
+def list_journal_files(fs: FileSystem, directory: str) -> list[str]:
+    """Return the paths of a log directory's journal files, oldest first. May raise OSError."""
+    names = [entry.name for entry in fs.list_dir(directory) if entry.is_file and is_journal_file(entry.name)]
+    return [os.path.join(directory, name) for name in sorted(names)]
+
+
+def delete_journal(fs: FileSystem, directory: str) -> None:
+    """Durably delete a log directory's journal, whose entries must all be flushed. May raise OSError."""
+    for path in list_journal_files(fs, directory):
+        fs.unlink(path)
+        fs.sync_dir(directory)
+
+
+def get_frame_bytes(payload_bytes: int) -> int:
+    """Return the space that a frame takes in a file."""
+    size = _FRAME_HEADER_BYTES + payload_bytes
+    return size + -size % BLOCK_BYTES
+
+
+class JournalFile:
+    """A file that its first write creates. The methods block, and may run in any one thread at a time.
+
+    Args:
+        reused: An obsolete file to overwrite, or None.
+    """
+
+    def __init__(self, fs: FileSystem, directory: str, generation: int, reused: JournalFile | None = None) -> None:
+        self._fs = fs
+        self._directory = directory
+        self._generation = generation
+        self._target_path = os.path.join(directory, f"{generation:020d}{_SUFFIX}")
+        self.path: str = self._target_path if reused is None else reused.path
+        self._reused = reused
+        self._file: File | None = None
+        self._size_bytes = 0
+
+    def write(self, payload: bytearray, position: int, sequence: int) -> None:
+        """Write and sync one frame.
+
+        Raises:
+            StorageFailure: If it is transient, the position and the sequence number can be used again.
+        """
+        fields = _FRAME_FIELDS.pack(self._generation, sequence, len(payload))
+        header = crc32c(payload, crc32c(fields)).to_bytes(_CRC_BYTES, "big") + fields
+        size = get_frame_bytes(len(payload))
+        try:
+            file = self._file or self._open()
+            if position + size > self._size_bytes and size < PREWRITE_BYTES:
+                size += min(PREWRITE_BYTES, position)
+            file.write_at(b"".join((header, payload, bytes(size - len(header) - len(payload)))), position)
+            self._size_bytes = max(self._size_bytes, position + size)
+            file.sync()
+        except OSError as error:
+            raise StorageFailure(f"cannot write the journal: {error}", self.path) from error
+
+    def _open(self) -> File:
+        self.close()
+        if self.path != self._target_path:
+            with suppress(FileNotFoundError):  # the disk was too full to create it
+                self._fs.rename(self.path, self._target_path)
+            self.path = self._target_path
+        self._file = self._fs.open(self.path, create=True)
+        try:
+            self._fs.sync_dir(self._directory)
+            self._size_bytes = self._file.size()
+        except OSError:
+            self.close()
+            raise
+        return self._file
+
+    def close(self) -> None:
+        """Close the file, if it is open."""
+        for file in (self._file, self._reused):
+            if file is not None:
+                file.close()
+        self._file = self._reused = None
+
+    def delete(self) -> None:
+        """Durably delete the file, or raise StorageFailure."""
+        try:
+            self.close()
+            self._fs.unlink(self.path)
+            self._fs.sync_dir(self._directory)
+        except OSError as error:
+            raise StorageFailure(f"cannot delete a journal file: {error}", self.path) from error
+
+
+class JournalReader:
+    """Iterates over the intact entries of journal files, which must be given oldest first. May raise OSError.
+
+    Attributes:
+        is_damaged: Whether a frame was missing before an intact one. A power failure can tear only the last frame.
+    """
+
+    def __init__(self, fs: FileSystem, paths: list[str]) -> None:
+        self._fs = fs
+        self._paths = paths
+        self._next_sequence: int | None = None
+        self.is_damaged = False
+
+    def __iter__(self) -> Iterator[JournalEntry]:
+        for path in self._paths:
+            with closing(self._fs.open(path, writable=False)) as file:
+                for payload in self._read_frames(file, int(os.path.basename(path).removesuffix(_SUFFIX))):
+                    end = 0
+                    while end < len(payload):
+                        topic_id, index, offset, segment, position, size = ENTRY_HEADER.unpack_from(payload, end)
+                        end += ENTRY_HEADER.size + size
+                        yield JournalEntry(topic_id, index, offset, segment, position, payload[end - size : end])
+
+    def _read_frames(self, file: File, expected_generation: int) -> Iterator[memoryview]:
+        position, file_bytes = 0, file.size()
+        while len(header := file.read_at(_FRAME_HEADER_BYTES, position)) == _FRAME_HEADER_BYTES:
+            generation, sequence, size = _FRAME_FIELDS.unpack_from(header, _CRC_BYTES)
+            is_plausible = generation == expected_generation and position + size < file_bytes
+            payload = file.read_at(size, position + len(header)) if is_plausible else b""
+            if not payload or crc32c(payload, crc32c(header[_CRC_BYTES:])) != int.from_bytes(header[:_CRC_BYTES]):
+                position += BLOCK_BYTES
+                continue
+            self.is_damaged |= position > 0 if self._next_sequence is None else sequence > self._next_sequence
+            self._next_sequence = sequence + 1
+            position += get_frame_bytes(size)
+            yield memoryview(payload)

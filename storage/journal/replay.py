@@ -1,0 +1,228 @@
+"""Restores the bytes that a power failure has removed from segments, before their logs are loaded.
+
+Replay compares each entry with its segment, and writes it again if they differ, so it is idempotent. Ordinary log
+recovery then rebuilds the indexes, the leader epochs and the producer state.
+
+An entry applies only to a log with its topic ID, at or above the recovery point, and to one of these segments:
+
+- A segment with a roll marker. Flushing and compaction remove the marker, and retention removes the segment.
+- The last segment, which is never compacted or deleted.
+- A later segment, whose creation the power failure has undone.
+"""
+
+from __future__ import annotations
+
+import logging
+import os.path
+from bisect import bisect_left
+from collections.abc import Iterable
+from contextlib import closing, suppress
+from dataclasses import dataclass
+
+from odradek.protocol.records.batch import HEADER_SIZE, BatchHeader, has_valid_crc, iter_batches, parse_header
+from odradek.protocol.records.errors import RecordsError
+from odradek.storage.checkpoints.checkpoint_file import read_leader_epochs
+from odradek.storage.checkpoints.flush_state import create_roll_marker, parse_roll_markers
+from odradek.storage.checkpoints.metadata_files import read_partition_metadata
+from odradek.storage.env.fs import File, FileSystem
+from odradek.storage.errors import CorruptCheckpoint, DiskFull
+from odradek.storage.journal.files import JournalEntry, JournalReader, delete_journal, list_journal_files
+from odradek.storage.segment.names import LEADER_EPOCH_CHECKPOINT, LOG_SUFFIX, parse_segment_file, segment_file_name
+from odradek.storage.types import TopicPartition
+
+KEPT_SUFFIX = ".kept"
+"""Marks a journal file that may hold the only copy of some records, but is not replayed again."""
+MAX_BUFFERED_BYTES = 8 * 1024 * 1024
+
+logger = logging.getLogger(__name__)
+
+
+@dataclass(frozen=True)
+class ReplayTarget:
+    """A current log that is not loaded yet, with its checkpointed offsets."""
+
+    tp: TopicPartition
+    path: str
+    recovery_point: int = 0
+    cleaner_offset: int = 0
+
+
+class JournalReplay:
+    """The replay of one log directory's journal. The methods block, and may raise OSError.
+
+    Attributes:
+        postponed: The logs whose replay has found the disk full. The journal must not change until none is left.
+        problem: Why the journal may hold records that were not restored, or an empty string.
+    """
+
+    def __init__(self, fs: FileSystem, directory: str) -> None:
+        self._fs = fs
+        self._directory = directory
+        self.postponed: dict[TopicPartition, ReplayTarget] = {}
+        self.problem = ""
+        self.restored_bytes = 0
+
+    def run(self, targets: Iterable[ReplayTarget], *, had_clean_shutdown: bool = False) -> None:
+        """Restore and sync the entries of `targets`, and then remove the journal unless a log is postponed."""
+        paths = list_journal_files(self._fs, self._directory)
+        if not paths:
+            return
+        replays = []
+        if had_clean_shutdown:  # our own clean shutdown deletes the journal
+            self.problem = "another broker has used the directory since the journal was written"
+        else:
+            logger.info("replaying journal dir=%s files=%d", self._directory, len(paths))
+            replays = self._replay(JournalReader(self._fs, paths), targets)
+            logger.info("journal replayed dir=%s restored_bytes=%d", self._directory, self.restored_bytes)
+        postponed = {replay.target.tp: replay.target for replay in replays if replay.is_disk_full}
+        if not postponed:
+            self._remove_journal(paths)
+        self.postponed = postponed  # last, because a running broker then starts a new journal
+
+    def _replay(self, reader: JournalReader, targets: Iterable[ReplayTarget]) -> list[_LogReplay]:
+        by_id: dict[tuple[bytes | None, int], _LogReplay] = {}
+        for target in targets:
+            with suppress(CorruptCheckpoint):
+                by_id[read_partition_metadata(self._fs, target.path), target.tp.partition] = _LogReplay(
+                    self._fs, target
+                )
+        buffered_bytes = 0
+        for entry in reader:
+            replay = by_id.get((entry.topic_id, entry.partition))
+            if replay is not None and entry.start_offset >= replay.target.recovery_point:
+                replay.add(entry)
+                buffered_bytes += len(entry.data)
+            if buffered_bytes > MAX_BUFFERED_BYTES:
+                buffered_bytes = 0
+                for replay in by_id.values():
+                    replay.apply_buffered()
+        for replay in by_id.values():
+            replay.finish()
+            self.restored_bytes += replay.restored_bytes
+            if replay.has_diverged:
+                self.problem = f"the log of {replay.target.tp} has been changed since the journal was written"
+        if reader.is_damaged:
+            self.problem = "the journal is damaged"
+        return list(by_id.values())
+
+    def _remove_journal(self, paths: list[str]) -> None:
+        if not self.problem:
+            delete_journal(self._fs, self._directory)
+            return
+        for path in paths:
+            logger.error(
+                "keeping a journal that was not fully replayed path=%s reason=%s", path + KEPT_SUFFIX, self.problem
+            )
+            self._fs.rename(path, path + KEPT_SUFFIX)
+        self._fs.sync_dir(self._directory)
+
+
+class _LogReplay:
+    """Applies the entries of one log. Adjacent entries are combined, so that they cost one read."""
+
+    def __init__(self, fs: FileSystem, target: ReplayTarget) -> None:
+        self._fs = fs
+        self.target = target
+        self._first: JournalEntry | None = None  # the location of `_data`
+        self._data = bytearray()
+        self._base_offsets: list[int] = []
+        self._roll_markers: set[int] = set()
+        self._unsynced_paths: dict[str, None] = {}
+        self.restored_bytes = 0
+        self.has_diverged = self.is_disk_full = False
+
+    def add(self, entry: JournalEntry) -> None:
+        first = self._first
+        if (
+            first is None
+            or entry.segment_base_offset != first.segment_base_offset
+            or entry.position != first.position + len(self._data)
+        ):
+            self.apply_buffered()
+            self._first = entry._replace(data=memoryview(b""))
+        self._data += entry.data
+
+    def apply_buffered(self) -> None:
+        first, data, self._first, self._data = self._first, self._data, None, bytearray()
+        if first is not None and not self.has_diverged and not self.is_disk_full:
+            try:
+                self._apply(first._replace(data=memoryview(data)))
+            except DiskFull:
+                self.is_disk_full = True
+
+    def finish(self) -> None:
+        """Sync even the segments that were complete, because a killed process leaves them in the page cache."""
+        self.apply_buffered()
+        for path in self._unsynced_paths:
+            with closing(self._fs.open(path)) as file:
+                file.sync()
+        if self._unsynced_paths:
+            self._fs.sync_dir(self.target.path)
+
+    def _apply(self, entry: JournalEntry) -> None:
+        base_offsets = self._base_offsets or self._list_segments()
+        path = os.path.join(self.target.path, segment_file_name(entry.segment_base_offset, LOG_SUFFIX))
+        if not base_offsets:
+            self.has_diverged = True
+        elif entry.segment_base_offset > base_offsets[-1] and not entry.position:
+            self.has_diverged = self._has_later_epoch(parse_header(entry.data))
+            if not self.has_diverged:
+                create_roll_marker(self._fs, self.target.path, entry.start_offset, is_required=True)
+                self._fs.open(path, create=True).close()
+                base_offsets.append(entry.segment_base_offset)
+        if not self.has_diverged and self._is_unflushed(entry.segment_base_offset):
+            self._unsynced_paths[path] = None
+            with closing(self._fs.open(path)) as file:
+                # An append that bypassed the journal may be lost. No later one was acknowledged in that case.
+                if entry.position <= file.size():
+                    self._restore(file, entry)
+
+    def _list_segments(self) -> list[int]:
+        names = [entry.name for entry in self._fs.list_dir(self.target.path) if entry.is_file]
+        logs = [parse_segment_file(name) for name in names if name.endswith(LOG_SUFFIX)]
+        self._roll_markers = parse_roll_markers(names)
+        self._base_offsets = sorted(log.base_offset for log in logs if log is not None)
+        return self._base_offsets
+
+    def _is_unflushed(self, base_offset: int) -> bool:
+        index = bisect_left(self._base_offsets, base_offset)
+        match self._base_offsets[index : index + 2]:
+            case [last]:
+                return last == base_offset
+            case [sealed, end_offset] if sealed == base_offset:
+                is_compacted = sealed < self.target.cleaner_offset  # Kafka's cleaner leaves the roll markers
+                return not is_compacted and any(sealed < marker <= end_offset for marker in self._roll_markers)
+        return False
+
+    def _restore(self, file: File, entry: JournalEntry) -> None:
+        stored = file.read_at(len(entry.data), entry.position)
+        if stored.startswith(entry.data):
+            return
+        start, header = next(
+            (start, header)
+            for start, header in iter_batches(entry.data)
+            if not stored.startswith(entry.data[start : start + header.size_bytes], start)
+        )
+        self.has_diverged = self._has_later_epoch(header) or _is_replaced(file, entry.position + start, header)
+        if not self.has_diverged:
+            file.write_at(entry.data[start:], entry.position + start)
+            self.restored_bytes += len(entry.data) - start
+
+    def _has_later_epoch(self, lost: BatchHeader) -> bool:
+        """Return whether a broker without a journal, such as Kafka, has begun an epoch in place of a lost batch."""
+        try:
+            epochs = read_leader_epochs(self._fs, os.path.join(self.target.path, LEADER_EPOCH_CHECKPOINT))
+        except CorruptCheckpoint:
+            return False
+        return any(epoch > lost.partition_leader_epoch and offset <= lost.base_offset for epoch, offset in epochs)
+
+
+def _is_replaced(file: File, position: int, lost: BatchHeader) -> bool:
+    """Return whether another intact batch is stored in place of a lost one."""
+    try:
+        stored = parse_header(file.read_at(HEADER_SIZE, position))
+    except RecordsError:
+        return False
+    is_candidate = stored.crc != lost.crc and stored.base_offset == lost.base_offset
+    is_complete = position + stored.size_bytes <= file.size()
+    return is_candidate and is_complete and has_valid_crc(file.read_at(stored.size_bytes, position), 0, stored)
