@@ -56,7 +56,7 @@ These keys affect the broker's behaviour. Kafka's other keys are accepted but [h
 See [Configure the broker](../how-to/configure.md) for how to set them.
 
 Names and defaults follow Apache Kafka 4.4, except that an unconfigured broker listens on `127.0.0.1:9092` and stores
-data in `./data`. The `odradek.*`, `delivery.*` and `retention.strict` keys are specific to Odradek.
+data in `./data`. The `odradek.*`, `delivery.*`, `journal.enable` and `retention.strict` keys are specific to Odradek.
 A broker key marked *dynamic* can be changed without a restart.
 """
 
@@ -66,7 +66,7 @@ ESSENTIAL_KEYS = {
     "log.dirs": "Choose where data is stored",
     "log.retention.ms": "Keep records for more or less than seven days",
     "odradek.log.dir.max.bytes": "Delete the oldest records before the disk fills",
-    "odradek.log.flush.on.append": "Keep acknowledged records through a power failure",
+    "odradek.log.journal.enable": "Give up protection from power failures for speed",
     "num.partitions": "Give new topics more than one partition",
     "auto.create.topics.enable": "Stop clients from creating topics by accident",
     "message.max.bytes": "Accept records larger than 1 MiB",

@@ -17,6 +17,7 @@ import thread_ownership
 from hypothesis import is_hypothesis_test, settings
 
 from odradek import _compiled, _platform
+from odradek.testing.base import EMBEDDED_DEFAULTS
 from tests import suites
 from tests.support.brokers.cluster import ClusterFactory, open_cluster_factory
 from tests.support.brokers.process import ROOT, BrokerFactory, BrokerProcess, broker_class, is_reference_run
@@ -187,6 +188,15 @@ def no_fsync(monkeypatch: pytest.MonkeyPatch) -> None:
     """Skip real fsyncs; CrashFS tracks durability itself."""
     monkeypatch.setattr(_platform, "fdatasync", lambda fd: None)
     monkeypatch.setattr(_platform, "fsync", lambda fd: None)
+
+
+@pytest.fixture(scope="module", autouse=True)
+def embedded_journal(request: pytest.FixtureRequest) -> Iterator[None]:
+    """Enable the journal of embedded brokers, as in production, unless the module tests the fixtures themselves."""
+    with pytest.MonkeyPatch.context() as patch:
+        if hasattr(request.module, "EmbeddedBroker") and not request.path.name.startswith("test_embedded"):
+            patch.setitem(EMBEDDED_DEFAULTS, "odradek.log.journal.enable", "true")
+        yield
 
 
 def _check_and_close(brokers: list[BrokerProcess]) -> None:

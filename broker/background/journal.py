@@ -22,7 +22,6 @@ from typing import Final, Protocol
 from odradek.broker.partition.partition import Partition
 from odradek.broker.runtime.descriptors import retry_transient_io
 from odradek.broker.runtime.executors import Executors, Pool
-from odradek.broker.runtime.instruments import Histogram
 from odradek.broker.runtime.tasks import TaskOwner
 from odradek.broker.runtime.waiting import gather_inline
 from odradek.storage.dirs.log_dir import LogDir
@@ -69,9 +68,6 @@ class Journal:
     Args:
         first_generation: A random number below 2**62.
         on_failure: Takes the directory offline, unless the failure is transient.
-
-    Attributes:
-        sync_seconds: The duration of each write, including its sync.
     """
 
     def __init__(
@@ -105,7 +101,6 @@ class Journal:
         self._tasks = TaskOwner("journal")
         self._is_recycling = self._is_closed = False
         self._slow_sync_count = 0
-        self.sync_seconds = Histogram()
 
     # --- writes ---
 
@@ -196,7 +191,7 @@ class Journal:
         if failure is None:
             generation.position += get_frame_bytes(payload_bytes)
             self._sequence += 1
-            self._observe(seconds)
+            self._warn_if_slow(seconds)
         else:
             self._on_failure(failure)
             _flush_instead(end_offsets)
@@ -206,8 +201,7 @@ class Journal:
             for partition, end_offset in end_offsets.items():
                 partition.acknowledgement.on_committed(end_offset)
 
-    def _observe(self, seconds: float) -> None:
-        self.sync_seconds.observe(seconds)
+    def _warn_if_slow(self, seconds: float) -> None:
         if self._slow_sync_count < SLOW_SYNC_COUNT:
             self._slow_sync_count = max(0, self._slow_sync_count + (1 if seconds > SLOW_SYNC_S else -1))
             if self._slow_sync_count == SLOW_SYNC_COUNT:

@@ -46,6 +46,7 @@ MAX_TOPICS_PER_CHANGE = 200
 LOCAL_CONFIG_PREFIXES = (
     "flush.",
     "follower.replication.",
+    "journal.",
     "leader.replication.",
     "local.retention.",
     "min.insync.replicas",

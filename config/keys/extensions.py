@@ -422,14 +422,16 @@ KEYS: tuple[ConfigKey, ...] = (
         True,
         None,
         "Whether a single node syncs a write-ahead journal, so that acks=all and transactions survive a power failure. "
-        "This is the default for the topic config journal.enable.",
+        "This is the default for the topic config journal.enable. It is false in odradek dev and the test fixtures, "
+        "and has no effect in a cluster.",
     ),
     broker_key(
         "odradek.log.flush.on.append",
         BOOLEAN,
         False,
         None,
-        "Whether every append is flushed to disk with fsync before it is acknowledged.",
+        "Whether every append is synced to disk before it is acknowledged, including offset commits and records with "
+        "acks=1. It uses the journal where there is one, and has no effect in a cluster.",
     ),
     broker_key(
         "odradek.log.retention.enable",

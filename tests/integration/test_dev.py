@@ -18,6 +18,7 @@ import jsonschema
 import pytest
 import yaml
 from confluent_kafka import Consumer, Producer
+from confluent_kafka.admin import AdminClient, ConfigResource
 
 from odradek.testing._dev.operations import ROUTES, Operations
 from odradek.testing._dev.server import list_fields, list_json_types
@@ -125,6 +126,13 @@ def test_lost_response_is_counted(dev, is_idempotent, copies):
     send(Producer({"bootstrap.servers": dev.bootstrap, "enable.idempotence": is_idempotent}), "pay")
     assert dev.read() == ["pay"] * copies
     assert dev.call(f"GET /faults/{fault['id']}?at_least=1") == {**fault, "count": 1, "active": False}
+
+
+def test_journal_is_disabled(dev):
+    dev.call("POST /topics", {"name": "t"})
+    admin = AdminClient({"bootstrap.servers": dev.bootstrap})
+    (described,) = admin.describe_configs([ConfigResource("topic", "t")]).values()
+    assert described.result(TIMEOUT_S)["journal.enable"].value == "false"
 
 
 def test_faults_can_be_removed(dev):

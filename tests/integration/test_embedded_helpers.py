@@ -114,3 +114,11 @@ def test_group_needs_no_commit_for_markers_aborted_records_or_empty_partitions(e
 def test_helpers_log_in_and_load_no_server_code():
     result = subprocess.run([sys.executable, "-c", WITHOUT_SERVER_CODE], capture_output=True, text=True, check=False)
     assert result.returncode == 0, result.stderr
+
+
+@pytest.mark.parametrize("config", [{}, {"odradek.log.journal.enable": True}], ids=["default", "enabled"])
+def test_journal_is_written_only_if_enabled(config):
+    with EmbeddedBroker(config, topics=["t"], in_process=True) as broker:
+        for value in "abc":  # the first append to a new log is flushed in its segment
+            broker.produce("t", value)
+        assert any(broker.data_dir.glob("*.journal")) == bool(config)

@@ -227,7 +227,8 @@ early_deletions.counter(
 fsyncs = METRICS.table(("dir",), lambda broker: label_items(broker.fsync_stats.latency_by_dir.items()))
 fsyncs.histogram(
     "odradek_log_dir_sync_seconds",
-    "Duration of fsync and fdatasync calls in the log directory, excluding those of log cleaner processes",
+    "Duration of fsync and fdatasync calls in the log directory, including the journal syncs that acks=all waits for, "
+    "and excluding those of log cleaner processes",
 )
 
 durability = METRICS.scalars(lambda broker: broker.durability)

@@ -18,6 +18,8 @@ config:
   num.partitions: 3
   # The termination grace period of the pods is 10 seconds longer.
   odradek.shutdown.timeout.ms: 20000
+  # false is faster on a slow volume, but a single node then loses acknowledged records if its machine fails.
+  odradek.log.journal.enable: true
   # true deletes records soon after their retention ends, without waiting for a full segment.
   odradek.log.retention.strict: false
   # A disk budget deletes the oldest records early instead of filling the volume. -1 is no budget. Try 90 percent, but

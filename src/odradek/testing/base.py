@@ -57,7 +57,8 @@ HTTP_LISTENER_KEY = "odradek.http.listener"
 REGISTRY_LISTENER_KEY = "odradek.schema.registry.listener"
 REGISTRY_URL_KEY = "odradek.schema.registry.url"
 EMBEDDED_DEFAULTS = {"group.initial.rebalance.delay.ms": "100", "odradek.log.journal.enable": "false"}
-"""Defaults that differ from those of `odradek serve`: a short delay lets consumers share their first rebalance."""
+"""Defaults that differ from those of `odradek serve`: a short delay lets consumers share their first rebalance,
+and test data need not survive a power failure."""
 STORE_URL_KEY = "odradek.object.store.url"
 RETENTION_INTERVAL_KEY = "log.retention.check.interval.ms"
 FIRST_RETENTION_DELAY_MS = 300_000

@@ -88,6 +88,10 @@ def test_strict_retention_and_disk_budget_are_offered_but_off(manifests: Manifes
     assert [get_config(manifests)[f"odradek.log.{key}"] for key in keys] == ["false", "-1", "-1"]
 
 
+def test_journal_is_enabled(manifests: Manifests) -> None:
+    assert get_config(manifests)["odradek.log.journal.enable"] == "true"
+
+
 def test_config_values_arrive_unchanged() -> None:
     texts = {"a": "RULE:^(\\w+): #é$/$1/", "b": "x\nlisteners=y", "c": ""}
     others = {"d": 10**12, "e": False, "f": 0.5, "log.local.retention.ms": 0, "odradek.shutdown.timeout.ms": 2_000_000}

@@ -41,6 +41,7 @@ def test_image_defaults_are_a_complete_config(tmp_path: Path) -> None:
     assert (listener.port, listener.advertised_host, listener.advertised_port) == (9092, "localhost", 9092)
     assert (controller.name, controller.port) == ("CONTROLLER", 9093)
     assert (broker.log_dirs, broker.http_listener) == (("/var/lib/kafka/data",), ("0.0.0.0", 9404))
+    assert resolver.get("odradek.log.journal.enable")
 
 
 @pytest.mark.parametrize("path", ["compose.yaml", "tiered/compose.yaml"])

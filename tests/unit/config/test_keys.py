@@ -37,14 +37,14 @@ def test_topic_and_group_defaults_agree_with_their_synonyms():
 
 
 def test_secondary_synonyms_are_read_only():
-    """Only the first synonym is dynamic; the others require a restart."""
+    """Only the first synonym is dynamic; the others, and the switch for the journal, require a restart."""
     for name in ("log.retention.hours", "log.retention.minutes", "log.roll.hours", "log.roll.jitter.hours"):
         assert BROKER_KEYS[name].is_read_only
     assert BROKER_KEYS["log.flush.scheduler.interval.ms"].is_read_only
     for config_key in TOPIC_KEYS.values():
         if config_key.synonyms:
             first = BROKER_KEYS[config_key.synonyms[0].name]
-            assert not first.is_read_only, first.name
+            assert first.is_read_only == (config_key.name == "journal.enable"), first.name
 
 
 def test_extension_keys_use_odradek_prefix():

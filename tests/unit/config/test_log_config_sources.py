@@ -52,7 +52,9 @@ DISK_BUDGET = (
     FieldCase("dir_max_bytes", None, (("odradek.log.dir.max.bytes", 1),), -1, ("1000000000",) * 4, ("0", "1000")),
     FieldCase("dir_max_percent", None, (("odradek.log.dir.max.percent", 1),), -1, ("80",) * 4, ("0", "101")),
 )
+JOURNAL = boolean_field("journal_enable", "journal.enable", "odradek.log.journal.enable", default=True)
 FIELD_CASES = (
+    JOURNAL,
     *DISK_BUDGET,
     numeric_field("segment_bytes", "segment.bytes", "log.segment.bytes", 1_073_741_824, 1_048_575, INT_MAX + 1),
     numeric_field(
@@ -309,7 +311,7 @@ def test_synonym_precedence_and_unit_conversion(source: FieldCase) -> None:
             assert resolve_field(source, resolver(**{layer: dict(configured)})) == step * factor
 
 
-@pytest.mark.parametrize("source", INHERITED, ids=by_field)
+@pytest.mark.parametrize("source", [each for each in INHERITED if each is not JOURNAL], ids=by_field)
 def test_only_primary_synonym_is_dynamic(source: FieldCase) -> None:
     first, *others = (name for name, _ in source.broker_keys)
     for is_default in (False, True):
@@ -333,7 +335,7 @@ def test_disk_budget_is_dynamic(source: FieldCase) -> None:
             validate_broker_configs({name: text}, resolver(), is_default=True)
 
 
-@pytest.mark.parametrize("source", BROKER_ONLY, ids=by_field)
+@pytest.mark.parametrize("source", [*BROKER_ONLY, JOURNAL], ids=by_field)
 def test_broker_only_fields_are_static(source: FieldCase) -> None:
     [(name, _)] = source.broker_keys
     for text in source.samples:

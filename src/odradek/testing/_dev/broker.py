@@ -16,11 +16,7 @@ from odradek.testing.records import Record
 
 ALLOWED_HOSTS_KEY = "odradek.http.allowed.hosts"
 PRODUCER_IDS_PER_RESET = 10_000_000
-DEFAULTS = {
-    "group.initial.rebalance.delay.ms": "0",
-    "group.streams.initial.rebalance.delay.ms": "0",
-    "odradek.log.journal.enable": "false",
-}
+DEFAULTS = {"group.initial.rebalance.delay.ms": "0", "group.streams.initial.rebalance.delay.ms": "0"}
 
 
 def parse_address(address: str) -> tuple[str, int]:
