@@ -35,7 +35,7 @@ from odradek.broker.cluster.wal.log import MAX_INLINE_BYTES, MAX_OBJECT_BYTES
 from odradek.broker.remote.cloud_backend import PART_BYTES
 from tests.bench.harness import generators, machine, process
 from tests.bench.harness.bench import Bench, alternate
-from tests.bench.harness.brokers import SINGLE_NODE, KafkaBroker, connect
+from tests.bench.harness.brokers import DEFAULT_TASK_DELAY, SINGLE_NODE, KafkaBroker, connect
 from tests.bench.harness.cloud import PUT_MS, Cloud, run_cloud
 from tests.bench.harness.generators import LOADGEN, RECORDS
 from tests.bench.harness.report import log, percentile
@@ -69,8 +69,6 @@ INLINE_BUDGETS = {"inline": str(1 << 40), "object": "0"}
 LOAD_TURNS = {"inline": 2, "object": 3}
 """In multiples of --seconds, so that a turn spans several offloads."""
 LIBRDKAFKA_SETTINGS = {"linger.ms": 0, "enable.idempotence": True}
-DEFAULT_TASK_DELAY = {"log.initial.task.delay.ms": "30000"}
-"""Test brokers postpone log maintenance, which includes the periodic flush."""
 CLOUD_PARTITIONS = 300
 CLOUD_RECORD_BYTES = 10_000
 CLOUD_TURN, INLINE_CLOUD_TURN = 5, 22

@@ -6,6 +6,7 @@ within a pair of turns. It is noise if its quartiles include 1; `--baseline .` s
 
 The cluster part runs one broker on PostgreSQL without fsync and on a file:// object store. The instructions part needs
 Valgrind, and runs only if --only names it. It resolves differences of 1%, but excludes the kernel and cache misses.
+The throughput and instructions parts turn the journal off; the journal suite measures it.
 """
 
 import argparse
@@ -19,7 +20,7 @@ from pathlib import Path
 
 from tests.bench.harness import machine, process, requests, workloads
 from tests.bench.harness.bench import Bench, Turn, take_turns
-from tests.bench.harness.brokers import START_TIMEOUT_S, Broker, prepare_checkout, time_first_record
+from tests.bench.harness.brokers import NO_JOURNAL, START_TIMEOUT_S, Broker, prepare_checkout, time_first_record
 from tests.bench.harness.report import log
 from tests.bench.harness.services import run_postgres
 from tests.bench.harness.workloads import FULL_BATCH, SINGLE_RECORD, Preparation, Workload, produce_load
@@ -71,7 +72,7 @@ def measure_round(bench: Bench, loads: Mapping[str, Preparation], properties: Se
 
 def run_throughput(bench: Bench) -> None:
     for _ in range(bench.rounds):
-        measure_round(bench, SINGLE_NODE_LOADS, [{}, {}])
+        measure_round(bench, SINGLE_NODE_LOADS, [NO_JOURNAL, NO_JOURNAL])
 
 
 def run_cluster(bench: Bench) -> None:
@@ -120,7 +121,7 @@ def count_instructions(bench: Bench, checkout: Path | None) -> dict[str, float]:
         topics = [{"topic": "t", "partitions": [fetch_row(0, offset, partition_max_bytes=1)]}]
         return client.frame("fetch", 12, **fetch_values(topics, version=12, **session))[1]
 
-    with bench.open_broker(checkout=checkout, environment={"PYTHONHASHSEED": "0"}) as broker:
+    with bench.open_broker(NO_JOURNAL, checkout=checkout, environment={"PYTHONHASHSEED": "0"}) as broker:
         command = ["valgrind", "--tool=callgrind", "--instr-atstart=no", "--trace-children=yes", *broker.command()]
         broker.command = lambda: command
         broker.start(timeout_s=START_TIMEOUT_S)

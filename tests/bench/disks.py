@@ -1,6 +1,7 @@
 """Measures what disk isolation costs, by comparing a broker's isolated log directory with its metadata directory.
 
 A topic is in both directories, or only in the isolated one. The reference is a topic in the metadata directory.
+The journal is off, because its syncs would hide the difference.
 """
 
 import contextlib
@@ -12,11 +13,12 @@ from typing import NamedTuple
 
 from tests.bench.harness import generators, process
 from tests.bench.harness.bench import Bench, Turn, take_turns
+from tests.bench.harness.brokers import NO_JOURNAL
 from tests.support.brokers import log_dirs
 from tests.support.brokers.process import BrokerProcess
 
 ROUND_S = 0.4
-PROPERTIES = {"log.segment.delete.delay.ms": "0", "log.initial.task.delay.ms": "0"}
+PROPERTIES = {**NO_JOURNAL, "log.segment.delete.delay.ms": "0", "log.initial.task.delay.ms": "0"}
 
 Round = Callable[[], float]
 """Produces for about ROUND_S and returns the number of acknowledged records."""

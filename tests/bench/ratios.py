@@ -1,7 +1,7 @@
 """Measures single-core throughput relative to a baseline server, and compares it with the ratios in `ratios.json`.
 
 Ratios depend on the machine and build, so the file records both. They indicate regressions on the same machine and are
-not test thresholds.
+not test thresholds. The journal is off, because the baseline server does not sync.
 """
 
 import argparse
@@ -13,6 +13,7 @@ from typing import NamedTuple
 
 from tests.bench.harness import machine, workloads
 from tests.bench.harness.bench import Bench
+from tests.bench.harness.brokers import NO_JOURNAL
 from tests.bench.harness.report import log
 
 FILE = Path(__file__).with_name("ratios.json")
@@ -43,7 +44,7 @@ def run(bench: Bench) -> None:
     stored, measured = decode(FILE.read_text(encoding="utf-8")), {}
     for name, value in stored.environment.items():
         log(f"stored {name}: {value}")
-    with bench.run_broker() as (broker, client):
+    with bench.run_broker(NO_JOURNAL) as (broker, client):
         for name in bench.selected:
             rates = PARTS[name](bench, broker, client).compare_with_baseline(client.address, bench.rounds)
             percents = [100 * ours / theirs for ours, theirs in zip(*rates, strict=True)]

@@ -20,7 +20,7 @@ from odradek.broker.remote.topic_catalog import MAX_OBSOLETE_RATIO
 from odradek.storage.remote.metadata import TopicIdPartition
 from tests.bench.harness import generators, process
 from tests.bench.harness.bench import Bench, take_turns
-from tests.bench.harness.brokers import OdradekBroker
+from tests.bench.harness.brokers import NO_JOURNAL, OdradekBroker
 from tests.bench.harness.generators import LOADGEN, Generator
 from tests.bench.harness.report import log
 from tests.bench.harness.requests import MIB
@@ -69,6 +69,7 @@ def run_broker(bench: Bench, location: S3Location | None) -> Iterator[tuple[Brok
     properties = tiered_properties(location.url if location else "") | {"log.segment.bytes": str(SEGMENT_BYTES)}
     properties["remote.log.index.file.cache.ttl.ms"] = str(CACHE_TTL_S * 1000)
     properties["remote.log.storage.system.enable"] = str(location is not None)
+    properties |= NO_JOURNAL  # its syncs would hide the effect of uploads on the produce latency
     with bench.run_broker(properties, environment=location.environment if location else {}) as (broker, client):
         yield broker, client
         broker.stop()

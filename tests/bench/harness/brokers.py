@@ -28,6 +28,12 @@ START_TIMEOUT_S = 240.0
 REQUEST_TIMEOUT_S = 300.0
 CHECKOUTS = ROOT / "build" / "bench" / "checkouts"
 
+DEFAULT_TASK_DELAY = {"log.initial.task.delay.ms": "30000"}
+"""Test brokers postpone log maintenance, which includes the periodic flush."""
+
+NO_JOURNAL = {"odradek.log.journal.enable": "false"}
+"""For comparisons with a server that does not sync its writes. Kafka and older checkouts ignore the key."""
+
 SINGLE_NODE = {
     "group.initial.rebalance.delay.ms": "0",
     "offsets.topic.replication.factor": "1",
@@ -35,9 +41,10 @@ SINGLE_NODE = {
     "transaction.state.log.min.isr": "1",
     "share.coordinator.state.topic.replication.factor": "1",
     "share.coordinator.state.topic.min.isr": "1",
-    "log.initial.task.delay.ms": "30000",  # the default, which test brokers override
+    **DEFAULT_TASK_DELAY,
+    **NO_JOURNAL,
 }
-"""The config of both sides in a comparison with Kafka: the overrides in Kafka's `config/server.properties`."""
+"""The config of both sides in a comparison with Kafka: Kafka's `config/server.properties`, and equal durability."""
 
 IMMEDIATE_DELETION = {"log.segment.delete.delay.ms": "100", "log.initial.task.delay.ms": "100"}
 """Remove deleted topics immediately instead of during a later measurement."""

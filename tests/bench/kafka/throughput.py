@@ -6,6 +6,7 @@ from functools import partial
 
 from tests.bench.harness import records, workloads
 from tests.bench.harness.bench import Bench
+from tests.bench.harness.brokers import NO_JOURNAL
 from tests.bench.harness.requests import MIB, now_ms
 from tests.bench.harness.workloads import BATCH_BYTES
 from tests.support.formats import batches
@@ -41,7 +42,7 @@ LARGE_BATCHES = {
 
 def compare_produce(bench: Bench, rounds: int, **options: object) -> Iterator[Comparison]:
     """Produce each of LARGE_BATCHES to a new topic per round. The baseline receives, checks the CRC and writes."""
-    with bench.run_broker(**options) as (broker, client):
+    with bench.run_broker(NO_JOURNAL, **options) as (broker, client):
         for name, batch in LARGE_BATCHES.items():
             sizes = {"count": LARGE_BYTES // len(batch()), "per_send": 4, "max_in_flight": 4}
             for number in range(rounds):
@@ -57,7 +58,7 @@ def compare_fetch(bench: Bench, rounds: int, **options: object) -> Iterator[Comp
     [record] = batches.parse(batches.of_size(BATCH_BYTES))[0].records()
     batch, size_mib = batches.build([Record(record.value, timestamp=now_ms())]), bench.scaled(FETCHED_MIB)
     sizes = {"batches_per_fetch": MIB // BATCH_BYTES, "total_bytes": FETCH_PASSES * size_mib * MIB}
-    with bench.run_broker(**options) as (broker, client):
+    with bench.run_broker(NO_JOURNAL, **options) as (broker, client):
         workloads.fill(client, "warm", 1, batch, size_mib * MIB // BATCH_BYTES)
         for name, max_in_flight in (("one in flight", 1), ("two in flight", 2)):
             workload = workloads.prepare_fetch(broker, client, "warm", max_in_flight=max_in_flight, **sizes)
