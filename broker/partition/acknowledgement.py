@@ -35,7 +35,7 @@ ACKS_ONE: Final = 1
 _NO_OFFSET: Final = -1
 
 
-class AcknowledgementListener(Protocol):
+class AcknowledgementListener(Hashable, Protocol):
     """The part of Partition that its Acknowledgement calls."""
 
     def on_records_stored(self) -> None:
@@ -126,6 +126,7 @@ class Acknowledgement(Generic[P_contra]):
         self.failure: Exception | None = None
         self.durable_offset = 0
         self._first_queued_offset = _NO_OFFSET  # the first record that an isolated disk has yet to write
+        self._first_deferred_offset = _NO_OFFSET  # the log tracks this too, but forgets it when its directory fails
         self._first_required_offset = _NO_OFFSET  # from here on, even acks=1 waits until ...
         self._required_end_offset = 0  # ... the records below this offset are durable
         self._requested_offset = _NO_OFFSET  # a commit or a flush has been requested for all records below it
@@ -194,6 +195,8 @@ class Acknowledgement(Generic[P_contra]):
                 self._first_queued_offset = base_offset
             queue.notify(self._on_queued_write, end_offset)
         if log.write_queue.files:
+            if self._first_deferred_offset == _NO_OFFSET:
+                self._first_deferred_offset = base_offset
             self._background_io.start_direct_write(self._partition)
         if wal is not None:
             is_contiguous = base_offset == self._requested_offset or self.is_replicated  # which checks that itself
@@ -247,6 +250,13 @@ class Acknowledgement(Generic[P_contra]):
         self._first_queued_offset = end_offset if end_offset < self._log.log_end_offset else _NO_OFFSET
         self._partition.on_records_stored()
 
+    def on_deferred_write(self) -> None:
+        """Record that a deferred write has completed."""
+        if not self._log.is_closed:
+            write_queue = self._log.write_queue
+            self._first_deferred_offset = write_queue.written_end_offset if write_queue.files else _NO_OFFSET
+            self._partition.on_records_stored()
+
     def on_flush_started(self, offset: int) -> None:
         """Record that a flush of the records below `offset` has begun. Only later ones count towards flush.messages."""
         self._planned_flush_offset = offset
@@ -291,8 +301,9 @@ class Acknowledgement(Generic[P_contra]):
             offset = self._first_required_offset
         if 0 <= self._first_queued_offset < offset:
             offset = self._first_queued_offset
-        write_queue = self._log.write_queue
-        return min(offset, write_queue.written_end_offset) if write_queue.files else offset
+        if 0 <= self._first_deferred_offset < offset:
+            offset = self._first_deferred_offset
+        return offset
 
     def is_pending(self, end_offset: int, acks: int = ACKS_ALL) -> bool:
         """Return whether the acknowledgement of an append still depends on a write, a flush or a commit."""
@@ -312,8 +323,7 @@ class Acknowledgement(Generic[P_contra]):
 
     async def wait_until_written(self, end_offset: int) -> None:
         """Wait for the deferred writes below an offset. Raises like `wait`."""
-        writes = self._log.direct_writes
-        await self._wait_while(lambda: writes.has_unwritten and writes.written_end_offset < end_offset)
+        await self._wait_while(lambda: 0 <= self._first_deferred_offset < end_offset)
 
     async def sync(self, end_offset: int | None = None) -> None:
         """Make records durable whatever the topic config, without holding back the high watermark.

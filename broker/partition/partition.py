@@ -545,7 +545,7 @@ class Partition:
     def on_written(self) -> None:
         """Handle the completion of a deferred write."""
         self.admission.check_write_backlog()
-        self.on_records_stored()
+        self.acknowledgement.on_deferred_write()
 
     def on_disk_state_changed(self) -> None:
         """Retry delayed produces and fetches, because the disk has become available or unavailable."""

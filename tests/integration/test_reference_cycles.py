@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from odradek.broker.partition.acknowledgement import DurabilityBarrier
+from odradek.broker.partition.acknowledgement import Acknowledgement
 from odradek.broker.runtime.gc_tuning import gc_disabled
 from odradek.config.keys.security import STANDARD_AUTHORIZER
 from odradek.protocol.api_keys import ApiKey
@@ -18,6 +18,7 @@ from odradek.testing import EmbeddedBroker
 from tests.bench import soak
 from tests.support.clients.raw_client import RawClient, eventually
 from tests.support.faults.large_requests import array_paths, build_request, counts_along, exchange, to_frame
+from tests.support.harnesses.partition_host import PartitionHost
 
 CONFIG = {
     "offsets.topic.num.partitions": 1,
@@ -96,15 +97,17 @@ def test_requests_are_not_kept_in_cycles_by_their_errors(authorizer: str) -> Non
 
 
 @pytest.mark.parametrize("is_waiting", [True, False])
-async def test_append_that_waits_for_a_deleted_partition_leaves_no_cycle(is_waiting: bool) -> None:
+async def test_append_that_waits_for_a_deleted_partition_leaves_no_cycle(tmp_path, is_waiting: bool) -> None:
+    host = PartitionHost(tmp_path)
+    partition = host.create("t")
+
     async def append() -> None:
-        barrier = DurabilityBarrier()
-        barrier.hold(0, 1)
-        asyncio.get_running_loop().call_soon(barrier.fail, LookupError("the partition was deleted"))
+        acknowledgement = Acknowledgement(partition, partition.log, host.recording_disk)
+        asyncio.get_running_loop().call_soon(acknowledgement.fail, LookupError("the partition was deleted"))
         if not is_waiting:
             await asyncio.sleep(0)
         with pytest.raises(LookupError):
-            await barrier.wait(1)
+            await acknowledgement.sync(1)
 
     with cyclic_garbage() as counts:
         await append()
