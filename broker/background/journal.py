@@ -31,7 +31,7 @@ from odradek.storage.env.threads import BlockingQueue
 from odradek.storage.errors import StorageFailure
 from odradek.storage.journal.files import ENTRY_HEADER, JournalFile, get_frame_bytes
 
-MAX_BATCH_BYTES: Final = 256 * 1024
+MAX_BATCH_BYTES = 256 * 1024
 """Writing a larger batch twice costs more than a sync of its own."""
 MAX_BUFFER_BYTES: Final = 8 * 1024 * 1024
 MAX_DELAY_S: Final = 0.05

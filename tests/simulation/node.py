@@ -6,7 +6,7 @@ import contextvars
 import logging
 import math
 import random
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -42,7 +42,8 @@ class Node:
         disks: One for each log directory. The first holds the metadata log.
         disk_fault_count: The number of faults in progress that make a disk hung, full or failing.
         disk_fault_end_s: When the last of those faults was repaired.
-        has_lost_power: Whether the disks have ever lost their unsynced writes.
+        power_failure_s: When the disks last lost their unsynced writes.
+        on_power_failure: Called once, at the next power failure.
         cleaner: The latest cleaner process, which may be dead.
         broker: The latest broker, which may be dead.
         context: The context variables of that broker, for callbacks that are scheduled on its `loop`.
@@ -63,7 +64,8 @@ class Node:
         self.disks = [Disk(path, simulation.kernel, rng, self.now_ms) for path in paths]
         self.disk_fault_count = 0
         self.disk_fault_end_s = -math.inf
-        self.has_lost_power = False
+        self.power_failure_s = -math.inf
+        self.on_power_failure: list[Callable[[], None]] = []
         self.cleaner: SimulatedCleaner | None = None
         self.properties = {
             "node.id": str(node_id),
@@ -95,7 +97,9 @@ class Node:
         """End all processes without informing their peers, and lose or tear unsynced writes."""
         self.simulation.network.down_hosts.add(self.host)
         self.process.kill()
-        self.has_lost_power = True
+        self.power_failure_s = self.simulation.now_s
+        while self.on_power_failure:
+            self.on_power_failure.pop()()
         for disk in self.disks:
             disk.lose_power()
 

@@ -61,11 +61,11 @@ class Workload(Plugin):
 
     Attributes:
         kept_constants: The entries of `settings.CONSTANTS` that must keep their real values.
-        needs_flush_on_append: Whether a single node needs that setting to keep the guarantees in a power failure.
+        needs_durability: Whether a single node needs a journal or flush.on.append to pass despite power failures.
     """
 
     kept_constants: Collection[str] = ()
-    needs_flush_on_append: bool = True
+    needs_durability: bool = True
 
     async def prepare(self) -> None:
         """Create old state before any workload is set up. The brokers are stopped before and after this step."""
@@ -104,6 +104,7 @@ class Fault(Plugin):
         extra_recovery_s: How much longer than a failover they may take to resume after it has begun or ended.
         extra_report_s: How much longer than that a broker may still report a problem.
         is_latent: Whether an idle broker does not notice the fault, so that this time may begin with any later probe.
+        delays_syncs: Whether it can keep a running broker from syncing its writes.
         is_in_default_mix: False if it needs a workload that runs only if it is selected by name.
     """
 
@@ -112,6 +113,7 @@ class Fault(Plugin):
     extra_recovery_s: float = 0.0
     extra_report_s: float = 0.0
     is_latent: bool = False
+    delays_syncs: bool = False
     is_in_default_mix: ClassVar[bool] = True
 
     async def inject(self) -> bool:

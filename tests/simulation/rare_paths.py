@@ -24,6 +24,7 @@ RARE_PATHS = (
     "cluster snapshot failed",
     "deleted orphaned objects",
     # Disks and recovery
+    "journal replayed",
     "recovering segment",
     "saved unflushed data",
     "rebuilding producer snapshot",
@@ -54,6 +55,9 @@ REQUIRED_COUNTS = (
     *RARE_PATHS,
     # Without these situations, a check would pass vacuously.
     "abandoned-groups: member joined",
+    "journal: acks=1 record lost",
+    "journal: bypassed",
+    "journal: file reused",
     "liveness: served during a fault that lasted beyond its deadline",
     "peer-timeouts: silent connection",
     "snapshots: cluster restored",

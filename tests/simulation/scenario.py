@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections import Counter
 from collections.abc import Awaitable, Iterable, Sequence
 from typing import NamedTuple, TypeVar
@@ -12,7 +13,7 @@ from tests.simulation.checks.liveness import Liveness
 from tests.simulation.focus import FOCUSES, SHORT_CONSTANTS, SHORT_SETTINGS
 from tests.simulation.plugins import Check, Fault, Plugin, Service, Workload, find_plugins
 from tests.simulation.runtime.kernel import Violation
-from tests.simulation.settings import draw_settings, set_constants, shrink_constants
+from tests.simulation.settings import DURABILITY_SETTINGS, draw_settings, set_constants, shrink_constants
 from tests.simulation.simulation import Simulation
 
 P = TypeVar("P", bound=Plugin)
@@ -66,6 +67,7 @@ class Scenario:
         focus: None unless this is a short scenario.
         pace: The factor for the time between two operations, and between two faults.
         max_fault_s: The longest time for which an ordinary fault lasts.
+        durability_settings: The entry of DURABILITY_SETTINGS, which plugins may override.
         properties: The settings of all brokers that differ from the defaults.
         time_scale: How much longer than usual the scenario is.
         active_faults: The faults in progress.
@@ -90,6 +92,8 @@ class Scenario:
         if focus and not options.faults:
             self.faults = rng.sample(self.faults, min(3, len(self.faults)))
         self.checks = [check for kind in CHECKS if (check := kind(self)).is_applicable()]
+        self.durability_settings = {} if size else simulation.create_rng("durability").choice(DURABILITY_SETTINGS)
+        self._sync_fault_end_s = -math.inf
         self.properties = self._draw_properties()
         self.active_faults: list[Fault] = []
         self.is_sequential = rng.random() < SEQUENTIAL_PROBABILITY and not focus
@@ -105,6 +109,24 @@ class Scenario:
     @property
     def has_mirror(self) -> bool:
         return any(workload.name.startswith("mirror-") for workload in self.workloads)
+
+    @property
+    def acknowledges_before_sync(self) -> bool:
+        """Whether a journal is the only protection against power failures. See `UnsyncedWrite`."""
+        properties = self.simulation.nodes[0].properties
+        has_journal = not self.simulation.is_cluster and properties.get("odradek.log.journal.enable") != "false"
+        return has_journal and properties.get("odradek.log.flush.on.append") != "true"
+
+    @property
+    def last_sync_fault_s(self) -> float:
+        """The latest time at which a fault with `delays_syncs` was in progress."""
+        is_active = any(fault.delays_syncs for fault in self.active_faults)
+        return self.simulation.now_s if is_active else self._sync_fault_end_s
+
+    def get_power_failure_settings(self) -> dict[str, object]:
+        """Return the settings that acks=all needs to survive a power failure. A broker with a journal needs none."""
+        lacks_journal = self.durability_settings.get("odradek.log.journal.enable") == "false"
+        return {"odradek.log.flush.on.append": "true"} if lacks_journal else {}
 
     @property
     def session_timeout_s(self) -> float:
@@ -126,7 +148,7 @@ class Scenario:
         return [plugin for plugin in plugins if plugin.rng.random() < plugin.probability] or [self._rng.choice(plugins)]
 
     def _draw_properties(self) -> dict[str, str]:
-        properties = draw_settings(self.simulation.create_rng("settings"), self.time_scale)
+        properties = draw_settings(self.simulation.create_rng("settings"), self.time_scale) | self.durability_settings
         for plugin in (*self.workloads, *self.faults, *self.checks):
             properties |= plugin.draw_properties()
         if self.focus:
@@ -215,6 +237,7 @@ class Scenario:
             self.active_faults.append(fault)
             allowance = self.liveness.allow_recovery(fault)
             is_injected = await fault.inject()
+            self._sync_fault_end_s = self.last_sync_fault_s
             self.active_faults.remove(fault)
             if is_injected:
                 self.simulation.timeline.counts[f"fault: {fault.name}"] += 1

@@ -79,6 +79,12 @@ SETTINGS = {
     "odradek.cluster.snapshot.retention.ms": (0, 15_000),
     "odradek.cluster.wal.inline.bytes.per.second": (0, 500),
 }
+DURABILITY_SETTINGS = (
+    *[{}] * 7,
+    {"odradek.log.flush.on.append": "true"},
+    *[{"odradek.log.journal.enable": "false"}] * 2,
+)
+"""A single node takes one of these. Without a journal, the faults that cut the power add flush.on.append."""
 CONSTANTS = {
     "broker.background.moves.swap.CATCH_UP_THRESHOLD_BYTES": (0,),
     "broker.cluster.catalog.compaction.MERGE_COUNT": (3,),
@@ -106,6 +112,9 @@ CONSTANTS = {
     "storage.remote.read_index.CHUNK_BYTES": (512, 4 * KIB),
     "storage.log.direct_writes.MAX_INLINE_WRITE_BYTES": (0, 200),
     "broker.coordinator.group.consumer.target_assignment.MAX_INLINE_COST": (0,),
+    "broker.background.dir_monitor.MAX_JOURNAL_FILE_BYTES": (4 * KIB, 16 * KIB, 64 * KIB),
+    "broker.background.journal.MAX_BATCH_BYTES": (150, 500),
+    "storage.journal.replay.MAX_BUFFERED_BYTES": (300,),
 }
 """Sizes that have no config key, and that only gigabytes of data or thousands of partitions would otherwise reach."""
 

@@ -23,6 +23,7 @@ from tests.support.formats.batches import Record
 GROUP_ID, SOURCE = "workers", ("jobs", 0)
 ONE_COORDINATOR = {"share.coordinator.state.topic.num.partitions": "1", "offsets.topic.num.partitions": "1"}
 PROPERTIES = {
+    "odradek.log.journal.enable": "false",
     "odradek.log.flush.on.append": "false",
     "log.flush.interval.messages": "1",
     "log.flush.offset.checkpoint.interval.ms": "3600000",

@@ -1,4 +1,4 @@
-"""A single node with the default durability settings under power failures and jumps of its wall clock."""
+"""A single node under power failures and jumps of its wall clock."""
 
 from __future__ import annotations
 
@@ -37,7 +37,8 @@ async def read_values(client: Client) -> list[tuple[int, str]]:
 @pytest.mark.parametrize("seed", range(3))
 def test_a_power_failure_loses_only_records_since_the_last_flush(simulate: Callable[..., Result], seed: int) -> None:
     async def scenario(simulation: Simulation) -> None:
-        simulation.create_single_node({"log.flush.offset.checkpoint.interval.ms": str(FLUSH_INTERVAL_S * 1000)})
+        interval = {"log.flush.offset.checkpoint.interval.ms": str(FLUSH_INTERVAL_S * 1000)}
+        simulation.create_single_node({"odradek.log.journal.enable": "false", **interval})
         await simulation.start_nodes()
         [node], client = simulation.nodes, Client(simulation, "client")
         await client.create_topic("t", 1, {"segment.ms": 700})

@@ -44,6 +44,8 @@ class Supervisor(Check):
                 continue
             if any(marker in event.text for marker in BUG_MARKERS) and not self._is_fatal_disk_error(event):
                 raise Violation(f"{event.source} logged an unexpected failure: {event.text}")
+            if event.text.startswith("keeping a journal"):  # no fault damages synced data
+                raise Violation(f"{event.source} has rejected its own journal: {event.text}")
             if event.text.startswith("process exited status=1"):
                 self._check_exit(event)
         self._checked_count = len(events)

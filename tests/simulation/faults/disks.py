@@ -13,6 +13,8 @@ from tests.simulation.runtime.disk import BLOCK_BYTES, Disk
 class DiskFault(Fault):
     """A fault that does not control the process, so that the broker can also start, stop and crash during it."""
 
+    delays_syncs = True
+
     async def inject(self) -> bool:
         node = self.rng.choice(self.simulation.nodes)
         disk = self.rng.choice(node.disks)

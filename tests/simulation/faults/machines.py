@@ -17,7 +17,10 @@ if TYPE_CHECKING:
 
 MAX_CLOCK_OFFSET_MS = 30_000
 CRASH_POINT_TIMEOUT_S = 20.0
-CRASH_MARKERS = ("", "create", "rename", "unlink", "mkdir", ".cleaned", ".swap", ".snapshot", "checkpoint", "index")
+CRASH_MARKERS = (
+    *("", "create", "rename", "unlink", "mkdir"),
+    *(".cleaned", ".swap", ".snapshot", "checkpoint", "index", ".journal"),
+)
 """Parts of an operation's name or path. Counting starts at such an operation, because most are ordinary appends."""
 RESPONSE_TIMEOUT_S = 4.0
 READ_ONLY_API_PREFIXES = ("describe_", "fetch", "find_", "list_", "metadata", "read_")
@@ -129,9 +132,8 @@ class KillAtStoreWrite(NodeFault):
 
 class _LosesUnsyncedWrites(Fault):
     def draw_properties(self) -> dict[str, object]:
-        """Return the setting with which docs/how-to/durability.md promises that a single node loses nothing."""
-        is_needed = any(workload.needs_flush_on_append for workload in self.scenario.workloads)
-        return {} if self.scenario.topology.cluster_size or not is_needed else {"odradek.log.flush.on.append": "true"}
+        is_needed = any(workload.needs_durability for workload in self.scenario.workloads)
+        return self.scenario.get_power_failure_settings() if is_needed else {}
 
 
 class PowerFailure(_Crash, _LosesUnsyncedWrites):
@@ -194,7 +196,9 @@ class TornAppend(NodeFault, _LosesUnsyncedWrites):
 
     async def apply(self, node: Node) -> None:
         for _ in range(self.rng.randint(1, 3)):
-            if operation := await crash_at_file_operation(node, lambda: self._crash(node), ".log sync", 0):
+            has_journal = node.properties.get("odradek.log.journal.enable") != "false"
+            marker = ".journal sync" if has_journal and self.rng.random() < 0.7 else ".log sync"
+            if operation := await crash_at_file_operation(node, lambda: self._crash(node), marker, 0):
                 self.record(f"{node.name} before {operation}")
             node.power_on()
             if not operation or self.scenario.repair_requested.done():
@@ -205,9 +209,9 @@ class TornAppend(NodeFault, _LosesUnsyncedWrites):
                 return
 
     def _crash(self, node: Node) -> None:
-        """Keep only a prefix of the last unsynced write of each segment, which other power failures rarely do."""
+        """Keep only a prefix of the last unsynced write of each file, which other power failures rarely do."""
         for disk in node.disks:
-            for path in sorted(Path(disk.path).glob("*/*.log")):
+            for path in sorted([*Path(disk.path).glob("*/*.log"), *Path(disk.path).glob("*.journal")]):
                 inode = disk.files.find(str(path))
                 if inode.pending and inode.pending[-1][0] == "write" and self.rng.random() < 0.8:
                     kind, position, data = inode.pending.pop()
@@ -244,6 +248,7 @@ class Suspension(NodeFault):
     """The monotonic clock stands still, so the broker's timers do not reveal how much time has passed."""
 
     name = "suspension"
+    delays_syncs = True
 
     async def apply(self, node: Node) -> None:
         kernel, down_hosts = self.simulation.kernel, self.simulation.network.down_hosts

@@ -44,6 +44,7 @@ class Restart(NodeFault):
 
 class Pause(NodeFault):
     name = "pause"
+    delays_syncs = True
 
     async def apply(self, node: Node) -> None:
         node.process.pause()

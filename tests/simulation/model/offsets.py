@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from odradek.protocol.errors import ErrorCode
 from tests.simulation.client import COORDINATOR_ERRORS, GROUP, Client, check_error
 from tests.simulation.model.log import NO_TRANSACTION, Transaction
+from tests.simulation.model.unsynced import UnsyncedWrite
 from tests.simulation.runtime.kernel import Violation
 from tests.simulation.workloads.transactional_producer import TransactionalProducer
 from tests.support.clients.wire import Struct
+
+if TYPE_CHECKING:
+    from tests.simulation.scenario import Scenario
 
 NO_OFFSET = {"committed_offset": -1, "committed_leader_epoch": -1, "committed_metadata": ""}
 
@@ -22,8 +26,10 @@ class Commit(NamedTuple):
 class GroupModel:
     """Of the commits that have taken effect, the one that was sent last counts, whenever its transaction has ended."""
 
-    def __init__(self, client: Client, group_id: str, topic: str, partition_count: int) -> None:
+    def __init__(self, scenario: Scenario, client: Client, group_id: str, topic: str, partition_count: int) -> None:
+        self._scenario = scenario
         self._client = client
+        self._uncertain: set[str] = set()  # the metadata of the commits that a power failure may have lost
         self._group_id = group_id
         self._topic = topic
         self._commits = {index: [Commit(NO_OFFSET)] for index in range(partition_count)}
@@ -41,10 +47,13 @@ class GroupModel:
 
     async def commit(self) -> None:
         values = self._draw_commit(NO_TRANSACTION)
+        metadata = values["topics"][0]["partitions"][0]["committed_metadata"]
 
         async def attempt() -> None:
+            sent_s = self._client.simulation.now_s
             [row] = (await self._request("offset_commit", 9, **values)).topics[0].partitions
             check_error(row.error_code, COORDINATOR_ERRORS, "OffsetCommit")
+            UnsyncedWrite(self._scenario, sent_s, lambda: self._uncertain.add(metadata))
 
         await self._client.retry(attempt)
 
@@ -66,14 +75,25 @@ class GroupModel:
         await self._client.retry(attempt)
         self._commits |= {each: [Commit(NO_OFFSET)] for each in self._commits if index in (None, each)}
 
+    def _discard_lost(self, commits: list[Commit], found_metadata: str) -> None:
+        for commit in commits[::-1]:
+            if (metadata := commit.values["committed_metadata"]) == found_metadata:
+                return
+            if metadata in self._uncertain:
+                commits.remove(commit)
+                self._client.simulation.timeline.counts["model: offset commit lost"] += 1
+
     async def compare(self) -> None:
         """Make one attempt to compare OffsetFetch with the model."""
         topics = [{"name": self._topic, "partition_indexes": list(self._commits)}]
         groups = [{"group_id": self._group_id, "member_epoch": -1, "topics": topics}]
-        require_stable = self._client.rng.random() < 0.5
+        require_stable, uncertain = self._client.rng.random() < 0.5, set(self._uncertain)
         [group] = (await self._request("offset_fetch", 9, groups=groups, require_stable=require_stable)).groups
         check_error(group.error_code, COORDINATOR_ERRORS, "OffsetFetch")
         for row in group.topics[0].partitions:
+            if not row.error_code:
+                self._discard_lost(self._commits[row.partition_index], row.metadata)
+                self._uncertain -= uncertain & {row.metadata}  # it has survived
             commits = [each for each in self._commits[row.partition_index] if not each.transaction.is_aborted]
             stable = [each for each in commits if not each.transaction.is_open]
             expected = (0, *stable[-1].values.values())

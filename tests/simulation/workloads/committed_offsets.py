@@ -5,12 +5,15 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from odradek.protocol.errors import ErrorCode
 from tests.simulation.client import COORDINATOR_ERRORS, Connection, check_error
+from tests.simulation.model.unsynced import UnsyncedWrite
 from tests.simulation.runtime.kernel import Violation
-from tests.simulation.simulation import Simulation
+
+if TYPE_CHECKING:
+    from tests.simulation.scenario import Scenario
 
 RETRIABLE_ERRORS = COORDINATOR_ERRORS | {ErrorCode.UNSTABLE_OFFSET_COMMIT, ErrorCode.UNKNOWN_TOPIC_OR_PARTITION}
 
@@ -21,7 +24,7 @@ class Commit:
 
     Attributes:
         is_possible: False if it was rejected, or if the commit of its transaction has not been requested.
-        applied_s: The time of its acknowledgement, or at which it was first read.
+        applied_s: The time of its acknowledgement, or at which it was first read. A power failure may reset it.
     """
 
     metadata: str
@@ -38,8 +41,8 @@ class CommittedOffsets:
         highest: The highest offset of each partition that is known to have been committed.
     """
 
-    def __init__(self, simulation: Simulation, name: str, partition_count: int, *, require_stable: bool) -> None:
-        self._simulation = simulation
+    def __init__(self, scenario: Scenario, name: str, partition_count: int, *, require_stable: bool) -> None:
+        self._scenario, self._simulation = scenario, scenario.simulation
         self._name = name
         self._require_stable = require_stable
         initial = Commit("", dict.fromkeys(range(partition_count), -1), 0, is_possible=True, applied_s=0)
@@ -67,11 +70,22 @@ class CommittedOffsets:
         ]
         return [{"name": self._name, "partitions": rows}]
 
-    def mark_applied(self, commit: Commit) -> None:
-        commit.applied_s = min(commit.applied_s, self._simulation.now_s)
+    def mark_applied(self, commit: Commit, requested_s: float | None = None) -> None:
+        """Record the acknowledgement of a commit, or that an OffsetFetch from `requested_s` has returned it."""
+        if commit.applied_s < math.inf:
+            return
+        commit.applied_s = self._simulation.now_s
         for index, offset in commit.offsets.items():
             self._latest[index] = max(self._latest[index], commit, key=lambda each: each.sent_s)
             self.highest[index] = max(self.highest[index], offset)
+        if commit.metadata and not self._require_stable:  # neither a deletion nor a part of a transaction
+            UnsyncedWrite(self._scenario, requested_s or commit.sent_s, lambda: self._mark_uncertain(commit))
+
+    def _mark_uncertain(self, commit: Commit) -> None:
+        commit.applied_s = math.inf
+        applied = [each for each in (*self._deletions, *self._commits.values()) if each.applied_s < math.inf]
+        for index in commit.offsets:
+            self._latest[index] = max((each for each in applied if index in each.offsets), key=lambda each: each.sent_s)
 
     def mark_rejected(self, commit: Commit) -> None:
         if commit.applied_s < math.inf:
@@ -80,7 +94,7 @@ class CommittedOffsets:
 
     async def fetch(self, connection: Connection, indexes: Sequence[int] | None, timeout_s: float) -> dict[int, int]:
         """Make one attempt to fetch and check committed offsets. None requests all of them."""
-        latest, listed = dict(self._latest), set(self._listed)
+        latest, listed, requested_s = dict(self._latest), set(self._listed), self._simulation.now_s
         topics = None if indexes is None else [{"name": self._name, "partition_indexes": indexes}]
         groups = [{"group_id": self._name, "member_epoch": -1, "topics": topics}]
         response = await connection.request(
@@ -104,7 +118,7 @@ class CommittedOffsets:
             if commit.applied_s < latest[index].sent_s:
                 raise Violation(f"{what} returned {commit}, which had been overwritten by {latest[index]}")
             if metadata:
-                self.mark_applied(commit)
+                self.mark_applied(commit, requested_s)
         return offsets
 
     def _find_deletion(self, latest: Commit) -> Commit:

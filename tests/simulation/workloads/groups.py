@@ -69,7 +69,7 @@ class GroupWorkload(CoordinatorWorkload):
         self._input = Recorder(self, self.name, partition_count)
         self._group = Group(self.name, partition_count, is_migrating=len(self._kinds) > 1, members=[])
         self._offsets = CommittedOffsets(
-            self.simulation, self.name, partition_count, require_stable=self.is_transactional
+            self.scenario, self.name, partition_count, require_stable=self.is_transactional
         )
         self._consumed: set[str] = set()
         self._numbers = itertools.count()

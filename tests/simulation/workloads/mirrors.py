@@ -29,6 +29,7 @@ from tests.simulation.mirroring.source import (
     TRIMMED,
     SourceLoad,
 )
+from tests.simulation.model.unsynced import UnsyncedWrite
 from tests.simulation.node import PORT, Node
 from tests.simulation.plugins import Workload
 from tests.simulation.runtime.kernel import Violation
@@ -45,6 +46,7 @@ PROGRESS_TIMEOUT_S = 120.0
 """For copying or promoting, once the faults on both sides have ended."""
 READ_ONLY_ERROR = ErrorCode.POLICY_VIOLATION
 LOCAL_COMMIT = CommittedOffset(1, "local")
+NO_DURABILITY = {"odradek.log.journal.enable": "false", "odradek.log.flush.on.append": "false"}
 
 
 class MirrorWorkload(Workload):
@@ -64,7 +66,7 @@ class MirrorWorkload(Workload):
         source.time_scale *= 2  # otherwise both sides would rarely be available together
         source.is_sequential = False
         properties = {
-            "odradek.log.flush.on.append": str(is_durable).lower(),
+            **({"odradek.log.flush.on.append": "true"} if is_durable else NO_DURABILITY),
             "log.cleaner.backoff.ms": "2000",
             "transaction.abort.timed.out.transaction.cleanup.interval.ms": "1000",
         }
@@ -121,13 +123,13 @@ class PromotionWorkload(MirrorWorkload):
     operation: MirrorOperation
 
     @cached_property
-    def needs_flush_on_append(self) -> bool:
-        """Without that setting, a single node must still keep the promoted copy. Local writes wait for the repairs."""
+    def needs_durability(self) -> bool:
+        """Without durability, a single node must still keep the promoted copy. Local writes wait for the repairs."""
         return bool(self.scenario.topology.cluster_size) or len(self.scenario.workloads) > 1 or self.rng.random() < 0.5
 
     def draw_properties(self) -> dict[str, object]:
-        is_flushed = self.needs_flush_on_append and not self.scenario.topology.cluster_size
-        return {"odradek.log.flush.on.append": str(is_flushed).lower(), "log.cleaner.backoff.ms": 3_000}
+        durability = self.scenario.get_power_failure_settings() if self.needs_durability else NO_DURABILITY
+        return {**durability, "log.cleaner.backoff.ms": 3_000}
 
     async def set_up(self) -> None:
         await self.start_source(is_durable=True)
@@ -142,10 +144,17 @@ class PromotionWorkload(MirrorWorkload):
         self._old_producers = [await self._create_producer(f"old producer {number}", 1) for number in range(2)]
         member = await requests.join_group(self.operator, ACTIVE_GROUP)
         await self.create_mirror()
-        await requests.commit(self.operator, ACTIVE_GROUP, PLAIN, LOCAL_COMMIT, **member)
+        await self._commit_durably(ACTIVE_GROUP, **member)
         for partition in INITIAL_PARTITIONS:
             if partition != COMPACTED and self.rng.random() < 0.4:
                 await requests.enable_tiering(self.operator, partition[0])
+
+    async def _commit_durably(self, group: str, **member: object) -> None:
+        while True:
+            sent_s = self.simulation.now_s
+            await requests.commit(self.operator, group, PLAIN, LOCAL_COMMIT, **member)
+            if await UnsyncedWrite(self.scenario, sent_s).wait():
+                return
 
     async def _create_producer(self, name: str, node_id: int) -> Producer:
         producer = Producer(Client(self.simulation, name))
@@ -162,7 +171,7 @@ class PromotionWorkload(MirrorWorkload):
 
     async def run(self) -> None:
         self.loading = asyncio.create_task(self.load.run())
-        writers = map(self._produce, self._old_producers if self.needs_flush_on_append else ())
+        writers = map(self._produce, self._old_producers if self.needs_durability else ())
         await asyncio.gather(self.source.run_workloads(), self.loading, self._operate(), self._consume(), *writers)
         await asyncio.sleep(self.scenario.session_timeout_s)  # every broker learns of the promotion
         self._new_producers = [
@@ -192,8 +201,8 @@ class PromotionWorkload(MirrorWorkload):
             await self.wait_for_progress(self._find_lag)
             self.count("mirror: caught up")
         await self.promote()
-        if self.needs_flush_on_append:
-            await requests.commit(self.operator, MOVED_GROUP, PLAIN, LOCAL_COMMIT)
+        if self.needs_durability:
+            await self._commit_durably(MOVED_GROUP)
         await asyncio.sleep(5)
         await self.stop_load()
 
@@ -215,7 +224,7 @@ class PromotionWorkload(MirrorWorkload):
 
     @property
     def _is_durable(self) -> bool:
-        return self.needs_flush_on_append or not self.simulation.nodes[0].has_lost_power
+        return self.needs_durability or self.simulation.nodes[0].power_failure_s < 0
 
     async def _find_lag(self) -> str | None:
         await self._supervise()
@@ -339,7 +348,7 @@ class PromotionWorkload(MirrorWorkload):
         active, moved = [await requests.fetch_offsets(self.operator, group) for group in (ACTIVE_GROUP, MOVED_GROUP)]
         if self._is_durable and active != {PLAIN: LOCAL_COMMIT}:
             raise Violation(f"the offsets of an active group were overwritten: {active}")
-        if self.needs_flush_on_append and moved.get(PLAIN) != LOCAL_COMMIT:
+        if self.needs_durability and moved.get(PLAIN) != LOCAL_COMMIT:
             raise Violation(f"a commit after the promotion was overwritten: {moved}")
         for group in COPIED_GROUPS:
             for partition, (offset, metadata) in (await requests.fetch_offsets(self.operator, group)).items():

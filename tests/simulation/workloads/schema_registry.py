@@ -91,7 +91,7 @@ class SchemaRegistryWorkload(Workload):
     """A subject receives all its registrations before its first deletion, so no version number may be reused."""
 
     name = "schema-registry"
-    needs_flush_on_append = False
+    needs_durability = False
 
     def is_applicable(self) -> bool:
         """Run only if selected by name, because `verify` restarts the brokers."""

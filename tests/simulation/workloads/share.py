@@ -16,6 +16,7 @@ from typing import Any, NamedTuple
 
 from odradek.protocol.errors import ErrorCode
 from tests.simulation.client import COORDINATOR_ERRORS, GROUP, LEADER_ERRORS, Client, Connection, Retriable, check_error
+from tests.simulation.model.unsynced import UnsyncedWrite
 from tests.simulation.plugins import Workload
 from tests.simulation.runtime.kernel import Violation
 from tests.simulation.workloads.dead_letters import DeadLetterQueue
@@ -113,6 +114,7 @@ class ShareWorkload(Workload):
         self._completed_offsets: set[int] = set()  # whose acceptance or rejection has been confirmed
         self._lagging_offsets: set[int] = set()  # rejected, but part of the lag until they have a dead letter
         self._start_offset = 0  # the highest that the share coordinator has reported
+        self._unchecked: dict[int, UnsyncedWrite] = {}  # completed offsets to look up in the state topic
         self._lost_fetches: list[LostFetch] = []
         self._member_ids = (f"member-{number}" for number in itertools.count())
         self._is_drained, epoch = False, 0
@@ -171,9 +173,11 @@ class ShareWorkload(Workload):
         if self._start_offset != len(self._histories):
             raise Retriable(f"the group is at offset {self._start_offset} of {len(self._histories)}")
 
-    async def _probe_stored_state(self, client: Client, deliveries: list[Delivery]) -> None:
+    async def _probe_stored_state(self, client: Client) -> None:
         try:
-            if offsets := [each.offset for each in deliveries if each.offset in self._completed_offsets]:
+            if offsets := [offset for offset, write in self._unchecked.items() if write.is_durable]:
+                for offset in offsets:
+                    del self._unchecked[offset]
                 await self._state_log.check_completed(client, offsets)
             if self.rng.random() < 0.2:
                 await self._check_stored_state(client)
@@ -183,6 +187,7 @@ class ShareWorkload(Workload):
     async def _check_stored_state(self, client: Client) -> None:
         """Check that the share coordinator has everything that was confirmed, because a new leader would load that."""
         connection = await client.coordinator(GROUP, GROUP_ID)
+        sent_s = self.simulation.now_s
         start_offset, completed_count = self._start_offset, len(self._completed_offsets - self._lagging_offsets)
         [group] = (await connection.request("describe_share_group_offsets", 1, groups=[{"group_id": GROUP_ID}])).groups
         check_error(group.error_code, COORDINATOR_ERRORS, "DescribeShareGroupOffsets")
@@ -197,7 +202,20 @@ class ShareWorkload(Workload):
             )
         for history in self._histories[self._start_offset : row.start_offset]:
             history.completed_s = self.simulation.now_s
-        self._start_offset = max(self._start_offset, row.start_offset)
+        if row.start_offset > self._start_offset:
+            previous, self._start_offset = self._start_offset, row.start_offset
+            UnsyncedWrite(self.scenario, sent_s, partial(self._rewind, previous))
+
+    def _rewind(self, start_offset: int) -> None:
+        self._start_offset = min(self._start_offset, start_offset)
+        for history in self._histories[start_offset:]:
+            history.completed_s = math.inf
+
+    def _discard_confirmations(self, deliveries: list[Delivery]) -> None:
+        self.count("share: power failure before the sync")
+        for delivery in deliveries:
+            delivery.confirmed_s = math.inf
+            self._completed_offsets.discard(delivery.offset)
 
     async def _run_member(self, client: Client) -> None:
         """Consume with a new member id and session until the first error, and then disconnect."""
@@ -212,7 +230,7 @@ class ShareWorkload(Workload):
                     raise Retriable("the consumer has crashed")
                 if deliveries := [each for each in deliveries if self.rng.random() < 0.97]:
                     await self._acknowledge(session, deliveries)
-                    await self._probe_stored_state(client, deliveries)
+                    await self._probe_stored_state(client)
                     await self._discard_stale_confirmations(session, deliveries, leadership)
         finally:
             session.connection.close()
@@ -299,6 +317,9 @@ class ShareWorkload(Workload):
             if delivery.ack_type == REJECT and self._dead_letters.is_enabled:
                 self._lagging_offsets.add(delivery.offset)
         first = deliveries[0]
+        if not code:
+            write = UnsyncedWrite(self.scenario, first.given_up_s, partial(self._discard_confirmations, deliveries))
+            self._unchecked |= {each.offset: write for each in deliveries if each.ack_type != RELEASE}
         is_early = code and self.simulation.now_s < first.requested_s + MIN_LOCK_DURATION_S
         if is_early and await self._update_leadership(session) and self._histories[first.offset].has_one_leader:
             raise Violation(f"a lock was lost before its timeout, and without a change of the leader: {deliveries}")
