@@ -76,6 +76,8 @@ def test_records_that_reuse_the_offsets_of_lost_ones_are_delivered(broker_factor
     for topic, acknowledged in {"start": (0, 5), "batches": (1, 5), "reset": (0, 5)}.items():
         consume(topic, acknowledged)
     broker.kill()
+    for path in broker.data_directory.glob("*.journal"):  # it would restore the records
+        path.unlink()
     lose_records("start", 1)
     lose_records("batches", 2)
     lose_records("rewound", 3)

@@ -90,6 +90,11 @@ def consume(broker: BrokerProcess, count: int) -> list[bytes]:
     return values
 
 
+def test_the_journal_is_synced_with_f_fullfsync(broker_factory, macos: SimulatedMacOS):
+    produce(broker_factory(environment=macos.environment))
+    assert any(path.suffix == ".journal" for path in macos.synced_paths())
+
+
 @pytest.mark.sampled(one_in=2)
 @pytest.mark.parametrize("preallocate", ["false", "true"])
 def test_records_are_flushed_and_survive_restarts(broker_factory, macos: SimulatedMacOS, preallocate: str):

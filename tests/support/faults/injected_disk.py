@@ -9,8 +9,8 @@ import errno
 import os
 import sys
 import time
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from fnmatch import fnmatch
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -51,6 +51,15 @@ class InjectedDisk:
     def thaw(self) -> None:
         self.path.with_suffix(".trigger").unlink(missing_ok=True)
         self.path.with_suffix(".frozen").unlink(missing_ok=True)
+
+    @contextmanager
+    def hold_journal_syncs(self) -> Iterator[None]:
+        """Block the syncs of the journal, but no other operation."""
+        self.path.with_suffix(".held").touch()
+        try:
+            yield
+        finally:
+            self.path.with_suffix(".held").unlink()
 
     def fill(self) -> None:
         self.path.with_suffix(".full").touch()
@@ -95,7 +104,7 @@ def _with_faults(name: str, root: str) -> Callable[..., Any]:
             with suppress(FileNotFoundError):
                 if fnmatch(path, os.readlink(f"{root}.trigger")):
                     Path(f"{root}.frozen").touch()
-            while is_active("frozen"):
+            while is_active("frozen") or (name == "fdatasync" and path.endswith(".journal") and is_active("held")):
                 if name == "preadv" and len(args) > 3:  # RWF_NOWAIT
                     raise BlockingIOError
                 time.sleep(0.005)

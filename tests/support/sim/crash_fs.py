@@ -100,6 +100,16 @@ def _take_through(pending: list[T], last: T | None) -> list[T]:
     return taken
 
 
+class _TotalLoss(random.Random):
+    """Makes the choices with which no unsynced change survives."""
+
+    def random(self) -> float:
+        return 1.0
+
+    def randint(self, a: int, b: int) -> int:
+        return a
+
+
 class CrashFile:
     """A real file that records each mutation before applying it."""
 
@@ -351,10 +361,10 @@ class CrashFS:
 
     # --- state after the crash ---
 
-    def write_crash_image(self, target: str, seed: int) -> None:
-        """Write the post-crash state to `target`. `seed` selects which unsynced changes survive."""
+    def write_crash_image(self, target: str, seed: int | None) -> None:
+        """Write the post-crash state to `target`. `seed` selects the surviving unsynced changes; None loses all."""
         shutil.rmtree(target, ignore_errors=True)
-        self._rebuild(self._root, target, random.Random(seed), {})
+        self._rebuild(self._root, target, _TotalLoss() if seed is None else random.Random(seed), {})
 
     def lose_power(self, rng: random.Random) -> None:
         """Replace the files under `root` with a post-crash state. No file may be in use."""

@@ -13,6 +13,7 @@ from typing import Any, TypeVar
 
 from odradek.storage.env.fs import Buffer, DirEntry, DiskSpace
 from odradek.storage.env.posix import PosixDirHandle, PosixFileSystem, PosixLock
+from odradek.storage.errors import DiskFull
 
 T = TypeVar("T")
 
@@ -42,6 +43,7 @@ class Fault:
         self.code = code
         self.skip_count = skip_count  # matching calls that succeed before the first failure
         self.hit_count = 0
+        self.error_type = OSError
 
     def maybe_raise(self, operation: str, path: str) -> None:
         if operation != self.operation or not path.startswith(self.prefix) or not path.endswith(self.suffix):
@@ -50,7 +52,7 @@ class Fault:
             self.skip_count -= 1
             return
         self.hit_count += 1
-        raise OSError(self.code, os.strerror(self.code), path)
+        raise self.error_type(self.code, os.strerror(self.code), path)
 
 
 class FaultyFile:
@@ -101,10 +103,10 @@ class FaultyFile:
 
 
 class FaultyFS:
-    """The real file system with injectable faults."""
+    """Adds injectable faults to a file system, by default the real one."""
 
-    def __init__(self) -> None:
-        self._real = PosixFileSystem()
+    def __init__(self, real: Any = None) -> None:
+        self._real = real or PosixFileSystem()
         self.faults: list[Fault] = []
         self.reads: list[str] = []  # the path of every read from an open file
         self.changes: list[tuple[str, str]] = []  # (operation, path) of every mutation
@@ -115,6 +117,12 @@ class FaultyFS:
         """Make an operation fail from now on."""
         fault = Fault(operation, str(prefix), suffix, code, skip_count)
         self.faults.append(fault)
+        return fault
+
+    def inject_disk_full(self, operation: str, prefix: object, suffix: str = "") -> Fault:
+        """Make an operation fail as it does once a disk's emergency space is used up."""
+        fault = self.inject_fault(operation, prefix, suffix, code=errno.ENOSPC)
+        fault.error_type = DiskFull
         return fault
 
     def run(self, operation: str, path: str, call: Callable[[], T]) -> T:
@@ -153,6 +161,9 @@ class FaultyFS:
 
     def file_size(self, path: str) -> int:
         return self.run("file_size", path, lambda: self._real.file_size(path))
+
+    def allocated_bytes(self, path: str) -> int:
+        return self._real.allocated_bytes(path)
 
     def mtime_ms(self, path: str) -> int:
         return self.run("mtime", path, lambda: self._real.mtime_ms(path))

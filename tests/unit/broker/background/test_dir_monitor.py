@@ -34,6 +34,13 @@ def harness(tmp_path: Path) -> MonitorHarness:
     return MonitorHarness(tmp_path)
 
 
+@pytest.mark.parametrize("usable_bytes", [1 << 20, 1 << 30, 1 << 40])
+async def test_a_journal_takes_a_small_part_of_the_free_space(harness, monkeypatch, usable_bytes: int) -> None:
+    monkeypatch.setattr(PosixFileSystem, "space", lambda fs, path: DiskSpace(usable_bytes, usable_bytes))
+    await harness.check_all()
+    assert 0 < 2 * harness.host.logs.dirs[0].disk.journal_file_bytes <= min(usable_bytes // 32, 256 << 20)
+
+
 async def test_healthy_directories_stay_online_and_report_disk_space(harness: MonitorHarness) -> None:
     await harness.check_all()
     assert harness.host.failed_dirs == []

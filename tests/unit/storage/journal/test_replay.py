@@ -1,0 +1,139 @@
+"""Startup with a journal that is damaged or stale, or whose replay is interrupted."""
+
+from __future__ import annotations
+
+import logging
+import shutil
+from collections.abc import Iterator
+from contextlib import closing, contextmanager, suppress
+from itertools import count
+from pathlib import Path
+
+import pytest
+
+from odradek.storage.dirs.manager import LogManager
+from odradek.storage.env.posix import PosixFileSystem
+from odradek.storage.journal.files import BLOCK_BYTES
+from odradek.storage.journal.replay import JournalReplay, ReplayTarget
+from odradek.storage.log.partition_log import PartitionLog
+from odradek.storage.types import TopicPartition
+from tests.support.harnesses.clocks import ManualClock
+from tests.support.harnesses.journal import JournalHarness, create_config
+from tests.support.harnesses.partition_host import NODE_ID
+from tests.support.sim.crash_fs import CrashFS, SimulatedCrash
+from tests.support.sim.faulty_fs import FaultyFS
+from tests.support.sim.logs import append, read_base_offsets
+from tests.support.sim.rng import SeededRng
+
+pytestmark = pytest.mark.usefixtures("no_fsync")
+
+TP = TopicPartition("t", 0)
+OFFSETS = list(range(7))
+
+
+@pytest.fixture
+async def directory(tmp_path: Path) -> Path:
+    """A log directory after a power failure. Offsets 1 to 6 span three segments, but are only in the journal."""
+    node = JournalHarness(tmp_path)
+    partition = await node.create_topic(segment_bytes=600)
+    await node.create_topic("other")
+    node.hold_flushes()
+    await node.produce(partition, 6)
+    node.crash_fs.write_crash_image(str(tmp_path / "crashed"), None)
+    await node.close()
+    return tmp_path / "crashed" / "a"
+
+
+@contextmanager
+def load(directory: Path, fs: FaultyFS | None = None, *, clean: bool = False) -> Iterator[LogManager]:
+    logs = LogManager(fs or PosixFileSystem(), ManualClock(), SeededRng(1), [str(directory)])
+    logs.open_dirs(NODE_ID)
+    logs.load_all(lambda tp: create_config())
+    yield logs
+    logs.close(clean=clean)
+
+
+def read_offsets(log: PartitionLog) -> list[int]:
+    log.advance_high_watermark(log.log_end_offset)
+    return read_base_offsets(log)
+
+
+def read_files(directory: Path, pattern: str) -> list[bytes]:
+    return [path.read_bytes() for path in sorted(directory.glob(pattern))]
+
+
+def test_replay_can_be_repeated_after_a_power_failure_at_any_call(directory, tmp_path):
+    for crash_at in count():
+        fs = CrashFS(str(shutil.copytree(directory, tmp_path / str(crash_at))), crash_at=crash_at)
+        with suppress(SimulatedCrash):
+            JournalReplay(fs, fs.root).run([ReplayTarget(TP, f"{fs.root}/{TP}")])
+        for seed in (None, crash_at):
+            fs.write_crash_image(str(tmp_path / "image"), seed)
+            with load(tmp_path / "image") as logs:
+                assert read_offsets(logs.logs[TP]) == OFFSETS, (crash_at, seed)
+            assert not read_files(tmp_path / "image", "*.journal*")
+        if not fs.has_crashed:
+            break
+
+
+@pytest.mark.parametrize("offset", [1, 2, 3, 6])
+def test_a_damaged_journal_is_reported_and_kept_unless_its_tail_is_torn(directory, caplog, offset):
+    [path] = directory.glob("*.journal")
+    with closing(PosixFileSystem().open(str(path))) as file:
+        file.write_at(b"damage", (offset - 1) * BLOCK_BYTES + 100)
+    kept = [] if offset == OFFSETS[-1] else [path.read_bytes()]
+    for _ in range(2):
+        with load(directory, clean=True) as logs:
+            assert read_offsets(logs.logs[TP]) == OFFSETS[:offset]
+    assert read_files(directory, "*.journal*") == kept
+    assert sum(record.levelno == logging.ERROR for record in caplog.records) == len(kept)
+
+
+@pytest.mark.parametrize(("epoch", "batch_count", "clean"), [(0, 1, False), (1, 1, False), (1, 0, True)])
+def test_a_stale_journal_does_not_change_what_another_broker_has_left(directory, epoch, batch_count, clean):
+    [path] = directory.glob("*.journal")
+    hidden = path.rename(directory / "hidden")
+    with load(directory, clean=clean) as logs:
+        for _ in range(batch_count):
+            append(logs.logs[TP], epoch=epoch)
+        logs.logs[TP].flush()
+    journal, segments = hidden.rename(path).read_bytes(), read_files(directory, "t-0/*.log")
+    with load(directory):
+        assert read_files(directory, "t-0/*.log") == segments
+    assert read_files(directory, "*.journal.kept") == [journal]
+
+
+def test_a_segment_that_kafka_has_compacted_is_not_restored(directory):
+    [path] = directory.glob("*.journal")
+    journal = path.read_bytes()
+    JournalReplay(PosixFileSystem(), str(directory)).run([ReplayTarget(TP, f"{directory}/{TP}")])
+    path.write_bytes(journal)
+    segment = directory / f"t-0/{3:020}.log"
+    segment.write_bytes(segment.read_bytes()[-segment.stat().st_size // 3 :])  # Kafka leaves the roll marker
+    (directory / "t-0/leader-epoch-checkpoint").write_text("0\n2\n0 0\n1 7\n")
+    (directory / "cleaner-offset-checkpoint").write_text("0\n1\nt 0 6\n")
+    with load(directory) as logs:
+        assert read_offsets(logs.logs[TP]) == [0, 1, 2, 5, 6]
+
+
+@pytest.mark.parametrize("operation", ["write", "create"])
+def test_a_full_disk_postpones_only_the_logs_that_need_space(directory, operation):
+    fs, journal = FaultyFS(), read_files(directory, "*.journal")
+    fs.inject_disk_full(operation, directory / "t-0")
+    with load(directory, fs, clean=True) as logs:
+        assert list(logs.logs) == [("other", 0)]
+    assert read_files(directory, "*.journal") == journal
+    with load(directory, fs) as logs:
+        fs.faults.clear()
+        [recovery] = logs.plan_recovery(TP)
+        logs.finish_recovery(recovery, recovery.run())
+        assert read_offsets(logs.logs[TP]) == OFFSETS
+    assert not read_files(directory, "*.journal*")
+
+
+def test_a_failed_sync_during_replay_keeps_the_journal(directory):
+    fs = FaultyFS()
+    fs.inject_fault("sync", directory, ".log")
+    with load(directory, fs) as logs:
+        assert not logs.dirs[0].is_online
+    assert read_files(directory, "*.journal")
