@@ -19,6 +19,7 @@ from collections.abc import Iterable
 from contextlib import closing, suppress
 from dataclasses import dataclass
 
+from odradek.config.constants import LONG_MAX
 from odradek.protocol.records.batch import HEADER_SIZE, BatchHeader, has_valid_crc, iter_batches, parse_header
 from odradek.protocol.records.errors import RecordsError
 from odradek.storage.checkpoints.checkpoint_file import read_leader_epochs
@@ -170,7 +171,7 @@ class _LogReplay:
                 create_roll_marker(self._fs, self.target.path, entry.start_offset, is_required=True)
                 self._fs.open(path, create=True).close()
                 base_offsets.append(entry.segment_base_offset)
-        if not self.has_diverged and self._is_unflushed(entry.segment_base_offset):
+        if not self.has_diverged and self._is_unflushed(entry.segment_base_offset) and not self._is_compacted(entry):
             self._unsynced_paths[path] = None
             with closing(self._fs.open(path)) as file:
                 # An append that bypassed the journal may be lost. No later one was acknowledged in that case.
@@ -190,9 +191,16 @@ class _LogReplay:
             case [last]:
                 return last == base_offset
             case [sealed, end_offset] if sealed == base_offset:
-                is_compacted = sealed < self.target.cleaner_offset  # Kafka's cleaner leaves the roll markers
-                return not is_compacted and any(sealed < marker <= end_offset for marker in self._roll_markers)
+                return any(sealed < marker <= end_offset for marker in self._roll_markers)
         return False
+
+    def _is_compacted(self, entry: JournalEntry) -> bool:
+        """Return whether Kafka, whose cleaner leaves the roll markers, has compacted the segment in a later epoch.
+
+        The cleaner offset alone does not show compaction, because it also follows the log start offset.
+        """
+        may_be_compacted = entry.segment_base_offset < min(self.target.cleaner_offset, self._base_offsets[-1])
+        return may_be_compacted and self._has_later_epoch(parse_header(entry.data)._replace(base_offset=LONG_MAX))
 
     def _restore(self, file: File, entry: JournalEntry) -> None:
         stored = file.read_at(len(entry.data), entry.position)
