@@ -1,4 +1,4 @@
-"""Reads an internal topic for `InternalTopicLog`, whose compiled module cannot contain an async generator."""
+"""Reads logs for startup, and for `InternalTopicLog`, whose compiled module cannot contain an async generator."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from odradek.broker.partition.segment_check import run_check
 from odradek.broker.runtime.descriptors import retry_transient
 from odradek.broker.runtime.executors import Executors, Pool
 from odradek.config.constants import LONG_MAX
-from odradek.protocol.records.batch import parse_prefix
+from odradek.protocol.records.batch import iter_batches, parse_prefix
 from odradek.protocol.records.control import build_marker
 from odradek.protocol.records.errors import CorruptBatch
 from odradek.storage.errors import StorageFailure
@@ -21,6 +21,7 @@ from odradek.storage.segment.txn_index import AbortedTxn
 
 LOAD_BUFFER_BYTES = 1024 * 1024
 """Size of each read while a coordinator loads its state."""
+MAX_MARKER_SEARCH_READS = 64
 
 
 def _abort_marker(txn: AbortedTxn) -> bytes:
@@ -63,6 +64,33 @@ async def scan_partition(
     except StorageFailure as failure:
         partitions.handle_storage_failure(failure)
         raise
+
+
+async def find_previous_marker_ms(
+    executors: Executors, partition: Partition, producer_id: int, end_offset: int
+) -> int | None:
+    """Search backwards for the last transaction marker of `producer_id` below `end_offset`.
+
+    Returns:
+        The marker's timestamp, or None if it is far away or may have been deleted.
+    """
+    read_count, window = 0, 16
+    while (start_offset := max(end_offset - window, partition.log.local_log_start_offset)) < end_offset:
+        offset, found_ms, has_gap = start_offset, None, False
+        while offset < end_offset:
+            if (read_count := read_count + 1) > MAX_MARKER_SEARCH_READS:
+                return None
+            for _, header in iter_batches(await _read(executors, partition, offset)):
+                if header.base_offset > offset:
+                    found_ms, has_gap = None, True
+                if header.is_control and header.producer_id == producer_id:
+                    found_ms = header.max_timestamp
+                if (offset := header.next_offset) >= end_offset:
+                    break
+        if found_ms is not None or has_gap:
+            return found_ms
+        end_offset, window = start_offset, 2 * window
+    return None
 
 
 async def _check_segments(executors: Executors, partition: Partition) -> bool:

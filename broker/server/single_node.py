@@ -128,13 +128,15 @@ class SingleNodeMode:
             # 3. Load the metadata before the partition logs, which need their topic configs.
             LifecycleStep("metadata log", partial(self._load_metadata, shared), self._close_metadata),
             # 4. Recover the logs before becoming their leader.
-            LifecycleStep("log recovery", lambda: self.storage.load_logs(self.controller.image), noop),
+            LifecycleStep("log recovery", self._load_logs, noop),
             # 5. Publish the metadata image, which defines the partitions and their leaders.
             LifecycleStep(
                 "cluster metadata", partial(self._start_controller, shared), partial(self._stop_tasks, shared)
             ),
             # 6. Load the catalog before any client or retention check sees a tiered log without its remote segments.
             *([] if self._remote is None else self._remote_steps(self._remote)),
+            # 7. Repair before new records hide an offset beyond the log end, or a marker ends the wrong transaction.
+            LifecycleStep("consistency repair", self._repair_consistency, noop),
             *shared.services,
         )
 
@@ -210,6 +212,21 @@ class SingleNodeMode:
         except BaseException:
             await self._close_metadata()  # the lifecycle does not stop a step that failed to start
             raise
+
+    async def _load_logs(self) -> None:
+        try:
+            await self.storage.load_logs(self.controller.image)
+        finally:
+            for log_dir in self.storage.logs.online_dirs():
+                log_dir.needs_consistency_repair = not (log_dir.had_clean_shutdown or log_dir.is_new)
+
+    async def _repair_consistency(self) -> None:
+        if any(log_dir.needs_consistency_repair for log_dir in self.storage.logs.dirs):
+            from odradek.broker.server.consistency import ConsistencyRepair
+
+            if await ConsistencyRepair(self._runtime, self.storage.partitions, self.controller.image).run():
+                for log_dir in self.storage.logs.dirs:
+                    log_dir.needs_consistency_repair = False
 
     def _on_metadata_failure(self, failure: BaseException) -> None:
         """Shut down, because without its metadata log the broker could only serve stale metadata."""

@@ -94,6 +94,7 @@ class LogDir:
         "is_cluster_cache",
         "is_new",
         "journal_replay",
+        "needs_consistency_repair",
         "offline_logs",
         "path",
         "properties",
@@ -110,6 +111,7 @@ class LogDir:
         self._are_properties_persisted = False  # meta.properties matches `properties`
         self._has_started_loading = False  # set by begin_loading
         self.had_clean_shutdown = False  # set by check_clean_shutdown
+        self.needs_consistency_repair = False  # the broker has yet to compare the recovered logs with each other
         self.failure: StorageFailure | None = None  # the error that took the directory offline
         self._unloaded_log_kinds = {log_kind}  # not fully loaded yet, so they may still need recovery
         self._opened_log_kinds: set[str] = set()  # loading has started, so their files may have changed
@@ -430,7 +432,7 @@ class LogDir:
         """Delete the journal and write the clean shutdown file, after all logs are closed and checkpointed.
 
         The file is not written if some logs may still need recovery: their loading was interrupted, or it never began
-        and the previous shutdown was unclean.
+        and the previous shutdown was unclean. The same applies while `needs_consistency_repair` is set.
 
         Args:
             broker_epoch: Epoch to record, or -1 if unknown.
@@ -443,7 +445,8 @@ class LogDir:
         )
         if self.is_online and self._has_started_loading and not kinds_needing_recovery and not self.offline_logs:
             self._write_or_raise_storage_failure(lambda: delete_journal(self._fs, self.path))
-            self._write_or_raise_storage_failure(lambda: write_clean_shutdown(self._fs, self.path, broker_epoch))
+            if not self.needs_consistency_repair:
+                self._write_or_raise_storage_failure(lambda: write_clean_shutdown(self._fs, self.path, broker_epoch))
 
     def release(self) -> None:
         """Release the lock and the directory handle. The lock file is harmless and is left in place."""

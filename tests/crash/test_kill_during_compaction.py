@@ -132,6 +132,7 @@ def test_groups_load_from_compacted_offsets_topic(broker_factory: BrokerFactory)
     )
     with connect(broker) as client:
         client.create_topic("t")
+        client.append("t", batches.from_values(*["x"] * 1_200))
 
         def commit(group: str, offset: int) -> None:
             partition = {"partition_index": 0, "committed_offset": offset, "committed_metadata": "x" * 2000}

@@ -325,6 +325,7 @@ def test_commit_with_generation_for_unknown_group_is_rejected(
 def test_commit_survives_broker_kill(broker: BrokerProcess, client: RawClient, group: str, make_name) -> None:
     topic = make_name()
     client.create_topic(topic)
+    client.append(topic, batches.from_values(*["x"] * 42))
     commit(client, group, topic, 42, epoch=0, metadata="why not")
     broker.kill()
     broker.start()

@@ -236,9 +236,11 @@ def test_committed_offsets_survive_restarts(broker: BrokerProcess, client: RawCl
     topic, rounds = make_name(), 500
     groups = [make_name("group") for _ in range(5)]
     client.create_topic(topic, 20)
+    for partition in range(20):
+        client.append(topic, batches.from_values(*["x"] * 2 * rounds), partition)
     for number in range(rounds):
         for group in groups if number else []:
-            rows = [_row(partition, number * 100 + partition, epoch=0) for partition in range(20)]
+            rows = [_row(partition, number + partition, epoch=0) for partition in range(20)]
             client.send(
                 "offset_commit",
                 8,
@@ -253,7 +255,7 @@ def test_committed_offsets_survive_restarts(broker: BrokerProcess, client: RawCl
                 assert {part.error_code for part in response.topics[0].partitions} == {0}
             else:
                 find_coordinator(client, group)
-    last = (rounds - 1) * 100
+    last = rounds - 1
     for stop in (broker.stop, broker.kill, broker.kill):
         stop()
         broker.start()

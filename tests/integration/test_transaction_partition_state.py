@@ -70,7 +70,7 @@ def test_open_transaction_continues_after_restart(
         producer.add_partitions("t", 0)
         assert producer.send("t", "a") == 0
         producer.add_group("g")
-        assert producer.commit_offsets("g", [("t", 0, 5)]) == [0]
+        assert producer.commit_offsets("g", [("t", 0, 1)]) == [0]
     broker.kill() if is_killed else broker.stop()
     broker.start()
     with RawClient(address(broker)) as client:
@@ -87,7 +87,7 @@ def test_open_transaction_continues_after_restart(
         assert producer.send("t", "b") == 1
         eventually(lambda: producer.end(commit=is_commit) == 0, what="end of the transaction")
         assert wait_for_markers(client, "t") == 3
-        eventually(lambda: fetch_offset(client, "g", "t", stable=True) == ((5 if is_commit else -1), 0))
+        eventually(lambda: fetch_offset(client, "g", "t", stable=True) == ((1 if is_commit else -1), 0))
         assert values(client, "t") == ([b"a", b"b"] if is_commit else [])
 
 

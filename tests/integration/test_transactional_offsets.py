@@ -12,6 +12,7 @@ from tests.support.clients.groups import find_coordinator
 from tests.support.clients.offsets import commit, fetch_committed
 from tests.support.clients.raw_client import RawClient, eventually
 from tests.support.clients.transactional_producer import RawProducer, fetch_offset, find_transaction_coordinator
+from tests.support.formats import batches
 
 PROPERTIES = {
     "transaction.state.log.num.partitions": "1",
@@ -91,6 +92,7 @@ def is_unstable(scenario: Scenario, version: int) -> bool:
 
 @pytest.mark.parametrize("is_killed", [False, True], ids=["stopped", "killed"])
 def test_pending_offsets_survive_restart(broker: BrokerProcess, scenario: Scenario, is_killed: bool) -> None:
+    scenario.client.append(scenario.topic, batches.from_values(*["x"] * 30))
     scenario.commit_pending_offset(30)
     with restart(broker, scenario, is_killed=is_killed):
         assert scenario.fetch(stable=True) == (NO_OFFSET, UNSTABLE)

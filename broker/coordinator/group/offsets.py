@@ -79,6 +79,24 @@ class OffsetMetadataManager:
         partitions = self._offsets_by_group.get(group_id, _EMPTY_TOPICS).get(topic)
         return None if partitions is None else _filter_by_topic_id(partitions.get(partition), topic_id)
 
+    def list_effective(self) -> Iterator[tuple[OffsetKey, CommittedOffset, int]]:
+        """Yield the committed offsets with -1, then the pending ones that may replace them with their producer ids.
+
+        The offsets of each key are in log order. The shard must not change between two items.
+        """
+        for group_id, topics in self._offsets_by_group.items():
+            for topic, partitions in topics.items():
+                for partition, committed in partitions.items():
+                    yield OffsetKey(group_id, topic, partition), committed, -1
+        pending: dict[int, tuple[OffsetKey, CommittedOffset, int]] = {}
+        for producer_id, offsets in self._pending_by_producer.items():
+            for key, offset in offsets.items():
+                existing = self.get(key.group_id, key.topic, key.partition)
+                if existing is None or offset.record_offset > existing.record_offset:
+                    pending[offset.record_offset] = key, offset, producer_id
+        for record_offset in sorted(pending):
+            yield pending[record_offset]
+
     # -- memory estimates --
 
     def estimate_growth(self, key: OffsetKey, metadata: str, is_first_of_topic: bool) -> int:

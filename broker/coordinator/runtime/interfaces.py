@@ -149,8 +149,8 @@ SubmitOperation = Callable[[Callable[[], CoordinatorResult[None]]], None]
 """Schedules an operation on a shard without waiting for its result."""
 
 
-class CoordinatorShard(Protocol):
-    """The state machine for one partition of an internal topic."""
+class Replayable(Protocol):
+    """Receives the records of an internal topic in log order."""
 
     def replay(self, record: CoordinatorRecord, *, offset: int, producer_id: int) -> None:
         """Apply a record that is stored in the log.
@@ -163,6 +163,10 @@ class CoordinatorShard(Protocol):
 
     def replay_end_transaction(self, producer_id: int, *, is_commit: bool) -> None:
         """Apply a commit or abort marker to a producer's open transaction."""
+
+
+class CoordinatorShard(Replayable, Protocol):
+    """The state machine for one partition of an internal topic."""
 
     def on_loaded(self) -> None:
         """Start timers. Called after the whole partition has been replayed."""

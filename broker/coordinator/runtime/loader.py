@@ -15,6 +15,7 @@ from odradek.broker.coordinator.runtime.interfaces import (
     CoordinatorLog,
     CoordinatorRecord,
     CoordinatorShard,
+    Replayable,
 )
 from odradek.broker.coordinator.runtime.metrics import CoordinatorRuntimeMetrics
 from odradek.broker.runtime.errors import exc_info_if_unexpected
@@ -109,7 +110,7 @@ class ShardReplayer:
         records_per_step: Length of a step. A large record counts as several, in proportion to its size.
     """
 
-    def __init__(self, shard: CoordinatorShard, records_per_step: int) -> None:
+    def __init__(self, shard: Replayable, records_per_step: int) -> None:
         self._shard = shard
         self._records_per_step = records_per_step
         self._remaining_in_step = records_per_step

@@ -12,7 +12,7 @@ from odradek.broker.monitoring.components import MonitoredComponents
 from odradek.broker.monitoring.metrics.table import MetricSet, Rows
 from odradek.broker.runtime.resource_limit import ResourceLimit
 
-_BROKER_STATE_BY_PHASE = {"running": 3, "log recovery": 2}
+_BROKER_STATE_BY_PHASE = {"running": 3, "log recovery": 2, "consistency repair": 2}
 _STARTING, _SHUTTING_DOWN = 1, 6
 _PYTHON_VERSION = ".".join(map(str, sys.version_info[:3]))
 _get_memory_limit_bytes = cache(memory_limit_bytes)

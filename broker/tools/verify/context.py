@@ -5,6 +5,7 @@ from __future__ import annotations
 from enum import Enum
 from typing import NamedTuple
 
+from odradek.broker.coordinator.consistency import SurvivingLog
 from odradek.config.views import LogConfig
 from odradek.storage.log.loader import LoadParameters
 from odradek.storage.remote.metadata import RemoteLog
@@ -96,3 +97,5 @@ class LogCheckResult(NamedTuple):
     """The offset after the last damage that startup keeps, 0 if it keeps none, or None if it cannot load the log."""
     is_emptied: bool = False
     """Whether startup removes all records because the log start checkpoint is above the log end."""
+    surviving: SurvivingLog | None = None
+    """The state after recovery, or None if the log is damaged or mirrored."""

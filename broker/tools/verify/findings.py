@@ -77,6 +77,9 @@ DEFAULT_EFFECTS: dict[str, str] = {
     "clean-shutdown": "treated as a clean shutdown regardless of the file's contents",
     "leftover": "removed, or the interrupted operation is completed",
     "unreadable": "ignored or replaced; reads of a segment fail",
+    # The coordinators' state.
+    "group-offset": "moved back to the log end if the shutdown was unclean; otherwise the group may skip new records",
+    "hanging-transaction": "ended if the shutdown was unclean, unless compaction may have removed its outcome",
     # The remote tier.
     "remote-catalog": "nothing is uploaded or read remotely; run `odradek restore --catalog-only`",
     "remote-gap": "fetches of these offsets fail, or the log start offset rises if they are the first ones",

@@ -267,6 +267,7 @@ class LogChecker:
             self._may_have_gaps,
             None if findings.outcome.failure else max((kept.end_offset or 0 for kept in kept_damage), default=0),
             findings.outcome.is_emptied and not context.is_future,  # a move copies the records again
+            findings.outcome.surviving,
         )
 
     def _scan_directory(self) -> None:

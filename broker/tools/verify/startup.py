@@ -15,6 +15,7 @@ from contextlib import contextmanager, suppress
 from functools import cache
 from typing import NamedTuple
 
+from odradek.broker.coordinator.consistency import describe_log
 from odradek.broker.metadata.errors import MetadataError
 from odradek.broker.metadata.image import MetadataImage
 from odradek.broker.metadata.loader import METADATA_LOG_KIND, metadata_log_path, open_metadata_log
@@ -66,6 +67,7 @@ class LoadOutcome:
 
     Attributes:
         failure: Why the log was not loaded, if so. The following attributes are then empty.
+        surviving: The result of `describe_log`.
         offsets: From the log start offset to the log end offset.
         leader_epochs: The (epoch, start offset) pairs.
         damage: The damage that the broker keeps and reports. A gap is located at the start of the next segment.
@@ -78,6 +80,7 @@ class LoadOutcome:
     def __init__(self, overlay: OverlayFileSystem, directory: str, loaded: PartitionLog | StartupFailure) -> None:
         self.overlay = overlay
         self.failure = loaded if isinstance(loaded, StartupFailure) else None
+        self.surviving = None if isinstance(loaded, StartupFailure) else describe_log(loaded)
         self.offsets = range(-1, -1)
         self.leader_epochs: list[tuple[int, int]] = []
         self.damage: dict[Location, DamagedRange] = {}

@@ -29,6 +29,7 @@ from odradek.broker.tools.verify.catalog import (
     find_remote_log,
     read_catalog,
 )
+from odradek.broker.tools.verify.consistency import check_consistency
 from odradek.broker.tools.verify.context import COMPACTED_TOPICS, LogCheckContext, LogCheckResult
 from odradek.broker.tools.verify.directory import (
     DiscoveredLog,
@@ -308,6 +309,7 @@ class LogDirVerifier:
             raise VerificationError("a worker process exited unexpectedly; retry with --jobs 1") from error
         self._check_log_placement()
         self._check_log_dirs_open()
+        check_consistency(self._fs, self._image, contexts, {r.directory: r for r in self._results}, self._findings)
         remote_tier = self._check_remote_tier(contexts)
         always_flushed_logs = {c.directory for c in contexts if c.config.flushes_every_append and not c.is_future}
         for directory in self.log_dirs:

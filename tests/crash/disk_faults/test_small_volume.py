@@ -166,6 +166,8 @@ def test_the_budget_holds_across_kills_and_moves(
             writer.write("unlimited", count=1)
 
     with never_full(broker, volume, second_volume):
+        writer.write("unlimited", count=7)  # recovery moves a committed offset back to the log end
+        writer.flush()
         writer.write("idle")
         for _ in range(2):
             write_a_quarter()

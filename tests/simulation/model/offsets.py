@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from odradek.protocol.errors import ErrorCode
 from tests.simulation.client import COORDINATOR_ERRORS, GROUP, Client, check_error
-from tests.simulation.model.log import NO_TRANSACTION, Transaction
+from tests.simulation.model.log import NO_TRANSACTION, LogModel, Transaction
 from tests.simulation.model.unsynced import UnsyncedWrite
 from tests.simulation.runtime.kernel import Violation
 from tests.simulation.workloads.transactional_producer import TransactionalProducer
@@ -26,13 +26,14 @@ class Commit(NamedTuple):
 class GroupModel:
     """Of the commits that have taken effect, the one that was sent last counts, whenever its transaction has ended."""
 
-    def __init__(self, scenario: Scenario, client: Client, group_id: str, topic: str, partition_count: int) -> None:
+    def __init__(self, scenario: Scenario, client: Client, group_id: str, topic: str, logs: list[LogModel]) -> None:
         self._scenario = scenario
         self._client = client
         self._uncertain: set[str] = set()  # the metadata of the commits that a power failure may have lost
         self._group_id = group_id
         self._topic = topic
-        self._commits = {index: [Commit(NO_OFFSET)] for index in range(partition_count)}
+        self._commits = {index: [Commit(NO_OFFSET)] for index in range(len(logs))}
+        self._logs = logs
 
     async def _request(self, api: str, version: int, **values: Any) -> Struct:
         return await (await self._client.coordinator(GROUP, self._group_id)).request(api, version, **values)
@@ -40,7 +41,8 @@ class GroupModel:
     def _draw_commit(self, transaction: Transaction) -> dict[str, Any]:
         rng = self._client.rng
         index = rng.randrange(len(self._commits))
-        values = dict(zip(NO_OFFSET, (rng.randrange(50), rng.randrange(5), rng.randbytes(3).hex()), strict=True))
+        offset = min(rng.randrange(50), self._logs[index].end_offset)  # recovery would move a higher one back
+        values = dict(zip(NO_OFFSET, (offset, rng.randrange(5), rng.randbytes(3).hex()), strict=True))
         self._commits[index].append(Commit(values, transaction))
         topics = [{"name": self._topic, "partitions": [{"partition_index": index, **values}]}]
         return {"group_id": self._group_id, "topics": topics}

@@ -72,9 +72,7 @@ class ModelWorkload(CoordinatorWorkload):
         await self.compact_often(TRANSACTION)
         self._key_count = rng.choice((5, 20, 60))
         self._logs = [LogModel(simulation, (TOPIC, index), configs) for index in range(partition_count)]
-        self._groups = [
-            GroupModel(self.scenario, client, f"model-{number}", TOPIC, partition_count) for number in range(2)
-        ]
+        self._groups = [GroupModel(self.scenario, client, f"model-{number}", TOPIC, self._logs) for number in range(2)]
         self._sessions = [
             SessionReader(Client(simulation, f"model {level}"), self._logs, is_committed=level == "read_committed")
             for level in ("read_uncommitted", "read_committed")

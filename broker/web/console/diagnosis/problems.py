@@ -166,6 +166,12 @@ class Problem(Enum):
         "The group resumes according to auto.offset.reset. Unless they were deleted on purpose, increase the topic's "
         "retention, or the disk budget if the topic has early deletions.",
     )
+    GROUP_AHEAD = ProblemType(
+        _WARNING,
+        "",
+        unknown("The log may have lost its latest records, or a client may have committed a wrong offset."),
+        "Stop the group and reset its offsets. Otherwise, it may skip the new records below its offset.",
+    )
     GROUP_NOT_READY = ProblemType(
         _WARNING,
         "StreamsGroupNotReady",

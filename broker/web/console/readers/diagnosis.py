@@ -16,10 +16,11 @@ from odradek.broker.monitoring.components import MonitoredComponents
 from odradek.broker.monitoring.coordinators import Coordinators
 from odradek.broker.monitoring.health_sampling import sample_health
 from odradek.broker.runtime.executors import Pool
-from odradek.broker.runtime.slicing import sliced
+from odradek.broker.runtime.names import shorten_name
+from odradek.broker.runtime.slicing import TimeSlice, sliced
 from odradek.broker.web.console.diagnosis.disks import OWN_LOGS
 from odradek.broker.web.console.diagnosis.groups import check_consumption, check_not_ready, check_rebalances
-from odradek.broker.web.console.diagnosis.problems import Finding, Problem, get_visibility
+from odradek.broker.web.console.diagnosis.problems import Explanation, Finding, Problem, get_visibility
 from odradek.broker.web.console.diagnosis.transactions import check_hanging, check_long_running
 from odradek.broker.web.console.diagnosis.trends import DISK_HORIZON_MS, check_trends
 from odradek.broker.web.console.formatting import (
@@ -203,6 +204,30 @@ async def _check_mirrors(components: MonitoredComponents) -> list[Finding]:
     return findings
 
 
+async def _check_offsets_ahead(components: MonitoredComponents, coordinators: Coordinators) -> list[Finding]:
+    """Find the committed offsets beyond the end of the logs that this broker leads."""
+    findings, time_slice = [], TimeSlice()
+    topics = (
+        (group.group_id, topic, commits)
+        for shard in coordinators.groups.shards()
+        for group in list(shard.all_groups())
+        for topic, commits in list(shard.offsets.get_group_offsets(group.group_id).items())
+    )
+    async for group_id, topic, commits in sliced(topics, time_slice):
+        ahead = {
+            index: f"Offset {commit.offset:,} of partition {index} is above {hosted.log.log_end_offset:,}."
+            async for index, commit in sliced(list(commits.items()), time_slice)
+            if (hosted := components.partitions.find((topic, index))) is not None
+            and hosted.is_leader
+            and commit.offset > hosted.log.log_end_offset
+        }
+        if ahead and not components.is_mirror_topic(topic):
+            text = f"Group {shorten_name(group_id)} has committed beyond the end of {format_partitions(topic, ahead)}"
+            evidence = Explanation(evidence=ahead[min(ahead)])
+            findings.append(Finding(Problem.GROUP_AHEAD, text, topic=topic, group_id=group_id, explanation=evidence))
+    return findings
+
+
 async def _check_coordinators(components: MonitoredComponents, coordinators: Coordinators) -> list[Finding]:
     """Check the transactions and the groups."""
     now_ms, transactions = components.clock.now_ms(), coordinators.transactions
@@ -218,6 +243,7 @@ async def _check_coordinators(components: MonitoredComponents, coordinators: Coo
         if (finding := check_consumption(consumption)) is not None:
             findings.append(finding)
     findings += [each async for each in reader.check_uncommitted({finding.group_id for finding in findings})]
+    findings += await _check_offsets_ahead(components, coordinators)
     async for group_id, waiting_ms, status in reader.read_not_ready():
         findings += check_not_ready(group_id, waiting_ms, status)
     async for group_id, rebalances in sliced(coordinators.groups.group_stats.rebalance_log.items()):

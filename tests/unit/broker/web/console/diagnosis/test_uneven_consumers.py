@@ -143,3 +143,10 @@ async def test_clock_jump_does_not_make_the_first_commit_overdue(tmp_path: Path)
     assert await app.run(30) == []
     app.harness.host.timers.advance_ms(3_600_000)
     assert await app.run(0) + await app.run(30) == []
+
+
+@pytest.mark.parametrize(("offset", "expected"), [(1_000, []), (1_001, ["group_ahead"])])
+async def test_offset_beyond_the_log_end_is_reported(tmp_path: Path, offset: int, expected: list[str]) -> None:
+    app = Application(tmp_path)
+    app.commit(0, offset)
+    assert [issue.kind for issue in await app.run(40, live=())] == expected
