@@ -97,6 +97,7 @@ class Journal:
         self._active: _Generation | None = None
         self._sealed: _Generation | None = None  # its logs have yet to be flushed
         self._reusable: JournalFile | None = None
+        self._flushed_partitions: set[Partition] = set()  # may have entries in a file that is reusable or being reused
         self._checkpoint_lock = asyncio.Lock()
         self._tasks = TaskOwner("journal")
         self._is_recycling = self._is_closed = False
@@ -215,6 +216,11 @@ class Journal:
 
     # --- checkpoints ---
 
+    def may_have_entries(self, partition: Partition) -> bool:
+        """Return False if no file has an entry of the partition."""
+        unflushed = [each.end_offsets for each in (self._sealed, self._active) if each is not None]
+        return partition in self._flushed_partitions or any(partition in end_offsets for end_offsets in unflushed)
+
     async def checkpoint(self) -> None:
         """Flush the logs that have entries, and delete the files that were written before this call.
 
@@ -227,6 +233,7 @@ class Journal:
             await self._delete_reusable()
             await self._flush_sealed()
             await self._delete_reusable()
+            self._flushed_partitions.clear()
 
     async def _delete_reusable(self) -> None:
         file, self._reusable = self._reusable, None
@@ -254,6 +261,7 @@ class Journal:
             await asyncio.sleep(STALL_POLL_INTERVAL_S)
         if not is_flushed or not self._is_responding():
             raise self._disk.unavailable_error()
+        self._flushed_partitions.update(sealed.end_offsets)
         self._reusable, self._sealed = sealed.file, None
 
     async def _flush_log(self, partition: Partition, end_offset: int) -> bool:

@@ -563,9 +563,9 @@ class DurabilityManager:
         """See `DirectWriteCapacity`."""
         return self.direct_writes.append_queues.get(disk)
 
-    async def checkpoint_journal(self, disk: Disk) -> None:
-        """Call `Journal.checkpoint` if a log directory has a journal."""
-        if disk in self.journals:
+    async def remove_from_journal(self, partition: Partition, disk: Disk) -> None:
+        """Call `Journal.checkpoint` if a log directory's journal may have entries of a partition."""
+        if disk in self.journals and self.journals[disk].may_have_entries(partition):
             await self.journals[disk].checkpoint()
 
     async def drain(self, partition: Partition) -> None:

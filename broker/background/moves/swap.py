@@ -115,7 +115,7 @@ class FutureLogSwapper:
         """
         # If the log has been there before, the journal's entries refer to segments that no longer exist.
         destination = move.destination.disk
-        await unless_stalled(partial(self._durability.checkpoint_journal, destination), destination)
+        await unless_stalled(partial(self._durability.remove_from_journal, move.partition, destination), destination)
         await self._catch_up(move, chunk_bytes)
         checkpointed_offset = await self._checkpoint_log_start_offset(move)
         partition = move.partition
