@@ -36,6 +36,7 @@ from odradek.storage.env.disk import MAX_EMERGENCY_BYTES
 from odradek.storage.env.fs import DiskSpace
 from odradek.storage.env.io_queue import MAX_QUEUED_BYTES
 from odradek.storage.errors import StorageFailure
+from odradek.storage.journal.files import get_max_file_bytes
 
 T = TypeVar("T")
 
@@ -54,9 +55,6 @@ LOW_SPACE_BYTES = 4 << 30
 """With less than this above the reserve, logs in cluster mode evict their checkpointed segments."""
 SMALL_DISK_DIVISOR = 50
 """The default free space reserve and the emergency space each take at most 2% of a file system."""
-MAX_JOURNAL_FILE_BYTES = 128 * 1024 * 1024
-JOURNAL_SPACE_DIVISOR = 64
-"""Each of a journal's two files may take this fraction of the free space, and of the disk budget."""
 EMERGENCY_BUDGET_DIVISOR = 100
 """The emergency space takes at most 1% of a disk budget, which fits into the part that producers cannot use."""
 
@@ -240,12 +238,10 @@ class LogDirMonitor:
         space, disk = log_dir.disk_space(), log_dir.disk
         limit_bytes = self._get_max_emergency_bytes(space)
         min_free_bytes = self._get_min_free_bytes(space)
-        journal_bytes = min(MAX_JOURNAL_FILE_BYTES, space.usable_bytes // JOURNAL_SPACE_DIVISOR)
         if (budget := disk.budget) is not None and budget.max_bytes:
-            journal_bytes = min(journal_bytes, budget.max_bytes // JOURNAL_SPACE_DIVISOR)
             limit_bytes = min(limit_bytes, budget.max_bytes // EMERGENCY_BUDGET_DIVISOR)
             disk.tracker.track(disk.trim_emergency_space, limit_bytes)
-        disk.emergency_bytes, disk.journal_file_bytes = limit_bytes, journal_bytes
+        disk.emergency_bytes, disk.journal_file_bytes = limit_bytes, get_max_file_bytes(space.usable_bytes)
         if space.usable_bytes >= 2 * disk.emergency_bytes:
             disk.tracker.track(disk.allocate_emergency_space)
         disk.spare_bytes = space.usable_bytes - min_free_bytes

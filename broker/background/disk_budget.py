@@ -40,6 +40,7 @@ from odradek.storage.env.disk import BUDGET_STEPS, STALL_POLL_INTERVAL_S, DiskBu
 from odradek.storage.env.fs import DiskSpace, FileSystem
 from odradek.storage.env.log_rate_limiter import LogRateLimiter
 from odradek.storage.errors import StorageError, StorageFailure
+from odradek.storage.journal.files import PREWRITE_BYTES, get_max_file_bytes
 from odradek.storage.log import reclaim
 from odradek.storage.log.partition_log import PartitionLog
 from odradek.storage.log.reclaim import OversizedSegment, ReclaimableSegment
@@ -72,8 +73,8 @@ class DirUsage(NamedTuple):
     used_bytes: int
     deleted_bytes: int
     """The part of `used_bytes` that only waits for file.delete.delay.ms."""
-    compaction_bytes: int
-    """The additional space that the cleaner may need for its output."""
+    temporary_bytes: int
+    """The additional space that the cleaner's output and the journal may need."""
     max_bytes: int
     """The budget or, if that is less or there is none, the capacity of the volume."""
     config: DiskBudgetConfig
@@ -83,14 +84,14 @@ class DirUsage(NamedTuple):
     @property
     def excess_bytes(self) -> int:
         """The space that a check must free. It is negative while the directory is below that threshold."""
-        return self.used_bytes + self.compaction_bytes + 2 * self.max_bytes // BUDGET_STEPS - self.max_bytes
+        return self.used_bytes + self.temporary_bytes + 2 * self.max_bytes // BUDGET_STEPS - self.max_bytes
 
     @property
     def spare_bytes(self) -> int:
         """The space left for producers. It excludes their last batch, and a margin for commits and emergency space."""
         step_bytes = self.max_bytes // BUDGET_STEPS
         reserved_bytes = min(self.config.max_batch_bytes, step_bytes) + step_bytes // 2
-        return self.max_bytes - reserved_bytes - self.compaction_bytes - self.used_bytes
+        return self.max_bytes - reserved_bytes - self.temporary_bytes - self.used_bytes
 
 
 class EarlyDeletion(NamedTuple):
@@ -202,15 +203,18 @@ class DiskBudgetManager:
         space = max(space, self._largest_spaces.get(log_dir, space), key=self._dir_monitor.get_capacity_bytes)
         self._largest_spaces[log_dir] = space
         config, max_bytes = self._config, self._resolve_budget(space, max_bytes)
-        partitions, compaction_bytes = [], 0
+        partitions, compaction_bytes, has_journal = [], 0, False
         async for partition in sliced(iter_snapshot(self._partitions)):
             log, future_log = partition.log, self._logs.future_logs.get(partition.tp)
             if log.disk is log_dir.disk or (future_log is not None and future_log.log_dir is log_dir):
                 partitions.append(partition)
                 used_bytes += reclaim.estimate_disk_bytes(log)
                 compaction_bytes = max(compaction_bytes, _estimate_compaction_bytes(log, max_bytes))
+                has_journal |= log.config.journal_enable
         used_bytes += deleted_bytes
-        return DirUsage(partitions, used_bytes, deleted_bytes, compaction_bytes, max_bytes, config, free_bytes)
+        journal_bytes = 2 * (get_max_file_bytes(max_bytes) + PREWRITE_BYTES) if has_journal else 0
+        temporary_bytes = compaction_bytes + journal_bytes
+        return DirUsage(partitions, used_bytes, deleted_bytes, temporary_bytes, max_bytes, config, free_bytes)
 
     async def measure_free_bytes(self) -> int:
         """Return how much the online directories can take before they are full or delete records early."""

@@ -29,7 +29,7 @@ from odradek.storage.env.disk import STALL_POLL_INTERVAL_S
 from odradek.storage.env.fs import Buffer, FileSystem
 from odradek.storage.env.threads import BlockingQueue
 from odradek.storage.errors import StorageFailure
-from odradek.storage.journal.files import ENTRY_HEADER, JournalFile, get_frame_bytes
+from odradek.storage.journal.files import ENTRY_HEADER, JournalFile, get_frame_bytes, get_max_file_bytes
 
 MAX_BATCH_BYTES = 256 * 1024
 """Writing a larger batch twice costs more than a sync of its own."""
@@ -149,6 +149,8 @@ class Journal:
     def _find_space(self, frame_bytes: int) -> _Generation | None:
         """Return the file for the next frame, or None if the journal is full or unavailable."""
         log_dir, max_bytes, active = self._log_dir, self._disk.journal_file_bytes, self._active
+        if (budget := self._disk.budget) is not None:
+            max_bytes = min(max_bytes, get_max_file_bytes(budget.max_bytes))
         if frame_bytes > max_bytes or self._is_closed or not log_dir.is_online or log_dir.journal_replay.postponed:
             return None
         if active is not None:

@@ -22,6 +22,8 @@ from odradek.protocol.records.crc import crc32c
 from odradek.storage.env.fs import File, FileSystem
 from odradek.storage.errors import StorageFailure
 
+MAX_FILE_BYTES: Final = 128 * 1024 * 1024
+SPACE_DIVISOR: Final = 64
 BLOCK_BYTES: Final = 4096
 PREWRITE_BYTES: Final = 256 * 1024
 """A smaller frame that extends a file adds this many zeros, so that the next frames overwrite allocated blocks."""
@@ -63,6 +65,11 @@ def delete_journal(fs: FileSystem, directory: str) -> None:
     for path in list_journal_files(fs, directory):
         fs.unlink(path)
         fs.sync_dir(directory)
+
+
+def get_max_file_bytes(space_bytes: int) -> int:
+    """Return the limit for the frames in each of a journal's two files, given the free space or the disk budget."""
+    return min(MAX_FILE_BYTES, space_bytes // SPACE_DIVISOR)
 
 
 def get_frame_bytes(payload_bytes: int) -> int:

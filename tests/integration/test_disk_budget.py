@@ -66,7 +66,7 @@ def set_broker_config(client: RawClient, name: str, value: int) -> Struct:
 
 def measure_allocated_bytes(directory: Path) -> int:
     size_bytes = 0
-    for path in directory.glob("*/*"):
+    for path in (*directory.glob("*/*"), *directory.glob("*.journal")):
         with suppress(FileNotFoundError):
             size_bytes += path.stat().st_blocks * 512
     return size_bytes
@@ -155,6 +155,17 @@ def test_rejects_producers_while_nothing_can_be_deleted(broker: BrokerProcess, c
         else:
             assert set_broker_config(restarted, "max.bytes", -1).error_code == 0
         write_with_retries(restarted, "other", 8)
+
+
+def test_journal_stays_within_the_budget(broker_factory: BrokerFactory) -> None:
+    broker = broker_factory(BUDGET | {"message.max.bytes": "65536"})  # the margin for a batch could hide the journal
+    batch = batches.build([Record(bytes(60_000))])
+    with broker.connect() as client:
+        client.create_topic("unlimited", retention_ms="-1")
+        while not client.produce("unlimited", batch).error_code:
+            assert measure_allocated_bytes(broker.data_directory) <= BUDGET_BYTES
+    assert any(broker.data_directory.glob("*.journal"))
+    assert measure_allocated_bytes(broker.data_directory) > 0.9 * BUDGET_BYTES
 
 
 def test_keeps_records_younger_than_the_minimum(client: RawClient) -> None:
