@@ -83,16 +83,19 @@ class JournalReplay:
     def _replay(self, reader: JournalReader, targets: Iterable[ReplayTarget]) -> list[_LogReplay]:
         by_id: dict[tuple[bytes | None, int], _LogReplay] = {}
         for target in targets:
+            topic_id = None
             with suppress(CorruptCheckpoint):
-                by_id[read_partition_metadata(self._fs, target.path), target.tp.partition] = _LogReplay(
-                    self._fs, target
-                )
+                topic_id = read_partition_metadata(self._fs, target.path)
+            if topic_id is not None or target.recovery_point:  # a new log may have no topic ID yet
+                by_id[topic_id, target.tp.partition] = _LogReplay(self._fs, target)
         buffered_bytes = 0
         for entry in reader:
             replay = by_id.get((entry.topic_id, entry.partition))
             if replay is not None and entry.start_offset >= replay.target.recovery_point:
                 replay.add(entry)
                 buffered_bytes += len(entry.data)
+            elif replay is None and (unidentified := by_id.get((None, entry.partition))):
+                self.problem = f"the topic ID of {unidentified.target.tp} is unreadable"
             if buffered_bytes > MAX_BUFFERED_BYTES:
                 buffered_bytes = 0
                 for replay in by_id.values():

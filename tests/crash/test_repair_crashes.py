@@ -238,7 +238,7 @@ def test_repair_resumes_after_a_power_failure(damaged: Image, tmp_path: Path) ->
     def run(crash_at: int | None) -> tuple[Path, bool]:
         fs = CrashFS(str(write_image(tmp_path / "data", damaged)), crash_at=crash_at)
         verifier = LogDirVerifier(fs, [fs.root])
-        repairer = LogDirRepairer(fs, verifier, verifier.run(), accept_metadata_loss=True)
+        repairer = LogDirRepairer(verifier, verifier.run(), accept_metadata_loss=True)
         repairer.plan(lambda _: None)
         with suppress(SimulatedCrash):
             repairer.apply(lambda _: None)

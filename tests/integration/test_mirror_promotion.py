@@ -77,7 +77,7 @@ def destination() -> Iterator[Side]:
 @pytest.fixture
 def topic(source: Side, make_name: Callable[[], str]) -> str:
     name = make_name()
-    source.create_topic(name, config={"segment.ms": 7_200_000, "flush.messages": 5})
+    source.create_topic(name, config={"segment.ms": 7_200_000, "flush.messages": 5, "journal.enable": "false"})
     source.produce(name, "first")
     return name
 
@@ -101,7 +101,7 @@ def wait_for_obstacle(mirror: MirrorAdmin, text: str) -> None:
 def test_topics_partitions_and_configs_follow(source, destination, topic, mirror):
     configs = destination.get_configs(topic)
     assert (configs["segment.ms"], configs["retention.ms"]) == ("7200000", "-1")
-    assert configs["flush.messages"] != "5"
+    assert configs["flush.messages"] != "5" and configs["journal.enable"] == "true"
     destination.set_config(topic, "flush.ms", "900")
     source.set_config(topic, "segment.ms", None)
     source.set_config(topic, "retention.bytes", "123456789")

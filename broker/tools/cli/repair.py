@@ -13,7 +13,7 @@ from odradek.broker.tools.cli.output import print_json, print_lines
 from odradek.broker.tools.cli.progress import ProgressBar
 from odradek.broker.tools.cli.verify import load_optional_config, warn_about_missing_topics
 from odradek.broker.tools.files import SizeLimitedFileSystem
-from odradek.broker.tools.repair.plan import Change, RepairError
+from odradek.broker.tools.repair.plan import Change, RepairError, replay_journals
 from odradek.broker.tools.repair.repairer import LogDirRepairer, lock_log_dirs
 from odradek.broker.tools.verify.verifier import LogDirVerifier, VerificationError, VerificationReport
 from odradek.storage.errors import StorageError
@@ -57,11 +57,12 @@ def run(arguments: Sequence[str]) -> int:
 
     try:
         with lock_log_dirs(fs, paths):
+            changes = replay_journals(fs, paths) if options.execute else []
             verifier, report = verify(options.topic)
             warn_about_missing_topics(options.topic, report)
-            repairer = LogDirRepairer(fs, verifier, report, accept_metadata_loss=options.accept_metadata_loss)
+            repairer = LogDirRepairer(verifier, report, accept_metadata_loss=options.accept_metadata_loss)
             with ProgressBar("planning") as progress:
-                changes = repairer.plan(progress.advance)
+                changes += repairer.plan(progress.advance)
             print_changes(changes, as_json=options.json)
             unrepaired = [change for change in changes if change.kind == "unrepaired"]
             if options.execute:

@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import os.path
+from collections.abc import Iterable
 from typing import NamedTuple
 
+from odradek.broker.tools.verify.startup import replay_journal
 from odradek.storage.checkpoints.checkpoint_file import replace_file
 from odradek.storage.env.fs import FileSystem
+from odradek.storage.journal.files import list_journal_files
 from odradek.storage.segment.names import META_PROPERTIES
 from odradek.storage.segment.quarantine import quarantine
 
@@ -24,6 +27,24 @@ class Change(NamedTuple):
     description: str
     position: int | None = None
     offsets: range | None = None
+
+
+def replay_journals(fs: FileSystem, log_dirs: Iterable[str]) -> list[Change]:
+    """Replay and remove the journals before a tool rewrites logs, because their entries refer to byte positions.
+
+    The originals are saved, because damage to other files can keep an entry from being replayed.
+
+    Raises:
+        OSError, StorageFailure: A journal is still needed, so no log may be changed.
+    """
+    changes = []
+    for log_dir in log_dirs:
+        paths = list_journal_files(fs, log_dir)
+        for path in paths:
+            save_original(fs, path)
+        if paths and (restored_bytes := replay_journal(fs, log_dir).restored_bytes):
+            changes.append(Change("restored", log_dir, f"{restored_bytes} bytes that only the journal holds"))
+    return changes
 
 
 def replace_saving_original(fs: FileSystem, path: str, content: bytes | None) -> None:

@@ -33,7 +33,7 @@ from odradek.storage.types import TopicPartition
 _UNREPAIRABLE = (
     *("identity", "duplicate-log", "missing-log", "unreadable", "unsupported-cluster"),
     *("producer-sequence", "producer-epoch", "record-timestamps"),  # these batches are intact
-    *("remote-catalog", "remote-gap"),
+    *("remote-catalog", "remote-gap", "journal", "journal-kept"),
 )
 _REPAIRED_AFTER_CRASH = ("batch-", "segment-", "index-", "timeindex-", "txnindex", "snapshot")
 """Prefixes of the info findings that are repaired too. Startup would drop the intact batches after unflushed damage."""
@@ -64,14 +64,12 @@ class LogDirRepairer:
     """Repairs what a verifier found. The caller holds the directory locks. `plan` only reads, and `apply` writes.
 
     Args:
-        verifier: A verifier that has run.
+        verifier: A verifier that has run. For `apply`, it must have been created after `replay_journals`.
         accept_metadata_loss: Whether to reconstruct the cluster metadata if some of it is lost.
     """
 
-    def __init__(
-        self, fs: FileSystem, verifier: LogDirVerifier, report: VerificationReport, *, accept_metadata_loss: bool
-    ) -> None:
-        self._fs = fs
+    def __init__(self, verifier: LogDirVerifier, report: VerificationReport, *, accept_metadata_loss: bool) -> None:
+        self._fs = verifier.replayed_fs
         self._verifier = verifier
         self._report = report
         self._accept_metadata_loss = accept_metadata_loss
@@ -102,6 +100,8 @@ class LogDirRepairer:
                 raise RepairError(f"{finding.path}: a restore was interrupted; {finding.description}")
             if finding.is_error and finding.kind in _UNREPAIRABLE:
                 self._changes.append(Change("unrepaired", finding.path, finding.description, finding.position))
+            elif finding.kind == "journal-replay":
+                self._changes.append(Change("restored", finding.path, finding.description))
             elif finding.is_error or finding.kind.startswith(_REPAIRED_AFTER_CRASH):
                 directory = finding.path if self._fs.is_dir(finding.path) else os.path.dirname(finding.path)
                 findings.setdefault(directory, []).append(finding)

@@ -29,7 +29,7 @@ from odradek.broker.tools.inventory import (
     read_descriptor,
     read_owner,
 )
-from odradek.broker.tools.repair.plan import Change
+from odradek.broker.tools.repair.plan import Change, replay_journals
 from odradek.broker.tools.restore.directories import TargetDirs, sync_tree
 from odradek.broker.tools.restore.local_log import LocalLogRestore
 from odradek.broker.tools.restore.plan import (
@@ -119,6 +119,7 @@ class CatalogRebuild:
             ]
             plans += lost_plans
             if not dry_run:
+                self.report += replay_journals(self._fs, (log_dir.path for log_dir in log_dirs))
                 self._replace_catalog(plans, garbage, image, log_dirs)  # first, or a new log could follow a gap
                 for index, log_dir in enumerate(log_dirs[: len(logs)]):
                     self._install_logs(logs[index :: len(log_dirs)], log_dir)

@@ -1,4 +1,4 @@
-"""Checks of a log directory's meta.properties, clean shutdown marker and checkpoints.
+"""Checks of a log directory's meta.properties, clean shutdown marker, checkpoints and journal.
 
 Findings about meta.properties have the kind "identity".
 """
@@ -16,13 +16,16 @@ from odradek.broker.metadata.snapshot import BOOTSTRAP_FILE
 from odradek.broker.tools.verify.context import LogCheckResult
 from odradek.broker.tools.verify.findings import Finding, FindingCollector, StartupAction
 from odradek.broker.tools.verify.metadata import check_metadata_snapshot
-from odradek.broker.tools.verify.startup import discover_logs
+from odradek.broker.tools.verify.overlay import OverlayFileSystem
+from odradek.broker.tools.verify.startup import discover_logs, replay_journal
 from odradek.storage.checkpoints.checkpoint_file import TMP_SUFFIX, read_bounded, read_offsets
 from odradek.storage.checkpoints.first_flushes import MissingLogs, read_first_flushes
 from odradek.storage.checkpoints.metadata_files import MetaProperties, holds_log, read_meta_properties
 from odradek.storage.dirs.loader import CHECKPOINT_FILES, LogDirLoader
 from odradek.storage.env.fs import FileSystem
-from odradek.storage.errors import CorruptCheckpoint
+from odradek.storage.errors import CorruptCheckpoint, StorageFailure
+from odradek.storage.journal.files import is_journal_file, list_journal_files
+from odradek.storage.journal.replay import KEPT_SUFFIX
 from odradek.storage.segment.names import (
     CLEAN_SHUTDOWN_FILE,
     CLEANER_CHECKPOINT,
@@ -123,10 +126,30 @@ def read_log_dir(fs: FileSystem, path: str, findings: FindingCollector) -> LogDi
             findings.add_error("repair-interrupted", full_path, "run `odradek repair --execute` again")
         elif entry.name == RESTORE_IN_PROGRESS_FILE:
             findings.add_error("restore-interrupted", full_path, "run `odradek restore` again, or the export")
+        elif entry.name.endswith(KEPT_SUFFIX) and is_journal_file(entry.name.removesuffix(KEPT_SUFFIX)):
+            description = "this journal was not fully replayed; check for missing records, and then move it elsewhere"
+            findings.add_error("journal-kept", full_path, description)
         elif entry.name == BOOTSTRAP_FILE:
             _check_bootstrap_snapshot(fs, full_path, findings)
     properties = _read_properties(fs, path, findings, has_logs=bool(logs))
     return LogDirContents(path, loader.had_clean_shutdown, properties, checkpoints, logs, loader)
+
+
+def check_journal(fs: FileSystem, path: str, findings: FindingCollector) -> FileSystem:
+    """Predict the replay of a log directory's journal, and return a view of the files after it. May raise OSError."""
+    if not list_journal_files(fs, path):
+        return fs
+    overlay = OverlayFileSystem(fs)
+    try:
+        replay = replay_journal(overlay, path)
+    except StorageFailure as failure:
+        findings.add(Finding(True, "unreadable", path, None, str(failure), StartupAction.FAIL_DIRECTORY))
+        return overlay
+    if replay.restored_bytes:
+        findings.add_info("journal-replay", path, f"{replay.restored_bytes} bytes that only the journal holds")
+    if replay.problem:
+        findings.add_error("journal", path, replay.problem)
+    return overlay
 
 
 def _check_bootstrap_snapshot(fs: FileSystem, path: str, findings: FindingCollector) -> None:

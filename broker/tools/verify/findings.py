@@ -80,6 +80,10 @@ DEFAULT_EFFECTS: dict[str, str] = {
     # The coordinators' state.
     "group-offset": "moved back to the log end if the shutdown was unclean; otherwise the group may skip new records",
     "hanging-transaction": "ended if the shutdown was unclean, unless compaction may have removed its outcome",
+    # The journal.
+    "journal-replay": "written to the segments; the other findings describe the files after that",
+    "journal": "the entries that still apply are replayed, and the files are renamed to `*.journal.kept`",
+    "journal-kept": "ignored",
     # The remote tier.
     "remote-catalog": "nothing is uploaded or read remotely; run `odradek restore --catalog-only`",
     "remote-gap": "fetches of these offsets fail, or the log start offset rises if they are the first ones",

@@ -58,9 +58,15 @@ class _OverlayFile:
         buffer = bytearray(data.ljust(end - position, b"\0"))
         for start, written_bytes, spool_position in inode.writes:
             if overlap := range(max(start, position), min(start + written_bytes, end)):
-                self._spool.seek(spool_position + overlap.start - start)
-                buffer[overlap.start - position : overlap.stop - position] = self._spool.read(len(overlap))
+                written = self._read_spool(len(overlap), spool_position + overlap.start - start)
+                buffer[overlap.start - position : overlap.stop - position] = written
         return bytes(buffer)
+
+    def _read_spool(self, size: int, position: int) -> bytes:
+        if self._spool.name is not None:  # it is a file, whose position all forked workers share
+            return os.pread(self._spool.fileno(), size, position)
+        self._spool.seek(position)
+        return self._spool.read(size)
 
     def read_into(self, buffer: memoryview, position: int) -> int:
         data = self.read_at(len(buffer), position)
@@ -76,6 +82,7 @@ class _OverlayFile:
             if self._spool.tell() > MAX_MEMORY_BYTES:
                 with suppress(FileNotFoundError):  # a container may have no writable temporary directory
                     self._spool.rollover()
+                self._spool.flush()
 
     def writev_at(self, buffers: Sequence[Buffer], position: int) -> None:
         self.write_at(b"".join(buffers), position)

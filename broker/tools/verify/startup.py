@@ -33,6 +33,7 @@ from odradek.storage.dirs.manager import LogManager
 from odradek.storage.env.clock import SystemClock, SystemRng
 from odradek.storage.env.fs import FileSystem
 from odradek.storage.errors import StorageError, StorageFailure
+from odradek.storage.journal.replay import JournalReplay
 from odradek.storage.log.partition_log import PartitionLog
 from odradek.storage.producers.state import DEFAULT_PRODUCER_ID_EXPIRATION_MS
 from odradek.storage.segment.damage import DamagedRange
@@ -155,6 +156,21 @@ def discover_logs(fs: FileSystem, path: str) -> LogDirLoader:
     return loader
 
 
+def replay_journal(fs: FileSystem, path: str) -> JournalReplay:
+    """Replay and remove a log directory's journal as startup does. This changes `fs`, so a prediction needs an overlay.
+
+    Raises:
+        StorageFailure: The journal is still needed, because of an I/O error or a full disk.
+    """
+    loader = _create_loader(fs, path)
+    with _without_logging():
+        loader.discover_logs()
+        loader.replay_journal()
+    if loader.failure is not None or loader.log_dir.journal_replay.postponed:
+        raise loader.failure or StorageFailure("no space to replay the journal", path)
+    return loader.log_dir.journal_replay
+
+
 def load_log(fs: FileSystem, context: LogCheckContext) -> LoadOutcome:
     """Load a log as startup does, and close it again. Blocks while recovery reads segments."""
     overlay = OverlayFileSystem(fs)
@@ -171,15 +187,15 @@ def load_log(fs: FileSystem, context: LogCheckContext) -> LoadOutcome:
     return LoadOutcome(overlay, context.directory, StartupFailure(action, to_load.failure))
 
 
-def _create_loader(overlay: OverlayFileSystem, path: str, context: LogCheckContext | None = None) -> LogDirLoader:
+def _create_loader(fs: FileSystem, path: str, context: LogCheckContext | None = None) -> LogDirLoader:
     def open_log(to_load: LogToLoad, loader: LogDirLoader, progress: LoadProgress) -> PartitionLog:
         assert context is not None
         factory = LogFactory(
-            overlay, SystemClock(), SystemRng(), producer_id_expiration_ms=DEFAULT_PRODUCER_ID_EXPIRATION_MS
+            fs, SystemClock(), SystemRng(), producer_id_expiration_ms=DEFAULT_PRODUCER_ID_EXPIRATION_MS
         )
         return factory.load(to_load, context.config, context.parameters, progress)
 
-    return LogDirLoader(overlay, LogDir(overlay, path), open_log)
+    return LogDirLoader(fs, LogDir(fs, path), open_log)
 
 
 def load_metadata(

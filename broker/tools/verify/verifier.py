@@ -35,6 +35,7 @@ from odradek.broker.tools.verify.directory import (
     DiscoveredLog,
     LogDirContents,
     check_checkpoint_offsets,
+    check_journal,
     check_meta_properties,
     is_locked,
     is_partition_dir,
@@ -256,6 +257,7 @@ class LogDirVerifier:
                 self.log_dirs.append(read_log_dir(self._fs, path, self._findings))
             else:
                 self._add_standalone_log(path)
+            self._fs = check_journal(self._fs, directory, self._findings)
 
     def _add_standalone_log(self, path: str) -> None:
         """Add a partition directory that was passed without its log directory.
@@ -272,6 +274,11 @@ class LogDirVerifier:
         self._standalone_logs.append(
             (directory, DiscoveredLog(parsed.tp or TopicPartition(name, 0), path, parsed.suffix))
         )
+
+    @property
+    def replayed_fs(self) -> FileSystem:
+        """The files that are checked: the real ones, or an overlay on which the journals have been replayed."""
+        return self._fs
 
     @property
     def size_bytes(self) -> int:

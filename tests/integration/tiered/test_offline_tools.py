@@ -382,6 +382,19 @@ def test_the_catalog_can_be_rebuilt_without_losing_local_records(stopped: Broker
     assert verify(stopped).code == 0
 
 
+def test_the_journal_is_replayed_before_the_catalog_is_replaced(stopped: BrokerProcess):
+    stopped.start()
+    with stopped.connect() as client:
+        for value in ("flushed", "only in the journal"):
+            client.append("untiered", batches.from_values(value))
+    stopped.kill()
+    segment = max(log_directory(stopped, "untiered-0").glob("*.log"))
+    content = segment.read_bytes()
+    segment.write_bytes(content[:-10])
+    assert restore(stopped, "--catalog-only").code == 0
+    assert segment.read_bytes() == content and not list(stopped.data_directory.glob("*.journal"))
+
+
 def test_a_rebuilt_catalog_omits_uploads_that_differ_from_the_local_log(stopped: BrokerProcess):
     copy_segment(stopped, 4, bytes(16), base_offset=5, end_offset=6)
     report = restore(stopped, "--catalog-only")

@@ -98,7 +98,7 @@ def create_images(directory: Path) -> dict[str, Image]:
             is_flushed = all(
                 lines.count(f"{log[:-2]} 0 {end_offset(log_batches(image, log))}") == 2 for log in LOGS[:-1]
             )
-            return image if is_flushed else None
+            return image if is_flushed and not any(name.endswith(".journal") for name in image) else None
 
         unclean = eventually(read_if_flushed, what="the recovery points")
     finally:

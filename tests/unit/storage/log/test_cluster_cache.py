@@ -51,9 +51,11 @@ def fill_segments(log: PartitionLog, count: int) -> PartitionLog:
 def test_tiering_and_flush_settings_have_no_effect():
     resolver = ConfigResolver({"odradek.cluster.postgres.url": SourcedValue("postgresql://db/odradek", "test")})
     ignored = {"remote.storage.enable": "true", "remote.log.copy.disable": "true", "flush.messages": "1"}
-    config = build_log_config(resolver, {"cleanup.policy": "compact", **ignored})
+    config = build_log_config(resolver, {"cleanup.policy": "compact", "journal.enable": "true", **ignored})
     assert config == build_log_config(resolver, {"cleanup.policy": "compact"})
-    assert config.has_remote_tier and config.is_compact and config.flush_messages == LONG_MAX
+    assert (
+        config.has_remote_tier and config.is_compact and config.flush_messages == LONG_MAX and not config.journal_enable
+    )
     assert not LogConfig().has_remote_tier
 
 
