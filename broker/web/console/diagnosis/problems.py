@@ -343,7 +343,7 @@ class Problem(Enum):
         _WARNING,
         "SlowProduce ProduceTimeouts",
         unknown("Slow storage, a quota or a busy event loop may delay producers."),
-        "Check the flush times under background jobs, the quotas, and the event loop utilization.",
+        "Check the sync times in odradek_log_dir_sync_seconds, the quotas, and the event loop utilization.",
     )
     THROTTLING = ProblemType(
         _WARNING,
