@@ -40,7 +40,7 @@ from odradek.storage.env.disk import BUDGET_STEPS, STALL_POLL_INTERVAL_S, DiskBu
 from odradek.storage.env.fs import DiskSpace, FileSystem
 from odradek.storage.env.log_rate_limiter import LogRateLimiter
 from odradek.storage.errors import StorageError, StorageFailure
-from odradek.storage.journal.files import PREWRITE_BYTES, get_max_file_bytes
+from odradek.storage.journal.files import get_max_journal_bytes
 from odradek.storage.log import reclaim
 from odradek.storage.log.partition_log import PartitionLog
 from odradek.storage.log.reclaim import OversizedSegment, ReclaimableSegment
@@ -212,8 +212,7 @@ class DiskBudgetManager:
                 compaction_bytes = max(compaction_bytes, _estimate_compaction_bytes(log, max_bytes))
                 has_journal |= log.config.journal_enable
         used_bytes += deleted_bytes
-        journal_bytes = 2 * (get_max_file_bytes(max_bytes) + PREWRITE_BYTES) if has_journal else 0
-        temporary_bytes = compaction_bytes + journal_bytes
+        temporary_bytes = compaction_bytes + (get_max_journal_bytes(max_bytes) if has_journal else 0)
         return DirUsage(partitions, used_bytes, deleted_bytes, temporary_bytes, max_bytes, config, free_bytes)
 
     async def measure_free_bytes(self) -> int:

@@ -356,7 +356,7 @@ KEYS: tuple[ConfigKey, ...] = (
         LONG,
         -1,
         Range(-1),
-        "The disk budget of each log directory, or -1 for none. Above 90% of it, the broker deletes the oldest records "
+        "The disk budget of each log directory, or -1 for none. Near 90% of it, the broker deletes the oldest records "
         "before their retention ends, except in internal and compacted topics and those with unlimited retention.",
         CLUSTER_WIDE,
     ),

@@ -72,6 +72,12 @@ def get_max_file_bytes(space_bytes: int) -> int:
     return min(MAX_FILE_BYTES, space_bytes // SPACE_DIVISOR)
 
 
+def get_max_journal_bytes(space_bytes: int) -> int:
+    """Like `get_max_file_bytes`, but for both files, including their prewritten zeros."""
+    file_bytes = get_max_file_bytes(space_bytes)
+    return 2 * (file_bytes + min(PREWRITE_BYTES, file_bytes))
+
+
 def get_frame_bytes(payload_bytes: int) -> int:
     """Return the space that a frame takes in a file."""
     size = _FRAME_HEADER_BYTES + payload_bytes

@@ -24,6 +24,8 @@ from tests.support.formats.batches import Record
 MIB, HOUR_MS = 1 << 20, 3_600_000
 BUDGET_BYTES, RECORDS_PER_MIB = 32 * MIB, 4
 BUDGET = {"odradek.log.dir.max.bytes": str(BUDGET_BYTES), "offsets.topic.num.partitions": "1"}
+JOURNAL_MIB = 1.5
+"""Reserved in the budget, although the batches of `write` are too large for the journal."""
 INVALID_REQUEST, KAFKA_STORAGE_ERROR = 42, 56
 
 
@@ -139,7 +141,7 @@ def test_rejects_producers_while_nothing_can_be_deleted(broker: BrokerProcess, c
     client.create_topic("unlimited", retention_ms="-1")
     client.create_topic("other")
     assert fill(client, "unlimited").error_code == KAFKA_STORAGE_ERROR
-    assert 0.9 * BUDGET_BYTES < measure_allocated_bytes(broker.data_directory) <= BUDGET_BYTES
+    assert 0.9 * BUDGET_BYTES - JOURNAL_MIB * MIB < measure_allocated_bytes(broker.data_directory) <= BUDGET_BYTES
     spare_bytes = BUDGET_BYTES - measure_allocated_bytes(broker.data_directory)
     eventually(lambda: (broker.data_directory / ".lock").stat().st_blocks * 512 < spare_bytes)  # emergency space
     broker.restart()
@@ -261,7 +263,7 @@ def test_is_dynamic_and_has_a_minimum(broker_factory: BrokerFactory) -> None:
         result = set_broker_config(client, "max.bytes", BUDGET_BYTES - 1)
         assert (result.error_code, f"at least {BUDGET_BYTES}" in result.error_message) == (INVALID_REQUEST, True)
         assert set_broker_config(client, "max.bytes", BUDGET_BYTES).error_code == 0
-        eventually(lambda: 26 < get_retained_mib(client, "idle") < 29)
+        eventually(lambda: 26 < get_retained_mib(client, "idle") + JOURNAL_MIB < 29)
 
 
 def test_makes_room_for_a_move(broker_factory: BrokerFactory, tmp_path: Path) -> None:

@@ -10,6 +10,8 @@ import pytest
 from odradek import _platform
 from odradek.broker.background.log_io import FsyncMetrics
 from odradek.storage.env.posix import PosixFileSystem
+from odradek.storage.journal.files import BLOCK_BYTES, JournalFile
+from contextlib import closing
 
 
 class SlowDisk:
@@ -48,6 +50,15 @@ def test_file_and_directory_syncs_are_attributed_to_log_directory(
     histogram_a, histogram_b = metrics.latency_by_dir[a], metrics.latency_by_dir[b]
     assert (sum(histogram_a.counts), histogram_a.total) == (4, pytest.approx(0.008))
     assert (sum(histogram_b.counts), histogram_b.total) == (1, pytest.approx(0.04))
+
+
+def test_each_journal_write_is_recorded(tmp_path: Path) -> None:
+    metrics = FsyncMetrics(lambda: 0)
+    metrics.register_dirs((str(tmp_path),))
+    with closing(JournalFile(PosixFileSystem(metrics.run), str(tmp_path), generation=1)) as file:
+        for sequence in range(10):
+            file.write(bytearray(b"entry"), sequence * BLOCK_BYTES, sequence)
+    assert sum(metrics.latency_by_dir[str(tmp_path)].counts) == 10 + 1  # the directory is synced once
 
 
 def test_failed_sync_is_not_recorded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

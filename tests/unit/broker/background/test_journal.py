@@ -7,13 +7,14 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import itertools
 import random
 from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
 
-from odradek.broker.background.journal import MAX_BATCH_BYTES, MAX_BUFFER_BYTES
+from odradek.broker.background.journal import SLOW_SYNC_COUNT, MAX_BATCH_BYTES, MAX_BUFFER_BYTES
 from odradek.broker.partition.errors import PartitionError
 from odradek.broker.partition.partition import MAX_VISIBILITY_WAIT_S, wait_until_visible
 from odradek.storage.journal.files import BLOCK_BYTES
@@ -397,3 +398,22 @@ async def test_a_committed_append_also_waits_for_its_direct_write(node):
     await node.release()
     await node.wait_for_acknowledgement(partition)
     node.check_power_failures(partition)
+
+
+# --- slow disks ---
+
+
+@pytest.mark.parametrize(
+    ("durations_s", "warning_count"),
+    [([0.002], 0), ([0.002, 0.002, 5], 0), ([0.05], 1)],
+    ids=["fast", "occasionally slow", "slow"],
+)
+async def test_a_slow_disk_causes_one_warning_that_names_the_choices(node, caplog, durations_s, warning_count):
+    partition = await node.create_topic()
+    for duration_s in durations_s * (3 * SLOW_SYNC_COUNT // len(durations_s)):
+        node.thread.monotonic_s = itertools.count(step=duration_s).__next__
+        await node.produce(partition)
+    warnings = [message for message in caplog.messages if "syncs slowly" in message]
+    assert len(warnings) == warning_count
+    for warning in warnings:
+        assert all(text in warning for text in (node.log_dir.path, "acks=1", "odradek.log.journal.enable=false"))
