@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -11,7 +12,6 @@ from odradek import _platform
 from odradek.broker.background.log_io import FsyncMetrics
 from odradek.storage.env.posix import PosixFileSystem
 from odradek.storage.journal.files import BLOCK_BYTES, JournalFile
-from contextlib import closing
 
 
 class SlowDisk:

@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from odradek.broker.background.journal import SLOW_SYNC_COUNT, MAX_BATCH_BYTES, MAX_BUFFER_BYTES
+from odradek.broker.background.journal import MAX_BATCH_BYTES, MAX_BUFFER_BYTES, SLOW_SYNC_COUNT
 from odradek.broker.partition.errors import PartitionError
 from odradek.broker.partition.partition import MAX_VISIBILITY_WAIT_S, wait_until_visible
 from odradek.storage.journal.files import BLOCK_BYTES
