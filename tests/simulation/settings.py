@@ -112,7 +112,7 @@ CONSTANTS = {
     "storage.remote.read_index.CHUNK_BYTES": (512, 4 * KIB),
     "storage.log.direct_writes.MAX_INLINE_WRITE_BYTES": (0, 200),
     "broker.coordinator.group.consumer.target_assignment.MAX_INLINE_COST": (0,),
-    "broker.background.dir_monitor.MAX_JOURNAL_FILE_BYTES": (4 * KIB, 16 * KIB, 64 * KIB),
+    "storage.journal.files.MAX_FILE_BYTES": (4 * KIB, 16 * KIB, 64 * KIB),
     "broker.background.journal.MAX_BATCH_BYTES": (150, 500),
     "storage.journal.replay.MAX_BUFFERED_BYTES": (300,),
 }
