@@ -36,7 +36,7 @@ from odradek.config.views import DiskBudgetConfig
 from odradek.storage.dirs.log_dir import LogDir
 from odradek.storage.dirs.manager import LogManager
 from odradek.storage.env.clock import Clock
-from odradek.storage.env.disk import BUDGET_STEPS, STALL_POLL_INTERVAL_S, DiskBudget
+from odradek.storage.env.disk import BUDGET_STEPS, STALL_POLL_INTERVAL_S, Disk, DiskBudget
 from odradek.storage.env.fs import DiskSpace, FileSystem
 from odradek.storage.env.log_rate_limiter import LogRateLimiter
 from odradek.storage.errors import StorageError, StorageFailure
@@ -114,6 +114,7 @@ class DiskBudgetManager:
     Attributes:
         on_early_deletion: Called after records have become unreadable.
         request_offload: Called by each check, because a member of a cluster can evict only offloaded segments.
+        checkpoint_journal: Called when a budget changes, because the existing journal files may be too large for it.
     """
 
     def __init__(
@@ -146,6 +147,7 @@ class DiskBudgetManager:
         self._largest_spaces: dict[LogDir, DiskSpace] = {}
         self.on_early_deletion: Callable[[EarlyDeletion], None] = lambda deletion: None
         self.request_offload: Callable[[], None] = lambda: None
+        self.checkpoint_journal: Callable[[Disk], Awaitable[None]] | None = None
 
     async def start(self, scheduler: Scheduler) -> None:
         """Start one job per directory, which is idle until a check is requested. Raises like `validate_percent`."""
@@ -357,11 +359,16 @@ class DiskBudgetManager:
     async def _update(self, log_dir: LogDir, budget: DiskBudget) -> DirUsage:
         written_bytes = budget.written_bytes  # the measurement may miss later appends
         usage = await self.measure(log_dir)
-        if abs(usage.max_bytes - budget.max_bytes) > budget.step_bytes:  # the size of some file systems fluctuates
+        is_changed = abs(usage.max_bytes - budget.max_bytes) > budget.step_bytes  # the size of some volumes fluctuates
+        if is_changed:
             logger.info(
                 "disk budget dir=%s max_bytes=%d used_bytes=%d", log_dir.path, usage.max_bytes, usage.used_bytes
             )
         budget.update(max_bytes=usage.max_bytes, max_written_bytes=written_bytes + usage.spare_bytes)
+        if is_changed and self.checkpoint_journal is not None:
+            with suppress(StorageFailure):  # it has been handled, and the periodic checkpoint tries again
+                await self.checkpoint_journal(log_dir.disk)
+            return await self._update(log_dir, budget)
         return usage
 
     async def _roll_segments(self, usage: DirUsage) -> None:

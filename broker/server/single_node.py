@@ -92,6 +92,7 @@ class SingleNodeMode:
             timeout_ms=runtime.static_resolver.get("log.dir.failure.timeout.ms"),
         )
         self.maintenance = maintenance = MaintenanceComponents(runtime=runtime, storage=storage, controller=controller)
+        maintenance.disk_budget.checkpoint_journal = lambda disk: self._journals[disk].checkpoint()
         self._remote: RemoteComponents | None = None
         if runtime.config.is_tiering_enabled:
             from odradek.broker.server import remote

@@ -170,6 +170,18 @@ def test_journal_stays_within_the_budget(broker_factory: BrokerFactory) -> None:
     assert measure_allocated_bytes(broker.data_directory) > 0.9 * BUDGET_BYTES
 
 
+def test_new_budget_removes_a_larger_journal(broker_factory: BrokerFactory) -> None:
+    broker = broker_factory()
+    with broker.connect() as client:
+        client.create_topic("t")
+        for _ in range(200):
+            client.append("t", batches.build([Record(bytes(100_000))]))
+        assert measure_allocated_bytes(broker.data_directory) > BUDGET_BYTES
+        assert set_broker_config(client, "max.bytes", BUDGET_BYTES).error_code == 0
+        eventually(lambda: measure_allocated_bytes(broker.data_directory) <= BUDGET_BYTES)
+        assert client.start_offset("t") == 0
+
+
 def test_keeps_records_younger_than_the_minimum(client: RawClient) -> None:
     assert set_broker_config(client, "min.retention.ms", HOUR_MS).error_code == 0
     client.create_topic("old")
