@@ -61,7 +61,8 @@ HARMFUL_ACTIONS = (StartupAction.KEEP, StartupAction.RESTORE, StartupAction.FAIL
 def test_bit_flip_after_a_crash_is_an_error_unless_startup_truncates_it(
     tmp_path: Path, batch_number: int, properties: dict[str, str], action: str
 ) -> None:
-    with closing(BrokerProcess(tmp_path, properties)) as broker:
+    without_journal = {"odradek.log.journal.enable": "false"}  # its replay would restore the batch
+    with closing(BrokerProcess(tmp_path, properties | without_journal)) as broker:
         broker.start()
         with broker.connect() as client:
             client.create_topic("events")
