@@ -2,13 +2,16 @@
 
 Kafka writes a variety of topics. Odradek starts on a copy, serves the same data, compacts, applies retention, appends
 and adds topics. Kafka's dump tool then reads the result, and Kafka starts on it and serves the same data as Odradek.
+Kafka also takes over from a killed Odradek, whose journal must not undo Kafka's changes afterwards.
 """
 
 from __future__ import annotations
 
+import os
 import random
 import re
 import shutil
+from contextlib import closing
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -22,7 +25,13 @@ from tests.support.clients.admin import delete_records, describe_configs, set_co
 from tests.support.clients.offsets import commit, fetch_committed
 from tests.support.clients.raw_client import RawClient, eventually
 from tests.support.clients.transactions import read_committed, write_transactions
-from tests.support.faults.disk import active_base_offset, checkpointed_offset, wait_until_cleaned
+from tests.support.faults.disk import (
+    active_base_offset,
+    checkpointed_offset,
+    newest_file,
+    partition_dir,
+    wait_until_cleaned,
+)
 from tests.support.formats import batches
 from tests.support.formats.batches import Record
 
@@ -130,6 +139,17 @@ class RoundTrip(NamedTuple):
 
 
 ODRADEK_PREFIX = "ours-"
+FREQUENT_CHECKPOINTS = {"log.flush.start.offset.checkpoint.interval.ms": "200"}
+KEEP_JOURNAL = {"log.flush.offset.checkpoint.interval.ms": "3600000"}
+
+
+def _copy_as_if_killed(kafka: BrokerProcess, target: Path) -> Path:
+    """Copy what SIGKILL would leave: preallocated indexes, no clean shutdown marker and stale checkpoints."""
+    eventually(lambda: checkpointed_offset(kafka, "log-start-offset-checkpoint", "shortened") == 100)
+    kafka.pause()  # otherwise it renames files during the copy
+    shutil.copytree(kafka.data_directory, target, ignore=shutil.ignore_patterns("*.tmp"))
+    kafka.resume()
+    return target
 
 
 def _start_on_copy(broker: BrokerProcess, data: Path) -> BrokerProcess:
@@ -149,8 +169,7 @@ def round_trip(tmp_path_factory: pytest.TempPathFactory) -> RoundTrip:
         return broker
 
     try:
-        frequent_checkpoints = {"log.flush.start.offset.checkpoint.interval.ms": "200"}
-        kafka = track(KafkaProcess(root / "kafka", PROPERTIES | frequent_checkpoints))
+        kafka = track(KafkaProcess(root / "kafka", PROPERTIES | FREQUENT_CHECKPOINTS))
         kafka.start()
         with RawClient((kafka.host, kafka.port)) as client:
             _populate_topics(kafka, client)
@@ -161,24 +180,21 @@ def round_trip(tmp_path_factory: pytest.TempPathFactory) -> RoundTrip:
                 )
             _roll_and_clean(kafka, client, "compacted-transactional")
         kafka_initial = _capture_all(kafka, "")
-        # A live copy simulates a crash: preallocated indexes, no clean shutdown marker and stale checkpoints.
-        eventually(lambda: checkpointed_offset(kafka, "log-start-offset-checkpoint", "shortened") == 100)
-        crashed = root / "crashed"
-        kafka.pause()  # otherwise it renames files during the copy
-        shutil.copytree(kafka.data_directory, crashed, ignore=shutil.ignore_patterns("*.tmp"))
-        kafka.resume()
+        crashed = _copy_as_if_killed(kafka, root / "crashed")
         kafka.stop()
 
         ours = _start_on_copy(track(BrokerProcess(root / "after-crash", PROPERTIES)), crashed)
         odradek_after_crash = _capture_all(ours, "")
         ours.stop()
-        ours = _start_on_copy(track(BrokerProcess(root / "ours", PROPERTIES)), kafka.data_directory)
+        ours = _start_on_copy(track(BrokerProcess(root / "ours", PROPERTIES | KEEP_JOURNAL)), kafka.data_directory)
         odradek_initial = _capture_all(ours, "")
         with RawClient((ours.host, ours.port)) as client:
             _modify_topics(ours, client)
             _populate_topics(ours, client, ODRADEK_PREFIX)
         odradek_final = _capture_all(ours, "", ODRADEK_PREFIX)
+        assert list(ours.data_directory.glob("*.journal"))
         ours.stop()
+        assert not list(ours.data_directory.glob("*.journal*"))
 
         kafka = _start_on_copy(track(KafkaProcess(root / "kafka-again", PROPERTIES)), ours.data_directory)
         kafka_final = _capture_all(kafka, "", ODRADEK_PREFIX)
@@ -192,19 +208,19 @@ def round_trip(tmp_path_factory: pytest.TempPathFactory) -> RoundTrip:
     )
 
 
-def _modify_topics(ours: BrokerProcess, client: RawClient) -> None:
-    """Append to, compact and apply retention to the topics that Kafka wrote."""
+def _modify_topics(broker: BrokerProcess, client: RawClient) -> None:
+    """Append to, compact and apply retention to the topics that the other broker wrote."""
     for topic in TOPICS:
         for batch in random_batches(3, 10):
             client.append(topic, batch)
     for topic in ("compacted", "compacted-transactional"):
-        _roll_and_clean(ours, client, topic)
+        _roll_and_clean(broker, client, topic)
     set_configs(client, "transactional", cleanup_policy="compact", min_cleanable_dirty_ratio="0")
-    _roll_and_clean(ours, client, "transactional")
+    _roll_and_clean(broker, client, "transactional")
     start = client.start_offset("one-codec")
     set_configs(client, "one-codec", retention_bytes="8000")
     eventually(lambda: client.start_offset("one-codec") > start)
-    eventually(lambda: not list(ours.data_directory.glob("*-0/*.deleted")))
+    eventually(lambda: not list(broker.data_directory.glob("*-0/*.deleted")))
 
 
 def _compare(ours: dict[str, Any], kafka: dict[str, Any], topic: str) -> None:
@@ -239,6 +255,55 @@ def test_committed_offsets_survive_round_trip(round_trip: RoundTrip) -> None:
         assert views["group"] == expected
     for views in (round_trip.odradek_final, round_trip.kafka_final):
         assert (views["group"], views[f"{ODRADEK_PREFIX}group"]) == (expected, expected)
+
+
+def _compare_all(ours: dict[str, Any], kafka: dict[str, Any]) -> None:
+    assert ours["group"] == kafka["group"]
+    for topic in TOPICS:
+        _compare(ours, kafka, topic)
+
+
+@pytest.mark.parametrize("has_lost_batch", [True, pytest.param(False, marks=pytest.mark.full)])
+def test_kafka_takes_over_and_hands_back_a_directory_with_a_journal(tmp_path: Path, has_lost_batch: bool) -> None:
+    with closing(BrokerProcess(tmp_path / "ours", PROPERTIES | KEEP_JOURNAL)) as ours:
+        ours.start()
+        with ours.connect() as client:
+            _populate_topics(ours, client)
+            write_transactions(ours.bootstrap, "transactional", count=20, first_timestamp=START)
+            eventually(
+                lambda: (
+                    client.list_offset("transactional", -1, isolation=1).offset == client.end_offset("transactional")
+                )
+            )
+            client.append("empty", batches.from_values("kept", timestamp=NOW))
+            odradek_initial = _capture_all(ours, "")
+            segment = newest_file(partition_dir(ours, "empty"), ".log")
+            size = segment.stat().st_size
+            if has_lost_batch:  # as after a power failure; Kafka writes other records in its place
+                client.append("empty", batches.from_values("only in the journal", timestamp=NOW))
+        ours.kill()
+        os.truncate(segment, size)
+    assert not ours.logged_errors()
+
+    with closing(KafkaProcess(tmp_path / "kafka", PROPERTIES | FREQUENT_CHECKPOINTS)) as kafka:
+        _start_on_copy(kafka, ours.data_directory)
+        _compare_all(odradek_initial, _capture_all(kafka, ""))
+        with kafka.connect() as client:
+            client.delete_topic("append-time")
+            client.create_topic("append-time", **TOPICS["append-time"])
+            _modify_topics(kafka, client)
+            commit(client, "group", "codecs", 18)
+        kafka_final = _capture_all(kafka, "")
+        killed = _copy_as_if_killed(kafka, tmp_path / "killed")
+        kafka.stop()
+
+    for name, data in {"after-kill": killed, "after-shutdown": kafka.data_directory}.items():
+        assert list(data.glob("*.journal"))
+        with closing(BrokerProcess(tmp_path / name, PROPERTIES)) as ours:
+            _compare_all(_capture_all(_start_on_copy(ours, data), ""), kafka_final)
+        kept = list(ours.data_directory.glob("*.journal.kept"))
+        assert bool(kept) == (has_lost_batch or data != killed)
+        assert [".journal.kept" in line for line in ours.logged_errors()] == [True] * len(kept)
 
 
 # Offset gaps are expected after compaction.
