@@ -22,7 +22,7 @@ from google.protobuf import descriptor_pb2, json_format, message_factory
 
 from tests.support.brokers.clustered_broker import CLUSTER_PROPERTIES
 from tests.support.brokers.process import ROOT, BrokerProcess
-from tests.support.runner.prerequisites import require_program
+from tests.support.clients.stock.franz_go import build_program
 from tests.support.services import java
 
 SUPPORT = ROOT / "tests" / "support"
@@ -167,10 +167,7 @@ def schemas(request: pytest.FixtureRequest, unique: str, tmp_path: Path) -> Form
 
 @pytest.fixture(scope="module")
 def franz_go(tmp_path_factory: pytest.TempPathFactory) -> str:
-    go, program = require_program("go", package="golang-go"), str(tmp_path_factory.mktemp("franz") / "registry")
-    build = ["env", "CGO_ENABLED=0", go, "build", "-buildvcs=false", "-o", program, "./registry"]
-    subprocess.run(build, cwd=SUPPORT / "clients" / "franz", check=True)
-    return program
+    return build_program(tmp_path_factory.mktemp("franz"), "registry")
 
 
 def test_confluent_kafka_reads_the_records_of_an_evolving_schema(

@@ -12,9 +12,9 @@ from confluent_kafka import AcknowledgeType, ShareConsumer
 
 from tests.support.brokers.process import BrokerProcess
 from tests.support.clients.share_queue import ShareSessionClient, set_group_configs
+from tests.support.clients.stock.franz_go import build_program
 from tests.support.clients.transactional_producer import RawProducer
 from tests.support.formats import batches
-from tests.support.runner.prerequisites import require_program
 from tests.support.services import java
 
 SUPPORT = Path(__file__).resolve().parents[1] / "support"
@@ -62,9 +62,7 @@ def worker(request: pytest.FixtureRequest, tmp_path: Path) -> Worker:
     if request.param == "java":
         command = java.program_command(SUPPORT / "jvm" / "ShareWorker.java")
     else:
-        go, command = require_program("go", package="golang-go"), [str(tmp_path / "share")]
-        build = ["env", "CGO_ENABLED=0", go, "build", "-buildvcs=false", "-o", *command, "./share"]
-        subprocess.run(build, cwd=SUPPORT / "clients" / "franz", check=True)
+        command = [build_program(tmp_path, "share")]
     return lambda *arguments: run_program(command, *arguments)
 
 

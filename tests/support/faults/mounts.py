@@ -1,6 +1,6 @@
 """Small per-test file systems with fault injection.
 
-Each is an ext4 file system on a loop device backed by a memfd, so the errors come from the real kernel:
+Each is an ext4 or XFS file system on a loop device backed by a memfd, so the errors come from the real kernel:
 
 - `fill` and `exhaust_inodes` cause ENOSPC.
 - `freeze` makes every change hang until `thaw`.
@@ -8,7 +8,7 @@ Each is an ext4 file system on a loop device backed by a memfd, so the errors co
 - `break_writes` seals the memfd. Writes reach the page cache, but write-back and the first fsync fail with EIO.
   A second fsync reports no error. Writes fail with EROFS once the journal detects the fault.
 - `break_device` also truncates the memfd, so uncached reads fail.
-- `power_off` simulates power loss: unsynced data is dropped and every call fails.
+- `power_off` simulates power loss: unsynced data is dropped and every call fails. `write_back` saves some first.
 - `detach` unmounts lazily: open files keep working, and the path shows the underlying directory.
 
 `repair` remounts the file system from a writable copy of its blocks, which replays the journal.
@@ -20,6 +20,7 @@ import contextlib
 import errno
 import fcntl
 import functools
+import mmap
 import os
 import shutil
 import struct
@@ -30,10 +31,11 @@ from pathlib import Path
 
 BLOCK_BYTES = 4096
 MIB = 1 << 20
-TOOLS = ("mkfs.ext4", "mount", "umount")
+MIN_XFS_BYTES = 300 * MIB
 
 _ADD_SEALS, _SEAL_GROW, _SEAL_WRITE = 1033, 0x4, 0x8
-_EXT4_SHUTDOWN, _NO_LOG_FLUSH = 0x8004587D, 2
+_SHUTDOWN, _NO_LOG_FLUSH = 0x8004587D, 2  # the same for ext4 and XFS
+_LOOP_MAJOR, _LOOP_GET_STATUS64, _LOOP_INFO_BYTES = 7, 0x4C05, 232
 _FIFREEZE, _FITHAW = 0xC0045877, 0xC0045878
 _FILLER_NAME = ".filler"
 
@@ -41,18 +43,38 @@ _FILLER_NAME = ".filler"
 class LoopDisk:
     """One file system, mounted at `path` from the constructor to `close`."""
 
-    def __init__(self, path: Path, *, size_bytes: int = 64 * MIB, inodes: int = 1024) -> None:
+    def __init__(self, path: Path, *, size_bytes: int = 64 * MIB, inodes: int = 1024, fs_type: str = "ext4") -> None:
         self.path = path
+        self._fs_type = fs_type
         self._image = _create_memfd(size_bytes)
-        self._saved_blocks: bytes | None = None  # device contents before break_device()
-        options = ("-E", "lazy_itable_init=0,lazy_journal_init=0,nodiscard", "-b", str(BLOCK_BYTES), "-m", "0")
-        _run("mkfs.ext4", "-q", "-F", *options, "-N", str(inodes), _fd_path(self._image))
+        self._saved_image: int | None = None  # device contents before break_device()
+        if fs_type == "xfs":
+            _run("mkfs.xfs", "-q", _fd_path(self._image))
+        else:
+            options = ("-E", "lazy_itable_init=0,lazy_journal_init=0,nodiscard", "-b", str(BLOCK_BYTES), "-m", "0")
+            _run("mkfs.ext4", "-q", "-F", *options, "-N", str(inodes), _fd_path(self._image))
         path.mkdir(parents=True, exist_ok=True)
         self._mount()
 
     def _mount(self) -> None:
-        _run("mount", "-t", "ext4", "-o", "loop,errors=remount-ro", _fd_path(self._image), str(self.path))
+        # The mount namespace of a concurrent test may still hold the previous copy, which has the same UUID.
+        options = "loop,nouuid" if self._fs_type == "xfs" else "loop,errors=remount-ro"
+        _run("mount", "-t", self._fs_type, "-o", options, _fd_path(self._image), str(self.path))
         self._device = os.stat(self.path).st_dev
+
+    @contextlib.contextmanager
+    def _open_root(self) -> Iterator[int]:
+        """Open the mount point for an ioctl that would stop the machine if it reached another file system."""
+        with _open_fd(self.path) as directory:
+            device, image = os.fstat(directory).st_dev, os.fstat(self._image)
+            assert device == self._device and os.major(device) == _LOOP_MAJOR, f"{self.path} is not our loop device"
+            with _open_fd(Path("/dev", self._get_device_name())) as loop:
+                backing_file = struct.unpack_from("QQ", fcntl.ioctl(loop, _LOOP_GET_STATUS64, bytes(_LOOP_INFO_BYTES)))
+            assert backing_file == (image.st_dev, image.st_ino), f"{self.path} is not our loop device"
+            yield directory
+
+    def _get_device_name(self) -> str:
+        return Path(f"/sys/dev/block/{os.major(self._device)}:{os.minor(self._device)}").resolve().name
 
     # --- space ---
 
@@ -95,12 +117,20 @@ class LoopDisk:
             os.fsync(fd)
             os.posix_fadvise(fd, 0, 0, os.POSIX_FADV_DONTNEED)
 
+    def write_back(self, path: Path, position: int | None = None) -> None:
+        """Sync a file or directory, or only the page at a position, as the kernel may do at any time."""
+        if position is None:
+            with _open_fd(path) as fd:
+                os.fsync(fd)
+        else:
+            with _open_fd(path, os.O_RDWR) as fd, mmap.mmap(fd, 1, offset=position - position % mmap.PAGESIZE) as page:
+                page.flush()
+
     # --- faults ---
 
     def freeze(self) -> None:
         """Block all changes. A process that is blocked cannot be killed before `thaw`."""
-        with _open_fd(self.path) as directory:
-            assert os.fstat(directory).st_dev == self._device and os.path.ismount(self.path)
+        with self._open_root() as directory:
             fcntl.ioctl(directory, _FIFREEZE)
 
     def thaw(self) -> None:
@@ -110,9 +140,7 @@ class LoopDisk:
 
     def make_read_only(self) -> None:
         """Trigger an ext4 error that remounts the file system read-only."""
-        device = f"{os.major(self._device)}:{os.minor(self._device)}"
-        name = Path(f"/sys/dev/block/{device}").resolve().name
-        Path(f"/sys/fs/ext4/{name}/trigger_fs_error").write_text("error injected by a test")
+        Path(f"/sys/fs/ext4/{self._get_device_name()}/trigger_fs_error").write_text("error injected by a test")
 
     def break_writes(self) -> None:
         """Make all device writes fail. Existing data stays readable."""
@@ -120,14 +148,14 @@ class LoopDisk:
 
     def break_device(self) -> None:
         """Make all device reads and writes fail."""
-        self._saved_blocks = os.pread(self._image, os.fstat(self._image).st_size, 0)
+        self._saved_image = _copy_memfd(self._image)
         os.ftruncate(self._image, 0)
         fcntl.fcntl(self._image, _ADD_SEALS, _SEAL_GROW)
 
     def power_off(self) -> None:
         """Drop all unsynced data and fail every subsequent call."""
-        with _open_fd(self.path) as directory:
-            fcntl.ioctl(directory, _EXT4_SHUTDOWN, struct.pack("I", _NO_LOG_FLUSH))
+        with self._open_root() as directory:
+            fcntl.ioctl(directory, _SHUTDOWN, struct.pack("I", _NO_LOG_FLUSH))
 
     def detach(self) -> None:
         """Unmount lazily. Open files stay usable."""
@@ -135,25 +163,32 @@ class LoopDisk:
 
     def repair(self) -> None:
         """Remount the device contents read-write. No files may be open."""
-        if os.path.ismount(self.path):
+        if self._is_mounted():
             _run("umount", str(self.path))
-        content = self._saved_blocks or os.pread(self._image, os.fstat(self._image).st_size, 0)
+        copy = self._saved_image or _copy_memfd(self._image)
         os.close(self._image)
-        self._image, self._saved_blocks = _create_memfd(len(content)), None
-        os.pwrite(self._image, content, 0)
+        self._image, self._saved_image = copy, None
         self._mount()
 
     def close(self) -> None:
         """Unmount, even if files are still open."""
-        if os.path.ismount(self.path):
+        if self._is_mounted():
             _run("umount", "--lazy", str(self.path))
         os.close(self._image)
+        if self._saved_image is not None:
+            os.close(self._saved_image)
+
+    def _is_mounted(self) -> bool:
+        try:
+            return os.stat(self.path).st_dev == self._device
+        except OSError as error:
+            return error.errno == errno.EIO  # XFS after `power_off`
 
 
 @contextlib.contextmanager
-def mounted(path: Path, *, size_bytes: int = 64 * MIB, inodes: int = 1024) -> Iterator[LoopDisk]:
+def mounted(path: Path, *, size_bytes: int = 64 * MIB, inodes: int = 1024, fs_type: str = "ext4") -> Iterator[LoopDisk]:
     """Mount a new file system at `path` for the duration of the block."""
-    disk = LoopDisk(path, size_bytes=size_bytes, inodes=inodes)
+    disk = LoopDisk(path, size_bytes=size_bytes, inodes=inodes, fs_type=fs_type)
     try:
         yield disk
     finally:
@@ -161,16 +196,19 @@ def mounted(path: Path, *, size_bytes: int = 64 * MIB, inodes: int = 1024) -> It
 
 
 @functools.cache
-def unavailable_reason() -> str:
+def unavailable_reason(fs_type: str = "ext4") -> str:
     """Return why file systems cannot be mounted on this machine, or an empty string."""
     if os.geteuid():
         return "only root may mount file systems"
-    missing_tools = [tool for tool in TOOLS if shutil.which(tool) is None]
+    missing_tools = [tool for tool in (f"mkfs.{fs_type}", "mount", "umount") if shutil.which(tool) is None]
     if missing_tools:
         return f"not installed: {', '.join(missing_tools)}"
     try:
-        with tempfile.TemporaryDirectory() as directory, mounted(Path(directory) / "probe", size_bytes=4 * MIB) as disk:
-            disk.make_read_only()
+        with tempfile.TemporaryDirectory() as directory:
+            size_bytes = MIN_XFS_BYTES if fs_type == "xfs" else 4 * MIB
+            with mounted(Path(directory) / "probe", size_bytes=size_bytes, fs_type=fs_type) as disk:
+                if fs_type == "ext4":
+                    disk.make_read_only()
     except (OSError, subprocess.CalledProcessError) as error:
         return f"cannot mount a file system and inject faults: {getattr(error, 'stderr', '') or error}"
     return ""
@@ -180,6 +218,20 @@ def _create_memfd(size_bytes: int) -> int:
     image = os.memfd_create("disk", os.MFD_ALLOW_SEALING | os.MFD_CLOEXEC)
     os.ftruncate(image, size_bytes)
     return image
+
+
+def _copy_memfd(image: int) -> int:
+    """Copy an image without filling its holes."""
+    copy, position = _create_memfd(os.fstat(image).st_size), 0
+    try:
+        while True:
+            position = os.lseek(image, position, os.SEEK_DATA)
+            size = os.lseek(image, position, os.SEEK_HOLE) - position
+            position += os.copy_file_range(image, copy, size, position, position)
+    except OSError as error:
+        if error.errno != errno.ENXIO:  # no more data
+            raise
+    return copy
 
 
 def _fd_path(image: int) -> str:

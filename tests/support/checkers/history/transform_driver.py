@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import random
+import sys
 import threading
 from collections import Counter
 from collections.abc import Callable, Iterable
@@ -139,7 +140,7 @@ class TransformDriver:
             protocol=self._scenario.protocol,
             is_static=self._scenario.is_static,
         )
-        command = [str(PROGRAM), self._scenario.client, json.dumps(asdict(options))]
+        command = [sys.executable, str(PROGRAM), self._scenario.client, json.dumps(asdict(options))]
         self._workers[worker] = ClientProcess(command, self._directory / "errors")
         self.stats.launches += 1
 

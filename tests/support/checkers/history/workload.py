@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import json
 import random
+import sys
 import threading
 from abc import ABC, abstractmethod
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from subprocess import TimeoutExpired
@@ -48,6 +49,7 @@ class ActorSpec:
     name: str
     kind: str
     settings: dict[str, Any] = field(default_factory=dict)
+    program: Sequence[str] = (sys.executable, str(PROGRAM))
 
     @property
     def group(self) -> str | None:
@@ -110,7 +112,7 @@ class Workload(ABC):
             topics=spec.settings.get("topics", self._topics),
             settings=spec.settings,
         )
-        command = [str(PROGRAM), spec.kind, json.dumps(asdict(options))]
+        command = [*spec.program, spec.kind, json.dumps(asdict(options))]
         self._processes[name] = ClientProcess(command, self._directory / "errors")
 
     def _supervise(self) -> None:
@@ -128,8 +130,8 @@ class Workload(ABC):
             print(name, self._processes[name].errors)
 
     def _diagnostics(self) -> str:
-        for process in self._processes.values():
-            if process.is_alive:
+        for name, process in self._processes.items():
+            if process.is_alive and self._specs[name].program == ActorSpec.program:
                 process.print_stacks()
         threading.Event().wait(1.0)
         return (self._directory / "errors").read_text(encoding="utf-8", errors="replace")[-6000:]

@@ -10,6 +10,14 @@ from tests.support.brokers.secure_broker import MUTUAL_TLS, Login
 from tests.support.runner.prerequisites import require_program
 
 
+def build_program(directory: Path, package: str = "") -> str:
+    """Build a package of `tests/support/clients/franz` in a directory, and return the program's path."""
+    go, program = require_program("go", package="golang-go"), str(directory / (package or "franz"))
+    command = ["env", "CGO_ENABLED=0", go, "build", "-buildvcs=false", "-o", program, f"./{package}"]
+    subprocess.run(command, cwd=ROOT / "tests" / "support" / "clients" / "franz", check=True)
+    return program
+
+
 class FranzGoError(Exception):
     """The franz-go program failed. The message is the client's error."""
 
@@ -20,10 +28,7 @@ class FranzGo:
     name = "franz-go"
 
     def __init__(self, directory: Path) -> None:
-        self._program = directory / "franz"
-        go = require_program("go", package="golang-go")
-        command = ["env", "CGO_ENABLED=0", go, "build", "-buildvcs=false", "-o", self._program, "."]
-        subprocess.run(command, cwd=ROOT / "tests" / "support" / "clients" / "franz", check=True)
+        self._program = build_program(directory)
 
     def _run(self, login: Login, **flags: object) -> list[str]:
         flags |= {"bootstrap": login.bootstrap, "ca": login.ca_file}

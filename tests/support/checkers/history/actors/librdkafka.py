@@ -99,7 +99,8 @@ class TransactionalProducer(_Sender):
 
     def __init__(self, options: ActorOptions, breakpoints: Breakpoints) -> None:
         super().__init__(options, breakpoints)
-        config = {"client_id": options.incarnation, "transaction_timeout_ms": TRANSACTION_TIMEOUT_MS, "linger_ms": 1}
+        timeout_ms = self.settings.get("transaction_timeout_ms", TRANSACTION_TIMEOUT_MS)
+        config = {"client_id": options.incarnation, "transaction_timeout_ms": timeout_ms, "linger_ms": 1}
         self.producer = start_transactional_producer(options.bootstrap, options.name, **config)
         self.journal.record_producer(options.incarnation)
         self._transactions = 0
@@ -179,6 +180,7 @@ class TransformActor(Actor):
             worker=options.name,
             incarnation=options.incarnation,
             journal=options.journal,
+            transaction_timeout_ms=self.settings.get("transaction_timeout_ms", TRANSACTION_TIMEOUT_MS),
             # If the group's coordinator leaves the cluster, librdkafka looks for the next one only when another
             # connection changes its state. Until then, send_offsets_to_transaction hangs (librdkafka issue 5511).
             max_idle_ms=2_000,

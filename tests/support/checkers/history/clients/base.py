@@ -40,6 +40,7 @@ class TransformOptions:
     journal: str
     protocol: str = "classic"
     is_static: bool = False
+    transaction_timeout_ms: int = TRANSACTION_TIMEOUT_MS  # Only for librdkafka.
     max_idle_ms: int = 0  # If set, librdkafka's producer closes connections that have been idle for this long.
 
     @property

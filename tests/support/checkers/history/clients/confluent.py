@@ -8,7 +8,6 @@ from typing import Any
 from confluent_kafka import Consumer, KafkaError, KafkaException, Message, Producer, TopicPartition
 
 from tests.support.checkers.history.clients.base import (
-    TRANSACTION_TIMEOUT_MS,
     AbortableError,
     FatalClientError,
     TransformClient,
@@ -77,7 +76,7 @@ class ConfluentClient(TransformClient):
             options.bootstrap,
             options.worker,
             client_id=options.incarnation,
-            transaction_timeout_ms=TRANSACTION_TIMEOUT_MS,
+            transaction_timeout_ms=options.transaction_timeout_ms,
             linger_ms=2,
             connections_max_idle_ms=options.max_idle_ms,
         )
