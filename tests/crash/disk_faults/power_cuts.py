@@ -202,6 +202,8 @@ class PowerCutWorkload(BrokerWorkload):
         lost = list(check_lost_writes(HistoryIndex(history)))
         assert not lost, f"{len(lost)} anomalies: " + "; ".join(map(str, lost[:20]))
         self._check_appended_records()
+        repairs = re.findall(r"WARNING odradek.broker.server.consistency .*", self._broker.log_text())
+        assert not repairs, f"the journal should leave nothing to repair: {repairs}"
         assert not self._broker.logged_errors(), self._broker.logged_errors()
         self._wait_for_progress()
 
