@@ -30,6 +30,7 @@ CONFIG = {
     "offsets.topic.num.partitions": 1,
     "transaction.state.log.num.partitions": 1,
     "group.initial.rebalance.delay.ms": 0,
+    "odradek.log.journal.enable": False,  # requests would wait for its syncs
 }
 OFFSETS = [{"name": "t", "partitions": [{"partition_index": 0, "committed_offset": 1, "committed_metadata": ""}]}]
 

@@ -149,7 +149,7 @@ def _create_transactions(broker: BrokerProcess, client: RawClient) -> None:
     still_open.add_partitions("transactional", 0)
     still_open.send("transactional", "not decided")
     assert still_open.add_group("simple") == 0
-    assert still_open.commit_offsets("simple", [("spread", 1, 99)]) == [0]
+    assert still_open.commit_offsets("simple", [("spread", 1, 1)]) == [0]
 
 
 def _are_complete(client: RawClient, *names: str) -> bool:
