@@ -345,6 +345,20 @@ def test_corrupt_producer_snapshots_fall_back_to_replay(open_log, damage, clean)
         append(reopened_log, 5, producer_id=4, producer_epoch=0, base_sequence=30)
 
 
+def test_recovery_without_a_snapshot_finds_sequences_below_the_log_start(open_log):
+    log = open_log()
+    append(log, 5, producer_id=4, producer_epoch=0, base_sequence=0)
+    append(log, 5)
+    log.roll()
+    append(log, 5)
+    crash(log)
+    for name in file_names(log):
+        if name.endswith(".snapshot"):
+            os.unlink(os.path.join(log.path, name))
+    log = open_log(clean=False, log_start_offset=7, recovery_point=15)
+    assert append(log, 5, producer_id=4, producer_epoch=0, base_sequence=0).is_duplicate
+
+
 def transactional_log(open_log):
     log = open_log(**SMALL_SEGMENTS)
     for pid in range(8):
