@@ -1,4 +1,4 @@
-"""Runs a broker whose segment writes and fsyncs for one topic can be stalled or failed.
+"""Runs a broker whose segment writes and fsyncs for one topic can be stalled or failed, as can journal syncs.
 
 Usage: `python -m tests.crash.faulty_disk_broker serve server.properties`. A fault is active while a file with its name
 exists in the working directory. After each fsync, the durable size of the segment is appended to `SYNCED_SIZES`.
@@ -28,7 +28,7 @@ def install_faults() -> None:
     real_sync, real_write = os.fdatasync, os.pwrite
 
     def sync(fd: int) -> None:
-        if not is_segment(fd):
+        if not is_segment(fd) and not os.readlink(f"/proc/self/fd/{fd}").endswith(".journal"):
             real_sync(fd)
             return
         size = os.fstat(fd).st_size
@@ -38,8 +38,9 @@ def install_faults() -> None:
             Path(FAIL_SYNC).unlink()  # Linux also reports the error only once
             raise OSError(errno.EIO, "injected fault")
         real_sync(fd)
-        with open(SYNCED_SIZES, "a") as file:
-            file.write(f"{size}\n")
+        if is_segment(fd):
+            with open(SYNCED_SIZES, "a") as file:
+                file.write(f"{size}\n")
 
     def write(fd: int, data: bytes, position: int) -> int:
         if is_segment(fd) and Path(FAIL_WRITE).exists():

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from odradek.broker.api.produce.delayed import DelayedProduce
 from odradek.config.views import LogConfig
 from tests.support.harnesses.gated_io import GatedExecutors
 from tests.support.harnesses.partition_host import PartitionHost
@@ -39,7 +40,7 @@ async def test_power_failure_with_five_requests_in_flight(
     while (acknowledged := len(peer.results)) < len(VALUES):
         for value in VALUES[peer.request_count : acknowledged + 5]:
             await peer.exchange(produce("t", value=value, acks=acks))
-        assert len(partition.acknowledgement.waiters) == min(5, len(VALUES) - acknowledged)
+        assert sum(isinstance(each, DelayedProduce) for each in partition.acknowledgement.waiters) == min(5, len(VALUES) - acknowledged)
         rng.shuffle(server.executors.waiting)
         server.executors.release()
         await peer.exchange()

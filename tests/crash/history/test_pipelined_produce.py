@@ -199,7 +199,8 @@ def inject(fault: str, broker: FaultyBroker, raw: RawProducer) -> None:
     raw.retry()
 
 
-@pytest.mark.sampled(one_in=2)
+@pytest.mark.sampled(one_in=3)
+@pytest.mark.parametrize("configs", [{}, {"journal_enable": "false", "flush_messages": "1"}], ids=["journal", "flushes"])
 @pytest.mark.parametrize(
     "fault",
     [
@@ -210,9 +211,9 @@ def inject(fault: str, broker: FaultyBroker, raw: RawProducer) -> None:
         "failed write",
     ],
 )
-def test_failure_in_a_full_pipeline_causes_no_anomalies(broker: FaultyBroker, fault: str) -> None:
+def test_failure_in_a_full_pipeline_causes_no_anomalies(broker: FaultyBroker, fault: str, configs: dict[str, str]) -> None:
     raw = RawProducer(broker)
-    raw.client.create_topic(TOPIC, flush_messages="1")
+    raw.client.create_topic(TOPIC, **configs)
     producers = (raw, StockProducer(broker))
     for _ in range(3):
         for producer in producers * IN_FLIGHT:
