@@ -11,6 +11,7 @@ a valid frame in a record.
 
 from __future__ import annotations
 
+import errno
 import os.path
 import re
 from collections.abc import Iterator
@@ -20,7 +21,7 @@ from typing import Final, NamedTuple
 
 from odradek.protocol.records.crc import crc32c
 from odradek.storage.env.fs import File, FileSystem
-from odradek.storage.errors import StorageFailure
+from odradek.storage.errors import DiskFull, StorageFailure
 
 MAX_FILE_BYTES: Final = 128 * 1024 * 1024
 SPACE_DIVISOR: Final = 64
@@ -112,13 +113,19 @@ class JournalFile:
         size = get_frame_bytes(len(payload))
         try:
             file = self._file or self._open()
-            if position + size > self._size_bytes and size < PREWRITE_BYTES:
-                size += min(PREWRITE_BYTES, position)
+            if position + size > self._size_bytes:
+                self._ensure_space(position + size)
+                size += min(PREWRITE_BYTES, position) if size < PREWRITE_BYTES else 0
             file.write_at(b"".join((header, payload, bytes(size - len(header) - len(payload)))), position)
             self._size_bytes = max(self._size_bytes, position + size)
             file.sync()
         except OSError as error:
             raise StorageFailure(f"cannot write the journal: {error}", self.path) from error
+
+    def _ensure_space(self, size: int) -> None:
+        """Leave the last free space to the logs. The disk may have filled since the caller's limit was computed."""
+        if size > 2 * get_max_file_bytes(self._fs.space(self._directory).usable_bytes):
+            raise DiskFull(errno.ENOSPC, "too little space is left", self.path)
 
     def _open(self) -> File:
         self.close()
