@@ -190,19 +190,18 @@ class Journal:
         failure: StorageFailure | None,
         seconds: float,
     ) -> None:
-        self._writing = None
         if failure is None:
             generation.position += get_frame_bytes(payload_bytes)
             self._sequence += 1
             self._warn_if_slow(seconds)
+            for partition, end_offset in end_offsets.items():
+                partition.acknowledgement.on_committed(end_offset)
         else:
             self._on_failure(failure)
             _flush_instead(end_offsets)
-        if self._is_commit_requested:
-            self._start_write()
-        if failure is None:
-            for partition, end_offset in end_offsets.items():
-                partition.acknowledgement.on_committed(end_offset)
+        self._writing = None
+        if self._is_commit_requested:  # after the woken requests, whose next appends then share the write
+            asyncio.get_running_loop().call_soon(self._start_write)
 
     def _warn_if_slow(self, seconds: float) -> None:
         if self._slow_sync_count < SLOW_SYNC_COUNT:

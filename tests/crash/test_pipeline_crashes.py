@@ -40,7 +40,9 @@ async def test_power_failure_with_five_requests_in_flight(
     while (acknowledged := len(peer.results)) < len(VALUES):
         for value in VALUES[peer.request_count : acknowledged + 5]:
             await peer.exchange(produce("t", value=value, acks=acks))
-        assert sum(isinstance(each, DelayedProduce) for each in partition.acknowledgement.waiters) == min(5, len(VALUES) - acknowledged)
+        assert sum(isinstance(each, DelayedProduce) for each in partition.acknowledgement.waiters) == min(
+            5, len(VALUES) - acknowledged
+        )
         rng.shuffle(server.executors.waiting)
         server.executors.release()
         await peer.exchange()

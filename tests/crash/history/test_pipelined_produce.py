@@ -200,7 +200,9 @@ def inject(fault: str, broker: FaultyBroker, raw: RawProducer) -> None:
 
 
 @pytest.mark.sampled(one_in=3)
-@pytest.mark.parametrize("configs", [{}, {"journal_enable": "false", "flush_messages": "1"}], ids=["journal", "flushes"])
+@pytest.mark.parametrize(
+    "configs", [{}, {"journal_enable": "false", "flush_messages": "1"}], ids=["journal", "flushes"]
+)
 @pytest.mark.parametrize(
     "fault",
     [
@@ -211,7 +213,9 @@ def inject(fault: str, broker: FaultyBroker, raw: RawProducer) -> None:
         "failed write",
     ],
 )
-def test_failure_in_a_full_pipeline_causes_no_anomalies(broker: FaultyBroker, fault: str, configs: dict[str, str]) -> None:
+def test_failure_in_a_full_pipeline_causes_no_anomalies(
+    broker: FaultyBroker, fault: str, configs: dict[str, str]
+) -> None:
     raw = RawProducer(broker)
     raw.client.create_topic(TOPIC, **configs)
     producers = (raw, StockProducer(broker))
