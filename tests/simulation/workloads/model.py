@@ -188,11 +188,12 @@ class ModelWorkload(CoordinatorWorkload):
             self.rng.choice(("commit", "abort") * 3 + ("fence",)),
         )
         self.record(f"producer {producer.producer_id}: {outcome}")
-        if outcome == "fence":
+        if outcome != "fence":
+            await producer.end(is_commit=outcome == "commit")
+        # The transaction log does not store the previous epoch, so a reloaded coordinator fences a retried bump.
+        if outcome == "fence" or producer.has_lost_epoch_bump:
             producer.start_epoch(-1, -1)
             await producer.init()
-        else:
-            await producer.end(is_commit=outcome == "commit")
 
         async def wait_for_markers() -> None:
             connection = await self._client.coordinator(TRANSACTION, name := producer.transactional_id)

@@ -83,6 +83,12 @@ class TransactionalProducer(Producer):
             attempt is not own and attempt.answered_s > own.sent_s for attempt in self._owner.init_attempts
         )
 
+    @property
+    def has_lost_epoch_bump(self) -> bool:
+        """Whether an InitProducerId after its last successful one has had no response."""
+        later = (attempt for attempt in self._owner.init_attempts if attempt.sent_s > self._init_attempt.sent_s)
+        return any(attempt.answered_s == math.inf for attempt in later)
+
     async def init(self) -> None:
         """Fence earlier instances. A second call bumps the instance's own epoch (KIP-360)."""
 
