@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 from tests.support.brokers.process import ROOT, BrokerProcess
+from tests.support.clients.raw_client import eventually
 from tests.support.clients.stock import PYTHON_CLIENTS
 from tests.support.clients.tool_host import KafkaTools
 from tests.support.formats import batches
@@ -38,4 +39,5 @@ def test_documented_config_sends_one_record_per_batch(
         with PYTHON_CLIENTS[client].producer(bootstrap, **config) as producer:
             producer.send_values(unique, [b"%d" % number for number in range(RECORD_COUNT)])
     with shared_broker.connect() as raw_client:
+        eventually(lambda: raw_client.end_offset(unique) == RECORD_COUNT)  # acks=1 does not wait for the journal
         assert [batch.count for batch in batches.parse(raw_client.fetch_all(unique))] == [1] * RECORD_COUNT

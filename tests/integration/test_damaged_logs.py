@@ -321,7 +321,8 @@ def test_source_of_a_move_is_kept_and_can_replace_the_lost_log(broker, tmp_path,
         assert fetch_record_values(client, "t") == [b"a", b"c"]
 
 
-def test_abort_markers_are_flushed_before_the_next_transaction_starts(broker):
+def test_without_a_journal_abort_markers_are_flushed_before_the_next_transaction_starts(broker):
+    broker.properties["odradek.log.journal.enable"] = "false"
     broker.properties["log.flush.offset.checkpoint.interval.ms"] = "3600000"
     with start(broker) as client:
         client.create_topic("t")

@@ -40,7 +40,7 @@ def broker(tmp_path: Path) -> Iterator[FdLimitedBroker]:
 def produce_to_all(client: RawClient, value: str) -> None:
     """Write one batch into every partition, with one request."""
     batch = batches.from_values(value)
-    client.send("produce", 9, **produce_values("many", dict.fromkeys(range(PARTITIONS), batch), acks=1))
+    client.send("produce", 9, **produce_values("many", dict.fromkeys(range(PARTITIONS), batch)))
     responses = client.receive("produce", 9)[1].responses[0].partition_responses
     assert [response.error_code for response in responses] == [0] * PARTITIONS
 

@@ -34,7 +34,7 @@ class WarmProducer:
     def probe_codec(self) -> int:
         """Produce a record and return the codec of the stored batch."""
         offset = self.send().base_offset
-        [stored] = batches.parse(self._admin.fetch(self.topic, offset).records)
+        [stored] = batches.parse(self._admin.fetch(self.topic, offset, min_bytes=1, max_wait_ms=10_000).records)
         return stored.codec
 
     def alter_config(

@@ -59,7 +59,7 @@ def prepare(broker: BrokerProcess, registry_url: str) -> None:
     url = f"{registry_url}/config"
     urllib.request.urlopen(urllib.request.Request(url, b'{"compatibility": "FULL"}', method="PUT"), timeout=30).close()
     with RawClient((broker.host, broker.port)) as client:
-        client.create_topic(TOPIC, PARTITIONS, **{"flush.messages": "10"})
+        client.create_topic(TOPIC, PARTITIONS, **{"flush.messages": "10", "journal.enable": "false"})
         client.create_topic(COMPACTED, 1, **{"cleanup.policy": "compact", "min.cleanable.dirty.ratio": "0.01"})
         client.create_topic(TRANSACTIONAL_TOPIC)
         client.create_topic(IDLE_TOPIC)

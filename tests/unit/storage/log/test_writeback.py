@@ -65,7 +65,9 @@ def test_callback_repeats_until_writeback_is_planned(open_log):
     plan.release()
 
 
-@pytest.mark.parametrize("settings", [{"writeback_window_bytes": 0}, {"flush_on_append": True}])
+@pytest.mark.parametrize(
+    "settings", [{"writeback_window_bytes": 0}, {"flush_on_append": True, "journal_enable": False}]
+)
 def test_zero_window_or_flush_on_append_disables_writeback(open_log, settings):
     driver = WritebackDriver(open_log(**{"writeback_window_bytes": 1, **settings}))
     for _ in range(5):
