@@ -165,6 +165,11 @@ class LogConfig:
         return 1 << 31 if self.mirror_name else self.mirror_promotion_epoch
 
     @property
+    def has_flush_policy(self) -> bool:
+        """Whether odradek.log.flush.on.append, flush.messages or flush.ms is set."""
+        return self.flush_on_append or min(self.flush_messages, self.flush_ms) < LONG_MAX
+
+    @property
     def flushes_every_append(self) -> bool:
         """Whether records are flushed before the high watermark passes them."""
         return self.flush_on_append or self.flush_messages == 1

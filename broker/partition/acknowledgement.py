@@ -154,7 +154,7 @@ class Acknowledgement(Generic[P_contra]):
         """Apply the log's current config."""
         log = self._log
         config = log.config
-        self._has_flush_policy = config.flush_on_append or min(config.flush_messages, config.flush_ms) < LONG_MAX
+        self._has_flush_policy = config.has_flush_policy
         if not self.is_replicated:
             journal = self._background_io.get_journal(log.disk) if config.journal_enable else None
             if journal is not self._wal and self.durable_offset < log.log_end_offset:
@@ -253,8 +253,8 @@ class Acknowledgement(Generic[P_contra]):
     def on_deferred_write(self) -> None:
         """Record that a deferred write has completed."""
         if not self._log.is_closed:
-            write_queue = self._log.write_queue
-            self._first_deferred_offset = write_queue.written_end_offset if write_queue.files else _NO_OFFSET
+            writes = self._log.direct_writes
+            self._first_deferred_offset = writes.written_end_offset if writes.has_unwritten else _NO_OFFSET
             self._partition.on_records_stored()
 
     def on_flush_started(self, offset: int) -> None:

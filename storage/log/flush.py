@@ -13,7 +13,7 @@ recovery point then stays behind until a full flush, so recovery rebuilds those 
 
 A writeback fsyncs the active `.log` whenever a configured number of bytes (the writeback window) has been appended, so
 that dirty pages do not build up. It does not cover indexes or directory entries and so does not move the recovery
-point. It is not used with direct I/O or for logs that flush on every append.
+point. It is not used with direct I/O or for logs without a journal that flush on every append.
 
 A failed fsync is never retried. The kernel may have dropped the dirty pages, so the log directory goes offline.
 """

@@ -11,7 +11,6 @@ from collections.abc import Callable, Collection, Mapping
 from struct import Struct
 from typing import NamedTuple
 
-from odradek.config.constants import LONG_MAX
 from odradek.storage.errors import SPACE_ERRNOS, CorruptRecord, NoSpaceForRecovery
 from odradek.storage.log.integrity import has_abort_in, record_damage, restore_batch
 from odradek.storage.log.state import LogState
@@ -213,8 +212,7 @@ class SegmentRecovery:
         if is_torn_write(self._segment.log, damage):
             return False
         # Flushes for producers are not checkpointed immediately, so even the last batch may have been flushed.
-        has_flush_policy = config.flush_on_append or min(config.flush_messages, config.flush_ms) < LONG_MAX
-        return has_flush_policy or not is_tail or self._end_offset is not None
+        return config.has_flush_policy or not is_tail or self._end_offset is not None
 
     def _find_log_end(self, damage: DamagedRange) -> int:
         """Return the offset after damage at the end of the log."""

@@ -36,7 +36,7 @@ SOURCE, COMPACTED, BULK = "source", "compacted", "bulk"
 PARTITIONS = 6
 TIMEOUT_S = 120
 WRITEBACKS = ("nothing", "random pages", "user topics", "internal topics", "random files", "directories")
-"""What reaches the disk before successive cuts. The kernel itself may keep dirty pages for minutes."""
+"""The data that is written back before successive cuts. The kernel may keep dirty pages for minutes."""
 PROGRESS_EVENTS = {"once": "written", "transactions": "committed", "transform": "committed", "consumer": "read"}
 
 
@@ -88,7 +88,7 @@ class PowerCutWorkload(BrokerWorkload):
         self._recover()
 
     def cut_after_process_crash(self) -> None:
-        """Let the clients see records that the killed broker has left in the page cache."""
+        """Cut the power after clients could read the records that a killed broker left in the page cache."""
         self._broker.kill()
         self._recover()
         self.cut()

@@ -1,4 +1,4 @@
-"""What the journal acknowledges, and what a power failure then leaves.
+"""Tests for the journal's acknowledgements, and for recovery after a power failure.
 
 Many tests hold the flushes, so that only the journal can make an append durable.
 """
