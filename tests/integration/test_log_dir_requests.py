@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.brokers.log_dirs import wait_for_placement
 from tests.support.brokers.process import BrokerProcess, broker_class
 from tests.support.clients import admin
 from tests.support.clients.raw_client import RawClient, eventually
@@ -124,6 +125,7 @@ def test_fully_cordoned_broker_accepts_no_new_partitions(client: RawClient, topi
     client.create_topic(topic_name)
     assert set_broker_config(client, CORDONED, "*")[0] == 0
     eventually(lambda: all(entry.is_cordoned for entry in describe_log_dirs(client, [])))
+    wait_for_placement(client, is_possible=False)
     for validate_only in (True, False):
         rejected = create(client, f"{topic_name}.auto", validate_only=validate_only)
         assert (rejected.error_code, rejected.error_message) == (
@@ -141,6 +143,7 @@ def test_fully_cordoned_broker_accepts_no_new_partitions(client: RawClient, topi
     client.append(topic_name, batches.from_values("grows on"))
     assert set_broker_config(client, CORDONED, None)[0] == 0
     eventually(lambda: not any(entry.is_cordoned for entry in describe_log_dirs(client, [])))
+    wait_for_placement(client, is_possible=True)
     assert create(client, f"{topic_name}.auto").error_code == 0
 
 

@@ -16,6 +16,7 @@ from tests.support.brokers.log_dirs import (
     move,
     replica_locations,
     set_move_throttle,
+    wait_for_placement,
     wait_until_only_in,
 )
 from tests.support.brokers.pair import BrokerPair, normalize_log_dirs_response
@@ -70,6 +71,7 @@ def uncordon(client: RawClient) -> None:
     result = incremental_alter_configs(client, "1", [(CORDONED, DELETE, None)], resource_type=BROKER)
     assert result.error_code == 0, result
     eventually(lambda: not any(item.is_cordoned for item in describe(client, version=5).values()))
+    wait_for_placement(client, is_possible=True)
 
 
 def test_move_into_cordoned_directory_is_rejected(three_disks: BrokerPair, unique: str) -> None:
@@ -191,6 +193,7 @@ def test_fully_cordoned_broker_gets_no_new_partitions(three_disks: BrokerPair, u
         observed: dict[str, Any] = {}
         for name, paths in {"all": broker.log_directories, "star": ["*"]}.items():
             cordon(client, *paths)
+            wait_for_placement(client, is_possible=False)
             new = {"name": unique, "count": 3, "assignments": None}
             [grown] = client.request(
                 "create_partitions", 3, topics=[new], timeout_ms=15000, validate_only=False
@@ -201,21 +204,17 @@ def test_fully_cordoned_broker_gets_no_new_partitions(three_disks: BrokerPair, u
                 "assignments": [{"partition_index": 0, "broker_ids": [1]}],
             }
             observed[name] = {
-                "topic": eventually(lambda: _error_or_none(_try_create_topic(client, f"{unique}-none"))),
+                "topic": _try_create_topic(client, f"{unique}-none"),
                 "partitions": (grown.error_code, grown.error_message),
                 "manual": _try_create_topic(client, f"{unique}-{name}", **manual),
                 "moves": [move(client, path, unique) for path in broker.log_directories],
                 "append": client.produce(unique, batches.from_values("v")).error_code,
             }
-        uncordon(client)
-        observed["afterwards"] = eventually(lambda: _try_create_topic(client, f"{unique}-after")[0] == 0)
+            uncordon(client)
+        assert _try_create_topic(client, f"{unique}-after")[0] == 0
         return observed
 
     three_disks.assert_same(run)
-
-
-def _error_or_none(response: tuple[int, str]) -> tuple[int, str] | None:
-    return response if response[0] else None
 
 
 def test_config_value_validation(three_disks: BrokerPair) -> None:

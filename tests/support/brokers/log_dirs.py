@@ -14,7 +14,7 @@ from tests.support.clients.raw_client import RawClient, eventually
 from tests.support.clients.wire import Struct
 
 UNKNOWN_TOPIC_OR_PARTITION, INVALID_TOPIC_EXCEPTION, KAFKA_STORAGE_ERROR, LOG_DIR_NOT_FOUND = 3, 17, 56, 57
-REPLICA_NOT_AVAILABLE = 9
+REPLICA_NOT_AVAILABLE, INVALID_REPLICATION_FACTOR = 9, 38
 THROTTLE = "replica.alter.log.dirs.io.max.bytes.per.second"
 CHECKPOINTS = (
     "recovery-point-offset-checkpoint",
@@ -188,3 +188,17 @@ def remove_while_in_use(directory: Path) -> None:
         return not directory.exists()
 
     eventually(remove, what=f"{directory} to be deleted")
+
+
+def wait_for_placement(client: RawClient, *, is_possible: bool) -> None:
+    """Wait until the controller accepts or rejects new partitions, without creating any.
+
+    DescribeLogDirs shows a change of cordoned.log.dirs before the broker has reported it to the controller.
+    """
+    topic = {"name": "placement-probe", "num_partitions": 1, "replication_factor": 1}
+
+    def has_effect() -> bool:
+        [result] = client.request("create_topics", 7, topics=[topic], timeout_ms=15000, validate_only=True).topics
+        return result.error_code == (0 if is_possible else INVALID_REPLICATION_FACTOR)
+
+    eventually(has_effect, what="the controller to apply the cordoned directories")
