@@ -18,10 +18,13 @@ from pathlib import Path
 import pytest
 from kafka import KafkaConsumer, KafkaProducer
 
+from odradek.broker.runtime.gc_tuning import gc_disabled
 from odradek.testing import BrokerFailed, EmbeddedBroker
 from tests.support.brokers.process import ROOT
 from tests.support.clients.groups import RawClassicMember, find_coordinator
 from tests.support.clients.raw_client import RawClient, eventually
+from tests.support.formats import batches
+from tests.support.runner.descriptors import list_descriptors
 from tests.support.runner.process_exit import has_exited, wait_for_exit
 
 pytestmark = pytest.mark.sampled(one_in=2)
@@ -45,10 +48,6 @@ def consume(broker: EmbeddedBroker, count: int) -> list[bytes]:
     values = [next(consumer).value for _ in range(count)]
     consumer.close()
     return values
-
-
-def open_descriptors() -> int:
-    return len(os.listdir("/dev/fd"))
 
 
 @both_modes
@@ -283,17 +282,19 @@ def test_in_process_monitoring_does_not_disable_gc(monkeypatch: pytest.MonkeyPat
 
 def test_in_process_broker_leaks_no_threads_or_descriptors():
     def start_and_stop_broker() -> None:
-        with EmbeddedBroker(in_process=True) as broker, RawClient(_address(broker)) as client:
+        config = {"odradek.log.journal.enable": "true"}
+        with EmbeddedBroker(config, in_process=True) as broker, RawClient(_address(broker)) as client:
             client.create_topic("some", 3)
+            for value in "ab":  # the first append to a partition bypasses the journal
+                client.append("some", batches.from_values(value))
 
     start_and_stop_broker()
-    gc.collect()  # exclude garbage from earlier tests
-    threads, descriptors = threading.active_count(), open_descriptors()
-    for _ in range(10):
-        start_and_stop_broker()
-    gc.collect()
-    # The counts may drop as resources from earlier tests are released.
-    assert threading.active_count() <= threads and open_descriptors() <= descriptors
+    threads, descriptors = set(threading.enumerate()), list_descriptors()
+    with gc_disabled():  # a collection would close the files that the broker has left open
+        for _ in range(10):
+            start_and_stop_broker()
+        eventually(lambda: set(threading.enumerate()) <= threads, what="the threads to exit")
+        eventually(lambda: list_descriptors() <= descriptors, what="the descriptors to be closed")
 
 
 def test_multiple_brokers_run_concurrently():

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import gc
-import os
 import threading
 
 from odradek.broker.server.broker import Broker
@@ -11,6 +10,7 @@ from odradek.testing import EmbeddedBroker
 from tests.support.brokers.cluster import TIMEOUT_S, ClusterFactory
 from tests.support.clients.raw_client import RawClient, eventually
 from tests.support.formats import batches
+from tests.support.runner.descriptors import list_descriptors
 
 RESTART_COUNT = 4
 
@@ -22,7 +22,7 @@ def count_brokers() -> int:
 
 def test_restarts_keep_records_and_leak_nothing(cluster_factory: ClusterFactory) -> None:
     cluster = cluster_factory(size=0)
-    broker_count, thread_count, fd_count = count_brokers(), threading.active_count(), len(os.listdir("/dev/fd"))
+    broker_count, threads, descriptors = count_brokers(), set(threading.enumerate()), list_descriptors()
     with EmbeddedBroker(cluster.properties, in_process=True) as broker:
         host, port = broker.bootstrap_servers.rsplit(":", 1)
 
@@ -39,5 +39,5 @@ def test_restarts_keep_records_and_leak_nothing(cluster_factory: ClusterFactory)
                 client.expect_close(timeout_s=TIMEOUT_S)
             assert eventually(get_end_offset, timeout_s=TIMEOUT_S) == count
         eventually(lambda: count_brokers() <= broker_count + 1, interval_s=0.5)
-    assert threading.active_count() <= thread_count
-    assert len(os.listdir("/dev/fd")) < fd_count + RESTART_COUNT
+    assert set(threading.enumerate()) <= threads
+    assert len(list_descriptors() - descriptors) < RESTART_COUNT

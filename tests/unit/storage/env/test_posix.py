@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from odradek.storage.env.posix import PosixFileSystem
+from tests.support.runner.descriptors import list_descriptors
 
 KINDS = ("pipe", "socket", "device", "directory")
 
@@ -48,11 +49,11 @@ def test_non_regular_file_is_rejected_without_blocking(special_file: str) -> Non
 
 
 def test_rejecting_non_regular_file_leaks_no_descriptor(special_file: str) -> None:
-    before = len(os.listdir("/dev/fd"))
+    before = list_descriptors(include_sockets=False)
     for _ in range(3):
         with pytest.raises(OSError):
             PosixFileSystem().open(special_file, writable=False)
-    assert len(os.listdir("/dev/fd")) == before
+    assert list_descriptors(include_sockets=False) <= before
 
 
 def test_write_file_replaces_content_and_read_follows_symlink(tmp_path: Path) -> None:

@@ -1,4 +1,3 @@
-import os
 import random
 
 import pytest
@@ -8,6 +7,7 @@ from odradek.storage.dirs.manager import LogManager
 from odradek.storage.log.partition_log import PartitionLog
 from odradek.storage.segment.open_files import OpenSegmentCache
 from odradek.storage.types import TopicPartition
+from tests.support.runner.descriptors import list_descriptors
 from tests.support.sim.logs import append, batch, batch_headers, read_all, share_caches
 
 BATCH_SIZE = len(batch())
@@ -101,7 +101,7 @@ def test_logs_work_with_small_open_segment_limit(fs, clock, rng, tmp_path):
         tp = TopicPartition("t", partition)
         log = PartitionLog.open(fs, clock, rng, str(tmp_path / f"t-{partition}"), tp, config, clean=True)
         logs.append(share_caches(log, open_files=cache))
-    before = len(os.listdir("/dev/fd"))
+    before = list_descriptors(include_sockets=False)
     for _ in range(1_500):
         partition = rand.randrange(12)
         log = logs[partition]
@@ -115,7 +115,7 @@ def test_logs_work_with_small_open_segment_limit(fs, clock, rng, tmp_path):
         elif action < 0.9:
             log.flush()
         assert len(cache) <= 3
-        assert len(os.listdir("/dev/fd")) <= before + 3
+        assert len(list_descriptors(include_sockets=False) - before) <= 3
     for log, count in zip(logs, counts, strict=True):
         assert [header.base_offset for header in batch_headers(read_all(log))] == list(range(count))
         log.close()
@@ -137,11 +137,11 @@ def test_segment_with_only_index_open_is_tracked(fs, clock, rng, tmp_path):
             append(log)
         log.close()
     logs = [open_partition(partition) for partition in range(12)]
-    before = len(os.listdir("/dev/fd"))
+    before = list_descriptors(include_sockets=False)
     for log in logs:
         assert log.plan_record_timestamp_lookup([5]).run().keys() == {5}
         assert 0 < len(cache) <= 3
-    assert len(os.listdir("/dev/fd")) <= before + 3
+    assert len(list_descriptors(include_sockets=False) - before) <= 3
     for log in logs:
         log.close()
     assert len(cache) == 0

@@ -47,7 +47,8 @@ def test_worker_death_is_detected(tmp_path: Path, monkeypatch: pytest.MonkeyPatc
 
 
 def test_closing_generator_terminates_workers(tmp_path: Path) -> None:
+    before = set(multiprocessing.active_children())
     outcomes = check_logs(PosixFileSystem(), create_logs(tmp_path, 5), 3, lambda count: None)
     next(outcomes)
     outcomes.close()  # type: ignore[attr-defined]
-    assert multiprocessing.active_children() == []
+    assert set(multiprocessing.active_children()) <= before
